@@ -1,7 +1,7 @@
-"""`python -m raftcoord.server`: one replica as a process.
+"""The replica process: `raftcoord serve`, or `python -m raftcoord.server`.
 
-Exit codes: 0 after a graceful stop, 1 after a fatal error, 2 for wrong settings, 3 if listening on an address
-failed, 4 after a fatal error that another start cannot mend.
+Exit codes: 0 after a graceful shutdown, 1 after a fatal error, 2 for an invalid configuration, 3 if an
+address cannot be bound, 4 after a fatal error that a restart will not fix.
 """
 
 from __future__ import annotations
@@ -46,16 +46,16 @@ logger = logging.getLogger("raftcoord.server")
 
 LIFELINE_EXIT_CODE: Final = 0
 _OUT_OF_MEMORY_MESSAGE: Final = (
-    b"raftcoord: this replica is out of memory, and ends. What was acknowledged is stored. Give it more "
-    b"memory, or set limits.store_bytes_max to less, and start it again\n"
+    b"raftcoord: this replica is out of memory and is exiting. Acknowledged writes are safe. Give it more "
+    b"memory or lower limits.store_bytes_max, then restart it\n"
 )
-# The objects of a replica live long. With Python's defaults, the collector would visit all of them again and
-# again, and block the loop. Reference counting frees nearly all short-lived objects anyway.
+# Most of a replica's objects are long-lived. With Python's default thresholds, the garbage collector would
+# traverse them repeatedly and block the event loop. Reference counting frees nearly all short-lived objects.
 GC_THRESHOLDS: Final = (20_000, 50, 1000)
 
 
 class ExitCode(IntEnum):
-    """How the process ends."""
+    """The exit status of the process. The module docstring explains the values."""
 
     STOPPED = 0
     FATAL = 1
@@ -65,11 +65,11 @@ class ExitCode(IntEnum):
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run a replica until a signal or a fatal error; return the exit code."""
+    """Run a replica until it receives a signal or hits a fatal error, and return the exit code."""
     parser = argparse.ArgumentParser(
         prog="raftcoord serve",
-        description="Run one replica of a cluster until it gets a signal. A flag overrides the environment "
-        "variable (RAFTCOORD_LISTEN for --listen), which overrides the file.",
+        description="Run one replica of a cluster in the foreground. Flags override environment variables "
+        "(RAFTCOORD_LISTEN for --listen), which override the configuration file.",
         allow_abbrev=False,
     )
     add_arguments(parser)
@@ -77,17 +77,22 @@ def main(arguments: Sequence[str] | None = None) -> int:
         "--lifeline",
         type=int,
         metavar="FD",
-        help="number of an inherited pipe: when it is closed, exit at once",
+        help="Exit immediately when the pipe with this inherited file descriptor is closed.",
     )
     parser.add_argument(
         "--count-from-clock",
         action="store_true",
-        help="if the cluster is new, its fences, revisions and offsets begin at the time in microseconds",
+        help="When bootstrapping a cluster, start fencing tokens, revisions and offsets at the current "
+        "time in microseconds.",
     )
     parsed, unknown = parser.parse_known_args(arguments)
-    if unknown:  # without values: one may be a part of the secret, which had a space in it
+    if unknown:  # omit the values: one may be part of an unquoted secret with a space
         names = [each.partition("=")[0] for each in unknown if each.startswith("--")]
-        parser.error(f"unknown: {', '.join(names)}" if names else "a value has a space: put quotes around it")
+        parser.error(
+            f"unknown option: {', '.join(names)}"
+            if names
+            else "unexpected argument: quote values that contain spaces"
+        )
     try:
         loaded = load_config(parsed)
         _check_bootstrap_secret(loaded.config)
@@ -118,19 +123,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _check_bootstrap_secret(config: ServerConfig) -> None:
-    """Raise ConfigError if a cluster of this release would be open to strangers."""
+    """Raise ConfigError if this replica must have a strong secret and does not."""
     try:
         is_new, has_bootstrapped = False, read_owner(ReadOnlyDisk(), config.data_dir).has_bootstrapped
     except FileNotFoundError:
         is_new, has_bootstrapped = True, False
-    except (OSError, ValueError):  # the replica will say what is wrong with its folder
+    except (OSError, ValueError):  # startup reports problems with the data directory
         is_new = has_bootstrapped = False
     check_bootstrap_secret(config, is_new=is_new, has_bootstrapped=has_bootstrapped)
 
 
 def _prepare_tls(config: ServerConfig) -> None:
-    """Try the certificates, and load what makes one. Raises TlsError."""
-    if config.tls_cert or not config.is_on_loopback:  # else perhaps nobody will need it
+    """Load the TLS files, or the library that generates a certificate. Raises TlsError."""
+    if config.tls_cert or not config.is_on_loopback:  # on loopback, TLS may never be used
         Certificate(TlsFiles(config.tls_cert, config.tls_key, config.tls_ca), MonotonicClock()).load()
 
 
@@ -166,14 +171,14 @@ async def _run(config: ServerConfig, make_server: Callable[[], ReplicaServer]) -
 
 
 def _on_unexpected_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Log what no part has handled. The loop's own text would show arguments, and so users' values."""
+    """Log an unhandled exception. The loop's default handler would print arguments, and thus user data."""
     error = context.get("exception")
     _exit_if_out_of_memory(error)
     logger.error("unexpected_error text=%r", "" if error else context["message"], exc_info=error)
 
 
 def _exit_if_out_of_memory(error: BaseException | None) -> None:
-    """End the process at once: anything else would need memory. All acknowledged commands are synced."""
+    """Exit immediately after a MemoryError: a shutdown needs memory, and acknowledged writes are durable."""
     if is_out_of_memory(error):
         with contextlib.suppress(OSError):
             os.write(sys.stderr.fileno(), _OUT_OF_MEMORY_MESSAGE)
@@ -184,7 +189,7 @@ def _make_server(
     config: ServerConfig, fd_budget: FdBudget, count_from: int, *, ends_with_owner: bool
 ) -> ReplicaServer:
     gc.unfreeze()
-    gc.collect()  # an earlier replica of this process had a state as large as the next one's
+    gc.collect()  # after an in-process restart, free the old state before loading the new one
     store_bytes_fit = detect_store_limits(config.data_dir)
     return ReplicaServer(
         config,
@@ -197,13 +202,13 @@ def _make_server(
 
 def _on_started(server: ReplicaServer) -> None:
     gc.collect()
-    gc.freeze()  # later collections do not visit the recovered state
+    gc.freeze()  # exclude the recovered state from later collections
     _print_ready(server.config, has_ops=server.has_ops)
 
 
 def _on_signal(stopping: asyncio.Event, signal_number: int) -> None:
     if stopping.is_set():
-        os._exit(128 + signal_number)  # the second signal: do not wait any longer
+        os._exit(128 + signal_number)  # second signal: skip the graceful shutdown
     logger.info("stopping signal=%s", signal.Signals(signal_number).name)
     stopping.set()
 
@@ -215,19 +220,19 @@ def _print_ready(config: ServerConfig, *, has_ops: bool) -> None:
 
 
 def _print_line(text: str) -> None:
-    with contextlib.suppress(OSError):  # the reader of the output may have gone
+    with contextlib.suppress(OSError):  # stdout may be a closed pipe
         print(escape_controls(text), flush=True)
 
 
 def _watch_lifeline(descriptor: int) -> None:
-    """End this process when the other end of an inherited pipe is closed, even if the loop is busy."""
+    """Exit when the other end of an inherited pipe is closed. Uses a thread, since the loop may be busy."""
     os.set_inheritable(descriptor, False)
 
     def wait() -> None:
         with contextlib.suppress(OSError):
             while os.read(descriptor, 1):
                 pass
-        # All acknowledged commands are synced, so there is nothing to save.
+        # Acknowledged writes are already durable, so there is nothing to save.
         os._exit(LIFELINE_EXIT_CODE)
 
     threading.Thread(target=wait, name="lifeline", daemon=True).start()

@@ -1,11 +1,14 @@
-"""Connects the clients of one replica with the log, and handles every turn of the engine.
+"""The gateway between a replica's client connections and the Raft log.
+
+It owns the client-facing components, passes them the events of each engine turn, and promotes and demotes the
+leader's services.
 
 Invariants:
   1. Sessions are served only while this replica is a ready leader.
-  2. The order within one turn: first new sessions, then results (which may say that a wait is registered),
-     then the final answers of waits, and last the ends of sessions.
-  3. Answers are written before the next batch is proposed. The rest of the turn must not answer clients: that
-     would not be written.
+  2. A turn handles events in this order: new sessions, command results (which may say that a wait was
+     registered), the final responses to waits, and ended sessions.
+  3. Responses are flushed before the next batch is proposed. The rest of the turn must not respond to
+     clients, because this turn would not flush those responses.
 """
 
 from __future__ import annotations
@@ -56,19 +59,19 @@ logger = logging.getLogger(__name__)
 
 
 class Gateway:
-    """Everything between client connections and the log.
+    """Wires up the components between client connections and the log, and drives them each turn.
 
     Args:
-        shares: how many connections may be open.
-        store_bytes_fit: see `Quota`.
-        status: returns the map that answers a status request.
-        beginning: the first operation in the log of a new cluster.
-        failed: called with the error when the engine has stopped itself.
-        differs: see `StateHasher`.
-        is_of_program: see `Authorizer`.
+        fd_budget: limits the number of open connections.
+        store_bytes_fit: the store limits detected for this host; see `Quota`.
+        status: builds the response to a status request.
+        bootstrap_operation: the first operation in the log of a new cluster.
+        on_failure: called with the fatal error that stopped the engine.
+        on_divergence: called when the corruption check fails for this replica; see `StateHasher`.
+        is_embedded: whether a parent process such as `raftcoord up` runs this replica; see `Authorizer`.
 
     Attributes:
-        turns: of the engine, which gets their `ask` when it starts.
+        turns: schedules the engine's turns. Pass its `request_turn` to `Engine.start`.
     """
 
     def __init__(
@@ -207,7 +210,7 @@ class Gateway:
         )
 
     def _make_control(self, status: Callable[[], dict[str, Any]]) -> Control:
-        self._machine.clock = self.batcher.now_ms  # for answers that say how long ago something was
+        self._machine.clock = self.batcher.now_ms  # for responses that report an age
         return Control(
             engine=self._engine,
             machine=self._machine,
@@ -257,33 +260,35 @@ class Gateway:
 
     @property
     def is_serving(self) -> bool:
-        """Whether sessions are served here."""
+        """Whether this replica serves sessions, which only a ready leader does."""
         return self.batcher.is_leading
 
     @property
     def backup_ago_s(self) -> float | None:
-        """How old the newest good backup is; None if there is none, or another replica leads."""
+        """The age of the latest successful backup; None if there is none or this replica is not the
+        leader.
+        """
         taken_ms = self._machine.backup_ms
         return None if taken_ms is None or not self.is_serving else (self.batcher.now_ms() - taken_ms) / 1000
 
     @property
     def access(self) -> str:
-        """See `Authorizer.access`."""
+        """The authentication mode: "open", "observed" or "closed"."""
         return self._authorizer.access
 
     @property
     def observed_for_s(self) -> float | None:
-        """For how long everybody is still let in; None if that has no end, or is not so."""
+        """The time left in permissive mode; None if that mode is off or has no deadline."""
         until_ms = self._machine.tokens.observe_mode.until_ms
         return None if until_ms is None else max(0, until_ms - self.batcher.now_ms()) / 1000
 
     @property
     def denials_total(self) -> int:
-        """How many clients and calls were refused because no token permits them."""
+        """The number of connections and requests denied by authentication or authorization."""
         return self._authorizer.audit.denials_total
 
     def at_work(self) -> list[object]:
-        """Return the parts that are not at rest. When no client is connected, all parts come to rest."""
+        """Return the components that are busy. All become quiescent once no client is connected."""
         return busy_parts(
             self.connections,
             self.subscribers,
@@ -293,11 +298,11 @@ class Gateway:
         )
 
     def new_connection(self) -> Connection:
-        """Return the protocol for a connection that is being accepted."""
+        """Create the asyncio protocol for an incoming connection."""
         return Connection(self.connections.shared, self._hello.handle)
 
     def set_phase(self, phase: Phase) -> None:
-        """The replica has recovered, or begins to stop: that decides which connections it accepts."""
+        """Set the life cycle phase of the replica, which decides which handshakes it accepts."""
         if phase is Phase.RUNNING:
             self.monitor.start()
         self._hello.phase = phase
@@ -305,7 +310,7 @@ class Gateway:
             self._hello.release_held()
 
     async def stop(self) -> None:
-        """Close every connection; return when their last answers are written, or after a grace time."""
+        """Stop all services and close all connections, with a grace period for pending responses."""
         self.set_phase(Phase.STOPPING)
         await self._control.cancel()
         self._demote()
@@ -316,10 +321,10 @@ class Gateway:
         await self.connections.close()
         self._authorizer.audit.close()
 
-    # --- the turn
+    # --- turn processing
 
     def serve(self, events: TurnEvents) -> None:
-        """Answer clients according to what happened, then give new work to the engine."""
+        """Respond to clients according to the events of a turn, then submit new work to the engine."""
         if events.failure is not None:
             self._on_failure(events.failure)
         if events.leadership_lost:
@@ -349,7 +354,7 @@ class Gateway:
             self._engine.read_barrier(self.barrier.take())
 
     def _send_responses(self, events: TurnEvents) -> None:
-        """Answer the commands, reads and waits of clients, and end sessions (invariant 2)."""
+        """Respond to commands, reads and waits, and end sessions, in the order of invariant 2."""
         for applied, _ in events.applied:
             for view in applied.opened:
                 self.session_expirer.on_opened(view)
@@ -367,7 +372,7 @@ class Gateway:
                 self._end_session(session_id, applied.invalidated_principals)
 
     def _on_state_changed(self, events: TurnEvents) -> None:
-        """The state has changed: tell those who go by it, and those who wait for a change."""
+        """Notify the components and subscribers that depend on the applied state."""
         if not self.batcher.is_leading:
             self.batcher.sync_time(self._machine.now_ms)
         revoked: list[str] = []
@@ -392,9 +397,9 @@ class Gateway:
             self.subscribers.on_changed(changed)
 
     def _close_revoked_connections(self, revoked: set[str], events: TurnEvents) -> None:
-        """Close the connections of those whose proof, or rights, do not count any more.
+        """Close connections whose credentials or permissions were revoked.
 
-        A client that can prove its token again comes back at once, and keeps its session if that lives.
+        A client whose token is still valid reconnects immediately, and resumes its session if that is alive.
         """
         if events.restored and self._authorizer.lacks_required_token(ANONYMOUS):
             revoked.add(ANONYMOUS)
@@ -402,11 +407,11 @@ class Gateway:
             principal = (
                 connection.principal if connection.auth_exchange is None else connection.auth_exchange.name
             )
-            # After another state took the place of this one, nobody knows what has changed.
+            # A snapshot does not say which tokens changed, so every token must authenticate again.
             if principal in revoked or (events.restored and principal not in (ANONYMOUS, SECRET_PRINCIPAL)):
                 self.subscribers.remove_connection(connection)
                 if connection.state is ConnectionState.OBSERVER:
-                    # An administrator may have taken away his own right: his answer is sent just before.
+                    # An administrator may have revoked its own permission: send the response first.
                     asyncio.get_running_loop().call_soon(connection.close)
                 else:
                     connection.close()
@@ -421,7 +426,7 @@ class Gateway:
             entry.connection.end_session(expired=entry.expiring or entry.token in revoked)
 
     def _announce_version(self) -> None:
-        """The cluster's version has risen: tell the clients, whose hello was answered with another one."""
+        """Notify session clients that the cluster version has changed since their handshake."""
         self._announced_version = version = self._machine.version
         for connection in self.connections:
             if connection.state is ConnectionState.SESSION and connection.announced_version != version:
@@ -431,7 +436,7 @@ class Gateway:
     # --- leadership
 
     def _promote(self) -> None:
-        """This replica is a ready leader: accept sessions, once it knows how the log begins."""
+        """Start the leader's services, unless bootstrap is still waiting for the initial members."""
         if not self._bootstrapper.prepare():
             return
         self._machine.wall_clock = wall_clock_ms
@@ -440,7 +445,7 @@ class Gateway:
         logger.info("serving sessions=%d", len(self.session_expirer.entries))
 
     def _demote(self) -> None:
-        """Redirect every session to the new leader."""
+        """Stop the leader's services and redirect every session to the new leader."""
         was_serving, leader = self.is_serving, self._engine.leader_hint()
         for service in self._leader_services:
             service.demote()

@@ -1,6 +1,6 @@
-"""Log lines for operators: one line per record, as text or as JSON.
+"""Log formatting: one line per record, as text or JSON.
 
-Modules log `event key=value key=value`. The formatters add time, level and logger.
+Modules log `event key=value key=value`. The formatters add the time, the level and the logger name.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ _PAIR: Final = re.compile(r"(\w+)=('(?:[^'\\]|\\.)*'|\"(?:[^\"\\]|\\.)*\"|\S+)")
 
 
 def _trace(record: logging.LogRecord) -> str:
-    """Return the traceback of a record without the texts of exceptions that may show a user's value."""
+    """Format the record's traceback, omitting exception messages that could contain user data."""
     error = record.exc_info[1] if record.exc_info else None
     return format_redacted_traceback(error) if error is not None else ""
 
 
 def timestamp(record: logging.LogRecord) -> str:
-    """Return when a record was made, in UTC."""
+    """Return the record's creation time in ISO 8601 format, in UTC."""
     whole = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
     return f"{whole}.{int(record.msecs):03d}Z"
 
 
 class TextFormatter(logging.Formatter):
-    """`time LEVEL logger message`; a traceback follows indented."""
+    """Formats a record as `time LEVEL logger message`, followed by an indented traceback if it has one."""
 
     def format(self, record: logging.LogRecord) -> str:
         message = escape_controls(record.getMessage())
@@ -43,7 +43,7 @@ class TextFormatter(logging.Formatter):
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object per line; the pairs of the message become its `fields`."""
+    """Formats a record as one JSON object, with the message's `key=value` pairs in `fields`."""
 
     def format(self, record: logging.LogRecord) -> str:
         message = record.getMessage()
@@ -63,7 +63,7 @@ class JsonFormatter(logging.Formatter):
 
 
 def configure_logging(level: str, style: str, stream: TextIO | None = None) -> None:
-    """Send the records of this process to `stream` (stderr), from `level` on, as "text" or "json"."""
+    """Send this process's records at `level` and above to `stream` (default stderr), as "text" or "json"."""
     handler = logging.StreamHandler(stream if stream is not None else sys.stderr)
     handler.setFormatter(JsonFormatter() if style == "json" else TextFormatter())
     root = logging.getLogger()
@@ -71,5 +71,5 @@ def configure_logging(level: str, style: str, stream: TextIO | None = None) -> N
         root.removeHandler(old)
     root.addHandler(handler)
     root.setLevel(level.upper())
-    # A failure to write a log line must neither raise nor print: stderr may be gone.
+    # stderr may be closed, so a failed log write must neither raise nor print.
     logging.raiseExceptions = False

@@ -1,5 +1,7 @@
-"""Plain counters of one replica. Counting must cost next to nothing. `server/ops/prometheus.py` and the status request
-name and format the values when they read them."""
+"""In-memory counters of a replica, cheap enough to update on the hot path.
+
+`server/ops/prometheus.py` and the status request name and format the values when they read them.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +15,13 @@ BATCH_SIZE_BOUNDS: Final = (1.0, 2.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0
 
 
 class Metrics:
-    """The counters of one replica about its clients.
+    """A replica's client-facing counters and histograms.
 
-    `operations` is keyed by operation and code. Of connection-level requests, it has "follow" and "look", as
-    the operations that they carry. `comparisons` counts those of the replicas' states, by what came out:
-    each replica those in which it took part, and the leader those without a majority.
+    Attributes:
+        operations: responses by operation type and result code. Long polls ("follow") and stale reads
+            ("look") count as the operations that they carry; other control requests are not counted.
+        comparisons: corruption checks by outcome. Each replica counts the checks that it took part in, and
+            the leader also counts checks that reached no quorum.
     """
 
     __slots__ = (
@@ -47,7 +51,7 @@ class Metrics:
         return f"<Metrics operations={sum(self.operations.values())} rejected={dict(self.rejected)}>"
 
     def as_counters(self) -> dict[str, float]:
-        """Return the counters under plain names, for the status map."""
+        """Return the counters as a flat dict for the status response."""
         counters: dict[str, float] = {
             "operations": sum(self.operations.values()),
             "batches": sum(self.batch_commands.counts),

@@ -1,12 +1,12 @@
-"""One replica: starts and stops engine, machine, gateway and ops HTTP in the right order.
+"""The life cycle of a replica: starts and stops its engine, state machine, gateway and HTTP server.
 
 Invariants:
-  1. The replica listens for clients before it reads the data folder, so that a port in use is reported at
-     once. Sessions are refused until the engine reports a ready leader.
-  2. A graceful stop transfers leadership while client connections are still open, so that clients get the
-     address of the next leader.
-  3. After a fatal error no client is served any more, and the process must end. If the disk only had no room,
-     it may wait for that instead, and start another `ReplicaServer` (`runner.py`).
+  1. The client port is bound before the data directory is read, so a port conflict is reported immediately.
+     Sessions are refused until the engine reports a ready leader.
+  2. A graceful shutdown transfers leadership while client connections are still open, so that clients learn
+     the address of the next leader.
+  3. After a fatal error no client is served, and the process must exit. If the error was a full disk, the
+     process may instead wait for space and start a new `ReplicaServer` (`runner.py`).
 """
 
 from __future__ import annotations
@@ -50,28 +50,29 @@ logger = logging.getLogger(__name__)
 STOP_TIMEOUT_S: Final = 10.0
 _RUN_BYTES: Final = 7
 _IDENTITY_BYTES: Final = 7
-_LISTEN_HINTS: Final = {  # `raftcoord up` and a second replica on this machine want the same ports
+_LISTEN_HINTS: Final = {  # `raftcoord up` and a second replica on this host use the same default ports
     "listen": "Set listen to an address with a free port",
     "peer_listen": "Set peer_listen to an address with a free port",
-    "ops_listen": 'Set ops_listen to an address with a free port, or to "" for no HTTP',
+    "ops_listen": 'Set ops_listen to an address with a free port, or to "" to disable HTTP',
 }
 
 
 class ListenError(Exception):
-    """Listening on an address failed; the text names the setting, the address and the reason."""
+    """An address could not be bound. The message names the setting, the address and the reason."""
 
 
 class ReplicaServer:
-    """A replica in this process.
+    """A replica that runs in this process.
 
     Args:
-        config: checked settings.
-        runtime: time, randomness, network and disk; the real ones when None.
-        machine: an empty one; None for that of this release.
-        shares: how many connections may be open; None for what the settings say.
-        store_bytes_fit: sizes of the store that fit this machine (`server/host/store_limit.py`); none: any size does.
-        count_from: if the cluster is new, its fences, revisions and offsets begin above this number.
-        ends_with_owner: whether a program runs it, such as `raftcoord up`.
+        config: a validated configuration.
+        runtime: the clock, random source, network and disk. Defaults to the real ones.
+        machine: an empty state machine. Defaults to this release's.
+        fd_budget: limits the number of open connections. Defaults to `limits.connections_max`.
+        store_bytes_fit: the store limits detected for this host (`server/host/store_limit.py`); empty for no
+            limit.
+        count_from: in a new cluster, fencing tokens, revisions and offsets start above this number.
+        ends_with_owner: whether a parent process such as `raftcoord up` runs this replica.
     """
 
     def __init__(
@@ -96,7 +97,7 @@ class ReplicaServer:
         self._listener: asyncio.AbstractServer | None = None
         self._ops: OpsServer | None = None
         self._certificate = Certificate(TlsFiles(config.tls_cert, config.tls_key), self._runtime.clock)
-        # Those of the connections with replicas: they have the authorities as well.
+        # The TLS files of peer connections, which include the CA certificates.
         self._tls_files = Certificate(config.engine_config().tls, self._runtime.clock)
         self._machine = machine if machine is not None else Machine(KINDS)
         self._watched_queues = WatchedQueues(config.metrics_queues, self._machine, self._runtime.clock)
@@ -128,13 +129,13 @@ class ReplicaServer:
         return f"<ReplicaServer name={self.config.name!r} fatal={self._fatal!r} {self.gateway!r}>"
 
     async def start(self) -> None:
-        """Listen, recover from disk, and join the cluster. On failure, stop all parts again.
+        """Listen, recover from disk and join the cluster. On failure, stop whatever was started.
 
-        If the disk has no room, that is a `fatal_error` at once, and the replica answers for its status.
+        A full disk does not raise: it sets `fatal_error`, and the replica still serves status requests.
 
         Raises:
-            ListenError: listening on an address failed.
-            FatalError: the data folder cannot be used.
+            ListenError: an address could not be bound.
+            FatalError: the data directory is unusable.
         """
         try:
             self._listener = await self._listen("listen", self.config.listen)
@@ -147,7 +148,7 @@ class ReplicaServer:
             raise
 
     async def stop(self, *, graceful: bool = True) -> None:
-        """Stop within a bounded time; `graceful` transfers leadership first. May be called twice."""
+        """Shut down within a bounded time, first transferring leadership if `graceful`. Idempotent."""
         self.gateway.set_phase(Phase.STOPPING)
         if self._listener is not None:
             self._listener.close()
@@ -162,23 +163,24 @@ class ReplicaServer:
             await ops.stop()
 
     async def wait_fatal(self) -> BaseException:
-        """Return the error that stopped this replica, once there is one."""
+        """Wait for a fatal error and return it."""
         await self._has_failed.wait()
         assert self._fatal is not None
         return self._fatal
 
     async def wait_for_room(self) -> None:
-        """After a failure for want of room: return when the disk has room for a new start."""
+        """After a disk-full failure, wait until there is enough free space to restart."""
         await self._stop_engine()
-        await self._engine.stop()  # may take longer: until then, a new start would find the folder in use
+        # no timeout: a restart would find the data directory locked until this ends
+        await self._engine.stop()
         await wait_for_space(self._runtime.disk, self.config.data_dir, self.config.segment_bytes)
 
     def status(self) -> dict[str, Any]:
-        """Describe this replica in plain values."""
+        """Return the response to a status request."""
         return status_map(self.observe())
 
     def observe(self) -> Observation:
-        """Return the present state of this replica."""
+        """Return a point-in-time view of this replica for status and metrics."""
         return Observation(
             engine=self.engine_status(),
             cluster_version=self._machine.version,
@@ -202,7 +204,7 @@ class ReplicaServer:
         )
 
     def operator_warnings(self) -> OperatorWarnings:
-        """Return what an operator should look after."""
+        """Collect the facts from which operator warnings are derived."""
         data_dir, disk = self.config.data_dir, self._runtime.disk
         return OperatorWarnings(
             now_s=wall_clock_ms() / 1000,
@@ -215,33 +217,33 @@ class ReplicaServer:
         )
 
     def _since_backup_s(self) -> float | None:
-        """See `OperatorWarnings.since_backup_s`. The time of a cluster begins at 0."""
+        """Compute `OperatorWarnings.since_backup_s`. With no backup, count from cluster time 0."""
         machine = self._machine
         if self._ends_with_owner or not self.gateway.is_serving or machine.version < NoteBackup.since:
             return None
         return (machine.clock() - (machine.backup_ms or 0)) / 1000
 
     def at_work(self) -> list[object]:
-        """Return the parts of this replica that are not at rest."""
+        """Return the components that are not quiescent."""
         return [*busy_parts(self._machine), *self._engine.at_work(), *self.gateway.at_work()]
 
     def engine_status(self) -> EngineStatus:
-        """Return the status of the engine. A leader is `ready` once clients are served, too."""
+        """Return the engine's status, in which a leader is `ready` only once it also serves clients."""
         status = self._engine.status()
         return replace(status, ready=self.gateway.is_serving) if status.ready else status
 
     def counts(self) -> dict[str, int]:
-        """Return how many sessions, waiters and objects the machine has."""
+        """Return the number of sessions, waiters and objects in the state machine."""
         return self._machine.counts()
 
     @property
     def fatal_error(self) -> BaseException | None:
-        """The error that stopped this replica, if any."""
+        """The error that stopped this replica, or None."""
         return self._fatal
 
     @property
     def has_ops(self) -> bool:
-        """Whether HTTP for operators is served."""
+        """Whether the HTTP server for probes and metrics is running."""
         return self._ops is not None
 
     def _on_engine_failure(self, error: BaseException) -> None:
@@ -251,15 +253,15 @@ class ReplicaServer:
         self._has_failed.set()
 
     def _on_divergence(self, number: int) -> None:
-        """A majority has another state than this replica."""
+        """Quarantine and stop this replica, whose state differs from the quorum's in check `number`."""
         config = self.config
         error = record_divergence(
             self._runtime.disk, config.data_dir, config.name, config.members[config.name], number
         )
-        if self._listener is not None:  # else it is being stopped
+        if self._listener is not None:  # otherwise it is already shutting down
             self._engine.fail(error)
 
-    # --- parts of starting and stopping
+    # --- startup and shutdown steps
 
     async def _listen(self, setting: str, address: str) -> asyncio.AbstractServer:
         host, port = parse_address(address)
@@ -310,7 +312,7 @@ class ReplicaServer:
 
 
 def _listen_error(setting: str, address: str, error: OSError) -> ListenError:
-    # The event loop replaces the plain reason by a sentence that repeats the address.
+    # The event loop's own message repeats the address, so derive the reason from errno.
     if error.errno is not None and error.errno > 0:
         reason = os.strerror(error.errno).lower()
     else:

@@ -1,10 +1,11 @@
-"""Runs a replica for as long as it should run. While its disk is full it waits, and then starts again.
+"""The supervision loop: runs a replica, and restarts it in-process after a recoverable failure.
 
 Invariants:
-  1. If the disk has no room, the replica waits. If it gets its old place with an empty folder, it starts
-     again at once. After any other failure the process must end.
-  2. A replica without memory is not stopped, since that would need some: its process must end at once.
-  3. While a replica waits, it serves no session, but still answers requests for its status.
+  1. If the disk is full, the replica waits for space. If it is readmitted with an empty data directory, it
+     restarts without that wait. After any other failure the process must exit.
+  2. A replica that is out of memory is not shut down, because that needs memory: the process must exit
+     immediately.
+  3. A waiting replica serves no sessions, but still responds to status requests.
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ from raftcoord.server.replica import ReplicaServer
 from raftcoord.storage.data_directory import RestartRequired
 from raftcoord.storage.space_reserve import is_out_of_space
 
-PAUSE_S_MAX: Final = 60.0  # between two starts that soon found no room
-BACKOFF_RESET_S: Final = 3600.0  # a replica that ran for longer has found room
+PAUSE_S_MAX: Final = 60.0  # maximum backoff between restarts
+BACKOFF_RESET_S: Final = 3600.0  # a run this long resets the backoff
 
 logger = logging.getLogger(__name__)
 
@@ -30,14 +31,14 @@ async def run_replica(
     on_started: Callable[[ReplicaServer], None],
     stopping: asyncio.Event,
 ) -> BaseException | None:
-    """Run until `stopping` is set, or until a failure, which is returned.
+    """Run a replica until `stopping` is set or it fails. Return the fatal error, or None after a clean stop.
 
     Args:
-        make: returns a new replica with the same data folder.
-        started: called whenever one has recovered and listens.
+        make_server: creates a replica, always on the same data directory.
+        on_started: called each time a replica has recovered and is listening.
 
     Raises:
-        ListenError, FatalError: as `ReplicaServer.start`.
+        ListenError, FatalError: from `ReplicaServer.start`.
     """
     loop, pause_s = asyncio.get_running_loop(), 0.0
     while True:
@@ -51,16 +52,16 @@ async def run_replica(
         needs_restart = isinstance(server.fatal_error, RestartRequired)
         if not (is_out_of_space(server.fatal_error) or needs_restart) or stopping.is_set():
             await server.stop(graceful=server.fatal_error is None)
-            # An error may also have come during the stop: then unacknowledged commands may be lost.
+            # Check again: the shutdown itself may have failed, and lost unacknowledged commands.
             return None if is_out_of_space(server.fatal_error) or needs_restart else server.fatal_error
         if not needs_restart:
             logger.error("waiting_for_room error=%r", str(server.fatal_error))
         pause_s = 0.0 if loop.time() - started_at > BACKOFF_RESET_S else pause_s
-        # There may be room for a start, and not for the snapshot that the leader then sends again and again.
+        # Back off: there may be space to start, but not for the snapshot that the leader sends each time.
         await _wait_first(_wait_before_restart(server, pause_s), stopping.wait())
         pause_s = min(2 * pause_s + 1, PAUSE_S_MAX)
         await server.stop(graceful=False)
-        del server  # its state must not stay in memory beside that of the next one
+        del server  # free the old state before the next replica loads its own
         if stopping.is_set():
             return None
         logger.info("starting_again")
@@ -72,7 +73,7 @@ async def _wait_before_restart(server: ReplicaServer, pause_s: float) -> None:
 
 
 async def _wait_first(*coroutines: Coroutine[Any, Any, Any]) -> None:
-    """Return when one of them is done, and the others are cancelled."""
+    """Wait for the first coroutine to finish, and cancel the others."""
     tasks = [asyncio.ensure_future(coroutine) for coroutine in coroutines]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

@@ -1,6 +1,6 @@
-"""Tells an operator, again and again, why a replica does not take part: at first, and whenever that is so.
+"""Progress messages that tell an operator what an inactive replica is waiting for, at startup or later.
 
-It also says that a new cluster has begun: replicas that have all lost their folders look like new ones.
+Bootstrap is reported too, because replicas that all lost their data directories look like a new cluster.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ REPORT_EVERY_S: Final = 10.0
 
 
 def weak_getter(server: ReplicaServer, getter: Callable[[ReplicaServer], T]) -> Callable[[], T | None]:
-    """Return a function that asks a replica; None once it has failed. It does not keep it in memory."""
+    """Return a function that calls `getter(server)`, or returns None once the server has failed or is gone.
+
+    The function holds only a weak reference, so it does not keep a stopped replica's state in memory.
+    """
     reference = weakref.ref(server)
 
     def get() -> T | None:
@@ -35,8 +38,8 @@ def weak_getter(server: ReplicaServer, getter: Callable[[ReplicaServer], T]) -> 
 async def report_startup_progress(
     status: Callable[[], EngineStatus | None], print_line: Callable[[str], None]
 ) -> None:
-    """Say and log what a replica waits for, until it has no status any more."""
-    previous: EngineStatus | None = None  # when it was last told
+    """Periodically report what the replica is waiting for, until `status` returns None."""
+    previous: EngineStatus | None = None  # the last status reported as waiting
     has_bootstrapped = False
     while True:
         await asyncio.sleep(POLL_EVERY_S if previous is None else REPORT_EVERY_S)
@@ -56,14 +59,12 @@ async def report_startup_progress(
 
 def _bootstrap_message(current: EngineStatus) -> str:
     return (
-        f"a new cluster has begun, without data: {', '.join(current.founded)}. "
-        "If these replicas had data before, stop them, and bring their folders back"
+        f"bootstrapped a new, empty cluster: {', '.join(current.founded)}. If these replicas had "
+        "data before, stop them and restore their data directories"
     )
 
 
 def _progress_message(previous: EngineStatus, current: EngineStatus) -> str:
     if previous.formed:
-        return "enough replicas are connected"
-    return (
-        "the cluster is complete" if current.standing is not None else "found the cluster; copying its data"
-    )
+        return "connected to a quorum"
+    return "the cluster has formed" if current.standing is not None else "found the cluster; copying its data"

@@ -1,14 +1,14 @@
-"""One timer for many deadlines that mostly move to a later time before they are due.
+"""A lazy timer heap for many deadlines that are usually extended before they expire.
 
-Renewing a deadline costs nothing here: the owner changes its item, and the heap reads it when the old time
-comes. So each request costs one assignment, even with tens of thousands of sessions.
+Extending a deadline does not touch the heap: the owner updates its item, and the heap reads the new deadline
+when the old time comes up. A request thus costs one assignment, even with tens of thousands of sessions.
 
 Invariants:
-  1. An item is reported at or after its deadline, never before, and at most once per `add`.
-  2. Deadlines only move later while an item is in the heap.
-  3. What waits to be read counts: an item is reported only if the loop has read all that had arrived when its
-     deadline had passed, and that has not moved the deadline. Else a process that was paused, or that waits
-     for a slow disk, would take its own silence for that of its clients.
+  1. An item is reported at or after its deadline, and at most once per `add`.
+  2. While an item is in the heap, its deadline only moves later.
+  3. Pending input counts: an item is reported only if its deadline still stands after the event loop has read
+     everything that had arrived by then. Otherwise a replica that was paused, or stalled on a slow disk,
+     would mistake its own silence for its clients'.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ from typing import Final, Generic, TypeVar
 
 from raftcoord.runtime import Clock
 
-POLL_EVERY_S: Final = 1.0  # timers stand still while the machine is suspended
-# Items that their owner has dropped are forgotten no later than this.
+POLL_EVERY_S: Final = 1.0  # event loop timers stop while the host is suspended
+# Items that their owner has dropped leave the heap within this time.
 REVISIT_S: Final = 30.0
 
 T = TypeVar("T")
 
 
 class TimerHeap(Generic[T]):
-    """A lazy heap of items with a deadline each.
+    """Tracks the deadlines of many items with one event loop timer.
 
     Args:
-        deadline_of: the item's deadline in seconds of `clock`, or None to forget the item.
-        on_due: takes the items whose deadline has passed; they are no longer in the heap.
+        deadline_of: returns an item's deadline in seconds on `clock`, or None to drop the item.
+        on_due: called with the expired items, which have been removed from the heap.
     """
 
     __slots__ = ("_clock", "_count", "_deadline_of", "_due_at", "_heap", "_on_due", "_timer")
@@ -56,11 +56,11 @@ class TimerHeap(Generic[T]):
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether nothing can become due: what is still here was dropped by its owner."""
+        """Whether nothing can expire, because all remaining items were dropped by their owners."""
         return all(self._deadline_of(item) is None for _, _, item in self._heap)
 
     def add(self, item: T) -> None:
-        """Watch an item until it is due or forgotten."""
+        """Track an item until it expires or is dropped."""
         deadline = self._deadline_of(item)
         if deadline is None:
             return
@@ -68,14 +68,14 @@ class TimerHeap(Generic[T]):
         self._schedule()
 
     def clear(self) -> None:
-        """Forget all items."""
+        """Drop all items and cancel the timer."""
         self._heap = []
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def _push(self, deadline: float, item: T) -> None:
-        self._count += 1  # breaks ties, so that items themselves are never compared
+        self._count += 1  # tie-breaker, so that items are never compared
         revisit = min(deadline, self._clock.now() + REVISIT_S)
         heapq.heappush(self._heap, (revisit, self._count, item))
 
@@ -103,13 +103,13 @@ class TimerHeap(Generic[T]):
             popped.append(heapq.heappop(self._heap)[2])
         due = self._still_due(popped, now)
         if due:
-            # Two iterations later, the loop has read what waits now: uvloop runs timers before it reads.
+            # uvloop runs timers before I/O, so wait two iterations for pending input (invariant 3).
             loop = asyncio.get_running_loop()
             loop.call_soon(loop.call_soon, self._report, due, now, self._heap)
         self._schedule()
 
     def _still_due(self, items: list[T], now: float) -> list[T]:
-        """Return those whose deadline is not after `now`; go on watching those with a later one."""
+        """Return the items that are due at `now`, and put those with a later deadline back on the heap."""
         due = []
         for item in items:
             deadline = self._deadline_of(item)
@@ -122,7 +122,7 @@ class TimerHeap(Generic[T]):
         return due
 
     def _report(self, items: list[T], checked_at: float, heap: list[tuple[float, int, T]]) -> None:
-        if heap is self._heap:  # else all was cleared meanwhile
+        if heap is self._heap:  # otherwise `clear` was called in the meantime
             due = self._still_due(items, checked_at)
             self._schedule()
             if due:

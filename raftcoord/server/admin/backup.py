@@ -1,15 +1,15 @@
-"""Backups: snapshots that operators fetch in pieces.
+"""The backup API: streams a snapshot to an admin client in chunks.
 
-The operator makes up a random key, and repeats `backup_begin` with it until the snapshot is there. Then it
-reads the file in pieces with `backup_read`, and says `backup_end`.
+The client picks a random key and calls `backup_begin` with it until the snapshot is ready. It then downloads
+the file with `backup_read`, and finishes with `backup_end`.
 
 Invariants:
-  1. A backup has everything that was acknowledged before its first request arrived. The leader logs an entry
-     after that; the snapshot ends with this entry or a later one.
-  2. An open file is closed when the operator says so, after `IDLE_TIMEOUT_S` without a request, or when the replica
-     stops. If another backup is wanted, `PREEMPT_AFTER_S` without a request are enough. At most
-     `BACKUPS_MAX` are open: each may keep an old snapshot on the disk, where the next one needs room.
-  3. A file is never closed while it is read.
+  1. A backup contains every write that was acknowledged before its first request arrived. The leader commits
+     an entry after that request, and the snapshot includes that entry.
+  2. The file is closed on `backup_end`, after `IDLE_TIMEOUT_S` without a request, or at shutdown. If another
+     backup is requested, `PREEMPT_AFTER_S` without a request is enough. At most `BACKUPS_MAX` files are open,
+     because each may pin an old snapshot in disk space that the next snapshot needs.
+  3. A file is never closed during a read.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ from raftcoord.version import __version__
 
 BACKUPS_MAX: Final = 1
 IDLE_TIMEOUT_S: Final = 60.0
-PREEMPT_AFTER_S: Final = 10.0  # whoever fetches a backup asks for the next piece at once
-RECONNECT_GRACE_S: Final = 0.5  # release 0.1.0 uses a new connection for the first piece
-RESPONSE_TIMEOUT_S: Final = 3.0  # so that an operator soon notices a replica that has crashed
-PIECE_BYTES: Final = 256 * 1024  # encoding and sending a larger one would hold up the answers to clients
+PREEMPT_AFTER_S: Final = 10.0  # a live client requests the next chunk immediately
+RECONNECT_GRACE_S: Final = 0.5  # release 0.1.0 reconnects before the first chunk
+RESPONSE_TIMEOUT_S: Final = 3.0  # respond this often, so that the client soon notices a crashed replica
+PIECE_BYTES: Final = 256 * 1024  # encoding and sending a larger chunk would delay other responses
 
 Key: TypeAlias = Annotated[bytes, Meta(min_length=16, max_length=16)]
 
 
 class Requester(Protocol):
-    """The connection on which an operator asks."""
+    """The connection on which an admin request arrived."""
 
     closed: bool
 
@@ -48,7 +48,7 @@ logger = logging.getLogger(__name__)
 
 
 class _Backup:
-    """One backup: a task that opens the snapshot, and how many requests read from it now."""
+    """A backup in progress: the task that opens its snapshot, and the number of active reads."""
 
     __slots__ = ("is_wanted", "last_request_at", "open_task", "readers", "requester", "timer")
 
@@ -60,7 +60,7 @@ class _Backup:
         self.timer: asyncio.TimerHandle | None = None
 
     def abort(self) -> None:
-        """Close the file, or prevent that it is opened."""
+        """Cancel opening the file, or close it as soon as no read is active."""
         self.is_wanted = False
         if self.timer is not None:
             self.timer.cancel()
@@ -70,7 +70,7 @@ class _Backup:
             self.close_if_unused()
 
     def close_if_unused(self) -> None:
-        """Close the file if it is not wanted any more, and nothing reads from it."""
+        """Close the file if the backup was aborted and no read is active."""
         if (
             self.is_wanted
             or self.readers
@@ -82,11 +82,11 @@ class _Backup:
 
 
 async def open_for_backup(engine: Engine, proposer: InternalProposer) -> OpenSnapshot:
-    """Open a snapshot with everything that was acknowledged before this call."""
-    # Ends no session. But whatever was acknowledged is before this entry in the log, and applied with it.
+    """Open a snapshot that contains every write acknowledged before this call."""
+    # A no-op entry: once it is applied, so is every acknowledged write. A deposed leader cannot commit it.
     await proposer.apply(ExpireSessions([]))
     index = engine.status().applied_index
-    # The first snapshot may be one that had begun before.
+    # The first call may join a snapshot that started earlier.
     while await engine.snapshot() < index:
         pass
     snapshot = engine.open_snapshot()
@@ -95,10 +95,10 @@ async def open_for_backup(engine: Engine, proposer: InternalProposer) -> OpenSna
 
 
 class Backups:
-    """The backups that operators fetch from this replica.
+    """The backups that admin clients are downloading from this replica.
 
     Attributes:
-        requests: the requests of operators, by name; see `dispatch.py`.
+        requests: the request handlers by wire name; see `dispatch.py`.
     """
 
     def __init__(self, engine: Engine, proposer: InternalProposer) -> None:
@@ -115,18 +115,18 @@ class Backups:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether no file is open."""
+        """Whether no backup is open."""
         return not self._backups
 
     async def stop(self) -> None:
-        """Close all files; no request is under way."""
+        """Close all backups. No request may be running."""
         open_tasks = [backup.open_task for backup in self._backups.values()]
         for key in list(self._backups):
             self._close(key)
         await asyncio.gather(*open_tasks, return_exceptions=True)
 
     async def _begin(self, key: Key, requester: Requester) -> dict[str, Any] | None:
-        """Describe the snapshot of this backup; None while it is being written."""
+        """Start or poll a backup. Return the snapshot's metadata, or None while it is being written."""
         if key not in self._backups and any(other.requester.closed for other in self._backups.values()):
             await asyncio.sleep(RECONNECT_GRACE_S)
         backup = self._backups.get(key)
@@ -134,8 +134,8 @@ class Backups:
             self._close_abandoned()
             if len(self._backups) >= BACKUPS_MAX:
                 raise RequestImpossible(
-                    "another backup is being fetched from this replica: try again when that has ended, "
-                    f"or {PREEMPT_AFTER_S:.0f} s after it was given up"
+                    "another backup is being downloaded from this replica: retry when it has "
+                    f"finished, or {PREEMPT_AFTER_S:.0f} s after it was abandoned"
                 )
             backup = _Backup(
                 asyncio.get_running_loop().create_task(open_for_backup(self._engine, self._proposer)),
@@ -149,7 +149,7 @@ class Backups:
         if backup.open_task.cancelled():
             raise _backup_closed_error()
         if backup.open_task.exception() is not None and self._backups.get(key) is backup:
-            self._close(key)  # a repeated request begins anew
+            self._close(key)  # so that a retry starts over
         snapshot = backup.open_task.result()
         status = self._engine.status()
         return {
@@ -162,7 +162,9 @@ class Backups:
         }
 
     async def _read(self, key: Key, offset: Counter, requester: Requester) -> bytes:
-        """Return the next piece of the file from `offset` on; it is empty only at the end."""
+        """Return the chunk of the snapshot that starts at `offset`. It is empty only at the end of the
+        file.
+        """
         backup = self._backups.get(key)
         if backup is None or not backup.open_task.done():
             raise _backup_closed_error()
@@ -175,7 +177,7 @@ class Backups:
             backup.close_if_unused()
 
     async def _end(self, key: Key) -> None:
-        """Close the file of this backup, if it is open."""
+        """Close the backup, if it is open."""
         self._close(key)
 
     def _close(self, key: bytes) -> None:
@@ -184,7 +186,7 @@ class Backups:
             backup.abort()
 
     def _close_abandoned(self) -> None:
-        """Make room for another backup: whoever fetched one may have been killed."""
+        """Close idle backups to make way for a new backup: their clients may have been killed."""
         now = asyncio.get_running_loop().time()
         for key, backup in list(self._backups.items()):
             grace_s = RECONNECT_GRACE_S if backup.requester.closed else PREEMPT_AFTER_S
@@ -200,4 +202,4 @@ class Backups:
 
 
 def _backup_closed_error() -> RequestImpossible:
-    return RequestImpossible("this replica has closed the backup: begin a new one")
+    return RequestImpossible("this replica has closed the backup: start the backup again")

@@ -1,12 +1,12 @@
-"""What operators can ask of a replica: requests that take a while, and need no session.
+"""The table of admin requests, which run asynchronously and need no session.
 
-A new one is a method with annotated parameters, and an entry in `requests`. The annotations are the check of
-its arguments; a parameter of the type `Requester` gets the connection. It returns a plain value, or raises:
-`NotLeaderError` sends the operator to the leader, `RequestImpossible` says why it cannot be done.
+To add a request, write a method with annotated parameters and list it in `requests`. The annotations validate
+the arguments, and a parameter of type `Requester` receives the connection. The method returns a plain value,
+raises `NotLeaderError` to redirect the client, or raises `RequestImpossible` with the reason for a refusal.
 
 Invariants:
-  1. Every request may be repeated while it is under way, or after it was carried out: the operator's
-     connection may break at any moment.
+  1. Every request is safe to retry, during or after its execution, because the connection may break at any
+     time.
 """
 
 from __future__ import annotations
@@ -33,17 +33,15 @@ from raftcoord.server.proposals.internal_proposer import InternalProposer
 AdminHandler: TypeAlias = Callable[..., Coroutine[Any, Any, Any]]
 READ_ONLY_REQUESTS: Final = frozenset(
     {"backup_read", "token_list", "access_notes", "refusals"}
-)  # they change nothing
+)  # not audited
 
 
 class AdminApi:
-    """The requests of operators, by their names on the wire.
+    """The admin requests by wire name. All of them need the admin permission.
 
     Args:
         verify: runs a corruption check; see `CorruptionChecker.verify`.
-        guarded: requests that need an authenticated administrator even if authentication is disabled.
-
-    All requests are for administrators only.
+        auth_required: requests that need an authenticated administrator even if authentication is disabled.
     """
 
     def __init__(
@@ -78,37 +76,37 @@ class AdminApi:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether nothing is kept for a later request."""
+        """Whether no backup is held open for a later request."""
         return self._backups.is_at_rest
 
     async def stop(self) -> None:
-        """Close everything that is open; no request is under way."""
+        """Close all open backups. No request may be running."""
         await self._backups.stop()
 
     async def record_backup(self, ago_ms: Duration) -> None:
-        """Note that somebody has taken a backup, which is good."""
+        """Record in the log that a successful backup was taken `ago_ms` milliseconds ago."""
         if self._machine.version < NoteBackup.since:
-            raise RequestImpossible("the cluster needs version 2: run `raftcoord upgrade`")
+            raise RequestImpossible("recording a backup needs cluster version 2: run `raftcoord upgrade`")
         await self._proposer.apply(NoteBackup(ago_ms))
 
     async def _transfer(self, target: MemberName | None) -> bool:
-        """Transfer leadership to a member, or to the most up-to-date one."""
+        """Transfer leadership to `target`, or to the most up-to-date member if it is None."""
         return await self._engine.transfer_leadership(target)
 
     async def _end_session(self, session: Counter) -> None:
-        """End the session of a client, and release all that it holds."""
+        """End a client's session and release everything that it holds."""
         await self._proposer.apply(ExpireSessions([session]))
 
     async def _snapshot(self) -> int:
-        """Write a snapshot of this replica; return its index."""
+        """Take a snapshot on this replica and return its log index."""
         return await self._engine.snapshot()
 
 
 def validate_arguments(handler: AdminHandler, arguments: list[Any], requester: Requester) -> dict[str, Any]:
-    """Return the arguments in the types of the parameters, by name.
+    """Convert a request's positional arguments to the handler's annotated types, as keyword arguments.
 
     Raises:
-        ValueError: they do not fit; the text says which and why.
+        ValueError: the number of arguments is wrong, or an argument is invalid.
     """
     parameters = _parameters_of(getattr(handler, "__func__", handler))
     validated: dict[str, Any] = {name: requester for name, kind in parameters if kind is Requester}

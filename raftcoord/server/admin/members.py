@@ -1,7 +1,7 @@
-"""What operators can ask the leader about the members of the cluster. See `dispatch.py`.
+"""Admin requests for membership changes, which the leader serves. See `dispatch.py`.
 
-Each request returns when the change, or the order for it, is committed. It returns warnings. Its last
-argument is the same when it is repeated, so that it is carried out once.
+Each request returns a list of warnings once the change, or the pending request for it, is committed. The last
+argument (`order`) is a request id that stays the same across retries, so the change is applied at most once.
 """
 
 from __future__ import annotations
@@ -26,13 +26,11 @@ from raftcoord.server.config.settings import check_name
 
 MemberName: TypeAlias = Annotated[str, Meta(min_length=1, max_length=256)]
 Address: TypeAlias = Annotated[str, Meta(min_length=1, max_length=300)]
-RequestId: TypeAlias = Annotated[
-    str, Meta(min_length=1, max_length=64)
-]  # the same when a request is repeated
+RequestId: TypeAlias = Annotated[str, Meta(min_length=1, max_length=64)]  # the same for every retry
 
 
 class MemberRequests:
-    """The requests about members, by their names on the wire."""
+    """The membership requests by wire name."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -47,7 +45,7 @@ class MemberRequests:
         return f"<MemberRequests {sorted(self.requests)}>"
 
     async def _add(self, name: MemberName, address: Address, learner: bool, order: RequestId) -> list[str]:
-        """Let a new replica join."""
+        """Allow a new replica to join, as a voter or a learner."""
         check_name(name)
         parse_address(address)
         await self._change_members(order, partial(add_member, name=name, address=address, learner=learner))
@@ -56,20 +54,20 @@ class MemberRequests:
         return ["with two voters, the cluster stops if either of them fails; add a third one soon"]
 
     async def _remove(self, name: MemberName, order: RequestId) -> list[str]:
-        """Remove a member, or withdraw the order that it may join."""
+        """Remove a member, or cancel a pending request to add it."""
         await self._change_members(order, partial(remove_member, name=name))
         if self._voter_count() != 2:
             return []
         return ["two voters remain: the cluster stops if either of them fails"]
 
     async def _replace(self, name: MemberName, address: Address, order: RequestId) -> list[str]:
-        """Let a new replica take the place of a member."""
+        """Allow a new replica to replace a member."""
         parse_address(address)
         await self._change_members(order, partial(replace_member, name=name, address=address))
         return []
 
     async def _move(self, name: MemberName, address: Address, order: RequestId) -> list[str]:
-        """Note the new address of a member."""
+        """Change a member's peer address."""
         parse_address(address)
         await self._change_members(order, partial(move_member, name=name, address=address))
         return []

@@ -1,6 +1,6 @@
-"""What administrators can ask about tokens, and about who needs one. See `dispatch.py`.
+"""Admin requests for tokens, permissions and the authentication mode. See `dispatch.py`.
 
-An administrator makes the secret of a token himself, so that a request can be repeated.
+The admin client generates each token's secret, so that requests are safe to retry.
 """
 
 from __future__ import annotations
@@ -33,16 +33,15 @@ from raftcoord.server.auth.audit import Audit
 from raftcoord.server.proposals.internal_proposer import InternalProposer
 
 Secret: TypeAlias = Annotated[bytes, Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
-OBSERVE_DURATION_MS: Final = 24 * 3600 * 1000  # then a cluster that was closed closes again
-DEAD_LETTER_DENIALS_MAX: Final = 100  # queues in one answer
+# after this, a cluster that enforced authentication does so again
+OBSERVE_DURATION_MS: Final = 24 * 3600 * 1000
+DEAD_LETTER_DENIALS_MAX: Final = 100  # queues per response
 _QUEUES_PER_YIELD: Final = 1000
-_NO_SECRET: Final = (
-    "the replicas have no `secret`, and without one there are no tokens: give all of them the same one"
-)
+_NO_SECRET: Final = "tokens need a cluster secret: set the same `secret` on all replicas"
 
 
 class TokenRequests:
-    """The requests about tokens, by their names on the wire; for proven administrators only."""
+    """The token requests by wire name. They always need an authenticated administrator."""
 
     def __init__(
         self, engine: Engine, machine: Machine, proposer: InternalProposer, sealer: Sealer, audit: Audit
@@ -66,15 +65,15 @@ class TokenRequests:
         return f"<TokenRequests {sorted(self.requests)}>"
 
     async def _add(self, name: str, secret: Secret, rights: Permissions) -> None:
-        """Add a token."""
+        """Create a token."""
         check_token_name(name)
         _check_rights(rights)
         await self._propose(AddToken(name, rights, self._seal_secret(name, secret)), name)
 
     async def _list(self) -> list[dict[str, Any]]:
-        """Describe all tokens."""
+        """List all tokens with their permissions, and their numbers of secrets and sessions."""
         if not self._engine.is_ready_leader:
-            raise NotLeaderError("this replica does not lead")
+            raise NotLeaderError("this replica is not the leader")
         sessions = Counter(view.token for view in self._machine.sessions())
         return [
             {
@@ -89,16 +88,16 @@ class TokenRequests:
         ]
 
     async def _grant(self, name: TokenName, rights: Permissions) -> None:
-        """Let a token permit more."""
+        """Grant permissions to a token."""
         _check_rights(rights)
         await self._propose(GrantRights(name, rights), name)
 
     async def _revoke(self, name: TokenName, rights: Permissions) -> bool:
-        """Let a token permit less; return whether it had such a grant."""
+        """Revoke permissions from a token. Return whether it had any of them."""
         return bool(await self._propose(RevokeRights(name, rights), name))
 
     async def _list_dead_letter_denials(self, name: TokenName) -> list[tuple[str, str]]:
-        """Return the queues that a token may write, and whose dead letters go where it may not write."""
+        """List [queue, dead-letter queue] pairs where a token may write the first but not the second."""
         token, denials = self._machine.tokens.find(name), list[tuple[str, str]]()
         for number, (queue, dead_letter_queue) in enumerate(self._machine.dead_letters()):
             if token is None or len(denials) == DEAD_LETTER_DENIALS_MAX:
@@ -114,19 +113,19 @@ class TokenRequests:
         return denials
 
     async def _rotate(self, name: TokenName, secret: Secret, keep_ms: Duration) -> None:
-        """Give a token another secret."""
+        """Give a token a new secret, and keep the old secret valid for `keep_ms`."""
         await self._propose(RotateToken(name, self._seal_secret(name, secret), keep_ms), name)
 
     async def _remove(self, name: TokenName) -> bool:
-        """Remove a token; return whether it existed."""
+        """Remove a token. Return whether it existed."""
         return bool(await self._propose(RemoveToken(name), name))
 
     async def _access(self, access: Literal["observe", "on"] | None) -> str:
-        """Say who needs a token from now on; return who does."""
+        """Set the authentication mode, unless `access` is None. Return the current mode."""
         if access is not None:
             await self._propose(self._access_operation(access), "")
         elif not self._engine.is_ready_leader:
-            raise NotLeaderError("this replica does not lead")
+            raise NotLeaderError("this replica is not the leader")
         return self._machine.tokens.access.name.lower()
 
     def _access_operation(self, access: Literal["observe", "on"]) -> SetAccess | ObserveAccess:
@@ -136,11 +135,11 @@ class TokenRequests:
         return ObserveAccess(OBSERVE_DURATION_MS) if can_expire else SetAccess(Access.OBSERVED)
 
     async def _list_permissive_denials(self) -> list[tuple[str, str, int]]:
-        """Return who would have been refused what by this replica, and how often."""
+        """List what permissive mode allowed on this replica: [client, missing permission, count]."""
         return [(*denial_key, count) for denial_key, count in self._audit.permissive_denials.items()]
 
     async def _list_denials(self) -> list[tuple[Any, ...]]:
-        """Return whom this replica refused last: [seconds ago, token, who, what, what is missing, times]."""
+        """List recent denials here: [seconds ago, token, client, request, missing permission, count]."""
         now = asyncio.get_running_loop().time()
         return [(now - last.at, *denial, last.times) for denial, last in self._audit.recent_denials.items()]
 
@@ -155,13 +154,14 @@ class TokenRequests:
             case Code.OK:
                 return payload
             case Code.UNSET:
-                raise RequestImpossible(f"there is no token {name!r}: `raftcoord token list` shows all")
+                raise RequestImpossible(f"there is no token {name!r}: see `raftcoord token list`")
             case Code.CONFLICT:
                 raise RequestImpossible(
-                    f"there is a token {name!r} already: use `raftcoord token grant`, or another name"
+                    f"token {name!r} already exists: change it with `raftcoord token grant`, or "
+                    "choose another name"
                 )
             case Code.LIMIT:
-                raise RequestImpossible("there are too many tokens or grants: remove some first")
+                raise RequestImpossible("too many tokens or permissions: remove some first")
         raise RequestImpossible(str(payload))
 
 

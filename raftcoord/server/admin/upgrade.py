@@ -1,8 +1,8 @@
-"""Raises the cluster's version on an operator's command.
+"""Finalizes a rolling upgrade by raising the cluster version.
 
 Invariants:
-  1. The version rises only if every member reports that its release knows it. So no member has to stop,
-     unless an operator installs an older release again after that.
+  1. The version is raised only if every member reports that its release supports it. So no member has to
+     stop, unless an operator later downgrades it.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from raftcoord.raft.interface import Engine
 from raftcoord.server.health.reports import Report, Reports
 from raftcoord.server.proposals.internal_proposer import InternalProposer
 
-RETRY_HINT: Final = "then repeat `raftcoord upgrade`"
+RETRY_HINT: Final = "then run `raftcoord upgrade` again"
 logger = logging.getLogger(__name__)
 
 
 class Upgrades:
-    """The request "upgrade"."""
+    """Handles the "upgrade" request."""
 
     def __init__(
         self, *, engine: Engine, machine: Machine, proposer: InternalProposer, reports: Reports
@@ -35,11 +35,11 @@ class Upgrades:
         return f"<Upgrades version={self._machine.version}>"
 
     async def upgrade(self, check: bool) -> dict[str, Any]:
-        """Raise the version to the newest one that all members know; `check` only says what would happen.
+        """Raise the cluster version to the newest that all members support. `check` makes it a dry run.
 
         Raises:
-            NotLeaderError: this replica does not lead.
-            RequestImpossible: a member holds the version back; the text says which and why.
+            NotLeaderError: this replica is not the leader.
+            RequestImpossible: a member blocks the upgrade. The message says which and why.
         """
         await self._reports.wait_for_all()
         before = self._machine.version
@@ -52,10 +52,10 @@ class Upgrades:
 
 
 def next_version(version: int, members: Mapping[str, str], reports: Mapping[str, Report]) -> int:
-    """Return the newest version that all members know, which may be the present one.
+    """Return the newest version that all members support, which may be the current one.
 
     Raises:
-        RequestImpossible: a member holds the version back.
+        RequestImpossible: a member has not reported, or runs an older release than the others.
     """
     unreported = sorted(
         members[member_id]
@@ -64,8 +64,8 @@ def next_version(version: int, members: Mapping[str, str], reports: Mapping[str,
     )
     if unreported:
         raise RequestImpossible(
-            f"the version stays {version}: {', '.join(unreported)} did not report to the leader, which does not "
-            f"know what release runs there; start it, {RETRY_HINT}"
+            f"the cluster stays at version {version}: {', '.join(unreported)} did not report its "
+            f"release to the leader; start it, {RETRY_HINT}"
         )
     max_versions = {member_id: reports[member_id].version for member_id in members}
     common, newest = min(max_versions.values()), max(max_versions.values())
@@ -76,6 +76,6 @@ def next_version(version: int, members: Mapping[str, str], reports: Mapping[str,
         f"{members[member_id]} runs raftcoord {reports[member_id].release}" for member_id in outdated
     )
     raise RequestImpossible(
-        f"the version stays {version}: {releases}, which does not know version {newest}; "
-        f"install the new release there, {RETRY_HINT}"
+        f"the cluster stays at version {version}: {releases}, which does not support version "
+        f"{newest}; install the new release there, {RETRY_HINT}"
     )

@@ -1,10 +1,13 @@
-"""Connection-level requests `[id, name, *arguments]`, id < 0, which are about this replica, not the store.
+"""Control requests: `[id, name, *arguments]` with a negative id, outside a session's sequence of commands.
+
+They cover keep-alives, status, stale reads, long polls and the admin API.
 
 Invariants:
-  1. A keep-alive is answered OK only behind a read barrier that was requested after it arrived, and only if
-     the session's expiry was not proposed: the client relies on its locks because of that answer.
-  2. Whatever shows or changes something is judged first. Only a leader refuses for good, behind a barrier.
-  3. No secret that an operator sends gets into a log.
+  1. A keep-alive succeeds only after a read barrier requested after it arrived, and only if the session's
+     expiry has not been proposed. The client relies on that response to keep using its locks.
+  2. Every request that reads or changes data is authorized first. Only the leader denies a request
+     permanently, after a read barrier.
+  3. Secrets in admin requests are never logged.
 """
 
 from __future__ import annotations
@@ -41,17 +44,17 @@ from raftcoord.storage.errors import FatalError
 
 logger = logging.getLogger(__name__)
 
-ADMIN_TASKS_MAX: Final = 16  # requests of operators that are under way
+ADMIN_TASKS_MAX: Final = 16  # concurrent admin requests
 
 _ReadHandler: TypeAlias = Callable[[Connection, int, Any], None]
 
 
 class Control:
-    """Answers connection-level requests.
+    """Handles control requests.
 
     Args:
-        status: returns the map that answers a status request.
-        operators: the requests that take a while.
+        status: builds the response to a status request.
+        admin: the admin requests, which run as background tasks.
     """
 
     def __init__(
@@ -75,7 +78,7 @@ class Control:
         self._connections = connections
         self._barrier = barrier
         self._session_expirer = session_expirer
-        # By request name: the operations that the request may carry, and the method that answers them.
+        # By request name: the operations that the request may carry, and their handler.
         self._reads: Mapping[str, tuple[Operations, _ReadHandler]] = {
             "follow": (machine.follower_operations, subscribers.add),
             "look": (machine.read_operations, reads.stale_read),
@@ -83,12 +86,10 @@ class Control:
         self._status = status
         self._admin = admin
         self._authorizer = authorizer
-        self._tasks: dict[asyncio.Task[Code], None] = {}  # slow requests run in the background
-        self._pending_denials: dict[
-            tuple[Connection, int], None
-        ] = {}  # requests that the leader is about to refuse
+        self._tasks: dict[asyncio.Task[Code], None] = {}  # running admin requests
+        self._pending_denials: dict[tuple[Connection, int], None] = {}  # waiting for a read barrier
         self._is_stopping = False
-        self._requests: dict[str, tuple[Callable[..., None], int]] = {  # with the number of arguments
+        self._requests: dict[str, tuple[Callable[..., None], int]] = {  # handler, argument count
             "keep_alive": (self._handle_keep_alive, 0),
             "status": (self._handle_status, 0),
             "rights": (self._handle_rights, 0),
@@ -101,11 +102,11 @@ class Control:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether nothing that an operator asked for is under way."""
+        """Whether no admin request or denial is pending."""
         return not (self._tasks or self._pending_denials) and self._admin.is_at_rest
 
     async def cancel(self) -> None:
-        """Cancel the requests that run in the background, close what they opened, and take no others."""
+        """Cancel running admin requests, release their resources, and refuse new ones."""
         self._is_stopping = True
         tasks = list(self._tasks)
         for task in tasks:
@@ -114,10 +115,10 @@ class Control:
         await self._admin.stop()
 
     def handle(self, connection: Connection, message: list[Any]) -> None:
-        """Handle a request whose id is not above 0."""
+        """Dispatch a control request. Raises ProtocolViolation if its id is out of range."""
         request_id, name = message[0], message[1]
         if not -SEQUENCE_MAX <= request_id < 0:
-            raise ProtocolViolation("request", "the id of a request is out of range")
+            raise ProtocolViolation("request", "request id is out of range")
         arguments = message[2:]
         row = self._requests.get(name) if type(name) is str else None
         if row is None:
@@ -132,25 +133,29 @@ class Control:
             function(connection, request_id, *arguments)
 
     def _handle_keep_alive(self, connection: Connection, request_id: int) -> None:
-        """Renew the session, after a round of heartbeats. Answers with the addresses of all replicas, or None
-        if the client knows them; SESSION_LOST.
+        """Renew the session after a read barrier. Return the addresses of all replicas, or None if they are
+        unchanged. Fails with SESSION_LOST if the session is expiring.
         """
         if connection.state is not ConnectionState.SESSION:
-            connection.respond(request_id, Code.MALFORMED, "an observer has no session")
+            connection.respond(request_id, Code.MALFORMED, "this request needs a session")
         elif not self._barrier.add(self._finish_keep_alive, connection, request_id):
             connection.respond(request_id, Code.BUSY, TOO_MUCH_WORK)
 
     def _finish_keep_alive(self, connection: Connection, request_id: int) -> None:
-        """Answer a keep-alive; behind a barrier only."""
+        """Respond to a keep-alive. Call only after a read barrier (invariant 1)."""
         if connection.state is not ConnectionState.SESSION:
             return
+        # Without the barrier, a deposed leader could confirm a session that its successor has expired, and
+        # two clients would believe that they hold the same lock.
         if self._session_expirer.find_live(connection.session) is not None:
             connection.respond_first(request_id, Code.OK, self._replica_list_update(connection))
         else:
             connection.respond(request_id, Code.SESSION_LOST, "the session is expiring")
 
     def _replica_list_update(self, connection: Connection) -> list[str] | None:
-        """Return where all replicas are, unless the client knows that: it may outlive those that it knows."""
+        """Return the replicas' addresses if they have changed: a client may outlive every replica it
+        knows.
+        """
         replicas = self._engine.client_addresses()
         if replicas == connection.announced_replicas:
             return None
@@ -158,30 +163,31 @@ class Control:
         return list(replicas)
 
     def _handle_status(self, connection: Connection, request_id: int) -> None:
-        """Describe this replica."""
+        """Return the status of this replica."""
         connection.respond(request_id, Code.OK, self._status())
 
     def _handle_rights(self, connection: Connection, request_id: int) -> None:
-        """Return [reads, writes, admin]: what the token of the asker permits, as this replica knows it."""
+        """Return the caller's permissions as [reads, writes, admin], from this replica's applied state."""
         connection.respond(request_id, Code.OK, self._authorizer.effective_permissions(connection.principal))
 
     def _handle_subscribers(self, connection: Connection, request_id: int) -> None:
-        """Return [[behind, topic, who], …]: how many messages each subscriber here has not asked for yet."""
+        """Return [[lag, topic, client], …]: how many messages each subscriber here has yet to request."""
         subscriber_lags = subscriber_lags_of(
             self._connections, self._machine, self._authorizer, connection.principal
         )
         connection.respond(request_id, Code.OK, subscriber_lags)
 
     def _handle_read(self, name: str, connection: Connection, request_id: int, read: Any) -> None:
-        """Answer a read from the state of this replica. `look` answers with [age in milliseconds, answer],
-        also without a leader; the age is None if it is unknown. `follow` waits for a message of a topic.
+        """Read from this replica's local state. `look` is a stale read: it works without a leader, and
+        returns [age in milliseconds or None if unknown, result]. `follow` is a long poll for a topic's next
+        messages.
         """
         operations, handler = self._reads[name]
         rejection = validate_operation(read, operations)
         if rejection is not None:
             connection.respond(request_id, *rejection)
         elif connection.is_congested:
-            connection.respond(request_id, Code.BUSY, "too many answers wait for the client to read them")
+            connection.respond(request_id, Code.BUSY, "the client has too many unread responses")
         elif self._authorizer.may_be_revoked(connection.principal, self._engine.staleness_s):
             connection.respond(request_id, Code.BUSY, f"this replica {NO_AUTH_STATE}")
         else:
@@ -196,11 +202,11 @@ class Control:
     def _defer_denial(
         self, deny: Callable[[Connection, Any], None], connection: Connection, request: tuple[int, Any]
     ) -> None:
-        """The token permits too little, as far as this replica knows: let the leader say so."""
+        """Deny a request after a read barrier, or redirect it to the leader: the local state may be stale."""
         request_id, _ = request
 
         def on_barrier(connection: Connection, request: Any) -> None:
-            self._pending_denials.pop((connection, request_id), None)  # a client may use a number twice
+            self._pending_denials.pop((connection, request_id), None)  # a client may reuse a request id
             deny(connection, request)
 
         if not self._batcher.is_leading:
@@ -214,7 +220,7 @@ class Control:
         """Do nothing: a term starts with no pending denials."""
 
     def demote(self) -> None:
-        """Nothing runs behind a barrier any more: leave it to the next leader to refuse."""
+        """Redirect requests with pending denials to the next leader, since their barrier will never pass."""
         pending_denials, self._pending_denials = self._pending_denials, {}
         for connection, request_id in pending_denials:
             connection.respond(request_id, Code.NOT_LEADER, self._engine.leader_hint())
@@ -222,7 +228,7 @@ class Control:
     def _deny_read(
         self, handler: _ReadHandler, connection: Connection, request: tuple[int, Operation[Any]]
     ) -> None:
-        """Refuse a read; behind a barrier only."""
+        """Authorize a read again after a read barrier, then deny or serve it."""
         request_id, operation = request
         missing = self._authorizer.missing_permission(connection.principal, operation)
         if missing is not None:
@@ -231,7 +237,7 @@ class Control:
             handler(connection, request_id, operation)
 
     def _deny_admin_request(self, connection: Connection, request: tuple[int, str]) -> None:
-        """Refuse what an operator asks for; behind a barrier only."""
+        """Authorize an admin request again after a read barrier, then deny it or ask for a retry."""
         request_id, name = request
         missing = self._authorizer.missing_admin_permission(
             connection.principal, require_auth=name in self._admin.auth_required
@@ -239,7 +245,9 @@ class Control:
         if missing is not None:
             self._deny(connection, request_id, name, missing)
         else:
-            connection.respond(request_id, Code.BUSY, "the token permits it now: repeat the request")
+            connection.respond(
+                request_id, Code.BUSY, "the token's permissions have just changed: retry the request"
+            )
 
     def _deny(
         self, connection: Connection, request_id: int, request_name: str, missing: MissingPermission
@@ -252,7 +260,7 @@ class Control:
     def _handle_admin_request(
         self, connection: Connection, request_id: int, name: Any, arguments: list[Any]
     ) -> None:
-        """Begin what an operator asks for, and answer when it is done."""
+        """Validate and authorize an admin request, then run it as a task that responds when it is done."""
         request = self._admin.requests.get(name) if type(name) is str else None
         if request is None:
             connection.respond(request_id, Code.UNKNOWN_OPERATION, f"unknown request {short_repr(name)}")
@@ -263,10 +271,12 @@ class Control:
             connection.respond(request_id, Code.MALFORMED, f"{name}: {error}")
             return
         if self._is_stopping:
-            connection.respond(request_id, Code.SHUTTING_DOWN, "this replica is stopping: ask another one")
+            connection.respond(
+                request_id, Code.SHUTTING_DOWN, "this replica is shutting down: try another replica"
+            )
             return
         if len(self._tasks) >= ADMIN_TASKS_MAX or not connection.admit_request(request_id):
-            connection.respond(request_id, Code.BUSY, "too many such requests are running; try again later")
+            connection.respond(request_id, Code.BUSY, "too many admin requests are running; try again later")
             return
         if self._authorizer.missing_admin_permission(
             connection.principal, require_auth=name in self._admin.auth_required
@@ -294,7 +304,7 @@ class Control:
     async def _respond_when_done(
         self, connection: Connection, request_id: int, work: Coroutine[Any, Any, Any]
     ) -> Code:
-        """Answer with what the work returns; return the code of the answer."""
+        """Await an admin request, send its result or error, and return the response code."""
         code, payload = Code.OK, None
         try:
             payload = await work
@@ -312,7 +322,7 @@ class Control:
     async def _with_audit(
         self, connection: Connection, name: str, arguments: list[Any], work: Coroutine[Any, Any, Code]
     ) -> Code:
-        """Put the request, and what became of it, into the audit log."""
+        """Await an admin request, and record it with its outcome in the audit log."""
         outcome = "ended with the connection or the replica"
         try:
             code = await work

@@ -1,10 +1,11 @@
-"""Checks requests on an open connection, and sends them to the log, to `reads.py`, or to `control.py`.
+"""Request dispatch: validates and authorizes requests, and routes them to the log, `reads.py` or
+`control.py`.
 
 Invariants:
-  1. Every command in the log is an operation that clients may request, under the session of its connection.
-     No client can name another session.
+  1. Every client command in the log is an operation that clients may request, under the session of its
+     connection. A client cannot name another session.
   2. A request that is refused here was not applied and leaves no trace in the log.
-  3. Every operation is judged before it is read or logged (`server/auth/authorizer.py`).
+  3. Every operation is authorized before it is executed or proposed (`server/auth/authorizer.py`).
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from raftcoord.server.proposals.batcher import Batcher, OnResult
 
 
 class Requests:
-    """Handles the requests of connections whose hello was accepted."""
+    """Handles requests on connections that have completed the handshake."""
 
     def __init__(
         self,
@@ -65,7 +66,7 @@ class Requests:
         return f"<Requests {self._batcher!r} {self._barrier!r}>"
 
     def handle(self, connection: Connection, message: Any) -> None:
-        """Handle a decoded message of a connection with a session."""
+        """Handle a decoded message from a connection with a session."""
         if type(message) is not ReceivedRequest:
             self._handle_other(connection, message)
             return
@@ -76,7 +77,7 @@ class Requests:
             self._authorizer.is_enabled
             and self._authorizer.missing_permission(connection.principal, message.operation) is not None
         ):
-            if not self._barrier.add(self._deny, connection, message):  # others may know of more grants
+            if not self._barrier.add(self._deny, connection, message):  # the local state may be stale
                 connection.respond(sequence, Code.BUSY, TOO_MUCH_WORK)
         elif message.operation.is_read:
             self._read_after_barrier(connection, message)
@@ -88,7 +89,7 @@ class Requests:
             connection.respond(request.sequence, Code.BUSY, TOO_MUCH_WORK)
 
     def _deny(self, connection: Connection, request: ReceivedRequest[Any]) -> None:
-        """Refuse what the token of the client does not permit; behind a barrier only."""
+        """Authorize a request again after a read barrier, then deny or dispatch it."""
         if connection.state is not ConnectionState.SESSION:
             return
         missing = self._authorizer.missing_permission(connection.principal, request.operation)
@@ -112,7 +113,7 @@ class Requests:
             connection.respond(request.sequence, Code.BUSY, TOO_MUCH_WORK)
 
     def _with_audit(self, connection: Connection, operation: Operation[Any]) -> OnResult:
-        """Return what answers a change, and puts it into the audit log."""
+        """Return a result callback that records the write in the audit log before it responds."""
 
         def respond(sequence: int, code: int, payload: Any) -> None:
             principal, peer, session = connection.principal, connection.peer, connection.session
@@ -122,7 +123,7 @@ class Requests:
         return respond
 
     def _handle_other(self, connection: Connection, message: Any) -> None:
-        """Handle a connection-level request, or answer why a request did not decode."""
+        """Handle a control request, or respond with the reason why a request could not be decoded."""
         if type(message) is UndecodedRequest:
             connection.respond(message.number, *message.rejection)
             return
@@ -131,14 +132,16 @@ class Requests:
             self._control.handle(connection, message)
             return
         if sequence > SEQUENCE_MAX:
-            raise ProtocolViolation("request", "a sequence is over its bound")
+            raise ProtocolViolation("request", "sequence number is out of range")
         rejection = validate_operation(message[2], self._machine.requests) if len(message) == 3 else None
         connection.respond(
-            sequence, *rejection or (Code.MALFORMED, "a request is [sequence, acked, operation]")
+            sequence, *rejection or (Code.MALFORMED, "a request must be [sequence, acked, operation]")
         )
 
     def handle_observer(self, connection: Connection, message: Any) -> None:
-        """Handle a message of a connection without a session: only reads and connection-level requests."""
+        """Handle a message from a connection without a session, which allows only reads and control
+        requests.
+        """
         if type(message) is ReceivedRequest:
             self._reads.follower_read(connection, message)
             return
@@ -147,7 +150,7 @@ class Requests:
             return
         sequence = _sequence_of(message)
         if sequence > 0:
-            connection.respond(sequence, Code.MALFORMED, "an observer has no session")
+            connection.respond(sequence, Code.MALFORMED, "this request needs a session")
         else:
             self._control.handle(connection, message)
 
@@ -158,5 +161,5 @@ def _changes_objects(operation: Operation[Any]) -> bool:
 
 def _sequence_of(message: Any) -> int:
     if type(message) is not list or len(message) < 2 or type(message[0]) is not int:
-        raise ProtocolViolation("request", "a request is an array that starts with its number")
+        raise ProtocolViolation("request", "a request must be an array that starts with its sequence number")
     return message[0]

@@ -1,18 +1,23 @@
-"""The first messages of a connection: proofs, observers, new sessions, and attaching to a session.
+"""The client handshake: authenticates and admits a connection, and opens or resumes its session.
+
+A client's first message is a hello. It asks for a session, an observer connection (no session), or a standby
+connection (authenticated in advance, for use after a failover).
 
 Invariants:
-  1. A session is attached only on a ready leader, and only behind the log (a new session) or a read barrier
-     (an old one): a deposed leader never answers that a session is alive.
-  2. A session has one connection; a new connection replaces the old one.
-  3. A client must know the nonce of a session to attach to it. The id is not enough: ids start again in a new
-     cluster, and a client of the old cluster at the same address would get the session of another client.
-  4. A client that names its cluster is served by that one only.
-  5. A client that asks for a proof gets nothing else before it has given its own (`protocol/authentication.py`).
-  6. That a token is unknown, only the leader says, behind a read barrier: other replicas may lag.
-  7. A session belongs to the token that opened it. Its nonce alone, which is in every backup, opens nothing.
-  8. Whoever needs a token and has none is told so by every replica, before he learns who leads.
-  9. A replica that cannot judge a client yet tells him no names: not what it waits for, only that it does.
- 10. A client may say hello again on a connection that stands by. It is judged anew each time.
+  1. A session is attached only on a ready leader, and only after a log commit (new session) or a read barrier
+     (existing session). So a deposed leader never confirms that a session is alive.
+  2. A session has one connection. A new connection replaces its predecessor.
+  3. A client must know a session's nonce to attach to it. The id is not enough: ids restart in a new cluster,
+     where a client of the old cluster at the same address would get another client's session.
+  4. A client that names a cluster is served only by that cluster.
+  5. A client that starts authentication gets nothing else until it has completed it
+     (`protocol/authentication.py`).
+  6. Only the leader reports a token as unknown, after a read barrier, because other replicas may lag.
+  7. A session belongs to the token that opened it. The nonce alone, which every backup contains, gives no
+     access.
+  8. Every replica refuses a client that lacks a required token before it reveals the leader's address.
+  9. A replica that cannot authenticate a client yet says that it is waiting, but names no replicas.
+  10. A client may send another hello on a standby connection. Each hello is authorized again.
 """
 
 from __future__ import annotations
@@ -54,12 +59,12 @@ from raftcoord.server.proposals.batcher import Batcher
 
 logger = logging.getLogger(__name__)
 
-HELLO_HOLD_S: Final = 0.1  # how long a hello waits for a leader
+HELLO_HOLD_S: Final = 0.1  # how long a hello may wait for an election to finish
 _TTL_MS_SANE_MAX: Final = 2**40
 
 
 class Phase(Enum):
-    """Whether a replica starts, runs or stops."""
+    """The life cycle phase of a replica."""
 
     STARTING = "starting"
     RUNNING = "running"
@@ -67,7 +72,7 @@ class Phase(Enum):
 
 
 class SessionOptions(msgspec.Struct, frozen=True):
-    """The options in a hello of kind "session"."""
+    """The options of a hello of kind "session". `session` is 0 to open a new session."""
 
     session: int
     nonce: bytes
@@ -106,14 +111,14 @@ class HelloHandler:
         self._authenticator = authenticator
         self._authorizer = authorizer
         self._has_warned = False
-        self._held: list[tuple[Connection, Any]] = []  # hellos that wait for the end of an election
+        self._held: list[tuple[Connection, Any]] = []  # hellos waiting for an election to finish
         self._held_timer: asyncio.TimerHandle | None = None
 
     def __repr__(self) -> str:
-        return f"<HelloHandler of {self._server_name!r} {self.phase.value}>"
+        return f"<HelloHandler {self._server_name!r} {self.phase.value}>"
 
     def handle(self, connection: Connection, message: Any) -> None:
-        """Handle the first message of a connection, or the one after a proof."""
+        """Handle a hello: a connection's first message, or the message after the challenge."""
         if type(message) is not list or len(message) < 2 or message[0] != MAGIC:
             self._connections.count_rejection(connection, "hello", "the first message is not a hello")
             refuse(connection, Code.MALFORMED, "the first message is not a hello")
@@ -122,7 +127,7 @@ class HelloHandler:
             refuse(
                 connection,
                 Code.UNSUPPORTED_VERSION,
-                f"this replica speaks protocol version {PROTOCOL_VERSION}: use a client of its release",
+                f"this replica speaks protocol version {PROTOCOL_VERSION}: use a client of the same release",
             )
         elif self.phase is Phase.STOPPING:
             refuse(connection, Code.SHUTTING_DOWN, "this replica is shutting down")
@@ -131,7 +136,7 @@ class HelloHandler:
             refuse(
                 connection,
                 Code.OTHER_CLUSTER,
-                "this replica belongs to another cluster than before: if that is right, restart your program",
+                "a different cluster now runs at this address: if that is intended, restart your application",
             )
         elif len(message) == 4 and message[2] == PROVE and type(message[3]) is dict:
             self._challenge(connection, message[3])
@@ -144,7 +149,11 @@ class HelloHandler:
             and not self._authorizer.lacks_required_token(connection.principal)
             and not (self._is_administrator(connection) or self._connections.has_reserved_slot(connection))
         ):
-            refuse(connection, Code.LIMIT, f"this replica serves {self._limits.connections_max} connections")
+            refuse(
+                connection,
+                Code.LIMIT,
+                f"this replica has reached its limit of {self._limits.connections_max} connections",
+            )
         else:
             self._admit(connection, message)
 
@@ -152,17 +161,17 @@ class HelloHandler:
         return self._authorizer.permissions_of(connection.principal).permits(ADMIN_PERMISSION)
 
     def _has_cluster_mismatch(self, hello: list[Any]) -> bool:
-        """Whether the client knows its cluster, and this is not it."""
+        """Whether the client expects a different cluster id (invariant 4)."""
         options, cluster_id = hello[-1], self._machine.identity
         expected_id = options.get("cluster") if type(options) is dict else None
         return bool(expected_id) and cluster_id is not None and expected_id != cluster_id
 
     def _warn_cluster_mismatch(self) -> None:
-        """Tell the operator once: perhaps all replicas have lost their folders, and have begun anew."""
+        """Warn once: all replicas may have lost their data directories and bootstrapped a new cluster."""
         if not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "client_of_another_cluster text=%r", "clients know another cluster at this address"
+                "client_of_another_cluster text=%r", "clients expect a different cluster at this address"
             )
 
     def _challenge(self, connection: Connection, options: dict[Any, Any]) -> None:
@@ -180,8 +189,8 @@ class HelloHandler:
             self._refuse_temporarily(connection, f"does not know the token {unknown_token!r} yet")
 
     def _refuse_temporarily(self, connection: Connection, reason: str) -> None:
-        """This replica cannot judge the client. Whoever that is, he learns no names: only that none leads."""
-        waits = "" if self._engine.leader_hint() else "waits for a leader, and "
+        """Refuse with BUSY, without naming any replica to the unauthenticated client (invariant 9)."""
+        waits = "" if self._engine.leader_hint() else "is waiting for a leader and "
         refuse(connection, Code.BUSY, f"this replica {waits}{reason}")
 
     def _admit(self, connection: Connection, message: list[Any]) -> None:
@@ -206,12 +215,16 @@ class HelloHandler:
             return
         if kind == "standby" and type(message[3]) is dict:
             if connection.is_over_limit:
-                refuse(connection, Code.LIMIT, "others need the places of connections that stand by")
+                refuse(
+                    connection,
+                    Code.LIMIT,
+                    "this replica has no free connection slots for standby connections",
+                )
                 return
             connection.enter_standby(self.handle)
             self._send_welcome(connection)
             return
-        options = _parse_options(message[3]) if kind == "session" else "the kind is session or observer"
+        options = _parse_options(message[3]) if kind == "session" else "unknown hello kind"
         if isinstance(options, str):
             self._connections.count_rejection(connection, "hello", options)
             refuse(connection, Code.MALFORMED, options)
@@ -220,12 +233,12 @@ class HelloHandler:
                 connection.allow_standby(self.handle)
             self._redirect_or_hold(connection, message)
         elif connection.principal != ANONYMOUS and self._machine.version < OpenTokenSession.since:
-            text = f"tokens need version {OpenTokenSession.since} of the cluster: run `raftcoord upgrade`"
+            text = f"tokens need cluster version {OpenTokenSession.since}: run `raftcoord upgrade`"
             refuse(connection, Code.UPGRADE_NEEDED, text)
-        elif self._machine.identity is None and message[3].get("cluster"):  # it may be another one
-            refuse(connection, Code.BUSY, "this cluster is just beginning")
+        elif self._machine.identity is None and message[3].get("cluster"):  # cannot check invariant 4 yet
+            refuse(connection, Code.BUSY, "this cluster is still bootstrapping")
         elif not (options.session or self._session_expirer.has_room_for(connection.principal)):
-            text = f"the token {connection.principal!r} has too many sessions: end some, or let them expire"
+            text = f"token {connection.principal!r} has too many sessions: close some, or let them expire"
             refuse(connection, Code.LIMIT, text)
         else:
             connection.state = ConnectionState.ATTACHING
@@ -235,7 +248,7 @@ class HelloHandler:
                 refuse(connection, Code.BUSY, TOO_MUCH_WORK)
 
     def _redirect_or_hold(self, connection: Connection, message: Any) -> None:
-        """Name the leader. If there will be one soon, wait for it: else all clients ask again and again."""
+        """Redirect to the leader. During an election, hold the hello briefly to avoid a storm of retries."""
         if not self._engine.expects_leader:
             refuse(connection, Code.NOT_LEADER, self._engine.leader_hint())
             return
@@ -246,12 +259,12 @@ class HelloHandler:
             self._held_timer = asyncio.get_running_loop().call_later(HELLO_HOLD_S, self.release_held)
 
     def retry_held(self) -> None:
-        """Answer those who wait for a leader if there is one; one of the chores."""
+        """Respond to held hellos if the election is over. Called during housekeeping."""
         if self._held and not self._engine.expects_leader:
             self.release_held()
 
     def release_held(self) -> None:
-        """Answer those who wait for a leader, whether there is one or not."""
+        """Admit or redirect all held hellos, whether or not a leader is known."""
         held, self._held = self._held, []
         if self._held_timer is not None:
             self._held_timer.cancel()
@@ -277,30 +290,28 @@ class HelloHandler:
     def _on_session_opened(
         self, connection: Connection, nonce: bytes, sequence: int, code: int, payload: Any
     ) -> None:
-        """The log has an answer to `OpenSession`: an identifier, or that there are too many."""
+        """Handle the result of `OpenSession`: a session id, or a refusal."""
         if code == Code.OK:
-            # If the client has gone, its session expires unless the client reconnects with the nonce.
+            # If the client has disconnected, the session expires unless it reconnects with the nonce.
             self._attach(connection, (payload, nonce))
         elif connection.state is ConnectionState.ATTACHING and code == Code.UNAUTHENTICATED:
-            refuse(connection, Code.UNAUTHENTICATED, "a token is needed, or this one was removed just now")
+            refuse(connection, Code.UNAUTHENTICATED, "a token is required, or this token was just removed")
         elif connection.state is ConnectionState.ATTACHING:
             refuse(connection, Code.LIMIT, str(payload or "the store has too many sessions"))
 
     def _begin_attach(self, connection: Connection, options: SessionOptions) -> bool:
         entry = self._find_owned_session(connection, options.session, options.nonce)
         if entry is not None:
-            entry.renewed_at = (
-                connection.last_received_at
-            )  # the barrier may take long, and its client is there
+            entry.renewed_at = connection.last_received_at  # the client is alive, and the barrier may be slow
         return self._barrier.add(self._attach, connection, (options.session, options.nonce))
 
     def _attach(self, connection: Connection, session_and_nonce: tuple[int, bytes]) -> None:
-        """Accept a client of a live session; behind the log or a barrier only."""
+        """Attach a connection to a live session. Call only after a commit or a read barrier (invariant 1)."""
         if connection.state is not ConnectionState.ATTACHING:
             return
         if self._authorizer.lacks_required_token(
             connection.principal
-        ):  # the log has closed the cluster meanwhile
+        ):  # authentication was enforced in the meantime
             refuse(connection, Code.UNAUTHENTICATED, TOKEN_NEEDED)
             return
         entry = self._find_owned_session(connection, *session_and_nonce)
@@ -312,7 +323,7 @@ class HelloHandler:
         self._send_welcome(connection)
 
     def _find_owned_session(self, connection: Connection, session: int, nonce: bytes) -> SessionEntry | None:
-        """Return the session that a client asks for, if it is alive and its own."""
+        """Return the requested session if it is alive and its nonce and token match; otherwise None."""
         entry = self._session_expirer.find_live(session)
         is_own = entry is not None and entry.nonce == nonce and entry.token == connection.principal
         return entry if is_own else None
@@ -335,29 +346,29 @@ class HelloHandler:
 
 
 def _client_label(connection: Connection, options: Any) -> str:
-    """Return where a client is, and what it calls itself, for the audit log."""
+    """Return the client's name and host, as shown in the audit log."""
     name = options.get("name") if type(options) is dict else None
     host = connection.peer.rpartition(":")[0]
     return f"{name:.{CLIENT_NAME_BYTES_MAX}} at {host}" if type(name) is str and name else host
 
 
 def _handle_early_message(connection: Connection, message: Any) -> None:
-    """Refuse a message that comes before the answer to the hello."""
-    raise ProtocolViolation("early", "a request came before the hello was answered")
+    """Reject a message that arrives before the handshake is complete."""
+    raise ProtocolViolation("early", "a request arrived before the handshake was complete")
 
 
 def _parse_options(options: Any) -> SessionOptions | str:
-    """Return the options, or a text that says what is wrong with them."""
+    """Return the parsed session options, or an error message."""
     if type(options) is not dict:
-        return "the options are not a map"
+        return "the options must be a map"
     session, nonce = options.get("session", 0), options.get("nonce")
     ttl_ms, name = options.get("ttl_ms", 0), options.get("name", "")
     if type(session) is not int or not 0 <= session <= SEQUENCE_MAX:
-        return "session is not a session id"
+        return "session must be a session id"
     if type(nonce) is not bytes or len(nonce) != NONCE_BYTES:
-        return f"nonce is not {NONCE_BYTES} bytes"
+        return f"nonce must be {NONCE_BYTES} bytes"
     if type(ttl_ms) is not int or not 0 <= ttl_ms <= _TTL_MS_SANE_MAX:
-        return "ttl_ms is not a time"
+        return "ttl_ms must be a duration in milliseconds"
     if type(name) is not str or len(name.encode("utf-8", "replace")) > CLIENT_NAME_BYTES_MAX:
-        return f"name is not a text of at most {CLIENT_NAME_BYTES_MAX} bytes"
+        return f"name must be a string of at most {CLIENT_NAME_BYTES_MAX} bytes"
     return SessionOptions(session, nonce, ttl_ms, name)

@@ -1,12 +1,15 @@
-"""Work that must wait for a read barrier: reads, keep-alives, and attaching to a session.
+"""The queue of work that waits for a read barrier: linearizable reads, keep-alives and session attachment.
+
+A read barrier is Raft's ReadIndex protocol (thesis, 6.4): a quorum confirms that the leader is still the
+leader, and the state machine catches up with the commit index.
 
 Invariants:
-  1. Work runs only after a barrier that was requested after the work was added. So a deposed leader that does
-     not know it yet never runs any.
-  2. Within a turn, work runs in the order in which it was added.
-  3. Reads with large answers are spread over several turns, and each token has one in each. Other work does
-     not wait for them: clients must learn in time that their sessions live.
-  4. A token never has more work here than it leaves free for others.
+  1. Work runs only after a barrier that was requested after the work was added. So a leader that has been
+     deposed without knowing it never runs any.
+  2. Within a turn, work runs in FIFO order.
+  3. Reads with large responses are spread over several turns, with at least one read per token in each. Other
+     work does not wait for them, because keep-alives must be answered in time.
+  4. A token never holds more slots in the queue than it leaves free.
 """
 
 from __future__ import annotations
@@ -19,19 +22,19 @@ from raftcoord.protocol.tokens import ANONYMOUS
 from raftcoord.server.net.connection import Connection
 
 READS_PENDING_MAX: Final = 200_000
-OTHERS_PENDING_MAX: Final = 400_000  # reads included: they leave room for keep-alives
+OTHERS_PENDING_MAX: Final = 400_000  # includes reads, whose lower limit leaves room for keep-alives
 
-Work: TypeAlias = tuple[Callable[[Connection, Any], None], Connection, Any, bool]  # whether it is a read
+Work: TypeAlias = tuple[Callable[[Connection, Any], None], Connection, Any, bool]  # the bool is `is_read`
 
 
 class ReadBarrier:
-    """Collects the work that arrives between two turns, so that one barrier serves all of it.
+    """Batches the work that arrives between two turns, so that one barrier covers all of it.
 
     Args:
-        wake: sees to a turn, in which the collected work gets a barrier.
+        wake: requests a turn, which starts a barrier for the queued work.
 
     Attributes:
-        collected: work without a barrier so far.
+        queued: work for which no barrier has been requested yet.
     """
 
     __slots__ = ("_pending", "_pending_by_token", "_wake", "queued")
@@ -39,7 +42,7 @@ class ReadBarrier:
     def __init__(self, wake: Callable[[], None]) -> None:
         self._wake = wake
         self._pending = 0
-        self._pending_by_token: Counter[str] = Counter()  # of `_pending`
+        self._pending_by_token: Counter[str] = Counter()  # each token's share of `_pending`
         self.queued: list[Work] = []
 
     def __repr__(self) -> str:
@@ -47,7 +50,7 @@ class ReadBarrier:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether no work waits, and none is counted."""
+        """Whether no work is queued or waiting for a barrier."""
         return not (self._pending or self.queued)
 
     def add(
@@ -58,7 +61,7 @@ class ReadBarrier:
         *,
         is_read: bool = False,
     ) -> bool:
-        """Run `function(connection, argument)` behind the next barrier; False if too much work waits."""
+        """Run `function(connection, argument)` after the next barrier. Return False if the queue is full."""
         free = (READS_PENDING_MAX if is_read else OTHERS_PENDING_MAX) - self._pending
         if free <= 0:
             return False
@@ -66,19 +69,21 @@ class ReadBarrier:
             if self._pending_by_token[connection.principal] >= free:
                 return False
             self._pending_by_token[connection.principal] += 1
-        if not self.queued:  # else that turn is to come
+        if not self.queued:  # otherwise a turn was already requested
             self._wake()
         self.queued.append((function, connection, argument, is_read))
         self._pending += 1
         return True
 
     def take(self) -> list[Work]:
-        """Return the collected work; pass it to `run` once a barrier that is requested now was passed."""
+        """Remove and return the queued work. Request a barrier for it now, and call `run` once that
+        passes.
+        """
         queued, self.queued = self.queued, []
         return queued
 
     def run(self, items: list[Work]) -> None:
-        """Run work whose barrier was passed. Reads for which the turn has no room wait for the next one."""
+        """Run work whose barrier has passed. Reads beyond this turn's response budget are queued again."""
         deferred: list[Work] = []
         is_full, served = False, {ANONYMOUS}
         for work in items:
@@ -96,7 +101,7 @@ class ReadBarrier:
             self.queued = deferred + self.queued
 
     def abort(self, items: list[Work], fallback: Callable[[Connection, Any], None]) -> None:
-        """No barrier can be passed for this work: call another function with its arguments."""
+        """Call `fallback` instead of each item's function, because its barrier failed."""
         for _, connection, argument, _ in items:
             self._decrement_pending(connection.principal)
             fallback(connection, argument)
@@ -110,7 +115,7 @@ class ReadBarrier:
         """Do nothing: a term starts with no pending work."""
 
     def demote(self) -> None:
-        """Forget everything: this replica is not the leader any more."""
+        """Drop all pending work, since its barriers will never pass."""
         self._pending = 0
         self._pending_by_token.clear()
         self.queued = []

@@ -1,28 +1,30 @@
-"""All reads of clients: which replica answers one, when, and from how new a state.
+"""Client reads: linearizable reads on the leader and on followers, stale reads, and long polls.
 
-    request             who answers   when                                the state is
-    of a session        the leader    behind a barrier                    linearizable    `Reads.leader_read`
-    without a session   a follower    once it has applied what it must    linearizable    `Reads.follower_read`
-    look (for people)   any replica   at once, also without a leader      of a told age   `Reads.stale_read`
-    follow              any replica   with news, or after a time          final           `Subscribers.add`
+  - Leader read (`Reads.leader_read`): linearizable. Served on a session's connection after a read barrier.
+  - Follower read (`Reads.follower_read`): linearizable. Served on a connection without a session, once the
+    follower has applied the leader's read index. The request's `acked` field carries the session id.
+  - Stale read (`Reads.stale_read`, "look" on the wire): served immediately by any replica, even without a
+    leader, together with the age of the state. Meant for inspection.
+  - Long poll (`Subscribers.add`, "follow" on the wire): served by any replica when there are new messages, or
+    after a timeout.
 
-`raft/read_index.py` decides when a state is new enough; meanwhile reads wait in `read_barrier.py`. A request
-at a follower has the form of every other one, and names in place of `acked` the session for which it reads.
+`raft/read_index.py` decides when the state is fresh enough. Until then, reads wait in `read_barrier.py`.
 
-A topic only grows, and applied messages are final. A subscriber sends its offset, and so gets the right
-messages from every replica. From a replica that lags, they only come later. Nothing in the log says how far a
-subscriber has read: its connection notes the offsets that it asks for.
+Topics are append-only and applied messages are final. A subscriber sends its offset, so every replica returns
+the same messages; a lagging replica only returns them later. Subscriber positions are not in the log: each
+connection records the offsets that it requests.
 
 Invariants:
-  1. A linearizable read is answered from a state that has every write which was acknowledged before it came.
-  2. What a follower cannot or may not answer, it leaves to the leader at once. It refuses nothing for good.
-  3. A follower answers a read only for a session that lives in this cluster, and was opened with the same
+  1. A linearizable read sees every write that was acknowledged before the read arrived.
+  2. A follower immediately refers to the leader any read that it cannot or may not serve. It never refuses a
+     read permanently.
+  3. A follower serves a read only for a session that is alive in this cluster and was opened with the same
      token. A copy of the cluster does not know that session.
-  4. Subscribers are sent only messages that are committed and applied here.
-  5. A subscriber is answered within `LONG_POLL_S`. If this replica has lost its leader, or is behind the
-     subscriber all that time, the answer is NOT_LEADER: the subscriber then tries another replica.
-  6. The number of waiting subscribers is bounded, for each connection and for all. They end with their
-     connection. A token does not get more of them than it leaves free for others.
+  4. Subscribers receive only messages that are committed and applied on this replica.
+  5. A long poll is answered within `LONG_POLL_S`. If this replica has lost contact with the leader, or stays
+     behind the subscriber for that long, the response is NOT_LEADER and the subscriber tries another replica.
+  6. Long polls are bounded per connection and in total, and end with their connection. A token never holds
+     more of them than it leaves free.
 """
 
 from __future__ import annotations
@@ -54,27 +56,27 @@ from raftcoord.server.net.connection import TOO_MANY_REQUESTS, TOO_MUCH_WORK, Co
 
 LEADER_CLOCK_READS: Final = frozenset(
     {Find, Items, List, TimeOfDay, Until}
-)  # their answers need the leader's clock
-WAITS_MAX: Final = 10_000  # of one connection
+)  # results depend on the leader's clock
+WAITS_MAX: Final = 10_000  # long polls per connection
 WAITS_IN_ALL_MAX: Final = 200_000
-TOPICS_MAX: Final = 100  # that are noted of one connection
-CONNECTIONS_MAX: Final = 10_000  # that are looked at
-READERS_MAX: Final = 1000  # in one answer
+TOPICS_MAX: Final = 100  # offsets recorded per connection
+CONNECTIONS_MAX: Final = 10_000  # connections scanned for subscriber lag
+READERS_MAX: Final = 1000  # subscribers per response
 
 _EMPTY: Final[Result] = (int(Code.EMPTY), None)
 _NOT_LEADER: Final[Result] = (int(Code.NOT_LEADER), None)
 _TOO_MANY_SUBSCRIBERS: Final[Result] = (
     int(Code.BUSY),
-    "this replica has too many subscribers; try another one",
+    "this replica has too many subscribers; try another replica",
 )
-_CONGESTED: Final[Result] = (int(Code.BUSY), "too many answers wait for the client to read them")
+_CONGESTED: Final[Result] = (int(Code.BUSY), "the client has too many unread responses")
 
 
 class Reads:
-    """Reads that are answered once.
+    """Serves leader reads, follower reads and stale reads.
 
     Attributes:
-        waiting: those that wait until this follower may answer them.
+        follower_barrier: follower reads that wait for this replica to reach the leader's read index.
     """
 
     def __init__(self, engine: Engine, machine: Machine, authorizer: Authorizer, metrics: Metrics) -> None:
@@ -91,18 +93,18 @@ class Reads:
         connection: Connection,
         request: ReceivedRequest[Any],
     ) -> None:
-        """Answer a read of a session; behind a barrier only. If it waits for a change, it goes to `log`."""
+        """Serve a session's read after a read barrier. A read that must wait for a change is proposed."""
         if connection.state is not ConnectionState.SESSION:
             return
         if self._authorizer.is_enabled and self._authorizer.has_lost_permission(
             connection.principal, request.operation
         ):
-            return  # the client is told that its session has ended
+            return  # the client is about to be told that its session has ended
         if not self._try_respond(connection, request):
             propose(connection, request)
 
     def _try_respond(self, connection: Connection, request: ReceivedRequest[Any]) -> bool:
-        """Answer a read from the state, which is new enough for it. Return False if it has no answer yet."""
+        """Respond from the local state, which must be fresh enough. Return False if the read must wait."""
         operation = request.operation
         if connection.is_congested:
             connection.respond(request.sequence, *_CONGESTED)
@@ -118,19 +120,19 @@ class Reads:
         return True
 
     def follower_read(self, connection: Connection, request: ReceivedRequest[Any]) -> None:
-        """Answer a request of a connection without a session, now or later."""
+        """Queue a read from a connection without a session for a follower read barrier, or refuse it."""
         sequence = request.sequence
         if not request.operation.is_read or type(request.acked) is not int:
-            connection.respond(sequence, Code.MALFORMED, "an observer has no session")
+            connection.respond(sequence, Code.MALFORMED, "this request needs a session")
         elif type(request.operation) not in self._follower_operations:
-            connection.respond(sequence, Code.UNKNOWN_OPERATION, "only the leader answers this")
+            connection.respond(sequence, Code.UNKNOWN_OPERATION, "only the leader serves this operation")
         elif not connection.admit_request(sequence):
             connection.send((sequence, Code.BUSY, TOO_MANY_REQUESTS))
         elif not self.follower_barrier.add(self._finish_follower_read, connection, request, is_read=True):
             connection.respond(sequence, Code.BUSY, TOO_MUCH_WORK)
 
     def serve(self, events: TurnEvents) -> None:
-        """Answer the reads at this follower that have ended, and begin others."""
+        """Finish the follower reads whose barrier has passed or failed, and start one for queued reads."""
         for items, is_confirmed in events.follower_reads:
             if is_confirmed:
                 self.follower_barrier.run(items)
@@ -147,16 +149,18 @@ class Reads:
     def _finish_follower_read(self, connection: Connection, request: ReceivedRequest[Any]) -> None:
         if connection.closed:
             return
-        assert isinstance(request.acked, int)  # `follower_read` has checked it
+        assert isinstance(request.acked, int)  # checked by `follower_read`
         if self._machine.token_of(request.acked) != connection.principal:
             self._redirect_to_leader(connection, request)
         elif self._authorizer.missing_permission(connection.principal, request.operation) is not None:
-            connection.respond(request.sequence, Code.DENIED, "as far as this replica knows: ask the leader")
+            connection.respond(
+                request.sequence, Code.DENIED, "denied by this follower, which may lag: ask the leader"
+            )
         elif not self._try_respond(connection, request):
-            connection.respond(request.sequence, Code.WAITING, None)  # only the leader can log that
+            connection.respond(request.sequence, Code.WAITING, None)  # only the leader can register a wait
 
     def stale_read(self, connection: Connection, request_id: int, operation: Any) -> None:
-        """Answer a checked request with [age in milliseconds, or None if that is unknown; its answer]."""
+        """Serve a stale read: respond with [age in milliseconds or None if unknown, result]."""
         code, payload = self._machine.query(operation) or _EMPTY
         self._metrics.operations[type(operation), code] += 1
         if code == Code.OK:
@@ -166,7 +170,7 @@ class Reads:
 
 
 class _Wait(msgspec.Struct, eq=False):
-    """A request that waits for a message. `until` is in seconds of the event loop."""
+    """A pending long poll. `deadline` is in event loop time."""
 
     connection: Connection
     request_id: int
@@ -175,10 +179,10 @@ class _Wait(msgspec.Struct, eq=False):
 
 
 class Subscribers:
-    """The waiting requests of one replica.
+    """The long polls that are pending on this replica.
 
     Args:
-        in_touch: returns whether this replica leads, or hears its leader.
+        has_leader_contact: returns whether this replica is the leader or has recently heard from it.
     """
 
     __slots__ = (
@@ -203,12 +207,12 @@ class Subscribers:
         self._machine = machine
         self._has_leader_contact = has_leader_contact
         self._metrics = metrics
-        # In the order in which they time out: all wait for the same time.
+        # All long polls have the same timeout, so insertion order is deadline order.
         self._waits: OrderedDict[_Wait, None] = OrderedDict()
         self._by_name: dict[bytes, dict[_Wait, None]] = {}
         self._by_connection: dict[Connection, dict[int, _Wait]] = {}
-        self._waits_by_token: Counter[str] = Counter()  # how many of `_waits`
-        self._watch_count = 0  # requests for changes in folders
+        self._waits_by_token: Counter[str] = Counter()  # each token's share of `_waits`
+        self._watch_count = 0  # long polls that watch a key prefix
         self._timer: asyncio.TimerHandle | None = None
 
     def __repr__(self) -> str:
@@ -216,11 +220,11 @@ class Subscribers:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether no request waits."""
+        """Whether no long poll is pending."""
         return not (self._waits or self._by_name or self._by_connection)
 
     def add(self, connection: Connection, request_id: int, operation: Any) -> None:
-        """Answer a checked request, now or when there is a message."""
+        """Respond to a validated long poll now, or hold it until there is a message."""
         if isinstance(operation, Read):
             _record_offset(connection, operation)
         waits = self._by_connection.get(connection, {})
@@ -228,7 +232,7 @@ class Subscribers:
         if result is BEHIND:
             result = None  # this replica may catch up
         if request_id in waits:
-            result = int(Code.MALFORMED), "a request with this id waits already"
+            result = int(Code.MALFORMED), "a request with this id is already pending"
         elif result is None and not (len(waits) < WAITS_MAX and self._has_room_for(connection.principal)):
             result = _TOO_MANY_SUBSCRIBERS
         if result is not None:
@@ -250,23 +254,23 @@ class Subscribers:
         return free > (self._waits_by_token[principal] if principal else 0)
 
     def remove_connection(self, connection: Connection) -> None:
-        """A connection has ended: forget its requests."""
+        """Drop the long polls of a closed connection."""
         for wait in list(self._by_connection.get(connection, {}).values()):
             self._remove(wait)
 
     def on_restored(self) -> None:
-        """The whole state was replaced: any topic may have new messages, or may be deleted."""
+        """Evaluate all long polls again after a snapshot was installed, since anything may have changed."""
         self.on_changed(list(self._by_name))
 
     def on_changed(self, names: Iterable[bytes]) -> None:
-        """Answer requests: these topics have new messages, or were deleted, or these variables changed."""
+        """Respond to long polls on these topics and variables, which have changed or were deleted."""
         if not self._waits:
             return
         names = dict.fromkeys(names)
         if self._watch_count:
             names = dict.fromkeys([*names, *(prefix for name in names for prefix in prefix_keys_of(name))])
         for name in names:
-            results: dict[Any, Result | None] = {}  # most requests are equal
+            results: dict[Any, Result | None] = {}  # most long polls are identical, so query once
             for wait in list(self._by_name.get(name, ())):
                 operation = wait.operation
                 query_key = type(operation), astuple(operation)
@@ -279,7 +283,7 @@ class Subscribers:
                     self._respond(wait.connection, wait.request_id, operation, result)
 
     def clear(self) -> None:
-        """Forget everything: the connections are being closed."""
+        """Drop all long polls without responding. Called at shutdown."""
         for waits in (self._waits, self._by_name, self._by_connection, self._waits_by_token):
             waits.clear()
         self._watch_count = 0
@@ -288,7 +292,7 @@ class Subscribers:
             self._timer = None
 
     def _expire_waits(self) -> None:
-        """Answer requests that have timed out."""
+        """Respond to long polls that have timed out."""
         loop, has_leader_contact = asyncio.get_running_loop(), self._has_leader_contact()
         self._timer = None
         while self._waits:
@@ -318,7 +322,7 @@ class Subscribers:
 
 
 def _name_of(operation: Any) -> bytes:
-    """Return the name of the topic, or the key of the folder, that a request is about."""
+    """Return the index key of a long poll: its topic name, or the key of its prefix."""
     if isinstance(operation, Changes):
         return prefix_key(operation.namespace, operation.prefix)
     name: bytes = operation.name
@@ -333,10 +337,10 @@ def _drop(table: dict[Any, dict[Any, Any]], key: object, item: object) -> None:
 
 
 class SubscriberLag(NamedTuple):
-    """A subscriber of a topic.
+    """How far a subscriber is behind its topic.
 
     Attributes:
-        behind: how many messages it had not asked for yet, at most.
+        lag: an upper bound on the number of messages that it has yet to request.
     """
 
     lag: int
@@ -345,7 +349,7 @@ class SubscriberLag(NamedTuple):
 
 
 def _record_offset(connection: Connection, operation: Read) -> None:
-    """A subscriber asks for messages, and so has those before them."""
+    """Record the requested offset, which implies that the subscriber has all earlier messages."""
     offsets = connection.offsets
     if operation.name in offsets or len(offsets) < TOPICS_MAX:
         offsets[operation.name] = operation.offset
@@ -354,8 +358,8 @@ def _record_offset(connection: Connection, operation: Read) -> None:
 def subscriber_lags_of(
     connections: Iterable[Connection], machine: Machine, authorizer: Authorizer, principal: str
 ) -> list[SubscriberLag]:
-    """Return the subscribers of the topics that somebody may read, those that are most behind first."""
-    topics: dict[bytes, tuple[int, int] | None] = {}  # next offset, and messages
+    """Return the subscribers of the topics that `principal` may read, largest lag first."""
+    topics: dict[bytes, tuple[int, int] | None] = {}  # next offset, retained messages
     rights = authorizer.effective_permissions(principal)
     lags = []
     for connection in islice(connections, CONNECTIONS_MAX):

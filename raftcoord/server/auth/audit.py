@@ -1,13 +1,15 @@
-"""The audit log: who was refused what, and who has changed tokens, members or the cluster.
+"""The audit log: records denied requests, and changes to tokens, membership and the cluster.
 
-Each entry is a dict of plain values, and `raftcoord serve` writes them as JSON lines. It has the names of
-objects, but no value, and no secret.
+Each entry is a dict of plain values, which `raftcoord serve` writes as a JSON line. Entries contain object
+names, but never values or secrets.
 
 Invariants:
-  1. Every request of an operator that changes something has an entry, and every refusal counts in one.
-  2. Refusals of one host for one reason make one entry in `AGGREGATION_WINDOW_S`, which says how many there were. Beyond
-     `AGGREGATES_MAX` of these in that time, the rest have one entry in common. So nobody fills the file.
-  3. What is noted for `raftcoord auth` is bounded: beyond `PERMISSIVE_DENIALS_MAX`, only the entry is written.
+  1. Every admin request that changes something has an entry, and every denial is counted in one.
+  2. Denials for the same host and reason are aggregated into one entry with a count per
+     `AGGREGATION_WINDOW_S`. Beyond `AGGREGATES_MAX` such groups, the rest share one entry. So a client cannot
+     flood the file.
+  3. The table that `raftcoord auth` shows is bounded: beyond `PERMISSIVE_DENIALS_MAX`, only the audit entry
+     is written.
 """
 
 from __future__ import annotations
@@ -25,17 +27,17 @@ from raftcoord.runtime.load_shedding import from_busiest_host
 
 audit_logger = logging.getLogger("raftcoord.audit")
 
-ADMIN_EVENT: Final = "operator"  # the event of what administrators do
+ADMIN_EVENT: Final = "operator"  # event name of admin requests
 PERMISSIVE_DENIALS_MAX: Final = 1000
 RECENT_DENIALS_MAX: Final = 50
 AGGREGATION_WINDOW_S: Final = 60.0
 AGGREGATES_MAX: Final = 50
-ARGUMENTS_LENGTH_MAX: Final = 4000  # of a request in its entry, as text
-OTHERS: Final = "others"  # in place of their addresses
+ARGUMENTS_LENGTH_MAX: Final = 4000  # characters of a request's arguments in its entry
+OTHERS: Final = "others"  # replaces the address in the overflow entry
 
 
 class _Aggregate(msgspec.Struct):
-    """Refusals of one host for one reason: the last one, and how many have no entry yet."""
+    """Denials for one host and reason: the latest entry, and how many have not been written yet."""
 
     written_at: float
     entry: dict[str, Any]
@@ -43,7 +45,7 @@ class _Aggregate(msgspec.Struct):
 
 
 class _Denial(msgspec.Struct):
-    """The last one of its kind, by the time of the event loop, and how many there were."""
+    """A repeated denial: its latest event loop time and host, and its count."""
 
     at: float
     host: str
@@ -51,16 +53,17 @@ class _Denial(msgspec.Struct):
 
 
 class Audit:
-    """Writes the entries of one replica.
+    """Writes a replica's audit entries, and keeps recent denials in memory.
 
     Args:
-        all_writes: also note every change of an object.
+        all_writes: also record every write to an object.
 
     Attributes:
-        notes: who would be refused what if the cluster was closed, and how often: [who, what is missing].
-        refusals: the last ones, by [token, or else who it was, what, what is missing]. If there are too many,
-            the host with most of them loses the oldest one.
-        refusals_total: how many there were.
+        permissive_denials: counts of what enforced authentication would deny, by (client, missing
+            permission).
+        recent_denials: the latest denials, by (token, peer if there is no token, request, missing
+            permission). When it is full, the oldest denial of the host with the most denials is evicted.
+        denials_total: the number of denials since startup.
     """
 
     def __init__(self, *, all_writes: bool = False) -> None:
@@ -68,14 +71,14 @@ class Audit:
         self.permissive_denials: dict[tuple[str, str], int] = {}
         self.recent_denials: OrderedDict[tuple[str, str, str, str], _Denial] = OrderedDict()
         self.denials_total = 0
-        self._aggregates: dict[tuple[str, ...], _Aggregate] = {}  # in the order in which they were written
+        self._aggregates: dict[tuple[str, ...], _Aggregate] = {}  # ordered by time of last write
         self._timer: asyncio.TimerHandle | None = None
 
     def __repr__(self) -> str:
-        return f"<Audit all_writes={self.all_writes} notes={len(self.permissive_denials)}>"
+        return f"<Audit all_writes={self.all_writes} permissive_denials={len(self.permissive_denials)}>"
 
     def record_denial(self, principal: str, peer: str, what: str, missing: str) -> None:
-        """A client was refused."""
+        """Record that the request `what` was denied for lack of `missing`."""
         self.denials_total += 1
         host, now = _host_of(peer), asyncio.get_running_loop().time()
         denial_key = principal, "" if principal else peer, what, missing
@@ -87,7 +90,7 @@ class Audit:
         self._aggregate(("refused", host, what, missing), principal, peer, what=what, missing=missing)
 
     def record_permissive_denial(self, principal: str, client: str, missing: str) -> None:
-        """A client would be refused if the cluster was closed."""
+        """Record that permissive mode allowed something that enforced authentication would deny."""
         denial_key = f"token {principal!r}" if principal else client, missing
         if denial_key not in self.permissive_denials:
             self._aggregate(("would_refuse", _host_of(client), missing), principal, client, missing=missing)
@@ -96,7 +99,7 @@ class Audit:
         self.permissive_denials[denial_key] = self.permissive_denials.get(denial_key, 0) + 1
 
     def _aggregate(self, key: tuple[str, ...], principal: str, peer: str, **fields: str) -> None:
-        """Write an entry for a refusal at once if it is the first one of its kind, else with the others."""
+        """Write the first denial of its group immediately, and count later ones for the next flush."""
         event = key[0]
         if key not in self._aggregates and len(self._aggregates) >= AGGREGATES_MAX:
             key, principal, peer, fields = (event, OTHERS), "", OTHERS, dict.fromkeys(fields, "")
@@ -112,7 +115,7 @@ class Audit:
             aggregate.entry, aggregate.count = entry, aggregate.count + 1
 
     def _flush_aggregates(self) -> None:
-        """Write an entry for each kind whose last one is old enough, and forget those without any since."""
+        """Write one entry for each group whose window has ended, and drop groups with no new denials."""
         loop, self._timer = asyncio.get_running_loop(), None
         now = loop.time()
         for key, aggregate in list(self._aggregates.items()):
@@ -129,7 +132,7 @@ class Audit:
             self._timer = loop.call_later(AGGREGATION_WINDOW_S, self._flush_aggregates)
 
     def close(self) -> None:
-        """Write what was counted, and count no more."""
+        """Write all pending counts and cancel the flush timer."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -141,7 +144,7 @@ class Audit:
     def record_admin_request(
         self, principal: str, peer: str, request: str, arguments: list[Any], outcome: str
     ) -> None:
-        """A request of an operator has ended."""
+        """Record a finished admin request and its outcome."""
         redacted = redact_arguments(arguments)
         if (length := len(repr(redacted))) > ARGUMENTS_LENGTH_MAX:
             redacted = [f"<{length} characters>"]
@@ -159,7 +162,7 @@ class Audit:
     def record_write(
         self, principal: str, peer: str, session: int, operation: Operation[Any], code: int
     ) -> None:
-        """A client has changed an object, or tried to."""
+        """Record a client's write and its result code."""
         names = [needed.pattern for needed in required_permissions(operation) if needed.needs is Needs.WRITE]
         kind = name_of(type(operation))
         entry = {"event": "write", "token": principal, "peer": peer, "session": session}
@@ -172,13 +175,13 @@ def _write(entry: dict[str, Any]) -> None:
 
 
 def _host_of(peer: str) -> str:
-    """Return the address in "name at host", "host:port" or "host"."""
+    """Extract the host from "name at host", "host:port" or "host"."""
     host = peer.rpartition(" at ")[2]
     return host if host.endswith("]") or ":" not in host else host.rpartition(":")[0]
 
 
 def redact_arguments(arguments: list[Any]) -> list[Any]:
-    """Return what an operator has sent, without secrets: all of these are bytes."""
+    """Replace every bytes argument with its length. Secrets are always sent as bytes."""
     return [
         f"<{len(each)} bytes>"
         if type(each) is bytes

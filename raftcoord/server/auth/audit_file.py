@@ -1,8 +1,8 @@
-"""The files of the audit log: JSON lines in the data folder, of which the oldest are dropped.
+"""Audit log files: rotated JSON lines in the data directory.
 
 Invariants:
-  1. If they cannot be written, for instance because the disk is full, the replica goes on.
-  2. What administrators do is in a file of its own, too: nobody else can push it out of that.
+  1. A failed write, for example on a full disk, does not stop the replica.
+  2. Admin requests also go to a separate file, so that other clients cannot rotate them away.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ OLD_FILES_MAX: Final = 4
 
 class _Handler(RotatingFileHandler):
     def _open(self) -> TextIOWrapper:
-        make_file(self.baseFilename)  # as root, for the owner of the folder
+        make_file(self.baseFilename)  # when running as root, give it to the owner of the directory
         return super()._open()
 
 
@@ -43,7 +43,7 @@ def _is_admin_event(record: logging.LogRecord) -> bool:
 
 
 def configure_audit_log(data_dir: str) -> None:
-    """Write the entries of this process to files in the data folder, and no more to its log."""
+    """Send this process's audit entries to files in the data directory instead of the main log."""
     handlers = []
     for name, bytes_max in ((FILE_NAME, FILE_BYTES_MAX), (ADMIN_FILE_NAME, ADMIN_FILE_BYTES_MAX)):
         handler = _Handler(
@@ -51,7 +51,7 @@ def configure_audit_log(data_dir: str) -> None:
             maxBytes=bytes_max,
             backupCount=OLD_FILES_MAX,
             encoding="utf-8",
-            delay=True,  # the folder may not exist yet
+            delay=True,  # the directory may not exist yet
         )
         handler.setFormatter(_Formatter())
         handlers.append(handler)

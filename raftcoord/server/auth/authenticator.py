@@ -51,12 +51,12 @@ class Authenticator:
         """
         name, nonce = options.get("token"), options.get("nonce")
         if type(name) is not str or not is_principal(name) or connection.auth_exchange is not None:
-            raise ProtocolViolation("proof", "the question for a proof is malformed")
+            raise ProtocolViolation("proof", "malformed authentication challenge")
         if type(nonce) is not bytes or len(nonce) != NONCE_BYTES:
-            raise ProtocolViolation("proof", f"the nonce is not {NONCE_BYTES} bytes")
+            raise ProtocolViolation("proof", f"nonce must be {NONCE_BYTES} bytes")
         certificate = connection.certificate
         if not certificate:
-            refuse(connection, Code.UNAUTHENTICATED, "a token is proved over TLS only")
+            refuse(connection, Code.UNAUTHENTICATED, "token authentication requires TLS")
             return None
         keys = (self._secrets if name == SECRET_PRINCIPAL else self._keyring.keys_of(name))[:KEYS_MAX]
         if keys:
@@ -66,12 +66,16 @@ class Authenticator:
             connection.send_at_once((MAGIC, PROTOCOL_VERSION, int(Code.OK), response))
             return None
         if name == SECRET_PRINCIPAL:
-            refuse(connection, Code.UNAUTHENTICATED, f"no `secret` of {SECRET_BYTES_MIN} bytes is set here")
+            refuse(
+                connection,
+                Code.UNAUTHENTICATED,
+                f"this replica has no `secret` of at least {SECRET_BYTES_MIN} bytes",
+            )
             return None
         return name
 
     def authenticate(self, connection: Connection, options: Any) -> bool:
-        """Check the response in a hello's options, and set `connection.bearer`. Return False if it is wrong.
+        """Verify the response in a hello and set `connection.principal`. Return False if it is invalid.
 
         A client that was not challenged passes, and stays unauthenticated.
         """
@@ -86,7 +90,7 @@ class Authenticator:
     def refuse_wrong_proof(self, connection: Connection, name: str) -> None:
         """Audit and refuse a client that failed to authenticate with the token `name`."""
         self._audit.record_denial(name, connection.peer, "connect", "the secret of this token")
-        refuse(connection, Code.UNAUTHENTICATED, "the proof is wrong: this client does not know the token")
+        refuse(connection, Code.UNAUTHENTICATED, "authentication failed: the token's secret is wrong")
 
     def refuse_unknown_token(self, connection: Connection, name: str) -> None:
         """Audit and refuse a client whose token does not exist.

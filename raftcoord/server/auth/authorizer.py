@@ -1,15 +1,21 @@
-"""Decides what the bearer of each token may do on this replica.
+"""Authorization: checks connections and requests against token permissions.
+
+Authentication is enforced ("closed"), disabled ("open") or permissive ("observed"). Permissive mode allows
+everything, and audits what enforcement would deny.
 
 Invariants:
-  1. Only a leader refuses for good, behind a read barrier. Others may lag: they send the client elsewhere.
-  2. What is permitted here is logged later. If the right is taken away meanwhile, the log ends the session
-     before that, and the operation is not applied.
-  3. The same holds for reads, which see the state after that: they are judged again before they are answered.
-  4. Tokens themselves are only changed by who has proved that he may, also while everybody else is let in.
-  5. A cluster that a program runs belongs to its user: while nobody needs a token, only that user, and root,
-     get in. `raftcoord auth observe` lets others in, too.
-  6. A replica that has heard no leader since its start goes by the tokens of its last snapshot. Some may have
-     been removed since then: so it shows what is stored only to who proves the `secret`.
+  1. Only the leader denies a request permanently, after a read barrier. Other replicas may lag, so they
+     redirect the client.
+  2. A write is authorized before it is proposed. If the permission is revoked in between, the log ends the
+     session first, and the write is not applied.
+  3. Likewise, a read would see the state after such a revocation, so it is authorized again before it is
+     served.
+  4. Only an authenticated administrator can change tokens, even while authentication is not enforced.
+  5. An embedded cluster belongs to the OS user who runs it: while authentication is disabled, only that user
+     and root are admitted. `raftcoord auth observe` admits other users too.
+  6. A replica that has not heard from a leader since it started knows only the tokens in its last snapshot,
+     which may have been removed since. It shows stored data only to clients that authenticate with the
+     `secret`.
 """
 
 from __future__ import annotations
@@ -30,59 +36,61 @@ from raftcoord.server.config.settings import ServerConfig
 from raftcoord.server.net.connection import Connection
 
 ADMIN_PERMISSION: Final = MissingPermission(Needs.ADMIN)
-TOKEN_NEEDED: Final = "a token is needed: set RAFTCOORD_TOKEN or pass token=. `raftcoord token add` makes one"
+TOKEN_NEEDED: Final = (
+    "a token is required: set RAFTCOORD_TOKEN or pass token=. Create one with `raftcoord token add`"
+)
 OWNED_BY_ANOTHER_USER: Final = (
     "this cluster belongs to another user of this machine: ask that user for a token"
 )
-NO_AUTH_STATE: Final = "knows no tokens yet: ask another one, or prove the `secret`"
+NO_AUTH_STATE: Final = "has not loaded the tokens yet: try another replica, or authenticate with the `secret`"
 
 logger = logging.getLogger(__name__)
 
 
 def process_owner_uids() -> frozenset[int]:
-    """Return whose programs this process belongs to: the one who runs it, also with `sudo`, and root."""
-    if not hasattr(os, "geteuid"):  # where no replica runs
+    """Return the uids that own this process: the effective user, the user who ran `sudo`, and root."""
+    if not hasattr(os, "geteuid"):  # Windows, where replicas do not run
         return frozenset()
     sudo_uid = os.environ.get("SUDO_UID", "") if os.geteuid() == 0 else ""
     return frozenset({0, os.geteuid(), *([int(sudo_uid)] if sudo_uid.isdecimal() else [])})
 
 
 class Authorizer:
-    """Goes by the grants in the log.
+    """Checks requests against the token permissions in the applied state.
 
     Args:
-        is_of_program: whether a program runs this replica, such as `raftcoord up`.
+        is_embedded: whether a parent process such as `raftcoord up` runs this replica (invariant 5).
 
     Attributes:
-        audit: gets all refusals.
-        is_needed: whether anybody is judged at all, as of the last turn.
+        audit: records all denials.
+        is_enabled: whether the mode is enforced or permissive, as of the last turn.
     """
 
     def __init__(self, machine: Machine, config: ServerConfig, *, is_embedded: bool = False) -> None:
         self._machine = machine
         self.audit = Audit(all_writes=config.audit == "writes")
         self._is_local = config.is_on_loopback
-        self._has_secret = bool(config.client_secrets)  # that somebody could prove
+        self._has_secret = bool(config.client_secrets)  # long enough for clients to authenticate with
         self._owner_uids = process_owner_uids() if is_embedded and config.is_on_loopback else frozenset()
         self._cached_tokens: tuple[Any, int] = (None, 0)
         self._is_enforcing = self._is_permissive = self._became_permissive = False
-        self.is_enabled = True  # until it is known
+        self.is_enabled = True  # until the mode is known
         self._has_heard_leader = False
-        self._notified_changes = 0  # to the clients: what has changed since then ends sessions in this turn
+        self._notified_changes = 0  # later token changes end sessions in the current turn
         self._access_changes = 0
 
     def __repr__(self) -> str:
-        return f"<Authorizer refuses={self._is_enforcing} observes={self._is_permissive}>"
+        return f"<Authorizer enforcing={self._is_enforcing} permissive={self._is_permissive}>"
 
     def _refresh(self) -> bool:
-        """Return whether anybody is judged at all."""
+        """Reload the authentication mode if the tokens have changed, and return `is_enabled`."""
         tokens = self._machine.tokens
         cached, changes = self._cached_tokens
         if tokens is not cached or tokens.changes != changes:
             self._cached_tokens = tokens, tokens.changes
             self._is_enforcing = tokens.needs_token(is_local=self._is_local)
             self._is_permissive = tokens.access is Access.OBSERVED
-            if self._access_changes != tokens.access_updates:  # perhaps the same again: begin anew
+            if self._access_changes != tokens.access_updates:  # reset even if the mode is the same
                 self._access_changes = tokens.access_updates
                 self._became_permissive = self._is_permissive
                 self.audit.permissive_denials.clear()
@@ -91,21 +99,23 @@ class Authorizer:
 
     @property
     def access(self) -> str:
-        """Whom this replica lets in: "open", or "observed" if it notes who has no token, or "closed"."""
+        """The authentication mode: "open" (disabled), "observed" (permissive) or "closed" (enforced)."""
         self._refresh()
         return "closed" if self._is_enforcing else "observed" if self._is_permissive else "open"
 
     def lacks_auth_state(self, principal: str) -> bool:
-        """Whether this replica cannot judge the bearer: it starts or joins, or its disk was full then."""
+        """Whether no tokens are loaded yet, because the replica is starting, is joining or had a full
+        disk.
+        """
         is_shared = self._has_secret and not self._is_local
         return principal != SECRET_PRINCIPAL and is_shared and self._machine.identity is None
 
     def lacks_required_token(self, principal: str) -> bool:
-        """Whether somebody needs a token and has none."""
+        """Whether authentication is enforced and the client is unauthenticated."""
         return self._refresh() and self._is_enforcing and principal == ANONYMOUS
 
     def connect_error(self, principal: str, client: str) -> str | None:
-        """Return why somebody is not let in, in at most 190 characters; None if he is."""
+        """Return why a client is refused, in at most 190 characters, or None if it is admitted."""
         if self.lacks_required_token(principal):
             self.audit.record_denial(principal, client, "connect", "a token")
             return TOKEN_NEEDED
@@ -114,13 +124,14 @@ class Authorizer:
         return None
 
     def local_user_error(self, connection: Connection) -> str | None:
-        """Return why a client of another user is not let in; None if he is, or nobody knows whose it is."""
+        """Return why another OS user's client is refused; None if it is admitted or its user is unknown."""
         if not self._owner_uids or connection.principal != ANONYMOUS or self._refresh():
             return None
         uid = connection.peer_uid(peer_uid)
         if uid is None:
             logger.warning(
-                "users_unknown text=%r", "every user of this machine gets in until there is a token"
+                "users_unknown text=%r",
+                "cannot identify local users: all are admitted until a token is created",
             )
             self._owner_uids = frozenset()
         if uid is None or uid in self._owner_uids:
@@ -130,9 +141,9 @@ class Authorizer:
         return OWNED_BY_ANOTHER_USER
 
     def audit_existing_connections(self, connections: Iterable[Connection]) -> None:
-        """If the cluster is observed since now, note who is connected already and would be refused.
+        """If permissive mode has just started, audit the open connections that enforcement would refuse.
 
-        Call this in each turn that has changed the state, after the ends of sessions.
+        Call this in every turn that changes the state, after ended sessions have been handled.
         """
         self._notified_changes = self._machine.tokens.changes
         if self._refresh() and self._became_permissive:
@@ -142,10 +153,10 @@ class Authorizer:
                     self.connect_error(connection.principal, connection.client_label)
 
     def may_be_revoked(self, principal: str, age_s: float | None) -> bool:
-        """Whether this replica must not show the bearer what is stored.
+        """Whether the token may have been revoked unnoticed, so that data must be withheld (invariant 6).
 
         Args:
-            age_s: how old the state is, or None if that is unknown.
+            age_s: the age of the local state, or None if it is unknown.
         """
         self._has_heard_leader = self._has_heard_leader or age_s is not None
         is_current = (
@@ -156,13 +167,16 @@ class Authorizer:
         return not is_current and principal != SECRET_PRINCIPAL
 
     def missing_permission(self, principal: str, operation: Operation[Any]) -> MissingPermission | None:
-        """Return what the bearer needs for an operation, and does not have."""
+        """Return the permission that `principal` lacks for `operation`, or None if it is allowed.
+
+        In permissive mode the denial is only audited, and the result is None.
+        """
         if not self._refresh():
             return None
         return self._enforce_or_audit(principal, self.permissions_of(principal).missing_permission(operation))
 
     def has_lost_permission(self, principal: str, operation: Operation[Any]) -> bool:
-        """Whether this turn has taken away the right to a read that waited: its session is about to end."""
+        """Whether this turn revoked the permission for a queued read, whose session is about to end."""
         if self._machine.tokens.changes == self._notified_changes:
             return False
         return (
@@ -172,10 +186,10 @@ class Authorizer:
         )
 
     def missing_admin_permission(self, principal: str, *, require_auth: bool) -> MissingPermission | None:
-        """Return what the bearer needs to act as an operator, and does not have.
+        """Return the admin permission if `principal` lacks it, or None if the request is allowed.
 
         Args:
-            proven: he must have proved it, even if everybody is let in.
+            require_auth: require an authenticated administrator in every mode (invariant 4).
         """
         if not self._refresh() and not require_auth:
             return None
@@ -185,19 +199,19 @@ class Authorizer:
     def _enforce_or_audit(
         self, principal: str, missing: MissingPermission | None
     ) -> MissingPermission | None:
-        """Return what is missing if that counts; else note it."""
+        """Return `missing` if authentication is enforced. Otherwise audit it and return None."""
         if missing is None or self._is_enforcing:
             return missing
-        if principal != ANONYMOUS:  # nobody was noted when he connected
+        if principal != ANONYMOUS:  # unauthenticated clients were audited when they connected
             self.audit.record_permissive_denial(principal, principal, missing.option)
         return None
 
     def effective_permissions(self, principal: str) -> Permissions:
-        """Return what this bearer may do now; everything while nobody needs a token."""
+        """Return what `principal` may do now, which is everything unless authentication is enforced."""
         return self.permissions_of(principal) if self._refresh() and self._is_enforcing else ALL_PERMISSIONS
 
     def permissions_of(self, principal: str) -> Permissions:
-        """Return what the bearer of this token may do."""
+        """Return the permissions of this principal's token, whatever the mode. An unknown token has none."""
         if principal == SECRET_PRINCIPAL:
             return ALL_PERMISSIONS
         token = self._machine.tokens.find(principal)

@@ -1,10 +1,11 @@
-"""The secrets of tokens, as this replica opens them from the log, and as the leader seals them anew.
+"""Token secrets: unseals them for authentication, and reseals them when the cluster secret is rotated.
 
-The replicas' `secret` opens them. To change it, an operator gives all replicas the new one, with the old one
-as `secret_old`, and later takes that away. Each leader seals the tokens for what it has.
+The log stores token secrets sealed with the replicas' `secret`. To rotate it, an operator gives all replicas
+the new value, with the old value as `secret_old`, and later removes `secret_old`. Each new leader reseals the
+tokens with the secrets that it has.
 
 Invariants:
-  1. No secret of a token is kept here: each question opens it again, from the present state.
+  1. Token secrets are not cached: each lookup unseals them from the current state.
 """
 
 from __future__ import annotations
@@ -20,11 +21,13 @@ from raftcoord.server.proposals.batcher import Batcher
 
 logger = logging.getLogger(__name__)
 
-_UNSEAL_FAILED_HINT: Final = "rotate them, or set secret_old to the `secret` with which they were made"
+_UNSEAL_FAILED_HINT: Final = (
+    "rotate these tokens, or set secret_old to the `secret` that they were created with"
+)
 
 
 class Keyring:
-    """Opens and seals the secrets of tokens."""
+    """Unseals and reseals token secrets."""
 
     def __init__(self, machine: Machine, batcher: Batcher, sealer: Sealer) -> None:
         self._machine, self._batcher, self.sealer = machine, batcher, sealer
@@ -38,16 +41,16 @@ class Keyring:
         return True
 
     def keys_of(self, name: str) -> tuple[bytes, ...]:
-        """Return the secrets of a token, the newest first; none if it is unknown here.
+        """Return a token's secrets, newest first; empty if this replica does not know the token.
 
-        Ask again when a proof arrives: a secret that was removed meanwhile proves nothing.
+        Do not cache the result: a secret that has since been removed must not authenticate a client.
         """
         token = self._machine.tokens.find(name)
         unsealed = [] if token is None else [self.sealer.unseal(name, key.seals) for key in token.keys]
         return tuple(secret for secret in unsealed if secret is not None)
 
     def promote(self) -> None:
-        """This replica is a ready leader: seal what was sealed with other secrets than its own."""
+        """Reseal every token that was not sealed with exactly this replica's secrets."""
         unreadable = []
         for token in list(self._machine.tokens.table.values()):
             for key in token.keys:

@@ -1,7 +1,7 @@
-"""Turns the texts that name replicas into names and addresses, so that all can have the same settings.
+"""Parses peer lists, in a syntax that lets all replicas share one configuration.
 
-"r1=host1:7401, r2=host2:7401" has names. Without a name, a replica is called like its host:
-"raftcoord-{0..2}.raftcoord:7401" are raftcoord-0, raftcoord-1 and raftcoord-2.
+"r1=host1:7401, r2=host2:7401" names each replica. A replica without a name is named after its host:
+"raftcoord-{0..2}.raftcoord:7401" defines raftcoord-0, raftcoord-1 and raftcoord-2.
 """
 
 from __future__ import annotations
@@ -18,25 +18,25 @@ _RANGE: Final = re.compile(r"\{(\d{1,9})\.\.(\d{1,9})\}", re.ASCII)
 
 
 def expand_ranges(text: str) -> Iterator[str]:
-    """Yield a text once for each number of its ranges: "r{1..2}=h{1..2}:7" is "r1=h1:7" and "r2=h2:7".
+    """Expand numeric ranges in lockstep: "r{1..2}=h{1..2}:7" yields "r1=h1:7" and "r2=h2:7".
 
     Raises:
-        ValueError: the ranges differ in length, run backwards, or are too long.
+        ValueError: the ranges differ in length, are descending, or are longer than `RANGE_MAX`.
     """
     ranges = [(int(first), int(last), len(first)) for first, last in _RANGE.findall(text)]
     counts = {last - first + 1 for first, last, _ in ranges} or {1}
     if len(counts) > 1 or not 0 < max(counts) <= RANGE_MAX:
-        raise ValueError(f"{text!r} has no useful range; write {{1..3}} for the numbers 1, 2 and 3")
+        raise ValueError(f"{text!r} has an invalid range; write {{1..3}} for the numbers 1, 2 and 3")
     for step in range(max(counts)):
         numbers = iter([f"{first + step:0{width}d}" for first, _, width in ranges])
         yield _RANGE.sub(lambda _, numbers=numbers: next(numbers), text)  # type: ignore[misc]
 
 
 def parse_peers(parts: Iterable[str]) -> dict[str, str]:
-    """Return name and address of each replica in these texts.
+    """Parse peer specifications into a map from replica name to address.
 
     Raises:
-        ValueError: a text names none, or a name occurs twice.
+        ValueError: a specification is malformed, or a name occurs twice.
     """
     peers: dict[str, str] = {}
     for part in parts:
@@ -53,7 +53,7 @@ def parse_peers(parts: Iterable[str]) -> dict[str, str]:
 
 
 def _short_hostname(address: str) -> str:
-    """Return the first part of a host's name; "" if the address has no such name."""
+    """Return the first label of the address's hostname; "" for an IP address or an invalid address."""
     try:
         host, _ = parse_address(address)
     except ValueError:
@@ -66,7 +66,7 @@ def _short_hostname(address: str) -> str:
 
 
 def find_peer_on_host(host: str, peers: Mapping[str, str]) -> str | None:
-    """Return the name of the one replica whose address is on the host of this name, or None."""
+    """Return the name of the only peer on `host`, or None if there is not exactly one."""
     host = host.lower()
     addresses = {name: address.lower() for name, address in peers.items()}
     full_matches = [name for name, address in addresses.items() if address.rpartition(":")[0] == host]

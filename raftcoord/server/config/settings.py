@@ -1,11 +1,11 @@
-"""The settings of one replica: names, types, defaults, meanings, and rules between them.
+"""The settings of a replica: names, types, defaults, descriptions and validation.
 
-`sources.py` reads the values from file, environment and flags. This module reads nothing. `raftcoord
-serve --help` shows the meanings; docs/configuration.md says more.
+This module does no I/O: `sources.py` reads the values from the configuration file, the environment and flags.
+The descriptions appear in `raftcoord serve --help` and docs/operations/configuration.md.
 
 Invariants:
-  1. A `ServerConfig` that `checked` returned is consistent: no other code validates settings again.
-  2. Every refusal is one line that names the setting and says what is right.
+  1. A `ServerConfig` returned by `validate_config` is consistent, and no other code validates it again.
+  2. Every error is one line that names the setting and says what is valid.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ NAME_CHARACTERS: Final = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQR
 NAME_LENGTH_MAX: Final = 64
 MEMBERS_MAX: Final = 9
 ELECTION_HEARTBEATS_MIN: Final = 4
-NO_SECRET: Final = "none"  # as secret_old, while replicas that had no secret get one
-SECRET_BYTES_MIN: Final = 16  # a replica proves its secret to anybody, so that strangers can try short ones
-BOM: Final = "\ufeff"  # the byte-order mark, with which some editors begin a file
-# What manuals of raftcoord have shown as a secret. Whoever has read them knows it.
+NO_SECRET: Final = "none"  # the value of secret_old while a cluster gets its first secret
+SECRET_BYTES_MIN: Final = 16  # anyone who can connect can brute-force a short secret offline
+BOM: Final = "\ufeff"  # the byte-order mark, which some editors write at the start of a file
+# Secrets that have appeared as examples in the documentation, and so are public.
 EXAMPLE_SECRETS: Final = frozenset({"shared by all members", "the same long random text on all members"})
 
 _MIB: Final = 1024 * 1024
@@ -41,37 +41,40 @@ _T = TypeVar("_T")
 
 
 class ConfigError(Exception):
-    """The configuration cannot be used; the text is one line for the operator."""
+    """The configuration is invalid. The message is one line for the operator."""
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Bounds on the resources that clients can use in one replica.
+    """Limits on the resources that clients can use on one replica.
 
-    Of `store_bytes_max`, the smallest of all voters counts; 0 is what fits the machine (`server/host/store_limit.py`).
-    `frame_bytes_max` is at least 2 MiB, so that a value of the largest size still fits into a frame.
+    The smallest `store_bytes_max` among the voters applies, and 0 means auto-detect
+    (`server/host/store_limit.py`). `frame_bytes_max` is at least 2 MiB, so that the largest value fits in a
+    frame.
     """
 
     connections_max: Annotated[
         int,
         Meta(
-            ge=1, le=1_000_000, description="connections of clients; further ones are refused: LimitReached"
+            ge=1,
+            le=1_000_000,
+            description="maximum number of client connections; more fail with LimitReached",
         ),
     ] = 10_000
     session_ttl_ms_min: Annotated[
-        TtlMs, Meta(description="shortest time to live of a session; it replaces a shorter one")
+        TtlMs, Meta(description="minimum session TTL; shorter TTLs are raised to it")
     ] = SESSION_TTL_MS_MIN
     session_ttl_ms_max: Annotated[
-        TtlMs, Meta(description="longest time to live of a session; it replaces a longer one")
+        TtlMs, Meta(description="maximum session TTL; longer TTLs are lowered to it")
     ] = SESSION_TTL_MS_MAX
     session_ttl_ms_default: Annotated[
-        TtlMs, Meta(description="time to live of a session if its client names none")
+        TtlMs, Meta(description="session TTL for clients that do not set one")
     ] = 10_000
     frame_bytes_max: Annotated[
         int,
         Meta(
             ge=2 * _MIB,
             le=FRAME_BYTES_MAX,
-            description="size of a message from a client; a longer one closes its connection",
+            description="maximum size of a client message; a larger one closes the connection",
         ),
     ] = FRAME_BYTES_MAX
     in_flight_max: Annotated[
@@ -79,7 +82,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         Meta(
             ge=1,
             le=100_000,
-            description="unanswered requests of one connection; further ones wait, or clients repeat them",
+            description="maximum in-flight requests per connection; more wait or are retried (backpressure)",
         ),
     ] = 4096
     pending_bytes_max: Annotated[
@@ -87,141 +90,143 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         Meta(
             ge=16 * _MIB,
             le=4096 * _MIB,
-            description="size of all commands that wait for the log; clients repeat further ones",
+            description="maximum total size of pending writes; clients retry further writes (backpressure)",
         ),
     ] = 64 * _MIB
     store_bytes_max: Annotated[
         int,
         Meta(
             ge=0,
-            description="size of the store; 0 for a quarter of the memory or disk, whichever is smaller",
+            description="storage quota; 0 means a quarter of memory or disk, whichever is smaller",
         ),
     ] = 0
 
 
 class ServerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """All settings of one replica. Addresses are "host:port", times milliseconds, sizes bytes."""
+    """The configuration of one replica. Addresses are "host:port", and other names include their unit."""
 
     name: Annotated[
         str,
         Meta(
-            description="name of this replica: letters, digits, `.`, `_`, `-`; "
-            "by default that of the one in `peers` whose host is this machine"
+            description="name of this replica (letters, digits, `.`, `_`, `-`); defaults to the entry in "
+            "`peers` that matches this machine's hostname"
         ),
     ]
     data_dir: Annotated[
-        str, Meta(description="folder for its log and snapshots; no other replica may use it")
+        str, Meta(description="data directory for the log and snapshots; each replica needs its own")
     ]
-    listen: Annotated[str, Meta(description="address for clients")] = "127.0.0.1:7400"
+    listen: Annotated[str, Meta(description="address to listen on for clients")] = "127.0.0.1:7400"
     advertise: Annotated[
         str,
         Meta(
-            description="address to which clients connect, if it differs from that in `listen`; "
-            "if that is a wildcard such as 0.0.0.0, this is the host in `peers`"
+            description="client address to advertise, if it differs from `listen`; if `listen` is a wildcard "
+            "such as 0.0.0.0, defaults to this replica's host in `peers`"
         ),
     ] = ""
-    peers: Annotated[
-        dict[str, str], Meta(description="name and peer address of each replica that forms the cluster")
-    ] = {}
+    peers: Annotated[dict[str, str], Meta(description="name and peer address of each initial member")] = {}
     join: Annotated[
         str,
-        Meta(description="peer addresses of members, separated by commas: join their cluster, and form none"),
+        Meta(description="comma-separated peer addresses of a cluster to join; disables bootstrap"),
     ] = ""
     found: Annotated[
         bool,
         Meta(
-            description="begin a new cluster of this replica alone at once, without time for others to object"
+            description="bootstrap a single-replica cluster immediately, without waiting for an existing "
+            "cluster to make contact"
         ),
     ] = False
     peer_listen: Annotated[
-        str, Meta(description="address for other replicas, if it differs from that in `peers`")
+        str, Meta(description="address to listen on for peers, if it differs from the one in `peers`")
     ] = ""
-    ops_listen: Annotated[str, Meta(description='address for HTTP; "" for no HTTP')] = "127.0.0.1:7402"
+    ops_listen: Annotated[
+        str, Meta(description='HTTP address for health checks and metrics; "" disables HTTP')
+    ] = "127.0.0.1:7402"
     metrics_queues: Annotated[
         str,
-        Meta(description="names of queues, separated by commas, of which `/metrics` tells the length"),
+        Meta(description="comma-separated names of queues whose depth `/metrics` reports"),
     ] = ""
     secret: Annotated[
-        str, Meta(description="secret that all replicas share; better set it in the environment or the file")
+        str, Meta(description="shared secret that authenticates replicas; prefer the environment or the file")
     ] = ""
     secret_old: Annotated[
         str,
         Meta(
-            description="the secret before, which is accepted as well while `secret` is changed; "
+            description="previous secret, also accepted while `secret` is being rotated; "
             f'"{NO_SECRET}" if there was none'
         ),
     ] = ""
     tls_cert: Annotated[
-        str, Meta(description="file with a certificate of your own authority; else the replica makes one")
+        str, Meta(description="TLS certificate file from your own CA; defaults to a self-signed one")
     ] = ""
-    tls_key: Annotated[str, Meta(description="file with the private key of `tls_cert`")] = ""
+    tls_key: Annotated[str, Meta(description="private key file for `tls_cert`")] = ""
     tls_ca: Annotated[
-        str, Meta(description="file with the authorities that must have signed what other replicas show")
+        str, Meta(description="CA certificate file for verifying peers (mTLS between replicas)")
     ] = ""
     heartbeat_ms: Annotated[
-        int, Meta(ge=5, le=60_000, description="time between the heartbeats of the leader")
+        int, Meta(ge=5, le=60_000, description="interval between the leader's heartbeats")
     ] = 75
     election_timeout_ms: Annotated[
         int,
         Meta(
             ge=20,
             le=600_000,
-            description="silence of the leader after which the others elect a new one; at least 4 heartbeats",
+            description="time without hearing from the leader before an election; at least 4 heartbeats",
         ),
     ] = 400
     snapshot_log_bytes: Annotated[
-        int, Meta(ge=64 * 1024, description="size of the log after which a snapshot is written")
+        int, Meta(ge=64 * 1024, description="log size that triggers a snapshot")
     ] = 64 * _MIB
     snapshot_log_entries: Annotated[
-        int, Meta(ge=100, description="number of log entries after which a snapshot is written")
+        int, Meta(ge=100, description="number of log entries that triggers a snapshot")
     ] = 500_000
     verify_every_s: Annotated[
-        float, Meta(ge=0, le=30 * 86_400, description="time between comparisons of the replicas; 0 for never")
+        float, Meta(ge=0, le=30 * 86_400, description="interval between corruption checks; 0 disables them")
     ] = 300
-    segment_bytes: Annotated[int, Meta(ge=64 * 1024, le=1024 * _MIB, description="size of a log file")] = (
-        16 * _MIB
-    )
+    segment_bytes: Annotated[
+        int, Meta(ge=64 * 1024, le=1024 * _MIB, description="size of a log segment file")
+    ] = 16 * _MIB
     heal: Annotated[
         Literal["on", "off"],
-        Meta(description="on, or off to have people decide what becomes of a damaged or lost disk"),
+        Meta(description="automatic recovery from a corrupt or lost disk: on, or off for manual recovery"),
     ] = "on"
     backup_dir: Annotated[
         str,
-        Meta(description="folder in which the leader keeps backups, best on a disk of another machine"),
+        Meta(description="directory for the leader's scheduled backups, ideally on another machine's disk"),
     ] = ""
-    backup_every_s: Annotated[float, Meta(ge=1, le=30 * 86_400, description="time between these backups")] = (
-        3600
-    )
+    backup_every_s: Annotated[
+        float, Meta(ge=1, le=30 * 86_400, description="interval between scheduled backups")
+    ] = 3600
     backup_keep: Annotated[
-        int, Meta(ge=1, le=10_000, description="number of these backups; older ones are removed")
+        int, Meta(ge=1, le=10_000, description="number of scheduled backups to keep; older ones are deleted")
     ] = 24
     limits: Limits = Limits()
     audit: Annotated[
         Literal["changes", "writes"],
         Meta(
-            description="what `audit.jsonl` in the data folder has: refusals and what administrators do; "
-            "with writes, also each change of an object"
+            description="what the audit log (`audit.jsonl` in the data directory) records: changes for "
+            "denials and admin requests, or writes to add every write to an object"
         ),
     ] = "changes"
     log_level: Annotated[
-        Literal["debug", "info", "warning", "error"], Meta(description="debug, info, warning or error")
+        Literal["debug", "info", "warning", "error"],
+        Meta(description="minimum log level: debug, info, warning or error"),
     ] = "info"
     log_format: Annotated[
-        Literal["text", "json"], Meta(description="text, or json for one object a line")
+        Literal["text", "json"], Meta(description="log format: text, or json for one object per line")
     ] = "text"
 
     def __repr__(self) -> str:
-        # The generated repr would put the shared secret into logs and tracebacks.
+        # The generated repr would leak the secret into logs and tracebacks.
         return f"<ServerConfig name={self.name!r} listen={self.listen!r} members={sorted(self.members)}>"
 
     @property
     def members(self) -> dict[str, str]:
-        """Name and peer address of every member; a replica without `peers` is a cluster of its own."""
+        """The peer address of each member, by name. Without `peers`, this replica is the only member."""
         return self.peers or {self.name: self.peer_listen or DEFAULT_PEER_ADDRESS}
 
     @property
     def client_address(self) -> str:
-        """The address to which clients connect."""
+        """The address that this replica advertises to clients."""
         if self.advertise:
             return self.advertise
         host, port = parse_address(self.listen)
@@ -230,7 +235,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
     @property
     def local_address(self) -> str:
-        """The address to which programs on this machine connect, whatever the others use."""
+        """The address for clients on this host, regardless of `advertise`."""
         host, port = parse_address(self.listen)
         if _is_wildcard(host):
             return join_address("::1" if ":" in host else "127.0.0.1", port)
@@ -238,35 +243,35 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
     @property
     def is_on_loopback(self) -> bool:
-        """Whether only this machine reaches this replica, for clients and for replicas.
+        """Whether both the client port and the peer port are reachable only from this host.
 
-        What it tells others counts as well: something may pass on to loopback what comes from a network.
+        Advertised addresses count too, because a proxy may forward network traffic to loopback.
         """
         addresses = self.listen, self.advertise, self.peer_listen, self.members[self.name]
         return all(is_local(address) for address in addresses if address)
 
     @property
     def client_secrets(self) -> tuple[bytes, ...]:
-        """The secrets with which an administrator can prove himself at the port for clients."""
+        """The secrets that are long enough to authenticate an administrator on the client port."""
         secrets = [secret.encode() for secret in (self.secret, self.secret_old)]
         return tuple(secret for secret in secrets if len(secret) >= SECRET_BYTES_MIN)
 
     @property
     def secret_flaw(self) -> str:
-        """Why strangers could guess the `secret`; "" if they could not, or do not reach this replica."""
+        """Why `secret` is weak; "" if it is strong enough or the whole cluster is on loopback."""
         members = self.members.values()
         if self.is_on_loopback and all(is_local(each) for each in members):
             return ""
         if not self.secret:
-            return "is not set, so every program that reaches the peer port can join as a member"
+            return "is not set, so anyone who can reach the peer port can join as a member"
         if self.secret in EXAMPLE_SECRETS:
-            return "is an example of the manual, so every reader of that knows it"
+            return "is an example from the manual, so it is public"
         return "" if self.client_secrets else f"is shorter than {SECRET_BYTES_MIN} characters"
 
     def engine_config(self) -> EngineConfig:
-        """Return the settings of the consensus engine.
+        """Return the configuration of the consensus engine.
 
-        The own address may be among those to join, so that all replicas can have the same line.
+        `join` may include this replica's own address, so that all replicas can share the setting.
         """
         join = [address.strip() for address in self.join.split(",") if address.strip()]
         others = [address for address in join if address != self.members[self.name]]
@@ -291,7 +296,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
 
 def _is_wildcard(host: str) -> bool:
-    """Whether a host is that of a listener on all addresses, in any spelling."""
+    """Whether `host` is a wildcard address such as 0.0.0.0 or ::, in any spelling."""
     try:
         return ipaddress.ip_address(host).is_unspecified
     except ValueError:
@@ -299,19 +304,21 @@ def _is_wildcard(host: str) -> bool:
 
 
 def _is_reachable(address: str) -> bool:
-    """Whether others can connect to this host."""
+    """Whether other machines could connect to this address: it is neither a wildcard nor loopback."""
     host, _ = parse_address(address)
     return not (_is_wildcard(host) or is_loopback(host))
 
 
 def check_name(name: str) -> None:
-    """Raise ValueError if this cannot be the name of a replica."""
+    """Raise ValueError unless `name` is a valid replica name."""
     if not 0 < len(name) <= NAME_LENGTH_MAX or not NAME_CHARACTERS.issuperset(name):
-        raise ValueError(f"{name!r} is not a name: use 1 to {NAME_LENGTH_MAX} letters, digits, '.', '_', '-'")
+        raise ValueError(
+            f"{name!r} is not a valid name: use 1 to {NAME_LENGTH_MAX} letters, digits, '.', '_', '-'"
+        )
 
 
 def _check_setting(setting: str, check: Callable[[str], _T], text: str) -> _T:
-    """Return what `check` returns. Raises ConfigError, which names the setting, if that raises ValueError."""
+    """Return `check(text)`, converting a ValueError to a ConfigError that names the setting."""
     try:
         return check(text)
     except ValueError as error:
@@ -320,14 +327,14 @@ def _check_setting(setting: str, check: Callable[[str], _T], text: str) -> _T:
 
 def _check_join(config: ServerConfig) -> None:
     if config.found and config.join:
-        raise ConfigError("found: a replica with `join` founds no cluster; remove one of the two")
+        raise ConfigError("found: a replica with `join` never bootstraps a cluster; remove one of the two")
     for address in config.engine_config().join:
         _check_setting("join", parse_address, address)
     own = config.members.get(config.name, "")
     if config.join and _is_wildcard(_check_setting("peers", parse_address, own)[0]):
         raise ConfigError(
-            f"peers: members cannot connect to {own}; add --peer {config.name}=HOST:PORT with the address of "
-            "this replica as others see it"
+            f"peers: other members cannot connect to {own}; add --peer {config.name}=HOST:PORT with "
+            "an address at which they can reach this replica"
         )
 
 
@@ -337,9 +344,9 @@ def _check_members(config: ServerConfig) -> None:
         return
     if config.name not in config.peers:
         known = ", ".join(sorted(config.peers))
-        raise ConfigError(f"peers: this replica, {config.name!r}, is missing; there are {known}")
+        raise ConfigError(f"peers: this replica, {config.name!r}, is missing; the list has {known}")
     if len(config.peers) > MEMBERS_MAX:
-        raise ConfigError(f"peers: {len(config.peers)} members are more than the {MEMBERS_MAX} allowed")
+        raise ConfigError(f"peers: {len(config.peers)} members exceed the maximum of {MEMBERS_MAX}")
     seen: dict[tuple[str, int], str] = {}
     for member, address in config.peers.items():
         _check_setting("peers", check_name, member)
@@ -368,9 +375,9 @@ def _check_addresses(config: ServerConfig) -> None:
 def _check_tls(config: ServerConfig) -> None:
     if bool(config.tls_cert) != bool(config.tls_key):
         given, missing = ("tls_cert", "tls_key") if config.tls_cert else ("tls_key", "tls_cert")
-        raise ConfigError(f"{missing}: must be set, because {given} is")
+        raise ConfigError(f"{missing}: must be set together with {given}")
     if config.tls_ca and not config.tls_cert:
-        raise ConfigError("tls_cert: must be set, because tls_ca is: replicas check each other")
+        raise ConfigError("tls_cert: must be set together with tls_ca, because replicas verify each other")
 
 
 def _check_numbers(config: ServerConfig) -> None:
@@ -395,14 +402,16 @@ def _check_numbers(config: ServerConfig) -> None:
 def _check_backup_dir(config: ServerConfig) -> None:
     data_dir, backup_dir = os.path.abspath(config.data_dir), os.path.abspath(config.backup_dir)
     if config.backup_dir and os.path.commonpath([data_dir, backup_dir]) == data_dir:
-        raise ConfigError(f"backup_dir: {config.backup_dir} is in the data folder, and would be lost with it")
+        raise ConfigError(
+            f"backup_dir: {config.backup_dir} is inside the data directory and would be lost with it"
+        )
 
 
 def validate_config(config: ServerConfig) -> ServerConfig:
-    """Return `config` if its settings fit together.
+    """Check that the settings are consistent with each other, and return `config`.
 
     Raises:
-        ConfigError: they do not.
+        ConfigError: a setting is invalid or conflicts with another.
     """
     _check_setting("name", check_name, config.name)
     if not config.data_dir:
@@ -417,55 +426,57 @@ def validate_config(config: ServerConfig) -> ServerConfig:
 
 
 def check_bootstrap_secret(config: ServerConfig, *, is_new: bool, has_bootstrapped: bool = False) -> None:
-    """Refuse a new cluster whose secret strangers can guess. Those of older releases go on with theirs.
+    """Refuse to bootstrap a cluster with a guessable secret. Clusters from older releases keep theirs.
 
     Args:
         is_new: whether this replica has no data yet.
-        is_ours: whether it has founded its cluster with a release that refuses such a beginning: then it
-            began on loopback, or without this secret.
+        has_bootstrapped: whether it bootstrapped its cluster under a release that has this check. A weak
+            secret then means that the cluster started on loopback, or with a different secret.
 
     Raises:
-        ConfigError: the secret is too short, or in a manual.
+        ConfigError: the secret is too short, or is an example from the documentation.
     """
     if not (has_bootstrapped or (is_new and not config.join)):
         return
     if config.secret in EXAMPLE_SECRETS:
         raise ConfigError(
-            "secret: this one is an example of the manual, so every reader knows it; "
-            "`openssl rand -hex 16` makes one for all replicas"
+            "secret: this value is an example from the manual, so it is public; generate one for "
+            "all replicas with `openssl rand -hex 16`"
         )
     if not (config.is_on_loopback or config.client_secrets):
-        which = "a new cluster on a network" if is_new else "a cluster that began on loopback"
-        where = "" if is_new else " before it is served on a network"
+        which = "a new cluster on a network" if is_new else "a cluster that was bootstrapped on loopback"
+        where = "" if is_new else " before it listens on a network"
         raise ConfigError(
-            f"secret: {which} needs one of at least {SECRET_BYTES_MIN} characters{where}, the same on all "
-            "replicas; `openssl rand -hex 16` makes one"
+            f"secret: {which} needs a secret of at least {SECRET_BYTES_MIN} characters{where}, the "
+            "same on all replicas; generate one with `openssl rand -hex 16`"
         )
 
 
 def config_warnings(config: ServerConfig) -> list[str]:
-    """Return warnings about settings that are allowed but probably a mistake, one line each."""
+    """Return one-line warnings about settings that are valid but probably a mistake."""
     warnings = []
     count = len(config.members)
     if count % 2 == 0 and not config.join:
-        warnings.append(f"peers: {count} members survive no more failures than {count - 1} would")
+        warnings.append(f"peers: {count} members tolerate no more failures than {count - 1} would")
     loopback = all(is_local(address) for address in config.members.values())
     if not loopback and is_local(config.client_address):
         warnings.append(
             f"advertise: clients on other machines cannot connect to {config.client_address}, so "
-            "they find no leader while this replica leads; set listen and advertise"
+            "they cannot reach the cluster while this replica is the leader; set listen and "
+            "advertise"
         )
     if config.secret_flaw:
-        before = "this one" if config.secret else f'"{NO_SECRET}"'
+        before = "the current one" if config.secret else f'"{NO_SECRET}"'
         warnings.append(
-            f"secret: {config.secret_flaw}; set a long random one, and {before} as secret_old until all "
-            "replicas have the new one"
+            f"secret: {config.secret_flaw}; set a long random secret, with {before} as secret_old "
+            "until all replicas have the new one"
         )
     if config.secret_old == BOM + config.secret:
         warnings.append(
-            "secret: its file begins with a byte-order mark, which raftcoord 0.2.0 takes for a part of the "
-            "secret, so both are accepted; save the file without it once no replica runs that release"
+            "secret: the file starts with a byte-order mark, which raftcoord 0.2.0 treats as part "
+            "of the secret, so both forms are accepted; save the file without it once no replica "
+            "runs that release"
         )
     elif config.secret_old:
-        warnings.append("secret_old: is accepted as well; remove it once all replicas have the new secret")
+        warnings.append("secret_old: is still accepted; remove it once all replicas have the new secret")
     return warnings

@@ -1,12 +1,12 @@
-"""Reads settings from a TOML file, the environment and flags; later sources override earlier ones.
+"""Loads the configuration from a TOML file, environment variables and flags, in increasing precedence.
 
 Invariants:
-  1. An unknown key is refused in the file and in flags. In the environment, which other
-     programs share, it gives a warning.
-  2. A text means the same in all three sources (`units.py`).
-  3. An empty text never replaces a value: it comes from a variable that somebody forgot to set. A replica
-     that loses its peers in this way would form a cluster of its own. Only `ops_listen` may be empty.
-  4. A file means the same text whatever editor has saved it.
+  1. An unknown key is an error in the file and in flags. In the environment, which other programs share, it
+     is a warning.
+  2. A string is parsed the same way in all three sources (`units.py`).
+  3. An empty string never overrides a value, because it usually comes from an unset shell variable. A replica
+     that lost its peers that way would bootstrap a cluster of its own. Only `ops_listen` may be empty.
+  4. A file means the same whichever editor saved it.
 """
 
 from __future__ import annotations
@@ -38,22 +38,20 @@ from raftcoord.server.config.units import parse_value
 
 ENVIRONMENT_PREFIX: Final = "RAFTCOORD_"
 _PEERS_VARIABLE: Final = f"{ENVIRONMENT_PREFIX}PEERS"
-_FOREIGN_ENVIRONMENT: Final = (  # of clients, and of commands that the command line runs
+_FOREIGN_ENVIRONMENT: Final = (  # used by clients, or set for commands that the CLI runs
     "RAFTCOORD_ADDRESS",
     "RAFTCOORD_TOKEN",
     *(f"RAFTCOORD_{kind}_" for kind in ("LOCK", "MULTILOCK", "QUEUE", "RWLOCK", "SEMAPHORE")),
 )
 _MAY_BE_EMPTY: Final = ("ops_listen",)
-_FILE_SUFFIX: Final = (
-    "_FILE"  # ends the name of a variable whose value is the path of a file with the setting
-)
+_FILE_SUFFIX: Final = "_FILE"  # RAFTCOORD_X_FILE names a file that contains the value of X
 _VALUE_BYTES_MAX: Final = 64 * 1024
 _ANY_PORT: Final = ":0"
 _VARIABLE: Final = re.compile(r"\$\{?[A-Za-z_]")
 
 _TOP_TYPES: Final = {field.encode_name: field.type for field in msgspec.structs.fields(ServerConfig)}
 _LIMIT_TYPES: Final = {field.encode_name: field.type for field in msgspec.structs.fields(Limits)}
-# Every setting that can be given as text: path of keys -> type.
+# The type of every setting that can be given as a string, by key path.
 _TEXT_SETTINGS: Final[dict[tuple[str, ...], Any]] = {
     **{(name,): kind for name, kind in _TOP_TYPES.items() if name not in ("peers", "limits")},
     **{("limits", name): kind for name, kind in _LIMIT_TYPES.items()},
@@ -68,29 +66,31 @@ _TABLES: Final = {"": frozenset(_TOP_TYPES), "limits": frozenset(_LIMIT_TYPES), 
 
 
 class LoadedConfig(msgspec.Struct, frozen=True):
-    """A checked configuration, and warnings for the operator."""
+    """A validated configuration, with warnings for the operator."""
 
     config: ServerConfig
     warnings: tuple[str, ...]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add `--config` and one flag for each setting to a parser."""
+    """Add `--config` and one flag per setting to `parser`."""
     parser.add_argument(
-        "--config", metavar="FILE", help="file with settings, as TOML; the environment and flags override it"
+        "--config",
+        metavar="FILE",
+        help="TOML configuration file. Environment variables and flags override it.",
     )
     parser.add_argument(
         "--peer",
         action="append",
         metavar="NAME=HOST:PORT",
-        help="name and peer address of a member; repeat it for each, this replica included. Without a name, "
-        "that of the host counts: host{1..3}:7401 are host1, host2 and host3",
+        help="Name and peer address of an initial member. Repeat for each member, including this "
+        "replica. The name defaults to the hostname: host{1..3}:7401 defines host1, host2 and host3.",
     )
     parser.add_argument(
         "--join",
         action="append",
         metavar="HOST:PORT",
-        help="join the cluster of the member at this peer address; may be repeated",
+        help="Join the cluster of the member at this peer address. May be repeated.",
     )
     for path in _TEXT_SETTINGS:
         if path == ("join",):
@@ -101,7 +101,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _help_text(path: tuple[str, ...]) -> str:
-    """Return the meaning of a setting, and its default."""
+    """Return the help text of a setting: its description and its default."""
     description = next(meta.description for meta in get_args(_TEXT_SETTINGS[path])[1:] if meta.description)
     default = _DEFAULTS[path]
     return (
@@ -112,10 +112,10 @@ def _help_text(path: tuple[str, ...]) -> str:
 
 
 def load_config(arguments: argparse.Namespace, environment: Mapping[str, str] = os.environ) -> LoadedConfig:
-    """Return the configuration from parsed flags, environment and file.
+    """Merge the configuration file, the environment and parsed flags, and validate the result.
 
     Raises:
-        ConfigError: a setting is missing or wrong.
+        ConfigError: a setting is missing or invalid.
     """
     values: dict[str, Any] = {}
     source = "configuration"
@@ -128,7 +128,9 @@ def load_config(arguments: argparse.Namespace, environment: Mapping[str, str] = 
     _accept_bom_secret(values)
     _infer_name_from_host(values)
     if "data_dir" not in values:
-        raise ConfigError(f"data_dir: must be set, by --data-dir, {ENVIRONMENT_PREFIX}DATA_DIR or the file")
+        raise ConfigError(
+            f"data_dir: must be set with --data-dir, {ENVIRONMENT_PREFIX}DATA_DIR or the configuration file"
+        )
     config = convert(values, source)
     directories = {
         name: _expand_directory(name, getattr(config, name)) for name in ("data_dir", "backup_dir")
@@ -139,7 +141,7 @@ def load_config(arguments: argparse.Namespace, environment: Mapping[str, str] = 
 
 
 def convert(values: Mapping[str, Any], source: str) -> ServerConfig:
-    """Return the settings as values of their types.
+    """Convert raw values to a `ServerConfig`, checking types and ranges only.
 
     Raises:
         ConfigError: a value has the wrong type or is out of range.
@@ -151,20 +153,22 @@ def convert(values: Mapping[str, Any], source: str) -> ServerConfig:
 
 
 def _infer_name_from_host(values: dict[str, Any]) -> None:
-    """Name this replica as `peers` names the one on this machine, unless it has a name."""
+    """Default `name` to the entry in `peers` that matches the hostname. Raises ConfigError if none does."""
     if "name" in values:
         return
     host, peers = socket.gethostname(), values.get("peers")
     named = isinstance(peers, dict) and all(isinstance(each, str) for each in peers.values())
     name = find_peer_on_host(host, peers) if named and peers else None
     if name is None:
-        hint = f"; none of `peers` alone is on this machine, {host!r}" if peers else ""
-        raise ConfigError(f"name: must be set, by --name, {ENVIRONMENT_PREFIX}NAME or the file{hint}")
+        hint = f"; hostname {host!r} does not match exactly one entry in `peers`" if peers else ""
+        raise ConfigError(
+            f"name: must be set with --name, {ENVIRONMENT_PREFIX}NAME or the configuration file{hint}"
+        )
     values["name"] = name
 
 
 def _convert_texts(values: dict[str, Any], source: str) -> None:
-    """Replace the texts in a file by what they mean."""
+    """Parse the string values from a configuration file in place."""
     if isinstance(values.get("join"), list):
         values["join"] = ",".join(map(str, values["join"]))
     peers = values.get("peers")
@@ -186,31 +190,31 @@ def _parse_setting(path: tuple[str, ...], text: str, source: str) -> Any:
 
 
 def _expand_directory(setting: str, text: str) -> str:
-    """Return the folder that a text means, as in a shell: `~` is a home folder, and never the name of one."""
+    """Expand a leading `~` as a shell would, and reject a path that starts with an unexpanded variable."""
     if _VARIABLE.match(text) and not os.path.lexists(text):
         raise ConfigError(
-            f"{setting}: {text!r} begins with a variable, which is not replaced; write the whole path"
+            f"{setting}: {text!r} starts with a variable, which is not expanded; use the full path"
         )
     if not text.startswith("~"):
         return text
     directory = os.path.expanduser(text)
     if directory == text:
-        raise ConfigError(f"{setting}: {text!r} names no home folder; write the whole path")
+        raise ConfigError(f"{setting}: cannot find the home directory in {text!r}; use the full path")
     if setting == "data_dir" and os.path.lexists(text):
         raise ConfigError(
-            f"data_dir: release 0.1.0 has stored the data in {os.path.abspath(text)!r}; move that folder to "
-            f"{directory!r}, or set data_dir to {os.path.join('.', text)!r}"
+            f"data_dir: release 0.1.0 stored the data in {os.path.abspath(text)!r}; move that "
+            f"directory to {directory!r}, or set data_dir to {os.path.join('.', text)!r}"
         )
     return directory
 
 
 def _allocate_free_ports(config: ServerConfig) -> dict[str, str]:
-    """Return the addresses of the listeners that are to have any free port, with such a port."""
+    """Pick a free port for each listen address with port 0, and return the new addresses by setting."""
     addresses = {"listen": config.listen, "ops_listen": config.ops_listen}
-    if not config.peers:  # else the others know the port
+    if not config.peers:  # otherwise peers expect a fixed port
         addresses["peer_listen"] = config.peer_listen
     allocated = {}
-    with contextlib.ExitStack() as sockets:  # until all are found, so that no port is given twice
+    with contextlib.ExitStack() as sockets:  # keep all sockets bound, so that no port is picked twice
         for setting, address in addresses.items():
             if not address.endswith(_ANY_PORT):
                 continue
@@ -224,7 +228,7 @@ def _allocate_free_ports(config: ServerConfig) -> dict[str, str]:
 
 
 def _merge_environment(values: dict[str, Any], environment: Mapping[str, str]) -> list[str]:
-    """Put the settings of the environment over `values`; return warnings about ignored ones."""
+    """Merge environment variables into `values`, and return warnings about ignored variables."""
     by_name = {ENVIRONMENT_PREFIX + "_".join(path).upper(): path for path in _TEXT_SETTINGS}
     warnings = []
     for name, text in environment.items():
@@ -234,19 +238,19 @@ def _merge_environment(values: dict[str, Any], environment: Mapping[str, str]) -
         if path is None and (path := by_name.get(name.removesuffix(_FILE_SUFFIX))):
             text = _read_value_file(name, text, is_secret=path[-1].startswith("secret"))
         if _is_empty(text) and (path or name == _PEERS_VARIABLE) and path != _MAY_BE_EMPTY:
-            warnings.append(f"{name}: is ignored, because it is empty")
+            warnings.append(f"{name}: ignored because it is empty")
             continue
         if name == _PEERS_VARIABLE:
             values["peers"] = _parse_peers(text, name)
         elif path:
             _set_value(values, path, text, name)
         else:
-            warnings.append(f"{name}: is ignored, because there is no such setting")
+            warnings.append(f"{name}: ignored because there is no such setting")
     return warnings
 
 
 def _read_value_file(name: str, path: str, *, is_secret: bool) -> str:
-    """Return the value of a setting from the file that a variable names: containers get secrets like that."""
+    """Read a setting from the file that a `_FILE` variable names, as used for container secrets."""
     try:
         with open(path, "rb") as file:
             data = file.read(_VALUE_BYTES_MAX)
@@ -258,10 +262,10 @@ def _read_value_file(name: str, path: str, *, is_secret: bool) -> str:
 
 
 def _accept_bom_secret(values: dict[str, Any]) -> None:
-    """Take a `secret` without its byte-order mark, and let older replicas prove it with the mark.
+    """Strip a byte-order mark from `secret`, and accept the unstripped form as `secret_old`.
 
-    Release 0.2.0 counts the mark of a file in UTF-8 as a part of the secret. If this one did not know that
-    secret, an upgrade would part the replicas.
+    Release 0.2.0 treats a UTF-8 byte-order mark as part of the secret. Without this fallback, a rolling
+    upgrade would partition the cluster.
     """
     secret = values.get("secret")
     if isinstance(secret, str) and secret.startswith(BOM) and not values.get("secret_old"):
@@ -276,14 +280,14 @@ def _merge_flags(values: dict[str, Any], flags: Mapping[str, Any]) -> None:
         flag = "--" + "-".join(path).replace("_", "-")
         texts = given if isinstance(given, list) else [given]
         if any(map(_is_empty, texts)) and path != _MAY_BE_EMPTY:
-            raise ConfigError(f"{flag}: is empty; give it a value, or leave it out")
+            raise ConfigError(f"{flag}: is empty; give it a value or omit it")
         _set_value(values, path, ",".join(texts), flag)
     if flags.get("peer"):
         values["peers"] = _parse_peer_list(flags["peer"], "--peer")
 
 
 def _is_empty(text: str) -> bool:
-    """Return whether a text has no value, or is a list of such texts."""
+    """Whether `text` contains nothing but whitespace and commas."""
     return not text.replace(",", "").strip()
 
 

@@ -1,9 +1,9 @@
-"""Reads the file with settings, as editors and people save it; `sources.py` reads the other sources.
+"""Reads the TOML configuration file and explains common mistakes in it. `sources.py` merges the result.
 
 Invariants:
-  1. What a file marks is understood: UTF-16 and UTF-32 with a byte-order mark, and all line ends.
-  2. Every refusal names the file, the line or the key, and says what to change. It shows no value: that may
-     be the secret.
+  1. UTF-8, UTF-16 and UTF-32 with a byte-order mark are accepted, and so are all line endings.
+  2. Every error names the file and the line or key, and says what to change. It never shows a value, which
+     could be the secret.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ CONFIG_FILE_BYTES_MAX: Final = 1024 * 1024
 _ERROR_LINE: Final = re.compile(r"\(at line (\d+), column \d+\)")
 _LINE_KEY: Final = re.compile(r"""\s*(\[*)\s*((?:[\w.\s-]|"[^"]*"|'[^']*')+?)\s*[]=]""", re.ASCII)
 _LOOKALIKES: Final = {
-    **dict.fromkeys("\u201c\u201d\u201e\u00ab\u00bb", 'typographic quotes; write "'),
-    **dict.fromkeys("\u2018\u2019\u201a", "typographic quotes; write '"),
-    **dict.fromkeys("\u00a0\u202f\u200b", "a space that is not a plain one"),
+    **dict.fromkeys("\u201c\u201d\u201e\u00ab\u00bb", 'typographic quotes; use "'),
+    **dict.fromkeys("\u2018\u2019\u201a", "typographic quotes; use '"),
+    **dict.fromkeys("\u00a0\u202f\u200b", "a non-breaking or zero-width space; use a plain space"),
 }
 
 
 def read_file(path: str, tables: Mapping[str, Collection[str]]) -> dict[str, Any]:
-    """Return the keys of a TOML file, checked for names but not for values.
+    """Parse a TOML file, and validate its keys but not their values.
 
     Args:
-        tables: the settings of each table; those of "" stand above the first one.
+        tables: the valid keys of each table. "" is the top level.
 
     Raises:
-        ConfigError: it cannot be read, is not TOML, or has a key that is unknown or in the wrong table.
+        ConfigError: the file is unreadable, is not valid TOML, or has an unknown or misplaced key.
     """
     try:
         with open(os.path.expanduser(path), "rb") as file:
@@ -64,14 +64,14 @@ def _decode(data: bytes, path: str) -> str:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
-        raise ConfigError(f"{path}: line {line} is not in UTF-8; save the file as UTF-8") from None
+        raise ConfigError(f"{path}: line {line} is not valid UTF-8; save the file as UTF-8") from None
     if "\0" in text:
-        raise ConfigError(f"{path}: is not text in UTF-8; save the file as UTF-8")
+        raise ConfigError(f"{path}: is not UTF-8 text; save the file as UTF-8")
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 def _explain_syntax_error(text: str, error: str) -> str:
-    """Say what is wrong with a text that is not TOML, in words that name the cause if it is a common one."""
+    """Return a message for a TOML syntax error, naming the cause if it is a common one."""
     lines = text.split("\n")
     match = _ERROR_LINE.search(error)
     number = int(match[1]) if match else len(text.rstrip().split("\n"))
@@ -80,7 +80,7 @@ def _explain_syntax_error(text: str, error: str) -> str:
         key = keys[-1][1]
         earlier = [line for line, other in keys[:-1] if other == key]
         if earlier:
-            return f"{'.'.join(key)!r} is there twice, in lines {earlier[0]} and {number}; remove one of them"
+            return f"{'.'.join(key)!r} is defined twice, in lines {earlier[0]} and {number}; remove one"
     if number <= len(lines):
         for character, meaning in _LOOKALIKES.items():
             if character in lines[number - 1]:
@@ -89,7 +89,7 @@ def _explain_syntax_error(text: str, error: str) -> str:
 
 
 def _keys_of(lines: list[str]) -> Iterator[tuple[int, tuple[str, ...]]]:
-    """Yield the number of each line that has a key or begins a table, and the whole path of that."""
+    """Yield the line number and full key path of every key and table header."""
     table: tuple[str, ...] = ()
     for number, line in enumerate(lines, 1):
         match = _LINE_KEY.match(line)
@@ -112,19 +112,19 @@ def _keys_of(lines: list[str]) -> Iterator[tuple[int, tuple[str, ...]]]:
 def _key_error(
     key: str, value: Any, table: str, known: Collection[str], tables: Mapping[str, Collection[str]]
 ) -> str | None:
-    """Say what is wrong with a key, if it is unknown or belongs into another table."""
+    """Return an error message if a key is unknown or in the wrong table; otherwise None."""
     if key in known:
         return None
     full_name = f"{table}.{key}" if table else key
     for other, settings in tables.items():
         if key in settings:
-            here = f"below [{table}]" if table else "above the tables"
-            there = f"below [{other}]" if other else "above the first [table]"
-            return f"{key!r} stands {here}; it belongs {there}"
-    if not known:  # any other name will do
+            here = f"under [{table}]" if table else "at the top level"
+            there = f"under [{other}]" if other else "above the first [table]"
+            return f"{key!r} is {here}; it belongs {there}"
+    if not known:  # this table accepts arbitrary keys
         return None
     plain, is_table = key.lower().replace("-", "_"), isinstance(value, dict)
-    import difflib  # only for a mistake
+    import difflib  # only needed on this error path
 
     suggestions = difflib.get_close_matches(
         plain, [each for each in known if is_table <= (each in tables)], n=1
@@ -132,5 +132,5 @@ def _key_error(
     if suggestions:
         hint = f"; did you mean {full_name.removesuffix(key) + suggestions[0]!r}?"
     else:
-        hint = "; settings stand above the first [table]" if is_table else ""
+        hint = "; settings belong above the first [table]" if is_table else ""
     return f"unknown key {full_name!r}{hint}"

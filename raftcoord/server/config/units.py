@@ -1,6 +1,6 @@
-"""Turns texts into the values of settings: people write "16 MiB", "5s" or "INFO" in all three sources.
+"""Parses setting values from strings such as "16 MiB", "5s" or "INFO", in all three sources.
 
-The name of a setting tells the unit of a plain number: `segment_bytes`, `heartbeat_ms`, `verify_every_s`.
+A bare number has the unit in the setting's name: `segment_bytes`, `heartbeat_ms`, `verify_every_s`.
 """
 
 from __future__ import annotations
@@ -16,24 +16,24 @@ _SIZES: Final = {
     **{f"{letter}ib": 1024**power for power, letter in enumerate("kmgt", 1)},
 }
 _TIMES_MS: Final = {"ms": 1, "s": 1000, "sec": 1000, "m": 60_000, "min": 60_000, "h": 3_600_000}
-# By the part of a setting's name: its unit, the units that a text may name, and what to write.
+# By the unit in a setting's name: the factor for a bare number, the accepted suffixes, and an error hint.
 _UNITS: Final[dict[str, tuple[int, dict[str, int], str]]] = {
-    "bytes": (1, _SIZES, "a size: write a number of bytes, or a unit: kB, MB, GB, KiB, MiB, GiB"),
-    "ms": (1, _TIMES_MS, "a time: write a number of milliseconds, or a unit: ms, s, min, h"),
-    "s": (1000, _TIMES_MS, "a time: write a number of seconds, or a unit: ms, s, min, h"),
+    "bytes": (1, _SIZES, "a size: use a number of bytes, or add a unit (kB, MB, GB, KiB, MiB, GiB)"),
+    "ms": (1, _TIMES_MS, "a duration: use a number of milliseconds, or add a unit (ms, s, min, h)"),
+    "s": (1000, _TIMES_MS, "a duration: use a number of seconds, or add a unit (ms, s, min, h)"),
 }
 _COUNT: Final[tuple[int, dict[str, int], str]] = (1, {}, "a number")
 _ALIASES: Final = {"warn": "warning"}
 
 
 def parse_value(name: str, kind: Any, text: str) -> Any:
-    """Return the value that a text means for a setting; its range is not checked.
+    """Parse `text` as a value of the setting `name`, without checking its range.
 
     Args:
-        kind: the type of the setting.
+        kind: the setting's type annotation.
 
     Raises:
-        ValueError: it means none; the message says what to write.
+        ValueError: `text` cannot be parsed. The message says what is accepted.
     """
     base_type = get_args(kind)[0] if hasattr(kind, "__metadata__") else kind
     if get_origin(base_type) is Literal:
@@ -47,7 +47,7 @@ def _parse_choice(choices: tuple[str, ...], text: str) -> str:
     word = text.strip().lower()
     word = _ALIASES.get(word, word)
     if word not in choices:
-        raise ValueError(f"{text!r} is unknown; write {', '.join(choices[:-1])} or {choices[-1]}")
+        raise ValueError(f"{text!r} is not valid; use {', '.join(choices[:-1])} or {choices[-1]}")
     return word
 
 

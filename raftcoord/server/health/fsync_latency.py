@@ -1,4 +1,4 @@
-"""How long the disk of this replica takes to store a write in these moments."""
+"""The recent median fsync latency of this replica's disk."""
 
 from __future__ import annotations
 
@@ -10,29 +10,30 @@ from raftcoord.runtime.histogram import Histogram
 
 SYNCS_MIN: Final = 10
 WINDOW_S: Final = 10.0
-_OVERFLOW_BUCKET_MS: Final = 5000  # for what is above the last bound
+_OVERFLOW_BUCKET_MS: Final = 5000  # reported for syncs above the last bucket bound
 
 
 class FsyncLatency:
-    """The median of the newest syncs: those of the last `WINDOW_S`, or `SYNCS_MIN` if there were fewer.
+    """The median latency over the last `WINDOW_S`, extended if necessary to cover `SYNCS_MIN` syncs.
 
     Attributes:
-        sync_ms: half of them took no longer than this bound of the histogram; 0 if there were too few.
+        sync_ms: the upper bound of the histogram bucket that holds the median; 0 until there are enough
+            syncs.
     """
 
     def __init__(self) -> None:
-        self._samples: deque[tuple[float, list[int]]] = deque()  # when, and the counts until then
+        self._samples: deque[tuple[float, list[int]]] = deque()  # time, cumulative bucket counts
         self.sync_ms = 0
 
     def __repr__(self) -> str:
         return f"<FsyncLatency sync_ms={self.sync_ms}>"
 
     def sample(self, now: float, syncs: Histogram) -> None:
-        """Take note of the syncs until now; they are only ever counted up."""
+        """Update the median from the cumulative histogram of sync durations."""
         samples, counts = self._samples, list(syncs.counts)
         total = sum(counts)
         if samples and total == sum(samples[-1][1]):
-            return  # nobody writes, and there is nothing to remember
+            return  # no syncs since the last sample
         samples.append((now, counts))
         while (
             len(samples) > 2 and now - samples[1][0] >= WINDOW_S and total - sum(samples[1][1]) >= SYNCS_MIN

@@ -1,10 +1,10 @@
-"""What will stop this replica or lose data unless an operator acts: certificates, a slow disk, no backups.
+"""Warnings that need an operator's attention: expiring certificates, slow or corrupt disks, missing backups.
 
-`cluster/alerts.yml` tells the same from the metrics.
+`cluster/alerts.yml` derives the same conditions from the metrics.
 
 Invariants:
-  1. Each warning is one plain sentence, which names the setting or the command that ends it.
-  2. The log has each kind of warning at once, and then once a day.
+  1. Each warning is a short message that names the setting, command or action that resolves it.
+  2. Each kind of warning is logged when it first appears, and then once a day.
 """
 
 from __future__ import annotations
@@ -19,18 +19,21 @@ import msgspec
 from raftcoord.runtime.tls import CertificateExpiry
 
 DAY_S: Final = 86_400
-CERTIFICATE_WARNING_S: Final = 30 * DAY_S  # before its end
+CERTIFICATE_WARNING_S: Final = 30 * DAY_S  # before expiry
 BACKUP_WARNING_S: Final = 2 * DAY_S
-SLOW_SYNC_MS: Final = 100  # so half of the last writes took over 50 ms; see `FsyncLatency`
+SLOW_SYNC_MS: Final = 100  # a bucket bound: the median fsync took over 50 ms (`FsyncLatency`)
 QUARANTINE_DIRECTORIES: Final = (
     "damaged",
     "given_up",
-)  # folders with what a replica could not use at a start
+)  # hold files that were unusable at startup
 POLL_EVERY_S: Final = 60.0
 _FIRST_POLL_S: Final = 5.0
 _NAMES: Final = {
-    "tls_cert": ("certificate", "Put a new one there; no restart is needed"),
-    "tls_ca": ("authority", "Add the next one there, then have it sign the certificates of all replicas"),
+    "tls_cert": ("certificate", "Replace the file; no restart is needed"),
+    "tls_ca": (
+        "authority",
+        "Add the new CA certificate to the file, then reissue all replicas' certificates",
+    ),
 }
 _UNITS: Final = ((DAY_S, "days"), (3600, "hours"), (60, "minutes"), (1, "seconds"))
 
@@ -38,17 +41,17 @@ logger = logging.getLogger(__name__)
 
 
 class OperatorWarnings(msgspec.Struct, frozen=True, kw_only=True):
-    """The facts that warnings are about.
+    """The facts from which operator warnings are derived.
 
     Attributes:
-        now_s: the time of day, in seconds since 1970.
-        certificates: when the files end that are in force.
-        tls_problem: why newer files are not used.
-        sync_ms: see `FsyncLatency`.
-        unsaved_s: for how long nobody has taken a backup; None if another replica leads, or if a program runs
-            the cluster, which ends with it.
-        has_backup: whether there is a backup.
-        set_aside: those of `QUARANTINE_DIRECTORIES` that nobody has deleted yet.
+        now_s: the current Unix time.
+        certificates: the expiry times of the certificate files in use.
+        tls_problem: why changed TLS files could not be loaded; empty if there is no problem.
+        sync_ms: the median fsync latency (`FsyncLatency`).
+        since_backup_s: the time since the last backup, or since bootstrap if there is none. None on a
+            follower, and in an embedded cluster, which ends with its parent process.
+        has_backup: whether a backup was ever taken.
+        quarantined: the `QUARANTINE_DIRECTORIES` that exist in the data directory.
     """
 
     now_s: float = 0.0
@@ -60,7 +63,7 @@ class OperatorWarnings(msgspec.Struct, frozen=True, kw_only=True):
     quarantined: tuple[str, ...] = ()
 
     def warnings(self) -> dict[str, str]:
-        """Return the sentences, each with what it is about."""
+        """Return the current warning messages, keyed by kind."""
         return dict(self._iter_warnings())
 
     def _iter_warnings(self) -> Iterator[tuple[str, str]]:
@@ -68,26 +71,28 @@ class OperatorWarnings(msgspec.Struct, frozen=True, kw_only=True):
             left_s, (name, advice) = file.at_s - self.now_s, _NAMES[file.setting]
             where = f"({file.setting} = {file.path}). {advice}"
             if left_s <= 0:
-                yield f"{file.setting} ended", f"the {name} ended {_format_duration(-left_s)} ago {where}"
+                yield f"{file.setting} ended", f"the {name} expired {_format_duration(-left_s)} ago {where}"
             elif left_s < CERTIFICATE_WARNING_S:
-                yield f"{file.setting} ends", f"the {name} ends in {_format_duration(left_s)} {where}"
+                yield f"{file.setting} ends", f"the {name} expires in {_format_duration(left_s)} {where}"
         if self.tls_problem:
-            yield "tls_files", f"{self.tls_problem}. The ones before stay in force until a restart"
+            yield "tls_files", f"{self.tls_problem}. The previous files stay in use until a restart"
         if self.sync_ms >= SLOW_SYNC_MS:
-            text = f"the disk is slow: it takes up to {self.sync_ms} ms to store a write"
-            yield "disk", f"{text}. Give this replica an SSD with nothing else on it"
+            text = f"the disk is slow: the median fsync takes up to {self.sync_ms} ms"
+            yield "disk", f"{text}. Give this replica a dedicated SSD"
         if self.quarantined:
             directories = " and ".join(f"`{name}`" for name in self.quarantined)
-            text = f"its data folder has {directories}. Check the disk, and delete what was set aside there"
+            text = (
+                f"the data directory has quarantined files in {directories}. Check the disk, then delete them"
+            )
             yield "set_aside", text
         if self.since_backup_s is not None and self.since_backup_s >= BACKUP_WARNING_S:
             age = _format_duration(self.since_backup_s)
-            text = f"the newest backup is {age} old" if self.has_backup else f"no backup was taken in {age}"
+            text = f"the latest backup is {age} old" if self.has_backup else f"no backup was taken in {age}"
             yield "backup", f"{text}. Set `backup_dir`, or run `raftcoord backup` every night"
 
 
 def _format_duration(seconds: float) -> str:
-    """Return a duration in a unit of which it has at least two."""
+    """Format a duration in the largest unit of which it has at least two."""
     for unit_s, name in _UNITS:
         if seconds >= 2 * unit_s:
             return f"{int(seconds // unit_s)} {name}"
@@ -95,7 +100,7 @@ def _format_duration(seconds: float) -> str:
 
 
 async def log_warnings(get_warnings: Callable[[], OperatorWarnings | None]) -> None:
-    """Log what there is to warn of, until there is no replica any more."""
+    """Log operator warnings periodically, until `get_warnings` returns None."""
     loop, logged_at = asyncio.get_running_loop(), dict[str, float]()
     await asyncio.sleep(_FIRST_POLL_S)
     while (current := get_warnings()) is not None:

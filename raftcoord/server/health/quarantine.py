@@ -1,8 +1,8 @@
-"""Remembers in the data folder that this replica's state differed from that of the others.
+"""Quarantine: marks the data directory of a replica that failed the corruption check.
 
 Invariants:
-  1. A folder with this record is never served from again: its snapshots may hold the wrong state.
-  2. Nothing else in the folder changes, so that it can be examined.
+  1. A marked directory is never served from again, because its snapshots may hold the diverged state.
+  2. Nothing else in the directory is changed, so that it can be examined.
 """
 
 from __future__ import annotations
@@ -15,25 +15,25 @@ from raftcoord.storage.space_reserve import ReservedDisk, journal_reserve
 
 
 def check_not_diverged(disk: Disk, data_dir: str, name: str, address: str) -> None:
-    """Raise Excluded if the replica with this folder has stopped because its state differed."""
+    """Raise Excluded if the data directory is quarantined."""
     if disk.exists(f"{data_dir}/{QUARANTINE_FILE}"):
         raise _divergence_error(data_dir, name, address)
 
 
 def record_divergence(disk: Disk, data_dir: str, name: str, address: str, number: int) -> Excluded:
-    """Record durably that the state differed in a comparison; return the error with which to stop.
+    """Durably record that the state diverged in check `number`, and return the error to stop with.
 
     Args:
-        address: where other replicas reach this one.
+        address: this replica's peer address.
     """
     path = f"{data_dir}/{QUARANTINE_FILE}"
     text = f"The state of {name} differed from that of a majority in comparison {number}.\n"
-    # The replica ends now, and needs no room for its log any more.
+    # The replica is about to stop, so the marker may use the journal's reserved space.
     reserved = ReservedDisk(disk, journal_reserve(disk, data_dir))
     try:
         replace_file(reserved, path, text.encode())
     except OSError as error:
-        problem = f". Do not start it again: {path} could not be written ({error})"
+        problem = f". Do not restart it: {path} could not be written ({error})"
         return _divergence_error(data_dir, name, address, problem)
     return _divergence_error(data_dir, name, address)
 

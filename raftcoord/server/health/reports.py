@@ -1,6 +1,6 @@
-"""What the replicas report to their leader about themselves.
+"""Health reports, which each replica sends to the leader.
 
-A new fact is a field with a default in `Report`: releases that do not know it leave it out, or ignore it.
+To report something new, add a field with a default to `Report`. Older releases omit or ignore it.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ logger = logging.getLogger(__name__)
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The facts of one replica.
+    """What a replica reports about itself. The field names are part of the wire format.
 
     Attributes:
         release: the release that it runs.
-        version: the newest version of a cluster that this release knows.
-        run: the number of its process in comparisons.
-        compared: the last comparison that it has finished or skipped.
-        digest: the hash of its state there; empty if it has skipped that comparison.
-        has_room: whether its disk has room for its next snapshot.
-        store_bytes_max: the limit of the store in its settings; 0 for none.
-        store_bytes_fit: what was detected to fit it, the smallest size first; see `server/host/store_limit.py`.
-        behind: whether it still applies its log, and should not lead.
-        began_ms: the time of day there when the time of the cluster was 0; it tells clocks that differ.
-        sync_ms: how long its disk takes to store a write; 0 if it does not know (`fsync_latency.py`).
+        version: the newest cluster version that this release supports.
+        run: a random id that identifies its process in corruption checks.
+        compared: the number of the last corruption check that it finished or skipped.
+        digest: its state hash in that check; empty if it skipped the check.
+        has_room: whether its disk has space for the next snapshot.
+        store_bytes_max: its configured store limit; 0 if it is not set.
+        store_bytes_fit: its detected store limits, smallest first (`server/host/store_limit.py`).
+        behind: whether it is still applying its log, and so should not become leader.
+        began_ms: its wall clock time at cluster time 0, used to detect clock skew.
+        sync_ms: its median fsync latency; 0 if unknown (`fsync_latency.py`).
     """
 
     release: str = ""
@@ -53,7 +53,7 @@ _decode: Final = msgspec.msgpack.Decoder(Report).decode
 
 
 def has_applied(report: bytes) -> bool:
-    """Whether a replica with this report has applied its log. Release 0.1.0 does not tell."""
+    """Whether an encoded report says that the replica has applied its log. Assumed for release 0.1.0."""
     try:
         return bool(report) and not _decode(report).behind
     except msgspec.DecodeError:
@@ -61,7 +61,7 @@ def has_applied(report: bytes) -> bool:
 
 
 class Reports:
-    """The report of this replica, and on the leader those of the others."""
+    """Publishes this replica's report and, on the leader, decodes the other replicas' reports."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -71,21 +71,21 @@ class Reports:
         return f"<Reports own={self.own!r}>"
 
     def update(self, **fields: Any) -> None:
-        """Change facts of this replica; the engine must have started."""
+        """Update fields of this replica's report and publish it. The engine must have started."""
         self.own = msgspec.structs.replace(self.own, **fields)
         self._engine.report(_encode(self.own))
 
     async def wait_for_all(self) -> None:
-        """Return once all members have reported, or have had a moment for it.
+        """Wait until all members have reported, or for about five seconds.
 
-        They may just have started, or just have found this leader.
+        Members may have only just started, or only just discovered this leader.
 
         Raises:
-            NotLeaderError: this replica does not lead, or has lost the leadership: it gets no reports.
+            NotLeaderError: this replica is not the leader, so it receives no reports.
         """
         for polls_left in reversed(range(REPORT_POLLS)):
             if not self._engine.is_ready_leader:
-                raise NotLeaderError("this replica does not lead")
+                raise NotLeaderError("this replica is not the leader")
             reports, members = self.all(), self._engine.status().members()
             if not polls_left or all(
                 member_id in reports and reports[member_id].release for member_id in members
@@ -94,11 +94,11 @@ class Reports:
             await asyncio.sleep(REPORT_POLL_EVERY_S)
 
     def all(self) -> dict[str, Report]:
-        """Return the report of this replica and, on the leader, of each connected one, by name."""
+        """Return this replica's report and, on the leader, connected peers' reports, by member id."""
         reports = {}
         for name, data in self._engine.reports().items():
             if not data:
-                continue  # this replica has just started
+                continue  # that replica has only just started
             try:
                 reports[name] = _decode(data)
             except msgspec.DecodeError as error:

@@ -1,11 +1,14 @@
-"""This replica's part in comparisons: it hashes its state at the point that the log names, and judges itself.
+"""A replica's side of the corruption check: hashes the state and compares the digest with the quorum's.
+
+`server/leader/corruption_check.py` starts and ends each check through the log.
 
 Invariants:
-  1. The hash is of the state at exactly that point, whatever is applied meanwhile.
-  2. If a majority has another hash, this replica stops: it may have given wrong answers, and must not lead.
-  3. Every replica that took part counts what came out: the leader may be the one that has to stop.
-  4. Hashing blocks the event loop for one slice at a time, and takes a third of the time at most: all
-     replicas do it at once, and clients should not notice.
+  1. The digest covers the state at exactly the check's log position, whatever is applied during hashing.
+  2. If a quorum has a different digest, this replica stops: it may have served wrong results, and must not
+     become leader.
+  3. Every participant counts the outcome in its metrics, because the leader may be the replica that stops.
+  4. Hashing blocks the event loop for one slice at a time, and for at most a third of the time. All replicas
+     hash at once, and clients should not notice.
 """
 
 from __future__ import annotations
@@ -27,10 +30,10 @@ PAUSE_S: Final = 0.002  # after each slice, which takes about 1 ms
 
 
 class StateHasher:
-    """Takes part in comparisons.
+    """Computes and verifies this replica's state hash.
 
     Args:
-        differs: called with the number of a comparison in which a majority has another state.
+        on_divergence: called with the number of a check in which a quorum agreed on a different digest.
     """
 
     def __init__(
@@ -42,7 +45,7 @@ class StateHasher:
             metrics,
             on_divergence,
         )
-        self._current_check = 0  # the last comparison in which this process takes part
+        self._current_check = 0  # the latest check that this process participates in
         self._agreed = HashCheckFinished(0, b"", 0)
         self._tasks: dict[asyncio.Task[None], None] = {}
 
@@ -51,18 +54,18 @@ class StateHasher:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether nothing is being hashed."""
+        """Whether no hash is being computed."""
         return not self._tasks
 
     def handle(self, comparisons: Iterable[HashCheckStarted | HashCheckFinished]) -> None:
-        """Take in the comparisons that the log began or ended."""
+        """Handle the starts and ends of checks that were just applied."""
         loop = asyncio.get_running_loop()
         for event in comparisons:
             if isinstance(event, HashCheckFinished):
                 self._agreed = event
-                if event.number == self._current_check:  # else it is from a time before the last start
+                if event.number == self._current_check:  # otherwise it is replayed from before the restart
                     self._metrics.comparisons["different" if event.different else "same"] += 1
-                loop.call_soon(self._check_divergence)  # an engine cannot be stopped in the middle of a turn
+                loop.call_soon(self._check_divergence)  # the engine cannot be stopped during a turn
                 continue
             self._current_check = event.number
             if event.slices is None:
@@ -73,7 +76,7 @@ class StateHasher:
                 task.add_done_callback(lambda task: self._tasks.pop(task, None))
 
     def on_restored(self) -> None:
-        """A snapshot has replaced the state: the comparisons that it covers are skipped."""
+        """Report the checks that an installed snapshot covers as skipped."""
         self._report_digest(self._machine.comparisons, b"")
 
     async def _hash(self, frozen: HashCheckStarted) -> None:
@@ -84,7 +87,7 @@ class StateHasher:
                 for data in slices:
                     digest.update(data)
                     await asyncio.sleep(PAUSE_S)
-            except SnapshotSuperseded:  # the log must be shortened now; there will be another comparison
+            except SnapshotSuperseded:  # log compaction takes priority; a later check will cover this state
                 self._report_digest(frozen.number, b"")
                 return
         self._report_digest(frozen.number, digest.digest())
@@ -95,13 +98,13 @@ class StateHasher:
             self._reports.update(compared=number, digest=digest)
 
     def _check_divergence(self) -> None:
-        """Compare the own hash with that of a majority; whichever is known later calls this."""
+        """Compare the local digest with the quorum's. Called as each becomes known, in either order."""
         own = self._reports.own
         if own.digest and own.compared == self._agreed.number and own.digest != self._agreed.digest:
             self._on_divergence(own.compared)
 
     async def stop(self) -> None:
-        """Give up what is being hashed."""
+        """Cancel all hashing and wait for the tasks."""
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()

@@ -1,11 +1,11 @@
-"""How many files a replica may have open, and how they are shared out.
+"""The file descriptor budget: raises `RLIMIT_NOFILE` and divides it among the listeners.
 
-Each connection is an open file for the system, and so is each part of the log. If strangers could take the
-last one, the replica would have none for its next part, and would have to stop.
+Connections and log segments both use descriptors. If unauthenticated clients could exhaust them, the replica
+could not open its next segment and would have to stop.
 
 Invariants:
-  1. What all listeners keep open together, and what the replica needs itself, is at most `FdBudget.files`. That
-     many the system allows, or the replica says so when it starts.
+  1. All listeners and the replica's own files together use at most `FdBudget.files` descriptors. The OS
+     allows that many, or the replica warns at startup.
 """
 
 from __future__ import annotations
@@ -20,29 +20,26 @@ import msgspec
 from raftcoord.raft.engine import PEER_FILES
 from raftcoord.runtime.listener import ListenerLimits
 
-INTERNAL_FILES: Final = (
-    128  # the log, snapshots, look-ups, listening sockets, and what the system has not closed yet
-)
-OPS_REQUESTS_MAX: Final = 64  # connections that the ops port serves at a time
+INTERNAL_FILES: Final = 128  # log, snapshots, DNS lookups, listening sockets and pending closes
+OPS_REQUESTS_MAX: Final = 64  # concurrent connections on the ops port
 # Accept only a few connections per turn, so that a flood on the ops port does not stall the replica.
 # A probe still gets through a full accept queue within a second.
 OPS_BOUNDS: Final = ListenerLimits(pending_max=32, accepts_per_turn=2, grace_s=0.0, accept_pause_s=0.001)
 OPS_FILES: Final = OPS_REQUESTS_MAX + OPS_BOUNDS.pending_max
-_RESERVE_DIVISOR: Final = (
-    8  # of the files for clients, if there are too few: for those that wait, and for the surplus
-)
+_RESERVE_DIVISOR: Final = 8  # if descriptors are short, `surplus` and `waiting` each get this fraction
 _CLIENTS_MIN: Final = 8
 
 logger = logging.getLogger(__name__)
 
 
 class FdBudget(msgspec.Struct, frozen=True):
-    """What the listener for clients may keep open.
+    """The number of descriptors that the client listener may use.
 
     Attributes:
-        clients: the limit of connections.
-        surplus: those over it, which wait for their refusal, or are let in all the same (`server/net/connection_table.py`).
-        waiting: connections that are not made yet.
+        clients: the connection limit.
+        surplus: connections over the limit, which are about to be refused or have a reserved slot
+            (`server/net/connection_table.py`).
+        waiting: accepted sockets that are not established connections yet.
     """
 
     clients: int
@@ -51,12 +48,12 @@ class FdBudget(msgspec.Struct, frozen=True):
 
     @property
     def files(self) -> int:
-        """How many files the replica needs with these."""
+        """The total number of descriptors that a replica needs with this budget."""
         return self.clients + self.surplus + self.waiting + PEER_FILES + OPS_FILES + INTERNAL_FILES
 
 
 def fit_fd_budget(files: int, wanted: FdBudget) -> FdBudget:
-    """Return what can be had of the wanted shares if the system allows so many files."""
+    """Shrink the `wanted` budget to fit a limit of `files` descriptors."""
     if files >= wanted.files:
         return wanted
     left = max(_CLIENTS_MIN, files - PEER_FILES - OPS_FILES - INTERNAL_FILES)
@@ -68,7 +65,7 @@ def fit_fd_budget(files: int, wanted: FdBudget) -> FdBudget:
 
 
 def raise_file_limit(connections_max: int) -> FdBudget:
-    """Have the system allow as many open files as are needed; return the shares that it makes possible."""
+    """Raise the soft limit on open files as far as needed and allowed, and return the resulting budget."""
     wanted = FdBudget(connections_max)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= wanted.files:

@@ -1,11 +1,11 @@
-"""Closes the data folder of an older release to other users of the machine.
+"""Tightens the permissions of a data directory that an older release created.
 
-Until release 0.3.0, the group could read it: on many machines, all users are in one.
+Releases before 0.3.0 made it group-readable, and on many hosts all users share one group.
 
 Invariants:
-  1. Only what has the name and the mode that those releases gave is changed. What an administrator has
-     arranged otherwise stays, such as an access list.
-  2. The data folder itself is closed only if nobody loses access to anything else in it.
+  1. Only paths with the names and modes that those releases used are changed. Anything that an administrator
+     has customized, such as an ACL, is left alone.
+  2. The data directory itself is restricted only if no user loses access to anything else in it.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ _GROUP_OTHER_BITS: Final = 0o077
 _LEGACY_BITS: Final = {
     stat.S_IFREG: 0o040,
     stat.S_IFDIR: 0o050,
-}  # what others could do with files and folders
+}  # the group and other bits that older releases set
 
 
 def restrict_file_modes(data_dir: str) -> None:
-    """Let only the owner read the files of a replica."""
-    with contextlib.suppress(OSError):  # the replica itself will say what is wrong with its folder
+    """Make a replica's files accessible to their owner only."""
+    with contextlib.suppress(OSError):  # startup reports problems with the data directory
         changed = sum(_restrict_mode(path) for path in _replica_paths(data_dir))
         names = [os.path.join(data_dir, name) for name in os.listdir(data_dir)]
         if not any(os.lstat(name).st_mode & _GROUP_OTHER_BITS for name in names):
@@ -45,7 +45,7 @@ def restrict_file_modes(data_dir: str) -> None:
 
 
 def _replica_paths(data_dir: str) -> Iterator[str]:
-    """Yield the paths of what a replica has written, folders after what is in them."""
+    """Yield the paths that a replica creates, with each directory after its contents."""
     for name in os.listdir(data_dir):
         path = os.path.join(data_dir, name)
         if name in _DIRECTORIES and not os.path.islink(path):
@@ -57,20 +57,20 @@ def _replica_paths(data_dir: str) -> Iterator[str]:
 
 
 def _restrict_mode(path: str) -> bool:
-    """Take away what an older release has permitted to others; return whether that was so."""
+    """Remove the group permissions that an older release set. Return whether the mode was changed."""
     info = os.lstat(path)
     if info.st_mode & _GROUP_OTHER_BITS != _LEGACY_BITS.get(stat.S_IFMT(info.st_mode)) or _has_acl(path):
         return False
     try:
         os.chmod(path, stat.S_IMODE(info.st_mode) & ~_GROUP_OTHER_BITS)
-    except OSError:  # it belongs to somebody else, who has let this user in
+    except OSError:  # owned by another user, who has shared it with this one
         return False
     return True
 
 
 def _has_acl(path: str) -> bool:
-    """Whether single users were let in: the mode shows the most that any of them may do."""
-    if sys.platform != "linux":  # macOS keeps these lists apart from the mode
+    """Whether the path has a POSIX ACL, in which case the group bits are the ACL mask."""
+    if sys.platform != "linux":  # on macOS, ACLs do not affect the mode
         return False
     try:
         return "system.posix_acl_access" in os.listxattr(path)

@@ -1,7 +1,7 @@
-"""How much memory this process may use: that of the machine, or less if control groups or `ulimit` say so.
+"""Detects this process's memory limit: physical memory, or less if a cgroup or `ulimit` restricts it.
 
-systemd sets `MemoryMax=` on the group of a service, and Kubernetes on that of a pod. Each group above the own
-one limits it as well. A container may see its own group as the root, or a path that is not mounted in it.
+systemd sets `MemoryMax=` on a service's cgroup, and Kubernetes sets a limit on a pod's. The limits of all
+ancestor cgroups apply too. A container may see its own cgroup as the root, or see a path that is not mounted.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from typing import Final
 
 import msgspec
 
-# Above `memory.high` the kernel slows a process down until it hardly runs.
+# Above `memory.high`, the kernel throttles a process until it barely runs.
 _FILES_V2: Final = ("memory.max", "memory.high")
 _FILES_V1: Final = ("memory.limit_in_bytes",)
 _ESCAPED: Final = re.compile(r"\\([0-7]{3})")
 
 
 def memory_bytes(root: Path = Path("/")) -> int:
-    """Return the smallest limit; `root` is where `/proc` and `/sys` are."""
+    """Return the smallest memory limit. `root` is the directory that contains `proc` and `sys`."""
     limits = [machine_memory_bytes(), *cgroup_limits(root)]
     for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA):
         soft, _ = resource.getrlimit(kind)
@@ -34,19 +34,19 @@ def memory_bytes(root: Path = Path("/")) -> int:
 
 
 def machine_memory_bytes() -> int:
-    """Return the memory of this machine."""
+    """Return the size of physical memory."""
     try:
         return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    except ValueError:  # a Python that was built for old releases of macOS does not know the first name
+    except ValueError:  # Python builds for old macOS versions lack SC_PHYS_PAGES
         return int(subprocess.check_output(["sysctl", "-n", "hw.memsize"]))
 
 
 def cgroup_limits(root: Path) -> Iterator[int]:
-    """Yield the memory limits of the control group of this process, and of all groups above it."""
+    """Yield the memory limits of this process's cgroup and its ancestors."""
     try:
         groups = (root / "proc/self/cgroup").read_text("utf-8", "surrogateescape").splitlines()
         mounts = (root / "proc/self/mountinfo").read_text("utf-8", "surrogateescape").splitlines()
-    except OSError:  # not on this system, or hidden
+    except OSError:  # not Linux, or /proc is hidden
         return
     paths = dict(_parse_cgroup_line(line) for line in groups if line.count(":") >= 2)
     hierarchies = [parsed for line in mounts if (parsed := _Hierarchy.parse(line)) is not None]
@@ -58,20 +58,20 @@ def cgroup_limits(root: Path) -> Iterator[int]:
         for hierarchy in visible or mounted:
             for directory in hierarchy.directories(paths[is_v2]):
                 for name in names:
-                    # There is no file in the root group, and the text "max" is no number.
+                    # The root cgroup has no such file, and an unlimited cgroup contains "max".
                     with contextlib.suppress(OSError, ValueError):
                         yield int((root / directory.relative_to("/") / name).read_text("ascii"))
 
 
 def _parse_cgroup_line(line: str) -> tuple[bool | None, PurePosixPath]:
-    """Return whether a line of `/proc/self/cgroup` is of version 2, or None if it is not about memory."""
+    """Parse a line of `/proc/self/cgroup` into (is v2, path). The flag is None for other v1 controllers."""
     _, controllers, path = line.split(":", 2)
     is_v2 = True if not controllers else False if "memory" in controllers.split(",") else None
     return is_v2, PurePosixPath(path)
 
 
 class _Hierarchy(msgspec.Struct, frozen=True):
-    """A mounted tree of control groups: `top` is the group that is seen at `mount`."""
+    """A mounted cgroup hierarchy. `top` is the cgroup that appears at `mount`."""
 
     is_v2: bool
     top: PurePosixPath
@@ -79,7 +79,9 @@ class _Hierarchy(msgspec.Struct, frozen=True):
 
     @classmethod
     def parse(cls, line: str) -> _Hierarchy | None:
-        """Read a line of `/proc/self/mountinfo`; return None if it is of another file system."""
+        """Parse a line of `/proc/self/mountinfo`. Return None unless it is a cgroup mount with memory
+        limits.
+        """
         place, _, kind = line.partition(" - ")
         fields, kinds = place.split(" "), kind.split(" ")
         if len(fields) < 5 or len(kinds) < 3:
@@ -94,7 +96,7 @@ class _Hierarchy(msgspec.Struct, frozen=True):
         return ".." not in group.parts and group.is_relative_to(self.top)
 
     def directories(self, group: PurePosixPath) -> Iterator[PurePosixPath]:
-        """Yield the folder of a group, and of each above it that is visible; only the top if it is not."""
+        """Yield the directories from the mount point down to `group`; only the first if `group` is hidden."""
         directory = self.mount
         yield directory
         if self.contains(group):

@@ -1,10 +1,10 @@
-"""How large the store may be: what fits the machine of a replica, and which limit counts for all of them.
+"""The store's size limit: detects what fits on a host, and derives the cluster's quota from all voters.
 
 Invariants:
-  1. The smallest limit among the voters counts: each of them holds the whole store. So it does not depend on
-     who leads.
-  2. A limit that was only detected never fills a store that had room before an upgrade. Release 0.1.0 looked
-     at the machine of the leader alone, and not at the control group of its process.
+  1. The smallest limit among the voters applies, because each holds the whole store. So the quota does not
+     depend on which replica is the leader.
+  2. A detected limit never puts a store over quota merely because of an upgrade. Release 0.1.0 considered
+     only the leader's host, and ignored the cgroup of its process.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from raftcoord.server.health.reports import Report
 from raftcoord.server.host.memory_limit import machine_memory_bytes, memory_bytes
 
 STORE_BYTES_MIN: Final = 16 * 1024 * 1024
-# Other replicas may run on this machine, and snapshots take memory, too. On the disk are the newest snapshot,
-# the next one while it is written, and the log.
+# Memory is shared with snapshots and possibly other replicas. The disk must hold the latest snapshot, the one
+# being written, and the log.
 _CAPACITY_DIVISOR: Final = 4
 _MEMORY_LIMITS: Final = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 
 
 def detect_store_limits(data_dir: str) -> tuple[int, ...]:
-    """Return a quarter of memory or disk, whichever is smaller; then what release 0.1.0 took for that."""
+    """Return a quarter of memory or disk, whichever is smaller, then release 0.1.0's value if it differs."""
     disk_bytes = _disk_bytes(data_dir)
     limits = {
         max(min(memory, disk_bytes) // _CAPACITY_DIVISOR, STORE_BYTES_MIN)
@@ -38,16 +38,16 @@ def detect_store_limits(data_dir: str) -> tuple[int, ...]:
 
 
 def _machine_memory_bytes() -> int:
-    """Return the memory of this machine, or of the container if that has less."""
+    """Return the memory size as release 0.1.0 detected it: physical memory or the root cgroup's limit."""
     limits = [machine_memory_bytes()]
     for path in _MEMORY_LIMITS:
-        with contextlib.suppress(OSError, ValueError):  # the text "max" is no number
+        with contextlib.suppress(OSError, ValueError):  # an unlimited cgroup contains "max"
             limits.append(int(Path(path).read_text(encoding="ascii")))
     return min(limits)
 
 
 def _disk_bytes(data_dir: str) -> int:
-    """Return the size of the file system with this folder, which may not be there yet."""
+    """Return the size of the file system that holds `data_dir`, which need not exist yet."""
     path = Path(data_dir).absolute()
     while True:
         try:
@@ -57,16 +57,16 @@ def _disk_bytes(data_dir: str) -> int:
                 raise
             path = path.parent
         else:
-            return stats.f_blocks * stats.f_frsize or 2**62  # some network file systems do not say
+            return stats.f_blocks * stats.f_frsize or 2**62  # some network file systems report 0
 
 
 class StoreLimit(msgspec.Struct, frozen=True):
-    """The limit that counts for the whole cluster.
+    """The effective store limit of the cluster.
 
     Attributes:
-        bytes_max: 0 for none.
-        owners: the ids of the voters whose limit it is.
-        fits: what fits each voter that has no setting, by id.
+        bytes_max: the limit; 0 for no limit.
+        owners: the ids of the voters that set it.
+        detected_limits: the detected limit of each voter that has no configured one, by id.
     """
 
     bytes_max: int
@@ -75,10 +75,10 @@ class StoreLimit(msgspec.Struct, frozen=True):
 
 
 def effective_store_limit(voters: Mapping[str, Report], *, enforce_detected: bool) -> StoreLimit:
-    """Return the limit that follows from what the voters have reported, by id.
+    """Compute the cluster's limit from the voters' reports, which are keyed by member id.
 
     Args:
-        is_detected_in_force: whether limits count that were detected, and that release 0.1.0 did not see.
+        enforce_detected: whether to apply detected limits that release 0.1.0 did not see (invariant 2).
     """
     limits = {
         member_id: report.store_bytes_max for member_id, report in voters.items() if report.store_bytes_max
@@ -91,9 +91,7 @@ def effective_store_limit(voters: Mapping[str, Report], *, enforce_detected: boo
     detected_limits = {member_id: sizes[0] for member_id, sizes in detected.items()}
     if enforce_detected:
         limits |= detected_limits
-    if (
-        not limits and detected
-    ):  # as before, and with the machine that has most: the store may have followed it
+    if not limits and detected:  # use the largest legacy limit: the store may have grown to it
         largest = max(detected, key=lambda member_id: detected[member_id][-1])
         limits = {largest: detected[largest][-1]}
     smallest = min(limits.values(), default=0)

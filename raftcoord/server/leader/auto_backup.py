@@ -1,13 +1,13 @@
-"""The backups that the cluster takes by itself: the replica that leads keeps them in its `backup_dir`.
+"""Scheduled backups, which the leader writes to its `backup_dir`.
 
-Another process writes them (`raftcoord/backup/process.py`): a disk that hangs cannot hold up the replica.
+A subprocess does the writing (`raftcoord/backup/process.py`), so a hung backup disk cannot stall the replica.
 
 Invariants:
-  1. Only the leader takes backups. What is due is decided by those of its cluster that the folder has: so it
-     does not matter who has taken them, or whether all replicas have the same folder.
-  2. At most one process works for a replica, and it gets a bounded time. A process that cannot be ended keeps
-     the next one away.
-  3. Each failure is logged, and tried again.
+  1. Only the leader takes backups. This cluster's backups in the directory decide when the next one is due,
+     so it does not matter which replica took them, or whether the replicas share the directory.
+  2. A replica runs at most one backup process, with a timeout. A process that cannot be terminated blocks the
+     next one.
+  3. Every failure is logged and retried.
 """
 
 from __future__ import annotations
@@ -31,13 +31,11 @@ from raftcoord.server.config.settings import ServerConfig
 from raftcoord.server.proposals.internal_proposer import InternalProposer
 from raftcoord.version import __version__
 
-POLL_EVERY_S: Final = 10.0  # whether this replica leads
-RETRY_S: Final = (
-    60.0  # after a failure; then twice as long each time, and never more than between two backups
-)
+POLL_EVERY_S: Final = 10.0  # between checks for leadership
+RETRY_S: Final = 60.0  # first retry delay; doubles up to the backup interval
 PROCESS_TIMEOUT_S: Final = 60.0
 STOP_GRACE_S: Final = 2.0
-BYTES_PER_S_MIN: Final = 1024 * 1024  # a disk that is slower counts as one that hangs
+BYTES_PER_S_MIN: Final = 1024 * 1024  # a slower disk counts as hung
 _POLL_S: Final = 0.1
 _MODULE: Final = "raftcoord.backup.process"
 
@@ -45,14 +43,14 @@ logger = logging.getLogger(__name__)
 
 
 class BackupFailed(Exception):
-    """No backup was taken; the text says why."""
+    """A backup attempt failed. The message says why."""
 
 
 class AutoBackup:
-    """Takes backups while this replica leads. `start` is called in the event loop, once the engine runs.
+    """Takes scheduled backups while this replica is the leader.
 
     Args:
-        note: has the cluster know that a backup was taken so many milliseconds ago.
+        record_backup: records in the log that a backup was taken the given number of milliseconds ago.
     """
 
     def __init__(
@@ -68,15 +66,15 @@ class AutoBackup:
         self._task: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
-        return f"<AutoBackup folder={self._config.backup_dir!r}>"
+        return f"<AutoBackup directory={self._config.backup_dir!r}>"
 
     def start(self) -> None:
-        """Take backups from now on, if the settings name a folder for them."""
+        """Start the backup task if `backup_dir` is set. Call from the event loop, once the engine runs."""
         if self._config.backup_dir:
             self._task = asyncio.get_running_loop().create_task(self._run())
 
     async def stop(self) -> None:
-        """Give up the one that is under way, and let its process remove what is unfinished."""
+        """Cancel any running backup, and give its process time to remove the partial file."""
         if self._task is None:
             return
         self._task.cancel()
@@ -98,7 +96,7 @@ class AutoBackup:
                 retry_s = RETRY_S
             except NotLeaderError:
                 continue
-            except Exception as error:  # whatever it was, there must be a next try
+            except Exception as error:  # no error may end the retry loop
                 pause_s, retry_s = min(retry_s, every_s), min(2 * retry_s, every_s)
                 logger.error(
                     "backup_failed folder=%r next_try_s=%g error=%r",
@@ -108,7 +106,7 @@ class AutoBackup:
                 )
 
     async def _take_if_due(self) -> float:
-        """Take a backup if the newest one is old enough; return for how long there is nothing to do."""
+        """Take a backup if one is due. Return the seconds until the next one."""
         every_s = self._config.backup_every_s
         ago_s = (await self._run_process(self._make_request(), PROCESS_TIMEOUT_S))["ago_s"]
         if ago_s is not None and ago_s < every_s:
@@ -127,12 +125,12 @@ class AutoBackup:
         if response["objection"] is not None:
             text = f"older backups were not removed: {response['objection']}"
             logger.warning("backups_kept text=%r", text)
-        with contextlib.suppress(NotLeaderError, RequestImpossible):  # the backup is good all the same
+        with contextlib.suppress(NotLeaderError, RequestImpossible):  # the backup itself is still valid
             await self._record_backup(round(elapsed_s * 1000))
         return max(0.0, every_s - elapsed_s)
 
     def _make_request(self, *, takes: bool = False, **info: int) -> dict[str, Any]:
-        """Return what `raftcoord/backup/process.py` calls an `Order`."""
+        """Build the request for `raftcoord/backup/process.py`. Without `takes`, it only asks for the age."""
         config, status = self._config, self._engine.status()
         metadata = {
             "taken_at_ms": wall_clock_ms(),
@@ -154,11 +152,11 @@ class AutoBackup:
     async def _run_process(
         self, request: dict[str, Any], timeout_s: float, file: IO[bytes] | None = None
     ) -> Any:
-        """Have a process carry out an order; return its answer. Raises BackupFailed."""
+        """Run the backup process with a request and return its response. Raises BackupFailed."""
         backup_dir, loop = self._config.backup_dir, asyncio.get_running_loop()
         if self._process is not None and self._process.poll() is None:
-            raise BackupFailed(f"the process of the last try still hangs: is the disk of {backup_dir} there?")
-        # Not by asyncio, which would copy the tables of a large memory to start a process.
+            raise BackupFailed(f"the previous backup process is still hung: check the disk of {backup_dir}")
+        # Avoid asyncio's subprocess support, which would copy the page tables of this large process.
         self._process = process = subprocess.Popen(  # noqa: ASYNC220
             [sys.executable, "-P", "-m", _MODULE, json.dumps(request)],
             stdin=subprocess.DEVNULL if file is None else file,
@@ -171,16 +169,16 @@ class AutoBackup:
             while process.poll() is None:
                 if loop.time() >= deadline:
                     raise BackupFailed(
-                        f"it took more than {timeout_s:.0f} s: is the disk of {backup_dir} there?"
+                        f"the backup timed out after {timeout_s:.0f} s: check the disk of {backup_dir}"
                     )
                 await asyncio.sleep(_POLL_S)
             output = process.stdout.read()
         finally:
             process.stdout.close()
             if process.poll() is None:
-                process.terminate()  # it removes what is unfinished
+                process.terminate()  # the process removes its partial file
         if process.returncode or not output:
-            raise BackupFailed(f"its process has ended with {process.returncode}")
+            raise BackupFailed(f"the backup process exited with status {process.returncode}")
         response = json.loads(output)
         if "error" in response:
             raise BackupFailed(response["error"])
@@ -188,6 +186,6 @@ class AutoBackup:
 
 
 def _reopen_snapshot(snapshot: OpenSnapshot) -> IO[bytes]:
-    """Open the file for another process. A newer snapshot may replace it soon."""
+    """Open the snapshot file for the subprocess now, before a newer snapshot replaces it."""
     with contextlib.closing(snapshot):
         return open(snapshot.path, "rb")

@@ -1,13 +1,16 @@
-"""Begins the log of a new cluster: which cluster it is, which version it has, and who needs a token.
+"""Cluster bootstrap: proposes the first log entries, which set the cluster id, version and authentication
+mode.
 
-A cluster begins with the newest version that all its founders know, so that nobody has to raise it. The
-leader knows it once each of them has reported. That takes a moment: a cluster forms only when all have met.
+A new cluster starts at the newest version that all initial members support, so it needs no upgrade step. The
+leader waits for each member to report its version. The wait is short, because a cluster forms only after all
+initial members have connected to each other.
 
 Invariants:
-  1. No client is served before the log has begun: none sees the cluster without its version.
-  2. A founder that is connected is waited for, since its machine may be busy. One that has gone again, or
-     says nothing for `WAIT_MAX_S`, does not count: if its release is an older one, it says so at its next
-     start.
+  1. No client is served before the bootstrap entries are proposed, so none sees the cluster without its
+     version.
+  2. The leader waits for a connected member, whose host may be busy. It ignores a member that has
+     disconnected or stays silent for `WAIT_MAX_S`. If that member runs an older release, it reports the
+     mismatch at its next start.
 """
 
 from __future__ import annotations
@@ -25,16 +28,16 @@ from raftcoord.raft.interface import Engine
 from raftcoord.server.health.reports import Reports
 from raftcoord.server.proposals.batcher import Batcher
 
-WAIT_S: Final = 1.0  # for a founder that is not connected
+WAIT_S: Final = 1.0  # for an initial member that is not connected
 WAIT_MAX_S: Final = 10.0
 
 
 class Bootstrapper:
-    """What a leader logs before it serves the first client.
+    """Proposes the bootstrap operations before the leader of a new cluster serves its first client.
 
     Args:
-        operation: the first one in the log of a new cluster.
-        wake: asks for a turn.
+        operation: the first operation in the log of a new cluster.
+        wake: requests a turn.
     """
 
     def __init__(
@@ -56,11 +59,11 @@ class Bootstrapper:
         self.is_waiting = False
 
     def __repr__(self) -> str:
-        return f"<Bootstrapper waiting={self.is_waiting} late={self._has_timed_out}>"
+        return f"<Bootstrapper waiting={self.is_waiting} timed_out={self._has_timed_out}>"
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether no founder is waited for."""
+        """Whether bootstrap is not waiting for any member's report."""
         return not self.is_waiting
 
     @property
@@ -69,7 +72,7 @@ class Bootstrapper:
         return any(isinstance(operation, RaiseVersion) for operation in self._prepared)
 
     def prepare(self) -> bool:
-        """Determine the first operations of this term. False: not known yet, so retry in a later turn."""
+        """Determine the first operations of this term. If that returns False, retry in a later turn."""
         operations = self.operations()
         self._prepared = operations or []
         return operations is not None
@@ -89,7 +92,7 @@ class Bootstrapper:
         self._stop_waiting()
 
     def operations(self) -> list[LeaderOperation[Any]] | None:
-        """Return what a ready leader must log first; None: not known yet, so ask again in later turns."""
+        """Return the operations that a ready leader must propose first, or None while reports are missing."""
         if not self._machine.is_new:
             return []
         version = self._common_version()
@@ -106,27 +109,27 @@ class Bootstrapper:
         return [self._operation, RaiseVersion(version, release), access]
 
     def _common_version(self) -> int | None:
-        """Return the newest version that all founders know, or None if that is not known yet."""
+        """Return the newest version that all initial members support, or None while reports are missing."""
         versions = self._member_versions()
         if self._has_timed_out or versions.keys() >= self._engine.status().members().keys():
             return min(versions.values())
         return None
 
     def _member_versions(self) -> dict[str, int]:
-        """Return the newest version that each founder knows, as far as they have said."""
+        """Return the newest supported version of each member that has reported, by member id."""
         reports = {
             member_id: report.version for member_id, report in self._reports.all().items() if report.release
         }
         return {**reports, self._engine.status().id: self._machine.release.max_version}
 
     def _on_timer(self) -> None:
-        """Give up founders that have not reported, unless they are connected and may still do it."""
+        """Stop waiting for missing reports, unless a connected member may still send one (invariant 2)."""
         self._waited_s += WAIT_S
         unreported = {
             peer.id for peer in self._engine.status().peers if peer.connected
         } - self._member_versions().keys()
         self._has_timed_out = not unreported or self._waited_s >= WAIT_MAX_S
-        self._timer = None  # the next turn begins another one
+        self._timer = None  # the next turn starts a new timer
         self._wake()
 
     def _stop_waiting(self) -> None:

@@ -1,12 +1,14 @@
-"""Has the replicas compare their states, every few minutes and on an operator's command; on the leader only.
+"""The corruption check: the leader compares the replicas' state hashes, like etcd's `CorruptionChecker`.
 
-The log names the point. Each replica hashes its state there, and reports the hash. If a majority of all
-voters have the same one, the log states it, and a replica with another one stops itself (`server/health/state_hash.py`).
+It runs periodically and on `raftcoord verify`. A log entry marks the point at which each replica hashes its
+state and reports the digest. If a quorum of voters agrees, the leader commits that digest, and any replica
+with a different one stops itself (`server/health/state_hash.py`). Operations, metrics and log events call a
+check a "comparison".
 
 Invariants:
-  1. A comparison never stops a majority: only processes that took part in it judge themselves, and a majority
+  1. A check never stops a quorum: only processes that took part act on its result, and a quorum of them
      agreed.
-  2. Without such a majority nothing stops; the log of this replica warns.
+  2. If no quorum agrees, no replica stops, and the leader logs the outcome.
 """
 
 from __future__ import annotations
@@ -26,18 +28,18 @@ from raftcoord.server.health.reports import Report, Reports
 from raftcoord.server.metrics import Metrics
 from raftcoord.server.proposals.internal_proposer import InternalProposer
 
-DIGEST_TIMEOUT_S: Final = 60.0  # a replica that is later still judges itself
-_HASH_BYTES_PER_S: Final = 10_000_000  # of the store, which even a busy replica hashes
+DIGEST_TIMEOUT_S: Final = 60.0  # a replica that finishes later still checks its own digest
+_HASH_BYTES_PER_S: Final = 10_000_000  # a hashing rate that even a busy replica achieves
 _POLL_EVERY_S: Final = 0.05
 logger = logging.getLogger(__name__)
 
 
 class CorruptionChecker:
-    """Compares the replicas.
+    """Runs corruption checks on the leader.
 
     Args:
-        store_bytes: returns how much the store holds.
-        every_s: how often it does so by itself; 0: never.
+        store_bytes: returns the size of the store, which extends the timeout.
+        every_s: the interval between automatic checks; 0 disables them.
     """
 
     def __init__(
@@ -55,8 +57,8 @@ class CorruptionChecker:
         self._clock, self._metrics, self._every_s = clock, metrics, every_s
         self._store_bytes = store_bytes
         self._lock = asyncio.Lock()
-        self._compared_index = 0  # the last entry when the last comparison ended
-        self._verified_index = 0  # the same, if nothing had been written since the one before
+        self._compared_index = 0  # the applied index at the end of the last check
+        self._verified_index = 0  # the same, but only if nothing was written since the check before
         self._task: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
@@ -64,22 +66,22 @@ class CorruptionChecker:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether nothing is compared, and only a leader would begin to."""
+        """Whether no check is running, and the periodic task exists only on a leader."""
         has_ended = self._task is None or self._task.done()
         return not self._lock.locked() and (has_ended or self._engine.is_ready_leader)
 
     def promote(self) -> None:
-        """Begin to compare the replicas again and again."""
+        """Start periodic checks, unless they are disabled."""
         if self._every_s:
             self._task = asyncio.get_running_loop().create_task(self._check_periodically())
 
     def demote(self) -> None:
-        """Leave it to the next leader."""
+        """Cancel periodic checks."""
         if self._task is not None:
             self._task.cancel()
 
     async def stop(self) -> None:
-        """Return when nothing runs any more."""
+        """Cancel periodic checks and wait for the task to end."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
@@ -89,18 +91,19 @@ class CorruptionChecker:
             while True:
                 await asyncio.sleep(self._every_s)
                 if len(self._engine.status().members()) == 1:
-                    continue  # others may join later: a restored cluster begins with one replica
-                # An idle cluster writes nothing: it would fill its log with comparisons of the same state.
+                    continue  # keep polling: a restored cluster starts with one replica and grows
+                # Skip an unchanged state, or an idle cluster would fill its log with checks.
                 if self._engine.status().applied_index != self._verified_index:
                     await self.verify()
 
     async def verify(self) -> dict[str, Any]:
-        """Compare the replicas; return which have the `same` state, are `different`, or were `skipped`.
+        """Run a corruption check, and list the replicas whose state is the `same` or `different`.
 
-        `absent` are the voters that were not compared because they are not connected.
+        `absent` lists disconnected voters, and `skipped` the other replicas that returned no digest.
+        `majority` says whether a quorum agreed.
 
         Raises:
-            NotLeaderError: this replica does not lead, or has lost the leadership meanwhile.
+            NotLeaderError: this replica is not the leader, or lost leadership during the check.
         """
         async with self._lock:
             await self._reports.wait_for_all()
@@ -113,7 +116,7 @@ class CorruptionChecker:
                 number = await self._propose(BeginComparison(sorted(runs.values())))
                 digests = await self._collect_digests(runs, number)
             votes = Counter(digests[member_id] for member_id in digests if member_id in voters)
-            if not votes:  # learners alone have nothing to compare with
+            if not votes:  # learners alone have no reference digest
                 digests = {}
             digest, count = next(iter(votes.most_common(1)), (b"", 0))
             has_quorum = 2 * count > len(voters)
@@ -123,7 +126,7 @@ class CorruptionChecker:
             if has_quorum:
                 await self._propose(EndComparison(number, digest, len(different)))
                 self._compared_index = self._engine.status().applied_index
-                # What was written while the replicas compared is seen by the next comparison only.
+                # The check adds two entries. Any others are writes that only the next check covers.
                 is_idle = is_idle and self._compared_index == status.applied_index + 2
                 self._verified_index = self._compared_index if is_idle else 0
         same = sorted(members[member_id] for member_id in members if digests.get(member_id) == digest)
@@ -161,11 +164,11 @@ class CorruptionChecker:
         return (await self._proposer.apply(operation))[1]
 
     async def _collect_digests(self, runs: Mapping[str, int], number: int) -> dict[str, bytes]:
-        """Wait until all that take part have finished; return the hashes of those that did not skip it."""
+        """Wait for all participants or the timeout, and return the reported digests by member id."""
         deadline = self._clock.now() + DIGEST_TIMEOUT_S + self._store_bytes() / _HASH_BYTES_PER_S
         while True:
             if not self._engine.is_ready_leader:
-                raise NotLeaderError("this replica has lost the leadership")
+                raise NotLeaderError("this replica lost leadership")
             reports = self._reports.all()
             participants = {
                 name: reports[name] for name in runs if name in reports and reports[name].run == runs[name]

@@ -1,15 +1,14 @@
-"""Proposes the time when objects are due to expire; on the ready leader only.
+"""Object expiry: the leader advances cluster time when a TTL or a topic's retention period runs out.
 
-Objects that are due (a variable's time to live, the age of a topic's messages) expire at the beginning of the
-next batch. If no commands arrive, this module proposes an empty batch. `session_expiry.py` does the same for
-sessions, whose deadlines are not in the log.
+The state machine expires due objects at the start of each batch. If no commands arrive, this module proposes
+an empty batch. Session deadlines are not in the log; `session_expiry.py` handles them.
 
 Invariants:
-  1. Nothing is proposed while the machine has no deadline.
-  2. While it has one, the log gets a batch with the time at least every `STAMP_EVERY_S`. A new leader
-     continues from the last such time, so every time to live becomes longer by the time since then.
-  3. A second batch is proposed for the same deadline only after `RETRY_S`, or if the first one was applied
-     and did not expire all objects that were due.
+  1. Nothing is proposed while the state machine has no deadline.
+  2. While it has one, a timestamped batch is proposed at least every `STAMP_EVERY_S`. A new leader resumes
+     from the last timestamp, so a failover extends every TTL by the time since then.
+  3. A second batch is proposed for the same deadline only after `RETRY_S`, or if the first was applied
+     without expiring all due objects.
 """
 
 from __future__ import annotations
@@ -23,15 +22,15 @@ from raftcoord.server.proposals.batcher import Batcher
 RETRY_S: Final = 1.0
 _RETRY_MS: Final = int(RETRY_S * 1000)
 STAMP_EVERY_S: Final = 5.0
-_DELAY_S_MIN: Final = 0.001  # a timer may fire a little early, and must not fire again at once
+_DELAY_S_MIN: Final = 0.001  # prevents a busy loop when a timer fires slightly early
 
 
 class ObjectExpirer:
-    """One timer for the machine's next deadline.
+    """Keeps one timer for the state machine's next deadline.
 
     Args:
-        next_deadline_ms: returns that deadline in cluster time; None if there is none.
-        machine_now_ms: returns the time of the last batch that was applied.
+        next_deadline_ms: returns that deadline in cluster time, or None if there is none.
+        machine_now_ms: returns the timestamp of the last applied batch.
     """
 
     __slots__ = ("_batcher", "_deadline_ms", "_is_leading", "_machine_now_ms", "_next_deadline_ms", "_timer")
@@ -55,7 +54,7 @@ class ObjectExpirer:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether nothing is overdue, and the timer runs for the machine's next deadline or not at all."""
+        """Whether nothing is overdue, and the timer matches the next deadline or its absence."""
         deadline_ms = self._next_deadline_ms() if self._is_leading else None
         if deadline_ms is None:
             return self._deadline_ms is None and self._timer is None
@@ -63,17 +62,17 @@ class ObjectExpirer:
         return is_armed and deadline_ms > self._batcher.now_ms()
 
     def promote(self) -> None:
-        """Start with the deadlines that the machine has."""
+        """Set the timer for the state machine's next deadline."""
         self._is_leading = True
         self.poll()
 
     def demote(self) -> None:
-        """Stop the timer: another replica leads."""
+        """Cancel the timer."""
         self._is_leading = False
         self._set_deadline(None)
 
     def poll(self) -> None:
-        """Set the timer again if the next deadline has changed; called when a batch was applied."""
+        """Reset the timer if the next deadline has changed. Called after a batch is applied."""
         if self._is_leading:
             deadline_ms = self._next_deadline_ms()
             if deadline_ms != self._deadline_ms:
@@ -94,7 +93,7 @@ class ObjectExpirer:
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
 
     def _remaining_ms(self, deadline_ms: int) -> int:
-        """Return the time until the next proposal; 0 or less if it is due."""
+        """Return the time until the next proposal; zero or negative if it is due."""
         stale_ms = self._machine_now_ms() + int(STAMP_EVERY_S * 1000)
         return min(deadline_ms, stale_ms) - self._batcher.now_ms()
 

@@ -1,14 +1,14 @@
-"""Decides how full the store is, and has the log say so; on the ready leader only.
+"""The storage quota: the leader decides whether the store is full, and records that in the log.
 
-The store is full when it holds more than the limit that counts (`server/host/store_limit.py`), or when no majority of the
-replicas has room for its next snapshot. The state machine then refuses to store more, on all replicas
-(`protocol/quota.py`).
+The store is full when it exceeds the effective limit (`server/host/store_limit.py`), or when no quorum has
+disk space for its next snapshot. The state machine then refuses new data on every replica
+(`protocol/quota.py`). Operations, metrics and the status call the quota state "fullness".
 
 Invariants:
-  1. Nothing is refused here. If a client repeats a command which has taken effect, it must get the first
-     answer again, and only the log knows that.
-  2. The store stays full until it is well below the limit, so that the answers to clients do not flap. A new
-     leader keeps it full until the others have told it of their disks and limits.
+  1. This module refuses no request. A client that retries an applied command must get the original result,
+     and only the state machine knows it.
+  2. Hysteresis: the store stays full until it is well below the limit, so that the state does not flap. A new
+     leader keeps it full until the other voters have reported their disk space and limits.
 """
 
 from __future__ import annotations
@@ -33,19 +33,19 @@ from raftcoord.server.proposals.batcher import Batcher
 
 WARNINGS_PERCENT: Final = (80, 90)
 DISK_POLL_EVERY_S: Final = 1.0
-# From which share of the limit on the store gets this full, and below which it is so no more.
+# The fractions of the limit at which the store enters and leaves each state.
 _THRESHOLDS: Final = {QuotaState.FULL: (1.0, 0.9), QuotaState.OVERFULL: (1.25, 1.1)}
 
 logger = logging.getLogger(__name__)
 
 
 class QuotaUsage(msgspec.Struct, frozen=True):
-    """What a replica knows of the room in the store.
+    """A replica's view of the store's size and quota.
 
     Attributes:
-        store_bytes_max: the limit that counts, or that of this replica if it knows no other; 0 for none.
-        limit_of: the names of the replicas whose limit it is.
-        outgrown: what would fit the machines of replicas that are too small for the store, by name.
+        store_bytes_max: the effective limit, or this replica's own if it knows no other; 0 for no limit.
+        limiting_replicas: the names of the replicas that set the effective limit.
+        undersized: the detected limits of replicas whose hosts are too small for the store, by name.
     """
 
     store_bytes: int
@@ -57,7 +57,7 @@ class QuotaUsage(msgspec.Struct, frozen=True):
 
 
 def fullness_of(store_bytes: int, store_bytes_max: int, previous: QuotaState) -> QuotaState:
-    """Return how full a store is, given how full it was before."""
+    """Return the quota state for a store of this size, with hysteresis from the `previous` state."""
     fullness = QuotaState.HAS_ROOM
     if store_bytes_max:
         for candidate, (enter_ratio, exit_ratio) in _THRESHOLDS.items():
@@ -67,11 +67,11 @@ def fullness_of(store_bytes: int, store_bytes_max: int, previous: QuotaState) ->
 
 
 class Quota:
-    """Compares the store with its limits.
+    """Compares the size of the store with the voters' limits, and proposes changes of the quota state.
 
     Args:
-        store_bytes_max: the limit in the settings; 0 for none.
-        store_bytes_fit: what was detected to fit this machine.
+        store_bytes_max: this replica's configured limit; 0 if it is not set.
+        store_bytes_fit: the limits detected for this host.
     """
 
     def __init__(
@@ -91,24 +91,24 @@ class Quota:
         self._reports, self._clock = reports, clock
         self._own_limits = Report(store_bytes_max=store_bytes_max, store_bytes_fit=store_bytes_fit)
         self._limit = effective_store_limit({"": self._own_limits}, enforce_detected=False)
-        self._voter_reports: dict[str, Report] = {}  # what each voter said last, by id
-        self._undersized: set[str] = set()  # the ids of voters whose machines are too small
+        self._voter_reports: dict[str, Report] = {}  # each voter's latest report, by id
+        self._undersized: set[str] = set()  # ids of voters whose hosts are too small
         self._awaits_reports = False
         self._is_leading = False
         self._is_in_flight = self._has_reported = self._is_new = False
         self._disks_have_room = True
-        self._full_voters: set[str] = set()  # the ids of voters
+        self._full_voters: set[str] = set()  # ids of voters whose disks are full
         self._next_disk_poll_at = 0.0
-        self._last_store_bytes = 0  # the size of the store in the last look
+        self._last_store_bytes = 0  # the size of the store at the last poll
         self._warned_percent = 0
-        self._poll_threshold_bytes: float = 0  # a smaller store changes nothing
+        self._poll_threshold_bytes: float = 0  # below this size, `poll_if_near_limit` does nothing
 
     def __repr__(self) -> str:
-        return f"<Quota leading={self._is_leading} under_way={self._is_in_flight} {self.usage()!r}>"
+        return f"<Quota leading={self._is_leading} in_flight={self._is_in_flight} {self.usage()!r}>"
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether the log says how full the store is."""
+        """Whether the log has the current quota state and limit."""
         if not self._is_leading:
             return True
         is_current = self._find_full_voters() == self._full_voters
@@ -116,7 +116,7 @@ class Quota:
         return is_current and is_committed and not (self._is_in_flight or self._awaits_reports)
 
     def usage(self) -> QuotaUsage:
-        """Return what this replica knows."""
+        """Return this replica's view of the store's size and quota."""
         machine, limit = self._machine, self._limit
         names = self._engine.status().members() if self._is_leading else {}
         bytes_max = limit.bytes_max if self._is_leading else machine.store_limit or limit.bytes_max
@@ -139,22 +139,22 @@ class Quota:
         self._is_new = self._bootstrapper.sets_version
         self._report()
         is_full = self._machine.quota_state is not QuotaState.HAS_ROOM
-        self._full_voters = self._voters() if is_full else set()  # those who are silent count as before
+        self._full_voters = self._voters() if is_full else set()  # assume full until they report
         self._next_disk_poll_at = 0.0
         self.poll()
 
     def demote(self) -> None:
-        """Another replica leads, or none."""
+        """Stop enforcing the quota, and fall back to this replica's own limit."""
         self._is_leading = self._is_in_flight = self._awaits_reports = False
         self._limit = effective_store_limit({"": self._own_limits}, enforce_detected=False)
 
     def poll_if_near_limit(self) -> None:
-        """Entries were applied: `look` at once if the store is anywhere near a limit."""
+        """Poll immediately if the store is close to a limit. Called after entries are applied."""
         if self._machine.store_bytes >= self._poll_threshold_bytes:
             self.poll()
 
     def poll(self) -> None:
-        """Report the own disk, and have the log say what has changed; one of the chores."""
+        """Report local disk space and, on the leader, propose quota changes. Called during housekeeping."""
         if self._engine.has_room != self._reports.own.has_room or not self._has_reported:
             self._report()
         if not self._is_leading or self._is_in_flight:
@@ -199,7 +199,7 @@ class Quota:
     def _update_limit(self) -> None:
         status, reports = self._engine.status(), self._reports.all()
         voters = status.members(voters=True)
-        # A replica that is down holds the whole store when it returns: what it said last counts.
+        # A replica that is down must hold the whole store when it returns, so keep its last report.
         last_reports = {**self._voter_reports, **reports, status.id or status.name: self._own_limits}
         self._voter_reports = {
             member_id: report for member_id, report in last_reports.items() if member_id in voters
@@ -216,7 +216,7 @@ class Quota:
         ):
             limit = StoreLimit(
                 committed_limit, (), limit.detected_limits
-            )  # it may be that of a voter which is down
+            )  # it may come from a voter that is down
         self._limit = limit
         if self._limit.bytes_max != previous.bytes_max:
             owners = ",".join(voters[member_id] for member_id in self._limit.owners if member_id in voters)
@@ -224,12 +224,14 @@ class Quota:
 
     @property
     def _enforces_detected_limits(self) -> bool:
-        """Whether limits count that were only detected (`SetStoreLimit`)."""
+        """Whether detected limits apply in addition to configured ones (`SetStoreLimit`)."""
         machine = self._machine
         return machine.version >= SetStoreLimit.since and (self._is_new or machine.counts_detected_limits)
 
     def _limit_to_propose(self) -> SetStoreLimit | None:
-        """Return what the log must say of the limit, if it does not yet."""
+        """Return the operation that records the effective limit, or None if there is nothing to record
+        yet.
+        """
         machine, bytes_max = self._machine, self._limit.bytes_max
         if machine.version < SetStoreLimit.since or self._awaits_reports:
             return None
@@ -242,7 +244,7 @@ class Quota:
 
     def _find_full_voters(self) -> set[str]:
         voters, reports = self._voters(), self._reports.all()
-        # A replica that has stopped for want of room reports no more: what it said last counts.
+        # A replica that stopped on a full disk no longer reports, so it still counts as full.
         unreported = self._full_voters & (voters - reports.keys())
         return unreported | {
             member_id for member_id in voters & reports.keys() if not reports[member_id].has_room
@@ -273,7 +275,7 @@ class Quota:
         self._is_in_flight = False
 
     def _warn(self) -> None:
-        """Warn once at each of `WARNINGS_PERCENT`, and of each machine that is too small."""
+        """Log one warning at each of `WARNINGS_PERCENT`, and one for each host that the store outgrows."""
         limit, store_bytes = self._limit, self._machine.quota_used_bytes
         undersized = {member_id for member_id, size in limit.detected_limits.items() if store_bytes >= size}
         if undersized - self._undersized:

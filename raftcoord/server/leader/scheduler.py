@@ -1,14 +1,13 @@
-"""Logs what schedules put into their queues once it is due; on the ready leader only.
+"""The scheduler: the leader proposes the runs of schedules when they are due.
 
-Only here, cron expressions, time zones and the time of day are read for schedules. What comes of it is
-logged. So replicas whose clocks or time zones differ have the same state.
+Only this module evaluates a schedule's cron expression against the wall clock and time zone, and it puts the
+outcome in the log. So replicas with different clocks or time zone data still have the same state.
 
 Invariants:
-  1. Nothing is logged for a schedule before its time, nor while its queue or the store takes nothing.
-  2. One operation is under way at a time, and each step is short: clients wait meanwhile.
-  3. It goes by its own clock, unless that differs from the middle one of all replicas' clocks.
-  4. A schedule that is ahead of the time of day begins anew: so a clock that was wrong for a moment stops
-     nothing.
+  1. No run is proposed before it is due, or while its queue or the store accepts no items.
+  2. At most one operation is in flight, and each step is short, because it blocks the event loop.
+  3. The leader uses its own wall clock, unless that deviates from the median of the replicas' clocks.
+  4. A schedule that is ahead of the wall clock is reset, so a clock that was briefly wrong does not stall it.
 """
 
 from __future__ import annotations
@@ -40,22 +39,22 @@ from raftcoord.server.proposals.batcher import Batcher
 
 logger = logging.getLogger(__name__)
 
-POLL_EVERY_S: Final = 10.0  # clocks may be set meanwhile
+POLL_EVERY_S: Final = 10.0  # the wall clock may be adjusted during a long wait
 _STEP_S: Final = 0.005
-_TURN_BYTES_MAX: Final = 256 * 1024  # of the items that one operation puts
-_RETRY_MS: Final = 1000  # after a refusal
+_TURN_BYTES_MAX: Final = 256 * 1024  # total size of the items in one operation
+_RETRY_MS: Final = 1000  # after a refused run
 _DENIED_RETRY_MS: Final = 30_000
-_CLOCK_SKEW_LIMIT_MS: Final = 5000  # just after an election, the time of the cluster is not known better
+_CLOCK_SKEW_LIMIT_MS: Final = 5000  # cluster time is no more precise than this after an election
 _REPORT_THRESHOLD_MS: Final = 1000
-_STALE_ENTRIES_SLACK: Final = 1000  # entries of an agenda that do not count any more
+_STALE_ENTRIES_SLACK: Final = 1000  # outdated heap entries tolerated before compaction
 
 
 class Lateness(NamedTuple):
-    """What is due, and not done.
+    """How far schedules are behind.
 
     Attributes:
-        prevented: how many schedules put nothing now, although they are due.
-        late_s: for how long the longest of these has been due; 0 if none is.
+        blocked: the number of schedules that are due but cannot enqueue their item.
+        late_s: how long the most overdue schedule has been due; 0 if none is.
     """
 
     blocked: int
@@ -63,13 +62,13 @@ class Lateness(NamedTuple):
 
 
 class ScheduleHeap:
-    """A time for each of some schedules, such as when to look at it."""
+    """A priority queue that holds one time per schedule name, with lazy deletion."""
 
     __slots__ = ("_heap", "_times")
 
     def __init__(self) -> None:
         self._times: dict[bytes, int] = {}
-        self._heap: list[tuple[int, bytes]] = []  # also entries that do not count any more
+        self._heap: list[tuple[int, bytes]] = []  # includes outdated entries
 
     def __repr__(self) -> str:
         return f"<ScheduleHeap schedules={len(self._times)} next={self.next_ms()}>"
@@ -81,7 +80,7 @@ class ScheduleHeap:
         return name in self._times
 
     def set(self, name: bytes, time_ms: int) -> None:
-        """Note this time of a schedule, and no other."""
+        """Set a schedule's time, replacing any previous one."""
         if self._times.get(name) != time_ms:
             self._times[name] = time_ms
             heapq.heappush(self._heap, (time_ms, name))
@@ -90,18 +89,18 @@ class ScheduleHeap:
                 heapq.heapify(self._heap)
 
     def discard(self, name: bytes) -> None:
-        """Forget the time of a schedule."""
+        """Remove a schedule if it is present."""
         self._times.pop(name, None)
 
     def next_ms(self) -> int | None:
-        """Return the earliest time."""
+        """Return the earliest time, or None if the heap is empty."""
         heap = self._heap
         while heap and self._times.get(heap[0][1]) != heap[0][0]:
             heapq.heappop(heap)
         return heap[0][0] if heap else None
 
     def pop_due(self, now_ms: int) -> bytes | None:
-        """Return the next one, and forget it; None if its time has not come."""
+        """Remove and return the earliest schedule if it is due; otherwise return None."""
         next_ms = self.next_ms()
         if next_ms is None or next_ms > now_ms:
             return None
@@ -111,10 +110,10 @@ class ScheduleHeap:
 
 
 class Scheduler:
-    """One timer for the next due time.
+    """Keeps one timer for the next scheduled run.
 
     Args:
-        wall_clock_ms: returns the time of day on this host.
+        wall_clock_ms: returns this host's wall clock time.
     """
 
     __slots__ = (
@@ -146,19 +145,22 @@ class Scheduler:
         self._upcoming, self._unplanned = (
             ScheduleHeap(),
             deque[bytes](),
-        )  # those whose next time is not known yet
-        self._late = ScheduleHeap()  # since when those are due that put nothing
-        self._term_marker: object | None = None  # tells one lead from the next
-        self._timer: asyncio.TimerHandle | None = None  # none while an operation is under way
-        self._offset_s = 0.0  # between the time of day and the clock that only goes forward
+        )  # next run not computed yet
+        self._late = ScheduleHeap()  # blocked schedules, by the time at which they became due
+        self._term_marker: object | None = None  # identifies the current term; None on a follower
+        self._timer: asyncio.TimerHandle | None = None  # None while an operation is in flight
+        self._offset_s = 0.0  # wall clock minus monotonic clock
         self._is_skewed = False
 
     def __repr__(self) -> str:
-        return f"<Scheduler leading={self._term_marker is not None} new={len(self._unplanned)} {self._upcoming!r}>"
+        return (
+            f"<Scheduler leading={self._term_marker is not None} unplanned={len(self._unplanned)} "
+            f"{self._upcoming!r}>"
+        )
 
     @property
     def lateness(self) -> Lateness | None:
-        """What is due, and not done; None if another replica leads."""
+        """How far schedules are behind; None if this replica is not the leader."""
         if self._term_marker is None:
             return None
         now_ms = round((self._offset_s + self._clock.now()) * 1000)
@@ -167,11 +169,11 @@ class Scheduler:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether it only waits for the next due time."""
+        """Whether the scheduler is stopped or only waiting for its timer."""
         return self._term_marker is None or (self._timer is not None and not self._unplanned)
 
     def on_schedules_changed(self, planned: Iterable[bytes]) -> None:
-        """See when these schedules are due, which have changed; called on each replica."""
+        """Report this replica's clock and, on the leader, plan the changed schedules again."""
         epoch_ms = self._wall_clock_ms() - self._batcher.now_ms()
         if abs(epoch_ms - self._reports.own.began_ms) > _REPORT_THRESHOLD_MS:
             self._reports.update(began_ms=epoch_ms)
@@ -189,16 +191,16 @@ class Scheduler:
             self._arm_timer()
 
     def promote(self) -> None:
-        """Look at all schedules: the last leader may have had another clock, or other time zones."""
+        """Plan all schedules again: the previous leader may have had a different clock or time zone data."""
         self._term_marker = object()
         if self._machine.schedules.table:
-            self._batcher.submit_time()  # it stood still while nobody wrote: now all replicas compare anew
+            self._batcher.submit_time()  # advance cluster time, so that replicas can compare their clocks
         self._offset_s = self._trusted_wall_clock_ms() / 1000 - self._clock.now()
         self._unplanned = deque(self._machine.schedules.table)
         self._arm_timer()
 
     def demote(self) -> None:
-        """Another replica looks after them."""
+        """Stop the timer and drop all plans."""
         self._term_marker = None
         self._upcoming, self._late = ScheduleHeap(), ScheduleHeap()
         self._unplanned.clear()
@@ -208,16 +210,18 @@ class Scheduler:
         own_ms, now_ms = self._wall_clock_ms(), self._batcher.now_ms()
         reported = [each.began_ms for each in self._reports.all().values()]
         epochs = sorted(filter(None, [*reported, self._machine.schedules.clock_epoch_ms]))
-        if len(epochs) < 3:  # of two clocks, nobody knows which one is right
+        if len(epochs) < 3:  # with two clocks there is no telling which is right
             return own_ms
         median_ms = epochs[len(epochs) // 2] + now_ms
         is_skewed = abs(own_ms - median_ms) >= _CLOCK_SKEW_LIMIT_MS
         if is_skewed and not self._is_skewed:
-            logger.warning("clock_differs off_ms=%d: schedules go by that of the others", own_ms - median_ms)
+            logger.warning(
+                "clock_differs off_ms=%d: schedules follow the other replicas' clocks", own_ms - median_ms
+            )
         self._is_skewed = is_skewed
         return median_ms if is_skewed else own_ms
 
-    # The timer.
+    # --- timer
 
     def _stop_timer(self) -> None:
         if self._timer is not None:
@@ -225,7 +229,7 @@ class Scheduler:
             self._timer = None
 
     def _arm_timer(self) -> None:
-        """Set the timer for whatever is next."""
+        """Set the timer for the next unplanned or due schedule."""
         self._stop_timer()
         next_ms = 0 if self._unplanned else self._upcoming.next_ms()
         delay_s = POLL_EVERY_S if next_ms is None else (next_ms - self._trusted_wall_clock_ms()) / 1000
@@ -237,7 +241,7 @@ class Scheduler:
         now_ms, started_at = self._trusted_wall_clock_ms(), self._clock.now()
         before_s, self._offset_s = self._offset_s, now_ms / 1000 - started_at
         if self._offset_s < before_s - AHEAD_MS_MAX / 1000:
-            logger.warning("clock_set_back by_s=%d: some schedules may begin anew", before_s - self._offset_s)
+            logger.warning("clock_set_back by_s=%d: some schedules may be reset", before_s - self._offset_s)
             self._unplanned = deque(self._machine.schedules.table)
         runs: list[Turn] = []
         size_bytes = 0
@@ -267,12 +271,12 @@ class Scheduler:
         self._late.discard(name)
 
     def _postpone(self, schedule: Any, until_ms: int, now_ms: int) -> None:
-        """Look at a schedule again later. If it is due already, it is late."""
+        """Retry a schedule at `until_ms`, and mark it as late if it is already due."""
         name, next_ms = schedule.name, schedule.next_ms
         self._upcoming.set(name, until_ms)
         if next_ms > now_ms:
             self._late.discard(name)
-        elif next_ms or name not in self._late:  # without a next time, its times cannot be read here
+        elif next_ms or name not in self._late:  # no next run: this host cannot parse its times
             self._late.set(name, next_ms or now_ms)
 
     def _propose(self, runs: list[Turn], now_ms: int) -> bool:
@@ -294,17 +298,17 @@ class Scheduler:
         return self._batcher.submit(on_applied, command, bounded=False)
 
     def _plan_run(self, schedule: Any, now_ms: int) -> Turn | int:
-        """Return what is to be logged for a schedule, or when to look at it again."""
+        """Return the run to propose for a schedule, or the time at which to check it again."""
         try:
             times = cron.parse_schedule(schedule.definition.times)
             last_ms, next_ms = schedule.last_ms, schedule.next_ms
-            if not last_ms or last_ms > now_ms + AHEAD_MS_MAX:  # it is new, or a clock was ahead
+            if not last_ms or last_ms > now_ms + AHEAD_MS_MAX:  # new, or a clock was ahead (invariant 4)
                 return _make_run(schedule, [], now_ms, times.next_ms(now_ms))
             due_ms = times.next_ms(last_ms)
             if due_ms > now_ms:
                 return due_ms if due_ms == next_ms else _make_run(schedule, [], last_ms, due_ms)
             return self._plan_due_run(schedule, times, due_ms, now_ms)
-        except ValueError as error:  # such as a time zone that this host does not know
+        except ValueError as error:  # for example, a time zone that this host does not know
             logger.error("schedule_unreadable name=%r error=%s", schedule.name, error)
             return now_ms + _DENIED_RETRY_MS
 

@@ -1,15 +1,14 @@
-"""Measures the time to live of every session; on the ready leader only.
+"""Session expiry: the leader tracks each session's TTL, like etcd's `Lessor`.
 
-Expiry itself is a command in the log. This file only decides when to propose it.
+A session expires through a command in the log. This module only decides when to propose that command.
 
 Invariants:
-  1. The leader proposes the expiry of a session only after a full time to live on its own clock. That counts
-     from the client's last message, from the opening of the session, or from the moment when this replica
-     became the ready leader, whichever is latest.
-  2. Once its expiry is proposed, a session is `expiring`, and no answer says any more that it is alive. Else
-     a client could rely on a lock that the log is about to release.
-  3. Renewing costs nothing: the connection records the time of the last message anyway.
-  4. A token does not get more sessions than it leaves free for others.
+  1. The leader proposes a session's expiry only after a full TTL on its own clock. The TTL runs from the
+     client's last message, the opening of the session, or this replica's promotion, whichever is latest.
+  2. Once its expiry is proposed, a session is `expiring`, and no response confirms that it is alive.
+     Otherwise a client could rely on a lock that the log is about to release.
+  3. Renewal is free: the connection records the time of the last message anyway.
+  4. A token never holds more sessions than it leaves free.
 """
 
 from __future__ import annotations
@@ -33,10 +32,12 @@ EXPIRIES_PER_COMMAND_MAX: Final = 1000
 
 
 class SessionEntry:
-    """One live session in the leader's memory.
+    """The leader's in-memory record of a live session.
 
-    `renewed_at` is when it was opened, attached or detached, or when this replica became leader. `expiring`
-    is never reset: the command will be applied unless this replica loses leadership.
+    Attributes:
+        renewed_at: when the session was opened, attached or detached, or when this replica was promoted.
+        expiring: whether its expiry was proposed. Never reset: the command is applied unless leadership is
+            lost.
     """
 
     __slots__ = ("connection", "ended", "expiring", "nonce", "renewed_at", "session_id", "token", "ttl_ms")
@@ -58,7 +59,7 @@ class SessionEntry:
         )
 
     def deadline(self) -> float | None:
-        """Return when it expires, in seconds; None if it has ended. Not used once expiry is proposed."""
+        """Return the expiry time in seconds, or None if the session has ended. Unused once it is expiring."""
         if self.ended:
             return None
         connection = self.connection
@@ -69,7 +70,7 @@ class SessionEntry:
 
 
 class SessionExpirer:
-    """The table of live sessions and their deadlines."""
+    """Tracks live sessions and proposes their expiry."""
 
     __slots__ = ("_batcher", "_clock", "_deadlines", "_machine", "entries")
 
@@ -85,7 +86,7 @@ class SessionExpirer:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether no session is known, and none can expire."""
+        """Whether no session is tracked."""
         return not self.entries and self._deadlines.is_at_rest
 
     def promote(self) -> None:
@@ -96,36 +97,36 @@ class SessionExpirer:
             self._track(view, now)
 
     def demote(self) -> None:
-        """Forget everything: another replica measures now."""
+        """Stop tracking all sessions."""
         self.entries.clear()
         self._deadlines.clear()
 
     def on_opened(self, view: SessionView) -> None:
-        """A session was opened; do nothing if it is known."""
+        """Start tracking a session, unless it is already tracked."""
         if view.id not in self.entries:
             self._track(view, self._clock.now())
 
     def on_ended(self, session_id: int) -> SessionEntry | None:
-        """A session has ended in the machine; return its entry if there was one."""
+        """Stop tracking an ended session. Return its entry, or None if it was not tracked."""
         entry = self.entries.pop(session_id, None)
         if entry is not None:
             entry.ended = True
         return entry
 
     def find_live(self, session_id: int) -> SessionEntry | None:
-        """Return the session's entry unless it has ended or is expiring."""
+        """Return a session's entry, or None if it has ended or is expiring (invariant 2)."""
         entry = self.entries.get(session_id)
         return None if entry is None or entry.expiring else entry
 
     def has_room_for(self, principal: str) -> bool:
-        """Whether the bearer of this token may open another session (invariant 4)."""
+        """Whether `principal` may open another session (invariant 4)."""
         free = SESSIONS_MAX - len(self.entries)
-        if principal == ANONYMOUS or len(self.entries) < free:  # to count them takes a while
+        if principal == ANONYMOUS or len(self.entries) < free:  # avoid the linear scan
             return True
         return sum(entry.token == principal for entry in self.entries.values()) < free
 
     def attach(self, entry: SessionEntry, connection: Connection) -> None:
-        """Connect a session to a connection, and close its previous one."""
+        """Attach a connection to a session, and close the session's previous connection."""
         previous, entry.connection = entry.connection, connection
         entry.renewed_at = self._clock.now()
         connection.session, connection.ttl_ms = entry.session_id, entry.ttl_ms
@@ -133,7 +134,7 @@ class SessionExpirer:
             previous.close()
 
     def detach(self, connection: Connection) -> None:
-        """A connection has ended; its session lives for a time to live after the client's last message."""
+        """Detach a closed connection. Its session lives for one TTL after the client's last message."""
         entry = self.entries.get(connection.session)
         if entry is not None and entry.connection is connection:
             entry.connection = None
@@ -161,4 +162,4 @@ class SessionExpirer:
 
 
 def _ignore_result(sequence: int, code: int, payload: Any) -> None:
-    """The machine reports which sessions have ended."""
+    """Ignore the result: ended sessions arrive with the events of the turn."""

@@ -1,15 +1,16 @@
-"""Lets another replica lead if the disk of the leader is far slower than that one's.
+"""Transfers leadership away from a leader whose disk is much slower than another voter's.
 
-Every write waits for the leader's disk, but only for the faster ones of the others. Elections notice a leader
-whose disk takes longer than `election_timeout_ms`, and none that just makes all writes slow.
+Every write waits for the leader's disk, but only for the fastest of the followers' disks. An election
+replaces a leader whose disk stalls for longer than `election_timeout_ms`, but not one that merely slows every
+write.
 
 Invariants:
-  1. The leadership goes only to a voter that has all committed entries, has applied its log, has room on its
-     disk, and has a disk at least four times as fast. So it does not come back for the same reason before the
-     two disks have changed places.
-  2. Two such transfers in a cluster are at least `LEADERSHIP_MIN_S` apart, whoever made them: each leader first
-     leads for that long.
-  3. A single pause of a disk is no reason: the median must be bad for `SLOW_POLLS_MIN` looks in a row.
+  1. The target is a voter that has all committed entries, has applied its log, has free disk space, and has a
+     disk at least four times as fast. So leadership does not bounce back unless the two disks swap speeds.
+  2. Such transfers are at least `LEADERSHIP_MIN_S` apart across the cluster, because each leader first serves
+     for that long.
+  3. A single stall does not trigger a transfer: the median must be slow for `SLOW_POLLS_MIN` consecutive
+     polls.
 """
 
 from __future__ import annotations
@@ -23,48 +24,48 @@ from raftcoord.runtime import Clock
 from raftcoord.server.health.operator_warnings import SLOW_SYNC_MS
 from raftcoord.server.health.reports import Reports
 
-SPEEDUP_MIN: Final = 10  # as bounds of the histogram: so it is at least four times as fast
+SPEEDUP_MIN: Final = 10  # ratio of histogram bucket bounds, which implies a true ratio of at least 4
 LEADERSHIP_MIN_S: Final = 60.0
-RETRY_S: Final = 600.0  # writes wait during a transfer, and one that fails takes seconds
+RETRY_S: Final = 600.0  # a transfer blocks writes, and a failed one takes seconds
 SLOW_POLLS_MIN: Final = 5
 
 logger = logging.getLogger(__name__)
 
 
 class SlowDiskTransfer:
-    """Compares the disk of this replica with the others', while it leads."""
+    """Compares the leader's fsync latency with the other voters', and transfers leadership if needed."""
 
     def __init__(self, engine: Engine, reports: Reports, clock: Clock) -> None:
         self._engine, self._reports = engine, reports
         self._clock = clock
-        self._next_transfer_at: float | None = None  # None: this replica does not lead
+        self._next_transfer_at: float | None = None  # None unless this replica is the leader
         self._slow_polls = 0
         self._transfer: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
-        return f"<SlowDiskTransfer slow_looks={self._slow_polls} transfer={self._transfer}>"
+        return f"<SlowDiskTransfer slow_polls={self._slow_polls} transfer={self._transfer}>"
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether no transfer is under way."""
+        """Whether no transfer is in progress."""
         return self._transfer is None or self._transfer.done()
 
     def promote(self) -> None:
-        """This replica is a ready leader."""
+        """Start watching disk latency, and allow a transfer after `LEADERSHIP_MIN_S`."""
         self._next_transfer_at, self._slow_polls = self._clock.now() + LEADERSHIP_MIN_S, 0
 
     def demote(self) -> None:
-        """Another replica leads, or none."""
+        """Stop watching disk latency."""
         self._next_transfer_at = None
 
     async def stop(self) -> None:
-        """End what is under way."""
+        """Cancel any transfer in progress and wait for its task."""
         if self._transfer is not None:
             self._transfer.cancel()
             await asyncio.wait([self._transfer])
 
     def poll(self) -> None:
-        """Begin a transfer if that is due; called every few seconds."""
+        """Start a transfer if the disk has been slow for long enough. Called every few seconds."""
         if self._next_transfer_at is None:
             return
         now = self._clock.now()
@@ -80,7 +81,7 @@ class SlowDiskTransfer:
             self._transfer = asyncio.get_running_loop().create_task(self._transfer_leadership(target))
 
     def _find_faster_voter(self) -> str | None:
-        """Return the id of the voter with the fastest disk, if that is far faster than this one's."""
+        """Return the id of the eligible voter with the fastest disk, or None if none is fast enough."""
         own_ms = self._reports.own.sync_ms
         if own_ms < SLOW_SYNC_MS:
             return None
@@ -103,7 +104,7 @@ class SlowDiskTransfer:
         logger.warning("disk_too_slow_to_lead sync_ms=%d next=%s", own_ms, target)
         try:
             moved = await self._engine.transfer_leadership(target)
-        except (NotLeaderError, ValueError) as error:  # it has lost the leadership, or the target its place
+        except (NotLeaderError, ValueError) as error:  # leadership was lost, or the target was removed
             logger.info("disk_still_leads reason=%s", error)
         else:
             logger.info("disk_leads_no_more moved=%s", moved)

@@ -1,14 +1,17 @@
-"""One client connection: decodes messages for the handler of its state, and joins answers into few writes.
+"""A client connection: framing, write coalescing and backpressure.
 
-`server/api/handshake.py`, `server/api/dispatch.py` and `server/api/control.py` know what messages mean. This file does not, and it knows no
-other connection.
+Decoded messages go to the handler for the connection's state: `server/api/handshake.py`,
+`server/api/dispatch.py` or `server/api/control.py`. This module neither interprets messages nor knows about
+other connections.
 
 Invariants:
-  1. After `close`, no message is handled and none is sent.
-  2. Reading stops while the client has `in_flight_max` requests unanswered, or does not read as many answers.
-  3. What the client does not read yet waits here, not in the transport. So the answer to a keep-alive waits
-     for one message and `WRITE_BUFFER_HIGH_BYTES` at most, and a slow line costs no session.
-  4. Input never raises out of this file: a violation is counted, logged, and closes this connection only.
+  1. After `close`, no message is handled or sent.
+  2. Backpressure: reading pauses while the client has `in_flight_max` requests in flight, or that many unread
+     responses.
+  3. Unread responses are buffered here, not in the transport. So a keep-alive response waits behind at most
+     one message and `WRITE_BUFFER_HIGH_BYTES`, and a slow link does not cost a client its session.
+  4. Bad input never raises out of this module: a protocol violation is counted and logged, and closes only
+     this connection.
 """
 
 from __future__ import annotations
@@ -43,37 +46,37 @@ ATTACH_TIMEOUT_S: Final = 30.0
 IDLE_MARGIN_S: Final = 1.0
 OBSERVER_IDLE_TIMEOUT_S: Final = 300.0
 CLOSE_GRACE_S: Final = 2.0
-WRITE_BUFFER_HIGH_BYTES: Final = 256 * 1024  # over this, messages wait here
-READ_ANSWERS_BYTES_MAX: Final = FRAME_BYTES_MAX  # over this, calls are answered BUSY
-WRITE_BUFFER_BYTES_MAX: Final = 64 * 1024 * 1024  # over this, the client is cut off
-READS_OF_TURN_BYTES_MAX: Final = 8 * 1024 * 1024  # over this, reads wait for the next turn
-# Bound on what all clients have not read. A read gets at most a sixteenth of the room that is left, so that
-# clients which read slowly cannot keep others from small answers.
+WRITE_BUFFER_HIGH_BYTES: Final = 256 * 1024  # above this, messages are buffered here
+READ_ANSWERS_BYTES_MAX: Final = FRAME_BYTES_MAX  # above this, requests get BUSY
+WRITE_BUFFER_BYTES_MAX: Final = 64 * 1024 * 1024  # above this, the client is disconnected
+READS_OF_TURN_BYTES_MAX: Final = 8 * 1024 * 1024  # above this, reads wait for the next turn
+# Limit on the unread responses of all clients. One read gets at most a sixteenth of the remaining space, so
+# slow readers cannot starve other clients of small responses.
 UNREAD_BYTES_MAX: Final = 512 * 1024 * 1024
 _FREE_SPACE_DIVISOR: Final = 16
-# Bound on the incomplete frames of all connections; beyond it, those with the largest ones are cut off.
+# Limit on the incomplete frames of all connections. Above it, connections with the largest frames are closed.
 BUFFERED_BYTES_MAX: Final = 512 * 1024 * 1024
 BUFFERED_BYTES_FREE: Final = 64 * 1024
-TOO_MANY_REQUESTS: Final = "too many requests are unanswered; wait for answers"
-TOO_MUCH_WORK: Final = "this replica has too much work; try again later"
+TOO_MANY_REQUESTS: Final = "too many requests are in flight; wait for responses"
+TOO_MUCH_WORK: Final = "this replica is overloaded; try again later"
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _SHOWABLE: Final = frozenset({type(None), bool, int, float, str, bytes})
 
 
 class ConnectionState(Enum):
-    """The state of a connection, which decides what it accepts."""
+    """The state of a connection, which determines the messages that it accepts."""
 
-    HELLO = "hello"  # no message has arrived yet
-    ATTACHING = "attaching"  # the answer to its hello is being decided
-    STANDBY = "standby"  # its client will say hello again once this replica leads
+    HELLO = "hello"  # waiting for the client's hello
+    ATTACHING = "attaching"  # the response to the hello is pending
+    STANDBY = "standby"  # the client sends another hello once this replica is the leader
     SESSION = "session"
     OBSERVER = "observer"
     CLOSED = "closed"
 
 
 class ProtocolViolation(Exception):
-    """The client broke the protocol in a way that ends its connection. `reason` is a metric label."""
+    """A protocol error that closes the client's connection. `reason` is used as a metric label."""
 
     def __init__(self, reason: str, text: str) -> None:
         super().__init__(text)
@@ -84,13 +87,16 @@ Handler: TypeAlias = Callable[["Connection", Any], None]
 
 
 class ConnectionContext(msgspec.Struct, kw_only=True):
-    """Shared by all client connections of a replica: settings, counters and callbacks.
+    """The limits, counters and callbacks that all client connections of a replica share.
 
-    `rejected` is called with a reason and a text when a client has broken the protocol, and `crowded` when
-    incomplete frames take more than `BUFFERED_BYTES_MAX`. `wake` asks for a turn, in which the connections in
-    `unwritten` are flushed. `standing_by` has what handles the next hello of those that stand by.
-    `buffered_bytes` is the size of incomplete frames, `turn_bytes` that of the answers to reads in this turn,
-    and `unread_bytes` that of older answers which clients have not read.
+    Attributes:
+        on_rejected: called with a reason and a message after a protocol violation.
+        on_buffers_full: called when incomplete frames exceed `BUFFERED_BYTES_MAX`.
+        wake: requests a turn, which flushes the connections in `unflushed`.
+        standby_handlers: the handler for the next hello on each standby connection.
+        buffered_bytes: the total size of incomplete frames.
+        turn_bytes: the total size of read responses in this turn.
+        unread_bytes: the total size of earlier responses that clients have not read.
     """
 
     clock: Clock
@@ -109,23 +115,24 @@ class ConnectionContext(msgspec.Struct, kw_only=True):
 
 
 def short_repr(value: Any) -> str:
-    """Return a part of a message as a short text, for answers and logs."""
-    # Containers are not shown: repr fails on values that are nested too deep.
+    """Return a truncated repr of part of a message, for error responses and logs."""
+    # Show only the type of a container: repr fails on deeply nested values.
     return f"{value!r:.40}" if type(value) in _SHOWABLE else type(value).__name__
 
 
 class Connection(asyncio.Protocol):
-    """The server's end of one client connection.
+    """The server side of a client connection.
 
     Attributes:
-        session: the identifier of its session; 0 if it has none.
-        heard_at: when bytes last arrived, by the replica's clock. That renews the session
+        session: the session id; 0 if there is no session.
+        last_received_at: when data last arrived, on the replica's clock. This renews the session
             (`server/leader/session_expiry.py`).
-        bearer: the name of the token that the client has proved; `ANONYMOUS` if none.
-        buffered_bytes: of a frame that is not complete.
-        who: what the audit log calls the client; empty before its hello.
-        proving: the proof that the replica has asked for.
-        greeted: once it is made; done when its hello was answered, or it was closed (`runtime/listener.py`).
+        principal: the name of the token that the client authenticated with, or `ANONYMOUS`.
+        buffered_bytes: the size of the incomplete frame received so far.
+        client_label: the client's name in the audit log; empty before its hello.
+        auth_exchange: the challenge-response exchange, once the client has started one.
+        greeted: a future, created on connect, that completes when the handshake ends or the connection closes
+            (`runtime/listener.py`).
     """
 
     __slots__ = (
@@ -162,37 +169,37 @@ class Connection(asyncio.Protocol):
         self._shared = shared
         self._decoder = FrameDecoder(HELLO_BYTES_MAX)
         self.buffered_bytes = 0
-        self._out: list[bytes] = []  # whole messages that the transport has not got yet
+        self._out: list[bytes] = []  # encoded messages not yet passed to the transport
         self._out_bytes = 0
-        self._needs_flush = False  # it is in `ConnectionContext.unwritten`
+        self._needs_flush = False  # whether it is in `ConnectionContext.unflushed`
         self._transport: asyncio.Transport | None = None
         self._reading_paused = False
         self._write_paused = False
         self._unread_bytes = 0
         self.state = ConnectionState.HELLO
-        self.closed = False  # the same as state CLOSED, for the hot path
+        self.closed = False  # mirrors state CLOSED, for the hot path
         self.handler = handler
         self.session = 0
         self.ttl_ms = 0
-        self.announced_replicas: tuple[str, ...] = ()  # the addresses that the client knows from here
-        self.announced_version = 0  # that of the cluster, as the client knows it
-        self.is_over_limit = False  # over the connection limit: its hello will be refused
+        self.announced_replicas: tuple[str, ...] = ()  # the addresses last sent to the client
+        self.announced_version = 0  # the cluster version last sent to the client
+        self.is_over_limit = False  # accepted beyond the connection limit
         self.peer = "?"
         self.principal = ANONYMOUS
         self.client_label = ""
-        self.offsets: dict[bytes, int] = {}  # of topics: the next message that the client needs
+        self.offsets: dict[bytes, int] = {}  # by topic: the next offset that the client needs
         self.auth_exchange: ReplicaAuthExchange | None = None
         self.greeted: asyncio.Future[None] | None = None
         self.connected_at = self.last_received_at = shared.clock.now()
-        self.in_flight: set[int] = set()  # sequences without any answer; bounded by in_flight_max
+        self.in_flight: set[int] = set()  # sequences with no response yet; bounded by in_flight_max
 
     def __repr__(self) -> str:
         return (
             f"<Connection peer={self.peer} state={self.state.value} session={self.session} "
-            f"unanswered={len(self.in_flight)} out_bytes={self._out_bytes}>"
+            f"in_flight={len(self.in_flight)} out_bytes={self._out_bytes}>"
         )
 
-    # --- what asyncio calls
+    # --- asyncio callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -238,27 +245,27 @@ class Connection(asyncio.Protocol):
         self.flush()
         self._account_unread()
 
-    # --- what the handlers call
+    # --- interface for handlers
 
     @property
     def host(self) -> str:
-        """Where the client is, without its port."""
+        """The client's address without the port."""
         return self.peer.rpartition(":")[0]
 
     @property
     def certificate(self) -> bytes:
-        """The hash of the certificate that was shown here; empty if the client does not speak TLS."""
+        """The hash of the server certificate on this connection; empty without TLS."""
         return b"" if self._transport is None else channel_binding(self._transport)
 
     def peer_uid(self, owner_of: Callable[[Any, Any], int | None]) -> int | None:
-        """Return the user of this machine who has opened the connection, as `owner_of` knows it."""
+        """Return the uid of the local client, as `owner_of` finds it from the addresses; None if unknown."""
         transport = self._transport
         if transport is None:
             return None
         return owner_of(transport.get_extra_info("peername"), transport.get_extra_info("sockname"))
 
     def set_state(self, state: ConnectionState, handler: Handler, decode: Callable[[bytes], Any]) -> None:
-        """Enter another state; a connection that was accepted may send frames of full size."""
+        """Complete the handshake: switch to `state` and its handler, and allow full-size frames."""
         self._finish_handshake()
         self._shared.standby_handlers.pop(self, None)
         self._decoder.decode = decode
@@ -267,25 +274,25 @@ class Connection(asyncio.Protocol):
         self._decoder.frame_bytes_max = self._shared.limits.frame_bytes_max
 
     def enter_standby(self, handler: Handler) -> None:
-        """Keep a client that has proved its token for the time when this replica leads.
+        """Keep an authenticated connection open in case this replica becomes the leader.
 
-        After a failover, all clients come at once. Then nobody has the time for as many handshakes.
+        After a failover all clients reconnect at once, and that many full handshakes would take too long.
         """
         self._finish_handshake()
         self._shared.standby_handlers[self] = handler
         self.state, self.handler = ConnectionState.STANDBY, handler
 
     def allow_standby(self, handler: Handler) -> None:
-        """If the present hello is refused for now, its client stands by."""
+        """Make the connection a standby instead of closing it if the current hello is refused temporarily."""
         self._shared.standby_handlers[self] = handler
 
     @property
     def standby_handler(self) -> Handler | None:
-        """What handles the next hello, if the client stands by after the present one."""
+        """The handler for the next hello, or None if this connection may not become a standby."""
         return self._shared.standby_handlers.get(self)
 
     def admit_request(self, sequence: int) -> bool:
-        """Count a request as in flight; return False if there are too many."""
+        """Count a request as in flight. Return False if the connection is at its limit."""
         in_flight, in_flight_max = self.in_flight, self._shared.limits.in_flight_max
         if len(in_flight) >= in_flight_max:
             return False
@@ -295,7 +302,7 @@ class Connection(asyncio.Protocol):
         return True
 
     def send(self, message: Any) -> None:
-        """Send one message at the end of the turn, together with all others."""
+        """Queue a message, to be written together with all others at the end of the turn."""
         if self.closed:
             return
         payload = _encode(message)
@@ -306,25 +313,25 @@ class Connection(asyncio.Protocol):
         if not self._needs_flush:
             self._needs_flush = True
             unflushed = self._shared.unflushed
-            if not unflushed:  # else that turn is to come
+            if not unflushed:  # otherwise a turn was already requested
                 self._shared.wake()
             unflushed.append(self)
         self._out.append(length.to_bytes(HEADER_BYTES, "big") + payload)
         self._out_bytes += HEADER_BYTES + length
 
     def _limit_response(self, payload: bytes, sequence: int) -> bytes:
-        """Return what to send instead of an answer that is too large, or that follows too many others."""
+        """Replace a response with an error if it is too large for a frame or too much is already buffered."""
         if len(payload) > FRAME_BYTES_MAX:
-            text = f"the answer has {len(payload)} bytes, too many for a frame"
+            text = f"the response has {len(payload)} bytes, which exceeds the frame limit"
             return _encode((sequence, int(Code.TOO_LARGE), text))
         if self._out_bytes > READ_ANSWERS_BYTES_MAX and sequence > 0:
-            # Many answers may come from the log at once. It keeps them, and the client will repeat the calls.
+            # One batch can produce many results. The state machine keeps them, so the client can retry.
             busy = _encode((sequence, int(Code.BUSY), None))
-            return min(payload, busy, key=len)  # so WAITING, which must not get lost, stays
+            return min(payload, busy, key=len)  # keeps WAITING, which is no longer and must not be lost
         return payload
 
     def send_at_once(self, message: Any) -> None:
-        """Send one short message now: before a hello is answered, no other answers could share a turn."""
+        """Write a short message immediately. During the handshake there is nothing to coalesce it with."""
         if not self.closed:
             payload = _encode(message)
             self._out.append(len(payload).to_bytes(HEADER_BYTES, "big") + payload)
@@ -332,48 +339,48 @@ class Connection(asyncio.Protocol):
             self.flush()
 
     def respond(self, sequence: int, code: int, payload: Any) -> None:
-        """Answer a request. After WAITING, `send` sends the final answer."""
+        """Respond to a request. After a WAITING response, use `send` for the final one."""
         self.in_flight.discard(sequence)
         if self._reading_paused:
             self._apply_backpressure()
         self.send((sequence, code, payload))
 
     def respond_first(self, sequence: int, code: int, payload: Any) -> None:
-        """Answer a keep-alive before all that waits: the client must learn in time that it has a session."""
+        """Respond ahead of all queued messages, so that a keep-alive is confirmed in time."""
         self.respond(sequence, code, payload)
         if len(self._out) > 1:
             self._out.insert(0, self._out.pop())
 
     def respond_to_read(self, sequence: int, code: int, payload: Any) -> None:
-        """Answer a request that has changed nothing; with BUSY if clients have too much to read already."""
+        """Respond to a read, or with BUSY if all clients together have too many unread responses."""
         shared = self._shared
         free_bytes = UNREAD_BYTES_MAX - shared.unread_bytes - shared.turn_bytes
         if free_bytes < _FREE_SPACE_DIVISOR * FRAME_BYTES_MAX and free_bytes < _FREE_SPACE_DIVISOR * len(
             _encode(payload)
         ):
-            code, payload = int(Code.BUSY), "too many answers wait for clients to read them"
+            code, payload = int(Code.BUSY), "clients have too many unread responses"
         written_bytes = self._out_bytes
         self.respond(sequence, code, payload)
         shared.turn_bytes += self._out_bytes - written_bytes
 
     def park_request(self, sequence: int) -> None:
-        """Do not count a request as in flight any more, because it may wait for a long time."""
+        """Stop counting a request as in flight, because it may wait for a long time."""
         self.in_flight.discard(sequence)
         if self._reading_paused:
             self._apply_backpressure()
 
     def end_session(self, *, expired: bool) -> None:
-        """The session has ended, and with it all open requests: close.
+        """Close the connection because its session has ended, which also ends all pending requests.
 
         Args:
-            expired: the client has not asked for it, and must be told.
+            expired: the client did not close the session itself, and must be told.
         """
         if expired or self.in_flight:
             self.send((0, int(Code.SESSION_LOST), "the session has expired"))
         self.close()
 
     def flush(self) -> None:
-        """Write what was sent, in one write. If the client does not keep up, the rest waits."""
+        """Write queued messages in as few writes as possible, until the transport's buffer is full."""
         self._needs_flush = False
         out, transport = self._out, self._transport
         while out and not self._write_paused and transport is not None:
@@ -391,7 +398,7 @@ class Connection(asyncio.Protocol):
             self._account_unread()
 
     def _next_chunk(self) -> bytes:
-        """Take as many messages as the transport should get at once."""
+        """Dequeue and join about `WRITE_BUFFER_HIGH_BYTES` of whole messages."""
         out, count, size_bytes = self._out, 0, 0
         while count < len(out) and size_bytes < WRITE_BUFFER_HIGH_BYTES:
             size_bytes += len(out[count])
@@ -401,10 +408,10 @@ class Connection(asyncio.Protocol):
         return data
 
     def reject(self, reason: str, text: str) -> None:
-        """Close at once because the client has broken the protocol; count and log that."""
+        """Abort the connection after a protocol violation or an exceeded limit, and count and log it."""
         if self.closed:
             return
-        self.closed = True  # `flush` may come here again
+        self.closed = True  # `flush` may re-enter this method
         self._shared.on_rejected(self, reason, text)
         self.flush()
         self._mark_closed()
@@ -412,7 +419,7 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
 
     def close(self) -> None:
-        """Write all answers and close; cut off a client that does not read them within a grace time."""
+        """Write all queued messages and close. Abort if the client does not read them in `CLOSE_GRACE_S`."""
         if self.closed:
             return
         self.flush()
@@ -425,31 +432,31 @@ class Connection(asyncio.Protocol):
             if transport.get_write_buffer_size() > 0:
                 asyncio.get_running_loop().call_later(CLOSE_GRACE_S, transport.abort)
 
-    # --- bounds
+    # --- backpressure and limits
 
     @property
     def is_backlogged(self) -> bool:
-        """Whether so many requests are unanswered that no more are read."""
+        """Whether reading is paused because too many requests are in flight."""
         return len(self.in_flight) >= self._shared.limits.in_flight_max
 
     def renew_if_backlogged(self) -> bool:
-        """Return whether this replica does not read from the client, which then has its time anew."""
+        """Return `is_backlogged`. If True, also reset the idle time: the replica is not reading."""
         if self.is_backlogged:
             self.last_received_at = self._shared.clock.now()
         return self.is_backlogged
 
     @property
     def is_congested(self) -> bool:
-        """Whether the client has so many unread answers that further reads must be refused."""
+        """Whether the client has so many unread responses that further reads must be refused."""
         return self._out_bytes > READ_ANSWERS_BYTES_MAX
 
     @property
     def is_turn_full(self) -> bool:
-        """Whether the answers to reads in this turn are so large that further reads must wait."""
+        """Whether this turn's budget for read responses is used up."""
         return self._shared.turn_bytes > READS_OF_TURN_BYTES_MAX
 
     def idle_deadline(self) -> float | None:
-        """Return when to close this connection if no more bytes arrive; None if it is closed."""
+        """Return when to close this connection if no more data arrives, or None if it is closed."""
         match self.state:
             case ConnectionState.HELLO:
                 return self.connected_at + HELLO_TIMEOUT_S
@@ -477,14 +484,14 @@ class Connection(asyncio.Protocol):
         self.in_flight.clear()
 
     def _account_unread(self) -> None:
-        """Count what the client has not read, and react if that is too much."""
+        """Update the count of unread responses, and pause or disconnect a slow reader."""
         transport, unread_bytes = self._transport, 0
         if self._write_paused and transport is not None:
             unread_bytes = self._out_bytes + transport.get_write_buffer_size()
         self._shared.unread_bytes += unread_bytes - self._unread_bytes
         self._unread_bytes = unread_bytes
         if unread_bytes > WRITE_BUFFER_BYTES_MAX:
-            self.reject("slow_reader", f"over {WRITE_BUFFER_BYTES_MAX} bytes of answers were not read")
+            self.reject("slow_reader", f"more than {WRITE_BUFFER_BYTES_MAX} bytes of unread responses")
         self._apply_backpressure()
 
     def _apply_backpressure(self) -> None:
@@ -492,7 +499,7 @@ class Connection(asyncio.Protocol):
         if transport is None or self.closed:
             return
         in_flight_max = self._shared.limits.in_flight_max
-        # Resuming at half the bound avoids a pause and a resume for every single request.
+        # Resume at half the limit, to avoid pausing and resuming for every request.
         bound = in_flight_max // 2 if self._reading_paused else in_flight_max - 1
         unread = len(self._out) if self._write_paused else 0
         pause = unread > in_flight_max or len(self.in_flight) > bound
@@ -503,7 +510,7 @@ class Connection(asyncio.Protocol):
             transport.pause_reading()
         else:
             transport.resume_reading()
-            self.last_received_at = self._shared.clock.now()  # until now this replica did not read
+            self.last_received_at = self._shared.clock.now()  # the pause is not the client's idle time
 
     def _account_buffer(self) -> None:
         buffered = self._decoder.buffered_bytes
@@ -515,7 +522,7 @@ class Connection(asyncio.Protocol):
 
 
 def refuse(connection: Connection, code: Code, payload: Any) -> None:
-    """Answer a hello with a refusal, and close unless the client stands by."""
+    """Refuse a hello, and close the connection unless it becomes a standby."""
     connection.send((MAGIC, PROTOCOL_VERSION, int(code), payload))
     if code in STANDBY_CODES and (handler := connection.standby_handler) is not None:
         connection.enter_standby(handler)

@@ -1,14 +1,15 @@
-"""All client connections of one replica: limits their number, and flushes and closes them.
+"""The table of a replica's client connections: enforces connection limits and idle timeouts.
 
 Invariants:
-  1. Each connection gets one write in a turn.
-  2. A connection over the limit gets a refusal, unless it is that of an administrator (`server/api/handshake.py`), or of
-     a token with few connections: no token keeps others out. If more than `FdBudget.surplus` wait for theirs,
-     further ones are cut off.
-  3. Connections that stand by, or are without a hello, keep no place that others need. Of the latter, the
-     address with most of them loses the oldest one.
-  4. If incomplete frames take too much memory, the token with most of them loses the largest one.
-  5. A client that is silent for too long is cut off, unless this replica has stopped reading from it.
+  1. Each connection gets one write per turn.
+  2. A connection over the limit is refused, unless it belongs to an administrator (`server/api/handshake.py`)
+     or to a token with few connections, so no token can lock others out. If `FdBudget.surplus` connections
+     are already over the limit, further ones are aborted.
+  3. At the limit, standby connections and connections without a hello are evicted for new ones. Of the
+     latter, the oldest from the host with the most goes first.
+  4. If incomplete frames use too much memory, the largest frame of the token that buffers the most is
+     dropped with its connection.
+  5. An idle client is disconnected, unless this replica has paused reading from it.
 """
 
 from __future__ import annotations
@@ -37,19 +38,19 @@ from raftcoord.server.timer_heap import TimerHeap
 
 logger = logging.getLogger(__name__)
 
-RESERVED_SLOTS_PER_TOKEN: Final = 8  # which it gets although others have taken all
-HELLO_GRACE_S: Final = 0.5  # so long a client may take for its hello, whoever needs its place
-REJECTIONS_LOGGED_MAX: Final = 20  # in one window; all are counted
+RESERVED_SLOTS_PER_TOKEN: Final = 8  # admitted even over the connection limit
+HELLO_GRACE_S: Final = 0.5  # time to send a hello before the connection can be evicted
+REJECTIONS_LOGGED_MAX: Final = 20  # per window; the metric counts all of them
 REJECTIONS_WINDOW_S: Final = 10.0
 
 
 class Connections:
-    """The open connections in the order of their arrival, so that simulated runs can be repeated.
+    """The open connections, kept in arrival order so that simulations are deterministic.
 
     Args:
-        shares: how many may be open.
-        wake: asks for a turn, in which `flush` is called.
-        closed: called with every connection that has ended.
+        fd_budget: limits the number of open connections.
+        wake: requests a turn, which calls `flush`.
+        on_closed: called with each connection that has closed.
     """
 
     def __init__(
@@ -87,17 +88,17 @@ class Connections:
         return len(self._open)
 
     def __iter__(self) -> Iterator[Connection]:
-        return iter(list(self._open))  # a caller may close connections meanwhile
+        return iter(list(self._open))  # a copy, since the caller may close connections
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether no connection is open, and nothing is kept of those that were."""
+        """Whether no connection is open, and all buffers and timers have been released."""
         shared = self.shared
         held = shared.unflushed or shared.buffered_bytes or shared.unread_bytes or shared.turn_bytes
         return not (self._open or held) and self._idle_timer.is_at_rest
 
     async def close(self) -> None:
-        """Close all; return when their last answers are written, or after a grace time."""
+        """Close all connections, and wait for their last responses to be written or a grace period to end."""
         self._all_closed = asyncio.Event()
         for connection in self:
             connection.close()
@@ -107,14 +108,14 @@ class Connections:
                 await asyncio.wait_for(self._all_closed.wait(), 2 * CLOSE_GRACE_S)
 
     def flush(self) -> None:
-        """Write all messages, in one write for each connection."""
+        """Write all queued messages, with one write per connection."""
         unflushed, self.shared.unflushed = self.shared.unflushed, []
         for connection in unflushed:
             connection.flush()
         self.shared.turn_bytes = 0
 
     def count_rejection(self, connection: Connection, reason: str, text: str) -> None:
-        """Count that a client has broken the protocol, and log it within bounds."""
+        """Count a rejected connection, and log it subject to a rate limit."""
         self.shared.metrics.rejected[reason] += 1
         now = self.shared.clock.now()
         if now - self._rejections_since > REJECTIONS_WINDOW_S:
@@ -127,15 +128,15 @@ class Connections:
             logger.warning("client_rejections_not_logged for_s=%g", REJECTIONS_WINDOW_S)
 
     def has_reserved_slot(self, connection: Connection) -> bool:
-        """Whether a client over the limit gets in, because its token has few connections.
+        """Whether a connection over the limit is admitted because its token has few connections.
 
-        Half of the places over the limit stay free for administrators.
+        Half of the surplus slots are reserved for administrators.
         """
         if not connection.principal or len(self) > self._fd_budget.clients + self._fd_budget.surplus // 2:
             return False
         return sum(each.principal == connection.principal for each in self._open) <= RESERVED_SLOTS_PER_TOKEN
 
-    # Called by connections.
+    # --- callbacks from connections
 
     def _register(self, connection: Connection) -> None:
         self.shared.metrics.connections_accepted += 1
@@ -150,24 +151,24 @@ class Connections:
         self._idle_timer.add(connection)
 
     def _evict_idle(self) -> bool:
-        """Close a connection that stands by, or keeps this replica waiting; return whether there is one."""
+        """Evict a standby connection or one whose hello is overdue. Return whether there was one."""
         for connection in self.shared.standby_handlers:
-            if connection.state is ConnectionState.STANDBY:  # else it is about to get a session
+            if connection.state is ConnectionState.STANDBY:  # otherwise its handshake is in progress
                 connection.close()
                 return True
         now = self.shared.clock.now()
         recent = takewhile(lambda each: each.connected_at > now - 2 * HELLO_TIMEOUT_S, reversed(self._open))
-        waiting = [each for each in recent if each.state is ConnectionState.HELLO]  # the newest one first
+        waiting = [each for each in recent if each.state is ConnectionState.HELLO]  # newest first
         if not waiting:
             return False
         oldest = from_busiest_host(waiting)[-1]
         if oldest.connected_at > now - HELLO_GRACE_S:
             return False
-        oldest.reject("no_hello", "others need its place")
+        oldest.reject("no_hello", "evicted at the connection limit")
         return True
 
     def _free_memory(self) -> None:
-        """Cut off a connection with a large incomplete frame."""
+        """Abort the connection with the largest incomplete frame of the token that buffers the most."""
         sizes: Counter[str] = Counter()
         for connection in self._open:
             sizes[connection.principal] += connection.buffered_bytes
@@ -176,7 +177,7 @@ class Connections:
             (each for each in self._open if each.principal == top_principal),
             key=lambda each: each.buffered_bytes,
         )
-        text = f"incomplete frames of all clients are too large; {largest.buffered_bytes} bytes here"
+        text = f"incomplete frames use too much memory; this client buffers {largest.buffered_bytes} bytes"
         largest.reject("incomplete_frames", text)
 
     def _unregister(self, connection: Connection) -> None:
@@ -190,6 +191,6 @@ class Connections:
             if connection.renew_if_backlogged():
                 self._idle_timer.add(connection)
             elif connection.state is ConnectionState.HELLO:
-                connection.reject("hello_timeout", "the hello timed out")
+                connection.reject("hello_timeout", "the handshake timed out")
             else:
-                connection.reject("silence", "the client was silent for too long")
+                connection.reject("silence", "the client was idle for too long")

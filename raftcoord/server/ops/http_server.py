@@ -1,17 +1,18 @@
-"""HTTP for operators on a port of its own: /healthz, /readyz and /metrics.
+"""The HTTP server on the ops port: /healthz, /readyz and /metrics.
 
-Optional: without prometheus_client, a replica runs without it and logs a warning. It only reads.
+It is read-only and optional: without prometheus_client, the replica logs a warning and runs without it.
 
-This is as much of HTTP as probes and Prometheus need: one GET or HEAD on a connection, and its answer.
+It implements only what probes and Prometheus need, one GET or HEAD request per connection. It uses no HTTP
+library, because most of the code enforces limits, and because it must run on the simulated network.
 
 Invariants:
-  1. These need no token, and show no names of objects, except for the queues that the settings name.
-  2. A token that came in plain text over a network is refused, also where none is needed: somebody may have
-     read it.
-  3. At most `OPS_REQUESTS_MAX` connections are served at a time. Beyond that, the address with most of them
-     loses the oldest one. So a flood does not keep out the probes of others.
-  4. A request must arrive within `REQUEST_TIMEOUT_S`, and its answer be read within the same time.
-  5. The metrics are made at most once in `METRICS_CACHE_S`, however many ask for them.
+  1. The endpoints need no token, and expose no object names except the queues in `metrics_queues`.
+  2. A request that sends a token in plaintext over a network is refused although none is needed, because the
+     token may have been intercepted.
+  3. At most `OPS_REQUESTS_MAX` connections are served at once. Beyond that, the oldest connection of the host
+     with the most is aborted, so a flood cannot lock out other hosts' probes.
+  4. A request must arrive within `REQUEST_TIMEOUT_S`, and its response must be read within the same time.
+  5. Metrics are rendered at most once per `METRICS_CACHE_S`, however often they are scraped.
 """
 
 from __future__ import annotations
@@ -37,10 +38,12 @@ REQUEST_BYTES_MAX: Final = 16 * 1024
 METRICS_CACHE_S: Final = 1.0
 _QUOTA_WARNINGS: Final = {
     QuotaState.FULL: "the store is full and refuses new data; reads, deletes and releases work",
-    QuotaState.OVERFULL: "the store is more than full and refuses new data, locks, leases, waits and events; "
-    "reads, deletes and releases work",
+    QuotaState.OVERFULL: "the store is far over quota and refuses new data, locks, leases, waits and "
+    "events; reads, deletes and releases work",
 }
-_TOKEN_EXPOSED: Final = "a token came in plain text, so others may have read it: rotate it, and use https"
+_TOKEN_EXPOSED: Final = (
+    "a token was sent in plaintext and may have been intercepted: rotate it, and use https"
+)
 _END_OF_HEAD: Final = b"\r\n\r\n"
 _REASONS: Final = {
     200: "OK",
@@ -53,7 +56,7 @@ _REASONS: Final = {
 
 
 class Response(NamedTuple):
-    """What a request gets."""
+    """An HTTP response."""
 
     status: int
     body: bytes
@@ -64,66 +67,66 @@ Page: TypeAlias = Callable[[], Response]
 
 
 class OpsServer:
-    """Answers HTTP requests.
+    """A minimal HTTP server for a fixed set of pages.
 
     Args:
-        pages: what to answer, by path.
+        pages: the function that renders each path.
     """
 
     def __init__(self, pages: Mapping[str, Page]) -> None:
         self._pages = pages
-        self._open: dict[_HttpConnection, None] = {}  # the oldest one first
+        self._open: dict[_HttpConnection, None] = {}  # oldest first
         self._listener: asyncio.AbstractServer | None = None
 
     def __repr__(self) -> str:
         return f"<OpsServer open={len(self._open)} {self._listener!r}>"
 
     async def start(self, network: Network, address: str, certificate: Certificate) -> None:
-        """Listen. Raises OSError if that fails."""
+        """Start listening. Raises OSError if the address cannot be bound."""
         host, port = parse_address(address)
         self._listener = await network.listen(
             lambda: _HttpConnection(self), host, port, certificate, OPS_BOUNDS
         )
 
     async def stop(self) -> None:
-        """Close the listener and its connections."""
+        """Close the listener and abort all connections."""
         if self._listener is not None:
             self._listener.close()
         for connection in list(self._open):
             connection.abort()
 
     def on_opened(self, connection: _HttpConnection) -> None:
-        """A connection is made: see invariant 3."""
+        """Register a connection, and evict one if that exceeds the limit (invariant 3)."""
         self._open[connection] = None
         if len(self._open) > OPS_REQUESTS_MAX:
             from_busiest_host(self._open)[0].abort()
 
     def on_closed(self, connection: _HttpConnection) -> None:
-        """A connection has ended."""
+        """Unregister a closed connection."""
         self._open.pop(connection, None)
 
     def handle_request(self, head: bytes, *, is_private: bool) -> Response:
-        """Answer a request.
+        """Return the response to a request.
 
         Args:
-            head: its first line and its headers.
-            is_private: whether nobody on the way could read it.
+            head: the request line and headers.
+            is_private: whether the request came over TLS or loopback.
         """
         first, *headers = head.split(b"\r\n")
         method, _, rest = first.partition(b" ")
         target, _, version = rest.partition(b" ")
         if not version.startswith(b"HTTP/1."):
-            return Response(400, b"this is no HTTP request")
+            return Response(400, b"not an HTTP request")
         if not is_private and any(each.lower().startswith(b"authorization:") for each in headers):
             return _json(400, {"reason": _TOKEN_EXPOSED})
         page = self._pages.get(target.partition(b"?")[0].decode("latin-1"))
         if page is None:
-            return Response(404, f"there is only {', '.join(self._pages)}".encode())
+            return Response(404, f"not found; available paths: {', '.join(self._pages)}".encode())
         return page() if method in (b"GET", b"HEAD") else Response(405, b"use GET")
 
 
 class _HttpConnection(asyncio.Protocol):
-    """One connection: a request, its answer, and the end."""
+    """An HTTP connection, which is closed after one response."""
 
     def __init__(self, server: OpsServer) -> None:
         self._server = server
@@ -169,7 +172,7 @@ class _HttpConnection(asyncio.Protocol):
         self._timer = asyncio.get_running_loop().call_later(REQUEST_TIMEOUT_S, self.abort)
 
     def abort(self) -> None:
-        """Cut the client off."""
+        """Close the connection without flushing."""
         if self._transport is not None:
             self._transport.abort()
 
@@ -187,17 +190,17 @@ async def start_ops(
     address: str,
     certificate: Certificate,
 ) -> OpsServer | None:
-    """Listen for HTTP and HTTPS; return None if a package that it needs is not installed.
+    """Start serving HTTP and HTTPS. Return None if prometheus_client is not installed.
 
     Raises:
-        OSError: listening on the address failed.
+        OSError: the address could not be bound.
     """
     try:
         from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
         from raftcoord.server.ops.prometheus import make_registry
     except ImportError as error:
-        logger.warning("ops_http_off missing=%s: install the extra ops of raftcoord", error.name)
+        logger.warning("ops_http_off missing=%s: install raftcoord with the `ops` extra", error.name)
         return None
     registry = make_registry(observe, data_dir)
 
@@ -205,7 +208,7 @@ async def start_ops(
         observation = observe()
         error = (
             None if observation.is_waiting_for_space else observation.failure
-        )  # to end the process would not help
+        )  # a restart would not free disk space
         body: dict[str, Any] = {"healthy": error is None}
         if error is not None:
             body["reason"] = str(error)
@@ -217,7 +220,7 @@ async def start_ops(
         body: dict[str, Any] = {"ready": reason is None}
         if reason is not None:
             body["reason"] = reason
-        # Still 200: if a balancer took the replicas out, nobody could read or delete either.
+        # Stay ready: if a load balancer removed the replicas, clients could not read or delete either.
         if warning := _QUOTA_WARNINGS.get(observation.quota_usage.fullness):
             body["warning"] = warning
         return _json(200 if reason is None else 503, body)
@@ -231,7 +234,7 @@ async def start_ops(
 
 
 def _cached(page: Page) -> Page:
-    """Make a page at most once in `METRICS_CACHE_S`."""
+    """Wrap a page so that it is rendered at most once per `METRICS_CACHE_S`."""
     cache: list[tuple[float, Response]] = []
 
     def cached_page() -> Response:

@@ -1,6 +1,6 @@
-"""The metrics of one replica in Prometheus' terms. Needs prometheus_client; nothing else imports it.
+"""The Prometheus exporter. It needs the optional prometheus_client, so it is imported lazily.
 
-Values are read only when Prometheus asks, so that counting stays as cheap as in `metrics.py`.
+Values are read at scrape time, so the hot path only updates the plain counters in `metrics.py`.
 """
 
 from __future__ import annotations
@@ -26,33 +26,33 @@ from raftcoord.version import __version__
 
 _PREFIX = "raftcoord_"
 _ENGINE_GAUGES: tuple[tuple[str, str], ...] = (
-    ("term", "Current term."),
+    ("term", "Current Raft term."),
     ("first_index", "Index of the first entry in the log."),
     ("last_index", "Index of the last entry in the log."),
-    ("commit_index", "Index up to which entries are known to be committed."),
-    ("applied_index", "Index up to which entries are applied."),
-    ("snapshot_index", "Index of the newest snapshot."),
-    ("log_bytes", "Bytes of commands in the log."),
-    ("behind", "Entries that this replica lacks of those that its leader had committed a second ago."),
+    ("commit_index", "Highest log index known to be committed."),
+    ("applied_index", "Highest log index applied to the state machine."),
+    ("snapshot_index", "Log index of the latest snapshot."),
+    ("log_bytes", "Total size of the commands in the log."),
+    ("behind", "Replication lag: entries that the leader had committed a second ago and this replica lacks."),
 )
 _ENGINE_COUNTERS: dict[str, str] = {
-    "disk_checks": "Rounds in which this replica read all of its files again from the disk.",
-    "disk_damages": "Damaged files that these rounds found.",
-    "peers_refused": "Connections of peers that this replica refused.",
-    "pre_votes_started": "How often this replica asked whether it could win an election.",
-    "read_rounds": "Rounds of heartbeats that reads waited for.",
-    "snapshot_seconds": "Time spent on snapshots.",
+    "disk_checks": "Scrubber passes, each of which rereads all of this replica's files from disk.",
+    "disk_damages": "Corrupt files found by the scrubber.",
+    "peers_refused": "Peer connections refused.",
+    "pre_votes_started": "Pre-vote rounds started.",
+    "read_rounds": "Heartbeat rounds for linearizable reads (ReadIndex).",
+    "snapshot_seconds": "Total time spent on snapshots.",
     "snapshots_written": "Snapshots written.",
-    "sync_seconds": "Time spent on syncing the log to disk.",
-    "syncs": "Syncs of the log to disk.",
+    "sync_seconds": "Total time spent in log fsyncs.",
+    "syncs": "Log fsyncs.",
 }
 
 
 class ReplicaCollector(Collector):
-    """Collects from one replica.
+    """Collects the metrics of one replica.
 
     Args:
-        data_dir: its folder.
+        data_dir: the replica's data directory, whose file system is reported.
     """
 
     def __init__(self, observe: Callable[[], Observation], data_dir: str) -> None:
@@ -76,18 +76,20 @@ class ReplicaCollector(Collector):
 def _disk_families(observation: Observation, data_dir: str) -> Iterator[Metric]:
     try:
         disk = os.statvfs(data_dir)
-    except OSError:  # it has gone, which the replica itself reports
+    except OSError:  # the directory is gone, which the replica reports elsewhere
         return
-    yield _gauge("disk_bytes", "Size of the disk with the data.", disk.f_blocks * disk.f_frsize)
-    yield _gauge("disk_free_bytes", "What is free on it for this replica.", disk.f_bavail * disk.f_frsize)
+    yield _gauge("disk_bytes", "Size of the data directory's file system.", disk.f_blocks * disk.f_frsize)
+    yield _gauge(
+        "disk_free_bytes", "Free space on the data directory's file system.", disk.f_bavail * disk.f_frsize
+    )
     quarantined = len(observation.operator_warnings.quarantined)
     yield _gauge(
-        "disk_set_aside", "Whether its folder has `damaged` or `given_up`: how many of them.", quarantined
+        "disk_set_aside", "Quarantine directories (`damaged`, `given_up`) in the data directory.", quarantined
     )
 
 
 def _certificate_family(observation: Observation) -> Metric:
-    text = "Time until the certificates in a file end that this replica uses, by the setting with its name."
+    text = "Time until the TLS certificates in use expire, by the setting that names the file."
     left_s = GaugeMetricFamily(_PREFIX + "certificate_left_seconds", text, labels=["setting"])
     for file in observation.operator_warnings.certificates:
         left_s.add_metric([file.setting], file.at_s - observation.operator_warnings.now_s)
@@ -98,8 +100,8 @@ def _queue_families(observation: Observation) -> Iterator[Metric]:
     items, idle_s = (
         GaugeMetricFamily(_PREFIX + name, text, labels=["queue"])
         for name, text in (
-            ("queue_items", "Items that wait in a queue which `metrics_queues` names."),
-            ("queue_idle_seconds", "Time since one of them was taken; 0 if none waits."),
+            ("queue_items", "Queue depth, for the queues listed in `metrics_queues`."),
+            ("queue_idle_seconds", "Time since an item was last taken from the queue; 0 if it is empty."),
         )
     )
     for queue in observation.queues():
@@ -109,13 +111,13 @@ def _queue_families(observation: Observation) -> Iterator[Metric]:
 
 
 def _schedule_families(observation: Observation) -> Iterator[Metric]:
-    text = "Due times of all schedules that got no item, such as while the one before still waited."
+    text = "Scheduled runs that were skipped, for example because the previous item was still queued."
     yield CounterMetricFamily(_PREFIX + "schedule_times_missed", text, value=observation.schedules_missed)
     blocked, late_s = (
         GaugeMetricFamily(_PREFIX + name, text)
         for name, text in (
-            ("schedules_prevented", "Schedules that are due, and put nothing, on the leader."),
-            ("schedules_late_seconds", "For how long the longest of them has been due, on the leader."),
+            ("schedules_prevented", "Schedules that are due but cannot enqueue their item (leader only)."),
+            ("schedules_late_seconds", "How long the most overdue schedule has been due (leader only)."),
         )
     )
     if observation.lateness is not None:
@@ -125,30 +127,34 @@ def _schedule_families(observation: Observation) -> Iterator[Metric]:
 
 
 def _machine_families(observation: Observation) -> Iterator[Metric]:
-    release = GaugeMetricFamily(_PREFIX + "release", "1 for the release that runs.", labels=["release"])
+    release = GaugeMetricFamily(_PREFIX + "release", "1 for the running release.", labels=["release"])
     release.add_metric([__version__], 1)
     yield release
-    yield _gauge("cluster_version", "The version of the cluster.", observation.cluster_version)
+    yield _gauge("cluster_version", "Current cluster version.", observation.cluster_version)
     yield _gauge(
-        "cluster_version_max", "The newest one that this release knows.", observation.cluster_version_max
+        "cluster_version_max",
+        "Newest cluster version that this release supports.",
+        observation.cluster_version_max,
     )
     counts = observation.counts()
     yield _gauge("sessions", "Live sessions.", counts.pop("sessions"))
-    yield _gauge("waiters", "Calls that wait in the store.", counts.pop("waiters"))
+    yield _gauge("waiters", "Calls blocked in a wait queue.", counts.pop("waiters"))
     usage = observation.quota_usage
-    yield _gauge("store_bytes", "How much the store holds.", usage.store_bytes)
-    yield _gauge("store_max_bytes", "The limit of the store, on the leader.", usage.store_bytes_max)
-    yield _gauge("store_fullness", "1 while it refuses data, 2 while it refuses locks, too.", usage.fullness)
+    yield _gauge("store_bytes", "Size of the store, as counted against the quota.", usage.store_bytes)
+    yield _gauge("store_max_bytes", "Storage quota; authoritative on the leader.", usage.store_bytes_max)
+    yield _gauge(
+        "store_fullness", "Quota state: 0 normal, 1 refusing new data, 2 also refusing locks.", usage.fullness
+    )
     has_room = int(observation.disk_has_room)
-    text = "Age of the newest backup, on the leader."
+    text = "Age of the latest backup (leader only)."
     backup = GaugeMetricFamily(_PREFIX + "backup_ago_seconds", text)
     if observation.backup_ago_s is not None:
         backup.add_metric([], observation.backup_ago_s)
     yield backup
-    text = "1 while `raftcoord auth observe` lets everybody in."
+    text = "1 while authentication is permissive (`raftcoord auth observe`)."
     yield _gauge("observed", text, int(observation.access == "observed"))
-    yield _gauge("disk_has_room", "1 while the disk has room for the next snapshot.", has_room)
-    family = GaugeMetricFamily(_PREFIX + "objects", "What the store holds, by kind.", labels=["kind"])
+    yield _gauge("disk_has_room", "1 while the disk has space for the next snapshot.", has_room)
+    family = GaugeMetricFamily(_PREFIX + "objects", "Objects in the store, by kind.", labels=["kind"])
     for kind, count in counts.items():
         family.add_metric([kind], count)
     yield family
@@ -159,7 +165,7 @@ def _gateway_families(observation: Observation) -> Iterator[Metric]:
     yield _gauge("connections", "Open client connections.", observation.connections)
     operations = CounterMetricFamily(
         _PREFIX + "operations",
-        "Operations answered, by operation and code.",
+        "Operations completed, by operation and result code.",
         labels=["operation", "code"],
     )
     counts = {(name_of(kind), _code_label(code)): count for (kind, code), count in metrics.operations.items()}
@@ -167,35 +173,41 @@ def _gateway_families(observation: Observation) -> Iterator[Metric]:
         operations.add_metric(labels, count)
     yield operations
     rejected = CounterMetricFamily(
-        _PREFIX + "rejected", "Clients that broke the protocol, by reason.", labels=["reason"]
+        _PREFIX + "rejected", "Client connections rejected, by reason.", labels=["reason"]
     )
     for reason, count in sorted(metrics.rejected.items()):
         rejected.add_metric([reason], count)
     yield rejected
     comparisons = CounterMetricFamily(
-        _PREFIX + "comparisons", "Comparisons of the replicas' states, by outcome.", labels=["outcome"]
+        _PREFIX + "comparisons", "Corruption checks, by outcome.", labels=["outcome"]
     )
     for outcome in ("same", "different", "too_few"):
         comparisons.add_metric([outcome], metrics.comparisons[outcome])
     yield comparisons
     for name, text, value in (
         ("connections_accepted", "Client connections accepted.", metrics.connections_accepted),
-        ("sessions_expired", "Sessions that expired while this replica led.", metrics.sessions_expired),
+        (
+            "sessions_expired",
+            "Sessions that expired while this replica was the leader.",
+            metrics.sessions_expired,
+        ),
         ("client_received_bytes", "Bytes received from clients.", metrics.bytes_received),
         ("client_sent_bytes", "Bytes sent to clients.", metrics.bytes_sent),
         (
             "refusals",
-            "Clients and calls that were refused because no token permits them.",
+            "Connections and requests denied by authentication or authorization.",
             observation.denials_total,
         ),
     ):
         yield CounterMetricFamily(_PREFIX + name, text, value=value)
-    yield _histogram("batch_commands", "Commands in one log entry.", metrics.batch_commands)
-    yield _histogram("commit_latency_seconds", "From proposal to result.", metrics.commit_latency_s)
+    yield _histogram("batch_commands", "Commands per log entry.", metrics.batch_commands)
+    yield _histogram(
+        "commit_latency_seconds", "Latency from proposing a batch to applying it.", metrics.commit_latency_s
+    )
 
 
 def make_registry(observe: Callable[[], Observation], data_dir: str) -> CollectorRegistry:
-    """Return a registry of its own for one replica: several may live in one process."""
+    """Create a separate registry for one replica, since a process may run several."""
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
     registry.register(ReplicaCollector(observe, data_dir))
@@ -205,16 +217,18 @@ def make_registry(observe: Callable[[], Observation], data_dir: str) -> Collecto
 def _engine_families(status: EngineStatus) -> Iterator[Metric]:
     for attribute, text in _ENGINE_GAUGES:
         yield _gauge(attribute, text, getattr(status, attribute))
-    role = GaugeMetricFamily(_PREFIX + "role", "1 for the role this replica has.", labels=["role"])
+    role = GaugeMetricFamily(_PREFIX + "role", "1 for this replica's current Raft role.", labels=["role"])
     for each in Role:
         role.add_metric([each.value], 1 if status.role is each else 0)
     yield role
     if status.disk_checked_ago_s is not None:
-        text = "Time since this replica has read all of its files again."
+        text = "Time since the last scrubber pass."
         yield _gauge("disk_checked_ago_seconds", text, status.disk_checked_ago_s)
-    yield _gauge("ready_leader", "1 while this replica serves sessions.", int(status.ready))
-    yield _gauge("has_leader", "1 while this replica knows a leader.", int(status.leader is not None))
-    connected = GaugeMetricFamily(_PREFIX + "peer_connected", "1 while connected.", labels=["peer"])
+    yield _gauge("ready_leader", "1 while this replica is the leader and serves sessions.", int(status.ready))
+    yield _gauge("has_leader", "1 while this replica knows the leader.", int(status.leader is not None))
+    connected = GaugeMetricFamily(
+        _PREFIX + "peer_connected", "1 while the peer is connected.", labels=["peer"]
+    )
     for peer in status.peers:
         connected.add_metric([peer.id or peer.name], int(peer.connected))
     yield connected
@@ -222,9 +236,9 @@ def _engine_families(status: EngineStatus) -> Iterator[Metric]:
         text = _ENGINE_COUNTERS.get(name, f"Engine counter {name}.")
         yield CounterMetricFamily(_PREFIX + name, text, value=value)
         yield _gauge(
-            "engine_" + name, f"The same as `{_PREFIX}{name}_total`, as release 0.1.0 names it.", value
+            "engine_" + name, f"Alias of `{_PREFIX}{name}_total`, under its name in release 0.1.0.", value
         )
-    yield _histogram("sync_duration_seconds", "Time of each sync of the log to disk.", status.sync_s)
+    yield _histogram("sync_duration_seconds", "Latency of log fsyncs.", status.sync_s)
 
 
 def _gauge(name: str, text: str, value: float) -> Metric:

@@ -1,4 +1,4 @@
-"""The queues of which `/metrics` tells whether workers keep up. The settings name them."""
+"""Depth and idle time of the queues in `metrics_queues`, which show whether consumers keep up."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from raftcoord.runtime.clock import Clock
 
 
 class QueueSample(NamedTuple):
-    """One queue at one moment.
+    """One sample of a queue.
 
     Attributes:
-        idle_s: for how long items have waited without one being taken; 0 if none waits.
+        idle_s: how long items have waited without any being taken; 0 if the queue is empty.
     """
 
     name: str
@@ -22,22 +22,22 @@ class QueueSample(NamedTuple):
 
 
 class WatchedQueues:
-    """Compares each look with the one before, so that queues need not know the time.
+    """Derives idle times by comparing successive samples, so that the replicated state needs no timestamps.
 
     Args:
-        names: separated by commas. "shop/jobs" is also the queue "jobs" in the namespace "shop".
+        names: comma-separated queue names. "shop/jobs" also matches the queue "jobs" in the namespace "shop".
     """
 
     def __init__(self, names: str, machine: Machine, clock: Clock) -> None:
         self._machine, self._clock = machine, clock
         self._keys = {name: _keys_of(name) for part in names.split(",") if (name := part.strip())}
-        self._last_progress: dict[str, tuple[int, float]] = {}  # how often items were taken, and since when
+        self._last_progress: dict[str, tuple[int, float]] = {}  # items taken, and when that last changed
 
     def __repr__(self) -> str:
         return f"<WatchedQueues {list(self._keys)}>"
 
     def collect(self) -> list[QueueSample]:
-        """Return the present state of all of them."""
+        """Sample all watched queues."""
         now, samples = self._clock.now(), []
         for name, keys in self._keys.items():
             stats = [self._machine.queue_stats(key) for key in keys]

@@ -1,4 +1,4 @@
-"""The state of one replica at one moment, for the status request and for metrics."""
+"""Replica status and readiness, for the status request, probes and metrics."""
 
 from __future__ import annotations
 
@@ -18,15 +18,20 @@ from raftcoord.version import __version__
 
 
 class Observation(msgspec.Struct, frozen=True, kw_only=True):
-    """The observable state of one replica.
+    """A point-in-time view of a replica.
 
-    `counts` counts the objects of its machine, which takes a while. `failure` is the error that stopped it.
-    `cluster_version_max` is the newest version that its release knows. `backup_ago_s` says on a leader how
-    old the newest good backup is. `refusals` counts what no token permitted. `access` is that of `Check`,
-    and `observed_for_s` that of `Gateway`. `secret_flaw` says why strangers could guess the secret.
-    `schedules_missed` counts their due times without an item, and `lateness` says on a leader what they lack
-    now. `ends_with_owner` says whether a program runs the replica, such as `raftcoord up`.
-    `upkeep` has what an operator should look after.
+    Attributes:
+        cluster_version_max: the newest cluster version that this release supports.
+        counts: counts the objects in the state machine, which is slow.
+        failure: the error that stopped the replica, or None.
+        backup_ago_s: on the leader, the age of the latest successful backup.
+        denials_total: connections and requests denied by authentication or authorization.
+        schedules_missed: scheduled runs that enqueued no item.
+        lateness: on the leader, how far schedules are behind.
+        access: the authentication mode (`Authorizer.access`).
+        observed_for_s: the time left in permissive mode, if it has a deadline.
+        secret_flaw: why the secret is weak; empty if it is not.
+        ends_with_owner: whether a parent process such as `raftcoord up` runs the replica.
     """
 
     engine: EngineStatus
@@ -51,17 +56,17 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def disk_has_room(self) -> bool:
-        """Whether the disk has room for what the replica writes next."""
+        """Whether the disk has space for the replica's next writes."""
         return self.quota_usage.disk_has_room and not self.is_waiting_for_space
 
     @property
     def is_waiting_for_space(self) -> bool:
-        """Whether the replica has stopped only until its disk has room again."""
+        """Whether the replica has stopped on a full disk, and will restart when there is space."""
         return is_out_of_space(self.failure)
 
 
 def status_map(observation: Observation) -> dict[str, Any]:
-    """Return the answer to a status request in plain msgpack values. Indexes count log entries."""
+    """Build the response to a status request from plain MessagePack values. Indexes are log indexes."""
     engine_status, objects = observation.engine, observation.counts()
     sessions = objects.pop("sessions")
     waiters = objects.pop("waiters")
@@ -104,7 +109,7 @@ def status_map(observation: Observation) -> dict[str, Any]:
         "expected": [list(each) for each in engine_status.expected],
         "missing": []
         if observation.failure
-        else list(engine_status.missing),  # it has closed its connections
+        else list(engine_status.missing),  # a failed replica has no peer connections
         "sessions": sessions,
         "objects": objects,
         "waiters": waiters,
@@ -125,7 +130,7 @@ def status_map(observation: Observation) -> dict[str, Any]:
 
 
 def _security_status(observation: Observation) -> dict[str, Any]:
-    """Say who gets in, and what an operator should look after."""
+    """Return the status fields for authentication and operator warnings."""
     return {
         "warnings": list(observation.operator_warnings.warnings().values()),
         "access": observation.access,
@@ -135,22 +140,22 @@ def _security_status(observation: Observation) -> dict[str, Any]:
 
 
 def is_ready(engine_status: EngineStatus) -> bool:
-    """Whether a leader serves clients, or another replica is up to date."""
+    """Whether the replica is a leader that serves clients, or an up-to-date follower."""
     return unready_reason(engine_status) is None
 
 
 def unready_reason(engine_status: EngineStatus) -> str | None:
     """Return why a replica is not ready, or None if it is.
 
-    A leader is ready if it serves clients. Another replica is if it hears a leader, and lacks none of the
-    entries that this leader had committed a second ago.
+    A leader is ready once it serves clients. Any other replica is ready if it knows the leader, and has all
+    entries that the leader had committed a second ago.
     """
     if engine_status.role is Role.LEADER:
-        return None if engine_status.ready else "this replica leads, but does not serve yet"
+        return None if engine_status.ready else "this replica is the leader, but is not serving yet"
     if engine_status.missing or not engine_status.formed:
         return f"waiting for {'; '.join(engine_status.missing) or 'other members'}"
     if engine_status.leader is None:
         return "no leader is known"
     if engine_status.behind:
-        return f"it lacks {engine_status.behind} entries or more that its leader has"
+        return f"this replica is at least {engine_status.behind} entries behind the leader"
     return None

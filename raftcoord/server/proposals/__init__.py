@@ -1,1 +1,1 @@
-"""The path from a command into the Raft log: batching and flow control."""
+"""The path from a command into the Raft log: batching, pipelining and backpressure."""

@@ -1,25 +1,25 @@
-"""How many batches a leader has on their way to the followers: as many as pay.
+"""Adaptive pipelining: decides how many batches the leader keeps in flight.
 
-If the followers stand in other zones, a batch is away for much longer than the leader works for it. Then the
-next one leaves meanwhile, and writes need not wait for the batch before theirs. If all are near, that would
-only make batches smaller, and each of them costs about the same. So the time in flight is compared with the
-work, both as they were lately.
+With followers in other zones, a batch spends much longer in flight than the leader spends processing it.
+Sending the next batch early then saves writes from waiting for the previous one. With nearby followers,
+pipelining would only make batches smaller, and every batch costs about the same. So the window follows the
+ratio of flight time to processing time, both as moving averages.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-BATCHES_IN_FLIGHT_MAX: Final = 8  # as many appends as a follower is sent without an answer
-FLIGHT_TO_WORK_RATIO: Final = 1.3  # times the work for a batch, for each further one
-_EWMA_WEIGHT: Final = 1 / 16  # of the newest batch
+BATCHES_IN_FLIGHT_MAX: Final = 8  # the number of unacknowledged appends that a follower may have
+FLIGHT_TO_WORK_RATIO: Final = 1.3  # flight time needed per batch in the window, in units of processing time
+_EWMA_WEIGHT: Final = 1 / 16  # weight of the newest sample
 
 
 class InflightWindow:
-    """The number of batches that may be in flight.
+    """The pipelining window.
 
     Attributes:
-        width: that number.
+        width: the number of batches that may be in flight.
     """
 
     __slots__ = ("_flight_s", "_work_s", "width")
@@ -32,7 +32,7 @@ class InflightWindow:
         return f"<InflightWindow width={self.width} flight={self._flight_s:.5f} work={self._work_s:.5f}>"
 
     def observe(self, flight_s: float, work_s: float) -> None:
-        """A batch was away for so long, and the leader has worked so long since the one before."""
+        """Update the width from a batch's flight time and the leader's busy time since the previous batch."""
         self._flight_s += _EWMA_WEIGHT * (flight_s - self._flight_s)
         self._work_s += _EWMA_WEIGHT * (work_s - self._work_s)
         useful_width = self._flight_s / (FLIGHT_TO_WORK_RATIO * self._work_s) if self._work_s else 1.0

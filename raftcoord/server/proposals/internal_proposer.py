@@ -1,8 +1,8 @@
-"""Operations that the leader logs for itself, and whose results it waits for.
+"""Awaitable proposals for operations that originate on the leader rather than in a client session.
 
 Invariants:
-  1. Every wait ends: with the result from the log, or with `NotLeaderError` when leadership is lost. Then the
-     operation may still take effect.
+  1. Every proposal completes, with its result or with `NotLeaderError` when leadership is lost. In the second
+     case the operation may still take effect.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from raftcoord.server.proposals.batcher import Batcher
 
 
 class InternalProposer:
-    """The leader's own way into the log."""
+    """Proposes the leader's own operations and waits for their results."""
 
     def __init__(self, batcher: Batcher) -> None:
         self._batcher = batcher
@@ -29,14 +29,14 @@ class InternalProposer:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether no operation is under way."""
+        """Whether no proposal is in flight."""
         return not self._waits
 
     async def apply(self, operation: LeaderOperation[Any]) -> Result:
-        """Log an operation; return its code and payload once it is applied.
+        """Propose an operation, and return its result code and payload once it is applied.
 
         Raises:
-            NotLeaderError: this replica does not lead, or has lost the leadership meanwhile.
+            NotLeaderError: this replica is not the leader, or lost leadership while waiting.
         """
         wait: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
 
@@ -45,7 +45,7 @@ class InternalProposer:
                 wait.set_result((code, payload))
 
         if not self._batcher.submit(resolve, Command(0, 0, 0, operation), bounded=False):
-            raise NotLeaderError("this replica does not lead")
+            raise NotLeaderError("this replica is not the leader")
         self._waits[wait] = None
         try:
             return await wait
@@ -56,7 +56,7 @@ class InternalProposer:
         """Do nothing: the batcher decides whether proposals are accepted."""
 
     def demote(self) -> None:
-        """No more results will come."""
+        """Fail all pending proposals with `NotLeaderError`."""
         for wait in self._waits:
             if not wait.done():
-                wait.set_exception(NotLeaderError("this replica has lost the leadership"))
+                wait.set_exception(NotLeaderError("this replica lost leadership"))
