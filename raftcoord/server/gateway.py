@@ -91,8 +91,12 @@ class Gateway:
         is_embedded: bool = False,
     ) -> None:
         clock, limits = runtime.clock, config.limits
-        self._engine, self._machine, self._metrics, self._on_failure = engine, machine, metrics, on_failure
-        self._announced_version, self.turns = 0, Turns(engine, self.serve)
+        self._engine = engine
+        self._machine = machine
+        self._metrics = metrics
+        self._on_failure = on_failure
+        self._announced_version = 0
+        self.turns = Turns(engine, self.serve)
         self.connections = self._make_connections(clock, limits, fd_budget)
         self.batcher = self._make_batcher(clock, limits)
         self.proposer = InternalProposer(self.batcher)
@@ -120,9 +124,15 @@ class Gateway:
         self.admin = self._make_admin()
         self._control = self._make_control(status)
         self._hello = self._make_hello(config, runtime.rng)
-        # Promoted in this order, which is the order of the first commands of a term. The batcher must accept
-        # commands before any service submits one, and the log of a new cluster starts with the bootstrap.
-        self._leader_services: tuple[LeaderService, ...] = (
+        self._leader_services = self._services_in_promotion_order()
+
+    def _services_in_promotion_order(self) -> tuple[LeaderService, ...]:
+        """List the leader's services. Their order is the order of the first commands of a term.
+
+        The batcher must accept commands before any service submits one, and the log of a new cluster must
+        start with the bootstrap.
+        """
+        return (
             self.batcher,
             self._bootstrapper,
             self.proposer,

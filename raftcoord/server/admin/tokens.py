@@ -46,7 +46,9 @@ class TokenRequests:
     def __init__(
         self, engine: Engine, machine: Machine, proposer: InternalProposer, sealer: Sealer, audit: Audit
     ) -> None:
-        self._engine, self._machine, self._proposer = engine, machine, proposer
+        self._engine = engine
+        self._machine = machine
+        self._proposer = proposer
         self._sealer, self._audit = sealer, audit
         self.requests: Mapping[str, Callable[..., Coroutine[Any, Any, Any]]] = {
             "token_add": self._add,

@@ -80,7 +80,10 @@ class Reads:
     """
 
     def __init__(self, engine: Engine, machine: Machine, authorizer: Authorizer, metrics: Metrics) -> None:
-        self._engine, self._machine, self._authorizer, self._metrics = engine, machine, authorizer, metrics
+        self._engine = engine
+        self._machine = machine
+        self._authorizer = authorizer
+        self._metrics = metrics
         self._follower_operations = machine.read_operations - LEADER_CLOCK_READS
         self.follower_barrier = ReadBarrier(engine.expect_read)
 

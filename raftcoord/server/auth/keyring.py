@@ -30,7 +30,9 @@ class Keyring:
     """Unseals and reseals token secrets."""
 
     def __init__(self, machine: Machine, batcher: Batcher, sealer: Sealer) -> None:
-        self._machine, self._batcher, self.sealer = machine, batcher, sealer
+        self._machine = machine
+        self._batcher = batcher
+        self.sealer = sealer
 
     def __repr__(self) -> str:
         return f"<Keyring {self.sealer!r} {self._machine.tokens!r}>"

@@ -39,12 +39,10 @@ class StateHasher:
     def __init__(
         self, *, machine: Machine, reports: Reports, metrics: Metrics, on_divergence: Callable[[int], None]
     ) -> None:
-        self._machine, self._reports, self._metrics, self._on_divergence = (
-            machine,
-            reports,
-            metrics,
-            on_divergence,
-        )
+        self._machine = machine
+        self._reports = reports
+        self._metrics = metrics
+        self._on_divergence = on_divergence
         self._current_check = 0  # the latest check that this process participates in
         self._agreed = HashCheckFinished(0, b"", 0)
         self._tasks: dict[asyncio.Task[None], None] = {}

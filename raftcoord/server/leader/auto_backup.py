@@ -56,12 +56,10 @@ class AutoBackup:
     def __init__(
         self, config: ServerConfig, engine: Engine, proposer: InternalProposer, record_backup: AdminHandler
     ) -> None:
-        self._config, self._engine, self._proposer, self._record_backup = (
-            config,
-            engine,
-            proposer,
-            record_backup,
-        )
+        self._config = config
+        self._engine = engine
+        self._proposer = proposer
+        self._record_backup = record_backup
         self._process: subprocess.Popen[bytes] | None = None
         self._task: asyncio.Task[None] | None = None
 

@@ -49,7 +49,9 @@ class Bootstrapper:
         operation: BeginCluster,
         wake: Callable[[], None],
     ) -> None:
-        self._engine, self._machine, self._reports = engine, machine, reports
+        self._engine = engine
+        self._machine = machine
+        self._reports = reports
         self._batcher = batcher
         self._operation, self._wake = operation, wake
         self._prepared: list[LeaderOperation[Any]] = []

@@ -53,8 +53,12 @@ class CorruptionChecker:
         store_bytes: Callable[[], int],
         every_s: float,
     ) -> None:
-        self._engine, self._proposer, self._reports = engine, proposer, reports
-        self._clock, self._metrics, self._every_s = clock, metrics, every_s
+        self._engine = engine
+        self._proposer = proposer
+        self._reports = reports
+        self._clock = clock
+        self._metrics = metrics
+        self._every_s = every_s
         self._store_bytes = store_bytes
         self._lock = asyncio.Lock()
         self._compared_index = 0  # the applied index at the end of the last check

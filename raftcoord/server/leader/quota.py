@@ -86,7 +86,9 @@ class Quota:
         store_bytes_max: int,
         store_bytes_fit: tuple[int, ...] = (),
     ) -> None:
-        self._engine, self._machine, self._batcher = engine, machine, batcher
+        self._engine = engine
+        self._machine = machine
+        self._batcher = batcher
         self._bootstrapper = bootstrapper
         self._reports, self._clock = reports, clock
         self._own_limits = Report(store_bytes_max=store_bytes_max, store_bytes_fit=store_bytes_fit)

@@ -140,12 +140,12 @@ class Scheduler:
         reports: Reports,
         wall_clock_ms: Callable[[], int],
     ) -> None:
-        self._machine, self._batcher, self._clock = machine, batcher, clock
+        self._machine = machine
+        self._batcher = batcher
+        self._clock = clock
         self._reports, self._wall_clock_ms = reports, wall_clock_ms
-        self._upcoming, self._unplanned = (
-            ScheduleHeap(),
-            deque[bytes](),
-        )  # next run not computed yet
+        self._upcoming = ScheduleHeap()
+        self._unplanned = deque[bytes]()  # schedules whose next run is not computed yet
         self._late = ScheduleHeap()  # blocked schedules, by the time at which they became due
         self._term_marker: object | None = None  # identifies the current term; None on a follower
         self._timer: asyncio.TimerHandle | None = None  # None while an operation is in flight

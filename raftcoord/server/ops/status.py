@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from raftcoord.raft.interface import EngineStatus, Role
+from raftcoord.raft.interface import EngineStatus, PeerStatus, Role
 from raftcoord.server.health.operator_warnings import OperatorWarnings
 from raftcoord.server.leader.quota import QuotaUsage
 from raftcoord.server.leader.scheduler import Lateness
@@ -93,19 +93,7 @@ def status_map(observation: Observation) -> dict[str, Any]:
         "applied_index": engine_status.applied_index,
         "snapshot_index": engine_status.snapshot_index,
         "log_bytes": engine_status.log_bytes,
-        "peers": [
-            {
-                "name": peer.name,
-                "id": peer.id,
-                "standing": peer.standing,
-                "client_address": peer.client_address,
-                "problem": peer.problem,
-                "address": peer.address,
-                "connected": peer.connected,
-                "match_index": peer.match_index,
-            }
-            for peer in engine_status.peers
-        ],
+        "peers": [_peer_status(peer) for peer in engine_status.peers],
         "expected": [list(each) for each in engine_status.expected],
         "missing": []
         if observation.failure
@@ -126,6 +114,19 @@ def status_map(observation: Observation) -> dict[str, Any]:
         "connections": observation.connections,
         "uptime_s": observation.uptime_s,
         "counters": {**engine_status.counters, **observation.metrics.as_counters()},
+    }
+
+
+def _peer_status(peer: PeerStatus) -> dict[str, Any]:
+    return {
+        "name": peer.name,
+        "id": peer.id,
+        "standing": peer.standing,
+        "client_address": peer.client_address,
+        "problem": peer.problem,
+        "address": peer.address,
+        "connected": peer.connected,
+        "match_index": peer.match_index,
     }
 
 
