@@ -33,10 +33,13 @@ import msgspec
 
 from raftcoord.version import __version__
 
+INITIAL_VERSION: Final = 1  # the version of a cluster whose log has no `RaiseVersion`
+
 # Version gates: the first cluster version with each behaviour. Compare only as `version >= X_SINCE` or
 # `version < X_SINCE`. A gate never changes and is never removed, because replicas replay old log entries.
 
 # Version 2 (release 0.2.0).
+VERSIONED_BOOTSTRAP_SINCE: Final = 2  # bootstrap also logs the cluster version and the authentication mode
 REVISION_TIMES_SINCE: Final = 2  # the machine records when it issued each revision
 WAIT_START_TIMES_SINCE: Final = 2  # a waiter records when its wait started
 BATCHED_CLEANUP_SINCE: Final = 2  # session cleanup and expiry do a bounded amount of work per batch

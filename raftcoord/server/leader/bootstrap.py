@@ -24,6 +24,7 @@ from raftcoord.protocol.authorization import Access, SetAccess
 from raftcoord.protocol.cluster import BeginCluster, RaiseVersion
 from raftcoord.protocol.operation import LeaderOperation
 from raftcoord.protocol.requests import Command
+from raftcoord.protocol.versions import INITIAL_VERSION, VERSIONED_BOOTSTRAP_SINCE
 from raftcoord.raft.interface import Engine
 from raftcoord.server.health.reports import Reports
 from raftcoord.server.proposals.batcher import Batcher
@@ -70,7 +71,7 @@ class Bootstrapper:
 
     @property
     def sets_version(self) -> bool:
-        """Whether this term bootstraps a new cluster at a version above 1."""
+        """Whether this term bootstraps a new cluster above `INITIAL_VERSION`."""
         return any(isinstance(operation, RaiseVersion) for operation in self._prepared)
 
     def prepare(self) -> bool:
@@ -81,7 +82,10 @@ class Bootstrapper:
 
     def promote(self) -> None:
         """Propose the operations that `prepare` determined: none, unless the cluster is new."""
-        version = max((each.version for each in self._prepared if isinstance(each, RaiseVersion)), default=1)
+        version = max(
+            (each.version for each in self._prepared if isinstance(each, RaiseVersion)),
+            default=INITIAL_VERSION,
+        )
         for operation in self._prepared:
             command = Command(0, 0, 0, operation)
             self._batcher.submit(
@@ -104,9 +108,9 @@ class Bootstrapper:
             self.is_waiting = True
             return None
         self._stop_waiting()
-        if version == 1:
+        if version < VERSIONED_BOOTSTRAP_SINCE:
             return [self._operation]
-        release = self._machine.release.first_releases[version - 1]
+        release = self._machine.release.first_releases[version - INITIAL_VERSION]
         access = SetAccess(Access.CLOSED_BEYOND_LOOPBACK)
         return [self._operation, RaiseVersion(version, release), access]
 
