@@ -29,6 +29,7 @@ from raftcoord.runtime import MonotonicClock, ReadOnlyDisk
 from raftcoord.runtime.redaction import describe_error, is_out_of_memory
 from raftcoord.runtime.tls import Certificate, TlsError, TlsFiles
 from raftcoord.server.auth.audit_file import configure_audit_log
+from raftcoord.server.config.help_format import ClickStyleParser
 from raftcoord.server.config.settings import ConfigError, ServerConfig, check_bootstrap_secret
 from raftcoord.server.config.sources import add_arguments, load_config
 from raftcoord.server.health.operator_warnings import log_warnings
@@ -66,25 +67,7 @@ class ExitCode(IntEnum):
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a replica until it receives a signal or hits a fatal error, and return the exit code."""
-    parser = argparse.ArgumentParser(
-        prog="raftcoord serve",
-        description="Run one replica of a cluster in the foreground. Flags override environment variables "
-        "(RAFTCOORD_LISTEN for --listen), which override the configuration file.",
-        allow_abbrev=False,
-    )
-    add_arguments(parser)
-    parser.add_argument(
-        "--lifeline",
-        type=int,
-        metavar="FD",
-        help="Exit immediately when the pipe with this inherited file descriptor is closed.",
-    )
-    parser.add_argument(
-        "--count-from-clock",
-        action="store_true",
-        help="When bootstrapping a cluster, start fencing tokens, revisions and offsets at the current "
-        "time in microseconds.",
-    )
+    parser = _make_parser()
     parsed, unknown = parser.parse_known_args(arguments)
     if unknown:  # omit the values: one may be part of an unquoted secret with a space
         names = [each.partition("=")[0] for each in unknown if each.startswith("--")]
@@ -120,6 +103,32 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except Exception as error:
         _exit_if_out_of_memory(error)
         raise
+
+
+def _make_parser() -> argparse.ArgumentParser:
+    parser = ClickStyleParser(
+        prog="raftcoord serve",
+        description="Run one replica of a cluster in the foreground. Flags override environment variables "
+        "(RAFTCOORD_LISTEN for --listen), which override the configuration file.",
+        epilog="Example:\n  raftcoord serve --config replica.toml",
+        allow_abbrev=False,
+        add_help=False,
+    )
+    parser.add_argument("-h", "--help", action="help", help="Show this message and exit.")
+    add_arguments(parser)
+    parser.add_argument(
+        "--lifeline",
+        type=int,
+        metavar="FD",
+        help="Exit immediately when the pipe with this inherited file descriptor is closed.",
+    )
+    parser.add_argument(
+        "--count-from-clock",
+        action="store_true",
+        help="When bootstrapping a cluster, start fencing tokens, revisions and offsets at the current "
+        "time in microseconds.",
+    )
+    return parser
 
 
 def _check_bootstrap_secret(config: ServerConfig) -> None:

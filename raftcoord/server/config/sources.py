@@ -18,7 +18,7 @@ import os
 import re
 import socket
 from collections.abc import Iterable, Mapping
-from typing import Any, Final, get_args
+from typing import Any, Final, Literal, get_args, get_origin
 
 import msgspec
 
@@ -62,6 +62,19 @@ _DEFAULTS: Final[dict[tuple[str, ...], Any]] = {
 }
 
 
+# The argument name in `--help`, by a word in the setting's name.
+_METAVARS: Final = {
+    "bytes": "BYTES",
+    "ms": "MILLISECONDS",
+    "s": "SECONDS",
+    "dir": "PATH",
+    "tls": "PATH",
+    "listen": "HOST:PORT",
+    "advertise": "HOST:PORT",
+    "name": "NAME",
+    "queues": "NAMES",
+    "secret": "SECRET",
+}
 _TABLES: Final = {"": frozenset(_TOP_TYPES), "limits": frozenset(_LIMIT_TYPES), "peers": frozenset[str]()}
 
 
@@ -76,7 +89,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add `--config` and one flag per setting to `parser`."""
     parser.add_argument(
         "--config",
-        metavar="FILE",
+        metavar="PATH",
         help="TOML configuration file. Environment variables and flags override it.",
     )
     parser.add_argument(
@@ -97,18 +110,30 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
             continue
         flag = "--" + "-".join(path).replace("_", "-")
         options: dict[str, Any] = {"nargs": "?", "const": "true"} if _DEFAULTS[path] is False else {}
-        parser.add_argument(flag, dest=".".join(path), metavar="VALUE", help=_help_text(path), **options)
+        parser.add_argument(
+            flag, dest=".".join(path), metavar=_metavar(path), help=_help_text(path), **options
+        )
+
+
+def _metavar(path: tuple[str, ...]) -> str:
+    """Return the name of a flag's argument, or its choices."""
+    base_type = get_args(_TEXT_SETTINGS[path])[0]
+    if get_origin(base_type) is Literal:
+        return f"[{'|'.join(get_args(base_type))}]"
+    if base_type is bool:
+        return "[true|false]"
+    fallback = "TEXT" if base_type is str else "INTEGER"
+    return next((_METAVARS[word] for word in path[-1].split("_") if word in _METAVARS), fallback)
 
 
 def _help_text(path: tuple[str, ...]) -> str:
-    """Return the help text of a setting: its description and its default."""
+    """Return the help text of a setting: its description as a sentence, and its default."""
     description = next(meta.description for meta in get_args(_TEXT_SETTINGS[path])[1:] if meta.description)
+    sentence = f"{description[0].upper()}{description[1:]}."
     default = _DEFAULTS[path]
-    return (
-        description
-        if default is False or default in ("", msgspec.NODEFAULT)
-        else f"{description} (default: {default})"
-    )
+    if default is False or default in ("", msgspec.NODEFAULT):
+        return sentence
+    return f"{sentence}  [default: {default}]"
 
 
 def load_config(arguments: argparse.Namespace, environment: Mapping[str, str] = os.environ) -> LoadedConfig:
