@@ -84,6 +84,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return _fail(f"configuration: {error}", ExitCode.CONFIG)
     config = loaded.config
     configure_logging(config.log_level, config.log_format)
+    logging.captureWarnings(True)
     for warning in loaded.warnings:
         logger.warning("config_warning text=%r", warning)
     if parsed.lifeline is not None:
@@ -159,9 +160,7 @@ async def _run(config: ServerConfig, make_server: Callable[[], ReplicaServer]) -
     def on_started(server: ReplicaServer) -> None:
         _on_started(server)
         log_tasks[:] = [each for each in log_tasks if not each.done()]
-        missing = report_startup_progress(
-            weak_getter(server, lambda replica: replica.engine_status()), _print_line
-        )
+        missing = report_startup_progress(weak_getter(server, lambda replica: replica.engine_status()))
         warnings = log_warnings(weak_getter(server, lambda replica: replica.operator_warnings()))
         log_tasks.extend(map(asyncio.ensure_future, (missing, warnings)))
 
@@ -225,12 +224,10 @@ def _on_signal(stopping: asyncio.Event, signal_number: int) -> None:
 def _print_ready(config: ServerConfig, *, has_ops: bool) -> None:
     peer = config.peer_listen or config.members[config.name]
     ops = config.ops_listen if has_ops else "off"
-    _print_line(f"ready name={config.name} client={config.client_address} peer={peer} ops={ops}")
-
-
-def _print_line(text: str) -> None:
+    # Not a log line: scripts wait for exactly this format on stdout.
+    line = f"ready name={config.name} client={config.client_address} peer={peer} ops={ops}"
     with contextlib.suppress(OSError):  # stdout may be a closed pipe
-        print(escape_controls(text), flush=True)
+        print(escape_controls(line), flush=True)
 
 
 def _watch_lifeline(descriptor: int) -> None:

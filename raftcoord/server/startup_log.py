@@ -35,10 +35,8 @@ def weak_getter(server: ReplicaServer, getter: Callable[[ReplicaServer], T]) -> 
     return get
 
 
-async def report_startup_progress(
-    status: Callable[[], EngineStatus | None], print_line: Callable[[str], None]
-) -> None:
-    """Periodically report what the replica is waiting for, until `status` returns None."""
+async def report_startup_progress(status: Callable[[], EngineStatus | None]) -> None:
+    """Periodically log what the replica is waiting for, until `status` returns None."""
     previous: EngineStatus | None = None  # the last status reported as waiting
     has_bootstrapped = False
     while True:
@@ -47,13 +45,12 @@ async def report_startup_progress(
         if current is None:
             return
         for text in current.missing:
-            print_line(f"waiting for {text}")
             logger.warning("waiting_for text=%r", text)
         if current.founded and not has_bootstrapped:
             has_bootstrapped = True
-            print_line(_bootstrap_message(current))
+            logger.warning("bootstrapped text=%r", _bootstrap_message(current))
         elif previous is not None and not current.missing:
-            print_line(_progress_message(previous, current))
+            logger.info("waiting_ended text=%r", _progress_message(previous, current))
         previous = current if current.missing else None
 
 

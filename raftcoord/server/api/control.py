@@ -44,6 +44,7 @@ from raftcoord.storage.errors import FatalError
 
 logger = logging.getLogger(__name__)
 
+_LOGGED_ARGUMENTS_LENGTH_MAX: Final = 200
 ADMIN_TASKS_MAX: Final = 16  # concurrent admin requests
 
 _ReadHandler: TypeAlias = Callable[[Connection, int, Any], None]
@@ -283,17 +284,9 @@ class Control:
         ):
             self._defer_denial(self._deny_admin_request, connection, (request_id, name))
             return
-        level, redacted_arguments = (
-            logging.DEBUG if name in READ_ONLY_REQUESTS else logging.INFO,
-            redact_arguments(arguments),
-        )
-        logger.log(
-            level,
-            "operator_request name=%s arguments=%.200r peer=%s",
-            name,
-            redacted_arguments,
-            connection.peer,
-        )
+        level = logging.DEBUG if name in READ_ONLY_REQUESTS else logging.INFO
+        summary = _summarize_arguments(arguments)
+        logger.log(level, "operator_request name=%s arguments=%r peer=%s", name, summary, connection.peer)
         work = self._respond_when_done(connection, request_id, request(**validated))
         if name not in READ_ONLY_REQUESTS:
             work = self._with_audit(connection, name, arguments, work)
@@ -332,3 +325,12 @@ class Control:
             self._authorizer.audit.record_admin_request(
                 connection.principal, connection.peer, name, arguments, outcome
             )
+
+
+def _summarize_arguments(arguments: list[Any]) -> str:
+    """Join the arguments for a log line, omitting secrets and containers. The audit log has the details."""
+    words = (
+        "..." if isinstance(each, list | dict) else "none" if each is None else str(each)
+        for each in redact_arguments(arguments)
+    )
+    return " ".join(words)[:_LOGGED_ARGUMENTS_LENGTH_MAX]

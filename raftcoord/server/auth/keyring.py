@@ -65,9 +65,8 @@ class Keyring:
                     command = Command(0, 0, 0, SealToken(token.name, key.seals[0], seals))
                     self._batcher.submit(lambda sequence, code, payload: None, command, bounded=False)
         if unreadable:
-            logger.warning(
-                "tokens_not_opened names=%.200r text=%r", sorted(set(unreadable)), _UNSEAL_FAILED_HINT
-            )
+            names = ",".join(sorted(set(unreadable)))
+            logger.warning("tokens_not_opened names=%.200s text=%r", names, _UNSEAL_FAILED_HINT)
 
     def demote(self) -> None:
         """Do nothing: the next leader seals the tokens again."""

@@ -181,7 +181,8 @@ class Journal:
             self._reset_durably(index, term)
 
     def _reset_durably(self, index: int, term: int) -> None:
-        logger.warning("journal_reset index=%d term=%d held=%r", index, term, self._log)
+        held = f"{self._log.first_index}..{self._log.last_index}"
+        logger.warning("journal_reset index=%d term=%d held=%s", index, term, held)
         self.reset_to(index, term)
         self.sync()
 

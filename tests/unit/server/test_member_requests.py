@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import gc
 import json
+import logging
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +23,7 @@ from raftcoord.protocol.errors import Code, NotConnected, RequestImpossible
 from raftcoord.runtime import Runtime
 from raftcoord.server.ops.status import unready_reason
 from raftcoord.server.replica import ReplicaServer
+from raftcoord.server.startup_log import logger as startup_logger
 from raftcoord.server.startup_log import report_startup_progress, weak_getter
 
 FAST = {"heartbeat_ms": 50, "election_timeout_ms": 300}
@@ -151,22 +154,36 @@ async def test_members_are_told_also_by_a_follower(machines: Machines) -> None:
         assert [member["name"] for member in members if member["is_leader"]] == [leader], name
 
 
+@pytest.fixture
+def said(caplog: pytest.LogCaptureFixture) -> Iterator[list[str]]:
+    """The texts that the startup log reports, worded as `/readyz` words them."""
+    texts: list[str] = []
+
+    def collect(record: logging.LogRecord) -> bool:
+        assert isinstance(record.args, tuple)
+        prefix = "waiting for " if record.getMessage().startswith("waiting_for ") else ""
+        texts.append(f"{prefix}{record.args[0]}")
+        return True
+
+    caplog.set_level(logging.INFO, startup_logger.name)
+    startup_logger.addFilter(collect)
+    yield texts
+    startup_logger.removeFilter(collect)
+
+
 async def test_what_is_missing_is_said_until_it_has_come(
-    machines: Machines, capsys: pytest.CaptureFixture[str]
+    machines: Machines, said: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    said: list[str] = []
     peers = {name: free_address() for name in ("r1", "r2")}
     first = await machines.start("r1", peers=peers)
-    telling = asyncio.create_task(
-        report_startup_progress(weak_getter(first, ReplicaServer.engine_status), said.append)
-    )
+    telling = asyncio.create_task(report_startup_progress(weak_getter(first, ReplicaServer.engine_status)))
     await until(lambda: len(said) > 1)
     assert said[0].startswith(f"waiting for r2 ({peers['r2']}): ")
     assert "Connect" in said[0]
     code = await asyncio.to_thread(run_command, ["--address", machines.address, "status"])
     assert (code, f"r1 waits for r2 ({peers['r2']}): " in capsys.readouterr().out) == (1, True)
     second = await machines.start("r2", peers=peers)
-    await until(lambda: said[-1].startswith("a new cluster has begun, without data: r1, r2. If "))
+    await until(lambda: said[-1].startswith("bootstrapped a new, empty cluster: r1, r2. If "))
     await until(lambda: first.engine_status().leader)
     await second.stop(graceful=False)
     await until(lambda: said[-1].startswith("waiting for a majority of the voters; r2: "))
@@ -175,23 +192,22 @@ async def test_what_is_missing_is_said_until_it_has_come(
     _, *refusal = await (await RawClient.observer(first)).ask([-1, "verify"])
     assert str(RequestRefused(*refusal)) == "it knows no leader"
     await machines.start("r2", peers=peers, listen=second.config.listen)
-    await until(lambda: said[-1] == "enough replicas are connected")
+    await until(lambda: said[-1] == "connected to a quorum")
     telling.cancel()
 
 
-async def test_who_begins_a_cluster_alone_says_so_before_and_after(machines: Machines) -> None:
-    said: list[str] = []
+async def test_who_begins_a_cluster_alone_says_so_before_and_after(
+    machines: Machines, said: list[str]
+) -> None:
     first = await machines.start("r1", found=False)
-    telling = asyncio.create_task(
-        report_startup_progress(weak_getter(first, ReplicaServer.engine_status), said.append)
-    )
+    telling = asyncio.create_task(report_startup_progress(weak_getter(first, ReplicaServer.engine_status)))
     await until(lambda: bool(said))
     assert unready_reason(first.engine_status()) == said[0]
     await until(lambda: len(said) > 1)
     assert said == [
         "waiting for members of an older cluster; if none objects within 1 s, a new one begins",
-        "a new cluster has begun, without data: r1. If these replicas had data before, stop them, and "
-        "bring their folders back",
+        "bootstrapped a new, empty cluster: r1. If these replicas had data before, stop them and "
+        "restore their data directories",
     ]
     telling.cancel()
 
@@ -200,7 +216,7 @@ async def test_who_tells_what_is_missing_keeps_no_replica_in_memory(machines: Ma
     await machines.start("r1")
     status = weak_getter(machines.servers["r1"], ReplicaServer.engine_status)
     assert status() is not None
-    telling = asyncio.create_task(report_startup_progress(status, print))
+    telling = asyncio.create_task(report_startup_progress(status))
     await let_pass(20)
     await machines.servers["r1"].stop(graceful=False)
     machines.servers.clear()
