@@ -144,25 +144,16 @@ class CorruptionChecker:
         outcome = "different" if different else "same" if has_quorum else "too_few"
         if not has_quorum:
             self._metrics.comparisons[outcome] += 1
-        level = logging.WARNING if different else logging.INFO
+        groups = {"same": same, "different": different, "skipped": skipped, "absent": absent}
         logger.log(
-            level,
-            "replicas_compared number=%d outcome=%s majority=%s same=%s different=%s skipped=%s absent=%s",
+            logging.WARNING if different else logging.INFO,
+            "replicas_compared number=%d outcome=%s majority=%s %s",
             number,
             outcome,
             has_quorum,
-            ",".join(same),
-            ",".join(different),
-            ",".join(skipped),
-            ",".join(absent),
+            " ".join(f"{group}={','.join(names)}" for group, names in groups.items()),
         )
-        return {
-            "majority": has_quorum,
-            "same": same,
-            "different": different,
-            "skipped": skipped,
-            "absent": absent,
-        }
+        return {"majority": has_quorum, **groups}
 
     async def _propose(self, operation: LeaderOperation[Any]) -> Any:
         return (await self._proposer.apply(operation))[1]
