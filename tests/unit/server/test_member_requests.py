@@ -186,11 +186,11 @@ async def test_what_is_missing_is_said_until_it_has_come(
     await until(lambda: said[-1].startswith("bootstrapped a new, empty cluster: r1, r2. If "))
     await until(lambda: first.engine_status().leader)
     await second.stop(graceful=False)
-    await until(lambda: said[-1].startswith("waiting for a majority of the voters; r2: "))
+    await until(lambda: said[-1].startswith("waiting for a quorum of voters; r2: "))
     reason = unready_reason(first.engine_status())
-    assert reason.startswith("waiting for a majority of the voters; r2: ")
+    assert reason.startswith("waiting for a quorum of voters; r2: ")
     _, *refusal = await (await RawClient.observer(first)).ask([-1, "verify"])
-    assert str(RequestRefused(*refusal)) == "it knows no leader"
+    assert str(RequestRefused(*refusal)) == "it does not know of a leader"
     await machines.start("r2", peers=peers, listen=second.config.listen)
     await until(lambda: said[-1] == "connected to a quorum")
     telling.cancel()
@@ -205,7 +205,7 @@ async def test_who_begins_a_cluster_alone_says_so_before_and_after(
     assert unready_reason(first.engine_status()) == said[0]
     await until(lambda: len(said) > 1)
     assert said == [
-        "waiting for members of an older cluster; if none objects within 1 s, a new one begins",
+        "waiting for members of an existing cluster; bootstrapping a new cluster in 1 s if none objects",
         "bootstrapped a new, empty cluster: r1. If these replicas had data before, stop them and "
         "restore their data directories",
     ]
