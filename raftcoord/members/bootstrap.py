@@ -136,7 +136,7 @@ class Bootstrap:
             name for name, identity in self.identities.items() if recorded.get(name, identity) != identity
         ]
         if conflicts or (not self.joins and self._directory.name not in recorded):
-            logger.error("formed_otherwise peer=%s conflicts=%s", peer, conflicts)
+            logger.error("formed_otherwise peer=%s conflicts=%s", peer, ",".join(conflicts))
         else:
             self.learn_identity("", "", recorded)
 
