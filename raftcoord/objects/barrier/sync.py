@@ -15,17 +15,17 @@ from raftcoord.sync.handle import SyncHandle, given_or_current
 
 @public("raftcoord")
 class Barrier(SyncHandle):
-    """A point that a number of parties reach together: each waits there until all have arrived.
+    """A distributed, reusable barrier: each party blocks until all parties have arrived.
 
-    It can be used again and again. As with `threading.Barrier`, a party that times out, is cancelled or loses
-    its session breaks it for all, until a client calls `reset`. If the party is cut off at that moment, the
-    others learn of it when its client is connected again, or when its session expires. Only a party whose
-    call never reached the replicas can lose its session unnoticed: a timeout bounds the wait of the others.
+    As with `threading.Barrier`, a party that times out, is cancelled or loses its session breaks the barrier
+    for all parties, until a client calls `reset`. If that party is partitioned from the cluster, the others
+    find out when it reconnects or its session expires. If its call never reached the cluster and its session
+    expires, they are never told, so always pass a timeout to `wait`.
 
     Args:
-        parties: how many parties wait for each other. All handles of one barrier must agree.
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        client: the client to use; None takes the current one.
+        parties: the number of parties. All handles for the barrier must use the same number.
+        name: a str, int, bytes or a tuple of these; None generates a random name.
+        client: the client to use; defaults to the current client.
     """
 
     _aio: handle.Barrier
@@ -41,28 +41,28 @@ class Barrier(SyncHandle):
             return self._aio.parties
 
     def wait(self, timeout: Timeout = None) -> int:
-        """Wait until all parties have arrived; return how many arrived before this one.
+        """Block until all parties have arrived, and return this party's arrival index, starting at 0.
 
         Args:
-            timeout: None waits for ever. A call that times out breaks the barrier. With 0 that happens at
-                once, unless this is the last party.
+            timeout: how long to wait; None waits indefinitely. Timing out breaks the barrier, so 0 breaks it
+                immediately unless this is the last party.
 
         Raises:
             BarrierBroken: not all parties arrived (a threading.BrokenBarrierError).
-            InconsistentParties: the barrier has another number of parties (a ValueError).
-            SessionLost: the client's session ended while the call waited. That broke the barrier, unless all
-                parties had arrived before, or the call had not reached the replicas.
+            InconsistentParties: the barrier has a different number of parties (a ValueError).
+            SessionLost: the session ended during the wait. This breaks the barrier, unless all parties had
+                already arrived or the call had not reached the cluster.
         """
         return self._client.run(self._aio.wait(timeout))
 
     def abort(self, timeout: Timeout = None) -> None:
-        """Break the barrier: all calls of `wait`, present and future, raise `BarrierBroken`."""
+        """Break the barrier. Current and future `wait` calls raise `BarrierBroken` until it is reset."""
         self._client.run(self._aio.abort(timeout))
 
     def reset(self, timeout: Timeout = None) -> None:
-        """Repair the barrier, and empty it: calls that wait raise `BarrierBroken`."""
+        """Return the barrier to its empty, unbroken state. Blocked `wait` calls raise `BarrierBroken`."""
         self._client.run(self._aio.reset(timeout))
 
     def status(self, timeout: Timeout = None) -> BarrierStatus:
-        """Return how many parties wait, and whether the barrier is broken."""
+        """Return the number of waiting parties, and whether the barrier is broken."""
         return self._client.run(self._aio.status(timeout))

@@ -13,13 +13,14 @@ from raftcoord.sync.handle import SyncHandle, given_or_current
 
 @public("raftcoord")
 class Event(SyncHandle):
-    """A flag that is clear until a client sets it, and that any number of clients wait for.
+    """A distributed event: a shared flag that any number of clients can wait for.
 
-    It stays set even if that client ends. `set` ends all waits, even if `clear` follows at once.
+    The event starts out clear. Once set, it stays set even if the client that set it exits. `set` wakes all
+    waiters, even if `clear` follows immediately.
 
     Args:
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        client: the client to use; None takes the current one.
+        name: a str, int, bytes or a tuple of these; None generates a random name.
+        client: the client to use; defaults to the current client.
     """
 
     _aio: handle.Event
@@ -30,27 +31,27 @@ class Event(SyncHandle):
         SyncHandle.__init__(self, client, aio)
 
     def wait(self, timeout: Timeout = None) -> bool:
-        """Wait until the event is set; return False if that times out.
+        """Block until the event is set. Return True, or False on timeout.
 
         Args:
-            timeout: None waits for ever, 0 does not wait.
+            timeout: how long to wait; None waits indefinitely, and 0 does not wait.
         """
         return self._client.run(self._aio.wait(timeout))
 
     def set(self, timeout: Timeout = None) -> bool:
-        """Set the event; return whether it was clear.
+        """Set the event and wake all waiters. Return whether it was previously clear.
 
         Args:
-            timeout: how long the call may take; None takes the client's own timeout.
+            timeout: the time limit for the call; None uses the client's default timeout.
 
         Raises:
-            CallTimeout: the call timed out, and had no effect.
+            CallTimeout: the call timed out and had no effect.
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
         """
         return self._client.run(self._aio.set(timeout))
 
     def clear(self, timeout: Timeout = None) -> bool:
-        """Clear the event; return whether it was set. Raises: as `set`."""
+        """Clear the event. Return whether it was previously set. Raises the same errors as `set`."""
         return self._client.run(self._aio.clear(timeout))
 
     def is_set(self, timeout: Timeout = None) -> bool:

@@ -13,14 +13,14 @@ from raftcoord.sync.handle import SyncHandle, given_or_current
 
 @public("raftcoord")
 class Latch(SyncHandle):
-    """A count that some clients reduce to 0, while any number of clients wait for that.
+    """A distributed countdown latch, which releases its waiters when its count reaches zero.
 
-    Once the count is 0, it stays so: later calls of `wait` return at once, until the latch is deleted.
+    The latch then stays open: `wait` returns immediately until the latch is deleted.
 
     Args:
-        count: the count at the beginning. All handles of one latch must agree.
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        client: the client to use; None takes the current one.
+        count: the initial count. All handles for the latch must use the same count.
+        name: a str, int, bytes or a tuple of these; None generates a random name.
+        client: the client to use; defaults to the current client.
     """
 
     _aio: handle.Latch
@@ -31,37 +31,37 @@ class Latch(SyncHandle):
         SyncHandle.__init__(self, client, aio)
 
     def count_down(self, n: int = 1, timeout: Timeout = None) -> int:
-        """Subtract `n` from the count, and return the new count. It does not go below 0.
+        """Decrease the count by `n`, stopping at zero, and return the new count.
 
         Args:
-            timeout: how long the call may take; None takes the client's own timeout.
+            timeout: the time limit for the call; None uses the client's default timeout.
 
         Raises:
-            InconsistentCount: the latch began with another count (a ValueError).
-            CallTimeout: the call timed out, and had no effect.
+            InconsistentCount: the latch has a different initial count (a ValueError).
+            CallTimeout: the call timed out and had no effect.
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
         """
         return self._client.run(self._aio.count_down(n, timeout))
 
     def wait(self, timeout: Timeout = None) -> bool:
-        """Wait until the count is 0; return False if that times out.
+        """Block until the count reaches zero. Return True, or False on timeout.
 
         Args:
-            timeout: None waits for ever, 0 does not wait.
+            timeout: how long to wait; None waits indefinitely, and 0 does not wait.
 
         Raises:
-            InconsistentCount: the latch began with another count (a ValueError).
-            LatchDeleted: the latch was deleted while the call waited (a RuntimeError).
+            InconsistentCount: the latch has a different initial count (a ValueError).
+            LatchDeleted: the latch was deleted during the wait (a RuntimeError).
         """
         return self._client.run(self._aio.wait(timeout))
 
     def count(self, timeout: Timeout = None) -> int:
-        """Return the count. Raises: as `count_down`."""
+        """Return the current count. Raises `InconsistentCount` if the initial count differs."""
         return self._client.run(self._aio.count(timeout))
 
     def delete(self, timeout: Timeout = None) -> bool:
-        """Remove the latch, so that its name can be used for a new one; return whether it existed.
+        """Delete the latch so that its name can be reused. Return whether it existed.
 
-        Calls that wait for it raise `LatchDeleted`. A latch stays in the store until it is deleted.
+        Blocked `wait` calls raise `LatchDeleted`. A latch stays in the store until you delete it.
         """
         return self._client.run(self._aio.delete(timeout))

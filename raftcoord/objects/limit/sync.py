@@ -13,16 +13,18 @@ from raftcoord.sync.handle import SyncHandle, given_or_current
 
 @public("raftcoord")
 class RateLimit(SyncHandle):
-    """Lets all clients together do something `limit` times in each `per`, such as 100 calls a minute.
+    """A distributed rate limiter: a token bucket that allows `limit` permits every `per` across all clients.
 
-    After a pause, up to `limit` may come at once; then they come evenly. Calls stand in line, and get their
-    turns by the clock of the cluster. A call that is cancelled, times out or loses its client takes nothing.
+    The bucket starts full and refills evenly, so an idle period allows a burst of up to `limit` permits.
+    Waiters are served in arrival order, using cluster time. A call that is cancelled, times out or loses its
+    client while waiting consumes no permits.
 
     Args:
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        limit: how often. If programs give different limits, that of the newest call counts for all.
-        per: the time for that.
-        client: the client to use; None takes the current one.
+        name: a str, int, bytes or a tuple of these; None generates a random name.
+        limit: the number of permits per period, which is also the burst size. If clients pass different
+            limits, the limit of the latest call applies to all of them.
+        per: the period, such as "1m".
+        client: the client to use; defaults to the current client.
     """
 
     _aio: handle.RateLimit
@@ -35,18 +37,20 @@ class RateLimit(SyncHandle):
         SyncHandle.__init__(self, client, aio)
 
     def acquire(self, cost: int = 1, timeout: Timeout = None) -> bool:
-        """Wait for a turn; return False at once if it would come too late. Then nothing is taken.
+        """Block until `cost` permits are available, take them and return True.
+
+        If they would not be available within the timeout, return False immediately and take nothing.
 
         Args:
-            cost: how much of the limit this takes.
-            timeout: how long to wait for the turn; None for ever, 0 does not wait.
+            cost: the number of permits to take, at most `limit`.
+            timeout: how long to wait; None waits indefinitely, and 0 does not wait.
 
         Raises:
-            OutcomeUnknown: no replica answered; the turn may be taken.
+            OutcomeUnknown: no replica responded, and the permits may have been taken.
             UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
         """
         return self._client.run(self._aio.acquire(cost, timeout))
 
     def retry_after(self, cost: int = 1, timeout: Timeout = None) -> float:
-        """Return in how many seconds `acquire` would have its turn. Takes nothing."""
+        """Return how many seconds `acquire` would have to wait, without taking any permits."""
         return self._client.run(self._aio.retry_after(cost, timeout))

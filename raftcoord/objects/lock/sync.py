@@ -20,18 +20,18 @@ from raftcoord.sync.lease_handle import SyncBlock, SyncLeaseBlock, SyncLeaseHand
 
 @public("raftcoord")
 class RWLock(SyncLeaseHandle):
-    """A lock that any number of readers hold together, or one writer alone.
+    """A distributed read-write lock, held by any number of readers or by one writer.
 
-    It is fair: calls are served in their order, and readers that follow each other are served together. So
-    neither readers nor writers starve. Many threads may use one handle at a time.
+    The lock is fair: calls are served in arrival order, and consecutive readers are admitted together, so
+    neither readers nor writers starve. Several threads can share one handle.
 
-    Not re-entrant: if a thread that reads asks to write, it deadlocks. The same happens if it asks to read
-    again while a writer waits.
+    It is not reentrant. A thread that holds a read lock deadlocks if it asks for the write lock, or asks for
+    another read lock while a writer is waiting.
 
     Args:
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        client: the client to use; None takes the current one.
-        on_lost: called, without arguments, when the lock is lost while it is held; it has its own thread.
+        name: a str, int, bytes or a tuple of these; None generates a random name.
+        client: the client to use; defaults to the current client.
+        on_lost: called with no arguments if the held lock is lost; it has its own thread.
     """
 
     _aio: handle.RWLock
@@ -48,31 +48,31 @@ class RWLock(SyncLeaseHandle):
         SyncHandle.__init__(self, client, aio)
 
     def acquire_read(self, blocking: bool = True, timeout: Timeout = None) -> bool:
-        """Acquire the lock together with other readers; otherwise like `Lock.acquire`."""
+        """Acquire a shared (read) lock. Otherwise the same as `Lock.acquire`."""
         return self._client.run(self._aio.acquire_read(blocking, timeout), self._acquired)
 
     def acquire_write(self, blocking: bool = True, timeout: Timeout = None) -> bool:
-        """Acquire the lock alone; otherwise like `Lock.acquire`."""
+        """Acquire the exclusive (write) lock. Otherwise the same as `Lock.acquire`."""
         return self._client.run(self._aio.acquire_write(blocking, timeout), self._acquired)
 
     def release(self, timeout: Timeout = None) -> None:
-        """Release what this thread acquired last, for reading or writing. Raises: as `Lock.release`."""
+        """Release this thread's most recent read or write lock. Raises the errors of `Lock.release`."""
         self._client.run(self._aio.release(timeout))
 
     def read(self, timeout: Timeout = None) -> SyncBlock[RWLock]:
-        """Hold the lock for reading: in `with`, or in each call of a function that this decorates.
+        """Hold a read lock for an `with` block, or for each call of a decorated function.
 
         Args:
-            timeout: how long to wait for the lock.
+            timeout: how long to wait for the lock; None waits indefinitely.
 
         Raises:
-            CallTimeout: the lock was not acquired in time, and the block does not begin.
-            LockLost: the lock was lost in the block. Raised at its end.
+            CallTimeout: the lock was not acquired in time, so the block did not run.
+            LockLost: the lock was lost during the block. Raised when the block exits.
         """
         return SyncBlock(self, self._aio.read(timeout))
 
     def write(self, timeout: Timeout = None) -> SyncBlock[RWLock]:
-        """Hold the lock for writing; otherwise like `read`."""
+        """Like `read`, but hold the write lock."""
         return SyncBlock(self, self._aio.write(timeout))
 
     def locked(self, timeout: Timeout = None) -> bool:
@@ -80,24 +80,26 @@ class RWLock(SyncLeaseHandle):
         return self._client.run(self._aio.locked(timeout))
 
     def status(self, timeout: Timeout = None) -> RWLockStatus:
-        """Return how many calls hold the lock, and how many wait for it."""
+        """Return the number of writers, readers and waiting calls."""
         return self._client.run(self._aio.status(timeout))
 
 
 @public("raftcoord")
 class Lock(SyncLeaseBlock):
-    """A lock that one client at a time holds. Waiters are served in the order of their calls.
+    """A distributed mutual exclusion lock. It is fair: waiters are served in arrival order.
 
-    The lock is held only while the client's session lives. If the client crashes, or is cut off for longer
-    than the session's time to live, the next waiter gets the lock. Before that, the client learns of the loss
-    (`on_lost`, `LockLost`).
+    The lock is held only as long as the client's session. If the client crashes, or is partitioned for longer
+    than the session TTL, the next waiter gets the lock. A running client learns of the loss before that
+    happens, through `on_lost` and `LockLost`. A paused process cannot, so send the fencing token (`fence`)
+    with every write to the resource that the lock protects.
 
-    Not re-entrant (see `RLock`). Handles exclude each other, also if they belong to one client.
+    The lock is not reentrant (see `RLock`). Handles with the same name exclude each other, even within one
+    client.
 
     Args:
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        client: the client to use; None takes the current one.
-        on_lost: called, without arguments, when the lock is lost while it is held; it has its own thread.
+        name: a str, int, bytes or a tuple of these; None generates a random name.
+        client: the client to use; defaults to the current client.
+        on_lost: called with no arguments if the held lock is lost; it has its own thread.
     """
 
     _aio: handle.Lock
@@ -114,26 +116,26 @@ class Lock(SyncLeaseBlock):
         SyncHandle.__init__(self, client, aio)
 
     def acquire(self, blocking: bool = True, timeout: Timeout = None) -> bool:
-        """Acquire the lock; return whether that succeeded.
+        """Acquire the lock, and return whether it was acquired.
 
         Args:
-            blocking: False does not wait.
-            timeout: None waits for ever, 0 does not wait.
+            blocking: if False, do not wait for the lock.
+            timeout: how long to wait; None waits indefinitely, and 0 does not wait.
 
         Raises:
-            SessionLost: the client's session ended, and the call does not wait, or this thread lost another
-                lock. Otherwise the call goes on in the next session.
-            NoAnswer: the call does not wait, and no leader answered within the client's timeout.
+            SessionLost: the session ended, and either the call is non-blocking or this thread lost another
+                lock. In other cases the call keeps waiting in a new session.
+            NoAnswer: the call is non-blocking, and no leader responded within the client's default timeout.
         """
         return self._client.run(self._aio.acquire(blocking, timeout), self._acquired)
 
     def release(self, timeout: Timeout = None) -> None:
-        """Release the lock. The handle does not hold it from the moment of the call, even if that times out.
+        """Release the lock. The handle stops holding it immediately, even if the call times out.
 
         Raises:
             NotHolder: this thread does not hold the lock through this handle.
-            LockLost: this thread lost the lock; another client may have held it since.
-            OutcomeUnknown: the call timed out; the client repeats it in the background.
+            LockLost: this thread lost the lock, and another client may have held it since.
+            OutcomeUnknown: the call timed out. The client keeps retrying in the background.
         """
         self._client.run(self._aio.release(timeout))
 
@@ -142,25 +144,25 @@ class Lock(SyncLeaseBlock):
         return self._client.run(self._aio.locked(timeout))
 
     def holder(self, timeout: Timeout = None) -> ClientInfo | None:
-        """Return the client that holds the lock; None if it is free."""
+        """Return the client that holds the lock, or None if the lock is free."""
         return self._client.run(self._aio.holder(timeout))
 
     def waiters(self, timeout: Timeout = None) -> list[ClientInfo]:
-        """Return the client of each call that waits for the lock, the next one first."""
+        """Return the client of each waiting call, in the order in which they will be served."""
         return self._client.run(self._aio.waiters(timeout))
 
 
 @public("raftcoord")
 class MultiLock(SyncLeaseBlock):
-    """Locks that are acquired together: all of them, or any `num_locks` of them, or none.
+    """Acquires several distributed locks atomically: all of them, or any `num_locks` of them.
 
-    Requests cannot deadlock. Of two requests for the same name, the earlier one is served first.
-    A `Lock`, an `RWLock` and a MultiLock of the same name exclude each other.
+    Requests cannot deadlock, and two requests for the same name are served in arrival order. A `Lock`, an
+    `RWLock` and a `MultiLock` that share a name exclude each other.
 
     Args:
-        names: the locks, at most 1000; each a str, int, bytes or tuple of these. Duplicates count once.
-        client: the client to use; None takes the current one.
-        on_lost: called, without arguments, when locks are lost while they are held; it has its own thread.
+        names: up to 1000 lock names, each a str, int, bytes or a tuple of these. Duplicates are ignored.
+        client: the client to use; defaults to the current client.
+        on_lost: called with no arguments if held locks are lost; it has its own thread.
     """
 
     _aio: handle.MultiLock
@@ -178,62 +180,63 @@ class MultiLock(SyncLeaseBlock):
 
     @property
     def names(self) -> tuple[Name, ...]:
-        """All the names, each once."""
+        """The lock names, without duplicates."""
         with on_behalf_of_this_thread():
             return self._aio.names
 
     @property
     def names_held(self) -> tuple[Name, ...]:
-        """The names that this thread holds through this handle.
+        """The names of the locks that this thread holds through this handle.
 
         Raises:
-            NotHolder: this thread holds nothing through this handle.
+            NotHolder: this thread holds no locks through this handle.
             LockLost: this thread lost the locks.
         """
         with on_behalf_of_this_thread():
             return self._aio.names_held
 
     def acquire(self, blocking: bool = True, timeout: Timeout = None, num_locks: int | None = None) -> bool:
-        """Acquire the locks; return whether that succeeded.
+        """Acquire the locks, and return whether they were acquired. Raises the errors of `Lock.acquire`.
 
         Args:
-            blocking: False does not wait.
-            timeout: None waits for ever, 0 does not wait.
-            num_locks: how many of the locks are needed; None for all. If more are free, those that come first
-                in `names` are acquired.
-
-        Raises: as `Lock.acquire`.
+            blocking: if False, do not wait for the locks.
+            timeout: how long to wait; None waits indefinitely, and 0 does not wait.
+            num_locks: how many of the locks to acquire; None for all. If more are free, those listed first in
+                `names` are chosen.
         """
         return self._client.run(self._aio.acquire(blocking, timeout, num_locks), self._acquired)
 
     def release(self, timeout: Timeout = None) -> None:
-        """Release all locks that this thread got from its last `acquire`. Raises: as `Lock.release`."""
+        """Release the locks from this thread's latest `acquire`. Raises the errors of `Lock.release`."""
         self._client.run(self._aio.release(timeout))
 
     def locked(self) -> bool:
-        """Return whether this handle holds its locks (or as many as it asked for). Makes no call."""
+        """Return whether this handle holds the locks that it acquired. Does not contact the cluster."""
         with on_behalf_of_this_thread():
             return self._aio.locked()
 
     def holders(self, timeout: Timeout = None) -> dict[Name, ClientInfo]:
-        """Return the holder of each of the locks; free ones are left out."""
+        """Return the holder of each lock by name. Free locks are omitted."""
         return self._client.run(self._aio.holders(timeout))
 
 
 @public("raftcoord")
 class Election(Lock):
-    """Elects one client as the leader, and tells all others who it is.
+    """Leader election: elects one client as the leader, and publishes its identity to the others.
 
-    The leader holds the `Lock` of this name. Its value is in the `Variable` of the same name, where everybody
-    can read and `watch` it. Both end with the leader's session. Then the next candidate leads.
+    The leader holds the `Lock` with this name, and publishes its value in the `Variable` with this name,
+    which any client can read and `watch`. When the leader's session ends, both are released and the next
+    candidate takes over. A deposed leader may not have noticed yet, so send the fencing token (`fence`) with
+    its writes.
 
-    If the variable has another use, or the store is full, the leader leads without being announced there.
+    If the variable is used for something else, or the store is full, the leader is elected without being
+    announced.
 
     Args:
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        value: what the others learn of this client if it leads, such as its address; None for its name.
-        client: the client to use; None takes the current one.
-        on_lost: called, without arguments, when the leadership is lost; it has its own thread.
+        name: a str, int, bytes or a tuple of these; None generates a random name.
+        value: what to publish while this client is the leader, such as its address; None for the client name.
+        client: the client to use; defaults to the current client.
+        on_lost: called with no arguments if leadership is lost; it has its own thread.
     """
 
     _aio: election_handle.Election
@@ -251,38 +254,41 @@ class Election(Lock):
         SyncHandle.__init__(self, client, aio)
 
     def acquire(self, blocking: bool = True, timeout: Timeout = None) -> bool:
-        """Become the leader; return whether that succeeded. Otherwise like `Lock.acquire`.
+        """Campaign for leadership, and return whether this client was elected. Works like `Lock.acquire`.
 
-        Raises UnsupportedVersion, too, if the cluster needs `raftcoord upgrade` first.
+        Also raises `UnsupportedVersion` if the cluster needs `raftcoord upgrade` first.
         """
         return self._client.run(self._aio.acquire(blocking, timeout), self._acquired)
 
     def resign(self, timeout: Timeout = None) -> None:
-        """Lead no more: the next candidate leads. A block may resign before its end. Raises: as `release`."""
+        """Step down, so that the next candidate takes over. Raises the same errors as `release`.
+
+        It is safe to resign before the end of a `with` block.
+        """
         self._client.run(self._aio.resign(timeout))
 
     def leader(self, timeout: Timeout = None) -> Any:
-        """Return the value of the present leader; None if there is none, or if it has not said that yet.
+        """Return the current leader's value, or None if there is no leader or it is not yet announced.
 
-        If it has no value, or if the variable of this name has another use, it is the name of its client.
+        Returns the leader's client name if it has no value, or if the variable is used for something else.
         """
         return self._client.run(self._aio.leader(timeout))
 
 
 @public("raftcoord")
 class RLock(Lock):
-    """A lock that its holder may acquire again. It is free after as many calls of `release`.
+    """A reentrant distributed lock. It is released when every `acquire` has had a matching `release`.
 
-    In the store it is the same lock as a `Lock` of this name; only the outermost level makes calls. It is
-    re-entrant within one thread, through one handle. Other threads and other handles wait.
+    It is the same lock as a `Lock` with this name, and only the outermost level contacts the cluster. It is
+    reentrant for one thread using one handle. Other threads and other handles wait.
 
-    When the lock is lost, each level raises `LockLost`. An inner acquire does so too, so that no block begins
-    without the lock.
+    If the lock is lost, every nesting level raises `LockLost`. So does a nested `acquire`, so that no block
+    starts without the lock.
 
     Args:
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        client: the client to use; None takes the current one.
-        on_lost: called, without arguments, when the lock is lost while it is held; it has its own thread.
+        name: a str, int, bytes or a tuple of these; None generates a random name.
+        client: the client to use; defaults to the current client.
+        on_lost: called with no arguments if the held lock is lost; it has its own thread.
     """
 
     _aio: handle.RLock
@@ -299,18 +305,18 @@ class RLock(Lock):
         SyncHandle.__init__(self, client, aio)
 
     def acquire(self, blocking: bool = True, timeout: Timeout = None) -> bool:
-        """Acquire the lock, or go one level deeper if this thread holds it; otherwise like `Lock.acquire`.
+        """Like `Lock.acquire`, but if this thread already holds the lock, increase the nesting level.
 
-        Raises LockLost, too, if this thread acquired the lock on an outer level and has lost it.
+        Also raises `LockLost` if this thread acquired the lock at an outer level and has since lost it.
         """
         return self._client.run(self._aio.acquire(blocking, timeout), self._acquired)
 
     def release(self, timeout: Timeout = None) -> None:
-        """Go one level up; on the outermost level, release the lock. Raises: as `Lock.release`."""
+        """Decrease the nesting level, and release the lock at zero. Raises the errors of `Lock.release`."""
         self._client.run(self._aio.release(timeout))
 
     @property
     def fence(self) -> int:
-        """The number of the grant, the same on all levels. Raises: as `Lock.fence`."""
+        """The fencing token, which is the same at every nesting level. Raises the errors of `Lock.fence`."""
         with on_behalf_of_this_thread():
             return self._aio.fence

@@ -24,16 +24,16 @@ from raftcoord.sync.lease_handle import SyncLeaseHandle
 
 @public("raftcoord")
 class QueueGroup(SyncQueueGroup, Generic[T]):
-    """Claims from several queues with one call, which waits in the line of each.
+    """A set of queues that a worker claims from with a single blocking call.
 
-    The item with the highest priority goes first. Of equal ones, that of the queue that is named first does.
-    `Claim.name` says which queue an item is from. The group itself is nothing in the store.
+    The item with the highest priority is delivered first. Ties go to the queue listed first. `Claim.name`
+    identifies the queue that an item came from. The group exists only in the client.
 
-    It needs `raftcoord upgrade` first; else its calls raise `UnsupportedVersion`.
+    Calls raise `UnsupportedVersion` before cluster version 3; run `raftcoord upgrade`.
 
     Args:
-        queues: 1 to 256 queues, or their names. The options and the type of a `Queue` count here, too.
-        client: the client to use, which is also that of the queues; None takes the current one.
+        queues: 1 to 256 queues or queue names. The options and `type` of a `Queue` apply here too.
+        client: the client to use, which the queues must share; None uses the current client.
     """
 
     _aio: group_handle.QueueGroup[T]
@@ -45,12 +45,12 @@ class QueueGroup(SyncQueueGroup, Generic[T]):
 
     @property
     def names(self) -> list[Name]:
-        """The names of the queues, in their order."""
+        """The queue names, in the order given."""
         with on_behalf_of_this_thread():
             return self._aio.names
 
     def claim(self, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None) -> Claim[T]:
-        """Reserve the first item of all queues; see `Queue.claim`. QueueClosed if one of them is closed."""
+        """Like `Queue.claim`, across all the queues. Raises `QueueClosed` if any of them is closed."""
         with on_behalf_of_this_thread():
             made = Claim(self._client, self._aio.claim(timeout, on_lost=on_callback_thread(on_lost)))
         return made._awaited()
@@ -58,7 +58,7 @@ class QueueGroup(SyncQueueGroup, Generic[T]):
     def claim_many(
         self, count: int, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None
     ) -> list[Claim[T]]:
-        """Wait for an item, and claim up to `count` of all queues, in their order; see `Queue.claim_many`."""
+        """Like `Queue.claim_many`: wait for an item, then claim up to `count` across all the queues."""
         return self._claim_many(Claim, count, timeout, on_lost=on_callback_thread(on_lost))
 
     def claims(
@@ -68,22 +68,22 @@ class QueueGroup(SyncQueueGroup, Generic[T]):
         on_lost: Callable[[], object] | None = None,
         ack_with_next: bool = False,
     ) -> Iterator[Claim[T]]:
-        """Iterate over claims of all queues; see `Queue.claims`. It ends when one of them is closed."""
+        """Like `Queue.claims`, across all the queues. The loop ends when any of them is closed."""
         return self._claims(Claim, timeout, on_lost=on_callback_thread(on_lost), ack_with_next=ack_with_next)
 
 
 @public("raftcoord")
 class Claim(SyncLeaseHandle, Generic[T]):
-    """The first item of a queue, held until it is acknowledged or put back; see `Queue.claim`.
+    """A queue item reserved for this client until it is acknowledged or requeued; see `Queue.claim`.
 
-    Its `name` is that of the queue which the item is from.
+    `name` is the name of the queue that the item came from.
     """
 
     _aio: claim_handle.Claim[T]
 
     @property
     def fence(self) -> int:
-        """The number of the claim: larger than that of every earlier grant of anything in the store.
+        """The claim's fencing token, which is larger than every token that the store issued earlier.
 
         Raises:
             NotHolder: the claim has no item yet, or has ended.
@@ -94,40 +94,40 @@ class Claim(SyncLeaseHandle, Generic[T]):
 
     @property
     def value(self) -> T:
-        """The item."""
+        """The item's value."""
         with on_behalf_of_this_thread():
             return self._aio.value
 
     @property
     def deliveries(self) -> int:
-        """How often the item has been delivered, this time included."""
+        """How many times the item has been delivered, including this delivery."""
         with on_behalf_of_this_thread():
             return self._aio.deliveries
 
     @property
     def headers(self) -> dict[str, str]:
-        """The `headers` with which the item was put; an empty dict if there were none."""
+        """The `headers` passed to `put`; an empty dict if there were none."""
         with on_behalf_of_this_thread():
             return self._aio.headers
 
     def ack(self, timeout: Timeout = None) -> None:
-        """Acknowledge the item: it is done, and removed for good.
+        """Acknowledge the item, which removes it permanently.
 
         Raises:
-            NotHolder: the claim has ended before.
-            LockLost: the client's session ended, and the item returned to the queue.
-            QueueClosed: the queue was closed, and its items were removed.
-            OutcomeUnknown: the call timed out; the client repeats it in the background.
+            NotHolder: the claim has already ended.
+            LockLost: the client's session ended, and the item was requeued.
+            QueueClosed: the queue was closed, which removed its items.
+            OutcomeUnknown: the call timed out; the client keeps retrying it in the background.
         """
         self._client.run(self._aio.ack(timeout))
 
     def nack(self, delay: Timeout = None, timeout: Timeout = None) -> None:
-        """Put the item back: it returns to the head of the queue after a delay. Raises: as `ack`.
+        """Requeue the item at the head of the queue after a delay. Raises the same errors as `ack`.
 
-        Items that have returned stand there in the order in which they first came.
+        Requeued items keep their original order.
 
         Args:
-            delay: None takes the `retry_delay` of the queue, doubled with each delivery; 0 is at once.
+            delay: None uses the queue's `retry_delay`, doubled with each delivery; 0 requeues immediately.
         """
         self._client.run(self._aio.nack(delay, timeout))
 
@@ -144,28 +144,34 @@ class Claim(SyncLeaseHandle, Generic[T]):
 
 @public("raftcoord")
 class Queue(SyncQueue, Generic[T]):
-    """A first-in-first-out queue. Each item goes to one `get`, and waiting calls are served in their order.
+    """A distributed FIFO work queue. Each item goes to one consumer, and blocked calls are served in order.
 
-    If a client crashes before it confirms an item, the item returns to the head of the queue.
+    `claim` gives at-least-once delivery, so handlers must be idempotent. `get` removes an item without an
+    acknowledgement; the item is requeued at the head only if the client crashes before confirming that it
+    arrived.
 
-    The options belong to the queue, and not to this object. None takes what the queue has. The first program
-    that gives an option sets it, also for a queue that exists. If another program gives another value, its
-    first `put`, `get` or `claim` raises `InconsistentOptions`. `configure` changes options for all programs.
+    Options are stored with the queue in the cluster, and None accepts the queue's current value. The first
+    client to pass an option sets it, even if the queue already exists. A client that passes a different value
+    gets `InconsistentOptions` from its first `put`, `get` or `claim`. Use `configure` to change an option for
+    all clients.
 
     Args:
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        maxsize: how many items fit; 0 for no bound, as in a new queue. Items with which a `get` of several
-            waits for more do not count.
-        client: the client to use; None takes the current one.
-        retry_delay: how long an item waits after its first failed delivery, doubled with each further one, up
-            to 5 minutes; 1 s in a new queue. With 0 it returns at once: one worker then gets all in order.
-        deliveries_max: how often `claim` delivers one item at most; 0 for no bound, as in a new queue.
-        dead_letter: name of the queue for items that were delivered `deliveries_max` times and never
-            acknowledged. Without one they are dropped. The queue needs a `deliveries_max` for it, from this
-            program or from one before it; else the first call raises `InconsistentOptions`.
-        unused_ttl: the queue is removed with its items if for so long nobody waited for an item, held a
-            claim, or called `get`, `claim` or `configure`; 0 for never, as in a new queue. A `put` is no
-            use, but if it makes the queue, that time begins.
+        name: a str, int, bytes or a tuple of these; None generates a random name.
+        maxsize: capacity in items; 0, the default for a new queue, is unbounded. Items do not count while a
+            `get(batch=n)` is waiting for the rest of their batch.
+        client: the client to use; None uses the current client.
+        retry_delay: the delay before a failed item is redelivered; 1 s for a new queue. It doubles with each
+            failure, up to 5 minutes. With 0, a single worker processes items strictly in order.
+        deliveries_max: how many times `claim` may deliver an item; 0, the default for a new queue, is
+            unlimited.
+        dead_letter: the name of the dead-letter queue, which receives items that were delivered
+            `deliveries_max` times without an acknowledgement. Without one, such items are dropped. Requires
+            `deliveries_max`, passed here or already set; otherwise the first call raises
+            `InconsistentOptions`.
+        unused_ttl: delete the queue and its items after it has been idle this long; 0, the default for a new
+            queue, means never. A queue is idle while no client waits for an item, holds a claim, or calls
+            `get`, `claim` or `configure`. `put` does not reset the timer, which starts when the queue is
+            created.
         type: the type of the items, such as `str` or a dataclass; see `Variable`.
     """
 
@@ -198,7 +204,7 @@ class Queue(SyncQueue, Generic[T]):
 
     @property
     def maxsize(self) -> int | None:
-        """The `maxsize` that this program gave; None takes what the queue has."""
+        """The `maxsize` passed to this handle; None if it accepts the queue's current value."""
         with on_behalf_of_this_thread():
             return self._aio.maxsize
 
@@ -212,16 +218,16 @@ class Queue(SyncQueue, Generic[T]):
         unused_ttl: Timeout = None,
         timeout: Timeout = None,
     ) -> None:
-        """Change options of the queue for all programs; None leaves an option as it is.
+        """Change the queue's options for all clients. None leaves an option unchanged.
 
-        Clients that have used the queue before go on, whatever they gave. Items that are in the queue or
-        claimed stay. The delay of an item that waits already does not change.
+        Clients that already use the queue keep working, even if they passed the old value. Waiting and
+        claimed items are kept, and delayed items keep their due times.
 
         Args:
-            timeout: bound on the call; None takes the client's own.
+            timeout: time limit for the call; None uses the client's timeout.
 
         Raises:
-            CallTimeout: the call timed out, and had no effect.
+            CallTimeout: the call timed out and had no effect.
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
         """
         self._client.run(
@@ -247,30 +253,31 @@ class Queue(SyncQueue, Generic[T]):
         headers: Mapping[str, str] | None = None,
         ttl: Timeout = None,
     ) -> bool:
-        """Append an item; wait while the queue is full. Return True, or False if an item with the key waits.
+        """Append an item, waiting while the queue is full. Return True, or False if `key` is a duplicate.
 
         Args:
-            timeout: None waits for ever, 0 does not wait.
-            delay: the item joins the end of the line after this time. It counts for `maxsize` at once. If the
-                call had to wait for room, the time begins then.
-            key: puts the item only if no item with this key waits in the queue. An item that is claimed, or
-                that somebody got, does not count, until it returns. Items that return are never dropped.
-            priority: 0 to 9. Items with a higher one are taken first, those with the same one in their order.
-            once_for: the key also counts while somebody works on the item, and for so long after it is done,
-                such as "24h". If the item becomes a dead letter or is dropped, you may put it again at once.
-            headers: a few texts for who claims the item, such as the context of OpenTelemetry; see
-                `Claim.headers`.
-            ttl: the item is dropped if it still waits so long after it joined the line. It does not expire
-                while it is claimed, but is dropped if it would return after that time.
+            timeout: how long to wait for capacity; None waits indefinitely, 0 does not wait.
+            delay: the item joins the tail this long after the queue accepts it. It counts toward `maxsize`
+                immediately.
+            key: deduplication key: skip the put if an item with this key is waiting. An item taken by `get`
+                or `claim` does not count until it is requeued. Requeued items are never dropped as
+                duplicates.
+            priority: 0 to 9. Higher priorities are delivered first; each priority is FIFO.
+            once_for: deduplication window, such as "24h": `key` stays reserved while the item is processed,
+                and for this long afterwards. It is released early if the item is dead-lettered or dropped.
+            headers: string metadata for `Claim.headers`, such as an OpenTelemetry trace context.
+            ttl: drop the item if it is still waiting this long after it became available. A claimed item does
+                not expire, but is dropped if it would be requeued after its TTL.
 
         Raises:
-            TypeError: a value of this type cannot be stored.
-            ValueTooLarge: it is over 1 MiB, or the headers are over 16 KiB.
-            LimitReached: the queue has 1,000,000 keys with `once_for` already.
-            UnsupportedVersion: `priority`, `once_for`, `headers` and `ttl` need `raftcoord upgrade` first.
-            CallTimeout: the queue stayed full; the item is not in it.
-            OutcomeUnknown: the call timed out after it was sent; the item may be in the queue.
-            QueueClosed: the queue was closed while the call waited.
+            TypeError: the value's type cannot be serialized.
+            ValueTooLarge: the value exceeds 1 MiB, or the headers exceed 16 KiB.
+            LimitReached: the queue already has 1,000,000 `once_for` keys.
+            UnsupportedVersion: the cluster version is too old for `priority`, `once_for`, `headers` or `ttl`;
+                run `raftcoord upgrade`.
+            CallTimeout: the queue stayed full; the item was not enqueued.
+            OutcomeUnknown: the call timed out after it was sent; the item may have been enqueued.
+            QueueClosed: the queue was closed while the call was waiting.
         """
         return self._client.run(
             self._aio.put(
@@ -295,11 +302,11 @@ class Queue(SyncQueue, Generic[T]):
         headers: Mapping[str, str] | None = None,
         ttl: Timeout = None,
     ) -> None:
-        """Append several items, all or none, next to each other. Otherwise like `put`.
+        """Append several items atomically and contiguously. Otherwise the same as `put`.
 
         Raises:
-            TypeError: `values` is a single str or bytes, or a value cannot be stored.
-            ValueTooLarge: more than 10 000 items, more than fit into the queue, or 8 MiB together.
+            TypeError: `values` is a single str or bytes, or a value cannot be serialized.
+            ValueTooLarge: the batch exceeds 10,000 items, 8 MiB or the queue's `maxsize`.
         """
         self._client.run(
             self._aio.put_many(
@@ -322,59 +329,63 @@ class Queue(SyncQueue, Generic[T]):
     def get(self, timeout: Timeout = None, *, batch: int) -> list[T]: ...
 
     def get(self, timeout: Timeout = None, batch: bool | int = False) -> Any:
-        """Remove the first item and return it; wait until there is one. Delayed items count when due.
+        """Remove and return the first item, waiting until one is available.
+
+        The item is lost if the caller crashes while processing it; use `claim` for at-least-once delivery. A
+        delayed item becomes available when it is due.
 
         Args:
-            timeout: None waits for ever, 0 does not wait.
-            batch: False for one item. A number n: wait until there are n items, and return them as a list.
-                True: return a list of all present items, without waiting for more; the timeout bounds the
-                call, and None takes the client's own. More than 10 000 items or about 3 MiB come in several
-                parts. If the call times out, it returns the parts that it has. In asyncio, a cancellation
-                loses them.
+            timeout: None waits indefinitely, 0 does not wait.
+            batch: False returns one item. A number n waits for n items and returns them as a list. True
+                returns a list of all available items without waiting; `timeout` then limits the call, and
+                None uses the client's timeout. More than 10,000 items or about 3 MiB take several requests.
+                If a later request fails or times out, the items fetched so far are returned; in asyncio,
+                cancellation loses them.
 
         Raises:
-            CallTimeout: there were too few items; none is removed.
-            QueueClosed: the queue was closed while the call waited.
+            CallTimeout: too few items were available; none was removed.
+            QueueClosed: the queue was closed while the call was waiting.
         """
         return self._client.run(self._aio.get(timeout, batch), self._value)
 
     def get_nowait(self) -> T:
-        """Remove the first item and return it, without waiting.
+        """Remove and return the first item without waiting.
 
         Raises:
-            queue.Empty: there is none.
+            queue.Empty: no item is available.
         """
         return self._client.run(self._aio.get_nowait(), self._value)
 
     def join(self, timeout: Timeout = None) -> None:
-        """Wait until every item is done: none waits in the queue, and each claim was acknowledged.
+        """Wait until the queue is empty and every claim has been acknowledged.
 
-        It looks about once a second. So it may miss a moment in which the queue was empty.
+        Polls about once a second, so it can miss a queue that is only briefly empty.
 
         Args:
-            timeout: None waits for ever.
+            timeout: None waits indefinitely.
 
         Raises:
-            CallTimeout: some items were not done in time.
+            CallTimeout: items were still unfinished when the timeout expired.
         """
         self._client.run(self._aio.join(timeout))
 
     def claim(self, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None) -> Claim[T]:
-        """Reserve the first item while you work on it: `with queue.claim() as claim: …`.
+        """Reserve the first item while you process it: `with queue.claim() as claim: …`.
 
-        If the block ends normally, the item is acknowledged. If it raises, the item returns to the head of
-        the queue after the `retry_delay`; meanwhile later items are delivered. If the client's session ends,
-        the item returns at once. An item may therefore be delivered more than once: see `Claim.deliveries`,
-        and `deliveries_max`. Without a block, `ack` or `nack` ends the claim; in asyncio,
-        `await queue.claim()` begins it.
+        If the block ends normally, the item is acknowledged. If it raises, the item is requeued at the head
+        after `retry_delay`, and later items are delivered meanwhile. If the client's session ends, the item
+        is requeued immediately. Delivery is therefore at-least-once: make the handler idempotent, and see
+        `Claim.deliveries` and `deliveries_max`.
+
+        Without a block, end the claim with `ack` or `nack`. In asyncio, `await queue.claim()` acquires it.
 
         Args:
-            timeout: None waits for ever, 0 does not wait.
-            on_lost: called, without arguments, when the claim is lost; it has its own thread.
+            timeout: None waits indefinitely, 0 does not wait.
+            on_lost: called without arguments if the claim is lost; it has its own thread.
 
-        Raises, when the claim begins:
+        Raises, when the claim is acquired:
             CallTimeout: the queue stayed empty.
-            QueueClosed: the queue was closed while the call waited.
+            QueueClosed: the queue was closed while the call was waiting.
         """
         with on_behalf_of_this_thread():
             made = Claim(self._client, self._aio.claim(timeout, on_lost=on_callback_thread(on_lost)))
@@ -383,17 +394,17 @@ class Queue(SyncQueue, Generic[T]):
     def claim_many(
         self, count: int, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None
     ) -> list[Claim[T]]:
-        """Wait for an item, and claim up to `count` of those that are there then. Each claim ends by itself.
+        """Wait for an item, then claim up to `count` available items. Acknowledge each claim separately.
 
         Args:
-            count: 1 to 1000. There may be fewer if they have over 4 MiB together.
-            timeout: None waits for ever, 0 does not wait.
-            on_lost: called, without arguments, for each lost claim; it has its own thread.
+            count: 1 to 1,000. The batch also ends once it exceeds 4 MiB.
+            timeout: None waits indefinitely, 0 does not wait.
+            on_lost: called without arguments for each claim that is lost; it has its own thread.
 
         Raises:
             CallTimeout: the queue stayed empty.
-            QueueClosed: the queue was closed while the call waited.
-            UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
+            QueueClosed: the queue was closed while the call was waiting.
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
         return self._claim_many(Claim, count, timeout, on_lost=on_callback_thread(on_lost))
 
@@ -404,73 +415,74 @@ class Queue(SyncQueue, Generic[T]):
         on_lost: Callable[[], object] | None = None,
         ack_with_next: bool = False,
     ) -> Iterator[Claim[T]]:
-        """Iterate over claims, one item after the other: the loop of a worker.
+        """Claim items one at a time, as a worker loop.
 
-        Work on each item inside `with claim:`. If that block raises, the item returns to the queue;
-        catch the exception, or it ends the loop. The block also raises `LockLost` if the client's session
-        ended meanwhile. The loop can continue after that. It ends when the queue is closed, unless that
-        happens while the client has no session.
+        Process each item inside `with claim:`. If the block raises, the item is requeued, and the
+        exception ends the loop unless you catch it. The block also raises `LockLost` if the client's session
+        has ended; the loop can continue afterwards. The loop ends when the queue is closed, unless the client
+        has no session at that moment.
 
         Args:
-            timeout: the loop ends if no item comes for so long. None waits for ever; 0 takes what is there.
-            on_lost: called, without arguments, when a claim is lost; it has its own thread.
-            ack_with_next: the end of a block sends its acknowledgement, and does not wait for the answer:
-                that and the next claim share one round trip. If it fails, the loop raises the error in place
-                of a later claim, or at its end. After a `break` it is only logged.
+            timeout: end the loop if no item arrives for this long. None waits indefinitely; 0 takes only the
+                available items.
+            on_lost: called without arguments if a claim is lost; it has its own thread.
+            ack_with_next: pipeline each acknowledgement with the next claim, so that both share one round
+                trip. If an acknowledgement fails, the loop raises the error on a later iteration or when it
+                ends. After a `break`, the error is only logged.
 
         Raises:
-            CallTimeout: no replica answered within the timeout.
+            CallTimeout: no replica responded within the timeout.
         """
         return self._claims(Claim, timeout, on_lost=on_callback_thread(on_lost), ack_with_next=ack_with_next)
 
     def clear(self, timeout: Timeout = None) -> int:
-        """Remove the items that wait, delayed ones included, and return how many there were.
+        """Remove all waiting and delayed items, and return how many were removed.
 
-        Claimed items, options and waiting calls stay. More than 5000 items are removed in several parts, and
-        other calls may come in between.
+        Claimed items, options and blocked calls are kept. More than 5,000 items take several requests, which
+        other calls can interleave with.
 
         Args:
-            timeout: bound on each part; None takes the client's own.
+            timeout: time limit for each request; None uses the client's timeout.
 
         Raises:
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
-            UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
         return self._client.run(self._aio.clear(timeout))
 
     def qsize(self, timeout: Timeout = None) -> int:
-        """Return how many items wait in the queue, delayed ones included. Claimed items do not count."""
+        """Return the number of waiting and delayed items. Claimed items are not counted."""
         return self._client.run(self._aio.qsize(timeout))
 
     def items(self, timeout: Timeout = None, *, delayed: bool = False) -> Iterator[QueueItem[T]]:
-        """Iterate over the items that wait, in the order in which they will be taken, and take none.
+        """Iterate over the waiting items in delivery order, without consuming them.
 
-        The delayed ones come last, in the order in which they are due. Claimed items are not among them, as
-        for `qsize`. An item that stays where it is comes once. One that is put, taken or returned meanwhile,
-        or becomes due, may be missing.
+        Delayed items come last, ordered by due time. As with `qsize`, claimed items are left out. The listing
+        is not a snapshot: an item that stays in place appears exactly once, but an item that is put, taken,
+        requeued or becomes due meanwhile may be missing.
 
         Args:
-            timeout: how long to wait for each page of items; None takes the client's own timeout.
-            delayed: only the delayed ones, at no cost for the others.
+            timeout: time limit for each page; None uses the client's timeout.
+            delayed: list only the delayed items, without scanning the others.
 
         Raises:
-            CallTimeout: no replica answered in time.
-            UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
+            CallTimeout: no replica responded in time.
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
         return self._items(timeout, delayed=delayed)
 
     def dead_letters(self, timeout: Timeout = None) -> Queue[T] | None:
-        """Return the queue with the items that this one could not deliver; None if they are dropped.
+        """Return this queue's dead-letter queue, or None if it has none.
 
         Raises:
-            CallTimeout: no replica answered in time.
+            CallTimeout: no replica responded in time.
             UnsupportedVersion: the replicas run an older release.
         """
         return self._dead_letters(Queue, timeout)
 
     def close(self, timeout: Timeout = None) -> None:
-        """Remove the queue with its items. Calls that wait on it raise `QueueClosed`.
+        """Delete the queue, its items and its options. Blocked calls raise `QueueClosed`.
 
-        A later operation on the same name starts a new, empty queue.
+        A later operation on the same name creates a new, empty queue.
         """
         self._client.run(self._aio.close(timeout))

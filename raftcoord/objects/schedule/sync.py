@@ -19,27 +19,29 @@ from raftcoord.sync.handle import SyncHandle, given_or_current
 
 @public("raftcoord")
 class Schedule(SyncHandle):
-    """Puts an item into a queue at each due time, once for all programs that name the schedule.
+    """A distributed cron job: puts one item into a queue per scheduled run, however many clients declare it.
 
-    After `start`, the cluster does so by itself, until `stop`. Otherwise it does while programs `run` the
-    schedule; if they differ, as the newest of them says. If the time is changed, it counts from then on.
+    After `start`, the cluster runs the schedule until `stop`, even with no client connected. Otherwise it is
+    active while at least one client calls `run`; if their definitions differ, the newest applies. A change to
+    the timing takes effect from that moment, with no catch-up.
 
-    `Schedule("report")`, without other arguments, is enough for `status` and `stop`.
+    `Schedule("report")`, with no other arguments, is enough for `status` and `stop`.
 
     Args:
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        into: the queue, or its name.
-        cron: when it is due, such as "0 6 * * mon-fri": minute, hour, day, month, weekday. Also "@daily" and
-            its like, "L" for the last day of the month, and "fri#2" for its second Friday.
-        tz: the time zone of `cron`, such as "Europe/Zurich". A time that its clocks skip in spring comes an
-            hour later. One that they repeat in autumn is due once; with each hour, or with minutes such as
-            `*/5`, it is due in both.
-        every: instead of `cron`: how often, such as "5m", counted from 1970 in UTC: "1d" is due at midnight.
-        missed: which of the times that passed without an item get one later: the "last" one, "all" or "none".
-        item: what to put. None puts `{"schedule": name, "due": time}`. Otherwise `Claim.headers` has
-            these two as texts, the time in ISO 8601 and UTC.
-        priority: of the items, 0 to 9.
-        client: the client to use; None takes the current one.
+        name: a str, int, bytes or a tuple of these; None generates a random name.
+        into: the target queue, or its name.
+        cron: a cron expression (minute, hour, day, month, weekday), such as "0 6 * * mon-fri". Also accepts
+            aliases such as "@daily", "L" for the last day of the month, and "fri#2" for the second Friday.
+        tz: the time zone for `cron`, such as "Europe/Zurich". A time skipped by daylight saving runs an hour
+            later. A repeated time runs once, unless the expression matches every hour or has minutes such as
+            `*/5`; then it runs both times.
+        every: a fixed interval instead of `cron`, such as "5m". Intervals are aligned to the Unix epoch, so
+            "1d" fires at midnight UTC.
+        missed: which missed runs to enqueue afterwards: "last", "all" or "none".
+        item: the value to enqueue. None enqueues `{"schedule": name, "due": time}`. With a custom item,
+            `Claim.headers` has those two fields as strings, the time in ISO 8601 and UTC.
+        priority: the priority of the items, 0 to 9.
+        client: the client to use; None uses the current client.
     """
 
     _aio: handle.Schedule
@@ -72,42 +74,44 @@ class Schedule(SyncHandle):
         SyncHandle.__init__(self, client, aio)
 
     def next_due(self, after: datetime | None = None) -> datetime:
-        """Return when the schedule is due next, in its time zone. It shows what an expression means.
+        """Return the time of the next run, in the schedule's time zone.
+
+        It is computed locally, which makes it a convenient way to check a cron expression.
 
         Args:
-            after: None takes the present time. A time without a zone is in that of the schedule.
+            after: the time to search from; None means now. A naive datetime is in the schedule's time zone.
         """
         with on_behalf_of_this_thread():
             return self._aio.next_due(after)
 
     def start(self, timeout: Timeout = None) -> None:
-        """Have the cluster keep the schedule: it goes on without any program, until `stop`.
+        """Store the schedule in the cluster, which runs it until `stop`, even with no client connected.
 
-        If it is kept already, it does from now on what this says. While nobody takes its item, it puts no
-        second one, unless all missed times are to get theirs; then it stops at 10,000 items.
+        If the schedule is already started, this replaces its definition. No further item is enqueued while
+        the previous item is still waiting. With `missed="all"`, items accumulate up to a backlog of 10,000.
 
         Raises:
-            ValueError: it is due more than once in a second.
-            UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
+            ValueError: the interval is shorter than one second.
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
         self._client.run(self._aio.start(timeout))
 
     def stop(self, timeout: Timeout = None) -> bool:
-        """Do not keep the schedule any more; return whether there was one. Programs that `run` it go on."""
+        """Undo `start`, and return whether there was a schedule to remove. Active `run` calls continue."""
         return self._client.run(self._aio.stop(timeout))
 
     def status(self, timeout: Timeout = None) -> ScheduleStatus | None:
-        """Return what the schedule has done, and will do; None if there is none of this name."""
+        """Return the schedule's state, or None if no schedule has this name."""
         return self._client.run(self._aio.status(timeout))
 
     def run(self) -> None:
-        """Have the schedule go on until the client is closed. Call it in each worker.
+        """Keep the schedule active, blocking until the client is closed. Call it in each worker.
 
-        It goes on if an item is refused, for example because the store is full. If the cluster keeps the
-        schedule, it does what `start` said.
+        It keeps running if an item is rejected, for example because the store is over quota. If the schedule
+        has also been started, the definition passed to `start` applies.
 
         Raises:
-            UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
-            WrongType: the cluster has version 2, and the variable of this name has another use.
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
+            WrongType: on cluster version 2, the variable with the schedule's name holds an unrelated value.
         """
         self._client.run(self._aio.run())

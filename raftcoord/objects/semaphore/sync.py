@@ -18,17 +18,17 @@ from raftcoord.sync.lease_handle import SyncLeaseBlock
 
 @public("raftcoord")
 class Semaphore(SyncLeaseBlock):
-    """Limits how many clients do something at a time: they share `max_leases` leases.
+    """A distributed counting semaphore, which limits concurrency to `max_leases` across all clients.
 
-    A lease is held only while the client's session lives. If the session is lost, the client learns of it
-    (`on_lost`, `LockLost`) before the replicas grant the lease to another client. A handle may hold several
-    leases. Waiting calls are served in their order.
+    A lease is held only as long as the client's session. If the session is lost, a running client finds out,
+    through `on_lost` and `LockLost`, before the lease is granted to another client. Each lease has a fencing
+    token (`fence`). One handle can hold several leases, and waiters are served in arrival order.
 
     Args:
-        max_leases: how many leases there are. All handles of one semaphore must agree.
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        client: the client to use; None takes the current one.
-        on_lost: called, without arguments, when leases are lost while they are held; it has its own thread.
+        max_leases: the number of leases. All handles for the semaphore must use the same number.
+        name: a str, int, bytes or a tuple of these; None generates a random name.
+        client: the client to use; defaults to the current client.
+        on_lost: called with no arguments if held leases are lost; it has its own thread.
     """
 
     _aio: handle.Semaphore
@@ -51,44 +51,44 @@ class Semaphore(SyncLeaseBlock):
             return self._aio.max_leases
 
     def acquire(self, timeout: Timeout = None) -> bool:
-        """Acquire a lease; return whether that succeeded.
+        """Acquire a lease, and return whether it was acquired.
 
         Args:
-            timeout: None waits for ever, 0 does not wait.
+            timeout: how long to wait; None waits indefinitely, and 0 does not wait.
 
         Raises:
-            InconsistentMaxLeases: the semaphore exists with another `max_leases` (a ValueError).
-            SemaphoreClosed: the semaphore was closed while the call waited, or this handle has closed it or
-                learned of that before (a RuntimeError). Any other handle makes a new semaphore.
-            SessionLost: as for `Lock.acquire`.
+            InconsistentMaxLeases: the semaphore exists with a different `max_leases` (a ValueError).
+            SemaphoreClosed: the semaphore was closed during the wait, or this handle already knows that it is
+                closed (a RuntimeError). Any other handle creates a new semaphore instead.
+            SessionLost: in the same cases as for `Lock.acquire`.
         """
         return self._client.run(self._aio.acquire(timeout), self._acquired)
 
     def release(self, timeout: Timeout = None) -> bool:
-        """Release a lease: if this thread holds several, the last that it acquired.
+        """Release the lease that this thread acquired most recently.
 
         Returns:
-            False if the call timed out. The client then repeats it in the background; do not call it again
-            for the same lease.
+            True, or False if the call timed out. The client then keeps retrying in the background, so do not
+            release the same lease again.
 
         Raises:
             NotHolder: this thread holds no lease through this handle (a RuntimeError).
-            LockLost: this thread lost the lease; another client may hold it.
-            SemaphoreClosed: another handle has closed the semaphore.
+            LockLost: this thread lost the lease, and another client may hold it.
+            SemaphoreClosed: another handle closed the semaphore.
         """
         return self._client.run(self._aio.release(timeout))
 
     def get_value(self, timeout: Timeout = None) -> int:
-        """Return how many leases are held, by all clients together."""
+        """Return the number of leases currently held across all clients."""
         return self._client.run(self._aio.get_value(timeout))
 
     def status(self, timeout: Timeout = None) -> SemaphoreStatus | None:
-        """Return the numbers of the semaphore; None before its first acquire, and once it is closed."""
+        """Return the semaphore's status, or None if it has never been acquired or has been closed."""
         return self._client.run(self._aio.status(timeout))
 
     def close(self, timeout: Timeout = None) -> None:
-        """Remove the semaphore. Its leases become invalid, and waiting calls raise `SemaphoreClosed`.
+        """Delete the semaphore. Its leases become invalid, and blocked calls raise `SemaphoreClosed`.
 
-        This handle cannot be used any more. A new handle of the same name makes a new semaphore.
+        This handle is unusable afterwards. A new handle with the same name creates a new semaphore.
         """
         self._client.run(self._aio.close(timeout))

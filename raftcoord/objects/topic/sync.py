@@ -21,17 +21,18 @@ from raftcoord.sync.handle import SyncTypedHandle, given_or_current, on_callback
 
 @public("raftcoord")
 class Pub(SyncTypedHandle, Generic[T]):
-    """Publishes messages on a topic, which retains them for subscribers within these bounds.
+    """A publisher for a pub/sub topic, which is a replicated log of messages.
 
-    The oldest messages are dropped as soon as one bound is exceeded. The bounds of the newest publish apply.
+    The topic drops its oldest messages as soon as any retention limit is exceeded. The limits of the latest
+    publish apply.
 
     Args:
-        name: of the topic: a str, int, bytes or tuple of these.
-        client: the client to use; None takes the current one.
-        retention_count: how many messages the topic retains.
-        retention_bytes: how many bytes of packed messages the topic retains.
-        retention_age: how long the topic retains a message; None for ever.
-        type: the type of the messages, such as `str` or a dataclass; see `Variable`.
+        name: the topic name: a str, int, bytes or a tuple of these.
+        client: the client to use; defaults to the current client.
+        retention_count: the maximum number of retained messages.
+        retention_bytes: the maximum total size of the retained messages, after serialization.
+        retention_age: the maximum age of a retained message; None for no limit.
+        type: the message type, such as `str` or a dataclass. See `Variable`.
     """
 
     _aio: handle.Pub[T]
@@ -61,59 +62,60 @@ class Pub(SyncTypedHandle, Generic[T]):
         """Publish a message and return its offset.
 
         Args:
-            timeout: how long the call may take; None takes the client's own timeout.
+            timeout: the time limit for the call; None uses the client's default timeout.
 
         Raises:
-            TypeError: a message of this type cannot be stored.
-            ValueTooLarge: it is over 1 MiB.
-            CallTimeout: the call timed out, and had no effect.
+            TypeError: the message has an unsupported type.
+            ValueTooLarge: the serialized message exceeds 1 MiB.
+            CallTimeout: the call timed out and had no effect.
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
         """
         return self._client.run(self._aio.put(self._stored(message), timeout))
 
     def put_many(self, messages: Iterable[T], timeout: Timeout = None) -> range:
-        """Publish several messages, all or none, next to each other; return their offsets.
+        """Publish several messages atomically, and return their consecutive offsets.
 
-        Raises, besides what `put` does:
-            ValueTooLarge: more than 10 000 messages, or 8 MiB together.
+        Raises the same errors as `put`, and `ValueTooLarge` for more than 10,000 messages or 8 MiB in total.
         """
         return self._client.run(self._aio.put_many(list(map(self._stored, each_of(messages))), timeout))
 
     def status(self, timeout: Timeout = None) -> TopicStatus:
-        """Return what the topic retains."""
+        """Return the offsets and the total size of the retained messages."""
         return self._client.run(self._aio.status(timeout))
 
     def delete(self, timeout: Timeout = None) -> bool:
-        """Remove the topic with its messages; return whether it existed.
+        """Delete the topic and its messages. Return whether it existed.
 
-        Subscriptions that wait for a message raise `TopicDeleted`. Raises: as `put`.
+        Blocked subscribers raise `TopicDeleted`. Timeouts raise the same errors as in `put`.
         """
         return self._client.run(self._aio.delete(timeout))
 
 
 @public("raftcoord")
 class Sub(SyncTypedHandle, Generic[T]):
-    """Reads the messages of a topic in order, independently of other subscriptions.
+    """A subscription to a pub/sub topic. It reads the messages in order, independently of other
+    subscriptions.
 
-    A subscription begins when it is made; in asyncio, when it is awaited (`sub = await Sub("news")`) or first
-    used. From then on it returns every message, also after failovers. Only messages that the topic drops
-    before they are read are `missed`. The position is stored in this handle only, and pickled with it.
+    A subscription starts when it is created or, in asyncio, when it is awaited (`sub = await Sub("news")`) or
+    first used. From then on it returns every message, even across a failover. Messages that the topic drops
+    before they are read are counted in `missed`. The position is kept only in this handle, and is pickled
+    with it.
 
-    One exception: a subscription to a topic without any message has no position yet. If the topic is deleted
-    and made anew before the first message is read, it continues with the new topic.
+    A subscription to a topic that has never had a message has no position yet. If that topic is deleted and
+    recreated before the first read, the subscription continues with the new topic.
 
     Args:
-        name: of the topic: a str, int, bytes or tuple of these.
-        from_offset: where to begin. None: with the next message that is published. "start": with the oldest
-            message that is retained. Or an offset. For None and "start", this asks the replicas, and raises
-            `CallTimeout` if none answers within the client's own timeout.
-        client: the client to use; None takes the current one.
-        prefetch: how many messages are fetched at a time.
-        on_missed: called with the number of messages of each gap, when it is met; it has its own thread.
-        read_from_followers: whether to fetch messages from a follower, to relieve the leader. They come in
-            the same order, up to a heartbeat later. If the follower fails, another replica takes over.
-        type: the type of the messages. One of another type raises `WrongType`; the next `get` returns the
-            message after it.
+        name: the topic name: a str, int, bytes or a tuple of these.
+        from_offset: where to start: an offset, None for the next message published, or "start" for the oldest
+            retained message. None and "start" query the cluster, and raise `CallTimeout` if it does not
+            respond within the client's default timeout.
+        client: the client to use; defaults to the current client.
+        prefetch: the maximum number of messages to fetch per round trip.
+        on_missed: called with the number of messages in each gap; it has its own thread.
+        read_from_followers: read from a follower to take load off the leader. Messages arrive in the same
+            order, up to one heartbeat later. If the follower fails, the client switches to another replica.
+        type: the message type. A message of another type raises `WrongType`, and the next `get` continues
+            after it.
     """
 
     _aio: handle.Sub[T]
@@ -144,29 +146,30 @@ class Sub(SyncTypedHandle, Generic[T]):
 
     @property
     def offset(self) -> int:
-        """The offset of the message that `get` returns next, unless that is missed.
+        """The offset of the next message, not of the message just returned. To resume, pass it as
+        `from_offset`.
 
         Raises:
-            RuntimeError: the subscription was not awaited yet (in asyncio only).
+            RuntimeError: the subscription has not been awaited yet (asyncio only).
         """
         with on_behalf_of_this_thread():
             return self._aio.offset
 
     @property
     def missed(self) -> int:
-        """How many messages the topic has dropped before this subscription read them."""
+        """The number of messages that the topic dropped before this subscription could read them."""
         with on_behalf_of_this_thread():
             return self._aio.missed
 
     def get(self, timeout: Timeout = None) -> T:
-        """Return the next message; wait until there is one.
+        """Return the next message, blocking until there is one.
 
         Args:
-            timeout: None waits for ever, 0 does not wait.
+            timeout: how long to wait; None waits indefinitely, and 0 does not wait.
 
         Raises:
-            CallTimeout: no message came in time (a TimeoutError).
-            TopicDeleted: the topic was deleted while the call waited.
+            CallTimeout: no message arrived in time (a TimeoutError).
+            TopicDeleted: the topic was deleted during the wait.
         """
         return self._client.run(self._aio.get(timeout), self._value)
 

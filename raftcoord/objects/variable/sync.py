@@ -21,11 +21,13 @@ from raftcoord.sync.handle import SyncHandle, SyncTypedHandle, given_or_current
 
 @public("raftcoord")
 class Service(SyncService):
-    """The addresses of all programs that offer a service. Each is an ephemeral variable below `name/`.
+    """Service discovery: a registry of the addresses of a service's live instances.
+
+    Each address is an ephemeral variable under the prefix `name/`, so it disappears when its session ends.
 
     Args:
-        name: a str, such as "web".
-        client: the client to use; None takes the current one.
+        name: the service name, a str such as "web".
+        client: the client to use; defaults to the current client.
     """
 
     _aio: service_handle.Service
@@ -36,16 +38,16 @@ class Service(SyncService):
         SyncHandle.__init__(self, client, aio)
 
     def register(self, address: Any, timeout: Timeout = None) -> Service:
-        """Offer the service at this address until `leave`, or until the end of a `with` block.
+        """Register an address until `leave` is called or the `with` block exits.
 
-        If the client's session ends, the address is missing until the client has a new one. A forked process
-        does not offer the service; it may call `register` itself.
+        If the session ends, the address disappears until the client registers it again in its next session. A
+        forked child does not inherit the registration, but can call `register` itself.
         """
         self._client.run(self._aio.register(address, timeout))
         return self
 
     def leave(self, timeout: Timeout = None) -> None:
-        """Offer the service no more."""
+        """Deregister this handle's address. Does nothing if none is registered."""
         self._client.run(self._aio.leave(timeout))
 
     def __enter__(self) -> Service:
@@ -57,34 +59,34 @@ class Service(SyncService):
         self._client.run(self._aio.__aexit__(*error))
 
     def addresses(self, timeout: Timeout = None) -> list[Any]:
-        """Return all addresses, as they are now."""
+        """Return the addresses of all registered instances."""
         return self._client.run(self._aio.addresses(timeout))
 
     def pick(self, timeout: Timeout = None) -> Any:
-        """Return the address of one program, at random; wait until there is one.
+        """Return the address of a random instance, blocking until there is one.
 
-        While no replica can be reached, it is one that this object knows from before.
+        While no replica is reachable, the address comes from this handle's cache and may be stale.
 
         Raises:
-            CallTimeout: no program offers the service in time.
+            CallTimeout: no instance was registered in time.
         """
         return self._client.run(self._aio.pick(timeout))
 
 
 @public("raftcoord")
 class Variable(SyncVariable, Generic[T]):
-    """A value that all clients share. Reads are linearizable: they see every write acknowledged before.
+    """A replicated value shared by all clients. Reads are linearizable: they see every acknowledged write.
 
     Args:
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        client: the client to use; None takes the current one.
-        type: the type of the value, such as `int`, a dataclass, an enum or `list[Job]`. Values of other types
-            are refused.
+        name: a str, int, bytes or a tuple of these; None generates a random name.
+        client: the client to use; defaults to the current client.
+        type: the value type, such as `int`, a dataclass, an enum or `list[Job]`. Values of other types are
+            rejected.
 
-    Without a `type`, values are None, bool, int (64 bits), float, Decimal, str, bytes, UUID, datetime, date,
-    time and timedelta. Lists, tuples, sets, frozensets and dicts of these are values, too. Packed, a value
-    has at most 1 MiB. Each comes back equal and of the same type; one of a subclass, such as a `StrEnum`, as
-    what it is a kind of.
+    Without `type`, a value can be None, bool, int (64 bits), float, Decimal, str, bytes, UUID, datetime,
+    date, time or timedelta, or a list, tuple, set, frozenset or dict of these. Values are serialized with
+    MessagePack, never pickled, and are limited to 1 MiB. A value is read back equal and with the same type,
+    except that an instance of a subclass, such as a `StrEnum`, is read back as its base type.
     """
 
     _aio: handle.Variable[T]
@@ -101,19 +103,20 @@ class Variable(SyncVariable, Generic[T]):
         SyncTypedHandle.__init__(self, client, aio)
 
     def set(self, value: T, timeout: Timeout = None, *, ttl: Timeout = None, ephemeral: bool = False) -> None:
-        """Set the value. The next change, by any client, ends the effect of `ttl` and `ephemeral`.
+        """Set the value.
 
-        Only `add` is no such change for `ttl`: the variable keeps the time that it has left.
+        `ttl` and `ephemeral` apply only to this value, so the next write by any client cancels them. The
+        exception is `add`, which keeps the remaining TTL.
 
         Args:
-            timeout: how long the call may take; None takes the client's own timeout.
-            ttl: unset the variable after this time; None for never.
-            ephemeral: unset the variable when the client's session ends.
+            timeout: the time limit for the call; None uses the client's default timeout.
+            ttl: delete the variable after this long; None for no expiry.
+            ephemeral: delete the variable when this client's session ends.
 
         Raises:
-            TypeError: a value of this type cannot be stored.
-            ValueTooLarge: it is over 1 MiB.
-            CallTimeout: the call timed out, and had no effect.
+            TypeError: the value has an unsupported type.
+            ValueTooLarge: the serialized value exceeds 1 MiB.
+            CallTimeout: the call timed out and had no effect.
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
         """
         self._client.run(self._aio.set(self._stored(value), timeout, ttl=ttl, ephemeral=ephemeral))
@@ -125,20 +128,21 @@ class Variable(SyncVariable, Generic[T]):
     def get(self, timeout: Timeout = None, *, default: D) -> T | D: ...
 
     def get(self, timeout: Timeout = None, *, default: Any = NOT_GIVEN) -> Any:
-        """Return the value; wait until there is one.
+        """Return the value, blocking while the variable is unset.
 
         Args:
-            timeout: None waits for ever, 0 does not wait.
-            default: returned if the variable is unset. The call then waits only if it has a timeout.
+            timeout: how long to wait; None waits indefinitely, and 0 does not wait.
+            default: the value to return if the variable is unset. With a default, the call waits only if you
+                also pass a timeout.
 
         Raises:
             CallTimeout: the variable stayed unset, and there is no default (a TimeoutError).
-            WrongType: the value does not have the `type` of this object.
+            WrongType: the value does not match this handle's `type`.
         """
         return self._client.run(self._aio.get(timeout, default=default), self._value)
 
     def get_versioned(self, timeout: Timeout = None) -> Versioned[T]:
-        """Return the value with its revision; otherwise like `get`."""
+        """Like `get`, but return the value together with its revision."""
         return self._client.run(self._aio.get_versioned(timeout), self._value)
 
     def compare_and_set(
@@ -150,16 +154,16 @@ class Variable(SyncVariable, Generic[T]):
         timeout: Timeout = None,
         ttl: Timeout = None,
     ) -> bool:
-        """Set the value if the variable is as expected; return whether it was.
+        """Atomically set the value if the variable matches `expected` or `revision`. Return whether it did.
+
+        Raises the same errors as `set`.
 
         Args:
-            expected: the value it must have, or `UNSET`. 1 and 1.0 are equal here, but {1} and {1.0} are not.
+            expected: the expected value, or `UNSET`. 1 and 1.0 compare equal, but {1} and {1.0} do not.
             value: the new value.
-            revision: instead of `expected`: the revision it must have; 0 stands for unset.
-            timeout: how long the call may take; None takes the client's own timeout.
-            ttl: unset the variable after this time; None for never.
-
-        Raises: as `set`.
+            revision: the expected revision, as an alternative to `expected`; 0 means unset.
+            timeout: the time limit for the call; None uses the client's default timeout.
+            ttl: delete the variable after this long; None for no expiry.
         """
         return self._client.run(
             self._aio.compare_and_set(
@@ -175,48 +179,51 @@ class Variable(SyncVariable, Generic[T]):
         default: T = NOT_GIVEN,
         ttl: Timeout = None,
     ) -> T:
-        """Replace the value by `function(value)`, and return the new one.
+        """Atomically replace the value with `function(value)`, and return the new value.
 
-        If another client changes the variable meanwhile, the function is called again with the newer value.
-        So no change is lost. The function should have no side effects.
+        If another client writes the variable in between, the function is called again with the newer value,
+        so no update is lost. The function should therefore have no side effects.
 
         Args:
-            function: takes the value and returns the new one, or `UNSET` to delete the variable. In asyncio
-                it may be a coroutine function.
-            timeout: bound on the whole, with the time that the function takes.
-            default: the argument of the function if the variable is unset. Without a default, `update` waits
-                until the variable is set.
-            ttl: unset the variable after this time; None for never.
+            function: takes the current value and returns the new value, or `UNSET` to delete the variable. In
+                asyncio it may be a coroutine function.
+            timeout: the time limit for the whole update, including retries and the function's run time.
+            default: the value to pass to the function if the variable is unset. Without a default, `update`
+                blocks until the variable is set.
+            ttl: delete the variable after this long; None for no expiry.
 
         Raises:
-            TypeError: the function returned None for another value, as functions do that change a list in
-                place. The variable is unchanged.
-            CallTimeout: the call timed out, and had no effect.
-            OutcomeUnknown: the call timed out after it was sent, and may still take effect. Also as `set`.
+            TypeError: the new value has an unsupported type, or the function returned None for a value that
+                was not None, typically after modifying it in place. The variable is unchanged.
+            ValueTooLarge: the serialized value exceeds 1 MiB.
+            CallTimeout: the call timed out and had no effect.
+            OutcomeUnknown: the call timed out after it was sent, and may still take effect.
         """
         return self._update(function, timeout, default=default, ttl=ttl)
 
     def add(self, n: float = 1, timeout: Timeout = None, *, ttl: Timeout = None) -> T:
-        """Add a number and return the sum, atomically. An unset variable counts as 0.
+        """Atomically add `n` and return the sum. An unset variable counts as 0.
+
+        Timeouts raise the same errors as in `set`.
 
         Args:
-            timeout: how long the call may take; None takes the client's own timeout.
-            ttl: if the variable is unset, unset it again after this time; None for never. If it is set, it
-                keeps the time that it has left.
+            timeout: the time limit for the call; None uses the client's default timeout.
+            ttl: if this call creates the variable, delete it after this long. An existing variable keeps its
+                remaining TTL.
 
         Raises:
-            WrongType: the present value is not a number.
-            NumberOverflow: the sum of two ints does not fit into 64 bits.
-            TypeError: `n` is not a number. Otherwise as `set`.
+            WrongType: the current value is not a number.
+            NumberOverflow: the sum of two ints does not fit in 64 bits.
+            TypeError: `n` is not an int or a float.
         """
         return self._add(n, timeout, ttl=ttl)
 
     def delete(self, timeout: Timeout = None) -> bool:
-        """Make the variable unset; return whether it was set. Raises: as `set`."""
+        """Unset the variable, and return whether it was set. Timeouts raise the same errors as in `set`."""
         return self._client.run(self._aio.delete(timeout))
 
     def ttl(self, timeout: Timeout = None) -> float | None:
-        """Return how many seconds the variable still lives; None if it has no time to live.
+        """Return the remaining TTL in seconds, or None if the variable has no TTL.
 
         Raises:
             CallTimeout: the variable is unset.
@@ -224,22 +231,23 @@ class Variable(SyncVariable, Generic[T]):
         return self._client.run(self._aio.ttl(timeout))
 
     def touch(self, ttl: Timeout = None, timeout: Timeout = None) -> bool:
-        """Give the variable another time to live; return whether it is set. The revision stays.
+        """Replace the TTL without changing the value or revision. Return whether the variable is set.
 
         Args:
-            ttl: unset the variable after this time; None for never.
+            ttl: delete the variable this long from now; None removes the TTL.
         """
         return self._client.run(self._aio.touch(ttl, timeout))
 
     def watch(self, timeout: Timeout = None, *, deleted: bool = True) -> Iterator[Versioned[T | Unset]]:
-        """Iterate over the value as it changes, the present one first if there is one.
+        """Yield the current value, if there is one, and then the latest value after each change.
 
-        Values that are replaced quickly may be skipped; the newest value never is. A deletion shows as
-        `Versioned(UNSET, 0)`.
+        Watches coalesce: intermediate values may be skipped when writes come in quick succession, but the
+        latest value never is. To see every event, use a topic. A deletion is yielded as `Versioned(UNSET,
+        0)`.
 
         Args:
-            timeout: how long to wait for each change; None for ever.
-            deleted: whether deletions come, too.
+            timeout: how long to wait for each change; None waits indefinitely.
+            deleted: whether to yield deletions.
 
         Raises:
             CallTimeout: the value did not change in time.
@@ -247,10 +255,10 @@ class Variable(SyncVariable, Generic[T]):
         return self._watch(timeout, deleted=deleted)
 
     def next_change(self, seen_revision: int, timeout: Timeout = None) -> Versioned[T | Unset]:
-        """Return the value as soon as its revision differs from `seen_revision` (0: unset).
+        """Block until the revision differs from `seen_revision` (0 for unset), and return the new state.
 
         Raises:
-            ValueError: `seen_revision` is no revision.
+            ValueError: `seen_revision` is not a valid revision.
             CallTimeout: the revision did not change in time.
         """
         return self._client.run(self._aio.next_change(seen_revision, timeout), self._value)
