@@ -1,6 +1,6 @@
 """`make mutate`: change the product a little, again and again, and see whether tests and simulation notice.
 
-What is judged, by whom, and what to do with survivors is in docs/mutation.md.
+What is judged, by whom, and what to do with survivors is in docs/internals/mutation-testing.md.
 """
 
 from __future__ import annotations

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import for_site
 import generated
@@ -20,6 +21,7 @@ from raftcoord.server.config.settings import Limits, ServerConfig
 from raftcoord.server.ops.prometheus import ReplicaCollector
 
 COMMENT = re.compile(r"<!--.*?-->", re.DOTALL)
+PACKAGE = Path(raftcoord.__file__).parent
 
 
 def test_every_error_has_a_cause_and_a_cure() -> None:
@@ -51,24 +53,38 @@ def test_every_command_shows_its_options() -> None:
     assert "--dead-letters QUEUE" in text
 
 
-def test_functions_that_the_pages_about_the_code_name_are_there() -> None:
-    root = Path(raftcoord.__file__).parent
-    code = "\n".join(path.read_text(encoding="utf-8") for path in root.rglob("*.py"))
-    named = set[str]()
-    for page in ("consensus.md", "architecture.md"):
-        text = (root.parent / "docs" / page).read_text(encoding="utf-8")
-        named |= set(re.findall(r"`([A-Z]\w+\.\w+)`", text))
-    assert len(named) > 15
-    for name in named:
-        owner, _, function = name.partition(".")
+def cited_in_internals(pattern: str) -> set[Any]:
+    """Return the matches of `pattern` in the hand-written parts of the pages in `docs/internals`."""
+    pages = [page.read_text("utf-8") for page in (generated.HERE / "internals").glob("*.md")]
+    return {match for text in pages for match in re.findall(pattern, generated.PART.sub("", text))}
+
+
+def test_methods_cited_in_internals_exist() -> None:
+    code = "\n".join(path.read_text(encoding="utf-8") for path in PACKAGE.rglob("*.py"))
+    methods = cited_in_internals(r"`([A-Z]\w+)\.(\w+)`")
+    assert len(methods) > 15
+    for owner, method in methods:
         bodies = re.findall(rf"^class {owner}\b.*?(?=^class |^def |\Z)", code, re.MULTILINE | re.DOTALL)
-        assert re.search(rf"^    (async )?def {function}\b", "".join(bodies), re.MULTILINE), name
+        assert re.search(rf"^    (async )?def {method}\b", "".join(bodies), re.MULTILINE), f"{owner}.{method}"
+
+
+def test_modules_and_functions_cited_in_internals_exist() -> None:
+    paths = cited_in_internals(r"`([a-z_.]+/(?:[a-z_]+/)*(?:\w+\.py)?)`")
+    assert len(paths) > 15
+    assert [
+        path for path in paths if not any((root / path).exists() for root in (PACKAGE, for_site.ROOT))
+    ] == []
+    functions = cited_in_internals(r"`(\w+)` in `([\w/]+\.py)`")
+    assert functions
+    for name, path in functions:
+        code = (PACKAGE / path).read_text(encoding="utf-8")
+        assert re.search(rf"^(def |async def |class )?{name}\b", code, re.MULTILINE), f"{name} in {path}"
 
 
 def test_links_lead_to_the_pages_of_the_site() -> None:
-    text = "[a](docs/client.md#queue) [b](pyproject.toml) [c](https://x.org/y) [d](CONTRIBUTING.md)"
+    text = "[a](docs/concepts/clients.md#queue) [b](pyproject.toml) [c](https://x.org/y) [d](CONTRIBUTING.md)"
     assert for_site.with_links(text, for_site.ROOT) == (
-        "[a](/client.md#queue) b [c](https://x.org/y) [d](/contributing.md)"
+        "[a](/concepts/clients.md#queue) b [c](https://x.org/y) [d](/internals/contributing.md)"
     )
 
 
