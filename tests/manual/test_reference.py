@@ -43,7 +43,10 @@ def test_every_setting_has_a_row_with_its_default() -> None:
     for table, settings in (("", ServerConfig), ("limits", Limits)):
         names = re.findall(r"^\| `(\w+)` \|", generated.settings(table), re.MULTILINE)
         assert names == [field.name for field in msgspec.structs.fields(settings) if field.name != "limits"]
-    assert "| `segment_bytes` | 16 MiB | size of a log file (64 KiB to 1024 MiB) |" in generated.settings()
+    assert (
+        "| `segment_bytes` | 16 MiB | size of a log segment file (64 KiB to 1024 MiB) |"
+        in generated.settings()
+    )
 
 
 def test_every_command_shows_its_options() -> None:
