@@ -1,15 +1,16 @@
-"""Real replicas under real faults, with real clients, and a verdict that anyone can check.
+"""Jepsen-style test suite: injects faults into a real cluster and checks the history that its clients record.
 
-Nothing of the simulation's world is here: the replicas are the shipped package, each in a process of its own.
+Nothing here is simulated. Each replica runs the shipped package in its own process.
 
-    hosts       what the run makes: network namespaces, processes, disks; all of it ends with the run
-    nemesis     the faults, one family in each file, and their schedule
-    workloads   what clients do and what must hold of it, one workload in each file
-    clients     the client processes, and how they record what they do
-    report      pages for people
+    hosts       network namespaces, replica processes and disks
+    nemesis     fault injection, one fault family per module
+    workloads   client operations and their checkers, one workload per module
+    clients     the client processes, which record the history
+    report      HTML reports
 
 Invariants:
-  1. Whatever a run starts or makes ends with it, also if it is killed.
-  2. Traffic stays on loopback, or in network namespaces that the run made.
-  3. The verdict follows from the recorded history and the replicas' folders alone: `analyze` repeats it.
+  1. A run cleans up everything that it starts or creates, even if it is killed.
+  2. Traffic stays on loopback or in network namespaces that the run created.
+  3. The verdict depends only on the recorded history and the replicas' data directories, so `analyze` can
+     reproduce it.
 """

@@ -1,4 +1,4 @@
-"""`python -m jepsen_tests`: run tests, judge histories, write reports."""
+"""Command line of `python -m jepsen_tests`: runs tests, checks histories and writes reports."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from jepsen_tests.verdict import INVALID, VALID, Analysis
 from jepsen_tests.workloads import WORKLOADS
 
 RUNS_DIR: Final = Path("jepsen_runs")
-# Families that a matrix also has at once.
+# Combinations of fault families that the matrix runs in addition to each family alone.
 COMBINED_FAMILIES: Final = ("members+partition+kill", "power+pause", "tokens+kill")
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Do what the arguments say; return 0 only if every verdict is VALID."""
+    """Run Jepsen-style tests against raftcoord. Exits with 0 only if every run has the expected verdict."""
     options = _parser().parse_args(arguments)
     if options.command == "analyze":
         return _print_verdict(options.folder, analyze(options.folder))
@@ -53,7 +53,7 @@ def _run(options: argparse.Namespace) -> int:
     )
     unknown = set(settings.nemesis) - FAMILIES.keys()
     if unknown:
-        print(f"no such family of faults: {', '.join(sorted(unknown))}", file=sys.stderr)
+        print(f"unknown nemesis: {', '.join(sorted(unknown))} (see `run --help`)", file=sys.stderr)
         return 2
     for script in filter(None, (FAMILIES[name].script for name in settings.nemesis)):
         time_limit_s = max(settings.time_limit_s, script.seconds)
@@ -69,7 +69,7 @@ def _run_matrix(options: argparse.Namespace) -> int:
     workloads = options.workloads.split(",") if options.workloads else sorted(WORKLOADS)
     families = options.nemeses.split(",") if options.nemeses else [*_families(), *COMBINED_FAMILIES]
     pairs = [(workload, family) for workload in workloads for family in families]
-    if options.diagonal:  # each workload and each family at least once
+    if options.diagonal:  # cover each workload and each family at least once
         count = max(len(workloads), len(families))
         pairs = [(workloads[n % len(workloads)], families[n % len(families)]) for n in range(count)]
     runs = [
@@ -93,7 +93,7 @@ def _print_verdict(directory: Path, analysis: Analysis) -> int:
     for problem in analysis.problems:
         _print_line(f"{problem.what}: {problem.text}")
     for doubt in analysis.doubts:
-        _print_line(f"doubt: {doubt}")
+        _print_line(f"inconclusive: {doubt}")
     for name, output in analysis.external_verdicts.items():
         _print_line(f"{name}: {output}")
     _print_line(
@@ -105,29 +105,43 @@ def _print_verdict(directory: Path, analysis: Analysis) -> int:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m jepsen_tests", description=main.__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
-    run_parser = commands.add_parser("run", help="one workload under some families of faults")
+    run_parser = commands.add_parser("run", help="run one workload under the given nemeses")
     run_parser.add_argument("--workload", choices=sorted(WORKLOADS), required=True)
-    run_parser.add_argument("--nemesis", default="", help=f"separated by commas: {', '.join(_families())}")
-    run_parser.add_argument("--time-limit", type=float, default=60.0, help="in seconds")
-    run_parser.add_argument("--seed", type=int, default=1, help="of the schedule")
-    run_parser.add_argument("--rate", type=float, default=300.0, help="calls per second")
-    run_parser.add_argument("--replicas", type=int, default=REPLICAS, help="of the cluster at first")
-    run_parser.add_argument("--clients", type=int, default=CLIENTS, help="client processes")
-    run_parser.add_argument("--variant", default="", help="a mistake to plant, of tests/simulation/broken")
-    run_parser.add_argument("--store", default=RAFTCOORD, choices=(RAFTCOORD, *STORES), help="what to test")
-    run_parser.add_argument("--no-network", action="store_true", help="only faults of processes, on loopback")
-    run_parser.add_argument("--folder", type=Path, help="where to put the results")
-    matrix = commands.add_parser("matrix", help="each workload under each family of faults")
-    matrix.add_argument("--workloads", default="", help="separated by commas; all if not given")
-    matrix.add_argument("--nemeses", default="", help="likewise; kill+partition is a combination")
-    matrix.add_argument("--diagonal", action="store_true", help="only so many pairs that each is in one")
-    matrix.add_argument("--time-limit", type=float, default=60.0, help="of each run, in seconds")
-    matrix.add_argument("--seed", type=int, default=1, help="of the first run; the others count on")
-    matrix.add_argument("--rate", type=float, default=300.0, help="calls per second")
-    matrix.add_argument("--folder", type=Path, help="where to put the results")
-    planted = commands.add_parser("planted", help="replicas with planted mistakes, which must be caught")
-    planted.add_argument("--folder", type=Path, help="where to put the results")
-    analyze_parser = commands.add_parser("analyze", help="judge the history of a run again")
+    run_parser.add_argument(
+        "--nemesis", default="", help=f"comma-separated list of: {', '.join(_families())}"
+    )
+    run_parser.add_argument("--time-limit", type=float, default=60.0, help="duration of the run in seconds")
+    run_parser.add_argument("--seed", type=int, default=1, help="seed of the fault schedule")
+    run_parser.add_argument("--rate", type=float, default=300.0, help="target request rate, in calls/s")
+    run_parser.add_argument("--replicas", type=int, default=REPLICAS, help="initial cluster size")
+    run_parser.add_argument("--clients", type=int, default=CLIENTS, help="number of client processes")
+    run_parser.add_argument("--variant", default="", help="bug to plant, from tests/simulation/broken")
+    run_parser.add_argument(
+        "--store", default=RAFTCOORD, choices=(RAFTCOORD, *STORES), help="system under test"
+    )
+    run_parser.add_argument(
+        "--no-network", action="store_true", help="run on loopback, without network faults"
+    )
+    run_parser.add_argument("--folder", type=Path, help="output directory")
+    matrix = commands.add_parser("matrix", help="run every workload under every nemesis")
+    matrix.add_argument("--workloads", default="", help="comma-separated workloads (default: all)")
+    matrix.add_argument(
+        "--nemeses",
+        default="",
+        help="comma-separated nemeses; combine with +, as in kill+partition (default: all)",
+    )
+    matrix.add_argument(
+        "--diagonal",
+        action="store_true",
+        help="run just enough pairs to cover each workload and nemesis once",
+    )
+    matrix.add_argument("--time-limit", type=float, default=60.0, help="duration of each run in seconds")
+    matrix.add_argument("--seed", type=int, default=1, help="seed of the first run, incremented for each run")
+    matrix.add_argument("--rate", type=float, default=300.0, help="target request rate, in calls/s")
+    matrix.add_argument("--folder", type=Path, help="output directory")
+    planted = commands.add_parser("planted", help="plant known bugs and verify that every run is INVALID")
+    planted.add_argument("--folder", type=Path, help="output directory")
+    analyze_parser = commands.add_parser("analyze", help="recheck the recorded history of a run")
     analyze_parser.add_argument("folder", type=Path)
     return parser
 

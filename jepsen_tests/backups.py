@@ -1,14 +1,15 @@
-"""What a backup must hold, judged by the history of the run and by what the cluster restored from it answers.
+"""Backup checker: compares a restored cluster with the history of the run.
 
-The history is cut at the backup, and goes on in the new cluster. It must then hold like any other one: a
-register has the state that it had, or that of a later write; items that were not taken are there; nobody
-holds a lock.
+The history is truncated at the backup and continued with the calls to the restored cluster. The result must
+pass the workload's usual check: a register has the value that it had at the backup or the value of a
+concurrent write, items that were not dequeued are still there, and no lock is held.
 
 Invariants:
-  1. What was acknowledged before the backup began is in it. What began after its end is not. All other calls
-     are of unknown outcome.
-  2. All sessions have ended.
-  3. Fences and offsets of the new cluster are above all that the old one gave, also after the backup.
+  1. A write acknowledged before the backup started is in the backup. A write invoked after the backup
+     finished is not. The outcome of every other call is unknown.
+  2. All sessions have ended in the restored cluster.
+  3. The restored cluster's fencing tokens and offsets exceed all that the original cluster issued, even after
+     the backup.
 """
 
 from __future__ import annotations
@@ -27,10 +28,10 @@ _PUBLISH: Final = "publish"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Backup:
-    """One backup. Times are nanoseconds, as in the history.
+    """A backup taken during a run. Times are in nanoseconds, as in the history.
 
     Attributes:
-        name: of the folder in the run's folder that has the history of the new cluster.
+        name: the subdirectory of the run directory that holds the restored cluster's history.
     """
 
     name: str
@@ -41,11 +42,11 @@ class Backup:
 def check_backup(
     workload: str, calls: Sequence[Call], backup: Backup, restored: Sequence[Call]
 ) -> Iterator[Problem]:
-    """Judge one backup.
+    """Yield the problems found in one backup.
 
     Args:
-        calls: of the whole run.
-        restored: made on the new cluster.
+        calls: all calls of the run.
+        restored: the calls to the cluster restored from `backup`.
     """
     for problem in resolve_findings(WORKLOADS[workload].check([*truncate_history(calls, backup), *restored])):
         yield replace(problem, what=f"{backup.name}: {problem.what}")
@@ -54,19 +55,20 @@ def check_backup(
     newest = dict(_fence_and_offset_extremes(calls, max))
     for what, number in _fence_and_offset_extremes(restored, min):
         if number <= newest.get(what, 0):
-            text = f"the new cluster gave {what} {number}, and the old one had given {newest[what]}"
+            text = f"the restored cluster issued {what} {number}, but the original had reached {newest[what]}"
             yield Problem(what=f"{backup.name}: numbers grow", text=text)
 
 
 def truncate_history(calls: Iterable[Call], backup: Backup) -> list[Call]:
-    """Return the calls that may be in a backup, with what is known of them if all ends there."""
+    """Return the calls that the backup may contain, as if every client had crashed when it finished."""
     kept = []
     for call in calls:
         if call.called_at > backup.ended_at:
             continue
         if call.returned_at is not None and call.returned_at > backup.begun_at:
             if call.type == "fail" and not call.is_refused:
-                continue  # a wait that was refused in the end may have been granted until then
+                # it had no effect; a refused wait is kept, because it may have been granted for a while
+                continue
             call = replace(call, type="info", result=None, returned_at=None, error=None)
         kept.append(call)
     ends = {
@@ -86,7 +88,7 @@ def truncate_history(calls: Iterable[Call], backup: Backup) -> list[Call]:
 
 
 def _fence_and_offset_extremes(calls: Iterable[Call], choose: Any) -> Iterator[tuple[str, int]]:
-    """Yield the largest or smallest fence, and the largest or smallest offset of each topic."""
+    """Yield `choose` (`min` or `max`) of all fencing tokens, and of each topic's offsets."""
     found: dict[str, list[int]] = {}
     for call in calls:
         if call.type == "ok" and call.f.startswith("acquire"):

@@ -1,4 +1,4 @@
-"""The commands of `raftcoord`, as an operator gives them, but in this process: to start one takes long."""
+"""Runs `raftcoord` CLI commands in this process, which avoids the cost of starting an interpreter."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from typing import Final, NamedTuple
 
 from raftcoord.cli.app import run
 
-_STDOUT_LOCK: Final = threading.Lock()  # there is one standard output
+_STDOUT_LOCK: Final = threading.Lock()  # redirecting stdout affects the whole process
 
 
 class CommandResult(NamedTuple):
-    """The exit code of a command, and what it has printed."""
+    """A command's exit code, and its combined stdout and stderr."""
 
     code: int
     text: str
 
 
 def run_command(*arguments: str) -> CommandResult:
-    """Run one command."""
+    """Run `raftcoord ARGUMENTS` and capture its output."""
     printed = io.StringIO()
     with _STDOUT_LOCK, contextlib.redirect_stdout(printed), contextlib.redirect_stderr(printed):
         code = run([*arguments])

@@ -1,4 +1,4 @@
-"""All replicas but one are taken for lost, and that one is recovered. Then the others come back."""
+"""Disaster recovery check: recovers the cluster from one replica, then restarts the other replicas."""
 
 from __future__ import annotations
 
@@ -19,35 +19,38 @@ POLL_INTERVAL_S: Final = 0.2
 
 
 async def check_disaster_recovery(cluster: Cluster) -> list[str]:
-    """Do that with replicas that are all down. Return what went wrong: one cluster must serve in the end."""
+    """Recover from the first replica, and return the problems found. All replicas must be down.
+
+    The old replicas must stop when they return, so that only the recovered cluster serves.
+    """
     survivor, *lost = cluster.replicas
     directory = survivor.data.with_name(f"{survivor.name}-recovered")
     recover = ("recover", "--data-dir", str(survivor.data), "--yes", "--to", str(directory))
     with _use_release_of(survivor):
         result = await asyncio.to_thread(run_command, *recover)
     if result.code:
-        return [f"{survivor.name} cannot be recovered: {result.text}"]
+        return [f"recovery from {survivor.name} failed: {result.text}"]
     survivor.settings.pop("join", None)
     survivor.settings |= {"data_dir": str(directory), "peers": {survivor.member: survivor.peer}}
     survivor.start()
     if not await _wait_until_leader(survivor):
-        return [f"{survivor.name} does not lead after it was recovered"]
+        return [f"{survivor.name} did not become leader after recovery"]
     for replica in lost:
         replica.allow_exit()
         replica.start()
     await _poll_until(lambda: _are_down(lost))
     running = [replica.name for replica in lost if replica.pid]
     if running:
-        return [f"{', '.join(running)} ran on for {TIMEOUT_S:g} s beside the cluster that was recovered"]
+        return [f"{', '.join(running)} kept running for {TIMEOUT_S:g} s alongside the recovered cluster"]
     return (
         []
         if await _wait_until_leader(survivor)
-        else [f"{survivor.name} does not lead after the others came back"]
+        else [f"{survivor.name} is not the leader after the old replicas returned"]
     )
 
 
 def _use_release_of(replica: Replica) -> AbstractContextManager[object]:
-    """Let `recover` be that of the release which a replica runs: no older one reads its folder."""
+    """Make `recover` use the replica's release, because an older one cannot read its data directory."""
     if NEXT_RELEASE not in replica.launch.options:
         return nullcontext()
     return mock.patch("raftcoord.backup.recover.Machine", return_value=next_machine())

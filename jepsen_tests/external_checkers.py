@@ -1,8 +1,7 @@
-"""Checkers that share no code with those here, and the files that they read.
+"""Integration with Porcupine and Elle, two checkers that share no code with this suite.
 
-Porcupine gets every question that a workload's check leaves to a search, with its operations. Elle gets the
-transactions. Both are used if their programs are installed: `jepsen-porcupine` (see porcupine.go) and
-`elle-cli`.
+Porcupine gets the operations of every `LinearizabilityCheck`, and Elle gets the transactions. Each runs if
+its executable is installed: `jepsen-porcupine` (see porcupine.go) or `elle-cli`.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ TRANSACTIONS: Final = "transactions.edn"
 PORCUPINE: Final = "jepsen-porcupine"
 ELLE: Final = "elle-cli"
 HOLDS: Final = "holds"
-REFUTED: Final = ": false"  # after the name of a history
+REFUTED: Final = ": false"  # follows the name of a history that the checker rejects
 NOT_INSTALLED: Final = "not installed"
 CHECKER_TIMEOUT_S: Final = 600
 
@@ -34,7 +33,7 @@ CHECKER_TIMEOUT_S: Final = 600
 def write_checker_inputs(
     directory: Path, events: Iterable[Event], problems: Iterable[LinearizabilityCheck]
 ) -> None:
-    """Write what the other checkers read; a file without contents is left out."""
+    """Write the input files of the external checkers, skipping empty ones."""
     for name, lines in (
         (OPERATIONS, porcupine_operations(problems)),
         (TRANSACTIONS, elle_transactions(events)),
@@ -45,7 +44,7 @@ def write_checker_inputs(
 
 
 def run_external_checkers(directory: Path) -> dict[str, str]:
-    """Return what each checker says of the files of a run that are for it."""
+    """Run each checker that has an input file in `directory`, and return its verdict by executable name."""
     commands = {
         PORCUPINE: (OPERATIONS, []),
         ELLE: (TRANSACTIONS, ["--model", "list-append", "--consistency-models", "strict-serializable"]),
@@ -58,7 +57,10 @@ def run_external_checkers(directory: Path) -> dict[str, str]:
 
 
 def _run_checker(program: str, options: list[str], path: Path) -> str:
-    """Both programs print the name of a history, a tab, and true, false or unknown."""
+    """Return `HOLDS`, `NOT_INSTALLED`, or a description of what failed.
+
+    Both checkers print lines that consist of a history's name, a tab, and true, false or unknown.
+    """
     executable = shutil.which(program)
     if executable is None:
         return NOT_INSTALLED
@@ -67,7 +69,7 @@ def _run_checker(program: str, options: list[str], path: Path) -> str:
             [executable, *options, str(path)], capture_output=True, text=True, timeout=CHECKER_TIMEOUT_S
         )
     except subprocess.TimeoutExpired:
-        return f"no answer in {CHECKER_TIMEOUT_S} s"
+        return f"no verdict within {CHECKER_TIMEOUT_S} s"
     verdicts = [line.split("\t") for line in completed.stdout.splitlines() if "\t" in line]
     wrong = [f"{name.strip()}: {verdict.strip()}" for name, verdict in verdicts if verdict.strip() != "true"]
     if verdicts and not wrong:
@@ -76,14 +78,14 @@ def _run_checker(program: str, options: list[str], path: Path) -> str:
 
 
 def porcupine_operations(problems: Iterable[LinearizabilityCheck]) -> Iterator[str]:
-    """Yield a line of JSON for each operation."""
+    """Yield one JSON line per operation, in the format that porcupine.go reads."""
     for problem in problems:
         for operation in problem.operations:
             operation_input = operation.input
             is_known = operation.output is not UNKNOWN
             line = {
                 "history": problem.what,
-                "first": _plain(problem.model.initial()),  # what a latch begins with
+                "first": _plain(problem.model.initial()),  # the initial state, such as a latch's count
                 "client": operation.client,
                 "call": round(operation.call_at * 1e9),
                 "return": None if operation.return_at == math.inf else round(operation.return_at * 1e9),
@@ -98,14 +100,14 @@ def porcupine_operations(problems: Iterable[LinearizabilityCheck]) -> Iterator[s
 
 
 def _plain(value: Any) -> Any:
-    """Return a number or truth value; None stands for all else, such as `UNSET`."""
+    """Return numbers and booleans unchanged, and None for anything else, such as `UNSET`."""
     return value if isinstance(value, int | float) else None
 
 
 def elle_transactions(events: Iterable[Event]) -> Iterator[str]:
-    """Yield a map of EDN for each event of a transaction, as `elle-cli --model list-append` reads them.
+    """Yield one EDN map per transaction event, in the format of `elle-cli --model list-append`.
 
-    A transaction of a client that was killed ends with `:info` when all others have ended.
+    A killed client's open transaction is completed with `:info` at the end of the history.
     """
     transaction_events = [event for event in events if event["f"] == TRANSACTION]
     last = {event["process"]: event for event in transaction_events}

@@ -1,6 +1,6 @@
-"""What the last client was told: the one that reads what is left.
+"""Checks on the calls of the final client, which reads the remaining state at the end of a run.
 
-All faults are healed then, and all other sessions have ended. So each of its calls has to succeed.
+By then all faults are healed and all other sessions have ended, so every call must succeed.
 """
 
 from __future__ import annotations
@@ -11,20 +11,21 @@ from typing import Final
 from jepsen_tests.history import Call
 from jepsen_tests.workloads.workload import Problem
 
-# Their answer depends on what is left. A store without `cas` has nothing else that tells what is not set.
+# Whether these are refused depends on the remaining state. In a store without `cas`, a refused read is the
+# only evidence that a register is unset.
 _MAY_BE_REFUSED: Final = frozenset({"cas", "read"})
 
 
 def check_locks_released(calls: Iterable[Call]) -> Iterator[Problem]:
-    """Nobody holds a lock whose holders have all gone."""
+    """Yield a problem for each lock that is still held after all other sessions have ended."""
     for call in calls:
         if _shows_lock_held(call):
-            text = f"{call.key} is still held, and no other session is left: {call.error}"
+            text = f"{call.key} is still held although all other sessions have ended: {call.error}"
             yield Problem(what="locks are released", text=text, calls=[call])
 
 
 def final_read_failures(calls: Iterable[Call]) -> Iterator[str]:
-    """Yield for each function how many of the last calls failed: what is left is not known there."""
+    """Yield a message for each function with failed final calls, which leave the final state unknown."""
     failed: dict[str, list[Call]] = {}
     for call in calls:
         is_conclusive = call.type == "ok" or (call.is_refused and call.f in _MAY_BE_REFUSED)
@@ -32,9 +33,9 @@ def final_read_failures(calls: Iterable[Call]) -> Iterator[str]:
             failed.setdefault(call.f, []).append(call)
     for f, failed_calls in failed.items():
         first = failed_calls[0]
-        yield f"{len(failed_calls)} of the last calls failed, which read what is left: {f} {first.key}: {first.error}"
+        yield f"{len(failed_calls)} final calls failed, starting with {f} {first.key}: {first.error}"
 
 
 def _shows_lock_held(call: Call) -> bool:
-    """Whether a call that did not wait was refused a lock."""
+    """Whether `call` is a non-blocking acquire by the final client that was refused."""
     return call.is_final and call.f.startswith("acquire") and call.is_refused and not call.value

@@ -1,12 +1,12 @@
-"""The history of a run: what clients asked, what they were told, and when. README.md documents the format.
+"""The history of a run: timestamped invocations and completions. README.md documents the format.
 
-Each client process appends to a file of its own, so that a killed client leaves what it had begun. `merge`
-puts these files and the faults into one, in the order of time.
+Each client process appends to its own file, so a killed client leaves its open invocations behind. `merge`
+combines these files and the fault events in time order.
 
 Invariants:
-  1. An `invoke` is written before its call is made.
-  2. A call whose outcome its client cannot know ends with `info`, or not at all. It is never `fail`.
-  3. A process makes one call at a time. After an `info` its thread goes on under another number.
+  1. An `invoke` is written before the call is made.
+  2. A call with an unknown outcome completes with `info` or not at all, never with `fail`.
+  3. A process has one call in flight. After an `info`, its worker continues under a new process number.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ from raftcoord.testing.simulation.records import Outcome, Record
 
 HISTORY: Final = "history.jsonl"
 NEMESIS: Final = "nemesis"
-FINAL: Final = "final"  # ends the name of the client that reads what is left
-THREADS_MAX: Final = 100_000  # a thread of calls has this number modulo that, whatever process it is now
-REFUSED: Final = "Refused"  # begins the error of a call whose answer was no
+FINAL: Final = "final"  # suffix of the final client's name
+THREADS_MAX: Final = 100_000  # a worker's process numbers are all equal modulo this
+REFUSED: Final = "Refused"  # prefix of the error recorded for a negative response
 _OUTCOMES: Final = {"ok": Outcome.OK, "fail": Outcome.FAILED, "info": Outcome.UNKNOWN}
 
 Event = dict[str, Any]
 
 
 class Recorder:
-    """Appends events to a file.
+    """Appends events to a history file.
 
     Attributes:
-        start_ns: the monotonic time at which the run began; all processes of a run share it.
+        start_ns: the run's start time on the monotonic clock, which all of its processes share.
     """
 
     def __init__(self, path: Path) -> None:
@@ -44,7 +44,7 @@ class Recorder:
         self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
 
     def write(self, **event: Any) -> int:
-        """Write an event now, without a buffer; return its time in nanoseconds."""
+        """Timestamp an event and write it unbuffered. Return the timestamp in nanoseconds."""
         event["time"] = time.monotonic_ns() - self.start_ns
         os.write(self._descriptor, (json.dumps(event, separators=(",", ":")) + "\n").encode())
         return int(event["time"])
@@ -55,15 +55,16 @@ class Recorder:
 
 @dataclass(slots=True, kw_only=True)
 class Call:
-    """One call, as its client saw it. Times are nanoseconds; `answered_at` is None if no answer came.
+    """An invocation paired with its completion. Times are in nanoseconds since the run started.
 
     Attributes:
-        client: the client process, which shares a session among its threads.
+        client: the client process, whose workers share one session.
         type: "ok", "fail" or "info".
-        answer: the value of an `ok`.
-        session: the session that the client had when the call ended.
-        session_before: the one that it had when the call began.
-        ended_at: when the client went on, with an answer or without.
+        result: the value recorded with the completion.
+        returned_at: when the response arrived, or None if the outcome is unknown.
+        session: the client's session at the completion.
+        session_before: the client's session at the invocation.
+        ended_at: when the client moved on, with or without a response; None if it was killed.
     """
 
     process: int
@@ -82,19 +83,19 @@ class Call:
 
     @property
     def is_final(self) -> bool:
-        """Whether it was made after all faults were healed and all other sessions had ended."""
+        """Whether the final client made the call, after all faults and all other sessions had ended."""
         return self.client.endswith(f":{FINAL}")
 
     @property
     def is_refused(self) -> bool:
-        """Whether the answer was no, which tells something."""
+        """Whether the call got a negative response, which is an observation of the state."""
         return self.type == "fail" and (self.error or "").startswith(REFUSED)
 
     def to_operation(self, operation_input: Any, output: Any = None) -> Operation:
-        """Return the call as the search for an order takes it.
+        """Convert the call to an operation for the linearizability checker.
 
         Args:
-            answer: what the model calls the answer.
+            output: the result in the model's terms. Ignored if the outcome is unknown.
         """
         if self.type == "info" or self.returned_at is None:
             return Operation(
@@ -109,10 +110,10 @@ class Call:
         )
 
     def to_record(self, argument: Any = None, result: Any = None) -> Record:
-        """Return the call as the checks of `raftcoord.testing` take it; the answer no is the result False."""
+        """Convert the call to a record for the `raftcoord.testing` checkers. A refusal becomes False."""
         return Record(
             client=self.client,
-            incarnation=0,  # a client process that is started again has a new name
+            incarnation=0,  # a restarted client process gets a new name
             thread=self.process % THREADS_MAX,
             kind=self.f,
             name=self.key,
@@ -126,7 +127,7 @@ class Call:
 
 
 def read_events(path: Path) -> Iterator[Event]:
-    """Yield the events of a file; a last line that a killed process left unfinished is dropped."""
+    """Yield the events in a file, dropping a partial last line left by a killed process."""
     with path.open(encoding="utf-8") as file:
         for line in file:
             if line.endswith("\n"):
@@ -134,7 +135,7 @@ def read_events(path: Path) -> Iterator[Event]:
 
 
 def merge(parts: Iterable[Path], target: Path) -> None:
-    """Write the events of all files into one, in the order of time, and number them."""
+    """Merge the events of `parts` into `target` in time order, and number them."""
     events = sorted((event for part in parts for event in read_events(part)), key=lambda event: event["time"])
     with target.open("w", encoding="utf-8") as file:
         for index, event in enumerate(events):
@@ -142,7 +143,7 @@ def merge(parts: Iterable[Path], target: Path) -> None:
 
 
 def calls_of(events: Iterable[Event]) -> list[Call]:
-    """Return the calls of a history in the order in which they were made, without the faults."""
+    """Return the client calls in a history, in invocation order. Fault events are skipped."""
     calls: list[Call] = []
     open_calls: dict[int, Call] = {}
     for event in events:

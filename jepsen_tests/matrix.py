@@ -1,4 +1,4 @@
-"""Many runs, one after the other, with a table that grows as they end."""
+"""Runs a list of tests sequentially, and adds a row to a summary table after each."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from jepsen_tests.verdict import VALID
 
 TABLE: Final = "matrix.md"
 _HEAD: Final = (
-    "| workload | faults | verdict | calls | faults made | median outage | worst outage |",
+    "| workload | nemeses | verdict | calls | faults injected | median outage | worst outage |",
     "|---|---|---|---:|---:|---:|---:|",
 )
 
@@ -26,9 +26,9 @@ _HEAD: Final = (
 def run_all(
     runs: Sequence[Settings], runs_dir: Path, report_progress: Callable[[str], None], expected: str = VALID
 ) -> bool:
-    """Make all runs, each in a process of its own; return whether all have the expected verdict.
+    """Run each test in its own process, and return whether all have the `expected` verdict.
 
-    The table is also in `matrix.md`, and the pages are linked in `index.html`.
+    The table is also written to `matrix.md`, and `index.html` links to the reports.
     """
     runs_dir.mkdir(parents=True, exist_ok=True)
     lines = [*_HEAD]
@@ -58,7 +58,8 @@ def run_all(
     calls = sum(result.get("operations", 0) for result in results)
     matching = [result["verdict"] for result in results].count(expected)
     report_progress(
-        f"{matching} of {len(results)} runs are {expected}; {calls:,} calls were checked: {runs_dir / 'index.html'}"
+        f"{matching} of {len(results)} runs are {expected}; "
+        f"{calls:,} calls were checked: {runs_dir / 'index.html'}"
     )
     return matching == len(results)
 
@@ -76,5 +77,5 @@ def _row(settings: Settings, result: dict[str, Any]) -> str:
 
 
 def _outages(faults: Iterable[dict[str, Any]]) -> list[float]:
-    """Return how long nobody was answered after each fault of replicas."""
+    """Return the outage in seconds after each fault, except client faults."""
     return [fault["outage_s"] for fault in faults if not fault["name"].startswith("clients")]

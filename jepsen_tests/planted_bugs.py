@@ -1,8 +1,8 @@
-"""Mistakes that are planted into replicas and clients, to show that they are caught.
+"""Bugs planted in replicas and clients, to show that the suite detects them.
 
-Short runs do not catch these, but the simulation does: reads without a quorum round, since a leader without a
-majority steps down before the next one is elected; answers that leave just before the sync that they depend
-on; and what a client loses in the few milliseconds between two calls.
+Short runs miss three kinds of bug that the simulation catches: reads that skip the quorum round (a leader
+without a quorum steps down before its successor is elected), responses sent just before the sync that they
+depend on, and anything that a client loses in the few milliseconds between two calls.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Final
 from jepsen_tests.hosts.replica import ROOT
 from jepsen_tests.settings import Settings
 
-DETECTED_BUGS: Final = (  # (mistake, workload, families of faults, seconds, seed)
+DETECTED_BUGS: Final = (  # (bug, workload, nemeses, seconds, seed)
     ("no_dedupe", "register", ("partition",), 10, 23),
     ("fsync_skipped", "register", ("power",), 10, 1),
     ("lock_released_twice", "lock", (), 8, 1),
@@ -38,7 +38,7 @@ DETECTED_BUGS: Final = (  # (mistake, workload, families of faults, seconds, see
 
 
 def planted_runs() -> list[Settings]:
-    """Return runs that must all be INVALID: one or more for each workload."""
+    """Return runs that must all be INVALID, at least one for each workload."""
     return [
         Settings(workload=workload, nemesis=nemesis, time_limit_s=seconds, seed=seed, variant=bug)
         for bug, workload, nemesis, seconds, seed in DETECTED_BUGS
@@ -46,7 +46,7 @@ def planted_runs() -> list[Settings]:
 
 
 def plant_bug(name: str) -> AbstractContextManager[None]:
-    """Plant a mistake while a block runs: one of tests/simulation/broken, or none for an empty name."""
+    """Return a context manager that plants a bug from tests/simulation/broken, or none if `name` is empty."""
     if not name:
         return nullcontext()
     sys.path.insert(0, str(ROOT / "tests" / "simulation"))

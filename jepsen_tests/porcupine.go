@@ -1,6 +1,6 @@
-// Judges operations.jsonl of a run with Porcupine, and prints each history that is not linearizable.
+// Checks a run's operations.jsonl with Porcupine, and prints each history that is not linearizable.
 //
-// The models are written anew here: they share nothing with raftcoord/testing. Numbers are all that they compare.
+// The models are independent of those in raftcoord/testing. They compare only numbers and booleans.
 package main
 
 import (
@@ -16,9 +16,9 @@ import (
 	"github.com/anishathalye/porcupine"
 )
 
-const patience = 60 * time.Second // for each history
+const patience = 60 * time.Second // timeout per history
 
-// One operation. Without an answer (known: false) it took effect at any time after its call, or never.
+// An operation. If its outcome is unknown (known: false), it took effect at any time after its call, or never.
 type operation struct {
 	History   string
 	First     any
@@ -30,20 +30,20 @@ type operation struct {
 	Answer    any
 }
 
-// The state of any object; each kind uses some of the fields. It must be comparable with ==.
+// The model state of any object. Each kind uses a subset of the fields. It must be comparable with ==.
 type state struct {
-	value any     // of a variable, latch or event
-	owner any     // of a lock
-	fence float64 // of the last grant: exactly, or it is at least so large
+	value any     // the value of a variable, latch or event
+	owner any     // the lock's holder
+	fence float64 // the last grant's fencing token if exact, else a lower bound
 	exact bool
-	items string // of a queue: see `item`
-	size  int    // how often the size of the queue was told
-	taken int    // items that were perhaps taken, and nobody knows which
-	ended bool   // all that is known took effect
+	items string // the queue's items, as a JSON list of item
+	size  int    // how many times the queue's size was read
+	taken int    // takes with an unknown outcome, each of which may have removed an item
+	ended bool   // all operations with a known outcome are linearized
 }
 
-// An item of a queue. Which of two puts came first shows when the items are taken, unless the size of the
-// queue was told in between.
+// A queue item. The order of two puts is left open until their items are taken, unless the queue's size was
+// read between the puts.
 type item struct {
 	Size  int
 	Value float64
@@ -127,7 +127,8 @@ func turn(now state, made operation, becomes bool) (bool, state) {
 	return !made.Known || changes == made.Answer, now
 }
 
-// Returns the steps of a queue. They need its whole history: when items were put, and which were taken.
+// queue returns the step functions of a queue. They need its whole history: when each item was put, and which
+// items were taken.
 func queue(history []operation) map[string]step {
 	called, returned, seen := map[float64]int64{}, map[float64]int64{}, map[float64]bool{}
 	for _, made := range history {
@@ -203,8 +204,8 @@ func write(items []item) string {
 	return string(text)
 }
 
-// Returns the model of an object. An operation of unknown outcome that does nothing where it is tried takes its
-// place after the end: else each of them would double what there is to search.
+// model returns the model of one object. An operation with an unknown outcome that would change nothing is
+// linearized after the end marker. Otherwise each such operation would double the search space.
 func model(history []operation) porcupine.Model {
 	ofQueue := queue(history)
 	return porcupine.Model{

@@ -1,4 +1,4 @@
-"""Other releases that replicas run: those that were published, and one to come, of tests/integration."""
+"""Other releases for upgrade tests: published ones from Git, and a future one from tests/integration."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from raftcoord.protocol.errors import Code, RaftcoordError
 from raftcoord.protocol.values import pack_name, pack_value
 
 RESPONSE_TIMEOUT_S: Final = 10.0
-NEXT_RELEASE: Final = "--next-release"  # the option of `hosts/launcher.py`
-PUBLISHED: Final = {"0.1.0": "d775e5939333b322016d91706570721d1f639a0c"}  # the oldest one first
+NEXT_RELEASE: Final = "--next-release"  # an option of `hosts/launcher.py`
+PUBLISHED: Final = {"0.1.0": "d775e5939333b322016d91706570721d1f639a0c"}  # oldest first
 
 
 def is_in_git_history(release: str) -> bool:
-    """Tell whether the history of this folder has a release."""
+    """Whether this checkout's Git history contains the release's commit."""
     command = ["git", "-C", str(ROOT), "cat-file", "-e", PUBLISHED[release]]
     return subprocess.run(command, capture_output=True).returncode == 0
 
 
 def unpack(release: str, directory: Path) -> Path:
-    """Write the package as it was published into a folder, unless it is there; return where it is."""
+    """Extract a published release under `directory` if needed, and return its import path."""
     code = directory / f"raftcoord-{release}"
     if not code.exists():
         code.mkdir()
@@ -37,16 +37,16 @@ def unpack(release: str, directory: Path) -> Path:
 
 
 def next_machine() -> Machine:
-    """Return an empty state machine of that release. It also knows all that this one does."""
+    """Return an empty state machine of the future release, which extends the current one."""
     machine: Machine = _module("next_release").next_machine()
     return machine
 
 
 def call_new_operation(address: str) -> Code:
-    """Ask the leader at an address for the new operation, and return its answer.
+    """Send the future release's new operation to `address`, and return the response code.
 
     Raises:
-        OSError: there was none.
+        OSError: there was no response.
     """
     operation = _module("next_release").Exchange(pack_name("news"), pack_value(1))
     try:

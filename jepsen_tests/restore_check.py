@@ -1,4 +1,4 @@
-"""Begins a new cluster with a backup, and has a client read what is in it."""
+"""Restores a backup into a new cluster, and records a final read of its contents."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from jepsen_tests.planted_bugs import plant_bug
 from jepsen_tests.settings import Settings
 from raftcoord.local.lifeline import Lifeline
 
-FIRST_CLIENT: Final = 900  # those of the run have smaller numbers, which are part of all their values
+FIRST_CLIENT: Final = 900  # above the run's client numbers, so that written values stay unique
 
 
 def read_restored(
@@ -26,13 +26,13 @@ def read_restored(
     scratch: Path,
     lifeline: Lifeline,
 ) -> list[str]:
-    """Restore a backup and record all that is in the new cluster. Return what went wrong.
+    """Restore a backup, record the final read of the new cluster, and return the problems found.
 
     Args:
-        number: of the backup.
-        keys: see `Workload.final_read`.
-        folder: for the history and the logs.
-        scratch: of the run.
+        number: the backup's index within the run.
+        keys: the objects to read; see `Workload.final_read`.
+        directory: receives the history and the logs.
+        scratch: the run's scratch directory.
     """
     directory.mkdir()
     data = scratch / directory.name
@@ -46,7 +46,7 @@ def read_restored(
     with plant_bug(settings.variant):
         ended = run_command("restore", str(backup), "--data-dir", str(replica.data), "--name", replica.member)
     if ended.code:
-        return [f"{directory.name} cannot be restored: {ended.text}"]
+        return [f"{directory.name}: restore failed: {ended.text}"]
     asyncio.run(_read(cluster, client_pool, keys))
     merge(client_pool.histories(), directory / HISTORY)
     for part in directory.glob("client-*.json*"):
@@ -56,7 +56,7 @@ def read_restored(
 
 async def _read(cluster: Cluster, client_pool: ClientPool, keys: dict[str, list[str]]) -> None:
     try:
-        await cluster.heal(without_sessions=True)  # those of the old cluster have ended
+        await cluster.heal(without_sessions=True)  # wait for the original cluster's sessions to end
         await client_pool.final_read(keys)
     finally:
         client_pool.close()

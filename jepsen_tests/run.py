@@ -1,8 +1,8 @@
-"""One run, from its first process to its verdict.
+"""The test runner: takes one run from setup to verdict.
 
-The order: hosts, replicas, clients, faults; then everything is healed, what is left is read, the replicas
-compare their states, these are compared once more on the disks, the cluster is taken for lost and comes back,
-backups are restored, and the history is judged.
+It starts the hosts, replicas and clients, and injects faults. It then heals the cluster, performs the final
+read, and compares the replicas' states, first online and then on disk. Finally it tests disaster recovery,
+restores the backups, and checks the history.
 """
 
 from __future__ import annotations
@@ -51,13 +51,12 @@ ProgressCallback = Callable[[str], None]
 
 @dataclass(slots=True)
 class RunNotes:
-    """What a run saw beside its history.
+    """Observations of a run that are not part of its history.
 
     Attributes:
-        findings: broken promises.
-        doubts: why the run proves less than it should.
-        left_out: families of faults that cannot run here, and faults for which there was no time, with the
-            reason.
+        findings: violated guarantees.
+        doubts: reasons why the run is inconclusive.
+        left_out: the reason for each skipped family (unsupported here) or fault (out of time).
         backups: the fields of each `Backup` that was restored.
     """
 
@@ -70,15 +69,15 @@ class RunNotes:
 def run(
     settings: Settings, directory: Path, *, with_network: bool, report_progress: ProgressCallback
 ) -> Analysis:
-    """Make a run; its history, logs and results are in `folder` afterwards.
+    """Run one test, and write its history, logs and results to `directory`.
 
     Args:
-        with_network: whether this process is in namespaces of its own (see `hosts/network.py`).
-        tell: called with a line of progress.
+        with_network: whether this process runs in its own namespaces (see `hosts/network.py`).
+        report_progress: called with each progress message.
     """
     directory.mkdir(parents=True, exist_ok=True)
     scratch = Path(tempfile.gettempdir()) / f"jepsen-tests-{secrets.token_hex(8)}"
-    lifeline = Lifeline(scratch)  # removes the folder, and ends what is left, however this process ends
+    lifeline = Lifeline(scratch)  # kills child processes and deletes `scratch`, even if we are killed
     notes = RunNotes()
     try:
         scratch.mkdir()
@@ -98,7 +97,7 @@ def run(
 
 
 def analyze(directory: Path) -> Analysis:
-    """Judge the history of a run (again), and write its results and its page."""
+    """Check the recorded history in `directory`, and write the results and the report."""
     stored = json.loads((directory / RESULTS).read_text(encoding="utf-8"))
     settings = Settings.from_dict(stored["settings"])
     notes = RunNotes(**stored["notes"])
@@ -129,7 +128,7 @@ def analyze(directory: Path) -> Analysis:
 
 
 class _Run:
-    """The part of a run in which processes live."""
+    """The live phase of a run, during which replicas and clients are running."""
 
     def __init__(
         self,
@@ -173,7 +172,7 @@ class _Run:
             if self.network is not None and self.settings.store == RAFTCOORD:
                 await asyncio.to_thread(self.cluster.issue_tokens, self.client_pool.slots)
             await self._run_faults()
-            self.report_progress("healed; reading what is left")
+            self.report_progress("cluster healed; running the final read")
             await self.cluster.heal(without_sessions=True)
             await self.client_pool.final_read(self._keys())
             await self._compare_states()
@@ -195,7 +194,7 @@ class _Run:
             reason = self._skip_reason(family)
             if reason:
                 self.notes.left_out[family] = reason
-                self.notes.doubts.append(f"no {family}: {reason}")
+                self.notes.doubts.append(f"skipped {family}: {reason}")
 
     def _start(self) -> None:
         for replica in self.cluster.replicas:
@@ -208,28 +207,28 @@ class _Run:
             replica.start()
 
     def _first_release(self) -> Path:
-        """Return where the package is that all replicas run at first."""
+        """Return the import path of the release that the replicas start with."""
         named = [release for name in self.families if (release := FAMILIES[name].initial_release)]
         return unpack(named[0], self._scratch) if named else ROOT
 
     def _skip_reason(self, name: str) -> str:
         family = FAMILIES[name]
         if family.needs_network and self.network is None:
-            return "no network namespaces here"
+            return "network namespaces are not available"
         if family.is_exclusive and len(self.settings.nemesis) > 1:
-            return "it goes with no other family"
+            return "it cannot be combined with other nemeses"
         if family.initial_release and not is_in_git_history(family.initial_release):
-            return f"the history of this folder does not have release {family.initial_release}"
+            return f"release {family.initial_release} is not in this checkout's Git history"
         missing = [one for one in family.needs if not (shutil.which(one) or glob.glob(one))]
         return f"not installed: {', '.join(missing)}" if missing else ""
 
     @property
     def families(self) -> list[str]:
-        """The families that can run here."""
+        """The requested families that were not skipped."""
         return [family for family in self.settings.nemesis if family not in self.notes.left_out]
 
     async def _run_faults(self) -> None:
-        """Let clients call and faults happen until the time is over."""
+        """Run the workload and inject faults until the time limit."""
         settings = self.settings
         families = [*self.families, *([CLIENT_FAMILY] if settings.nemesis else [])]
         planned = plan_faults(settings.seed, families, settings.time_limit_s)
@@ -242,14 +241,14 @@ class _Run:
             context = FaultContext(self.cluster, self.client_pool, Random(0), 0)
             left_out = await inject_faults(planned, context, self.recorder)
             for fault in left_out:
-                self.notes.left_out[f"{fault.family}: {fault.name}"] = "others took longer than planned"
+                self.notes.left_out[f"{fault.family}: {fault.name}"] = "earlier faults overran the schedule"
             self.notes.doubts += check_fault_coverage(self.families, planned, left_out)
             await self.client_pool.wait()
         finally:
             supervisor.cancel()
 
     async def _restart_crashed_replicas(self) -> None:
-        """Start each replica again that ends by itself. The cluster counts these ends."""
+        """Restart replicas that exit unexpectedly. `Replica.crashes` records those exits."""
         while True:
             for replica in self.cluster.replicas:
                 if replica.poll_exit():
@@ -257,7 +256,7 @@ class _Run:
             await asyncio.sleep(POLL_INTERVAL_S)
 
     def _keys(self, until_ns: float = math.inf) -> dict[str, list[str]]:
-        """Return the names that were used before a time of the run, by the functions that were called."""
+        """Return the object names used before `until_ns`, grouped by function."""
         keys: dict[str, set[str]] = {}
         for path in self.client_pool.histories():
             for call in calls_of(read_events(path)):
@@ -266,7 +265,7 @@ class _Run:
         return {f: sorted(some) for f, some in keys.items()}
 
     async def _check_backups(self) -> None:
-        """Begin a new cluster with each backup, and read what is in it."""
+        """Restore each backup into a new cluster, and read its contents."""
         start_ns = self.recorder.start_ns
         for number, record in enumerate(self.cluster.backups):
             backup = Backup(
@@ -290,7 +289,7 @@ class _Run:
 
     async def _check_disaster_recovery(self) -> None:
         if self.settings.store == RAFTCOORD and not self.settings.variant and len(self.cluster.replicas) > 1:
-            self.report_progress("all replicas but one are taken for lost, and come back")
+            self.report_progress("testing disaster recovery from one replica")
             self.notes.findings += await check_disaster_recovery(self.cluster)
             self.cluster.close()
 

@@ -1,7 +1,7 @@
-"""When which fault happens: drawn from a seed, and carried out.
+"""The fault schedule: generated from a seed, then executed.
 
-Faults of one family follow each other; those of different families overlap as it comes. The more families
-there are, the rarer are the faults of each, so that clients are served in between.
+Faults of one family run sequentially, and faults of different families may overlap. With more families, each
+injects faults less often, so that clients still make progress.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from jepsen_tests.nemesis.family import FaultContext, InvariantViolated, NoEffec
 FIRST_AT_S: Final = 1.0
 GAP_S: Final = (1.0, 3.5)
 HEALED_BEFORE_END_S: Final = 1.5
-CLIENT_FAMILY: Final = "clients"  # part of every run
+CLIENT_FAMILY: Final = "clients"  # added to every run with faults
 
 
 @dataclass(frozen=True, slots=True)
 class PlannedFault:
-    """One fault of the schedule."""
+    """One entry in the fault schedule."""
 
     family: str
     name: str
@@ -36,7 +36,7 @@ class PlannedFault:
 
 
 def plan_faults(seed: int, families: Iterable[str], time_limit_s: float) -> list[PlannedFault]:
-    """Return the schedule of a run: the same for the same arguments."""
+    """Return a run's fault schedule, which is deterministic for the given arguments."""
     planned = []
     families = [*families]
     share = max(1, len(families) - (CLIENT_FAMILY in families))
@@ -65,7 +65,7 @@ def plan_faults(seed: int, families: Iterable[str], time_limit_s: float) -> list
 
 
 def _plan_script(family: str, rng: Random, time_limit_s: float) -> list[PlannedFault]:
-    """Give each fault the same time, and keep as much again behind the last one for those that are late."""
+    """Give each fault an equal time slot, and leave one spare slot at the end for overruns."""
     faults, seconds = FAMILIES[family].faults, FAMILIES[family].seconds
     step_s = (time_limit_s - FIRST_AT_S) / (len(faults) + 1)
     return [
@@ -77,7 +77,7 @@ def _plan_script(family: str, rng: Random, time_limit_s: float) -> list[PlannedF
 def check_fault_coverage(
     families: Iterable[str], planned: Iterable[PlannedFault], skipped: Iterable[PlannedFault]
 ) -> list[str]:
-    """Return a doubt for each family of which fewer than half of the faults were made, or half a story."""
+    """Return a doubt for each family that injected under half of its faults, or only part of its script."""
     doubts = []
     all_planned, missing = (Counter(one.family for one in some) for some in (planned, skipped))
     for family in families:
@@ -88,7 +88,8 @@ def check_fault_coverage(
             or (missing[family] and FAMILIES[family].script)
         ):
             doubts.append(
-                f"{injected} of {all_planned[family]} planned faults of {family} were made: no time"
+                f"{injected} of {all_planned[family]} planned faults of {family} were injected; "
+                "increase --time-limit"
             )
     return doubts
 
@@ -96,9 +97,10 @@ def check_fault_coverage(
 async def inject_faults(
     planned: Iterable[PlannedFault], context: FaultContext, recorder: Recorder
 ) -> list[PlannedFault]:
-    """Make all faults at their times; each is recorded when it begins and when it is healed.
+    """Inject the faults on schedule, and record when each starts and when it is healed.
 
-    Return those that were left out, since others before them took longer than planned.
+    Returns:
+        The faults that were skipped because earlier ones overran.
     """
     by_family: dict[str, list[PlannedFault]] = {}
     for one in planned:

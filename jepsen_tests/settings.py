@@ -1,4 +1,4 @@
-"""What a run is told: all of it is in `results.json`, so that the run can be repeated."""
+"""The parameters of a run. They are saved in `results.json`, so that the run can be repeated."""
 
 from __future__ import annotations
 
@@ -8,26 +8,26 @@ from typing import Any, Final
 RAFTCOORD: Final = "raftcoord"
 REPLICAS: Final = 3
 CLIENTS: Final = 5
-# Clients of a run differ in their patience, so that some stay with a deposed leader while others have left
-# it.
+# Clients use different session TTLs, so that some are still connected to a deposed leader after others have
+# moved on.
 SESSION_TTLS_S: Final = (1.0, 2.0, 6.0)
 CALL_TIMEOUT_S: Final = 5.0
-FINAL_TIMEOUT_S: Final = 15.0  # of the client that reads what is left
+FINAL_TIMEOUT_S: Final = 15.0  # the final client's call timeout
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """One run.
+    """The parameters of one run.
 
     Attributes:
-        nemesis: the families of faults.
-        time_limit_s: for how long clients call and faults happen.
-        seed: decides on the schedule of faults and on what clients ask, not on how the run goes.
-        clients: client processes; each has a thread of calls for each group of objects.
-        groups: how many groups of objects there are at a time.
-        rate: calls per second that all clients begin together, as far as they are answered in time.
-        variant: a mistake that is planted into the replicas, by its name in tests/simulation/broken.
-        store: the system under test; any other than raftcoord is one of `stores`.
+        nemesis: the names of the fault families.
+        time_limit_s: how long the workload and the faults run.
+        seed: determines the fault schedule and the clients' random choices, but not the timing.
+        clients: the number of client processes. Each has one worker per object group.
+        groups: the number of object groups in use at a time.
+        rate: the target rate of all clients together, in calls per second. Slow responses lower it.
+        variant: the name of a bug to plant, from tests/simulation/broken.
+        store: the system under test: raftcoord, or a module in `stores`.
     """
 
     workload: str
@@ -43,7 +43,7 @@ class Settings:
 
     @classmethod
     def from_dict(cls, stored: dict[str, Any]) -> Settings:
-        """Return settings that were JSON."""
+        """Build settings from their JSON form."""
         return cls(**{**stored, "nemesis": tuple(stored["nemesis"])})
 
     @property
@@ -57,7 +57,7 @@ class Settings:
 
     @property
     def command(self) -> str:
-        """The command that makes this run again."""
+        """The command that repeats this run."""
         text = f"python -m jepsen_tests run --workload {self.workload}"
         if self.nemesis:
             text += f" --nemesis {','.join(self.nemesis)}"

@@ -1,4 +1,4 @@
-"""Do all replicas hold the same state? Read from their folders, after the processes have ended."""
+"""Offline state comparison: rebuilds each stopped replica's state from its data directory."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ _SNAPSHOTS: Final = "snapshots"
 
 
 def snapshot_at(directory: Path, index: int) -> bytes:
-    """Return the snapshot that a replica would write after an entry: from its newest one and its log.
+    """Replay a replica's latest snapshot and its log up to `index`, and return a snapshot of the result.
 
     Raises:
-        ValueError: the folder does not reach as far.
+        ValueError: the data directory does not cover `index`.
     """
-    disk, machine = RealDisk(), next_machine()  # which also reads what this release wrote
+    disk, machine = RealDisk(), next_machine()  # the future release also reads this release's data
     store = SnapshotStore.open(disk=disk, directory=str(directory / _SNAPSHOTS))
     latest = store.latest
     if latest is not None:
@@ -38,7 +38,9 @@ def snapshot_at(directory: Path, index: int) -> bytes:
     try:
         first_index = 0 if latest is None else latest.index
         if not first_index <= index <= journal.last_index:
-            raise ValueError(f"{directory.name} holds {first_index} to {journal.last_index}, and not {index}")
+            raise ValueError(
+                f"{directory.name} covers entries {first_index} to {journal.last_index}, not entry {index}"
+            )
         for command, number, _ in journal[:]:
             if first_index < number <= index and command[0] == COMMAND[0]:
                 machine.apply_entry(command[1:])
@@ -48,11 +50,11 @@ def snapshot_at(directory: Path, index: int) -> bytes:
 
 
 def compare_states(data_dirs: Mapping[str, Path], index: int) -> str:
-    """Compare the replicas' states after an entry; return what is wrong, or an empty text."""
+    """Compare the replicas' states at `index`. Return a description of the problem, or "" if they match."""
     try:
         snapshots = {name: snapshot_at(directory, index) for name, directory in data_dirs.items()}
-    except Exception as error:  # whatever a damaged folder leads to is a finding, not a failure of the run
-        return f"a folder cannot be read: {type(error).__name__}: {error}"
+    except Exception as error:  # any error from a corrupt directory is a finding, not a failure of the runner
+        return f"cannot read a data directory: {type(error).__name__}: {error}"
     if len(set(snapshots.values())) == 1:
         return ""
     sizes = {name: f"{len(data)} bytes, CRC {zlib.crc32(data):08x}" for name, data in snapshots.items()}

@@ -1,11 +1,10 @@
-"""From a history to a verdict: VALID, INVALID or UNKNOWN.
+"""Analyzes a history and returns a verdict.
 
-INVALID   a promise is broken: a workload's check failed, a replica ended by itself, replicas differ, or a
-          client no longer found them.
-UNKNOWN   nothing is known to be broken, but the run proves too little: a search came to no end, a fault had
-          no effect, a function never succeeded, hardly anything did, what is left could not be read, or the
-          run itself failed.
-VALID     everything was checked, and holds. Only this passes.
+- INVALID: a guarantee was violated. A workload's check failed, a replica crashed, replicas diverged, or a
+  client could no longer find the cluster.
+- UNKNOWN: no violation was found, but the run is inconclusive. A search did not finish, a fault had no
+  effect, a function never succeeded, too few calls succeeded, the final read failed, or the runner failed.
+- VALID: every check ran and passed. Only this verdict counts as success.
 """
 
 from __future__ import annotations
@@ -29,22 +28,23 @@ VALID: Final = "VALID"
 INVALID: Final = "INVALID"
 UNKNOWN: Final = "UNKNOWN"
 _AFTER_FAULT_S: Final = 5.0
-_KILLS: Final = frozenset({"kill", "power", "restarts"})  # families
-_START_S: Final = 5.0  # on a slow machine
+_KILLS: Final = frozenset({"kill", "power", "restarts"})  # families that restart replicas
+_START_S: Final = 5.0  # a replica's startup time on a slow machine
 STRANDED_MAX_S: Final = 15
-# In healthy runs calls succeed in more than 85 % of all seconds; on a machine with hardly any time, in 15 %.
+# The minimum fraction of seconds with a successful call. Healthy runs exceed 85%, and runs on an overloaded
+# machine reach 15%.
 SERVED_SHARE_MIN: Final = 0.15
 SUCCEEDED_PER_S_MIN: Final = 1.0
 
 
 @dataclass(slots=True, kw_only=True)
 class Fault:
-    """One fault as it went, in seconds since the begin of the run.
+    """An injected fault. Times are in seconds since the run started.
 
     Attributes:
-        error: "no effect"; or "broken", if it showed that a promise is.
-        outage_s: the longest time without an answer, from its begin until a few seconds after its end, or
-            until the next fault.
+        error: "no effect", "broken" if the fault exposed a violation, or empty.
+        outage_s: the longest gap between successful calls, from the fault's start until a few seconds after
+            its end or until the next fault.
     """
 
     name: str
@@ -61,13 +61,13 @@ class Fault:
 
 @dataclass(slots=True, kw_only=True)
 class Analysis:
-    """What a history says.
+    """The result of checking a history.
 
     Attributes:
-        problems: what is broken, or could not be decided.
-        doubts: why the run proves less than it should.
-        counts: of calls, by function and type.
-        judges: what other checkers say.
+        problems: violations, and checks that could not be decided.
+        doubts: reasons why the run is inconclusive.
+        counts: the number of calls by function and completion type.
+        external_verdicts: the output of each external checker ("judges" in `results.json`).
     """
 
     verdict: str
@@ -89,14 +89,14 @@ def check_history(
     restored: Iterable[tuple[Backup, Sequence[Call]]] = (),
     external_verdicts: Mapping[str, str] | None = None,
 ) -> Analysis:
-    """Judge a run.
+    """Check a run's history and return the analysis.
 
     Args:
-        findings: what the run saw beside the history, each of which makes it INVALID.
-        doubts: likewise, each of which makes it UNKNOWN.
-        time_limit_s: for how long clients called.
-        restored: each backup, with the calls on the cluster that was restored from it.
-        judges: what other checkers say: see `external_checkers.py`.
+        findings: violations observed outside the history. Any finding makes the run INVALID.
+        doubts: reasons why the run is inconclusive. Any doubt keeps it from being VALID.
+        time_limit_s: how long the workload ran.
+        restored: each backup, with the calls to the cluster restored from it.
+        external_verdicts: the result of `run_external_checkers`.
     """
     start, external_verdicts = time.monotonic(), external_verdicts or {}
     calls, restored, faults = calls_of(events), list(restored), _faults(events)
@@ -142,13 +142,13 @@ def check_history(
 
 
 def _check_availability(calls: Sequence[Call], time_limit_s: float) -> Iterable[str]:
-    """Yield a doubt if hardly any call succeeded, or only for a small part of the time.
+    """Yield a doubt if too few calls succeeded, or if they succeeded during too little of the run.
 
     Args:
-        time_limit_s: infinite if nobody knows. Then the last call tells how long the run was.
+        time_limit_s: infinite if unknown, in which case the last call marks the end of the run.
     """
     if not calls:
-        yield "there are no calls"
+        yield "the history has no calls"
         return
     is_known = math.isfinite(time_limit_s)
     length_s = time_limit_s if is_known else max(call.called_at for call in calls) / 1e9
@@ -162,9 +162,9 @@ def _check_availability(calls: Sequence[Call], time_limit_s: float) -> Iterable[
 
 
 def _find_stranded_clients(calls: Sequence[Call]) -> Iterable[Problem]:
-    """Yield the clients that found no replica at last, while others were answered.
+    """Yield a problem for each client that stopped getting responses while other clients still got them.
 
-    Replicas come, go and move, and each client has to keep track of them.
+    Clients must keep track of the cluster as replicas join, leave and move.
     """
     called: dict[str, float] = {}
     last_response_s: dict[str, float] = {}
@@ -177,7 +177,7 @@ def _find_stranded_clients(calls: Sequence[Call]) -> Iterable[Problem]:
     for client, last_s in last_response_s.items():
         stranded_s = sum(last_s < second < called[client] for second in seconds)
         if stranded_s > STRANDED_MAX_S:
-            text = f"{client} was answered until {last_s:.1f} s, and others for {stranded_s} s more"
+            text = f"{client} got no response after {last_s:.1f} s, while others did for {stranded_s} s more"
             yield Problem(what="clients", text=text)
 
 
@@ -207,10 +207,10 @@ def _measure_outages(faults: Sequence[Fault], calls: Sequence[Call], last_s: flo
 
 
 def _had_no_effect(fault: Fault, faults: Iterable[Fault]) -> bool:
-    """Tell whether a fault had no effect, and none of another family that had one can be the reason.
+    """Whether a fault had no effect, and no effective fault of another family explains why.
 
-    Replicas that are killed or paused lose no packets, and those that are parted write nothing. Those that
-    were killed need a moment to start.
+    Killed or paused replicas lose no packets, and partitioned replicas write nothing. Killed replicas also
+    need a moment to restart.
     """
     return fault.error == "no effect" and not any(
         other.family not in (fault.family, "clients")
@@ -222,13 +222,13 @@ def _had_no_effect(fault: Fault, faults: Iterable[Fault]) -> bool:
 
 
 def _longest_gap(answers: Iterable[float], start_s: float, end_s: float) -> float:
-    """Return the longest time between two answers, within bounds."""
+    """Return the longest interval between `start_s` and `end_s` without a response."""
     times = [start_s, *(at for at in answers if start_s < at < end_s), max(start_s, end_s)]
     return max(after - before for before, after in pairwise(times))
 
 
 def summary(analysis: Analysis) -> dict[str, Any]:
-    """Return the figures of a run as plain values."""
+    """Return the analysis as JSON-serializable values for `results.json`."""
     return {
         "verdict": analysis.verdict,
         "operations": len(analysis.calls),

@@ -1,1 +1,1 @@
-"""The client processes of a run."""
+"""Client processes, which run the workload and record the history."""

@@ -1,4 +1,4 @@
-"""The three ways to use raftcoord, behind one: synchronous, asyncio, and with Dask's signatures."""
+"""Adapters that give raftcoord's synchronous, asyncio and Dask-compatible APIs one interface."""
 
 from __future__ import annotations
 
@@ -15,33 +15,33 @@ CONNECT_WAIT_S: Final = 60.0
 
 
 class Objects(Protocol):
-    """What one thread of calls works with."""
+    """The interface through which a worker creates and calls handles."""
 
     @property
     def session(self) -> int | None:
-        """The number of the present session."""
+        """The current session id, or None without a session."""
 
     async def make_handle(
         self, kind: str, *arguments: Any, needs: tuple[str, ...] = (), **options: Any
     ) -> Any:
-        """Return a new handle: `make("Lock", "door")`.
+        """Return a new handle, as in `make_handle("Lock", "door")`.
 
         Args:
-            needs: methods that it must have; Dask's objects have fewer than those of raftcoord.
+            needs: methods that the handle must have. The Dask-compatible classes lack some.
         """
 
     async def invoke(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-        """Call a method of a handle and return its answer."""
+        """Call a handle's method and return the result."""
 
     async def get_attribute(self, handle: Any, attribute: str) -> Any:
-        """Return an attribute of a handle, as it is for this caller."""
+        """Read a handle's attribute from this worker's thread or task."""
 
     async def transact(self, function: Callable[[Any], Coroutine[Any, Any, Any]]) -> Any:
-        """Make a transaction; the function awaits what it gets from it, and nothing else."""
+        """Run `function` as a transaction. It may await only the transaction's own methods."""
 
 
 class AioObjects:
-    """`raftcoord.aio`; all threads of the process share the client."""
+    """Adapter for `raftcoord.aio`. All workers in the process share the client."""
 
     def __init__(self, client: Any) -> None:
         self._client = client
@@ -67,7 +67,7 @@ class AioObjects:
 
 
 class SyncObjects:
-    """`raftcoord` itself, on a thread of the operating system that is this caller's own."""
+    """Adapter for the synchronous API. Each worker makes its calls on a dedicated thread."""
 
     def __init__(self, client: raftcoord.Client) -> None:
         self._client = client
@@ -97,7 +97,7 @@ class SyncObjects:
 
 
 class _AwaitableTransaction:
-    """A synchronous transaction, whose answers can be awaited."""
+    """Wraps a synchronous transaction so that `get` can be awaited."""
 
     def __init__(self, transaction: Any) -> None:
         self._transaction = transaction
@@ -108,18 +108,19 @@ class _AwaitableTransaction:
 
 
 def _run_synchronously(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """Run a coroutine that never has to wait."""
+    """Run a coroutine that never suspends, and return its result."""
     try:
         coroutine.send(None)
     except StopIteration as end:
         return end.value
-    raise RuntimeError("a function of a transaction waited for something else")
+    raise RuntimeError("a transaction function may await only the transaction's own methods")
 
 
 class DaskObjects(SyncObjects):
-    """`raftcoord.dask`, where its objects have what is needed; else those of `raftcoord`."""
+    """Adapter for `raftcoord.dask`. Falls back to the synchronous API for features that Dask lacks."""
 
-    KINDS: Final = frozenset({"Lock", "Queue", "Semaphore", "Variable"})  # others answer less than is checked
+    # The other kinds return too little information for the checkers.
+    KINDS: Final = frozenset({"Lock", "Queue", "Semaphore", "Variable"})
 
     async def make_handle(
         self, kind: str, *arguments: Any, needs: tuple[str, ...] = (), **options: Any
@@ -133,26 +134,26 @@ class DaskObjects(SyncObjects):
 
     async def get_attribute(self, handle: Any, attribute: str) -> Any:
         if not hasattr(type(handle), attribute):
-            handle = handle._object  # Dask's locks have no fences; those behind them do
+            handle = handle._object  # Dask locks expose no fencing token, but the wrapped handle does
         return await super().get_attribute(handle, attribute)
 
 
 class ClientSession(NamedTuple):
-    """A session of this process: `objects` makes those of one thread of calls."""
+    """A client process's open session. `objects` creates the adapter for one worker."""
 
     objects: Callable[[], Objects]
     close: Callable[[], Coroutine[Any, Any, None]]
 
 
 async def connect(flavour: str, address: str, name: str, ttl_s: float, timeout_s: float) -> ClientSession:
-    """Open a session.
+    """Open a session through the API that `flavour` names.
 
     Args:
-        ttl_s: its time to live.
-        timeout_s: of calls that do not wait.
+        ttl_s: the session TTL.
+        timeout_s: the timeout for non-blocking calls.
 
     Raises:
-        RaftcoordError: no replica took the session in time.
+        RaftcoordError: no replica accepted the session within `CONNECT_WAIT_S`.
     """
     if flavour == "aio":
         client = raftcoord.aio.Client(
@@ -172,7 +173,7 @@ async def connect(flavour: str, address: str, name: str, ttl_s: float, timeout_s
 
 
 def _shared_dask_client(address: str, ttl_s: float, timeout_s: float) -> raftcoord.Client:
-    """Return the client that the objects of `raftcoord.dask` share in this process."""
+    """Return the client that all `raftcoord.dask` objects in this process share."""
     import dask
 
     from raftcoord.client.addresses import parse_addresses

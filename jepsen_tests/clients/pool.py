@@ -1,4 +1,4 @@
-"""All client processes of a run: started, killed, replaced, and waited for."""
+"""The pool of client processes: starts, kills, pauses and replaces them."""
 
 from __future__ import annotations
 
@@ -26,20 +26,21 @@ _FIRST_HOST: Final = 101
 
 
 class NotConnected(Exception):
-    """Clients could not begin. No fault was made yet, so this machine may just be too slow."""
+    """The clients did not connect in time. No fault was injected yet, so the machine may be too slow."""
 
 
 class ClientPool:
-    """The client processes; the place of each is taken by another one when it is killed.
+    """A fixed number of slots, each running one client process. A killed client is replaced.
 
     Args:
-        cluster: its present addresses are told to each client that starts; others learn them by themselves.
-        folder: where histories and logs are written.
-        scratch: where clients keep what is outside of the store.
+        cluster: a new client is given the current addresses; running clients must discover changes.
+        directory: where the clients write their histories and logs.
+        scratch: a directory for state that the clients share outside the store.
         first: the number of the first client.
 
     Attributes:
-        places: the names by which the clients have tokens. Who takes the place of another one has the same.
+        slots: the slot names, which are also the names of the access tokens. A replacement client inherits
+            the token of its slot.
     """
 
     def __init__(
@@ -56,7 +57,7 @@ class ClientPool:
         self._settings, self._cluster = settings, cluster
         self._directory, self._scratch = directory, scratch
         self._lifeline = lifeline
-        self._start_time_file = scratch / "begin"  # says when the run began, for all clients
+        self._start_time_file = scratch / "begin"  # tells all clients when the run started
         self._hosts = [
             network.host(f"c{number}", _FIRST_HOST + number) if network else None
             for number in range(settings.clients)
@@ -67,10 +68,13 @@ class ClientPool:
         self.failures: list[str] = []
 
     async def start(self) -> int:
-        """Start a client at every place; return when all are connected, and the run begins, in nanoseconds.
+        """Start a client in every slot, and start the run once all are connected.
+
+        Returns:
+            The run's start time on the monotonic clock, in nanoseconds.
 
         Raises:
-            NotConnected: a client was not there in time.
+            NotConnected: a client did not connect in time.
         """
         for slot in range(self._settings.clients):
             self._start(slot, "calls")
@@ -86,30 +90,30 @@ class ClientPool:
         return start_ns
 
     async def wait(self) -> None:
-        """Wait until all clients have ended by themselves, which they do after the time limit."""
+        """Wait for the clients to exit after the time limit, and record abnormal exits in `failures`."""
         for name, process in self._running.values():
             try:
                 code = await asyncio.to_thread(process.wait, EXIT_TIMEOUT_S)
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
-                self.failures.append(f"client {name} did not come to its end")
+                self.failures.append(f"client {name} did not exit within {EXIT_TIMEOUT_S:g} s")
                 continue
             if code:
-                self.failures.append(f"client {name} ended with exit code {code}: see {name}.log")
+                self.failures.append(f"client {name} exited with code {code}; see {name}.log")
         self._running.clear()
 
     async def final_read(self, keys: dict[str, list[str]]) -> None:
-        """Have one more client read what is left of everything."""
+        """Run the final client, which reads the remaining state of every object in `keys`."""
         self._start(0, FINAL, keys=keys)
         await self.wait()
 
     def histories(self) -> list[Path]:
-        """Return the files that the clients have written."""
+        """Return the history files that the clients have written."""
         return sorted(self._directory.glob("client-*.jsonl"))
 
     def kill(self, rng: Random) -> str | None:
-        """Kill a client and start another one at its place; return its name."""
+        """Kill and replace a random client. Return its name, or None if no client is running."""
         alive = [slot for slot, (_, process) in self._running.items() if process.poll() is None]
         if not alive:
             return None
@@ -122,7 +126,7 @@ class ClientPool:
         return name
 
     def pause(self, rng: Random) -> str | None:
-        """Freeze a client; return its name."""
+        """Pause a random client with SIGSTOP. Return its name, or None if no client is running."""
         alive = [name for name, process in self._running.values() if process.poll() is None]
         if not alive:
             return None
@@ -131,11 +135,11 @@ class ClientPool:
         return name
 
     def resume(self, name: str) -> None:
-        """Let a client go on."""
+        """Resume a paused client."""
         self._signal(name, signal.SIGCONT)
 
     def close(self) -> None:
-        """End all clients."""
+        """Kill all clients."""
         for _, process in self._running.values():
             process.kill()
             process.wait()
@@ -164,7 +168,7 @@ class ClientPool:
         plan.write_text(json.dumps(spec), encoding="utf-8")
         command = [sys.executable, "-m", "jepsen_tests.clients.process", str(plan)]
         host = self._hosts[slot]
-        # The one that reads what is left has the token of the run, which nobody takes away.
+        # The final client uses the run's own token, which no fault revokes.
         token_name = "" if phase == FINAL else self.slots[slot]
         with (self._directory / f"{name}.log").open("ab") as log:
             process = self._lifeline.start(

@@ -1,4 +1,4 @@
-"""`python -m jepsen_tests.clients.process PLAN`: one client process, from its first call to its last."""
+"""Entry point of a client process: `python -m jepsen_tests.clients.process PLAN`."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ from jepsen_tests.workloads.workload import Workload
 
 
 async def main(plan: dict[str, Any]) -> None:
-    """Make the calls that the plan tells."""
+    """Connect, then run the workload or the final read as `plan` specifies."""
     settings = Settings.from_dict(plan["settings"])
     workload, number, is_final = WORKLOADS[settings.workload], plan["number"], plan["phase"] == FINAL
     rng = Random(f"{settings.seed} {number}")
     flavour, ttl_s, timeout_s = rng.choice(FLAVOURS), rng.choice(SESSION_TTLS_S), CALL_TIMEOUT_S
-    if is_final:  # nobody else reads what is left, so a slow machine must not keep this one from it
+    if is_final:  # the final read happens only once, so it must not time out on a slow machine
         flavour, ttl_s, timeout_s = "aio", max(SESSION_TTLS_S), FINAL_TIMEOUT_S
     client = f"{number}:{FINAL if is_final else flavour}"
     if settings.store == RAFTCOORD:
         connected = await connect(flavour, plan["address"], client, ttl_s, timeout_s)
     else:
         connected = connect_to_store(STORES[settings.store], plan["address"], number)
-    recorder = Recorder(Path(plan["history"]))  # whose file says that this client is ready
+    recorder = Recorder(Path(plan["history"]))  # creating the file signals that this client is ready
     recorder.start_ns = await asyncio.to_thread(_wait_for_start, Path(plan["begin"]))
     shared_dir = Path(plan["outside"])
     workers = [
@@ -52,7 +52,7 @@ async def main(plan: dict[str, Any]) -> None:
 
 
 def _wait_for_start(path: Path) -> int:
-    """Return when the run began, once it has."""
+    """Wait for the run to start, and return its start time in nanoseconds."""
     while not path.exists():
         time.sleep(0.002)
     return int(path.read_text(encoding="utf-8"))
@@ -71,4 +71,4 @@ if __name__ == "__main__":
     with plant_bug("" if told["phase"] == FINAL else told["settings"]["variant"]):
         asyncio.run(main(told))
     sys.stderr.flush()
-    os._exit(0)  # whatever threads are left
+    os._exit(0)  # do not wait for the remaining threads

@@ -1,4 +1,4 @@
-"""One thread of calls: how a call is made and recorded."""
+"""Workers: the sequential callers inside a client process."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from jepsen_tests.history import THREADS_MAX, Recorder
 from jepsen_tests.settings import Settings
 from raftcoord.protocol.errors import NotApplied, RaftcoordError, Rejected
 
-CALLS_PER_OBJECT: Final = 300  # more cannot be decided
+CALLS_PER_OBJECT: Final = 300  # the linearizability check cannot decide longer histories
 
 
 class Refused(Exception):
-    """The answer was no, and nothing was changed."""
+    """The store gave a definite negative response, such as a busy lock, and changed nothing."""
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """How a call ended for its client: `type` is "ok", "fail" or "info"."""
+    """A call's outcome as its client saw it. `type` is "ok", "fail" or "info"."""
 
     type: str
     result: Any = None
@@ -35,13 +35,13 @@ class Outcome:
 
 
 class Worker:
-    """Makes calls, one after the other.
+    """Makes one call at a time and records each call in the history.
 
     Attributes:
-        client: the name of the process, which shares a session among its workers.
-        thread: the group of objects that this worker is for.
-        outside: a folder that all clients share, and that the store knows nothing of.
-        notes: what a workload wants to remember from turn to turn.
+        client: the name of the client process, whose workers share one session.
+        thread: the index of this worker, and of the group of objects that it uses.
+        shared_dir: a directory outside the store that all clients share.
+        state: values that a workload keeps between steps.
     """
 
     def __init__(
@@ -65,37 +65,37 @@ class Worker:
 
     @property
     def elapsed_s(self) -> float:
-        """Seconds since the run began."""
+        """Seconds since the run started."""
         return (time.monotonic_ns() - self._recorder.start_ns) / 1e9
 
     def new_value(self) -> int:
-        """Return a number that no other call has."""
+        """Return a value that is unique within the run."""
         self._values += 1
         return (self._process % THREADS_MAX) * 1_000_000 + self._values
 
     def key(self, prefix: str, share: float = 1.0) -> str:
-        """Return the name of the object on which this worker's group works now.
+        """Return the name of the object that this worker's group currently uses.
 
-        It changes with time, before an object has had more calls than a checker can decide.
+        The name changes periodically, so that no object's history grows too long to check.
 
         Args:
-            share: of the group's calls that go to such an object.
+            share: the fraction of the group's calls that go to objects with this prefix.
         """
         per_s = self.settings.rate / self.settings.groups * share
         period = int(self.elapsed_s / (0.8 * CALLS_PER_OBJECT / per_s))
         return f"{prefix}{self.thread}.{period}"
 
     def take_call_budget(self, key: str) -> bool:
-        """Count a call on an object; False if this worker has had its share of them."""
+        """Count a call on `key`. Return False once this worker has used up its share of calls on it."""
         self._call_counts[key] = self._call_counts.get(key, 0) + 1
         return self._call_counts[key] <= CALLS_PER_OBJECT // self.settings.clients
 
     async def call(self, f: str, key: str, value: Any, work: Awaitable[Any]) -> Outcome:
-        """Make one call and record it.
+        """Await `work`, and record its invocation and completion.
 
         Args:
-            value: what is asked for.
-            work: makes the call, and returns what the history is to say if it succeeds.
+            value: the argument to record with the invocation.
+            work: makes the call, and returns the value to record if it succeeds.
         """
         self._write("invoke", f, key, value)
         try:
@@ -105,7 +105,7 @@ class Worker:
             return Outcome("fail", error)
         except (RaftcoordError, TimeoutError, asyncio.CancelledError) as error:
             self._write("info", f, key, value, error=_format_error(error))
-            self._process += THREADS_MAX  # this one may still be at it
+            self._process += THREADS_MAX  # the call may still be in flight (invariant 3 in history.py)
             return Outcome("info", error)
         self._write("ok", f, key, result)
         return Outcome("ok", result)

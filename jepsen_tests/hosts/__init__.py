@@ -1,1 +1,1 @@
-"""What a run makes: hosts, networks, disks and processes."""
+"""The infrastructure of a run: hosts, networks, disks and replica processes."""

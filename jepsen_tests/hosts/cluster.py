@@ -1,4 +1,4 @@
-"""The replicas of a run, which may come, go and move, and the questions that faults ask about them."""
+"""The cluster under test: tracks replicas as they join, leave and move, and queries their status."""
 
 from __future__ import annotations
 
@@ -28,13 +28,14 @@ CLIENT_PORT: Final = 7400
 PEER_PORT: Final = 7401
 READY_WAIT_S: Final = 60.0
 EXITS_MAX: Final = 5
-_SECRET: Final = secrets.token_hex(16)  # also of clusters that are restored: their tokens need it
-# Small files and frequent snapshots, so that a short run gets to all of it.
+# Restored clusters share the secret, because their tokens depend on it.
+_SECRET: Final = secrets.token_hex(16)
+# Small segments and frequent snapshots, so that even a short run exercises both.
 _SMALL_LOG_SETTINGS: Final = {"segment_bytes": 64 * 1024, "snapshot_log_entries": 2000}
 
 
 class BackupRecord(NamedTuple):
-    """A backup that was taken, and the monotonic times at which its command began and ended."""
+    """A backup file, with the monotonic times at which the backup started and finished."""
 
     path: Path
     started_ns: int
@@ -42,19 +43,19 @@ class BackupRecord(NamedTuple):
 
 
 class Cluster:
-    """All replicas of a run.
+    """The replicas of a run.
 
     Args:
-        network: None if the replicas share the loopback network of this machine.
-        folder: for what they store; removed with the run.
-        logs: the folder that keeps what they print.
-        in_rooms: give each replica a file system of its own, which can be filled.
+        network: None to run all replicas on loopback.
+        directory: holds the data directories; deleted after the run.
+        logs: the directory for the replicas' logs.
+        with_small_disks: give each replica its own small file system, which a fault can fill.
 
     Attributes:
-        replicas: those that are members, or are to become members; the oldest ones first.
-        removed: those that were members.
-        backups: to be restored after the run.
-        code, options: see `LaunchOptions`; new replicas get these.
+        replicas: current and joining members, oldest first.
+        removed: former members.
+        backups: backups to restore and check after the run.
+        code, options: the `LaunchOptions` values for new replicas.
     """
 
     def __init__(
@@ -83,19 +84,19 @@ class Cluster:
 
     @property
     def address(self) -> str:
-        """The addresses of all replicas, as clients take them."""
+        """The comma-separated client addresses of all replicas."""
         return ",".join(replica.address for replica in self.replicas)
 
     @property
     def peers(self) -> dict[str, str]:
-        """Where replicas find each other, by the names of the members."""
+        """The peer address of each member, by member name."""
         return {replica.member: replica.peer for replica in self.replicas}
 
     def add(self, member: str = "") -> Replica:
-        """Return a new replica on a host of its own. It joins when it is started.
+        """Return a new replica on a new host, configured to join the cluster when it starts.
 
         Args:
-            member: whose place it takes.
+            member: the name of the member that it replaces, if any.
         """
         replica = self._new_replica(member)
         replica.settings["join"] = ",".join(self.peers.values())
@@ -103,13 +104,13 @@ class Cluster:
         return replica
 
     def remove(self, replica: Replica) -> None:
-        """Count a replica no more, and take it for right that it ends."""
+        """Stop tracking `replica` as a member, and allow its process to exit."""
         replica.allow_exit()
         self.replicas.remove(replica)
         self.removed.append(replica)
 
     def move(self, replica: Replica, *, with_clients: bool) -> None:
-        """Give a replica another peer address, and perhaps one for clients, from its next start on."""
+        """Assign a new peer address, and optionally a new client address, from the next start on."""
         self._moves += 1
         client, peer = self._addresses(replica.host, self._moves)
         replica.settings["peers"] = {replica.member: peer}
@@ -117,7 +118,7 @@ class Cluster:
             replica.settings["listen"] = client
 
     def reset_data_dir(self, replica: Replica) -> None:
-        """Give a replica that is down a new and empty folder, with which it joins; remove the old one."""
+        """Delete a stopped replica's data directory, and configure it to rejoin with an empty one."""
         shutil.rmtree(replica.data, ignore_errors=True)
         self._data_dir_count += 1
         replica.settings["data_dir"] = f"{replica.data.parent / replica.name}-{self._data_dir_count}"
@@ -125,7 +126,7 @@ class Cluster:
         replica.settings |= {"join": ",".join(others), "peers": {replica.member: replica.peer}}
 
     def update_peer_lists(self) -> None:
-        """Write into all configurations where the replicas are now."""
+        """Put the current peer addresses into every replica's settings."""
         for replica in self.replicas:
             replica.settings["peers"] = {**self.peers, replica.member: replica.peer}
             if "join" in replica.settings:
@@ -155,7 +156,7 @@ class Cluster:
         return replica
 
     def _addresses(self, host: Host, move: int) -> tuple[str, str]:
-        """Return an address for clients and one for peers, which nobody had before."""
+        """Return a client address and a peer address that the run has not used before."""
         if self.network is None:
             ports = reserve([0, 0])
             self._ports += ports
@@ -163,7 +164,7 @@ class Cluster:
         return f"{host.address}:{CLIENT_PORT + 2 * move}", f"{host.address}:{PEER_PORT + 2 * move}"
 
     def issue_tokens(self, clients: Iterable[str]) -> None:
-        """Give this process and each client a token, which a cluster on a network asks for."""
+        """Create access tokens for this process and each client. A cluster on a network requires them."""
         admin = Admin(self.address, secret=_SECRET)
         if all(_version_at(replica.address) >= AddToken.since for replica in self.replicas):
             os.environ[TOKEN_ENVIRONMENT] = admin.add_token("tests", write=["*"], admin=True)
@@ -171,13 +172,13 @@ class Cluster:
                 self.write_token_file(client, admin.add_token(client, write=["*"]))
 
     def write_token_file(self, client: str, token: str) -> None:
-        """Give a client another token, which it finds for its next connection."""
+        """Replace a client's token file. The client reads it on its next connection."""
         temp_file = self.directory / f"{client}.new"
         temp_file.write_text(token, encoding="utf-8")
         temp_file.rename(self._token_file(client))
 
     def environment_for(self, client: str) -> dict[str, str]:
-        """Return the variables that a client gets: with its own token, if it has one."""
+        """Return a client's environment variables, which point to its token file if it has one."""
         file = self._token_file(client)
         if not file.exists():
             return {**os.environ}
@@ -188,7 +189,7 @@ class Cluster:
         return self.directory / f"{client}.token"
 
     async def statuses(self) -> dict[str, dict[str, Any]]:
-        """Return what each replica says of itself; those that do not answer are left out."""
+        """Return the status of each reachable replica, by name."""
         responses = await asyncio.gather(*(replica.status() for replica in self.replicas))
         return {
             replica.name: response
@@ -197,7 +198,7 @@ class Cluster:
         }
 
     async def leader(self) -> Replica | None:
-        """Return the replica that leads and serves, if there is one."""
+        """Return the leader of the highest term if it is ready to serve, else None."""
         statuses = await self.statuses()
         newest = max((status["term"] for status in statuses.values()), default=0)
         for replica in self.replicas:
@@ -207,7 +208,7 @@ class Cluster:
         return None
 
     async def leader_first(self, rng: Random) -> list[Replica]:
-        """Return all replicas, the leader first, the others as the seed says."""
+        """Return all replicas in random order, with the leader first."""
         others = rng.sample(self.replicas, len(self.replicas))
         leader = await self.leader()
         if leader is not None:
@@ -216,27 +217,27 @@ class Cluster:
         return others
 
     def is_membership_stable(self, status: dict[str, Any]) -> bool:
-        """Whether a replica knows of as many members as there are, all with a vote, and of no open order."""
+        """Whether `status` shows the expected number of members, all voters, and no pending change."""
         if "standing" not in status:
-            return True  # another store
+            return True  # other stores do not report their membership
         standings = [status["standing"], *(peer["standing"] for peer in status["peers"])]
         return standings == ["voter"] * len(self.replicas) and not status["expected"]
 
     async def heal(self, *, without_sessions: bool = False) -> None:
-        """Bring all replicas back, and wait until all of them vote, have the same log, and have applied it.
+        """Start and resume all replicas, and wait until all are voters and have applied the same log.
 
         Args:
-            without_sessions: wait for the end of all sessions as well: then what killed clients had is back.
+            without_sessions: also wait until all sessions have ended, which frees what killed clients held.
 
         Raises:
-            TimeoutError: that did not happen in time.
+            TimeoutError: the replicas did not converge in time, or keep crashing.
         """
         deadline, exits = time.monotonic() + READY_WAIT_S, 0
         while True:
             for replica in self.replicas:
                 exits += replica.poll_exit()
                 if exits > EXITS_MAX:
-                    raise TimeoutError(f"{replica.name} ends by itself again and again")
+                    raise TimeoutError(f"{replica.name} keeps crashing")
                 replica.resume()
                 replica.start()
             statuses = await self.statuses()
@@ -246,19 +247,19 @@ class Cluster:
             if is_healthy and await self.leader() and not (without_sessions and sessions):
                 return
             if time.monotonic() > deadline:
-                raise TimeoutError(f"the replicas did not come together: {_summary(statuses)}")
+                raise TimeoutError(f"the replicas did not converge: {_summary(statuses)}")
             await asyncio.sleep(0.2)
 
     def crashes(self) -> list[str]:
-        """Return each end of a replica that nobody had asked for."""
+        """Return a message for each unexpected exit of a replica."""
         return [
-            f"{replica.name} ended by itself with exit code {code}"
+            f"{replica.name} exited unexpectedly with code {code}"
             for replica in (*self.replicas, *self.removed)
             for code in replica.crashes
         ]
 
     def close(self) -> None:
-        """End all replicas."""
+        """Kill all replicas and release their ports."""
         for replica in (*self.replicas, *self.removed):
             replica.kill()
         for port in self._ports:
@@ -266,7 +267,7 @@ class Cluster:
 
 
 def _observe(address: str, timeout_s: float) -> dict[str, Any]:
-    """Return the status of a replica, of which strangers may not know it."""
+    """Fetch a replica's status, authenticating with the cluster secret if the replica requires it."""
     try:
         return fetch_status(address, timeout_s)
     except RequestRefused:
@@ -274,7 +275,7 @@ def _observe(address: str, timeout_s: float) -> dict[str, Any]:
 
 
 def _version_at(address: str) -> int:
-    """Return the version of the cluster, once this replica has applied what says so."""
+    """Wait until the replica at `address` is ready, and return the cluster version that it reports."""
     deadline = time.monotonic() + READY_WAIT_S
     while not (status := _observe(address, READY_WAIT_S))["ready"] and time.monotonic() < deadline:
         time.sleep(0.05)

@@ -1,9 +1,9 @@
-"""Disks for replicas that lose what was not synced, or that refuse to work.
+"""Fault-injecting disks: `VolatileDisk` loses unsynced writes, and `FaultyDisk` is slow, full or failing.
 
 Invariants of `VolatileDisk`:
-  1. What was not synced is only in the memory of the process, so that SIGKILL is a loss of power. Now and
-     then a part of it reaches the real file early, since systems write pages back in any order.
-  2. A file that was made, renamed or removed is so for the next process only after its folder was synced.
+  1. Unsynced writes stay in process memory, so SIGKILL acts as a power loss. Part of a write sometimes
+     reaches the real file early, because operating systems write pages back in any order.
+  2. Creating, renaming or removing a file is visible to the next process only after the directory is synced.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from typing import Any, Final, TypeVar
 
 from raftcoord.runtime import Disk, File, RealDisk
 
-UNSYNCED: Final = ".unsynced"  # ends the real name of a file whose name is not durable yet
+UNSYNCED: Final = ".unsynced"  # suffix of a real file whose directory entry is not durable yet
 _BLOCK_BYTES: Final = 512
 _EARLY_SHARE: Final = 0.25
-SYNC_S: Final = 0.002  # as long as a sync takes on many disks, so that the power can fail meanwhile
+SYNC_S: Final = 0.002  # a typical fsync latency, so that a power loss can interrupt a sync
 SLOW_S: Final = 0.15
 
 _T = TypeVar("_T")
@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 
 class VolatileFile:
-    """A file whose writes wait for `sync`."""
+    """A file that buffers its writes in memory until `sync`."""
 
     def __init__(self, real: File, writes: _Writes, lock: threading.RLock, rng: Random) -> None:
         self._real, self._writes, self._lock, self._rng = real, writes, lock, rng
@@ -69,20 +69,20 @@ class VolatileFile:
             return max([self._real.size(), *(offset + len(data) for offset, data in self._writes)])
 
     def resize(self, size_bytes: int) -> bool:
-        return self._real.resize(size_bytes)  # only of files without contents
+        return self._real.resize(size_bytes)  # only used on files without contents
 
     def close(self) -> None:
         self._real.close()
 
 
 class _DirectoryEntries:
-    """The names in a folder, as the process sees them, and what was done to them since the last sync."""
+    """A directory as this process sees it, and the changes to it since the last sync."""
 
     def __init__(self, path: str) -> None:
         self.path = path
         for name in os.listdir(path):
             if name.endswith(UNSYNCED):
-                os.unlink(f"{path}/{name}")  # the power was lost before it had a name
+                os.unlink(f"{path}/{name}")  # its directory entry was lost with the power
         self.real = {name: name for name in os.listdir(path)}
         self._changes: list[tuple[str, str | None]] = []
 
@@ -109,13 +109,13 @@ class _DirectoryEntries:
 
 
 class VolatileDisk:
-    """See the invariants above. Folders themselves are durable at once."""
+    """A disk that loses unsynced changes when the process dies. New directories are durable at once."""
 
     def __init__(self) -> None:
         self._disk = RealDisk()
         self._lock = threading.RLock()
         self._directories: dict[str, _DirectoryEntries] = {}
-        self._writes: dict[int, _Writes] = {}  # by inode
+        self._writes: dict[int, _Writes] = {}  # unsynced writes, by inode
         self._rng = Random()
         self._unsynced_count = 0
 
@@ -179,7 +179,7 @@ class VolatileDisk:
             if others is names:
                 names.rename(name, new_name)
                 return
-            # Until both folders are synced, the next process finds the file where it was, or in both.
+            # Until both directories are synced, the next process finds the file in the source or in both.
             moved = self._unsynced_name(new_name)
             os.link(f"{names.path}/{names.real[name]}", f"{others.path}/{moved}")
             others.link(new_name, moved)
@@ -204,11 +204,10 @@ class VolatileDisk:
 
 
 class FaultyDisk:
-    """Passes everything on, unless a file says that writes are "slow", meet an "error" or find the disk
-    "full".
+    """Wraps a disk and injects the fault that a control file names: "slow", "error" or "full".
 
     Args:
-        told: the file, which need not exist.
+        control_file: read before each affected operation. If it is missing, no fault is injected.
     """
 
     def __init__(self, inner: Disk, control_file: Path) -> None:
@@ -224,7 +223,7 @@ class FaultyDisk:
         return _FaultyFile(self._inner.open(path, create=create), path, self)
 
     def inject_fault(self, path: str) -> None:
-        """Do to a sync, or to a new file, what the file says."""
+        """Delay or fail a sync or a file creation, as the control file specifies."""
         fault = self._read_fault()
         if fault == "slow":
             time.sleep(SLOW_S)
@@ -233,7 +232,7 @@ class FaultyDisk:
             raise OSError(number, os.strerror(number), path)
 
     def refuse_if_full(self, path: str) -> None:
-        """Refuse what takes room."""
+        """Raise ENOSPC if the control file says "full"."""
         if self._read_fault() == "full":
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
 

@@ -1,6 +1,6 @@
-"""`python -m jepsen_tests.hosts.launcher`: a replica that runs in a changed world.
+"""Runs a replica with a planted bug, a fault-injecting disk or a future state machine.
 
-It takes the options below and then those of `raftcoord.server`, which does the rest.
+`python -m jepsen_tests.hosts.launcher` consumes its own options and passes the rest to `raftcoord.server`.
 """
 
 from __future__ import annotations
@@ -21,15 +21,13 @@ from raftcoord.server.replica import ReplicaServer
 
 
 def main() -> int:
-    """Plant what the options say, and run the replica."""
+    """Apply the launcher's options, run the replica, and return its exit code."""
     parser = argparse.ArgumentParser(allow_abbrev=False)
+    parser.add_argument("--variant", default="", help="bug to plant, from tests/simulation/broken")
+    parser.add_argument("--volatile", action="store_true", help="lose unsynced writes on SIGKILL")
+    parser.add_argument("--faults", type=Path, help="control file that selects the disk fault")
     parser.add_argument(
-        "--variant", default="", help="a mistake to plant: its name in tests/simulation/broken"
-    )
-    parser.add_argument("--volatile", action="store_true", help="SIGKILL loses what was not synced")
-    parser.add_argument("--faults", type=Path, help="the file that says what is wrong with the disk")
-    parser.add_argument(
-        "--next-release", action="store_true", help="a release to come, with one more operation"
+        "--next-release", action="store_true", help="simulate a future release with one more operation"
     )
     launch_options, server_args = parser.parse_known_args()
     disk: Disk = VolatileDisk() if launch_options.volatile else RealDisk()

@@ -1,13 +1,12 @@
-"""Hosts as network namespaces, joined by a bridge, and what can be done to their links.
+"""A virtual network: hosts are network namespaces on a bridge, whose links can drop or delay packets.
 
-The run itself moves into a network and a mount namespace of its own first (`enter`). The bridge is there, and
-each host is the namespace of a process that only waits. So nothing needs to be removed: the kernel drops
-namespaces, links, rules and mounts with their last process, however the run ended. The machine's own network
-is never touched.
+The run first moves into its own network and mount namespaces (`enter_namespaces`), which hold the bridge.
+Each host is the namespace of an idle process. No cleanup is needed however the run ends: the kernel removes
+namespaces, links, rules and mounts with their last process. The machine's own network is never touched.
 
 Invariants:
-  1. Rules are about replicas among themselves. Clients and the run reach every replica at any time.
-  2. The rules of a host are replaced as a whole, so that none is left behind.
+  1. Drop rules affect only traffic between replicas. Clients and the runner can always reach every replica.
+  2. A host's rules are replaced as a whole, so no stale rule is left behind.
 """
 
 from __future__ import annotations
@@ -35,9 +34,9 @@ _UNSHARE_AS_USER: Final = ("unshare", "--user", "--map-root-user", "--net", "--m
 
 
 def enter_namespaces() -> bool:
-    """Start this program again in namespaces of its own; return whether it is in them now.
+    """Re-execute this program in new network and mount namespaces. Return whether it is inside them.
 
-    That takes root, or a kernel that lets users make namespaces. Otherwise the run goes on where it is.
+    This needs root or unprivileged user namespaces. Without them, the run continues on loopback.
     """
     if os.environ.get(_INSIDE):
         _run("ip", "link", "set", "lo", "up")
@@ -52,16 +51,16 @@ def enter_namespaces() -> bool:
 
 
 def missing_tools() -> list[str]:
-    """Return the programs that namespaces need and that are not installed."""
+    """Return the executables that network faults need and that are not installed."""
     return [tool for tool in _TOOLS if shutil.which(tool) is None]
 
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """A place where processes run. Without a namespace it is only a name on this machine.
+    """A host that runs processes. Without a namespace, it is just a name for the local machine.
 
     Attributes:
-        holder: the process that keeps the namespace; 0 without one.
+        holder_pid: the process that keeps the namespace alive, or 0 without a namespace.
     """
 
     name: str
@@ -69,13 +68,13 @@ class Host:
     holder_pid: int = 0
 
     def wrap_command(self, command: Sequence[str]) -> list[str]:
-        """Return the command that runs a command on this host; it keeps its process id."""
+        """Wrap `command` so that it runs on this host. The wrapper execs it, so the pid stays the same."""
         prefix = ["nsenter", f"--target={self.holder_pid}", "--net"] if self.holder_pid else []
         return [*prefix, *command]
 
 
 class Network:
-    """The bridge and its hosts. Only inside of `enter`."""
+    """The bridge and its hosts. Use it only after `enter_namespaces` has returned True."""
 
     def __init__(self, scratch: Path, lifeline: Lifeline) -> None:
         self._scratch, self._lifeline = scratch, lifeline
@@ -85,12 +84,12 @@ class Network:
         _run("ip", "link", "set", "bridge", "up")
 
     def host(self, name: str, number: int) -> Host:
-        """Make a host; its address ends with the number."""
+        """Create a host. `number` is the last octet of its address."""
         holder = self._lifeline.start(
             ["unshare", "--net", "sh", "-c", "echo; exec sleep infinity"], stdout=-1
         )
         assert holder.stdout is not None
-        holder.stdout.readline()  # the namespace is there
+        holder.stdout.readline()  # wait until the namespace exists
         host = Host(name, f"{_SUBNET}.{number}", holder.pid)
         link = f"to-{name}"
         _run("ip", "link", "add", link, "type", "veth", "peer", "name", "eth0", "netns", str(holder.pid))
@@ -107,7 +106,7 @@ class Network:
         return host
 
     def drop(self, losses: Mapping[tuple[str, str], int]) -> None:
-        """Drop what one host sends to another, in percent; all other links are whole again."""
+        """Drop the given percentage of packets on each (sender, receiver) link, and heal all others."""
         for name, host in self._hosts.items():
             rules = ["flush chain ip faults arriving"]
             for (sender, receiver), percent in losses.items():
@@ -118,7 +117,7 @@ class Network:
             _run(*host.wrap_command(["nft", "\n".join(rules)]))
 
     def dropped(self) -> int:
-        """Return how many packets the present rules have dropped."""
+        """Return how many packets the current rules have dropped."""
         count = 0
         for host in self._hosts.values():
             listing = json.loads(_run(*host.wrap_command(["nft", "--json", "list", "ruleset"])))
@@ -128,12 +127,12 @@ class Network:
         return count
 
     def limit_bandwidth(self, name: str, kbit_per_s: int) -> None:
-        """Bound what a host can send."""
+        """Limit a host's outgoing bandwidth."""
         rule = f"tc qdisc replace dev eth0 root tbf rate {kbit_per_s}kbit burst 4kb latency 400ms"
         _run(*self._hosts[name].wrap_command(rule.split()))
 
     def unlimit_bandwidth(self, name: str) -> int:
-        """Undo `narrow`; return how many packets had to wait or were dropped."""
+        """Undo `limit_bandwidth`, and return how many packets were delayed or dropped."""
         host = self._hosts[name]
         (shown,) = json.loads(
             _run(*host.wrap_command(["tc", "-s", "-j", "qdisc", "show", "dev", "eth0", "root"]))
@@ -142,10 +141,9 @@ class Network:
         return int(shown["overlimits"] + shown["drops"])
 
     def delay(self, name: str, delay_ms: int, jitter_ms: int) -> Callable[[], None]:
-        """Delay what a host sends and receives; return what ends that.
+        """Add latency to a host's traffic in both directions. Return a function that removes it.
 
-        The host's link leaves the bridge, and goes on through a switch of VDE in user space, since not every
-        kernel has netem.
+        The host's link is rerouted through a user-space VDE switch, because not every kernel has netem.
         """
         directory = tempfile.mkdtemp(prefix="vde-", dir=self._scratch)
         near, far, between = f"near-{name}", f"far-{name}", f"slow-{name}"
@@ -160,7 +158,7 @@ class Network:
         )
         while not os.path.exists(f"{directory}/switch/ctl"):
             if switch.poll() is not None:
-                raise RuntimeError(f"vde_switch ended with exit code {switch.returncode}")
+                raise RuntimeError(f"vde_switch exited with code {switch.returncode}")
             time.sleep(0.01)
         wire = self._lifeline.start(
             ["wirefilter", "-v", f"{directory}/switch:tap://{far}", "-d", f"{delay_ms}+{jitter_ms}"],
@@ -184,7 +182,7 @@ class Network:
 
 
 def links(senders: Iterable[str], receivers: Iterable[str]) -> list[tuple[str, str]]:
-    """Return the links from each of some hosts to each of others."""
+    """Return every (sender, receiver) pair of distinct hosts."""
     receivers = list(receivers)
     return [(sender, receiver) for sender in senders for receiver in receivers if sender != receiver]
 

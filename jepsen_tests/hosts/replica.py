@@ -1,10 +1,9 @@
-"""One replica as a process: its settings, signals, and what it says of itself.
+"""A replica process: its settings, life cycle and status.
 
 Invariants:
-  1. It is known of each end of the process whether the run asked for it. `crashes` has all others, whoever
-     meets them first: `look`, or a fault that wants to hit or to start the process.
-  2. `start`, `kill`, `pause` and `resume` may be called in any state, so that families of faults can be
-     combined.
+  1. Every exit is classified as expected or unexpected. `crashes` records an unexpected exit no matter what
+     notices it first: `poll_exit`, or a fault that signals or starts the process.
+  2. `start`, `kill`, `pause` and `resume` may be called in any state, so fault families can be combined.
 """
 
 from __future__ import annotations
@@ -36,15 +35,15 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 
 @dataclass(slots=True, kw_only=True)
 class LaunchOptions:
-    """How the process is started, beside its settings; a change counts from the next start on.
+    """How to start a replica's process, apart from its settings. Changes apply from the next start.
 
     Attributes:
-        options: of `hosts/launcher.py`; without any, `raftcoord.server` itself is started. "{faults}" stands
-            for `disk_faults` of the replica.
-        environment: variables that the process gets.
-        code: the folder with the package, if it is that of another release.
-        command: starts another store instead of raftcoord.
-        observe: asks a replica how it is, given its address and a timeout in seconds.
+        options: options for `hosts/launcher.py`; if empty, `raftcoord.server` is run directly. "{faults}"
+            expands to the replica's `disk_faults` path.
+        environment: additional environment variables.
+        code: the directory that contains the `raftcoord` package, which may be another release.
+        command: a command that starts another store instead of raftcoord.
+        observe: fetches a replica's status, given its address and a timeout in seconds.
     """
 
     options: list[str] = field(default_factory=list)
@@ -55,18 +54,18 @@ class LaunchOptions:
 
 
 class Replica:
-    """A replica on a host.
+    """Controls the process of one replica on a host.
 
     Args:
-        folder: for its configuration.
-        log: what the process prints.
-        room: the file system that holds the data, if it has one of its own.
+        directory: where the configuration file is written.
+        log: the file that receives stdout and stderr.
+        small_disk: the replica's own file system, if it has one.
 
     Attributes:
-        name: that of its host, which no other replica of the run has.
-        settings: of `raftcoord.server`; a change counts from the next start on.
-        disk_faults: the file that tells a faulty disk what to do (see `hosts/disks.py`).
-        crashes: the exit codes of the processes that ended by themselves, without an excuse.
+        name: the host's name, which is unique within the run.
+        settings: the `raftcoord.server` configuration. Changes apply from the next start.
+        disk_faults: the control file of the replica's `FaultyDisk`.
+        crashes: the exit code of each unexpected exit.
     """
 
     def __init__(
@@ -83,7 +82,7 @@ class Replica:
         self.disk_faults = directory / f"{self.name}.faults"
         self.crashes: list[int] = []
         self._exit_allowed_until = 0.0
-        self._was_killed = self._is_exit_allowed = False  # the present process: why it may have ended
+        self._was_killed = self._is_exit_allowed = False  # reasons to expect the current process to exit
         self._lifeline, self._log = lifeline, log
         self._config = directory / f"{self.name}.toml"
         self._process: subprocess.Popen[bytes] | None = None
@@ -93,31 +92,31 @@ class Replica:
 
     @property
     def member(self) -> str:
-        """The name by which the cluster knows it. Whoever takes its place gets that name."""
+        """The member name. A replacement replica inherits it."""
         return str(self.settings["name"])
 
     @property
     def address(self) -> str:
-        """Where clients find it."""
+        """The client address."""
         return str(self.settings["listen"])
 
     @property
     def peer(self) -> str:
-        """Where other replicas find it."""
+        """The peer address."""
         return str(self.settings["peers"][self.member])
 
     @property
     def data(self) -> Path:
-        """Its data folder."""
+        """The data directory."""
         return Path(self.settings["data_dir"])
 
     @property
     def pid(self) -> int | None:
-        """The process id while the process runs, else None."""
+        """The process id, or None if the process is not running."""
         return None if self._process is None or self._process.poll() is not None else self._process.pid
 
     def start(self) -> None:
-        """Start the process if it does not run."""
+        """Start the process unless it is already running."""
         self._reap()
         if self._process is not None:
             return
@@ -142,7 +141,7 @@ class Replica:
             )
 
     def poll_exit(self) -> bool:
-        """Tell whether the process has ended by itself and is to be started again: never while excused."""
+        """Return whether the process has exited and needs a restart. False while exits are allowed."""
         if self._process is None or self._process.poll() is None:
             return False
         if time.monotonic() < self._exit_allowed_until:
@@ -152,16 +151,16 @@ class Replica:
         return True
 
     def allow_exit(self, for_s: float = math.inf) -> None:
-        """Take it for right that the process ends by itself from now on: its disk fails."""
+        """Do not count exits as crashes for the next `for_s` seconds, such as during a disk fault."""
         self.poll_exit()
         self._exit_allowed_until = time.monotonic() + for_s
 
     def log_text(self) -> str:
-        """Return all that the process has printed."""
+        """Return the replica's whole log."""
         return self._log.read_text(encoding="utf-8", errors="replace")
 
     def kill(self) -> bool:
-        """End the process with SIGKILL; tell whether there was one."""
+        """Kill the process with SIGKILL and wait for it. Return whether it was running."""
         if not self._was_killed:
             self._reap()
         process = self._process
@@ -173,16 +172,16 @@ class Replica:
         return True
 
     def send_sigkill(self) -> None:
-        """Send SIGKILL without waiting, so that several can be hit at once; `kill` must follow."""
+        """Send SIGKILL without waiting, so that several replicas die at once. Call `kill` afterwards."""
         self._was_killed = self._signal(signal.SIGKILL)
 
     async def stop(self) -> int | None:
-        """Ask the process to stop (SIGTERM), and wait; return its exit code, None if it did not run."""
+        """Stop the process with SIGTERM and wait. Return its exit code, or None if it was not running."""
         self._reap()
         process = self._process
         if process is None:
             return None
-        self._process = None  # its end is asked for
+        self._process = None  # so that the exit is not recorded as a crash
         process.send_signal(signal.SIGTERM)
         process.send_signal(signal.SIGCONT)
         try:
@@ -194,15 +193,15 @@ class Replica:
         return process.returncode
 
     def pause(self) -> bool:
-        """Freeze the process (SIGSTOP); tell whether there was one."""
+        """Pause the process with SIGSTOP. Return whether it was running."""
         return self._signal(signal.SIGSTOP)
 
     def resume(self) -> bool:
-        """Let the process go on (SIGCONT); tell whether there was one."""
+        """Resume the process with SIGCONT. Return whether it was running."""
         return self._signal(signal.SIGCONT)
 
     async def status(self, timeout_s: float = 0.5) -> dict[str, Any] | None:
-        """Return what the replica says of itself, or None if it does not answer."""
+        """Return the replica's status, or None if it is unreachable."""
         if self.pid is None:
             return None
         try:
@@ -211,7 +210,7 @@ class Replica:
             return None
 
     async def wait_for_leader(self) -> bool:
-        """Wait until the replica knows a leader; tell whether it did in time."""
+        """Wait until the replica knows a leader. Return False on timeout."""
         deadline = time.monotonic() + JOIN_WAIT_S
         while time.monotonic() < deadline:
             status = await self.status()
@@ -227,7 +226,7 @@ class Replica:
         return True
 
     def _reap(self) -> None:
-        """Forget the process if it has ended, and note a crash unless there was a reason."""
+        """Forget the process if it has exited, and record a crash if the exit was unexpected."""
         process = self._process
         if process is None or process.poll() is None:
             return

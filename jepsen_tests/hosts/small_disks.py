@@ -1,4 +1,4 @@
-"""A small file system for each replica, which can be filled. Only inside of `network.enter`."""
+"""Small per-replica file systems for disk-full faults. Use them only after `enter_namespaces`."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from typing import Final
 
 SIZE_MIB: Final = 64
 _FILL_TRIES: Final = 100
-_MOUNT_ROOT: Final = Path("/mnt")  # exists everywhere; what is mounted there is seen by this run only
+_MOUNT_ROOT: Final = Path("/mnt")  # exists everywhere, and only this run sees what is mounted on it
 _MARKER_FILE: Final = ".rooms"
 
 
 class SmallDisk:
-    """One file system in memory, mounted in the namespace of the run."""
+    """A tmpfs mounted in the run's mount namespace."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -25,23 +25,23 @@ class SmallDisk:
         _mount(path, SIZE_MIB)
 
     def fill(self) -> None:
-        """Leave no room for anything. What others have freed since the last time is taken as well."""
+        """Use up all free space, including any that was freed since the last call."""
         with self._filler.open("ab") as file:
             for _ in range(_FILL_TRIES):
                 free = os.statvfs(self.path)
-                with contextlib.suppress(OSError):  # the replica has taken some of it meanwhile
+                with contextlib.suppress(OSError):  # the replica used some of the space meanwhile
                     taken = os.fstat(file.fileno()).st_size
                     os.posix_fallocate(file.fileno(), taken, free.f_bavail * free.f_frsize)
                 if not os.statvfs(self.path).f_bavail:
                     return
 
     def clear(self) -> None:
-        """Give the room back."""
+        """Free the space that `fill` took."""
         self._filler.unlink(missing_ok=True)
 
 
 def make_small_disks(names: Iterable[str]) -> list[SmallDisk]:
-    """Return a room for each name, which no other room of the run has."""
+    """Mount one file system per name. Names must be unique within the run."""
     if not (_MOUNT_ROOT / _MARKER_FILE).exists():
         _mount(_MOUNT_ROOT, 1)
         (_MOUNT_ROOT / _MARKER_FILE).touch()

@@ -1,4 +1,4 @@
-"""The families of faults, found by their files: `kill.py` has the `FAMILY` named "kill"."""
+"""The nemeses, or fault families, discovered by module name: the `FAMILY` in `kill.py` is "kill"."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Backups while clients call and leaders fail. After the run each one is restored, and judged."""
+"""Takes backups under load and during failovers. Each backup is restored and checked after the run."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from jepsen_tests.nemesis.family import FaultAction, FaultContext, FaultFamily, 
 from jepsen_tests.nemesis.operator import back_up
 
 BackupFault = Callable[[FaultContext, Replica], Coroutine[Any, Any, None]]
-_BACKUP_DURATION_S: Final = 0.1  # a backup of a small store takes no longer
+_BACKUP_DURATION_S: Final = 0.1  # upper bound for a small store
 
 
 def _backup(fault: BackupFault, text: str) -> FaultAction:
@@ -28,12 +28,12 @@ async def _plain(context: FaultContext, leader: Replica) -> None:
 
 
 async def _killed(context: FaultContext, leader: Replica) -> None:
-    """The leader is killed when it has just been asked."""
+    """Kill the leader just after requesting a backup from it."""
     backup = asyncio.create_task(back_up(context.cluster, leader))
     try:
         await asyncio.sleep(context.rng.uniform(0, _BACKUP_DURATION_S))
         if not leader.kill():
-            raise NoEffect(f"{leader.name} did not run")
+            raise NoEffect(f"{leader.name} was not running")
         await asyncio.sleep(context.duration_s)
     finally:
         leader.start()
@@ -41,9 +41,9 @@ async def _killed(context: FaultContext, leader: Replica) -> None:
 
 
 async def _deposed(context: FaultContext, leader: Replica) -> None:
-    """The leader is paused until another one leads. It does not know that yet when it is asked."""
+    """Pause the leader until it is replaced, and request a backup from it before it finds out."""
     if not leader.pause():
-        raise NoEffect(f"{leader.name} did not run")
+        raise NoEffect(f"{leader.name} was not running")
     try:
         await asyncio.sleep(context.duration_s)
         backup = asyncio.create_task(back_up(context.cluster, leader))
@@ -54,11 +54,11 @@ async def _deposed(context: FaultContext, leader: Replica) -> None:
 
 
 FAMILY: Final = FaultFamily(
-    description="backups are taken while leaders are killed or deposed; each one is restored after the run",
+    description="backups are taken while leaders are killed or deposed, and restored after the run",
     faults={
         "plain": _backup(_plain, "from {}"),
-        "leader killed": _backup(_killed, "{} was killed meanwhile"),
-        "leader deposed": _backup(_deposed, "{} was asked first, which led no more"),
+        "leader killed": _backup(_killed, "{} was killed during the backup"),
+        "leader deposed": _backup(_deposed, "the deposed leader {} was asked first"),
     },
     seconds=(1.5, 3.0),
     heals_within_s=1.0,

@@ -1,7 +1,7 @@
-"""Replicas whose clocks go too fast or too slow, by libfaketime.
+"""Clock drift: makes replicas' clocks run fast or slow with libfaketime.
 
-A clock gets its rate when its process starts: a jump would be another fault, which monotonic clocks do not
-have.
+The rate is set by restarting the process. Changing it in a running process would make the clock jump, which
+monotonic clocks never do.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ SLOW: Final = 0.95
 
 
 async def _rate(replica: Replica, for_s: float) -> float | None:
-    """Return how fast a replica's clock goes, measured for a while; None if it did not answer."""
+    """Measure a replica's clock rate for `for_s` seconds. Return None if the replica is unreachable."""
     begin, begun_at = await replica.status(), time.monotonic()
     await asyncio.sleep(for_s)
     end, ended_at = await replica.status(), time.monotonic()
@@ -58,7 +58,7 @@ def _run_at(rates: Sequence[float]) -> FaultAction:
 
 
 FAMILY: Final = FaultFamily(
-    description="clocks of replicas go 5 % too fast or too slow",
+    description="replica clocks run 5% fast or slow",
     faults={
         "fast leader": _run_at([FAST]),
         "slow leader": _run_at([SLOW]),

@@ -1,7 +1,7 @@
-"""A bit that flips on one disk while all replicas lose their power.
+"""Log corruption during a power outage: flips a bit on one disk while all replicas are down.
 
-The last write was acknowledged by a majority, of which the damaged replica may be one. Nothing may be lost.
-The replica heals by itself, or says that it has to be replaced.
+The corrupt replica may belong to the quorum that acknowledged the last write, and that write must survive.
+The replica either heals automatically or reports that it must be replaced.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from raftcoord.runtime import RealDisk
 from raftcoord.storage.journal.batch_format import PLAIN
 from raftcoord.storage.journal.segment import HEADER_BYTES, StoredSegment, segment_number
 
-_NOTICED: Final = "damage"  # in all that a replica says of it
+_NOTICED: Final = "damage"  # appears in the events that a replica logs about corruption
 _REFUSED: Final = "replace this replica"
 
 
 def _flip(*, newest: bool, late: bool = False) -> FaultAction:
-    """Return a fault that flips a bit in the log.
+    """Return a fault that flips a bit in one replica's log.
 
     Args:
-        newest: in the last write; else in any.
-        late: one of the other replicas starts later.
+        newest: corrupt the last write instead of a random one.
+        late: delay the restart of one healthy replica.
     """
 
     async def inject(context: FaultContext) -> str:
@@ -61,14 +61,14 @@ def _flip(*, newest: bool, late: bool = False) -> FaultAction:
                 replica.start()
             victim.allow_exit(for_s=0)
         if _NOTICED not in victim.log_text()[log_offset:]:
-            raise NoEffect(f"{victim.name} did not notice the damage in {location}")
-        return f"{victim.name} {'was replaced' if refused else 'healed'} after damage in {location}"
+            raise NoEffect(f"{victim.name} did not detect the corruption in {location}")
+        return f"{victim.name} {'was replaced' if refused else 'healed'} after corruption in {location}"
 
     return inject
 
 
 async def _wait_for_repair_or_refusal(context: FaultContext, victim: Replica, log_offset: int) -> bool:
-    """Wait until a damaged replica votes again, or refuses to; tell whether it refuses."""
+    """Wait until a corrupt replica is a voter again or refuses to start. Return True if it refuses."""
 
     def refuses() -> bool:
         return victim.pid is None and _REFUSED in victim.log_text()[log_offset:]
@@ -77,15 +77,15 @@ async def _wait_for_repair_or_refusal(context: FaultContext, victim: Replica, lo
         status = await victim.status()
         return refuses() or (status is not None and context.cluster.is_membership_stable(status))
 
-    await wait_until(has_decided, f"{victim.name} heals, or says that it has to be replaced")
+    await wait_until(has_decided, f"{victim.name} heals or asks to be replaced")
     return refuses()
 
 
 def flip_bit(data: Path, rng: Random, *, newest: bool) -> str:
-    """Flip a bit of a write that has reached the disk whole; return where.
+    """Flip one bit in a journal write that fully reached the disk, and return the location.
 
     Args:
-        data: the folder of a replica that does not run.
+        data: the data directory of a stopped replica.
     """
     directory = data / "journal"
     writes: list[tuple[Path, int, int]] = []
@@ -97,13 +97,14 @@ def flip_bit(data: Path, rng: Random, *, newest: bool) -> str:
         try:
             stored = StoredSegment(disk=RealDisk(), directory=str(directory), number=number)
         except ValueError:
-            continue  # a file for later, of which nothing was synced
+            continue  # a preallocated segment that was never synced
         start = HEADER_BYTES
         while (batch := stored.batch_at(start)) is not None:
             writes.append((path, start, batch.end))
             start, is_last_plain = batch.end, stored.format == PLAIN
         stored.close()
-    if is_last_plain:  # as while a cluster forms: in that format, a damaged last write looks like a torn one
+    # The plain format, used during bootstrap, cannot tell a corrupt last write from a torn one.
+    if is_last_plain:
         writes.pop()
     path, start, end = writes[-1] if newest else rng.choice(writes)
     offset = rng.randrange(start, end)
@@ -116,7 +117,7 @@ def flip_bit(data: Path, rng: Random, *, newest: bool) -> str:
 
 
 FAMILY: Final = FaultFamily(
-    description="a bit of the log flips on one disk while all replicas lose their power; that one heals",
+    description="a bit flips in one replica's log while all replicas lose power, and that replica heals",
     faults={
         "last write": _flip(newest=True),
         "last write, one is late": _flip(newest=True, late=True),

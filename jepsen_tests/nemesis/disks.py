@@ -1,4 +1,4 @@
-"""One replica's disk is full for a while, slow, or returns errors."""
+"""Disk faults: one replica's disk is temporarily full, slow or failing."""
 
 from __future__ import annotations
 
@@ -39,24 +39,24 @@ def _disk_fault(kind: str, first: int) -> FaultAction:
             else:
                 victim.disk_faults.write_text(kind, encoding="utf-8")
             await asyncio.sleep(context.duration_s)
-            was_hit = await _poll_until(has_hit_fault)  # it may have made its next file before
-            # Between the message and the end of the process there is a moment. On a full disk it only waits.
+            was_hit = await _poll_until(has_hit_fault)  # it may have preallocated its next segment
+            # After an I/O error, the process exits shortly after logging it. On a full disk it waits.
             ended = was_hit and kind == "error" and await _poll_until(lambda: victim.pid is None)
         finally:
             victim.disk_faults.unlink(missing_ok=True)
             if victim.small_disk is not None:
                 victim.small_disk.clear()
             victim.start()
-            victim.allow_exit(for_s=1.0)  # it may have met the fault and not have ended yet
+            victim.allow_exit(for_s=1.0)  # it may have hit the fault and still be exiting
         if not was_hit:
-            raise NoEffect(f"{victim.name} wrote nothing meanwhile")
-        return f"{victim.name}{', which ended itself' if ended else ''}"
+            raise NoEffect(f"{victim.name} wrote nothing during the fault")
+        return f"{victim.name}{', which exited' if ended else ''}"
 
     return inject
 
 
 FAMILY: Final = FaultFamily(
-    description="the disk of one replica is full, slow, or returns errors",
+    description="one replica's disk is full, slow or returns errors",
     faults={
         "full, leader": _disk_fault("full", 0),
         "full, follower": _disk_fault("full", 1),

@@ -1,4 +1,4 @@
-"""What a family of faults is, and what its faults get to work with."""
+"""The definition of a fault family (nemesis), and the context in which its faults run."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ if TYPE_CHECKING:
 
 
 class NoEffect(Exception):
-    """A fault had no effect. The run then proves less than it says, and cannot be VALID."""
+    """A fault had no effect. The run tested less than it claims, so it cannot be VALID."""
 
 
 class InvariantViolated(Exception):
-    """A fault showed that a promise is broken."""
+    """A fault exposed the violation of a guarantee."""
 
 
 @dataclass(frozen=True, slots=True)
 class FaultContext:
-    """What one fault works on.
+    """The inputs of one fault.
 
     Attributes:
-        rng: its own; the seed of the run decides what it draws.
-        for_s: how long the fault lasts.
+        rng: the fault's own random generator, derived from the run's seed.
+        duration_s: how long the fault lasts.
     """
 
     cluster: Cluster
@@ -37,22 +37,22 @@ class FaultContext:
     duration_s: float
 
     async def victims(self, first: int, count: int | None) -> list[Replica]:
-        """Return `count` replicas, or a majority when None; without the `first` ones, the leader being 0."""
+        """Return `count` replicas (a quorum if None), skipping the `first` ones. The leader is at 0."""
         ranked = await self.cluster.leader_first(self.rng)
         return ranked[first:][: len(ranked) // 2 + 1 if count is None else count]
 
 
-# Makes a fault, lasts for `for_s`, heals it also when cancelled, and returns what it did, for people to read.
+# Injects a fault for `duration_s`, heals it even if cancelled, and returns a description for the report.
 FaultAction: TypeAlias = Callable[[FaultContext], Awaitable[str]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Script:
-    """What a run needs whose faults come once each, in their order.
+    """The requirements of a scripted family, whose faults run once each and in order.
 
     Attributes:
-        replicas: of the cluster at first.
-        seconds: the shortest time limit that has room for all of them.
+        replicas: the initial cluster size.
+        seconds: the shortest time limit that fits all the faults.
     """
 
     replicas: int
@@ -61,21 +61,22 @@ class Script:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FaultFamily:
-    """One family: the `FAMILY` of a file in this folder.
+    """A nemesis: a family of related faults, exported as `FAMILY` by a module in this package.
 
     Attributes:
-        about: a sentence for the report.
-        faults: by name; each comes once before any comes again.
-        seconds: how long a fault lasts: at least, at most.
-        heals_within_s: how much longer it takes most of the time, until all is as before.
-        needs_network: it works on namespaces, and is left out without them.
-        needs: programs or files (also as patterns) that must be installed.
-        is_alone: other families would make faults of which the manual says that nobody can notice them.
-        fills_disks: each replica needs a file system of its own, where the run can make them.
-        last: a fault after which others are impossible: it comes once, at the end.
-        story: if the faults come once each, in their order.
-        begins_with: the published release that all replicas run at first, if it is not this one.
-        launch: options of `hosts/launcher.py` that all replicas get; "{faults}" is the file for `--faults`.
+        description: one sentence for the report.
+        faults: the faults by name. Each is injected once before any is repeated.
+        seconds: the minimum and maximum duration of a fault.
+        heals_within_s: the typical recovery time after a fault.
+        needs_network: the family needs network namespaces, and is skipped without them.
+        needs: executables or files (glob patterns are allowed) that must be installed.
+        is_exclusive: the family must run alone. Combined with others, it could cause failures that the manual
+            lists as undetectable.
+        fills_disks: give each replica its own file system, if the run can mount them.
+        final_fault: a fault after which the others are impossible. It runs once, at the end.
+        script: set if the faults run once each and in order.
+        initial_release: the published release that all replicas start with; empty for the current code.
+        launch: `hosts/launcher.py` options for all replicas. "{faults}" expands to the `--faults` file.
     """
 
     description: str

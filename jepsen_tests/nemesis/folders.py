@@ -1,7 +1,8 @@
-"""Data folders that are lost, damaged, or older copies, while all other replicas are up.
+"""Deletes, corrupts or rolls back one data directory while all other replicas are up.
 
-A replica gets from the others what it lacks. If it cannot know what it had promised, it gets its place back
-as a new member. All else it has to notice, and say so. Then it is replaced by one with an empty folder.
+A replica fetches missing data from its peers. If it cannot know what it had acknowledged, it rejoins as a new
+member. In every other case it must detect and report the problem, and is then replaced with an empty data
+directory.
 """
 
 from __future__ import annotations
@@ -30,13 +31,13 @@ _GARBAGE: Final = b"\xa5" * 16
 
 
 async def _roll_back(context: FaultContext) -> str:
-    """The folder is replaced by a copy that was made before the last start."""
+    """Roll back a data directory to a copy taken before the replica's last start."""
     victim = context.rng.choice(context.cluster.replicas)
     copy = victim.data.with_name(f"{victim.data.name}.copy")
     await victim.stop()
     shutil.copytree(victim.data, copy)
     victim.start()
-    await wait_for_all_up(context.cluster)  # only who has met the later start can tell that the copy is older
+    await wait_for_all_up(context.cluster)  # only peers that saw the later boot can detect the rollback
     await asyncio.sleep(context.duration_s)
 
     def restore_copy() -> None:
@@ -44,21 +45,21 @@ async def _roll_back(context: FaultContext) -> str:
         copy.rename(victim.data)
 
     await _expect_rejoin(context, victim, restore_copy)
-    return f"{victim.name} noticed that its folder was an older copy, and got its place back"
+    return f"{victim.name} detected that its data directory was rolled back, and rejoined"
 
 
 async def _deleted(context: FaultContext) -> str:
-    """The folder is deleted."""
+    """Delete a replica's data directory."""
     victim = context.rng.choice(context.cluster.replicas)
     await _expect_rejoin(context, victim, lambda: shutil.rmtree(victim.data))
-    return f"{victim.name} lost its folder, and got its place back"
+    return f"{victim.name} lost its data directory and rejoined"
 
 
 async def _expect_rejoin(context: FaultContext, victim: Replica, corrupt: Callable[[], None]) -> None:
-    """Kill a replica, harm its folder, and see it get its place back as a new member."""
+    """Kill a replica, call `corrupt`, and wait for the replica to rejoin as a new member."""
     await wait_for_all_up(context.cluster)
     before = await victim.status(timeout_s=TIMEOUT_S)
-    assert before is not None, f"{victim.name} is up, and does not answer"
+    assert before is not None, f"{victim.name} is running but unreachable"
     victim.kill()
     victim.allow_exit()
 
@@ -70,7 +71,7 @@ async def _expect_rejoin(context: FaultContext, victim: Replica, corrupt: Callab
     try:
         corrupt()
         victim.start()
-        await wait_until(is_replaced, f"{victim.name} gets its place back")
+        await wait_until(is_replaced, f"{victim.name} rejoins as a new member")
         await wait_for_stable_membership(context.cluster)
     finally:
         victim.start()
@@ -78,10 +79,10 @@ async def _expect_rejoin(context: FaultContext, victim: Replica, corrupt: Callab
 
 
 def _corrupt_file(pattern: str, *, with_backup: bool = False) -> FaultAction:
-    """Return a fault that damages the newest file of that kind.
+    """Return a fault that corrupts the newest file matching `pattern`.
 
     Args:
-        with_backup: take a backup first, for which the leader writes a snapshot.
+        with_backup: take a backup first, which makes the leader write a snapshot.
     """
 
     async def inject(context: FaultContext) -> str:
@@ -90,7 +91,7 @@ def _corrupt_file(pattern: str, *, with_backup: bool = False) -> FaultAction:
         victim = context.rng.choice([one for one in context.cluster.replicas if [*one.data.glob(pattern)]])
 
         def damage() -> str:
-            return f"a damaged {_overwrite(max(victim.data.glob(pattern)), context.rng)}"
+            return f"corruption in {_overwrite(max(victim.data.glob(pattern)), context.rng)}"
 
         return await corrupt_and_recover(context, victim, damage)
 
@@ -98,7 +99,7 @@ def _corrupt_file(pattern: str, *, with_backup: bool = False) -> FaultAction:
 
 
 def _overwrite(path: Path, rng: Random) -> str:
-    """Overwrite some bytes in the first half of what was written; return which."""
+    """Overwrite a few bytes in the first half of the file's data, and return the location."""
     data = path.read_bytes()
     offset = rng.randrange(len(data.rstrip(b"\0")) // 2)
     with path.open("r+b") as file:
@@ -108,9 +109,9 @@ def _overwrite(path: Path, rng: Random) -> str:
 
 
 async def corrupt_and_recover(context: FaultContext, victim: Replica, corrupt: Callable[[], str]) -> str:
-    """Kill a replica while all others are up, harm its folder, and see it heal.
+    """Kill a replica while all others are up, call `corrupt`, and wait for the replica to heal.
 
-    If it refuses its folder instead, it has to say so. Then it is replaced.
+    If the replica refuses to start instead, it must log the reason. It is then replaced.
     """
     await wait_for_all_up(context.cluster)
     victim.kill()
@@ -128,19 +129,19 @@ async def corrupt_and_recover(context: FaultContext, victim: Replica, corrupt: C
             return has_logged or has_healed()
 
         victim.start()
-        await wait_until(has_refused, f"{victim.name} refuses {what}, and says {_REFUSED!r}")
+        await wait_until(has_refused, f"{victim.name} heals or logs {_REFUSED!r} after {what}")
         if has_healed():
             await wait_for_stable_membership(context.cluster)
-            return f"{victim.name} went on with {what}"
+            return f"{victim.name} healed after {what}"
         await replace_data_dir(context.cluster, victim)
     finally:
         victim.start()
         victim.allow_exit(for_s=0)
-    return f"{victim.name} refused {what}, and was replaced"
+    return f"{victim.name} refused to start after {what}, and was replaced"
 
 
 FAMILY: Final = FaultFamily(
-    description="a data folder is deleted, damaged or an older copy; the replica heals, or is replaced",
+    description="a data directory is deleted, corrupted or rolled back, and the replica heals or is replaced",
     faults={
         "older copy": _roll_back,
         "deleted": _deleted,

@@ -1,4 +1,4 @@
-"""The disks of a majority or of all are full. The cluster waits, and goes on when there is room."""
+"""Fills the disks of a quorum or of all replicas. The cluster must stall, then resume once space is free."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def _fill(count: int | None, *, restarts: bool = False) -> FaultAction:
         before = {victim: victim.log_text().count(_DISK_FULL_EVENT) for victim in victims}
 
         async def is_quorum_blocked() -> bool:
-            # The last of them may have room left for ever: without the others, nothing is written.
+            # The remaining replicas may never fill up, because writes stop without a quorum.
             return (
                 sum(victim.log_text().count(_DISK_FULL_EVENT) > before[victim] for victim in victims)
                 >= majority
@@ -40,9 +40,11 @@ def _fill(count: int | None, *, restarts: bool = False) -> FaultAction:
             try:
                 async with _heavy_writes(context):
                     await wait_until(
-                        is_quorum_blocked, f"{names_of(victims)} wait for room", timeout_s=FILLED_WITHIN_S
+                        is_quorum_blocked,
+                        f"{names_of(victims)} wait for disk space",
+                        timeout_s=FILLED_WITHIN_S,
                     )
-            except InvariantViolated as error:  # nothing is broken: there was enough room for all
+            except InvariantViolated as error:  # not a violation: the replicas never ran out of space
                 raise NoEffect(str(error)) from None
             if restarts:
                 for victim in victims:
@@ -52,15 +54,15 @@ def _fill(count: int | None, *, restarts: bool = False) -> FaultAction:
         finally:
             for small_disk in small_disks:
                 small_disk.clear()
-        await wait_until(lambda: _are_ready(victims), f"{names_of(victims)} are back by themselves")
-        return names_of(victims) + ", killed while they waited" * restarts
+        await wait_until(lambda: _are_ready(victims), f"{names_of(victims)} recover automatically")
+        return names_of(victims) + ", killed while their disks were full" * restarts
 
     return inject
 
 
 @contextlib.asynccontextmanager
 async def _heavy_writes(context: FaultContext) -> AsyncIterator[None]:
-    """Write large values while a block runs. The clients write so little that snapshots make room for it."""
+    """Write large values during the block. The workload writes so little that snapshots free enough space."""
 
     async def write() -> None:
         variable = raftcoord.aio.Variable("much", client=client)
@@ -85,7 +87,7 @@ async def _are_ready(replicas: Sequence[Replica]) -> bool:
 
 
 FAMILY: Final = FaultFamily(
-    description="the disks of a majority or of all replicas are full; they wait, and go on by themselves",
+    description="the disks of a quorum or of all replicas are full, and the cluster resumes automatically",
     faults={
         "majority": _fill(None),
         "majority, killed meanwhile": _fill(None, restarts=True),

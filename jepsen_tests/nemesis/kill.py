@@ -1,4 +1,4 @@
-"""Replicas that are killed (SIGKILL) and started again."""
+"""Kills replicas with SIGKILL and restarts them."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from jepsen_tests.nemesis.family import FaultAction, FaultContext, FaultFamily, 
 
 
 def names_of(replicas: Sequence[Replica]) -> str:
-    """Return the names of replicas for people to read."""
+    """Return the replicas' names, separated by commas."""
     return ", ".join(replica.name for replica in replicas)
 
 
 async def kill(context: FaultContext, victims: Sequence[Replica]) -> str:
-    """Kill replicas at the same moment, and start them again after a while."""
+    """Kill `victims` simultaneously, and restart them after the fault's duration."""
     for victim in victims:
         victim.send_sigkill()
     killed = [victim for victim in victims if victim.kill()]
@@ -26,7 +26,7 @@ async def kill(context: FaultContext, victims: Sequence[Replica]) -> str:
         for victim in victims:
             victim.start()
     if not killed:
-        raise NoEffect(f"{names_of(victims)} did not run")
+        raise NoEffect(f"not running: {names_of(victims)}")
     return names_of(killed)
 
 

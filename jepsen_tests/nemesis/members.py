@@ -1,7 +1,7 @@
-"""Members that are added, removed, replaced and moved. In the end there are as many as before.
+"""Membership changes: adds, removes, replaces and moves members. Each fault restores the cluster size.
 
-The oldest members go first. So after some faults none of the replicas is left that the clients were told of
-when they started, and they have to know the others by themselves.
+The oldest members are removed first. After a few faults, none of the addresses that the clients started with
+is left, so the clients must have discovered the new replicas.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from jepsen_tests.nemesis.operator import add, remove, replace, wait_for_exit, w
 
 
 async def _add_then_remove(context: FaultContext) -> str:
-    """One more, and then one less."""
+    """Add a member, then remove the oldest."""
     new_member = await add(context.cluster)
     await asyncio.sleep(context.duration_s)
     oldest = context.cluster.replicas[0]
     await remove(context.cluster, oldest)
-    return f"{new_member.name} came, {oldest.name} went"
+    return f"added {new_member.name}, removed {oldest.name}"
 
 
 async def _grow_to_five(context: FaultContext) -> str:
-    """Five members for a while; the leader goes first."""
+    """Add two members, then remove the leader twice."""
     cluster = context.cluster
     new_members = [await add(cluster), await add(cluster)]
     await asyncio.sleep(context.duration_s)
@@ -33,37 +33,37 @@ async def _grow_to_five(context: FaultContext) -> str:
     for _ in new_members:
         removed.append(await cluster.leader() or cluster.replicas[0])
         await remove(cluster, removed[-1])
-    return f"{names_of(new_members)} came, {names_of(removed)} went"
+    return f"added {names_of(new_members)}; removed {names_of(removed)}"
 
 
 async def _remove_then_add(context: FaultContext) -> str:
-    """One less, and then one more."""
+    """Remove the oldest member, then add a member."""
     oldest = context.cluster.replicas[0]
     await remove(context.cluster, oldest)
     await asyncio.sleep(context.duration_s)
     new_member = await add(context.cluster)
-    return f"{oldest.name} went, {new_member.name} came"
+    return f"removed {oldest.name}, added {new_member.name}"
 
 
 async def _replace(context: FaultContext) -> str:
-    """Another machine takes the name and the place of a member that runs."""
+    """Replace a running member with a new host under the same member name."""
     old = context.cluster.replicas[0]
     new_member = await replace(context.cluster, old)
     await wait_for_exit(old)
-    return f"{new_member.name} took the place of {old.name}"
+    return f"{new_member.name} replaced {old.name}"
 
 
 async def _replace_lost(context: FaultContext) -> str:
-    """The leader's machine is lost for good, and another one takes its place."""
+    """Kill the leader permanently, and replace it with a new host."""
     old = await context.cluster.leader() or context.cluster.replicas[0]
     if not old.kill():
-        raise NoEffect(f"{old.name} did not run")
+        raise NoEffect(f"{old.name} was not running")
     new_member = await replace(context.cluster, old)
-    return f"{old.name} was lost, {new_member.name} took its place"
+    return f"{old.name} was lost, and {new_member.name} replaced it"
 
 
 async def move(context: FaultContext, mover: Replica | None = None) -> str:
-    """One replica is restarted at other addresses."""
+    """Restart `mover`, or a random replica, with new client and peer addresses."""
     mover = mover or context.rng.choice(context.cluster.replicas)
     before = mover.address
     await mover.stop()
@@ -72,11 +72,11 @@ async def move(context: FaultContext, mover: Replica | None = None) -> str:
     mover.start()
     await wait_for_stable_membership(context.cluster)
     await mover.wait_for_leader()
-    return f"{mover.name} went from {before} to {mover.address}"
+    return f"{mover.name} moved from {before} to {mover.address}"
 
 
 async def _move_all(context: FaultContext) -> str:
-    """All replicas are restarted at once, and reach each other at other addresses."""
+    """Restart all replicas at once with new peer addresses."""
     replicas = [*context.cluster.replicas]
     await asyncio.gather(*(replica.stop() for replica in replicas))
     for replica in replicas:
@@ -85,11 +85,11 @@ async def _move_all(context: FaultContext) -> str:
     for replica in replicas:
         replica.start()
     await wait_for_stable_membership(context.cluster)
-    return f"{names_of(replicas)} are at {', '.join(replica.peer for replica in replicas)}"
+    return f"{names_of(replicas)} moved to {', '.join(replica.peer for replica in replicas)}"
 
 
 FAMILY: Final = FaultFamily(
-    description="members are added, removed, replaced by other machines, and moved to other addresses",
+    description="members are added, removed, replaced and moved to new addresses",
     faults={
         "one more, one less": _add_then_remove,
         "one less, one more": _remove_then_add,

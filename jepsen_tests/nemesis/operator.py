@@ -1,6 +1,6 @@
-"""What an operator does: the commands of the manual, each until it succeeds, and a look at what came of it.
+"""Operator actions: runs the commands from the manual and waits for their effect.
 
-Every command may be repeated. So one that fails because of another fault is given again.
+All commands are idempotent, so a command that fails because of another fault is retried.
 """
 
 from __future__ import annotations
@@ -17,27 +17,27 @@ from jepsen_tests.nemesis.family import InvariantViolated, NoEffect
 from raftcoord.admin.admin import Admin
 from raftcoord.protocol.errors import RaftcoordError
 
-TIMEOUT_S: Final = 40.0  # other faults may last for some seconds, one after the other
+TIMEOUT_S: Final = 40.0  # long enough for several consecutive faults of other families
 
 
 async def wait_until(
     condition: Callable[[], Awaitable[bool]], what: str, timeout_s: float = TIMEOUT_S
 ) -> None:
-    """Wait until a condition holds. Raises Broken if it does not in time; `what` names it."""
+    """Poll `condition` until it holds. On timeout, raise `InvariantViolated` with the description `what`."""
     deadline = time.monotonic() + timeout_s
     while not await condition():
         if time.monotonic() > deadline:
-            raise InvariantViolated(f"after {timeout_s:g} s still not: {what}")
+            raise InvariantViolated(f"timed out after {timeout_s:g} s waiting until {what}")
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
 async def command(cluster: Cluster, *arguments: str) -> CommandResult:
-    """Run a command of `raftcoord` for this cluster."""
+    """Run a `raftcoord` command against the cluster."""
     return await asyncio.to_thread(run_command, "--address", cluster.address, *arguments)
 
 
 async def retry_command(cluster: Cluster, *arguments: str) -> str:
-    """Give a command until it succeeds, and return what it prints."""
+    """Retry a command until it succeeds, and return its output."""
     deadline = time.monotonic() + TIMEOUT_S
     while (result := await command(cluster, *arguments)).code:
         if time.monotonic() > deadline:
@@ -47,7 +47,7 @@ async def retry_command(cluster: Cluster, *arguments: str) -> str:
 
 
 async def back_up(cluster: Cluster, first: Replica) -> None:
-    """Take a backup, and ask this replica first. The run restores it afterwards, and judges what is in it."""
+    """Take a backup, contacting `first` before the others, and register it to be checked after the run."""
     path = cluster.directory / f"{len(cluster.backups)}.backup"
     others = [replica.address for replica in cluster.replicas if replica is not first]
     admin = Admin([first.address, *others])
@@ -58,7 +58,7 @@ async def back_up(cluster: Cluster, first: Replica) -> None:
             await asyncio.to_thread(admin.backup, path)
         except RaftcoordError as error:
             if time.monotonic() > deadline:
-                raise InvariantViolated(f"no backup: {error}") from None
+                raise InvariantViolated(f"backup failed: {error}") from None
             await asyncio.sleep(POLL_INTERVAL_S)
             continue
         cluster.backups.append(BackupRecord(path, started_ns, time.monotonic_ns()))
@@ -66,11 +66,11 @@ async def back_up(cluster: Cluster, first: Replica) -> None:
 
 
 async def verify(cluster: Cluster) -> None:
-    """Have all replicas compare their states, until each of them takes part.
+    """Run the corruption check until every replica participates.
 
     Raises:
-        Broken: they differ.
-        NoEffect: some did not take part in time, and nothing is known to be wrong.
+        InvariantViolated: the replicas' states differ.
+        NoEffect: some replicas did not participate in time, and no difference was found.
     """
     deadline, reason = time.monotonic() + TIMEOUT_S, ""
     while time.monotonic() < deadline:
@@ -80,38 +80,38 @@ async def verify(cluster: Cluster) -> None:
             reason = str(error)
         else:
             if found.different:
-                raise InvariantViolated(f"the replicas say that their states differ: {found}")
-            if found.majority and not found.skipped:  # one that writes a snapshot takes no part
+                raise InvariantViolated(f"the corruption check found diverged replicas: {found}")
+            if found.majority and not found.skipped:  # a replica that is writing a snapshot is skipped
                 return
             reason = str(found)
         await asyncio.sleep(POLL_INTERVAL_S)
-    raise NoEffect(f"the replicas did not compare their states: {reason}")
+    raise NoEffect(f"the corruption check did not complete: {reason}")
 
 
 async def wait_for_stable_membership(cluster: Cluster) -> None:
-    """Wait until all replicas vote, and no order is open."""
+    """Wait until all replicas are voters and no membership change is pending."""
 
     async def is_settled() -> bool:
         leader = await cluster.leader()
         status = None if leader is None else await leader.status()
         return status is not None and cluster.is_membership_stable(status)
 
-    await wait_until(is_settled, f"{', '.join(replica.name for replica in cluster.replicas)} vote")
+    await wait_until(is_settled, f"{', '.join(replica.name for replica in cluster.replicas)} are voters")
 
 
 async def wait_for_all_up(cluster: Cluster) -> None:
-    """Wait until every replica follows the same leader."""
+    """Wait until every replica is reachable and follows the same leader."""
 
     async def are_up() -> bool:
         statuses = await cluster.statuses()
         leaders = {status["leader"] for status in statuses.values()}
         return len(statuses) == len(cluster.replicas) and len(leaders) == 1 and all(leaders)
 
-    await wait_until(are_up, f"{', '.join(replica.name for replica in cluster.replicas)} follow one leader")
+    await wait_until(are_up, f"{', '.join(replica.name for replica in cluster.replicas)} agree on a leader")
 
 
 async def add(cluster: Cluster) -> Replica:
-    """Let a new machine join, and wait until it votes."""
+    """Add a member on a new host, and wait until it is a voter."""
     new_member = cluster.add()
     await retry_command(cluster, "member", "add", new_member.member, "--peer", new_member.peer)
     new_member.start()
@@ -120,7 +120,7 @@ async def add(cluster: Cluster) -> Replica:
 
 
 async def remove(cluster: Cluster, replica: Replica) -> None:
-    """Remove a member, which has to end by itself and stay out."""
+    """Remove a member, and wait for its process to exit."""
     cluster.remove(replica)
     await retry_command(cluster, "member", "remove", replica.member)
     await wait_for_stable_membership(cluster)
@@ -128,18 +128,18 @@ async def remove(cluster: Cluster, replica: Replica) -> None:
 
 
 async def wait_for_exit(replica: Replica) -> None:
-    """Wait for the end of a replica that was removed."""
+    """Wait for a removed replica to exit, and check that it logged the reason."""
 
     async def has_ended() -> bool:
         return replica.pid is None
 
-    await wait_until(has_ended, f"{replica.name} ends, which was removed")
+    await wait_until(has_ended, f"the removed replica {replica.name} exits")
     if "was removed from its cluster" not in replica.log_text():
-        raise InvariantViolated(f"{replica.name} was removed, and did not say so")
+        raise InvariantViolated(f"{replica.name} exited without logging that it was removed")
 
 
 async def replace(cluster: Cluster, old: Replica) -> Replica:
-    """Let another machine take the place of a member, which may be lost; wait until it votes."""
+    """Replace a member, running or lost, with a new host, and wait until the new replica is a voter."""
     cluster.remove(old)
     new_member = cluster.add(old.member)
     await retry_command(cluster, "member", "replace", old.member, "--peer", new_member.peer)
@@ -149,7 +149,7 @@ async def replace(cluster: Cluster, old: Replica) -> Replica:
 
 
 async def replace_data_dir(cluster: Cluster, replica: Replica) -> None:
-    """Replace a replica whose folder is of no use by one with an empty folder, on the same machine."""
+    """Replace a replica on the same host, starting from an empty data directory."""
     await replica.stop()
     await retry_command(cluster, "member", "replace", replica.member, "--peer", replica.peer)
     cluster.reset_data_dir(replica)

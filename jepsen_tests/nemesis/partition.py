@@ -1,4 +1,4 @@
-"""Replicas that do not hear each other: packets are dropped where they arrive."""
+"""Network partitions and packet loss between replicas. Packets are dropped at the receiver."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ def _isolated(names: list[str]) -> Links:
 
 
 def _halves(names: list[str]) -> Links:
-    """The leader is on the smaller side."""
+    """Split the cluster in two, with the leader in the smaller half."""
     half = len(names) // 2
     return _both_directions(names[:half], names[half:])
 
 
 def _bridge(names: list[str]) -> Links:
-    """Two sides that hear only one replica in common, which does not lead."""
+    """Split the cluster in two, with one follower that can reach both sides."""
     others = [*names[:1], *names[2:]]
     half = len(others) // 2
     return _both_directions(others[:half], others[half:])
 
 
 def _ring(names: list[str]) -> Links:
-    """Each replica hears only the one before it."""
+    """Let each replica receive only from its predecessor in a ring."""
     heard = set(zip(names, [*names[1:], names[0]], strict=True))
     return [link for link in links(names, names) if link not in heard]
 
@@ -69,7 +69,7 @@ def _partition(choose: Callable[[list[str]], Links], percent: int = 100, flaps: 
                     left_s -= FLAP_S
         finally:
             network.drop({})
-        text = f"{' '.join(f'{sender}→{receiver}' for sender, receiver in losses)}: {dropped} packets lost"
+        text = f"{' '.join(f'{sender}→{receiver}' for sender, receiver in losses)}: {dropped} packets dropped"
         if not dropped:
             raise NoEffect(text)
         return text
@@ -78,7 +78,7 @@ def _partition(choose: Callable[[list[str]], Links], percent: int = 100, flaps: 
 
 
 FAMILY: Final = FaultFamily(
-    description="replicas do not hear each other, in part or not at all",
+    description="full, partial and one-way network partitions, and packet loss between replicas",
     faults={
         "isolated leader": _partition(_isolated),
         "halves": _partition(_halves),

@@ -1,4 +1,4 @@
-"""Replicas that stand still (SIGSTOP) and go on (SIGCONT), some of them beyond the life of sessions."""
+"""Pauses replicas with SIGSTOP and resumes them with SIGCONT, sometimes after session TTLs have passed."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ def _pause(first: int, count: int | None) -> FaultAction:
             for victim in victims:
                 victim.resume()
         if not paused:
-            raise NoEffect(f"{names_of(victims)} did not run")
+            raise NoEffect(f"not running: {names_of(victims)}")
         return names_of(paused)
 
     return inject
 
 
 FAMILY: Final = FaultFamily(
-    description="replicas are paused with SIGSTOP, also for longer than sessions live",
+    description="replicas are paused with SIGSTOP, sometimes for longer than a session TTL",
     faults={
         "leader": _pause(0, 1),
         "follower": _pause(1, 1),

@@ -1,4 +1,4 @@
-"""Hosts that lose their power: killed, and with them all that their disks had not synced."""
+"""Power loss: kills replicas and discards their unsynced writes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def _lose_power(count: int | None) -> FaultAction:
 
 
 FAMILY: Final = FaultFamily(
-    description="replicas lose their power, and all that was not synced",
+    description="replicas lose power, and with it their unsynced writes",
     faults={
         "leader": _lose_power(1),
         "majority": _lose_power(None),

@@ -1,4 +1,4 @@
-"""A cluster of the first release, which gets each later one, while its members change."""
+"""Upgrades a cluster from the first release through each later one, during membership changes."""
 
 from __future__ import annotations
 
@@ -26,25 +26,25 @@ _FIRST, *_LATER = PUBLISHED
 
 
 class Release(NamedTuple):
-    """What runs a replica of a release: see `LaunchOptions`."""
+    """The `LaunchOptions` values that select a release."""
 
     code: Path
     options: tuple[str, ...] = ()
 
 
 def _later_releases(directory: Path) -> Iterator[Release]:
-    """Yield all releases after the first one: the published ones, this one, and one to come."""
+    """Yield the later published releases, then the current code, then a simulated future release."""
     yield from (Release(unpack(release, directory)) for release in _LATER)
     yield Release(ROOT)
     yield Release(ROOT, ("--next-release",))
 
 
 async def _upgrade_through_releases(context: FaultContext) -> str:
-    """Each release is installed, with members added, removed and replaced while two releases run."""
+    """Install each release in turn, adding, removing and replacing members while versions are mixed."""
     cluster, versions = context.cluster, []
     for release in _later_releases(cluster.directory):
         await _install((await cluster.leader_first(context.rng))[-1], release)
-        new_member = await add(cluster)  # which has the old release
+        new_member = await add(cluster)  # still runs the old release
         cluster.code, cluster.options = release.code, [*release.options]
         await remove(cluster, cluster.replicas[0])
         old = cluster.replicas[0]
@@ -58,9 +58,9 @@ async def _upgrade_through_releases(context: FaultContext) -> str:
         await wait_for_stable_membership(cluster)
         versions.append(await retry_command(cluster, "upgrade"))
         await verify(cluster)
-        await wait_until(lambda: _have_same_members(cluster), "all replicas know the same members")
+        await wait_until(lambda: _have_same_members(cluster), "all replicas agree on the membership")
     if len(set(versions)) < len(versions):
-        raise InvariantViolated(f"the version did not rise with each release: {versions}")
+        raise InvariantViolated(f"the cluster version did not increase with each release: {versions}")
     return " ".join(versions)
 
 
@@ -82,7 +82,7 @@ def _member(status: dict[str, Any]) -> tuple[str, str, str]:
 
 
 FAMILY: Final = FaultFamily(
-    description="replicas of the first release get each later one, while members are added, removed and replaced",
+    description="a cluster of the first release is upgraded to each later one, during membership changes",
     faults={"one after the other": _upgrade_through_releases},
     seconds=(0.5, 1.0),
     heals_within_s=25.0,

@@ -1,4 +1,4 @@
-"""Orderly restarts (SIGTERM), as for an upgrade: leadership is handed over."""
+"""Graceful restarts with SIGTERM and leadership transfer, as in a rolling upgrade."""
 
 from __future__ import annotations
 
@@ -10,25 +10,26 @@ from jepsen_tests.nemesis.kill import names_of
 
 
 async def _restart(context: FaultContext, replica: Replica) -> None:
-    """Restart a replica, and wait until it follows a leader or leads."""
+    """Restart a replica gracefully, and wait until it knows a leader."""
     code = await replica.stop()
     replica.start()
     if code is None:
-        raise NoEffect(f"{replica.name} did not run")
-    if code > 0:  # not by a signal, which ends a process that only starts, or that another fault has hit
-        raise InvariantViolated(f"{replica.name} was asked to stop, and ended with exit code {code}")
+        raise NoEffect(f"{replica.name} was not running")
+    # Death by signal (a negative code) is normal during startup, or if another fault killed the process.
+    if code > 0:
+        raise InvariantViolated(f"{replica.name} exited with code {code} after SIGTERM")
     await replica.wait_for_leader()
 
 
 async def _rolling(context: FaultContext) -> str:
     ranked = await context.cluster.leader_first(context.rng)
-    for replica in reversed(ranked):  # the leader last, as the manual says
+    for replica in reversed(ranked):  # the leader goes last, as the manual recommends
         await _restart(context, replica)
     return names_of(ranked[::-1])
 
 
 async def _leader(context: FaultContext) -> str:
-    """Restart who leads, and then who leads instead."""
+    """Restart the leader, and then its successor."""
     first = (await context.cluster.leader_first(context.rng))[0]
     await _restart(context, first)
     second = (await context.cluster.leader_first(context.rng))[0]
@@ -37,7 +38,7 @@ async def _leader(context: FaultContext) -> str:
 
 
 FAMILY: Final = FaultFamily(
-    description="replicas are restarted in order with SIGTERM, and hand leadership over",
+    description="replicas are restarted gracefully with SIGTERM and transfer leadership",
     faults={"rolling": _rolling, "leader": _leader},
     seconds=(2.0, 3.0),
 )

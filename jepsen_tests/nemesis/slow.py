@@ -1,4 +1,4 @@
-"""Slow links: little bandwidth, delay and jitter."""
+"""Slow links: low bandwidth, latency and jitter."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def _throttle(first: int) -> FaultAction:
             await asyncio.sleep(context.duration_s)
         finally:
             held_up = network.unlimit_bandwidth(victim.name)
-        text = f"{victim.name} sends {THROTTLED_KBIT_PER_S} kbit/s: {held_up} packets were held up or lost"
+        text = f"{victim.name} limited to {THROTTLED_KBIT_PER_S} kbit/s: {held_up} packets delayed or dropped"
         if not held_up:
             raise NoEffect(text)
         return text
@@ -40,11 +40,11 @@ def _delay(first: int, count: int) -> FaultAction:
             for victim in victims:
                 healing.callback(network.delay(victim.name, DELAY_MS, JITTER_MS))
             for victim in victims:
-                await _round_trip_ms(context, victim.address)  # hosts ask for each other's new place first
+                await _round_trip_ms(context, victim.address)  # warm up, so that the hosts learn the new path
             trips = [await _round_trip_ms(context, victim.address) for victim in victims]
             await asyncio.sleep(context.duration_s)
         text = ", ".join(
-            f"{victim.name}: {'no answer' if trip is None else f'{trip:.0f} ms'} to connect"
+            f"{victim.name}: {'timeout' if trip is None else f'{trip:.0f} ms'} to connect"
             for victim, trip in zip(victims, trips, strict=True)
         )
         if all(trip is not None and trip < DELAY_MS for trip in trips):
@@ -55,7 +55,7 @@ def _delay(first: int, count: int) -> FaultAction:
 
 
 async def _round_trip_ms(context: FaultContext, address: str) -> float | None:
-    """Return how long it takes to connect, which is one round trip."""
+    """Return the TCP connect time, which is one round trip, or None if connecting fails."""
     host, _, port = address.rpartition(":")
     loop = asyncio.get_running_loop()
     start = loop.time()
@@ -68,7 +68,7 @@ async def _round_trip_ms(context: FaultContext, address: str) -> float | None:
 
 
 FAMILY: Final = FaultFamily(
-    description="links are narrow, or have delay and jitter",
+    description="links have low bandwidth, or latency and jitter",
     faults={
         "narrow leader": _throttle(0),
         "narrow follower": _throttle(1),

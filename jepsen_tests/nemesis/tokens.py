@@ -1,7 +1,7 @@
-"""Tokens that are changed and taken away while their programs work, over TLS.
+"""Rotates and revokes access tokens while clients use them over TLS.
 
-Whoever loses a token, or what it permits, has lost all sessions and locks at that point of the log. So the
-very next call of somebody else must find the lock free.
+Revoking a token or its permissions ends its sessions and releases their locks at that position in the log. So
+the very next call from another client must find the lock free.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from jepsen_tests.nemesis.operator import TIMEOUT_S
 from raftcoord import Admin, aio
 from raftcoord.protocol.errors import RaftcoordError, RequestImpossible
 
-_TTL_S: Final = 600  # no session of these ends by itself
+_TTL_S: Final = 600  # long enough that these sessions never expire
 _CALL_S: Final = 2.0
 _EVERYTHING: Final = ("*",)
 
@@ -26,7 +26,7 @@ _T = TypeVar("_T")
 
 
 async def _retry_admin_call(cluster: Cluster, make: Callable[[Admin], _T]) -> _T:
-    """Give an order until it is carried out. Each of them may be repeated."""
+    """Retry an idempotent admin call until it succeeds, and return its result."""
     deadline = time.monotonic() + TIMEOUT_S
     while True:
         try:
@@ -35,12 +35,12 @@ async def _retry_admin_call(cluster: Cluster, make: Callable[[Admin], _T]) -> _T
             raise
         except RaftcoordError as error:
             if time.monotonic() > deadline:
-                raise InvariantViolated(f"tokens cannot be changed: {error}") from None
+                raise InvariantViolated(f"cannot change tokens: {error}") from None
             await asyncio.sleep(POLL_INTERVAL_S)
 
 
 async def _issue_token(cluster: Cluster, name: str) -> str:
-    """Return a new token for everything. An earlier order may have made one that nobody was told."""
+    """Return a new token that may write everything. Rotates it if an unacknowledged attempt created it."""
     try:
         return await _retry_admin_call(cluster, lambda admin: admin.add_token(name, write=_EVERYTHING))
     except RequestImpossible:
@@ -48,7 +48,7 @@ async def _issue_token(cluster: Cluster, name: str) -> str:
 
 
 async def _rotated(context: FaultContext) -> str:
-    """A client gets another token. The old one counts until it has found that."""
+    """Rotate a client's token, keeping the old token valid for a grace period."""
     name = context.rng.choice(context.client_pool.slots)
     keep_s = context.duration_s + _CALL_S
     token = await _retry_admin_call(context.cluster, lambda admin: admin.rotate_token(name, keep_old=keep_s))
@@ -58,7 +58,7 @@ async def _rotated(context: FaultContext) -> str:
 
 
 async def _removed(context: FaultContext) -> str:
-    """A client is locked out for a while, in the middle of its work."""
+    """Remove a working client's token, and reissue it after the fault's duration."""
     name = context.rng.choice(context.client_pool.slots)
     await _retry_admin_call(context.cluster, lambda admin: admin.remove_token(name))
     try:
@@ -69,10 +69,10 @@ async def _removed(context: FaultContext) -> str:
 
 
 def _revoke_lock_holder(revoke: Callable[[Admin, str], Any], *, kills: bool = False) -> FaultAction:
-    """Return a fault that takes the token of somebody who holds a lock, or what it permits.
+    """Return a fault that calls `revoke` on a lock holder's token, and checks that the lock is released.
 
     Args:
-        kills: the leader is killed meanwhile.
+        kills: kill the leader during the revocation.
     """
 
     async def inject(context: FaultContext) -> str:
@@ -91,23 +91,23 @@ def _revoke_lock_holder(revoke: Callable[[Admin, str], Any], *, kills: bool = Fa
                 leader.kill()
             await revocation
             if not await _acquire(aio.Lock(name, client=other)):
-                raise InvariantViolated(f"{name} has no token any more, and still holds its lock")
+                raise InvariantViolated(f"{name} still holds its lock after the revocation")
             await _require_refused(holder, name)
         finally:
             if leader is not None:
                 leader.start()
             await _retry_admin_call(cluster, lambda admin: admin.remove_token(name))
             await asyncio.gather(holder.close(), other.close())
-        return f"{name} lost its lock at once" + ", and the leader was killed" * kills
+        return f"{name} lost its lock immediately" + ", and the leader was killed" * kills
 
     return inject
 
 
 async def _acquire(lock: aio.Lock) -> bool:
-    """Acquire a lock if it is free; tell whether it was.
+    """Try to acquire a lock without blocking, and return whether it succeeded.
 
-    If other faults leave a call without an answer, it may have acquired the lock, which the client then gives
-    back. So only the first refusal counts at once.
+    A call that gets no response because of another fault may have acquired the lock, which the client then
+    releases. So a refusal is final only if no earlier attempt failed.
     """
     deadline, is_certain = time.monotonic() + TIMEOUT_S, True
     while True:
@@ -119,7 +119,7 @@ async def _acquire(lock: aio.Lock) -> bool:
         except RaftcoordError as error:
             is_certain = False
             if time.monotonic() > deadline:
-                raise InvariantViolated(f"nobody answers: {error}") from None
+                raise InvariantViolated(f"the cluster is unavailable: {error}") from None
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
@@ -128,11 +128,12 @@ async def _require_refused(holder: aio.Client, name: str) -> None:
         await aio.Variable(name, client=holder).set(1, timeout=_CALL_S)
     except RaftcoordError:
         return
-    raise InvariantViolated(f"{name} has no token any more, and its session is still served")
+    raise InvariantViolated(f"{name} can still write after the revocation")
 
 
 FAMILY: Final = FaultFamily(
-    description="tokens are rotated, removed and given again; who loses one loses its sessions and locks at once",
+    description="tokens are rotated, revoked and reissued; revocation ends sessions and releases locks "
+    "immediately",
     faults={
         "rotated": _rotated,
         "removed": _removed,

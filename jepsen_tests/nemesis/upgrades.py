@@ -1,6 +1,6 @@
-"""Rolling upgrades to the next release, and back. In the end the version rises, and nobody can go back.
+"""Rolling upgrades to a simulated next release, rollbacks, and finally an irreversible version increase.
 
-Both releases run side by side, and each of them leads for a while.
+The two releases run side by side, and each provides the leader for a while.
 """
 
 from __future__ import annotations
@@ -25,24 +25,25 @@ def _with_release(options: list[str], *, newer: bool) -> list[str]:
 
 
 async def _install(replica: Replica, *, newer: bool) -> None:
-    """Install the next release on a replica, or this one again."""
-    replica.launch.options = _with_release(replica.launch.options, newer=newer)  # other faults may start it
+    """Restart a replica with the next release if `newer`, else with the current release."""
+    # Set the options first, because another fault may restart the replica at any time.
+    replica.launch.options = _with_release(replica.launch.options, newer=newer)
     await replica.stop()
     replica.start()
     await replica.wait_for_leader()
 
 
 async def _install_everywhere(context: FaultContext, *, newer: bool) -> list[Replica]:
-    """Install a release on one replica after the other; those that join meanwhile have it already."""
+    """Install a release with a rolling restart. Replicas that join meanwhile start with that release."""
     context.cluster.options = _with_release(context.cluster.options, newer=newer)
     ranked = await context.cluster.leader_first(context.rng)
-    for replica in reversed(ranked):  # the leader last, as the manual says
+    for replica in reversed(ranked):  # the leader goes last, as the manual recommends
         await _install(replica, newer=newer)
     return ranked
 
 
 async def _upgrade_and_roll_back(context: FaultContext) -> str:
-    """All replicas get the next release, and then this one again."""
+    """Install the next release on all replicas, then roll back without finalizing the upgrade."""
     ranked = await _install_everywhere(context, newer=True)
     await _expect_response_code(context, Code.UPGRADE_NEEDED)
     await asyncio.sleep(context.duration_s)
@@ -52,19 +53,19 @@ async def _upgrade_and_roll_back(context: FaultContext) -> str:
 
 
 async def _mixed_versions(context: FaultContext) -> str:
-    """One replica gets the next release, and leads."""
+    """Make one upgraded replica the leader, and check that the upgrade cannot be finalized."""
     newer = (await context.cluster.leader_first(context.rng))[-1]
     await _install(newer, newer=True)
     await _make_leader(context, newer)
     await asyncio.sleep(context.duration_s)
     if (await command(context.cluster, "upgrade")).code == 0:
-        raise InvariantViolated("the cluster's version rose, though two replicas run the old release")
+        raise InvariantViolated("the cluster version increased although two replicas run the old release")
     await _install(newer, newer=False)
-    return f"{newer.name} led with the next release"
+    return f"{newer.name} was the leader with the next release"
 
 
 async def _upgrade(context: FaultContext) -> str:
-    """All get the next release, the version rises, and a replica with the old release refuses to start."""
+    """Upgrade all replicas, finalize the upgrade, and check that the old release refuses to start."""
     await _install_everywhere(context, newer=True)
     text = await retry_command(context.cluster, "upgrade")
     await _expect_response_code(context, Code.OK, Code.UNSET)
@@ -83,11 +84,11 @@ async def _upgrade(context: FaultContext) -> str:
     finally:
         await _install(downgraded, newer=True)
         downgraded.allow_exit(for_s=0)
-    return f"{text} {downgraded.name} refused to go back"
+    return f"{text} {downgraded.name} refused to downgrade"
 
 
 async def _make_leader(context: FaultContext, replica: Replica) -> None:
-    """Hand over until a replica leads."""
+    """Transfer leadership until `replica` is the leader."""
     admin = Admin(context.cluster.address)
 
     async def leads() -> bool:
@@ -97,11 +98,11 @@ async def _make_leader(context: FaultContext, replica: Replica) -> None:
             await asyncio.to_thread(admin.transfer_leadership, replica.member)
         return False
 
-    await wait_until(leads, f"{replica.name} leads")
+    await wait_until(leads, f"{replica.name} is the leader")
 
 
 async def _expect_response_code(context: FaultContext, *codes: Code) -> None:
-    """Ask the leader for the operation of the next release; it has to answer with one of these."""
+    """Send the next release's new operation to the leader, and expect one of `codes` in response."""
     seen: list[Code] = []
 
     async def has_answered() -> bool:
@@ -114,13 +115,13 @@ async def _expect_response_code(context: FaultContext, *codes: Code) -> None:
             return False
         return True
 
-    await wait_until(has_answered, "a leader answers")
+    await wait_until(has_answered, "a leader responds")
     if seen[0] not in codes:
-        raise InvariantViolated(f"the operation of the next release was answered with {seen[0].name}")
+        raise InvariantViolated(f"unexpected response to the next release's operation: {seen[0].name}")
 
 
 FAMILY: Final = FaultFamily(
-    description="replicas get the next release and go back, side by side with others; at last the version rises",
+    description="rolling upgrades and rollbacks with mixed releases, followed by a finalized upgrade",
     faults={"there and back": _upgrade_and_roll_back, "side by side": _mixed_versions, "upgrade": _upgrade},
     seconds=(0.5, 2.0),
     heals_within_s=15.0,

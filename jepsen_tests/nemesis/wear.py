@@ -1,4 +1,4 @@
-"""One replica after the other crashes and finds its disk damaged, while the others serve."""
+"""Disk wear: replicas crash one at a time and restart with a corrupt disk while the others serve."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ async def _flip(context: FaultContext, *, newest: bool) -> str:
 
 
 FAMILY: Final = FaultFamily(
-    description="one replica after the other crashes with a damaged disk, and heals while the others serve",
+    description="replicas crash one at a time with a corrupt disk, and heal while the others serve",
     faults={
         "last write": partial(_flip, newest=True),
         "any write": partial(_flip, newest=False),

@@ -1,6 +1,6 @@
-"""One year of a cluster: all that its administrator does, in order, while the clients never stop.
+"""A year in the life of a cluster: a scripted series of operator actions under continuous load.
 
-The run ends as each one does: the backup is restored, and the cluster is recovered from one replica.
+Like every run, it ends by restoring the backup and recovering the cluster from one replica.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ def _resize(count: int) -> FaultAction:
 
 
 async def _move(context: FaultContext) -> str:
-    """One replica after the other gets other addresses. Nobody tells the clients."""
+    """Move each replica to new addresses in turn, without telling the clients."""
     return ", ".join([await members.move(context, replica) for replica in context.cluster.replicas])
 
 
 async def _fill(context: FaultContext) -> str:
     if context.cluster.network is None:
-        raise NoEffect("without namespaces, replicas have no file systems of their own")
+        raise NoEffect("filling disks needs a mount namespace, which is not available")
     return await full.FAMILY.faults["majority"](context)
 
 
 FAMILY: Final = FaultFamily(
-    description="a cluster grows from one replica, loses machines, moves, is damaged and full, and is upgraded",
+    description="a cluster grows, loses hosts, moves, survives corrupt and full disks, and is upgraded",
     faults={
         "three": _resize(3),
         "five": _resize(5),

@@ -1,1 +1,1 @@
-"""Pages for people: one for each run, and an index."""
+"""HTML reports: one page per run, and an index."""

@@ -1,4 +1,4 @@
-"""Charts of a run as SVG: answers and latency over time, and calls that overlap."""
+"""SVG charts of a run: throughput and latency over time, and timelines of concurrent calls."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _TYPES: Final = ("ok", "fail", "info")
 
 
 def time_series_charts(calls: Sequence[Call], faults: Sequence[Fault]) -> str:
-    """Return two charts, answers per second and latency, with the time of the faults shaded."""
+    """Return the throughput and latency charts, with the faults shaded."""
     end_s = max([call.called_at / 1e9 for call in calls] + [fault.end_s for fault in faults] + [1.0])
     step_s = max(0.25, end_s / BUCKETS_MAX)
     counts = {kind: [0] * (int(end_s / step_s) + 1) for kind in _TYPES}
@@ -40,21 +40,25 @@ def time_series_charts(calls: Sequence[Call], faults: Sequence[Fault]) -> str:
         (kind, [(number * step_s, count / step_s) for number, count in enumerate(counts[kind])])
         for kind in _TYPES
     ]
-    ranks = {"median": 0.5, "99 of 100": 0.99, "slowest": 1.0}
+    ranks = {"median": 0.5, "p99": 0.99, "slowest": 1.0}
     lines = [
         (name, [(n * step_s, _quantile(some, share)) for n, some in enumerate(latencies) if some])
         for name, share in ranks.items()
     ]
     answers = _chart(
-        "Answers per second", rates, faults, end_s, lambda rate: rate / maximum, _round_ticks(maximum), "{:g}"
+        "Throughput (calls/s)",
+        rates,
+        faults,
+        end_s,
+        lambda rate: rate / maximum,
+        _round_ticks(maximum),
+        "{:g}",
     )
-    return answers + _chart(
-        "Latency of answers, in milliseconds", lines, faults, end_s, _log_scale, (1, 10, 100, 1000), "{:g}"
-    )
+    return answers + _chart("Latency (ms)", lines, faults, end_s, _log_scale, (1, 10, 100, 1000), "{:g}")
 
 
 def call_timeline(calls: Iterable[Call]) -> str:
-    """Return calls as bars over time, one row for each process, with what was asked and answered."""
+    """Return a timeline with one row per process, and one bar per call that shows its argument and result."""
     shown = sorted(calls, key=lambda call: call.called_at)[-SHOWN_CALLS_MAX:]
     if not shown:
         return ""
@@ -64,7 +68,7 @@ def call_timeline(calls: Iterable[Call]) -> str:
     rows = {process: row for row, process in enumerate(sorted({call.process for call in shown}))}
     scale = (WIDTH - LEFT) / (1.2 * (end - start))
     parts = []
-    next_call_x: dict[int, float] = dict.fromkeys(rows, WIDTH)  # where the next call of a process begins
+    next_call_x: dict[int, float] = dict.fromkeys(rows, WIDTH)  # the x position of each process's next call
     for call in reversed(shown):
         x, y = LEFT + (call.called_at - start) * scale, rows[call.process] * ROW_PX
         width = WIDTH - x if call.returned_at is None else (call.returned_at - call.called_at) * scale
@@ -79,7 +83,7 @@ def call_timeline(calls: Iterable[Call]) -> str:
         )
     parts += [f'<text x="0" y="{row * ROW_PX + 15}">{process}</text>' for process, row in rows.items()]
     height = len(rows) * ROW_PX
-    note = f"{(end - start) / 1e6:.1f} ms; one row for each process"
+    note = f"{(end - start) / 1e6:.1f} ms; one row per process"
     return f'<p>{note}</p><svg viewBox="0 0 {WIDTH} {height}" class="calls">{"".join(parts)}</svg>'
 
 
@@ -92,7 +96,7 @@ def _chart(
     ticks: Iterable[float],
     tick_format: str,
 ) -> str:
-    """Return one chart; `place` says where a value is between the bottom, 0, and the top, 1."""
+    """Return a line chart. `place` maps a value to a height between 0 (bottom) and 1 (top)."""
     bottom, scale = HEIGHT - BOTTOM, (WIDTH - LEFT) / end_s
 
     def y_of(value: float) -> float:
@@ -119,7 +123,7 @@ def _chart(
         f'<span class="key line{number}">{name}</span>' for number, (name, _) in enumerate(lines)
     )
     shape = f'<svg viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{title}">{"".join(parts)}</svg>'
-    return f'<h3>{title}</h3><p>{legend} <span class="key shade">a fault</span></p>{shape}'
+    return f'<h3>{title}</h3><p>{legend} <span class="key shade">fault</span></p>{shape}'
 
 
 def _log_scale(latency_ms: float) -> float:
@@ -128,7 +132,7 @@ def _log_scale(latency_ms: float) -> float:
 
 
 def _round_ticks(maximum: float) -> list[float]:
-    """Return about four round numbers up to `most`."""
+    """Return about four round tick values from 0 to `maximum`."""
     rough = maximum / 4
     power = 10 ** math.floor(math.log10(rough))
     step = next(power * factor for factor in (1, 2, 5, 10) if power * factor >= rough)

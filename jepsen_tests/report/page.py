@@ -1,4 +1,4 @@
-"""The pages: one for each run, and an index of all runs of a folder. Nothing is loaded from elsewhere."""
+"""Self-contained HTML pages: the report of a run, and the index of all runs in a directory."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from jepsen_tests.workloads import WORKLOADS
 PAGE: Final = "report.html"
 INDEX: Final = "index.html"
 _SENTENCES: Final = {
-    "VALID": "Everything that was checked holds.",
-    "INVALID": "A promise is broken.",
-    "UNKNOWN": "Nothing is known to be broken, but this run proves too little.",
+    "VALID": "All checks passed.",
+    "INVALID": "A guarantee was violated.",
+    "UNKNOWN": "No violation was found, but the run is inconclusive.",
 }
 _STYLE: Final = """
 body{font:15px/1.5 system-ui,sans-serif;max-width:1000px;margin:2em auto;padding:0 1em;color:#1b1f24}
@@ -39,7 +39,7 @@ rect.ok{fill:#a6d8b4}rect.fail{fill:#d8dee4}rect.info{fill:#f6c98a}
 
 
 def write_page(directory: Path, settings: Settings, skipped: Mapping[str, str], analysis: Analysis) -> None:
-    """Write the page of a run: the verdict first, then the grounds for it."""
+    """Write a run's report: the verdict first, then the evidence."""
     families = {name: FAMILIES[name].description for name in settings.nemesis if name not in skipped}
     body = [
         f'<h1 class="{analysis.verdict}">{analysis.verdict}</h1>',
@@ -47,14 +47,16 @@ def write_page(directory: Path, settings: Settings, skipped: Mapping[str, str], 
         f"{html.escape(WORKLOADS[settings.workload].description)}; {len(analysis.faults)} faults in "
         f"{settings.time_limit_s:g} s; checked in {analysis.checked_in_s:.1f} s.</p>",
         f"<pre>{html.escape(settings.command)}</pre>",
-        _list("Why it proves too little", analysis.doubts),
+        _list("Why the run is inconclusive", analysis.doubts),
         *_problems(analysis),
-        _list("Other checkers", [f"{name}: {output}" for name, output in analysis.external_verdicts.items()]),
-        "<h2>Over time</h2>",
+        _list(
+            "External checkers", [f"{name}: {output}" for name, output in analysis.external_verdicts.items()]
+        ),
+        "<h2>Throughput and latency</h2>",
         time_series_charts(analysis.calls, analysis.faults),
         "<h2>Faults</h2>",
         _list("", [f"{name}: {description}" for name, description in families.items()]),
-        _list("Left out", [f"{name}: {reason}" for name, reason in skipped.items()]),
+        _list("Skipped", [f"{name}: {reason}" for name, reason in skipped.items()]),
         _faults(analysis),
         "<h2>Calls</h2>",
         _table(
@@ -64,19 +66,19 @@ def write_page(directory: Path, settings: Settings, skipped: Mapping[str, str], 
                 for f, kinds in analysis.counts.items()
             ],
         ),
-        "<p><b>ok</b>: done. <b>fail</b>: certainly not done. <b>info</b>: the client cannot know.</p>",
+        "<p><b>ok</b>: took effect. <b>fail</b>: did not take effect. <b>info</b>: outcome unknown.</p>",
         '<p><a href="history.jsonl">history.jsonl</a> · <a href="results.json">results.json</a></p>',
     ]
     _write(directory / PAGE, f"{analysis.verdict}: {settings.name}", body)
 
 
 def write_index(runs_dir: Path) -> None:
-    """Write the index of all runs in a folder, the newest first."""
+    """Write the index of all runs in `runs_dir`, newest first."""
     rows = []
     for path in sorted(runs_dir.glob("*/results.json"), reverse=True):
         results: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
         if "verdict" not in results:
-            continue  # it was stopped
+            continue  # the run was interrupted
         outages = [fault["outage_s"] for fault in results["faults"]]
         rows.append(
             f'<tr><td class="{results["verdict"]}">{results["verdict"]}</td>'
@@ -91,9 +93,9 @@ def write_index(runs_dir: Path) -> None:
 
 def _problems(analysis: Analysis) -> Iterable[str]:
     if analysis.problems:
-        yield "<h2>What is wrong</h2>"
+        yield "<h2>Problems</h2>"
     for problem in analysis.problems:
-        yield f"<h3>{html.escape(problem.what)}{'' if problem.is_proven else ' (not decided)'}</h3>"
+        yield f"<h3>{html.escape(problem.what)}{'' if problem.is_proven else ' (inconclusive)'}</h3>"
         yield call_timeline(problem.calls)
         yield f"<pre>{html.escape(problem.text)}</pre>"
 
@@ -108,7 +110,7 @@ def _faults(analysis: Analysis) -> str:
         )
         for fault in analysis.faults
     ]
-    return _table(("when", "fault", "what it did", "longest time without an answer"), rows)
+    return _table(("when", "fault", "details", "longest outage"), rows)
 
 
 def _table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:

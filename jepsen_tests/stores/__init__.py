@@ -1,7 +1,6 @@
-"""Other stores that can go through the register workload: one that must be caught, and one that is expected
-to pass.
+"""Other stores that can run the register workload, as controls: etcd should pass, and ReplDict must fail.
 
-They show what a verdict of this suite is worth. Each is a file with a `STORE`, which is found by itself.
+Each is the `STORE` of a module in this package, and is discovered automatically.
 """
 
 from __future__ import annotations

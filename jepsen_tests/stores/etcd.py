@@ -1,4 +1,4 @@
-"""etcd, by its JSON gateway. It is expected to be valid."""
+"""Adapter for etcd through its JSON gateway. Its runs are expected to be VALID."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftcoord.protocol.errors import NotConnected, OutcomeUnknown
 
 
 class _Variable:
-    """One key, at whichever replica can be reached."""
+    """An etcd key, accessed through the first reachable replica."""
 
     def __init__(self, addresses: list[str], key: str) -> None:
         self._addresses, self._key = addresses, _text(key)
@@ -24,7 +24,7 @@ class _Variable:
     def get(self, timeout: float = 0) -> Any:
         found = self._post("kv/range", {"key": self._key}).get("kvs")
         if not found:
-            raise Refused("it is unset")
+            raise Refused("the key is unset")
         return json.loads(base64.b64decode(found[0]["value"]))
 
     def set(self, value: Any) -> None:
@@ -46,11 +46,11 @@ class _Variable:
                 return _post(address, path, request, CALL_TIMEOUT_S)
             except NotConnected:
                 continue
-        raise NotConnected("no replica can be reached")
+        raise NotConnected("no replica is reachable")
 
 
 class EtcdStore:
-    """See the module. Its members are named as the replicas are."""
+    """The `Store` for etcd. Members have the same names as the replicas."""
 
     missing: Final = frozenset({"add"})
 

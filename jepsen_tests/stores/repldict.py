@@ -1,8 +1,7 @@
-"""Stock PySyncObj with its own `ReplDict`, as its documentation uses it. Reads are local, so it must be
-caught.
+"""Adapter for stock PySyncObj's `ReplDict`, used as documented. Reads are local, so runs must be INVALID.
 
-`python -m jepsen_tests.stores.repldict LISTEN FOLDER OWN_PEER OTHER_PEER…` runs one replica, which a client
-asks with one line of JSON at a time.
+`python -m jepsen_tests.stores.repldict LISTEN DIRECTORY OWN_PEER OTHER_PEER…` runs one replica, which serves
+one JSON line per connection.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from raftcoord.protocol.errors import NotConnected, OutcomeUnknown
 
 
 class _Variable:
-    """One key, always at the same replica."""
+    """A `ReplDict` key, always accessed through the same replica."""
 
     def __init__(self, address: str, key: str) -> None:
         self._address, self._key = address, key
@@ -29,16 +28,16 @@ class _Variable:
     def get(self, timeout: float = 0) -> Any:
         value = _request(self._address, ["get", self._key], CALL_TIMEOUT_S)
         if value is None:
-            raise Refused("it is unset")
+            raise Refused("the key is unset")
         return value
 
     def set(self, value: Any) -> None:
         if not _request(self._address, ["set", self._key, value], CALL_TIMEOUT_S):
-            raise OutcomeUnknown("it was not done in time")
+            raise OutcomeUnknown("the write did not complete in time")
 
 
 class ReplDictStore:
-    """See the module."""
+    """The `Store` for `ReplDict`, which supports only reads and writes."""
 
     missing: Final = frozenset({"cas", "add"})
 

@@ -1,4 +1,4 @@
-"""What the suite asks of another store, and the handles that its clients use."""
+"""The interface for testing another store, and the client adapter built on it."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from jepsen_tests.clients.objects import ClientSession
 
 
 class Store(Protocol):
-    """Another store.
+    """A system under test other than raftcoord.
 
     Attributes:
-        missing: functions of the register workload that it does not have.
+        missing: the functions of the register workload that the store does not support.
     """
 
     missing: frozenset[str]
@@ -23,22 +23,23 @@ class Store(Protocol):
         """Return the command that runs one replica.
 
         Args:
-            listen: where clients connect; `peers` has the addresses of all replicas among themselves.
+            listen: the client address.
+            peers: the peer address of every replica, by name.
         """
 
     def observe(self, address: str, timeout_s: float) -> dict[str, Any]:
-        """Return what a replica says of itself, with the keys of raftcoord's own status. Raises OSError."""
+        """Return a replica's status with the keys that raftcoord uses. Raises OSError if unreachable."""
 
     def variable(self, addresses: list[str], key: str) -> Any:
-        """Return an object with `get`, `set` and, unless missing, `compare_and_set`, all blocking.
+        """Return a handle with blocking `get`, `set` and, if supported, `compare_and_set` methods.
 
         Args:
-            addresses: of all replicas, in the order in which this client prefers them.
+            addresses: all client addresses, in this client's order of preference.
         """
 
 
 class StoreObjects:
-    """The `Objects` of another store, which only has variables."""
+    """The `Objects` adapter for another store. It supports only variables."""
 
     session = None
 
@@ -49,7 +50,7 @@ class StoreObjects:
         self, kind: str, *arguments: Any, needs: tuple[str, ...] = (), **options: Any
     ) -> Any:
         if kind != "Variable":
-            raise ValueError(f"only the register workload is for other stores, which have no {kind}")
+            raise ValueError(f"other stores have no {kind}; use --workload register")
         return self._store.variable(self._addresses, *arguments)
 
     async def invoke(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
@@ -59,15 +60,15 @@ class StoreObjects:
         return getattr(handle, attribute)
 
     async def transact(self, function: Callable[[Any], Any]) -> Any:
-        raise ValueError("only the register workload is for other stores, which have no transactions")
+        raise ValueError("other stores have no transactions; use --workload register")
 
 
 def connect_to_store(store: Store, address: str, number: int) -> ClientSession:
-    """Return what client processes work with; each prefers another replica."""
+    """Return a session for client `number`. Consecutive clients prefer different replicas."""
     addresses = address.split(",")
     first = number % len(addresses)
 
     async def close() -> None:
-        """There is no session to end."""
+        """Do nothing: other stores have no session to close."""
 
     return ClientSession(lambda: StoreObjects(store, addresses[first:] + addresses[:first]), close)

@@ -1,4 +1,4 @@
-"""The workloads, found by their files: `register.py` has the `WORKLOAD` named "register"."""
+"""The workloads, discovered by module name: the `WORKLOAD` in `register.py` is "register"."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What clients wait for together: barriers, latches and events."""
+"""Barrier workload: no client passes a barrier alone, and latches and events are linearizable."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from raftcoord.testing.linearizability import Operation
 from raftcoord.testing.simulation.kinds import barrier as checks
 
 PARTIES: Final = 2
-BARRIER: Final = f"p{PARTIES}"  # the checks read the number of parties in the name
+BARRIER: Final = f"p{PARTIES}"  # the checker parses the number of parties from the name
 COUNT: Final = 8
 WAIT_S: Final = 0.4
-FINAL_WAIT_S: Final = 4.0  # for what is open already
+FINAL_WAIT_S: Final = 4.0  # for latches and events that are already open
 _LATCH: Final = frozenset({"count_down", "count", "latch_wait"})
 _EVENT: Final = frozenset({"set_event", "clear_event", "is_set", "event_wait"})
 
 
 class Barrier:
-    """Barriers of two parties, latches that begin at 8, and events."""
+    """Uses two-party barriers, latches with an initial count of 8, and events."""
 
     description = "barriers, latches and events"
 
@@ -36,7 +36,7 @@ class Barrier:
             await _use_event(worker)
 
     async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
-        """Read what is left, and end all waiting."""
+        """Read each latch and event, then open it and wait on it."""
         ask = worker.objects.invoke
         for key in sorted(set().union(*(keys.get(f, set()) for f in _LATCH))):
             latch = await worker.objects.make_handle("Latch", COUNT, key)
@@ -69,7 +69,7 @@ async def _use_barrier(worker: Worker) -> None:
     left = await worker.call(
         "barrier_wait", BARRIER, None, worker.objects.invoke(barrier.wait, timeout=WAIT_S)
     )
-    if not left.is_ok:  # it is broken now, for everybody
+    if not left.is_ok:  # the barrier is now broken for all parties
         await worker.call("reset_barrier", BARRIER, None, worker.objects.invoke(barrier.reset))
 
 
@@ -106,7 +106,7 @@ async def _use_event(worker: Worker) -> None:
 
 async def _wait(worker: Worker, method: Callable[..., Any], timeout_s: float = WAIT_S) -> None:
     if not await worker.objects.invoke(method, timeout=timeout_s):
-        raise Refused("not in time")
+        raise Refused("the wait timed out")
 
 
 def _latch_operation(call: Call) -> Operation:

@@ -1,4 +1,4 @@
-"""Elections: one leader at a time, and everybody can read who it is."""
+"""Leader election workload: there is at most one leader at a time, and every client can read it."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ _GRANTS: Final = {_WIN: Grant(_RESIGN, _shares)}
 
 
 class Election:
-    """Candidates, each with a number that the others can read if it leads."""
+    """Campaigns with a unique number, which other clients read while the candidate is the leader."""
 
-    description = "elections, and who is said to lead"
+    description = "leader elections, with reads of the current leader"
 
     async def step(self, worker: Worker) -> None:
         key = worker.key("election")
@@ -42,7 +42,7 @@ class Election:
             await release(worker, election, _RESIGN, key, won)
 
     async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
-        """Nobody leads any more, and whoever asks first does."""
+        """Check that no election still has a leader, and that a new candidate wins immediately."""
         for key in sorted(keys.get(_WIN, set())):
             await _read(worker, key)
             election = await worker.objects.make_handle("Election", key, 0)
@@ -60,7 +60,7 @@ class Election:
 
 async def _campaign(worker: Worker, election: Any, number: int, timeout_s: float) -> list[int]:
     if not await worker.objects.invoke(election.acquire, timeout=timeout_s):
-        raise Refused("somebody else leads")
+        raise Refused("another candidate is the leader")
     return [await worker.objects.get_attribute(election, "fence"), number]
 
 
@@ -70,24 +70,30 @@ async def _read(worker: Worker, key: str) -> None:
 
 
 def _check_reads(key: str, calls: Sequence[Call]) -> Iterable[Problem]:
-    """Whoever is said to lead may do so at that time; and who certainly leads all the time is said to."""
+    """Check each read of the leader against the campaigns.
+
+    The reported candidate must possibly have led during the read. A candidate that certainly led throughout
+    the read must be the one reported.
+    """
     candidates = {call.value: call for call in calls if call.f == _WIN}
     resigned = {call.value[1]: call for call in calls if call.f == _RESIGN and call.type == "ok"}
     for read in calls:
         if read.f != _READ or read.type != "ok" or read.returned_at is None:
             continue
         if read.is_final and read.result:
-            yield Problem(what=key, text=f"nobody else is left, and yet: {read}", calls=[read])
+            yield Problem(
+                what=key, text=f"a leader remains after all other sessions ended: {read}", calls=[read]
+            )
         if read.result is not None:
             candidate, end = candidates.get(read.result), resigned.get(read.result)
             is_late = end is not None and (end.returned_at or 0) < read.called_at
             if candidate is None or candidate.called_at > read.returned_at or is_late:
-                yield Problem(what=key, text=f"{read.result} did not lead then: {read}", calls=[read])
+                yield Problem(what=key, text=f"{read.result} was not the leader during {read}", calls=[read])
         for number, end in resigned.items():
             since = candidates[number].returned_at
             leads = since is not None and since < read.called_at and read.returned_at < end.called_at
             if leads and read.result != number:
-                yield Problem(what=key, text=f"{number} led all the time: {read}", calls=[read, end])
+                yield Problem(what=key, text=f"{number} was the leader throughout {read}", calls=[read, end])
 
 
 WORKLOAD: Final = Election()

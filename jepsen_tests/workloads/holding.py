@@ -1,10 +1,10 @@
-"""What workloads have in common whose clients hold something: locks and leases.
+"""Shared operations and checks for workloads whose clients hold locks or leases.
 
-What is certain of a session:
-  1. A session in which something is acquired or released is alive after that call has begun: the log refuses
-     both to others.
-  2. What was granted in a session is held until its holder asks to release it, or the session ends.
-  3. If a client is told that a grant is lost, its session has ended for it. It never uses that one again.
+The checks rely on these facts about sessions:
+  1. If an acquire or release succeeds, its session was alive at some point after the invocation. The state
+     machine rejects both for ended sessions.
+  2. A grant is held until its holder requests the release or its session ends.
+  3. A client that is told that it lost a grant considers the session ended, and never uses it again.
 """
 
 from __future__ import annotations
@@ -24,9 +24,7 @@ from raftcoord.testing.simulation.records import Record
 WAIT_S: Final = 2.0
 _NOT_HELD: Final = ("NotHolder", "NotAcquired")
 _LOST: Final = "LockLost"
-LOST_WITHIN_NS: Final = (
-    500_000_000  # a call that has just begun may still be answered in a session that is lost
-)
+LOST_WITHIN_NS: Final = 500_000_000  # a call that just started may still complete in a lost session
 HOLD_S: Final = (0.0, 0.0, 0.002, 0.01, 0.05)
 
 
@@ -40,17 +38,17 @@ async def acquire(
     extra_attribute: str = "",
     waits: bool | None = None,
 ) -> Outcome:
-    """Acquire something; the answer is its fence, or [fence, `told`] if that names an attribute.
+    """Call the acquire `method`. The result is the fencing token, or [token, value of `extra_attribute`].
 
     Args:
-        waits: whether the call may wait; if not given, one in five may not.
+        waits: whether the call blocks. By default, four in five calls do.
     """
     if waits is None:
         waits = worker.rng.random() < 0.8
 
     async def work() -> Any:
         if not await worker.objects.invoke(method, timeout=WAIT_S if waits else 0):
-            raise Refused("not to be had in time" if waits else "it is held")
+            raise Refused("the wait timed out" if waits else "it is held")
         fence = await worker.objects.get_attribute(handle, "fence")
         return (
             [fence, list(await worker.objects.get_attribute(handle, extra_attribute))]
@@ -62,41 +60,41 @@ async def acquire(
 
 
 async def hold(worker: Worker) -> None:
-    """Hold what was acquired for a moment."""
+    """Sleep briefly, as the critical section."""
     await asyncio.sleep(worker.rng.choice(HOLD_S))
 
 
 async def release(worker: Worker, handle: Any, f: str, key: str, granted: Outcome) -> None:
-    """Give back what was acquired."""
+    """Release the grant that `granted` describes."""
 
     async def work() -> Any:
         if await worker.objects.invoke(handle.release) is False:
-            raise OutcomeUnknown("the release was not answered in time")
+            raise OutcomeUnknown("the release got no response in time")
         return granted.result
 
     await worker.call(f, key, granted.result, work())
 
 
 def records_of(calls: Iterable[Call]) -> list[Record]:
-    """Return calls as the checks of `raftcoord.testing` take them."""
+    """Convert calls to records for the `raftcoord.testing` checkers."""
     return [call.to_record(_as_tuples(call.value), _as_tuples(call.result)) for call in calls]
 
 
 def check_shares(calls: Sequence[Call], grants: Mapping[str, Grant]) -> Iterable[Finding]:
-    """Check that nobody held what others had at that time, and that fences grow.
+    """Check mutual exclusion, and that fencing tokens increase.
 
     Args:
-        calls: all of them. They tell which sessions were alive.
-        grants: the functions that take something.
+        calls: all calls of the run, which also show when each session was alive.
+        grants: describes each function that acquires something.
     """
     return run_check(calls, check_holds, _holds(calls, grants), grants)
 
 
 def _holds(calls: Sequence[Call], grants: Mapping[str, Grant]) -> list[Record]:
-    """Return records for `check_holds`, which judges only what was released successfully.
+    """Return records for `check_holds`, which only considers grants that were released successfully.
 
-    Other grants were held as well, as long as their session was certainly alive. They get a release at the
-    end of that time.
+    Any other grant was held for as long as its session was certainly alive, so it gets a synthetic release at
+    the end of that period.
     """
     key_calls = [call for call in calls if call.f in {*grants, *(grant.release for grant in grants.values())}]
     records, releases, alive = records_of(key_calls), _releases(key_calls), _alive_until(calls)
@@ -115,32 +113,34 @@ def _holds(calls: Sequence[Call], grants: Mapping[str, Grant]) -> list[Record]:
 
 
 def check_releases(calls: Sequence[Call]) -> Iterable[Problem]:
-    """Judge what holders are told at a release: not that they had nothing, and not of a loss that is none."""
+    """Yield a problem if a release denies a real grant, or reports a lost session that is used again."""
     alive = _alive_until(calls)
     grants = {(call.key, str(call.result)): call for call in calls if call.f.startswith("acquire")}
     for call in calls:
         if not call.f.startswith("release") or call.error is None:
             continue
         if call.type == "fail" and call.error.startswith(_NOT_HELD):
-            yield Problem(what="locks", text=f"a release of what was granted: {call}", calls=[call])
+            yield Problem(
+                what="locks", text=f"the release of a granted lock was rejected: {call}", calls=[call]
+            )
         grant = grants.get((call.key, str(call.value)))
         if grant is None or call.ended_at is None or not call.error.startswith(_LOST):
             continue
         last = alive.get((grant.client, grant.session), 0)
         if _is_in_one_session(grant) and last > call.ended_at + LOST_WITHIN_NS:
             text = (
-                f"session {grant.session} was used at {last / 1e9:.3f} s, after its holder was told: {call}"
+                f"session {grant.session} was used at {last / 1e9:.3f} s, after it was reported lost: {call}"
             )
             yield Problem(what="lost sessions", text=text, calls=[grant, call])
 
 
 def _releases(calls: Iterable[Call]) -> dict[tuple[str, str], Call]:
-    """Return the release of each grant, by the object and what was granted."""
+    """Return the release call of each grant, keyed by object name and grant."""
     return {(call.key, str(call.value)): call for call in calls if call.f.startswith("release")}
 
 
 def _alive_until(calls: Iterable[Call]) -> dict[tuple[str, int | None], int]:
-    """Return when each session was certainly alive for the last time, by its client and its number."""
+    """Return the last time each session was certainly alive, keyed by client and session id."""
     alive: dict[tuple[str, int | None], int] = {}
     for call in calls:
         if call.type == "ok" and call.session is not None and call.f.startswith(("acquire", "release")):
@@ -150,10 +150,10 @@ def _alive_until(calls: Iterable[Call]) -> dict[tuple[str, int | None], int]:
 
 
 def _is_in_one_session(call: Call) -> bool:
-    """Whether a call was made in the session that is noted: its client had the same one all the time."""
+    """Whether the call certainly ran in `call.session`, because the client did not switch sessions."""
     return call.session is not None and call.session_before in (call.session, None)
 
 
 def _as_tuples(value: Any) -> Any:
-    """Return lists as tuples, as which they were given to the history."""
+    """Convert lists back to the tuples that they were before JSON encoding."""
     return tuple(map(_as_tuples, value)) if isinstance(value, list) else value

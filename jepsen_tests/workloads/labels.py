@@ -1,4 +1,4 @@
-"""What else a program may say of the items of a queue: priorities, headers, and keys that stay taken."""
+"""The part of the queue workload that covers priorities, headers and deduplication windows."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from jepsen_tests.clients.worker import Worker
 from jepsen_tests.history import Call
 from jepsen_tests.workloads.workload import Problem
 
-PUT_WITH_PRIORITY: Final = "put_ranked"  # its value is the item and its priority
-PUT_DEDUPLICATED: Final = "put_for_once"  # its value is the item and its key
+PUT_WITH_PRIORITY: Final = "put_ranked"  # the value is [item, priority]
+PUT_DEDUPLICATED: Final = "put_for_once"  # the value is [item, deduplication key]
 LABELLED: Final = frozenset({PUT_WITH_PRIORITY, PUT_DEDUPLICATED})
 ONCE_FOR_S: Final = 0.5
 PRIORITIES: Final = (1, 5, 9)
 KEYS: Final = 3
 _OF_ITEM: Final = "of"
-_CLOCK_DRIFT_FACTOR: Final = 0.9  # of replicas may be so much faster than that of the history
+_CLOCK_DRIFT_FACTOR: Final = 0.9  # allows for replica clocks that run faster than the history's clock
 _NEVER: Final = float("inf")
 
 
 async def put_labelled(worker: Worker, queue: Any, key: str) -> None:
-    """Put an item with a priority and headers, or one whose key stays taken for a while."""
+    """Put an item with either a priority and headers, or a deduplication key and window."""
     value, ask = worker.new_value(), worker.objects.invoke
     if worker.rng.random() < 0.7:
         priority = worker.rng.choice(PRIORITIES)
@@ -35,7 +35,7 @@ async def put_labelled(worker: Worker, queue: Any, key: str) -> None:
 
 
 def check_labels(calls: Sequence[Call]) -> Iterator[Problem]:
-    """Judge the calls on one queue. Its items are only claimed, until the last client takes what is left."""
+    """Check the calls on one queue. Until the final drain, its items are consumed only with `claim`."""
     if not any(call.f in LABELLED for call in calls):
         return
     claims = [call for call in calls if call.f == "claim"]
@@ -51,14 +51,14 @@ def _check_headers(calls: Sequence[Call], claims: Sequence[Call]) -> Iterator[Pr
             value, _, headers = claim.result
             expected = {_OF_ITEM: str(value)} if value in ranked else {}
             if headers != expected:
-                yield Problem(what=claim.key, text=f"the headers are not {expected}: {claim}", calls=[claim])
+                yield Problem(what=claim.key, text=f"expected headers {expected}: {claim}", calls=[claim])
 
 
 def _check_priorities(calls: Sequence[Call], claims: Sequence[Call]) -> Iterator[Problem]:
-    """Nobody gets an item while one with a higher priority waits all the time.
+    """Check that no item is delivered while an item with a higher priority waits throughout the claim.
 
-    An item certainly waits from its put until the claim that delivers it for the first time. But a claim that
-    was given up may have had it in between; such a claim has one item at most.
+    An item certainly waits from its put until the claim that first delivers it, except that an abandoned
+    claim may have held it in between. Each abandoned claim accounts for at most one item.
     """
     priorities = {call.value[0]: call.value[1] for call in calls if call.f == PUT_WITH_PRIORITY}
     firsts = {call.result[0]: call for call in claims if call.type == "ok" and call.result[1] == 1}
@@ -80,12 +80,12 @@ def _check_priorities(calls: Sequence[Call], claims: Sequence[Call]) -> Iterator
         if passed and len(passed) > sum(
             call.called_at < end and start < (call.returned_at or _NEVER) for call in abandoned
         ):
-            text = f"{claim} was served before items with a higher priority, which waited"
+            text = f"{claim} was served while items with a higher priority were waiting"
             yield Problem(what=claim.key, text=text, calls=[claim, *passed])
 
 
 def _check_keys(calls: Sequence[Call]) -> Iterator[Problem]:
-    """A key is taken until its item is done, and for a while after that."""
+    """Check that a deduplication key stays reserved until its item is acknowledged, plus the window."""
     done_at: dict[int, int] = {}
     for call in calls:
         if call.f == "ack" and call.type != "fail":
@@ -97,11 +97,11 @@ def _check_keys(calls: Sequence[Call]) -> Iterator[Problem]:
         if one.value[1] == other.value[1] and not (
             _may_follow(one, other, done_at) or _may_follow(other, one, done_at)
         ):
-            text = f"two items with a key within its time: {one} and {other}"
+            text = f"a key was accepted twice within its deduplication window: {one} and {other}"
             yield Problem(what=one.key, text=text, calls=[one, other])
 
 
 def _may_follow(first: Call, second: Call, done_at: dict[int, int]) -> bool:
-    """Whether the key of the first item may have been free again for the second one."""
+    """Whether the first put's deduplication window may have closed before the second put."""
     free_at = done_at.get(first.value[0], _NEVER) + ONCE_FOR_S * _CLOCK_DRIFT_FACTOR * 1e9
     return first.called_at < (second.returned_at or _NEVER) and free_at < (second.returned_at or _NEVER)

@@ -1,9 +1,9 @@
-"""Transactions that read several lists and append to them.
+"""List-append workload: transactions that read and append to several lists are strictly serializable.
 
-The steps of a transaction are `["append", list, value]` and `["r", list, values]`, as Jepsen writes them. No
-value comes twice, and a list shows in which order they came. So it is known which transaction must have come
-before which other one; those that began after its end came later, too. No way along these pairs may be a
-circle. Elle judges the same calls: see `external_checkers.py`.
+As in Jepsen, a transaction's steps are `["append", list, value]` and `["r", list, values]`. Values are
+unique, so each read reveals the order of the appends, and with it the dependencies between transactions.
+Together with the real-time order, these must form an acyclic graph. Elle checks the same history; see
+`external_checkers.py`.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ Steps: TypeAlias = list[list[Any]]
 
 
 class Lists:
-    """Lists in variables, in groups of three."""
+    """Runs transactions on lists that are stored in variables, in groups of three."""
 
-    description = "transactions that read lists and append to them"
+    description = "transactions that read and append to lists"
 
     async def step(self, worker: Worker) -> None:
         group = worker.key("lists")
@@ -42,7 +42,7 @@ class Lists:
         await worker.call(TRANSACTION, group, steps, _transact(worker, steps))
 
     async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
-        """Read all lists."""
+        """Read every list."""
         for group in sorted(keys.get(TRANSACTION, set())):
             steps: Steps = [["r", f"{group}.{name}", None] for name in LISTS]
             await worker.call(TRANSACTION, group, steps, _transact(worker, steps))
@@ -53,7 +53,7 @@ class Lists:
 
 
 async def _transact(worker: Worker, steps: Steps) -> Steps:
-    """Make one transaction, and return its steps with what was read."""
+    """Run one transaction, and return its steps with the values that it read."""
     names = {step[1] for step in steps}
     lists = {name: await worker.objects.make_handle("Variable", name, needs=("ttl",)) for name in names}
 
@@ -71,7 +71,7 @@ async def _transact(worker: Worker, steps: Steps) -> Steps:
 
 
 class _Group:
-    """All transactions on one group of lists."""
+    """The checker for all transactions on one group of lists."""
 
     def __init__(self, name: str, calls: Sequence[Call]) -> None:
         self._name, self._calls = name, calls
@@ -89,30 +89,32 @@ class _Group:
                 self._longest[name] = values
 
     def problems(self) -> Iterator[Problem]:
-        """Yield the first thing that is wrong: single answers first, since the order needs them."""
+        """Yield the first problem, if any. Reads are checked first, because the cycle check trusts them."""
         yield from islice(chain(self._wrong_reads(), self._lost_appends(), self._cycles()), 1)
 
     def _wrong_reads(self) -> Iterator[Problem]:
         for name, values in self._longest.items():
             if len(set(values)) < len(values):
-                yield self._problem(f"{name} has a value twice: {values}")
+                yield self._problem(f"{name} contains a duplicate: {values}")
         for call, name, values in self._reads:
             if values != self._longest[name][: len(values)]:
-                yield self._problem(f"{name} was {values}, and also {self._longest[name]}", call)
+                yield self._problem(f"incompatible reads of {name}: {values} and {self._longest[name]}", call)
             for value in values:
                 writer = self._writers.get(value)
                 if writer is None or writer.type == "fail":
-                    yield self._problem(f"{value} is in {name}, and was not appended", call)
+                    yield self._problem(f"{name} contains {value}, which was never appended", call)
 
     def _lost_appends(self) -> Iterator[Problem]:
-        """Yield what a later transaction did not find, though it was acknowledged."""
+        """Yield a problem for each acknowledged append that a later transaction did not see."""
         for value, writer in self._writers.items():
             for call, name, values in self._reads:
                 is_later = writer.returned_at is not None and call.called_at > writer.returned_at
                 appended = ["append", name, value] in writer.value
                 if writer.type == "ok" and is_later and appended and value not in values:
                     yield self._problem(
-                        f"{value} was appended to {name}, and then was not there", writer, call
+                        f"lost append: {value} was acknowledged, but a later read of {name} misses it",
+                        writer,
+                        call,
                     )
 
     def _cycles(self) -> Iterator[Problem]:
@@ -125,16 +127,18 @@ class _Group:
         except CycleError as error:
             calls_by_id = {id(call): call for call in self._calls}
             cycle = [calls_by_id[one] for one in error.args[1][1:]]
-            text = "each of these must come before the next one:\n" + "\n".join(map(str, cycle))
+            text = "dependency cycle, in which each transaction must precede the next:\n" + "\n".join(
+                map(str, cycle)
+            )
             yield self._problem(text, *cycle)
 
     def _data_dependencies(self) -> Iterator[tuple[Call, Call]]:
-        """Yield pairs of which the first has seen less of a list than the second, or was seen by it."""
+        """Yield the write-write, write-read and read-write dependencies as (earlier, later) pairs."""
         for values in self._longest.values():
             writers = [self._writers[value] for value in values]
             yield from pairwise(writers)
         for call, name, values in self._reads:
-            # A transaction also reads what it has appended itself.
+            # A transaction also reads its own appends; `_cycles` skips those self-edges.
             if values:
                 yield self._writers[values[-1]], call
             following = self._longest[name][len(values) : len(values) + 1]
@@ -142,7 +146,7 @@ class _Group:
                 yield call, self._writers[following[0]]
 
     def _realtime_dependencies(self) -> Iterator[tuple[Call, Call]]:
-        """Yield enough pairs of which the first had ended when the second began, to know all others."""
+        """Yield enough (earlier, later) pairs that their transitive closure is the real-time order."""
         calls = [call for call in self._calls if call.type != "fail"]
         events = [(call.called_at, 0, number) for number, call in enumerate(calls)]
         events += [

@@ -1,9 +1,9 @@
-"""Locks that guard a file outside of the store, by which two holders at a time would be seen.
+"""Lock workload: each lock guards a file outside the store, which would reveal two concurrent holders.
 
-Whoever holds the lock reads the number in the file, and writes the next one a moment later. The file takes a
-fence with each access, and refuses those that are smaller than one that it has met. So a holder whose lock
-was lost can do no harm. But if a release succeeds, its holder had the lock all the time: then the file has
-refused him nothing.
+The holder reads a counter from the file and writes the next value a moment later. Every access presents a
+fencing token, and the file rejects tokens below the highest that it has seen, so a holder that lost its lock
+can do no harm. But a successful release proves that the holder had the lock throughout, so the file must not
+have rejected any of its accesses.
 """
 
 from __future__ import annotations
@@ -25,25 +25,25 @@ _GRANTS: Final = {"acquire": checks.KIND.grants["acquire"]}
 
 
 class FencedFile:
-    """A number in a file, and the largest fence that it has met."""
+    """A file that stores a counter and the highest fencing token that it has seen."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
     def access(self, fence: int, number: int | None = None) -> int:
-        """Return the number; with `number`, write it, which must be the next one.
+        """Return the counter, after setting it to `number` if given.
 
         Raises:
-            Refused: a later holder was here, or somebody else wrote.
+            Refused: the fencing token is stale, or `number` is not the next value.
         """
         descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o644)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX)
             newest, present = map(int, os.pread(descriptor, 2 * _WIDTH, 0).split() or (0, 0))
             if fence < newest:
-                raise Refused(f"fence {newest} was here")
+                raise Refused(f"the file has already seen fencing token {newest}")
             if number is not None and number != present + 1:
-                raise Refused(f"{present} was written meanwhile")
+                raise Refused(f"another client wrote {present} in the meantime")
             written = present if number is None else number
             os.pwrite(descriptor, f"{fence:>{_WIDTH - 1}} {written:>{_WIDTH}}".encode(), 0)
             return written
@@ -52,9 +52,9 @@ class FencedFile:
 
 
 class Lock:
-    """Locks of one holder."""
+    """Uses exclusive locks."""
 
-    description = "locks that guard a file outside of the store, with fences"
+    description = "locks that guard a file outside the store with fencing tokens"
 
     async def step(self, worker: Worker) -> None:
         key = worker.key("lock", 3.0)
@@ -67,7 +67,7 @@ class Lock:
             await release(worker, lock, "release", key, granted)
 
     async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
-        """Take every lock once more: none may have stayed held."""
+        """Acquire every lock once more, to check that none is still held."""
         for key in sorted(keys.get("acquire", set())):
             lock = await worker.objects.make_handle("Lock", key)
             granted = await acquire(worker, lock, "acquire", key, lock.acquire, waits=False)
@@ -79,7 +79,7 @@ class Lock:
         yield from check_shares(calls, _GRANTS)
         for key, key_calls in group_by_key(calls, {"acquire", "release", "write_file"}).items():
             if all(call.f != "acquire" for call in key_calls):
-                continue  # a lock of another workload
+                continue  # this lock belongs to another workload
             yield from _check_file(key, key_calls)
             records = records_of(call for call in key_calls if call.f != "write_file")
             yield from run_check(key_calls, checks.check_locks, records)
@@ -101,7 +101,7 @@ def _check_file(key: str, calls: Sequence[Call]) -> Iterable[Problem]:
         if call.is_refused and call.value in released:
             yield Problem(
                 what="one holder",
-                text=f"{key}: fence {call.value} was held until its release, and yet: {call.error}",
+                text=f"{key}: fencing token {call.value} was rejected while the lock was held: {call.error}",
                 calls=[other for other in calls if abs(other.called_at - call.called_at) < 1e8],
             )
         if call.type == "ok":

@@ -1,4 +1,4 @@
-"""All objects at once: each turn is one of another workload, and each workload judges its own calls."""
+"""Mixed workload: each step comes from a random other workload, and each workload checks its own calls."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _OWN: Final = __name__.rpartition(".")
 
 
 class Mixed:
-    """Objects of all workloads, in one log."""
+    """Runs all other workloads against one cluster."""
 
     description = "the objects of all other workloads at once"
 

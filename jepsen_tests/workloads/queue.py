@@ -1,4 +1,4 @@
-"""Queues: every item is taken once, in order; claimed items come back until they are acknowledged."""
+"""Queue workload: items are dequeued once and in order, and claims are redelivered until acknowledged."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ _FUNCTIONS: Final = _REORDERING | {"put", "take", "qsize", FINAL_DRAIN}
 
 
 class Queue:
-    """Queues whose items are taken, and queues whose items are claimed."""
+    """Uses some queues with `get` and others with `claim`."""
 
-    description = "queues with get, and with claim and acknowledge"
+    description = "queues with get, and with claim and ack"
 
     async def step(self, worker: Worker) -> None:
         claims = worker.rng.random() < 0.4
@@ -51,7 +51,7 @@ class Queue:
             await worker.call("qsize", key, None, worker.objects.invoke(queue.qsize))
 
     async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
-        """Take all that is left."""
+        """Drain every queue."""
         for key in sorted(set().union(*(keys.get(f, set()) for f in _FUNCTIONS))):
             queue = await worker.objects.make_handle("Queue", key)
             await worker.call(FINAL_DRAIN, key, None, drain(worker, queue))
@@ -61,7 +61,7 @@ class Queue:
         for key, key_calls in group_by_key(calls, _FUNCTIONS).items():
             last = [call for call in key_calls if call.f == FINAL_DRAIN and call.type == "ok"]
             if not last:
-                yield Problem(what="items", text=f"{key} could not be drained in the end", is_proven=False)
+                yield Problem(what="items", text=f"the final drain of {key} failed", is_proven=False)
                 continue
             records = [
                 _normalize_abandoned(call).to_record(_argument(call), _result(call))
@@ -82,7 +82,7 @@ class Queue:
 
 
 async def drain(worker: Worker, queue: Any) -> list[Any]:
-    """Take all items, also those that wait for their time. A new leader may prolong that."""
+    """Dequeue all items, waiting for delayed ones. A leader change may extend their delay."""
     items: list[Any] = []
     for _ in range(_DRAINS_MAX):
         items += await worker.objects.invoke(queue.get, batch=True)
@@ -103,7 +103,7 @@ async def _put(worker: Worker, queue: Any, key: str) -> None:
 
 
 async def _put_delayed(worker: Worker, queue: Any, key: str) -> None:
-    """Put an item that is delayed, or one of which there is to be one at a time."""
+    """Put a delayed item, with a deduplication key half of the time."""
     value, delay_s = worker.new_value(), worker.rng.choice(DELAYS_S)
     if worker.rng.random() < 0.5:
         work = worker.objects.invoke(queue.put, value, delay=delay_s)
@@ -114,7 +114,7 @@ async def _put_delayed(worker: Worker, queue: Any, key: str) -> None:
 
 
 async def _claim(worker: Worker, queue: Any, key: str) -> None:
-    """Claim an item, work on it, and acknowledge it or put it back."""
+    """Claim an item, hold it briefly, then acknowledge or requeue it."""
     claims: list[Any] = []
 
     async def take() -> list[Any]:
@@ -144,10 +144,10 @@ async def _claim(worker: Worker, queue: Any, key: str) -> None:
 def _check_order(
     key: str, key_calls: Sequence[Call], calls: Sequence[Call]
 ) -> Iterable[LinearizabilityCheck]:
-    """Search the begin of a history, if its end cannot be searched.
+    """Yield a linearizability check for a prefix of the history, if the whole history cannot be checked.
 
-    That is so if a client fell silent that may have had an item, or stood in line for one. From then on items
-    may return to the head of the queue. Nothing of what came before depends on it.
+    That is the case once a client that may have held or waited for an item goes silent, because items may
+    then return to the head of the queue. The calls before that point are unaffected.
     """
     commands, sessions = _last_commands(calls), _sessions(calls)
 
@@ -160,7 +160,7 @@ def _check_order(
 
     end = min((call.called_at for call in key_calls if may_disturb(call)), default=None)
     if end is None:
-        return  # then `check_queues` has searched all of it
+        return  # `check_queues` has already covered the whole history
     operations = []
     for call in key_calls:
         if call.called_at < end and call.f in ("put", "take", "qsize") and call.type != "fail":
@@ -177,16 +177,16 @@ def _check_order(
 
 
 def _normalize_abandoned(call: Call) -> Call:
-    """Return a call as the checker knows calls: it is unknown what one did that was given up.
+    """Give a `take` that timed out without a response an unknown outcome, and leave other calls unchanged.
 
-    Its client heard nothing for a while. Meanwhile it may have had an item, which it has returned since then.
+    While its client heard nothing, the call may have held an item and returned it later.
     """
     is_abandoned = call.f == "take" and "not answered in time" in (call.error or "")
     return replace(call, type="info") if is_abandoned else call
 
 
 def _was_killed_in_flight(call: Call) -> bool:
-    """Whether the client was killed during the call. It may have had the answer, and confirmed it."""
+    """Whether the client was killed during the call. It may have received and confirmed the response."""
     return call.type == "info" and call.error is None
 
 
@@ -199,13 +199,13 @@ def _result(call: Call) -> Any:
 
 
 def _expired(calls: Iterable[Call]) -> set[int]:
-    """Return the sessions of the clients that were without one when a call ended."""
+    """Return the session ids of the clients that had no session when one of their calls completed."""
     without = {call.client for call in calls if call.returned_at is not None and call.session is None}
     return {call.session for call in calls if call.client in without and call.session is not None}
 
 
 def _sessions(calls: Iterable[Call]) -> dict[str, set[int | None]]:
-    """Return the sessions of each client; None stands for a time without one."""
+    """Return each client's session ids. None stands for a period without a session."""
     found: dict[str, set[int | None]] = {}
     for call in calls:
         if call.ended_at is not None:
@@ -214,7 +214,7 @@ def _sessions(calls: Iterable[Call]) -> dict[str, set[int | None]]:
 
 
 def _last_commands(calls: Iterable[Call]) -> dict[tuple[str, int | None], int]:
-    """Return when the last successful command of each session was called, by its client and its number."""
+    """Return when each session invoked its last successful command, keyed by client and session id."""
     commands: dict[tuple[str, int | None], int] = {}
     for call in calls:
         if call.type == "ok" and call.f not in ("qsize", FINAL_DRAIN):
@@ -226,10 +226,10 @@ def _last_commands(calls: Iterable[Call]) -> dict[tuple[str, int | None], int]:
 def _possible_redeliveries(
     key_calls: Iterable[Call], left: Iterable[Any], calls: Sequence[Call]
 ) -> Counter[Any]:
-    """Return how often each item may have come back after it was taken, because its client fell silent.
+    """Return how often each item may have been redelivered because its consumer went silent.
 
-    An item is confirmed with the next command of the session that took it. So it does not come back if that
-    client was answered once more. The last one to see an item, which may be the final drain, does not count.
+    A session's next command confirms the item that it took, so the item cannot return if that command
+    succeeded. The last delivery of an item, which may be the final drain, is not counted.
     """
     commands = _last_commands(calls)
     seen: dict[Any, list[bool]] = {}

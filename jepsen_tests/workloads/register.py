@@ -1,6 +1,6 @@
-"""Registers (read, write, compare and set) and counters: each is linearizable.
+"""Register workload: registers (read, write, compare-and-set) and counters are linearizable.
 
-The functions are named as in Jepsen's own tests, so that other checkers know them.
+The functions have the names that Jepsen's own tests use, so that other checkers recognize them.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ FUNCTIONS: Final = frozenset({"read", "write", "cas", "add"})
 
 
 class Register:
-    """All calls on a register are made by the handles of `Variable`."""
+    """Uses `Variable` handles as registers and counters."""
 
     description = "registers with read, write and compare-and-set, and counters with add"
 
@@ -44,7 +44,7 @@ class Register:
 
     async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
         for key in sorted(set().union(*(keys.get(f, set()) for f in FUNCTIONS))):
-            # A read of an unset variable says no more than one that timed out. This one tells them apart.
+            # A failed read does not distinguish an unset variable from a timeout, but a CAS does.
             if "cas" not in _missing(worker):
                 await _cas(worker, key, None)
             await _read(worker, key)
@@ -59,7 +59,7 @@ class Register:
 
 
 def _missing(worker: Worker) -> frozenset[str]:
-    """Return the functions that the store does not have."""
+    """Return the functions that the store under test does not support."""
     store = worker.settings.store
     return frozenset() if store == RAFTCOORD else STORES[store].missing
 
@@ -88,14 +88,14 @@ async def _cas(worker: Worker, key: str, expected: Any) -> None:
     async def work() -> list[Any]:
         kept = UNSET if expected is None else expected
         if not await worker.objects.invoke(variable.compare_and_set, kept, value):
-            raise Refused("it had another value")
+            raise Refused("the value did not match")
         return [expected, value]
 
     await worker.call("cas", key, [expected, value], work())
 
 
 def _was_unset(call: Call) -> bool:
-    """Whether a read was answered that there is no value. Others that failed say nothing."""
+    """Whether a read failed because the variable was unset. Other failed reads carry no information."""
     return call.f == "read" and call.type == "fail" and (call.error or "").endswith(" is not set")
 
 

@@ -1,4 +1,4 @@
-"""Read-write locks, and MultiLocks whose names overlap."""
+"""Read-write lock workload: `RWLock`, and `MultiLock` with overlapping names."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _GRANTS: Final = {f: checks.KIND.grants[f] for f in ("acquire_read", "acquire_wr
 
 
 class RWLock:
-    """Locks with readers, and several locks at once."""
+    """Uses shared and exclusive locks, and acquires several locks at once."""
 
     description = "read-write locks, and MultiLocks whose names overlap"
 
@@ -34,7 +34,7 @@ class RWLock:
             await release(worker, lock, "release", key, granted)
 
     async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
-        """Take every lock alone: none may have stayed held."""
+        """Acquire every lock exclusively, to check that none is still held."""
         names = {name for f in _GRANTS for key in keys.get(f, set()) for name in key.split("+")}
         for key in sorted(names):
             lock = await worker.objects.make_handle("RWLock", key)

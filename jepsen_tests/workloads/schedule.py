@@ -1,6 +1,6 @@
-"""Schedules whose programs have wall clocks that jump: each due time has one item, in order, without a gap.
+"""Schedule workload: each scheduled run enqueues one item, in order, even when client wall clocks jump.
 
-Nobody takes an item before the end. So the queue shows all that ever happened.
+No item is dequeued before the final read, so the queue records every run.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from jepsen_tests.workloads.workload import Finding, Problem, group_by_key
 from raftcoord.protocol.errors import RaftcoordError
 
 EVERY_MS: Final = 100
-JUMPS_S: Final = (-30.0, -1.0, -0.2, 0.0, 0.0, 0.2, 1.0)  # from the right time
-_JUMP_SHARE: Final = 0.05  # of all turns
+JUMPS_S: Final = (-30.0, -1.0, -0.2, 0.0, 0.0, 0.2, 1.0)  # offsets from the true time
+_JUMP_SHARE: Final = 0.05  # the fraction of steps at which the clock jumps
 _LAST: Final = "last_due"
 _FINAL_DRAIN: Final = "drain_schedule_finally"
 
 
 class _WallClock:
-    """The wall clock of a client process, as its programs see it."""
+    """Patches `time.time` in a client process to add an adjustable offset."""
 
     def __init__(self) -> None:
         self.offset_s = 0.0
@@ -40,9 +40,9 @@ class _WallClock:
 
 
 class Schedule:
-    """Schedules with `missed="all"`, which every client runs."""
+    """Runs schedules with `missed="all"` on every client."""
 
-    description = "schedules, by clients whose wall clocks jump"
+    description = "schedules run by clients whose wall clocks jump"
 
     def __init__(self) -> None:
         self._clock: _WallClock | None = None
@@ -53,7 +53,7 @@ class Schedule:
         if worker.rng.random() < _JUMP_SHARE:
             self._clock.offset_s = worker.rng.choice(JUMPS_S)
         running = worker.state.get(key)
-        if running is None or running.done():  # it also ends if the client loses its token
+        if running is None or running.done():  # it also stops when the client's token is revoked
             schedule = await worker.objects.make_handle(
                 "Schedule", key, f"{key}.items", every=EVERY_MS / 1000, missed="all"
             )
@@ -61,7 +61,7 @@ class Schedule:
         await _read(worker, key)
 
     async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
-        """Take all items."""
+        """Drain each schedule's queue."""
         for key in sorted(keys.get(_LAST, set())):
             await _read(worker, key)
             await worker.call(_FINAL_DRAIN, key, None, _take_all(worker, key))
@@ -71,23 +71,23 @@ class Schedule:
             yield from _check_growth(key, key_calls)
             left = [call for call in key_calls if call.f == _FINAL_DRAIN and call.type == "ok"]
             if not left:
-                yield Problem(what=key, text="its items could not be read in the end", is_proven=False)
+                yield Problem(what=key, text="the final drain of its queue failed", is_proven=False)
                 continue
             due = left[0].result
             for one, following in pairwise(due):
                 if following != one + EVERY_MS:
-                    text = f"the item for {one} ms is followed by that for {following} ms"
+                    text = f"the item for {one} ms is followed by the item for {following} ms"
                     yield Problem(what=key, text=text, calls=left)
             last = max(
                 (call.result for call in key_calls if call.f == _LAST and call.type == "ok"), default=0
             )
             if due and due[-1] != last:
-                text = f"the last item is that for {due[-1]} ms, and {last} ms was said to have one"
+                text = f"the last item is for {due[-1]} ms, but the schedule reported a run at {last} ms"
                 yield Problem(what=key, text=text, calls=left)
 
 
 def _run(schedule: Any) -> asyncio.Future[None]:
-    """Run a schedule as a program does: in a task, or in a thread."""
+    """Run a schedule in a task or a thread, as an application would. The future completes when it stops."""
     if inspect.iscoroutinefunction(schedule.run):
         return asyncio.ensure_future(_until_refused(schedule.run()))
     loop = asyncio.get_running_loop()
@@ -111,7 +111,7 @@ async def _until_refused(running: Any) -> None:
 
 
 async def _read(worker: Worker, key: str) -> None:
-    """Read for when the last item was, if there was one."""
+    """Read the time of the schedule's last run, if any."""
     variable = await worker.objects.make_handle("Variable", key)
     await worker.call(_LAST, key, None, worker.objects.invoke(variable.get, timeout=0))
 
@@ -122,7 +122,7 @@ async def _take_all(worker: Worker, key: str) -> list[int]:
 
 
 def _check_growth(key: str, calls: Sequence[Call]) -> Iterable[Problem]:
-    """The time of the last item only grows."""
+    """Check that the time of the last run never decreases."""
     reads = [call for call in calls if call.f == _LAST and call.type == "ok"]
     answered = sorted(reads, key=lambda call: call.returned_at or 0)
     newest, place = None, 0
@@ -132,7 +132,9 @@ def _check_growth(key: str, calls: Sequence[Call]) -> Iterable[Problem]:
                 newest = answered[place]
             place += 1
         if newest is not None and call.result < newest.result:
-            yield Problem(what=key, text=f"{call} came after {newest}", calls=[newest, call])
+            yield Problem(
+                what=key, text=f"the last run went backwards: {call} followed {newest}", calls=[newest, call]
+            )
 
 
 WORKLOAD: Final = Schedule()

@@ -1,4 +1,4 @@
-"""Semaphores: never more leases than there are."""
+"""Semaphore workload: a semaphore never grants more leases than its limit."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ _GRANTS: Final = {"acquire_lease": Grant("release_lease", _shares)}
 
 
 class Semaphore:
-    """Semaphores of two leases."""
+    """Uses semaphores with two leases."""
 
-    description = "semaphores, and how many leases they say are taken"
+    description = "semaphores, with reads of the number of leases held"
 
     async def step(self, worker: Worker) -> None:
         key = worker.key("semaphore")
@@ -38,7 +38,7 @@ class Semaphore:
             await release(worker, semaphore, "release_lease", key, granted)
 
     async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
-        """Count the leases, of which none may be left."""
+        """Read the number of leases held, which must be zero."""
         for key in sorted(keys.get("acquire_lease", set())):
             semaphore = await worker.objects.make_handle("Semaphore", LEASES, key)
             await worker.call("get_value_finally", key, None, worker.objects.invoke(semaphore.get_value))
@@ -50,7 +50,9 @@ class Semaphore:
             if call.f.startswith("get_value") and call.type == "ok":
                 most = 0 if call.f == "get_value_finally" else LEASES
                 if not 0 <= call.result <= most:
-                    yield Problem(what="leases", text=f"at most {most} can be taken: {call}", calls=[call])
+                    yield Problem(
+                        what="leases", text=f"expected at most {most} leases held: {call}", calls=[call]
+                    )
 
 
 WORKLOAD: Final = Semaphore()

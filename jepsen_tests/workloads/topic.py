@@ -1,4 +1,4 @@
-"""Topics: each subscriber reads every message once and in order, or is told how many it missed."""
+"""Pub/sub workload: a subscriber reads every message once and in order, or is told how many it missed."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ _FUNCTIONS: Final = frozenset({"publish", "read_topic", FINAL_READ})
 
 
 class Topic:
-    """Topics that keep all messages."""
+    """Uses topics that retain all messages."""
 
-    description = "topics: order, gaps and offsets, half of the subscribers at followers"
+    description = "topics (order, gaps and offsets), with half of the subscribers reading from followers"
 
     async def step(self, worker: Worker) -> None:
-        key = worker.key("topic", 0.1)  # for long, so that readers are still there after a pause
+        key = worker.key("topic", 0.1)  # rotate slowly, so that subscriptions outlast a pause
         if worker.rng.random() < 0.4:
             await _publish(worker, key)
         else:
             await _read(worker, key)
 
     async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
-        """Read all messages of all topics, with their offsets."""
+        """Read every message of every topic, with its offset."""
         for key in sorted(keys.get("publish", set()) | keys.get("read_topic", set())):
             last = await _publish(worker, key)
             await worker.call(FINAL_READ, key, None, _read_all(worker, key, last))
@@ -37,7 +37,7 @@ class Topic:
         for key, key_calls in group_by_key(calls, _FUNCTIONS).items():
             last = [call for call in key_calls if call.f == FINAL_READ and call.type == "ok"]
             if not last:
-                yield Problem(what="topics", text=f"{key} could not be read in the end", is_proven=False)
+                yield Problem(what="topics", text=f"the final read of {key} failed", is_proven=False)
                 continue
             messages = {offset: (value, True) for offset, value in last[0].result}
             known = {key: checks.KnownTopic(messages=messages, start=min(messages, default=None))}
@@ -50,7 +50,7 @@ class Topic:
 
 
 async def _publish(worker: Worker, key: str) -> int:
-    """Publish some messages; return the value of the last one."""
+    """Publish one or three messages, and return the value of the last."""
     topic = await worker.objects.make_handle("Pub", key)
     values = [worker.new_value() for _ in range(worker.rng.choice((1, 1, 3)))]
 
@@ -64,7 +64,7 @@ async def _publish(worker: Worker, key: str) -> int:
 
 
 async def _read(worker: Worker, key: str) -> None:
-    """Read the next message; the subscription is kept from turn to turn."""
+    """Read the next message. The subscription is kept between steps."""
     if worker.state.get("topic") != key:
         worker.state.update(topic=key, subscription=None)
 
@@ -84,7 +84,7 @@ async def _read(worker: Worker, key: str) -> None:
 
 
 async def _read_all(worker: Worker, key: str, last: int) -> list[list[Any]]:
-    """Return all messages with their offsets; this is the last one."""
+    """Return [offset, value] for each message, up to the message with the value `last`."""
     status = await worker.objects.invoke((await worker.objects.make_handle("Pub", key)).status)
     subscription = await worker.objects.make_handle("Sub", key, from_offset=status.first_offset)
     messages: list[list[Any]] = []

@@ -1,4 +1,4 @@
-"""What a workload is: what clients do, and what must hold of what they saw."""
+"""The workload interface: client operations, and a checker for the history that they produce."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ STEPS_MAX = 1_000_000
 
 @dataclass(slots=True, kw_only=True)
 class Problem:
-    """Something that must not be.
+    """A violation, or a check that could not be decided.
 
     Attributes:
-        is_proven: False if the check only came to no end.
-        calls: those that show it, for the timeline of the report.
+        is_proven: False if the check was inconclusive.
+        calls: the calls that show the problem, for the report's timeline.
     """
 
     what: str
@@ -32,12 +32,12 @@ class Problem:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LinearizabilityCheck:
-    """The history of one object: is there an order of effect that explains all answers?
+    """One object's history, to be checked for linearizability against a model.
 
-    `problems` answers it, and so can other checkers: see `judges`.
+    `problems` runs the built-in checker. Porcupine gets the same operations; see `external_checkers.py`.
 
     Attributes:
-        calls: those behind the operations.
+        calls: the calls from which `operations` were derived.
     """
 
     what: str
@@ -46,7 +46,7 @@ class LinearizabilityCheck:
     calls: Sequence[Call]
 
     def problems(self) -> Iterable[Problem]:
-        """Search the order; there is a problem if none is found."""
+        """Search for a linearization, and yield a problem if none is found."""
         result = check(self.model, self.operations, steps_max=STEPS_MAX)
         if result.verdict is not Verdict.LINEARIZABLE:
             call_times = {operation.call_at for operation in (*result.longest[-6:], *result.blocked)}
@@ -62,30 +62,30 @@ Finding: TypeAlias = Problem | LinearizabilityCheck
 
 
 class Workload(Protocol):
-    """One workload: the `WORKLOAD` of a file in this folder.
+    """A workload, exported as `WORKLOAD` by a module in this package.
 
     Attributes:
-        about: a sentence for the report.
+        description: a phrase for the report.
     """
 
     description: str
 
     async def step(self, worker: Worker) -> None:
-        """Make a call, or some that belong together."""
+        """Make one call, or a few related calls."""
 
     async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
-        """Read what is left, after all faults are healed.
+        """Read the remaining state after all faults are healed.
 
         Args:
-            keys: all names that were used, by the functions (`f`) that were called on them.
+            keys: every object name that was used, grouped by function (`f`).
         """
 
     def check(self, calls: Sequence[Call]) -> Iterable[Finding]:
-        """Judge a history. What only a search can tell is returned as questions."""
+        """Check a history. Anything that needs a search is returned as a `LinearizabilityCheck`."""
 
 
 def resolve_findings(findings: Iterable[Finding]) -> Iterable[Problem]:
-    """Return the problems, with those that the questions lead to."""
+    """Run each `LinearizabilityCheck` in `findings`, and yield all problems."""
     for finding in findings:
         if isinstance(finding, LinearizabilityCheck):
             yield from finding.problems()
@@ -94,7 +94,7 @@ def resolve_findings(findings: Iterable[Finding]) -> Iterable[Problem]:
 
 
 def group_by_key(calls: Iterable[Call], functions: Container[str]) -> dict[str, list[Call]]:
-    """Return the calls of some functions by the object that they were made on."""
+    """Return the calls to `functions`, grouped by object name."""
     found: dict[str, list[Call]] = {}
     for call in calls:
         if call.f in functions:
@@ -105,7 +105,9 @@ def group_by_key(calls: Iterable[Call], functions: Container[str]) -> dict[str, 
 def run_check(
     calls: Sequence[Call], check_records: Callable[..., Iterable[History] | None], *arguments: Any
 ) -> Iterable[Finding]:
-    """Run a check of `raftcoord.testing`, which may leave histories to be searched."""
+    """Run a `raftcoord.testing` checker, and yield its violation or the histories that it leaves to
+    search.
+    """
     try:
         for what, model, operations in check_records(*arguments) or ():
             yield LinearizabilityCheck(what=what, model=model, operations=operations, calls=calls)

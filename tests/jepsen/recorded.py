@@ -1,4 +1,4 @@
-"""Histories as tests write them."""
+"""A builder for hand-written histories."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ S = 1_000_000_000
 
 
 class History:
-    """Events that follow each other, or overlap where a test says so."""
+    """A history whose calls are sequential, unless a test passes overlapping times with `at`."""
 
     def __init__(self) -> None:
         self.events: list[Event] = []

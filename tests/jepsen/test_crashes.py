@@ -1,4 +1,4 @@
-"""Replicas that end by themselves: whoever meets that first, the run learns of it."""
+"""The runner records every unexpected exit of a replica, whichever method notices it first."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from raftcoord.local.lifeline import Lifeline
 END_WAIT_S = 10
 ENDS = [sys.executable, "-S", "-c", "raise SystemExit(7)"]
 STAYS = [sys.executable, "-S", "-c", "import time; time.sleep(60)"]
-CRASH = ["n1 ended by itself with exit code 7"]
+CRASH = ["n1 exited unexpectedly with code 7"]
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    """A cluster of one replica, whose process only sleeps."""
+    """A one-replica cluster whose process only sleeps."""
     lifeline = Lifeline(None)
     cluster = Cluster(1, None, tmp_path, tmp_path, lifeline)
     cluster.replicas[0].launch.command = STAYS
@@ -33,7 +33,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 def crash(replica: Replica) -> None:
-    """Start a replica, and wait until it has ended by itself."""
+    """Start a replica with a command that fails, and wait for it to exit."""
     replica.launch.command = ENDS
     replica.start()
     deadline = time.monotonic() + END_WAIT_S
@@ -107,4 +107,4 @@ def test_the_signal_of_somebody_else_is_a_crash(cluster: Cluster) -> None:
     replica._process.send_signal(signal.SIGKILL)
     replica._process.wait(END_WAIT_S)
     cluster.close()
-    assert cluster.crashes() == ["n1 ended by itself with exit code -9"]
+    assert cluster.crashes() == ["n1 exited unexpectedly with code -9"]

@@ -1,4 +1,4 @@
-"""What other checkers are given to read, and what becomes of their verdicts."""
+"""The input files for Porcupine and Elle, and how their results affect the verdict."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def registers(last: int) -> History:
 
 
 def locks(begin_s: float) -> History:
-    """One holder from 1 to 5 s, and another one who has to wait until then."""
+    """One client holds the lock from 1 to 5 s, and a second acquires it at `begin_s`."""
     history = History().call("acquire", True, 7, at=(0, 1)).call("release", 7, 7, at=(5, 6))
     history.call("acquire", True, 8, process=2, at=(begin_s, begin_s + 0.5))
     history.call("release", 8, 8, process=2, at=(begin_s + 0.6, begin_s + 0.8))
@@ -121,11 +121,11 @@ def test_what_another_checker_says_counts(
     [
         ("register", registers(2), True),
         ("register", registers(3), True),
-        ("register", registers(1), False),  # a write is lost
+        ("register", registers(1), False),  # lost write
         ("lock", locks(5), True),
         ("lock", locks(2), False),  # two holders
         ("queue", queues(1, 2, 3), True),
-        ("queue", queues(1, 1, 2), False),  # served twice
+        ("queue", queues(1, 1, 2), False),  # duplicate delivery
         ("queue", queues(1, 3, 2), False),
     ],
 )

@@ -1,4 +1,4 @@
-"""The disks that lose or refuse, and the schedule of faults."""
+"""The fault-injecting disks and the fault schedule."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def write(disk: Disk, path: str, data: bytes, *, sync: bool) -> None:
 
 
 class TestVolatileDisk:
-    """A new `VolatileDisk` on the same folder is what a process finds after a loss of power."""
+    """A new `VolatileDisk` on the same directory shows what survives a power loss."""
 
     def test_only_synced_contents_last(self, tmp_path: Path) -> None:
         disk, path = VolatileDisk(), f"{tmp_path}/a"
@@ -32,7 +32,7 @@ class TestVolatileDisk:
         write(disk, path, b"new", sync=True)
         write(disk, path, b"lost" * 1000, sync=False)
         found = VolatileDisk().open(path).pread(3, 0)
-        assert found in (b"new", b"los")  # a part may have been written back early
+        assert found in (b"new", b"los")  # part of the write may have been flushed early
 
     def test_what_was_never_synced_is_lost_most_of_the_time(self, tmp_path: Path) -> None:
         disk = VolatileDisk()
@@ -138,4 +138,4 @@ def test_faults_that_were_not_made_are_a_doubt() -> None:
     assert doubt.startswith(f"1 of {len(members)} planned faults of members")
     assert check_fault_coverage(
         ["upgrades"], plan_faults(3, ["upgrades"], 10), []
-    )  # a run that is too short for any
+    )  # the run is too short for any fault

@@ -1,4 +1,4 @@
-"""Queues with priorities, headers, and keys that stay taken: histories that the Jepsen tests must reject."""
+"""The queue checker rejects histories that violate priorities, headers or deduplication windows."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ def _claim(history: History, value: int, at: tuple[float, float], *, deliveries:
     ("put_at", "deliveries", "verdict"),
     [
         (1.0, 1, INVALID),
-        (3.5, 1, VALID),  # the urgent item came while the other one was claimed
-        (1.0, 2, VALID),  # a client that crashed had it meanwhile
+        (3.5, 1, VALID),  # the urgent item arrived during the other item's claim
+        (1.0, 2, VALID),  # a client that crashed held it in the meantime
     ],
 )
 def test_a_lower_priority_is_not_served_first(put_at: float, deliveries: int, verdict: str) -> None:
@@ -51,8 +51,8 @@ def test_a_claim_that_was_given_up_may_have_had_one_item(urgent: list[int], verd
     ("done_at", "again_at", "verdict"),
     [
         (2.0, 3.0, VALID),
-        (2.0, 2.2, INVALID),  # within its time
-        (None, 9.0, INVALID),  # it was never done
+        (2.0, 2.2, INVALID),  # within the deduplication window
+        (None, 9.0, INVALID),  # the first item was never acknowledged
     ],
 )
 def test_a_key_is_taken_until_some_time_after_its_item(

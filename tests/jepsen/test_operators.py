@@ -1,4 +1,4 @@
-"""What operators do to a cluster that lives for years: each fault checks by itself what the manual says."""
+"""The operator faults on a real cluster. Each fault asserts the behavior that the manual describes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ FIRST = next(iter(PUBLISHED))
 async def carry_out(
     folder: Path, *faults: tuple[str, str], variant: str = "", code: Path = ROOT
 ) -> list[str]:
-    """Begin a cluster, make some faults without any clients, and compare the replicas."""
+    """Start a cluster, inject `faults` without client load, and compare the replicas' states."""
     lifeline = Lifeline(None)
     options = ["--variant", variant] if variant else []
     cluster = Cluster(3, None, folder, folder, lifeline, options=options, code=code)
@@ -47,12 +47,13 @@ async def carry_out(
         lifeline.close()
 
 
-@pytest.mark.skipif(not is_in_git_history(FIRST), reason="the history of this folder is not whole")
+@pytest.mark.skipif(not is_in_git_history(FIRST), reason="needs the full Git history")
 def test_a_cluster_outlives_all_releases_machines_and_folders(tmp_path: Path) -> None:
-    faults = ("releases", "one after the other"), ("folders", "older copy")  # the first replaces members, too
+    # The first fault also replaces members.
+    faults = ("releases", "one after the other"), ("folders", "older copy")
     versions, folder = asyncio.run(carry_out(tmp_path, *faults, code=unpack(FIRST, tmp_path)))
     assert versions.count("The cluster has version") == len(PUBLISHED) + 1
-    assert "was an older copy, and got its place back" in folder
+    assert "was rolled back, and rejoined" in folder
 
 
 def test_a_replica_heals_from_a_bit_in_its_last_write(tmp_path: Path) -> None:
@@ -62,7 +63,7 @@ def test_a_replica_heals_from_a_bit_in_its_last_write(tmp_path: Path) -> None:
 
 def test_a_version_that_rises_too_early_is_caught(tmp_path: Path) -> None:
     fault, variant = ("upgrades", "side by side"), "version_raised_without_asking"
-    with pytest.raises(InvariantViolated, match="though two replicas run the old release"):
+    with pytest.raises(InvariantViolated, match="although two replicas run the old release"):
         asyncio.run(carry_out(tmp_path, fault, variant=variant))
 
 

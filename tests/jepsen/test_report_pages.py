@@ -1,4 +1,4 @@
-"""The pages of runs, as a browser shows them: the verdict, nothing from elsewhere, nothing cut off."""
+"""The HTML report shows the verdict, loads no external resources, and fits the browser window."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ MEASURE = "<script>document.title = document.documentElement.scrollWidth</script
 
 
 def page_of(folder: Path, *, read: int) -> Path:
-    """Make the page of a run in which 1 was written, and something read."""
+    """Write the report of a run that sets a register to 1, then to 2, and then reads `read`."""
     calls = [("write", 1, 1), ("cas", [1, 2], [1, 2]), ("add", 1, 1), ("read", None, read)]
     events = []
     for number, (f, value, answer) in enumerate(calls):
@@ -41,7 +41,7 @@ def test_a_page_loads_nothing_from_elsewhere(tmp_path: Path) -> None:
     assert not re.findall(r"""(?:src|href)\s*=\s*["'](?!#)[^"']*//|@import|url\(""", text)
 
 
-@pytest.mark.skipif(BROWSER is None, reason="no chromium is installed")
+@pytest.mark.skipif(BROWSER is None, reason="needs Chromium")
 @pytest.mark.parametrize("width", [420, 1400])
 @pytest.mark.parametrize(("read", "verdict"), [(2, "VALID"), (7, "INVALID")])
 def test_a_browser_shows_the_verdict_and_the_whole_page(
@@ -57,4 +57,4 @@ def test_a_browser_shows_the_verdict_and_the_whole_page(
     assert f'<h1 class="{verdict}">{verdict}</h1>' in shown
     title = re.search(r"<title>(\d+)</title>", shown)
     assert title is not None
-    assert int(title[1]) <= max(width, 500)  # the narrowest window that this browser has
+    assert int(title[1]) <= max(width, 500)  # the browser's minimum window width

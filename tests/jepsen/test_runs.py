@@ -1,4 +1,4 @@
-"""Whole runs with real processes: on loopback, in namespaces, and stopped half-way."""
+"""End-to-end runs with real processes: on loopback, in namespaces, and interrupted."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ RUNS: Final = {
     "planted": "--workload=lock --variant=restored_counter_goes_on --nemesis=backups,partition"
     " --replicas=1 --time-limit=5.5 --rate=60 --seed=12 --no-network",
     **dict.fromkeys(
-        ("SIGINT", "SIGKILL"),  # which stop them
+        ("SIGINT", "SIGKILL"),  # each run is named after the signal that stops it
         "--workload=register --nemesis=kill --replicas=1 --clients=1 --time-limit=600",
     ),
 }
 
 
 class Run:
-    """A run in a process of its own, which leaves nothing but its folder."""
+    """A run in a subprocess, which must leave nothing behind but its results."""
 
     def __init__(self, folder: Path, arguments: str) -> None:
         self.folder = folder
@@ -50,7 +50,7 @@ class Run:
         )
 
     def results(self) -> dict[str, Any]:
-        """Wait for the end, and return what came of it."""
+        """Wait for the run to finish, and return its `results.json`."""
         output, _ = self.process.communicate(timeout=RUN_WAIT_S)
         assert [path.name for path in self.folder.iterdir()] == ["index.html", "run"], output
         found: dict[str, Any] = json.loads((self.folder / "run" / "results.json").read_text())
@@ -65,7 +65,7 @@ class Run:
 
 @pytest.fixture(scope="module")
 def runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Run]]:
-    """All runs at once, since they sleep most of the time."""
+    """Start all runs concurrently, because they mostly sleep."""
     started = {name: Run(tmp_path_factory.mktemp("run"), arguments) for name, arguments in RUNS.items()}
     yield started
     for one in started.values():
@@ -73,11 +73,11 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Run]]:
 
 
 def test_nothing_is_left_of_a_run_that_is_stopped(runs: dict[str, Run]) -> None:
-    """It comes first, while the others run."""
+    """This test comes first, so that it overlaps with the other runs."""
     stopped = [runs[name] for name in ("SIGINT", "SIGKILL")]
     for number, one in zip((signal.SIGINT, signal.SIGKILL), stopped, strict=True):
         assert one.process.stdout is not None
-        one.process.stdout.readline()  # the clients are started
+        one.process.stdout.readline()  # wait until the clients have started
         assert left_of(one.folder)
         one.process.send_signal(number)
     deadline = time.monotonic() + 120
@@ -112,7 +112,7 @@ def test_clients_that_could_not_begin_prove_nothing(tmp_path: Path, monkeypatch:
 
 
 def left_of(folder: Path) -> list[str]:
-    """Return the scratch folders of runs in a folder, and the commands of all processes that name it."""
+    """Return the scratch directories under `folder`, and the command lines of processes that mention it."""
     commands = [str(path) for path in folder.rglob("jepsen-tests-*")]
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         try:

@@ -1,4 +1,4 @@
-"""What the suite makes of histories: verdicts, and each workload's check on what it must reject."""
+"""Verdicts for hand-written histories, including the violations that each workload's checker must reject."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from jepsen_tests.verdict import INVALID, UNKNOWN, VALID, check_history
 
 
 def judged_with_backup(workload: str, before: History, restored: History) -> str:
-    """Judge a run with a backup that was taken from 10 to 12 s."""
+    """Return the verdict for a run whose backup was taken from 10 to 12 s."""
     taken = Backup(name="restored-0", begun_at=10 * S, ended_at=12 * S)
     answers = calls_of(sorted(restored.events, key=lambda event: event["time"]))
     events = sorted(before.events, key=lambda event: event["time"])
@@ -33,8 +33,8 @@ class TestVerdict:
         assert registers().judged("register") == VALID
 
     def test_findings_and_doubts_count(self) -> None:
-        assert registers().judged("register", findings=["n1 ended by itself"]) == INVALID
-        assert registers().judged("register", doubts=["no partition"]) == UNKNOWN
+        assert registers().judged("register", findings=["n1 crashed"]) == INVALID
+        assert registers().judged("register", doubts=["skipped partition"]) == UNKNOWN
 
     @pytest.mark.parametrize(
         ("error", "verdict"), [("'x' is not set", INVALID), ("'x' was not set within 1 s", VALID)]
@@ -135,7 +135,7 @@ class TestVerdict:
 
 
 class TestFinalCalls:
-    """The last client reads what is left. Nothing may keep it from that."""
+    """Every call of the final client must succeed."""
 
     REFUSED = "Refused: it is held"
 
@@ -148,7 +148,7 @@ class TestFinalCalls:
         ],
     )
     def test_a_lock_that_stays_held_is_noticed(self, workload: str, f: str, release: str) -> None:
-        history = History().call(f, True, 7)  # and its client is killed
+        history = History().call(f, True, 7)  # its client is then killed
         free = copy.deepcopy(history).call(f, False, 8, client="9:final", process=9)
         assert free.call(release, 8, 8, client="9:final", process=9).judged(workload) == VALID
         history.call(f, False, kind="fail", error=self.REFUSED, client="9:final", process=9)
@@ -172,7 +172,7 @@ class TestFinalCalls:
 
 
 class TestBackups:
-    """A history is cut at a backup, and goes on in the cluster that was restored from it."""
+    """The history is truncated at a backup, and continues in the restored cluster."""
 
     @pytest.mark.parametrize(("found", "verdict"), [(1, INVALID), (2, VALID), (3, VALID), (4, INVALID)])
     def test_acknowledged_writes_are_in_it(self, found: int, verdict: str) -> None:
@@ -202,7 +202,7 @@ class TestBackups:
         history = History().call("acquire", True, 7, at=(1, 2)).call("write_file", 7, 1, at=(3, 4))
         history.call("release", 7, 7, at=(5, 6))
         refused = {"kind": "fail", "key": "x"}
-        late, held = "Refused: not to be had in time", "Refused: it is held"
+        late, held = "Refused: the wait timed out", "Refused: it is held"
         history.call("acquire", True, process=2, at=(called_at, 14), error=late, **refused)
         history.call("acquire", False, process=3, at=(9.4, 9.6), error=held, **refused)
         restored = History().call("acquire", True, 9, at=(20, 21), process=9)
@@ -217,18 +217,20 @@ class TestBackups:
 
 
 class TestWorkloads:
-    """Each check sees what it is there for."""
+    """Each workload's checker detects the violations that it is meant to."""
 
     def test_register(self) -> None:
         assert registers(read=1).judged("register") == INVALID
-        refused = registers().call("cas", [2, 3], kind="fail", error="Refused: it had another value")
+        refused = registers().call("cas", [2, 3], kind="fail", error="Refused: the value did not match")
         assert refused.judged("register") == INVALID
 
     def test_lock(self) -> None:
         def held(refused: bool) -> History:
             history = History().call("acquire", True, 7).call("write_file", 7, 1)
             if refused:
-                history.call("write_file", 7, kind="fail", error="Refused: fence 8 was here")
+                history.call(
+                    "write_file", 7, kind="fail", error="Refused: the file has already seen fencing token 8"
+                )
             return history.call("release", 7, 7)
 
         assert held(refused=False).judged("lock") == VALID
@@ -257,7 +259,7 @@ class TestWorkloads:
             if ending != "killed":
                 error = "LockLost: x" if ending == "lost" else "OutcomeUnknown: x"
                 history.call("release", 7, kind="info", error=error, at=(5, 5.5))
-            # Another lock, in the session of the first holder: it was still alive then, with all that it had.
+            # Acquiring another lock proves that the first holder's session was still alive, with its locks.
             at = alive_at, alive_at + 0.1
             history.call("acquire", True, fence, key="y", process=101, client="1:aio", at=at)
             history.events[-1]["session"] = history.events[1]["session"]
@@ -324,10 +326,10 @@ class TestWorkloads:
         history = History().call("put", [1], [1]).call("put", [2], [2]).call("put", [3], [3])
         for value in order:
             history.call("take", 1, value)
-        history.call("put", [4], [4])  # which confirms what this client took
+        history.call("put", [4], [4])  # confirms the items that this client took
         if is_open:
             history.call("take", 1, kind="info", error="OutcomeUnknown: x", process=2)
-        else:  # the item comes back, as its client ended
+        else:  # the item is redelivered, because its consumer's session ended
             history.call("take", 1, 3, process=2)
         history.call("take", 1, 3).call("take", 1, 4).call("put", [5], [5])
         assert history.call("drain_finally", None, [5]).judged("queue") == verdict
@@ -354,11 +356,11 @@ class TestWorkloads:
         [
             ({"a": [1, 2], "b": [3]}, VALID),
             ({"a": [2, 1], "b": [3]}, INVALID),  # 1 was acknowledged before 2 was appended
-            ({"a": [1], "b": [3]}, INVALID),  # half of a transaction
+            ({"a": [1], "b": [3]}, INVALID),  # only half of a transaction is visible
             ({"a": [1, 2], "b": []}, INVALID),
             ({"a": [1, 2, 2], "b": [3]}, INVALID),
-            ({"a": [1, 2, 9], "b": [3]}, INVALID),  # it failed
-            ({"a": [1, 2, 7], "b": [3]}, INVALID),  # nobody appended it
+            ({"a": [1, 2, 9], "b": [3]}, INVALID),  # the append of 9 failed
+            ({"a": [1, 2, 7], "b": [3]}, INVALID),  # 7 was never appended
         ],
     )
     def test_lists(self, read: dict[str, list[int]], verdict: str) -> None:
@@ -371,7 +373,7 @@ class TestWorkloads:
         assert history.judged("lists") == verdict
 
     def test_transactions_that_overlap_have_one_order(self) -> None:
-        """Each of two transactions has not seen what the other one appended."""
+        """Write skew: neither of two concurrent transactions sees the other's append."""
         for seen, verdict in (([1], VALID), ([], INVALID)):
             history = History()
             for name, other, value, found in (("a", "b", 1, []), ("b", "a", 2, seen)):
@@ -414,7 +416,7 @@ class TestWorkloads:
         ("at", "leader", "verdict"),
         [
             (1.5, 5, VALID),
-            (1.5, None, INVALID),  # a gap
+            (1.5, None, INVALID),  # no leader is reported while 5 leads
             (1.5, 6, INVALID),
             (0.5, None, VALID),
             (3.1, None, VALID),
