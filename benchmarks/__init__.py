@@ -1,10 +1,9 @@
-"""Measurements of raftcoord, side by side with other systems. Run `python -m benchmarks --help`.
+"""Benchmarks of raftcoord, side by side with other systems. Run `python -m benchmarks --help`.
 
-Nothing in the package imports this folder, and it uses only what users have: the public API and
-`LocalCluster`.
+`raftcoord` never imports this package. The comparisons use the public API, as an application would.
 """
 
 import os
 
-# Replicas are started again and again, and begin in half the time with compiled modules.
+# The benchmarks start many replicas, and cached bytecode halves their startup time.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

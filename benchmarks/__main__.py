@@ -1,4 +1,4 @@
-"""`python -m benchmarks [SECTION…]`: choose what to measure, run it, print and save the figures."""
+"""`python -m benchmarks [SECTION…]`: runs the selected benchmarks, then prints and saves the results."""
 
 from __future__ import annotations
 
@@ -18,74 +18,70 @@ from benchmarks.systems.all_systems import SYSTEMS
 from benchmarks.systems.system import System
 
 SECTIONS: Final = {
-    "sets": "throughput of sets of 256 B from 100 connections",
-    "latency": "latency of sets of 256 B from one connection",
-    "reads": "throughput of linearizable gets from 100 connections",
-    "locks": "latency of lock acquire and release by one client",
-    "connections": "throughput of sets from 10 and from 1,000 connections",
-    "contention": "throughput of one lock, and of one number, that 10 clients change",
-    "queues": "throughput of items that are put and taken, or put and claimed",
-    "news": "time until a watcher, or 1, 10 and 100 subscribers, know something",
-    "zones": "sets, gets, locks and the failover with 0, 1 and 5 ms for a round trip between the servers",
-    "trips": "round trips of each call, to the leader and to the followers",
-    "failover": "pause of a writing client when the leader is killed",
-    "handover": "pause of a writing client when the leader is asked to stop",
-    "restart": "time until three killed replicas with a store of 400 MB serve again",
-    "memory": "memory of a small variable",
-    "verify": "pause of a writing client while the replicas compare 200,000 variables",
-    "backup": "pause of a writing client while 200,000 variables are backed up",
-    "members": "pause of a writing client while a replica joins 200,000 variables, and is replaced",
+    "sets": "write throughput with 256 B values and 100 connections",
+    "latency": "write latency with 256 B values and one connection",
+    "reads": "linearizable read throughput with 100 connections",
+    "locks": "latency of an uncontended lock acquire and release",
+    "connections": "write throughput with 10 and 1,000 connections",
+    "contention": "throughput of one lock, and of one counter, shared by 10 clients",
+    "queues": "queue throughput with put and get, and with put and claim",
+    "news": "notification latency to one watcher, and to 1, 10 and 100 subscribers",
+    "zones": "writes, reads, locks and failover with a round-trip time of 0, 1 and 5 ms between servers",
+    "trips": "round trips per call, to the leader and to the followers",
+    "failover": "write pause when the leader is killed",
+    "handover": "write pause when the leader shuts down gracefully",
+    "restart": "restart time of three killed replicas with a 400 MB store",
+    "memory": "memory use per small variable",
+    "verify": "write pause during a corruption check of 200,000 variables",
+    "backup": "write pause during a backup of 200,000 variables",
+    "members": "write pause while a replica is added and replaced, with 200,000 variables",
 }
 
 
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks",
-        description="Measure three replicas with fsync on, side by side with what else is installed.",
+        description="Benchmark three replicas with fsync on, alongside the other installed systems.",
         epilog="sections: " + "; ".join(f"{name}: {text}" for name, text in SECTIONS.items()),
     )
-    parser.add_argument(
-        "sections", nargs="*", metavar="SECTION", help="what to measure (default: everything)"
-    )
-    parser.add_argument("--rounds", type=int, default=5, help="turns of each system (default %(default)s)")
-    parser.add_argument("--seconds", type=float, default=1.5, help="measured window (default %(default)s)")
+    parser.add_argument("sections", nargs="*", metavar="SECTION", help="sections to run (default: all)")
+    parser.add_argument("--rounds", type=int, default=5, help="rounds per system (default %(default)s)")
+    parser.add_argument("--seconds", type=float, default=1.5, help="measurement window (default %(default)s)")
     parser.add_argument(
         "--repetitions",
         type=int,
-        help=f"changes of the leader (default {failover.REPETITIONS}), or of what operators do "
-        f"(default {pauses.REPETITIONS})",
+        help=f"number of leader changes (default {failover.REPETITIONS}) or admin operations (default "
+        f"{pauses.REPETITIONS})",
     )
     parser.add_argument(
         "--variables",
         type=int,
         default=big_state.VARIABLES,
-        help="in the stores of backup, verify and members (default %(default)s)",
+        help="store size for the backup, verify and members sections (default %(default)s)",
     )
     parser.add_argument(
         "--against",
         default=",".join(name for name in SYSTEMS if name != OWN),
-        help="systems to compare with, with commas (default %(default)s)",
+        help="comma-separated systems to compare with (default %(default)s)",
     )
+    parser.add_argument("--alone", "--without-etcd", action="store_true", help="measure only raftcoord")
     parser.add_argument(
-        "--alone", "--without-etcd", action="store_true", help="measure raftcoord without other systems"
+        "--data-dir", type=Path, default=report.RESULTS, help="directory for the servers' data"
     )
-    parser.add_argument("--data-dir", type=Path, default=report.RESULTS, help="folder for the replicas' data")
-    parser.add_argument(
-        "--json", type=Path, help="file to write (default: benchmarks/results/bench-TIME.json)"
-    )
-    parser.add_argument("--page", action="store_true", help="write the figures and the plot into the manual")
+    parser.add_argument("--json", type=Path, help="result file (default: benchmarks/results/bench-TIME.json)")
+    parser.add_argument("--page", action="store_true", help="update the tables and the plot in the manual")
     options = parser.parse_args()
     if unknown := sorted(set(options.sections) - set(SECTIONS)):
-        parser.error(f"unknown section {', '.join(unknown)}; there are {', '.join(SECTIONS)}")
+        parser.error(f"unknown section {', '.join(unknown)}; choose from {', '.join(SECTIONS)}")
     if unknown := sorted(set(options.against.split(",")) - set(SYSTEMS)):
-        parser.error(f"unknown system {', '.join(unknown)}; there are {', '.join(SYSTEMS)}")
+        parser.error(f"unknown system {', '.join(unknown)}; choose from {', '.join(SYSTEMS)}")
     if min(options.rounds, options.repetitions or 1, options.variables) < 1 or options.seconds <= 0:
         parser.error("--rounds, --repetitions, --variables and --seconds must be positive")
     return options
 
 
 def _systems(options: argparse.Namespace) -> dict[str, System]:
-    """Return what is installed of what is to be compared, and raftcoord, by name with the version."""
+    """Return raftcoord and the selected systems that are installed, keyed by name and version."""
     chosen = {OWN} if options.alone else {OWN, *options.against.split(",")}
     found = {}
     for name in SYSTEMS:
@@ -93,7 +89,7 @@ def _systems(options: argparse.Namespace) -> dict[str, System]:
         if version is not None:
             found[f"{name} {version}".strip()] = SYSTEMS[name]
         elif name in chosen:
-            print(f"{name} is left out, because it is not installed: {SYSTEMS[name].package}")
+            print(f"Skipping {name}, which is not installed. To install it: {SYSTEMS[name].package}")
     return found
 
 
@@ -122,17 +118,17 @@ def _measure(options: argparse.Namespace, systems: Iterable[System], folder: Pat
 
 
 def main() -> int:
-    # Without this a SIGTERM would leave the clusters' processes behind.
+    # Unwind on SIGTERM, so that no server processes are left behind.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     options = _arguments()
     options.data_dir.mkdir(parents=True, exist_ok=True)
     about = describe_host(options.data_dir)
     if about["file_system"] == "tmpfs":
-        print(f"{options.data_dir} is in memory, where fsync costs nothing: choose a disk with --data-dir")
+        print(f"{options.data_dir} is on tmpfs, where fsync is free. Choose a real disk with --data-dir.")
         return 2
     systems = _systems(options)
     with tempfile.TemporaryDirectory(prefix="data-", dir=options.data_dir) as folder:
-        figures = _measure(options, systems.values(), Path(folder).resolve())  # servers run elsewhere
+        figures = _measure(options, systems.values(), Path(folder).resolve())  # the servers have another cwd
     title = (
         f"Fsync on ({about['file_system']}), {about['cores']} cores shared with the load generators, "
         f"Python {about['python']}; {', '.join(systems)}"
@@ -141,10 +137,10 @@ def main() -> int:
     path = report.save_and_announce(figures, "bench", options.data_dir, options.json, systems=list(systems))
     if any(figure.section == "zones" for figure in figures):
         plot.draw(figures, path.with_suffix(".svg"))
-        print(f"the plot is in {path.with_suffix('.svg')}")
+        print(f"Saved the plot to {path.with_suffix('.svg')}")
     if options.page:
         page.write([path])
-        print(f"the figures are in {page.PAGE}")
+        print(f"Updated {page.PAGE}")
     return 0
 
 

@@ -1,7 +1,7 @@
-"""What operators do with a running cluster, as one call each that returns when it is done.
+"""Admin operations on a running cluster, each as a call that blocks until the operation is complete.
 
 Invariants:
-  1. A replica that joins runs like the others: with their settings, on the same disk.
+  1. A joining replica uses the same settings and the same disk as the other replicas.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ LOOK_EVERY_S: Final = 0.1
 
 
 class Operator:
-    """Operates a cluster.
+    """Performs admin operations on a cluster.
 
     Args:
-        settings: of one of its replicas.
-        folder: for backups and the data of replicas that join.
+        settings: the configuration of one of the cluster's replicas.
+        folder: the directory for backups and for the data of joining replicas.
 
     Attributes:
-        crashed: the session that `end_session` ends.
+        crashed: the id of the session that `end_session` ends.
     """
 
     def __init__(self, address: str, settings: Mapping[str, Any], folder: Path) -> None:
@@ -56,7 +56,7 @@ class Operator:
         self._cleaning.close()
 
     def backup(self) -> None:
-        """Take a backup with the command, which is a process of its own."""
+        """Run `raftcoord backup` in a subprocess."""
         file = str(self._folder / "store.backup")
         subprocess.run(
             [sys.executable, "-m", "raftcoord.cli", "--address", self.address, "backup", file],
@@ -65,7 +65,7 @@ class Operator:
         )
 
     def list_names(self) -> None:
-        """List all objects with the command, which is a process of its own."""
+        """Run `raftcoord ls` in a subprocess."""
         subprocess.run(
             [sys.executable, "-m", "raftcoord.cli", "--address", self.address, "ls", "--json"],
             stdout=subprocess.DEVNULL,
@@ -73,29 +73,29 @@ class Operator:
         )
 
     def end_session(self) -> None:
-        """End a session, and wait until all that it held is free."""
+        """End the `crashed` session, and wait until its locks are released."""
         self._admin.end_session(self.crashed)
         while self._admin.ask_leader("status", timeout=TIMEOUT_S)["objects"]["locks"]:
             time.sleep(LOOK_EVERY_S)
 
     def verify(self) -> None:
-        """Compare the replicas."""
+        """Run the corruption check, and assert that all replicas match."""
         found = self._admin.verify()
         if len(found.same) != len(self._admin.addresses):
-            raise AssertionError(f"not all replicas were compared: {found}")
+            raise AssertionError(f"the corruption check did not confirm all replicas: {found}")
 
     def join(self) -> None:
-        """Let one more replica join, and wait until it votes."""
+        """Add a replica, and wait until it is a voter."""
         self._start_newcomer(self._admin.add_member)
 
     def replace(self) -> None:
-        """Lose the replica that has joined, and let another one take its place."""
+        """Kill the replica that `join` added, replace it, and wait until the replacement is a voter."""
         assert self._newcomer is not None
         self._newcomer.kill()
         self._start_newcomer(self._admin.replace_member)
 
     def tidy_up(self) -> None:
-        """Let the replicas be those of the beginning."""
+        """Remove the added replica, if any, to restore the original membership."""
         if self._newcomer is not None:
             self._admin.remove_member(NEWCOMER)
             self._newcomer.wait_stopped()
@@ -126,5 +126,5 @@ class Operator:
             if member["name"] == NEWCOMER
         ] != [("voter", peer)]:
             if newcomer.exit_code is not None or time.monotonic() > deadline:
-                raise RuntimeError(f"{newcomer!r} did not vote within {TIMEOUT_S:.0f} s")
+                raise RuntimeError(f"{newcomer!r} exited or did not become a voter within {TIMEOUT_S:.0f} s")
             time.sleep(LOOK_EVERY_S)

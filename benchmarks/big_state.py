@@ -1,11 +1,10 @@
-"""What many variables cost: the time until killed replicas serve them again, and the memory of each.
+"""Large-store benchmarks: the restart time after a crash, and the memory use per variable.
 
 Invariants:
-  1. All replicas are killed and start together, on the processors of one machine, with the snapshots and logs
-     that they happened to have. The pages are in the cache of the operating system, as they are when
-     processes were killed and the machine was not.
-  2. Revisions count from the time of the clock, as in clusters of `raftcoord up`. Counted from 1, a variable
-     takes 30 B less.
+  1. All replicas are killed and restarted together on one machine, with whatever snapshots and logs they
+     have. The page cache is warm, as it is after a process crash without a reboot.
+  2. Revisions start from the wall clock, as in a cluster created by `raftcoord up`. If they started from 1,
+     each variable would take 30 B less.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from raftcoord import Client, Variable
 from raftcoord.admin.observer import ObserveError, ReplicaConnection
 
 VARIABLES: Final = 200_000
-STORED: Final = 400_000  # variables in the store that is restarted
+STORED: Final = 400_000  # the number of variables in the restart benchmark
 VALUE_BYTES: Final = 1000
 RESTARTS: Final = 5
 WARM_UP: Final = 2_000
@@ -38,7 +37,7 @@ def _poll(condition: Callable[[], bool], failure: str) -> None:
 
 
 def _status(cluster: RaftcoordCluster, index: int) -> dict[str, Any]:
-    """Return a replica's status; an empty map while it does not answer."""
+    """Return a replica's status, or an empty dict if it is unreachable."""
     try:
         return cluster.local.status(index)
     except ObserveError:
@@ -52,7 +51,7 @@ def _check_holds_all(cluster: RaftcoordCluster, index: int, variables: int = VAR
 
 
 def _restart_s(cluster: RaftcoordCluster, number: int) -> float:
-    """Kill all replicas, start them again, and return the seconds until a client has written and read."""
+    """Kill and restart all replicas, and return the seconds until a client completes a write and a read."""
     local = cluster.local
     for index in range(local.replicas):
         local.kill(index)
@@ -63,7 +62,7 @@ def _restart_s(cluster: RaftcoordCluster, number: int) -> float:
         variable = Variable("restarts", client=client)
         variable.set(number)
         if variable.get() != number:
-            raise AssertionError("a variable does not have the value that was set last")
+            raise AssertionError("a read did not return the last value written")
         seconds = time.perf_counter() - started
     local.wait_ready(TIMEOUT_S)
     _check_holds_all(cluster, local.leader(), STORED)
@@ -77,7 +76,7 @@ def _measure_restart(folder: Path, say: Callable[[str], None]) -> list[Figure]:
         seconds = tuple(_restart_s(cluster, number) for number in range(RESTARTS))
     megabytes = STORED * VALUE_BYTES // 1_000_000
     say(f"restart: {megabytes} MB, " + " ".join(f"{value:.2f}" for value in seconds) + " s")
-    name = f"after SIGKILL of all replicas, until a client has written and read in a store of {megabytes} MB"
+    name = f"SIGKILL of all replicas to the first write and read, {megabytes} MB store"
     return [Figure(name=name, unit="s", section="restart", values=seconds)]
 
 
@@ -101,11 +100,11 @@ def _measure_memory(folder: Path, say: Callable[[str], None]) -> list[Figure]:
                 connection.ask("snapshot", timeout_s=TIMEOUT_S)
         compacted = [resident_bytes(cluster.pid(index)) for index in order]
     figures = []
-    for moment, now in (("with its log entries", after), ("after a snapshot", compacted)):
+    for moment, now in (("including log entries", after), ("after a snapshot", compacted)):
         grown = [(end - start) / VARIABLES for start, end in zip(before, now, strict=True)]
         say(f"memory {moment}: " + " ".join(f"{value:.0f}" for value in grown) + " B (leader first)")
         for role, values in (("leader", grown[:1]), ("follower", grown[1:])):
-            name = f"memory for each small variable, {role}, {moment}"
+            name = f"memory per small variable, {role}, {moment}"
             figures.append(Figure(name=name, unit="B", section="memory", values=tuple(values)))
     return figures
 
@@ -114,5 +113,5 @@ SECTIONS: Final = {"restart": _measure_restart, "memory": _measure_memory}
 
 
 def measure(sections: set[str], *, folder: Path, say: Callable[[str], None]) -> list[Figure]:
-    """Return the figures of `restart` and `memory`, whichever are among `sections`."""
+    """Run `restart` and `memory` if they are in `sections`, and return their figures."""
     return [figure for name, run in SECTIONS.items() if name in sections for figure in run(folder, say)]

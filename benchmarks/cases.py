@@ -1,4 +1,4 @@
-"""The kinds of load that all systems get, and what is read off each."""
+"""The load cases that every system runs, and the metrics reported for each."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final, TypeAlias
 
 from benchmarks.figures import Load
 
-Reading: TypeAlias = tuple[str, str, Callable[[Load], float]]  # what, unit, number
+Reading: TypeAlias = tuple[str, str, Callable[[Load], float]]  # name suffix, unit, getter
 
 
 def _per_second(load: Load) -> float:
@@ -29,21 +29,21 @@ def _longest(load: Load) -> float:
 
 ROUND_TRIPS_MS: Final = (0, 1, 5)
 ZONES_CONNECTIONS: Final = (1, 10, 30, 100)
-REAL_ROUND_TRIP: Final = "a byte to another zone and back"
-SYNC: Final = "a sync of 300 B"
+REAL_ROUND_TRIP: Final = "measured round-trip time"
+SYNC: Final = "a 300 B sync"
 THROUGHPUT: Final[tuple[Reading, ...]] = (("", "/s", _per_second), (", p99", "ms", _p99))
 LATENCY: Final[tuple[Reading, ...]] = ((", median", "ms", _median), (", p99", "ms", _p99))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Case:
-    """One kind of load.
+    """One load case.
 
     Attributes:
-        measure: what each connection does, one after the other; see `systems/system.py`.
+        measure: the operation that each connection repeats; see `systems/system.py`.
         is_shared: whether all connections use the same object.
-        listeners: how many more connections must have what was told before a call ends.
-        round_trip_ms: from one server to another and back.
+        listeners: the number of extra connections that must be notified before a call counts as complete.
+        round_trip_ms: the round-trip time between servers.
     """
 
     section: str
@@ -57,27 +57,27 @@ class Case:
 
     @property
     def load(self) -> Hashable:
-        """Is the same for cases of different sections that need to be measured only once."""
+        """A key that is equal for cases with the same load, which are measured only once."""
         return self.measure, self.connections, self.is_shared, self.listeners, self.round_trip_ms
 
 
 def distance_title(round_trip_ms: float, title: str) -> str:
-    """Return the title of something that is measured at a distance."""
-    return f"{round_trip_ms:g} ms apart: {title}"
+    """Return `title` prefixed with the round-trip time between servers."""
+    return f"{round_trip_ms:g} ms RTT: {title}"
 
 
 def sets_from(connections: int) -> str:
-    """Return the title of the sets in `zones`."""
-    return f"sets of 256 B, {connections} connection{'s' * (connections > 1)}"
+    """Return the title of a write case in the `zones` section."""
+    return f"256 B writes, {connections} connection{'s' * (connections > 1)}"
 
 
 def _in_zones(round_trip_ms: float) -> Iterator[Case]:
     both = (THROUGHPUT[0], *LATENCY)
     for title, measure, connections, readings in (
         *((sets_from(count), "set", count, both) for count in ZONES_CONNECTIONS),
-        ("linearizable gets, 100 connections", "get", 100, both),
+        ("linearizable reads, 100 connections", "get", 100, both),
         ("lock acquire and release, 1 client", "lock", 1, LATENCY[:1]),
-        ("longest pause of a writer after SIGKILL of the leader", "failover", 1, (("", "ms", _longest),)),
+        ("longest write pause after SIGKILL of the leader", "failover", 1, (("", "ms", _longest),)),
     ):
         yield Case(
             section="zones",
@@ -89,25 +89,25 @@ def _in_zones(round_trip_ms: float) -> Iterator[Case]:
         )
 
 
-# The failover is the last load on its cluster.
+# Failover must be the last case on its cluster, because it kills the leader.
 CASES: Final = (
     Case(
         section="sets",
-        title="sets of 256 B, 100 connections",
+        title="256 B writes, 100 connections",
         measure="set",
         connections=100,
         readings=THROUGHPUT,
     ),
     Case(
         section="latency",
-        title="set of 256 B, 1 connection",
+        title="256 B writes, 1 connection",
         measure="set",
         connections=1,
         readings=LATENCY,
     ),
     Case(
         section="reads",
-        title="linearizable gets, 100 connections",
+        title="linearizable reads, 100 connections",
         measure="get",
         connections=100,
         readings=THROUGHPUT,
@@ -121,21 +121,21 @@ CASES: Final = (
     ),
     Case(
         section="connections",
-        title="sets of 256 B, 10 connections",
+        title="256 B writes, 10 connections",
         measure="set",
         connections=10,
         readings=THROUGHPUT[:1],
     ),
     Case(
         section="connections",
-        title="sets of 256 B, 1,000 connections",
+        title="256 B writes, 1,000 connections",
         measure="set",
         connections=1000,
         readings=THROUGHPUT,
     ),
     Case(
         section="contention",
-        title="one lock, acquired and released by 10 clients",
+        title="contended lock acquire and release, 10 clients",
         measure="lock",
         connections=10,
         readings=THROUGHPUT,
@@ -143,7 +143,7 @@ CASES: Final = (
     ),
     Case(
         section="contention",
-        title="one number, read and changed by 10 clients with compare-and-set",
+        title="contended compare-and-set increments, 10 clients",
         measure="update",
         connections=10,
         readings=THROUGHPUT,
@@ -151,21 +151,21 @@ CASES: Final = (
     ),
     Case(
         section="queues",
-        title="put and get of an item, 10 queues",
+        title="put and get, 10 queues",
         measure="queue",
         connections=10,
         readings=THROUGHPUT[:1],
     ),
     Case(
         section="queues",
-        title="put, claim and acknowledgement of an item, 10 queues",
+        title="put, claim and ack, 10 queues",
         measure="claim",
         connections=10,
         readings=THROUGHPUT[:1],
     ),
     Case(
         section="news",
-        title="a set until a watcher knows",
+        title="watch notification latency",
         measure="watch",
         connections=1,
         listeners=1,
@@ -174,7 +174,7 @@ CASES: Final = (
     *(
         Case(
             section="news",
-            title=f"a message to {listeners} subscriber{'s' * (listeners > 1)}, until all have it",
+            title=f"delivery latency to {listeners} subscriber{'s' * (listeners > 1)}",
             measure="publish",
             connections=1,
             listeners=listeners,

@@ -1,4 +1,4 @@
-"""Three raftcoord replicas on a chosen disk, and ways to fill them."""
+"""Starts a three-replica cluster on a chosen disk, and fills it with variables."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ FILL_IN_FLIGHT: Final = 100  # per client
 
 
 class RaftcoordCluster:
-    """A LocalCluster together with what the measurements ask of every cluster.
+    """A `LocalCluster`, with the address and process ids that the benchmarks need.
 
     Attributes:
-        settings: those of the first replica.
+        settings: the first replica's configuration.
     """
 
     def __init__(self, local: LocalCluster, folder: Path) -> None:
@@ -41,12 +41,12 @@ class RaftcoordCluster:
 
     @property
     def pids(self) -> list[int]:
-        """Process ids of the replicas that run."""
+        """The process ids of the running replicas."""
         pids = [self.local.pid(index) for index in range(self.local.replicas)]
         return [pid for pid in pids if pid is not None]
 
     def pid(self, index: int) -> int:
-        """Return the process id of a replica that runs."""
+        """Return a replica's process id. Raises RuntimeError if the replica is down."""
         pid = self.local.pid(index)
         if pid is None:
             raise RuntimeError(f"replica {index} is down")
@@ -55,7 +55,7 @@ class RaftcoordCluster:
 
 @contextlib.contextmanager
 def raftcoord_cluster(folder: Path, **options: Any) -> Iterator[RaftcoordCluster]:
-    """Run a new cluster with empty data in `folder`; `options` are settings of the server."""
+    """Run a new, empty cluster under `folder`. `options` are server settings."""
     data = Path(tempfile.mkdtemp(prefix="raftcoord-", dir=folder))
     try:
         with LocalCluster(REPLICAS, data, **options) as local:
@@ -65,7 +65,7 @@ def raftcoord_cluster(folder: Path, **options: Any) -> Iterator[RaftcoordCluster
 
 
 def fill(address: str, count: int, name: Callable[[int], str], value: Callable[[int], object]) -> None:
-    """Set `count` variables, many at a time."""
+    """Set `count` variables, with many writes in flight."""
     uvloop.run(_fill(address, count, name, value))
 
 
@@ -73,7 +73,7 @@ async def _fill(address: str, count: int, name: Callable[[int], str], value: Cal
     numbers = iter(range(count))
 
     async def set_next_ones(client: aio.Client) -> None:
-        for number in numbers:  # shared by all: each takes the next one that nobody has taken
+        for number in numbers:  # all tasks share the iterator, so each number is used once
             await aio.Variable(name(number), client=client).set(value(number))
 
     async with contextlib.AsyncExitStack() as stack:

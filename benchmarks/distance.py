@@ -1,13 +1,15 @@
-"""`python benchmarks/distance.py MS LISTEN=TARGET…`: pass connections on, each byte so much later.
+"""A TCP proxy that adds a one-way delay: `python benchmarks/distance.py MS LISTEN=TARGET…`.
 
-A server that its peers reach only through this seems to stand in another zone. It shares the processors with
-the servers, so it is one loop on the system's own calls. The timers of asyncio and uvloop know only whole
-milliseconds. It imports nothing of this folder: servers run in a folder of their own.
+A server that its peers reach only through this proxy appears to be in another zone. The proxy shares the CPU
+with the servers, so it is a single loop over raw system calls. (The timers of asyncio and uvloop also have
+only millisecond resolution.) It imports nothing from this package, because it runs in another working
+directory.
 
 Invariants:
-  1. The delay counts from when the system got the bytes, however late this process looks at them.
-  2. Bytes keep their order, and do not wait for each other. The end of a connection travels like them.
-  3. An end that does not read holds up nobody else. If `UNSENT_BYTES_MAX` wait for it, its connection ends.
+  1. The delay counts from when the kernel received the bytes, however late this process reads them.
+  2. Bytes stay in order, and their delays overlap. The end of a stream is delayed in the same way.
+  3. A receiver that does not read blocks no other connection. It is disconnected once its backlog exceeds
+     `UNSENT_BYTES_MAX`.
 """
 
 from __future__ import annotations
@@ -26,18 +28,18 @@ from typing import Final, TypeAlias
 
 READ_BYTES_MAX: Final = 64 * 1024
 UNSENT_BYTES_MAX: Final = 64 * 1024 * 1024
-_SO_TIMESTAMPNS: Final = 35  # of Linux; `socket` has no name for it
+_SO_TIMESTAMPNS: Final = 35  # a Linux constant that `socket` does not export
 _TIMESPEC: Final = struct.Struct("ll")
 _STAMP_BYTES: Final = socket.CMSG_SPACE(_TIMESPEC.size)
 _NAPS: Final = 21
 _NAP_S: Final = 0.0005
-_EARLY_S_MAX: Final = 0.0002  # more lateness is that of a busy moment, and would not last
+_EARLY_S_MAX: Final = 0.0002  # caps the calibration; a larger lag comes from a temporary load spike
 
 Address: TypeAlias = tuple[str, int]
 
 
 class _RelayEnd:
-    """One end of a connection: what it hears leaves at the other end."""
+    """One side of a proxied connection. Bytes read from it are sent to `other`."""
 
     __slots__ = ("other", "socket", "unsent")
     other: _RelayEnd
@@ -51,7 +53,7 @@ class _RelayEnd:
 
 
 class Relay:
-    """Listens at the keys of `ways`, and connects whoever comes with their values."""
+    """Listens on each key of `ways`, and forwards its connections to the corresponding value."""
 
     def __init__(self, delay_s: float, ways: Mapping[Address, Address]) -> None:
         self._delay_s = delay_s
@@ -60,22 +62,22 @@ class Relay:
         self._doors: dict[int, tuple[socket.socket, Address]] = {}
         self._under_way: deque[tuple[float, _RelayEnd, bytes]] = (
             deque()
-        )  # when, to whom, what; b"" is the end
+        )  # (due time, destination, data); b"" means EOF
         for listen, target in ways.items():
             door = socket.create_server(listen)
             self._doors[door.fileno()] = door, target
             self._poll.register(door, select.EPOLLIN)
 
     def run(self) -> None:
-        """Pass on until the process ends."""
-        under_way, poll, clock = self._under_way, self._poll, time.time  # the clock of the system's stamps
+        """Forward data until the process is killed."""
+        under_way, poll, clock = self._under_way, self._poll, time.time  # kernel timestamps use this clock
         waited_for = [poll.fileno()]
         while True:
             while under_way and under_way[0][0] <= clock():
                 self._deliver(*under_way.popleft()[1:])
             if not under_way:
                 events = poll.poll()
-            # `select` takes microseconds as its timeout, and `epoll` only milliseconds.
+            # The timeout of `select` has microsecond resolution, but `epoll` only has milliseconds.
             elif select.select(waited_for, (), (), max(0.0, under_way[0][0] - clock()))[0]:
                 events = poll.poll(0)
             else:
@@ -92,7 +94,7 @@ class Relay:
     def _connect(self, door: socket.socket, target: Address) -> None:
         accepted, _ = door.accept()
         try:
-            dialled = socket.create_connection(target)  # on loopback, which answers at once
+            dialled = socket.create_connection(target)  # blocking is fine on loopback
         except OSError:
             accepted.close()
             return
@@ -121,7 +123,7 @@ class Relay:
     def _deliver(self, end: _RelayEnd, data: bytes) -> None:
         if end.socket.fileno() < 0:
             return
-        if not data and end.unsent:  # the end comes after the rest
+        if not data and end.unsent:  # deliver EOF only after the backlog
             self._under_way.append((time.time() + max(self._delay_s, _NAP_S), end, data))
         elif not data or len(end.unsent) > UNSENT_BYTES_MAX:
             self._break(end)
@@ -137,12 +139,12 @@ class Relay:
             self._poll.modify(end.socket, select.EPOLLIN)
 
     def _send(self, end: _RelayEnd, data: bytes | bytearray) -> int:
-        """Return how many bytes need not be sent any more."""
+        """Send without blocking, and return how many bytes were sent or can be discarded."""
         try:
             return end.socket.send(data)
         except BlockingIOError:
             return 0
-        except OSError:  # it has gone, which `_hear` will notice
+        except OSError:  # the peer is gone, which `_hear` will notice
             return len(data)
 
     def _break(self, end: _RelayEnd) -> None:
@@ -155,10 +157,10 @@ class Relay:
 
 
 def _minimize_timer_slack() -> float:
-    """Ask the system to wake this process on time; return how late a byte usually arrives all the same."""
+    """Ask the kernel for punctual wakeups, and return the typical remaining lag in seconds."""
     with contextlib.suppress(OSError):
         Path("/proc/self/timerslack_ns").write_text("1")
-    with contextlib.suppress(PermissionError):  # a wire does not wait for a processor
+    with contextlib.suppress(PermissionError):  # a real link never waits for a CPU
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
     late_s = []
     with (

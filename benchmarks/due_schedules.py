@@ -1,7 +1,7 @@
-"""`python -m benchmarks.due_schedules`: many schedules are due at once, while another program reads.
+"""Measures many schedules firing at once while another client reads.
 
-It prints how long it takes until all items are in their queue, and the longest read meanwhile. All programs
-and three replicas share this machine.
+`python -m benchmarks.due_schedules` prints the time until all items are enqueued, and the longest read in
+that period. The clients and three replicas share this machine.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from benchmarks.clusters import raftcoord_cluster
 from benchmarks.figures import Figure
 from raftcoord import aio
 
-AT_ONCE: Final = 500  # schedules that are stored at the same time
+AT_ONCE: Final = 500  # how many schedules are created concurrently
 EVERY_S: Final = 60
 LOOK_EVERY_S: Final = 0.01
 
@@ -48,7 +48,7 @@ async def _measure(address: str, count: int, rounds: int) -> list[Figure]:
         await asyncio.gather(*map(start, range(count)))
         for _ in range(rounds):
             due_s = (time.time() // EVERY_S + 1) * EVERY_S
-            if due_s - time.time() < 5:  # the log must have settled
+            if due_s - time.time() < 5:  # let the log settle first
                 due_s += EVERY_S
             await asyncio.sleep(due_s - time.time() - 1)
             while await queue.get(batch=True):
@@ -67,17 +67,15 @@ async def _measure(address: str, count: int, rounds: int) -> list[Figure]:
             print(f"{size:,} items after {took_s:.2f} s, longest read {reads_ms[-1]:.0f} ms", flush=True)
             if size < count:
                 raise AssertionError(f"{count - size:,} items are missing")
-    name = f"{count:,} schedules are due in the same minute, until all items are in their queue"
+    name = f"time to enqueue the items of {count:,} schedules that fire at once"
     return [
         Figure(name=name, unit="s", section="schedules", values=tuple(times_s)),
-        Figure(
-            name="longest read of others meanwhile", unit="ms", section="schedules", values=tuple(reads_ms)
-        ),
+        Figure(name="longest concurrent read", unit="ms", section="schedules", values=tuple(reads_ms)),
     ]
 
 
 def main() -> None:
-    """Measure as often as the command line says."""
+    """Run the benchmark and save the results."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--schedules", type=int, default=10_000)
     parser.add_argument("--rounds", type=int, default=3)

@@ -1,9 +1,9 @@
-"""`python -m benchmarks.encryption`: what tokens and TLS cost.
+"""Measures the overhead of tokens and TLS: `python -m benchmarks.encryption`.
 
-Two clusters take turns: one speaks plain text, and the other one encrypts everything, also between replicas.
-Ratios are taken within each round. The CPU time of a new connection is that of the replica, with handshake
-and proofs, and without what it does anyway. OpenSSL's part depends on its release, and on the curve that the
-settings of the machine prefer for the exchange of keys. So it is measured by itself, too.
+Two clusters alternate: one uses plaintext, and the other encrypts all traffic, including peer traffic. Ratios
+are computed within each round. The cost of a new connection is the replica's CPU time for the handshake and
+authentication, minus its idle use. OpenSSL's share depends on its version and on the key exchange curve that
+the machine prefers, so it is also measured separately.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from raftcoord.runtime.tls import _build_contexts, _generate_self_signed, client
 
 ROUNDS: Final = 5
 SECONDS: Final = 5.0
-CONNECTIONS: Final = 200  # in a round
+CONNECTIONS: Final = 200  # per round
 LOADS: Final = {"100 connections, 1 call each": (100, 1), "4 connections, 25 calls each": (4, 25)}
 
 
 def _certificate(folder: Path) -> dict[str, str]:
-    """Return settings with which replicas on one machine encrypt, too: they trust one certificate."""
+    """Return settings that make local replicas use TLS, with one shared certificate."""
     paths = {name: folder / f"{name}.pem" for name in ("tls_cert", "tls_key")}
     for path, data in zip(paths.values(), _generate_self_signed(), strict=True):
         path.write_bytes(data)
@@ -60,7 +60,7 @@ def _operations_per_s(cluster: RaftcoordCluster, token: str, connections: int, i
 
 
 def _connection_ms(cluster: RaftcoordCluster, credential: Credential | None) -> float:
-    """Return the CPU time that a new connection costs its replica."""
+    """Return the replica's CPU time per new connection."""
     address, pid = cluster.local.addresses[0], cluster.pid(0)
     ReplicaConnection(address, credential=credential).close()
     began, began_cpu_s = time.monotonic(), cpu_s([pid])
@@ -74,7 +74,7 @@ def _connection_ms(cluster: RaftcoordCluster, credential: Credential | None) -> 
 
 
 def _handshake_ms() -> float:
-    """Return the CPU time that the accepting end of a handshake needs in OpenSSL."""
+    """Return the CPU time that OpenSSL needs for the server side of a handshake."""
     accepting, _ = _build_contexts(b"", b"", b"")
     used_s = 0.0
     for _ in range(CONNECTIONS):
@@ -95,7 +95,7 @@ def _handshake_ms() -> float:
 
 
 def main() -> None:
-    """Measure, and print the medians."""
+    """Run the benchmark and print the medians."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--data-dir", type=Path, default=Path(tempfile.gettempdir()))
     folder = Path(tempfile.mkdtemp(prefix="encryption-", dir=parser.parse_args().data_dir))
@@ -107,15 +107,15 @@ def main() -> None:
                 without = _operations_per_s(plain, "", *load)
                 ratios.append(_operations_per_s(encrypted, token, *load) / without)
             shown = " ".join(f"{ratio:.2f}" for ratio in sorted(ratios))
-            print(f"{name}: {statistics.median(ratios):.2f} of the throughput without ({shown})", flush=True)
+            print(f"{name}: {statistics.median(ratios):.2f} of plaintext throughput ({shown})", flush=True)
         credential = TokenSource(token).find()
         rounds = [
             (_connection_ms(encrypted, credential), _handshake_ms(), _connection_ms(plain, None))
             for _ in range(ROUNDS)
         ]
         with_tls, handshake, without_tls = (statistics.median(each) for each in zip(*rounds, strict=True))
-        print(f"CPU time of a new connection: {with_tls:.2f} ms, and {without_tls:.2f} ms in plain text")
-        print(f"OpenSSL needs {handshake:.2f} ms of it for the handshake on this machine")
+        print(f"CPU time per new connection: {with_tls:.2f} ms with TLS, {without_tls:.2f} ms in plaintext")
+        print(f"OpenSSL's handshake accounts for {handshake:.2f} ms on this machine")
 
 
 if __name__ == "__main__":

@@ -1,13 +1,12 @@
-"""How long a writing client has to wait when the leader goes.
+"""Failover benchmark: measures the write pause when the leader is killed or shut down.
 
-One client writes without pause. Once per repetition the leader is killed (or asked to stop), and the longest
-time between two answers around that moment is what the client saw. Then the replica is started again, so
-that three run before the next one.
+One client writes continuously. Each repetition stops the leader and records the longest gap between two
+responses around that moment. The replica is then restarted, so that every repetition starts with three.
 
 Invariants:
-  1. The pause counts from the last answer before the signal, so that nothing is hidden between them.
-  2. A repetition counts only if the term rose: the replica that was ended did lead.
-  3. No acknowledged write may be lost: the number that was written last must be there at the end.
+  1. The pause is measured from the last response before the signal, so no part of it is missed.
+  2. A repetition is valid only if the term increased, which shows that the stopped replica was the leader.
+  3. No acknowledged write may be lost: the last value written must be there at the end.
 """
 
 from __future__ import annotations
@@ -28,19 +27,19 @@ from raftcoord import aio
 from raftcoord.local.local_cluster import LocalCluster
 
 REPETITIONS: Final = 20
-WATCH_S: Final = 1.0  # how long the client is watched after the replica has ended
+WATCH_S: Final = 1.0  # how long to keep observing after the replica has exited
 SETTLE_S: Final = 0.5
 RECOVERY_TIMEOUT_S: Final = 30.0
 
 SIGNALS: Final[dict[str, tuple[str, Callable[[LocalCluster, int], None]]]] = {
-    "failover": ("longest pause of a writer after SIGKILL of the leader", LocalCluster.kill),
-    "handover": ("longest pause of a writer after SIGTERM of the leader", LocalCluster.stop),
+    "failover": ("longest write pause after SIGKILL of the leader", LocalCluster.kill),
+    "handover": ("longest write pause after SIGTERM of the leader", LocalCluster.stop),
 }
 
 
 @dataclass(slots=True)
 class Writer:
-    """A client that counts upwards in a variable, and remembers when each answer came."""
+    """Writes increasing numbers to a variable, and records the time of each response."""
 
     variable: aio.Variable
     written: int = 0
@@ -60,9 +59,9 @@ class Writer:
             await self.answered.wait()
 
     async def check(self) -> None:
-        """Raise AssertionError when the last acknowledged write is not there.
+        """Raise AssertionError if the last acknowledged write is missing.
 
-        The write that was under way when `run` was cancelled may or may not have been applied.
+        The write that was in flight when `run` was cancelled may or may not have been applied.
         """
         found = await self.variable.get()
         if found not in (self.written, self.written + 1):
@@ -70,7 +69,7 @@ class Writer:
 
 
 def longest_pause_s(answered_at: list[float], since: float) -> float:
-    """Return the longest time between two neighbouring answers of which the later came after `since`."""
+    """Return the longest gap between consecutive responses that ends after `since`."""
     pairs = itertools.pairwise(answered_at)
     return max((later - earlier for earlier, later in pairs if later > since), default=0.0)
 
@@ -97,7 +96,9 @@ async def _one_leader_change(
     pause_s = longest_pause_s(writer.answered_at, since)
     successor = await asyncio.to_thread(cluster.leader)
     if await asyncio.to_thread(_term, cluster, successor) <= term:
-        raise AssertionError(f"replica {leader} did not lead when it was ended, so nothing was measured")
+        raise AssertionError(
+            f"invalid measurement: replica {leader} was no longer the leader when it was stopped"
+        )
     await asyncio.to_thread(cluster.restart, leader)
     await asyncio.to_thread(cluster.wait_ready)
     return pause_s
@@ -124,7 +125,7 @@ async def _pauses_s(cluster: RaftcoordCluster, section: str, repetitions: int) -
 def measure(
     sections: set[str], *, repetitions: int, folder: Path, say: Callable[[str], None]
 ) -> list[Figure]:
-    """Return the figures of `failover` and `handover`, whichever are among `sections`."""
+    """Run `failover` and `handover` if they are in `sections`, and return their figures."""
     figures = []
     for section in (name for name in SIGNALS if name in sections):
         with raftcoord_cluster(folder) as cluster:

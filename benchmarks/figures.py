@@ -1,11 +1,11 @@
-"""The numbers that a run yields, and how many of them become one.
+"""Benchmark results and their statistics.
 
-Plain values only: no clock, no processes, no printing.
+This module only computes: it reads no clock, starts no process and prints nothing.
 
 Invariants:
-  1. A figure names its unit, and the section that measures it again.
-  2. Ratios are taken round by round, between neighbours in time, before the median is: the speed of a
-     shared machine drifts over minutes, and a ratio of two medians would contain that drift.
+  1. A figure names its unit, and the section that reproduces it.
+  2. Ratios are computed per round, between adjacent measurements, before taking the median. A shared
+     machine's speed drifts over minutes, and a ratio of two medians would include that drift.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Final
 
 OWN: Final = "raftcoord"
-_BUSY: Final = 0.85  # of a core: it is never used to the last tick
+_BUSY: Final = 0.85  # the utilization at which a core counts as saturated
 
 
 def percentile(ordered: Sequence[float], share: float) -> float:
-    """Return the value below which `share` (0 to 1) of an ascending, non-empty sequence lies."""
+    """Return the `share` quantile (0 to 1) of a sorted, non-empty sequence, without interpolating."""
     return ordered[min(len(ordered) - 1, int(share * len(ordered)))]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Load:
-    """What load generators saw in one measured window.
+    """The results of one measurement window.
 
-    CPU is in seconds of CPU per second: 1.0 is one busy core.
+    CPU use is in cores: 1.0 is one fully busy core.
     """
 
     operations: int
@@ -38,18 +38,18 @@ class Load:
     p99_ms: float
     generator_cpu: float
     longest_ms: float = 0.0
-    generator_cpu_max: float = 0.0  # of the busiest generator process
-    cluster_cpu: float = 0.0  # of all servers together
-    cluster_cpu_max: float = 0.0  # of the busiest server process
-    distance_cpu: float = 0.0  # of what delays the bytes between them
-    others_cpu: float = 0.0  # of whatever else ran on the machine, other machines on its host too
+    generator_cpu_max: float = 0.0  # the busiest load generator
+    cluster_cpu: float = 0.0  # all servers together
+    cluster_cpu_max: float = 0.0  # the busiest server
+    distance_cpu: float = 0.0  # the delay proxy
+    others_cpu: float = 0.0  # other processes, plus time stolen by the hypervisor
 
     @property
     def per_second(self) -> float:
         return self.operations / self.seconds
 
     def bound_by(self, cores: int) -> str:
-        """Return in a few words what kept this load from being higher."""
+        """Return a short description of the bottleneck."""
         if self.generator_cpu + self.cluster_cpu + self.distance_cpu + self.others_cpu > _BUSY * cores:
             share = self.generator_cpu / (self.generator_cpu + self.cluster_cpu)
             return f"all cores (client {share:.0%})"
@@ -61,7 +61,7 @@ class Load:
 
     @classmethod
     def joined(cls, parts: Sequence[Load]) -> Load:
-        """Add up generators that ran side by side; latencies become those of the slowest."""
+        """Combine concurrent generators: counts are summed, and each latency is the worst among them."""
         return cls(
             operations=sum(part.operations for part in parts),
             seconds=max(part.seconds for part in parts),
@@ -75,7 +75,7 @@ class Load:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Series:
-    """What one system reached: a number for each round, or for each repetition."""
+    """One system's results, with one value per round or repetition."""
 
     values: tuple[float, ...]
     statistic: str = "median"
@@ -88,7 +88,7 @@ class Series:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Figure:
-    """One figure of the report. `values` are those of raftcoord, and `others` has those of other systems."""
+    """One figure in the report. `values` are raftcoord's results, and `others` has the other systems'."""
 
     name: str
     unit: str
@@ -105,7 +105,7 @@ class Figure:
 
     @property
     def systems(self) -> dict[str, Series]:
-        """What each system reached, raftcoord first."""
+        """Each system's results, with raftcoord first."""
         return {OWN: Series(values=self.values, statistic=self.statistic), **self.others}
 
     def ratio(self, system: str) -> float:
@@ -113,13 +113,13 @@ class Figure:
         return statistics.median(self.ratios(system))
 
     def ratios(self, system: str) -> tuple[float, ...]:
-        """Return raftcoord divided by another system, round by round; infinite if that reached nothing."""
+        """Return the ratio of raftcoord to `system` in each round; infinite where `system` measured 0."""
         pairs = zip(self.values, self.others[system].values, strict=True)
         return tuple(own / other if other else math.inf for own, other in pairs)
 
     @classmethod
     def from_map(cls, saved: Mapping[str, Any]) -> Figure:
-        """Return the figure of which `as_map` has made this."""
+        """Rebuild a figure from the output of `as_map`."""
 
         def of(kind: Any, found: Mapping[str, Any]) -> dict[str, Any]:
             return {each.name: found[each.name] for each in fields(kind)} | {"values": tuple(found["values"])}
@@ -128,7 +128,7 @@ class Figure:
         return cls(**of(cls, {**saved, "others": others}))
 
     def as_map(self) -> dict[str, Any]:
-        """Return everything, derived numbers included, for the JSON file."""
+        """Return all fields and derived values, for the JSON file."""
         others = {
             name: {
                 **asdict(series),

@@ -1,10 +1,10 @@
-"""`python -m benchmarks.floods`: how long writes take while strangers flood a port of the leader.
+"""Measures write latency while unauthenticated clients flood one of the leader's ports.
 
-A flood takes CPU time on this machine, whoever is flooded. So the same one goes to a listener that discards
-all it gets, in turns with the leader. Ratios are taken within each round.
+A flood uses CPU on this machine whatever its target. So `python -m benchmarks.floods` alternates between the
+leader and a baseline listener that discards everything, and computes ratios within each round.
 
-The floods go only to listeners that this program has started on loopback. Each has a fixed number of
-connections, and ends with its turn.
+Floods go only to listeners that this program has started on loopback. Each flood has a fixed number of
+connections, and stops when its measurement ends.
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ from raftcoord.local.ports import reserve
 from raftcoord.protocol.addresses import parse_address
 from raftcoord.runtime.tls import client_context
 
-CONNECTIONS: Final = 600  # of a flood at a time; new ones come for those that are closed
-ASKERS: Final = 64  # that ask for a page, again and again
-HELD_S: Final = 5.0  # so long a listener waits for more
+CONNECTIONS: Final = 600  # concurrent connections per flood; closed ones are replaced
+ASKERS: Final = 64  # concurrent clients that poll `/metrics`
+HELD_S: Final = 5.0  # how long the baseline listener keeps a connection open
 SETTLES_S: Final = 1.0
-TLS_SETTLES_S: Final = 3.0  # until the leader has noticed that handshakes stall, and drops connections
+TLS_SETTLES_S: Final = 3.0  # time for the leader to notice the stalled handshakes and drop connections
 DISCARDED: Final = "discarded"
 
 
 def _client_hello() -> bytes:
-    """Return the first message of a TLS handshake."""
+    """Return a TLS ClientHello."""
     outgoing = ssl.MemoryBIO()
     connection = client_context().wrap_bio(ssl.MemoryBIO(), outgoing)
     with contextlib.suppress(ssl.SSLWantReadError):
@@ -52,21 +52,22 @@ def _client_hello() -> bytes:
     return outgoing.read()
 
 
-Flood: TypeAlias = tuple[bytes, int, str]  # what each connection says, how many there are, and at which port
+# the payload, the number of connections, and the port's setting name
+Flood: TypeAlias = tuple[bytes, int, str]
 KINDS: Final[dict[str, Flood]] = {
-    "silent connections of clients": (b"", CONNECTIONS, "listen"),
-    "silent connections of replicas": (b"", CONNECTIONS, "peer_listen"),
-    "silent connections over HTTP": (b"", CONNECTIONS, "ops_listen"),
-    "TLS handshakes that stop half-way": (_client_hello(), CONNECTIONS, "listen"),
-    "the same at the port for replicas": (_client_hello(), CONNECTIONS, "peer_listen"),
-    "half a request": (b"GET /metr", CONNECTIONS, "ops_listen"),
-    "`/metrics` again and again": (b"GET /metrics HTTP/1.1\r\n\r\n", ASKERS, "ops_listen"),
+    "idle connections, client port": (b"", CONNECTIONS, "listen"),
+    "idle connections, peer port": (b"", CONNECTIONS, "peer_listen"),
+    "idle connections, ops port": (b"", CONNECTIONS, "ops_listen"),
+    "stalled TLS handshakes, client port": (_client_hello(), CONNECTIONS, "listen"),
+    "stalled TLS handshakes, peer port": (_client_hello(), CONNECTIONS, "peer_listen"),
+    "incomplete HTTP requests": (b"GET /metr", CONNECTIONS, "ops_listen"),
+    "`/metrics` polling": (b"GET /metrics HTTP/1.1\r\n\r\n", ASKERS, "ops_listen"),
 }
-FLOODS: Final = {name: [kind] for name, kind in KINDS.items()} | {"all of these together": [*KINDS.values()]}
+FLOODS: Final = {name: [kind] for name, kind in KINDS.items()} | {"all floods combined": [*KINDS.values()]}
 
 
 def _flood(floods: Sequence[Flood], doors: Mapping[str, str]) -> None:
-    """Keep the connections of these floods open, until the process is ended."""
+    """Keep the floods' connections open, reconnecting as needed, until the process is killed."""
     selector = selectors.DefaultSelector()
 
     def connect(said: bytes, door: str) -> None:
@@ -94,7 +95,7 @@ def _flood(floods: Sequence[Flood], doors: Mapping[str, str]) -> None:
 
 
 class _Discarding(asyncio.Protocol):
-    """Answers a request by the end of the connection, and waits for the rest of anything else."""
+    """The baseline listener: closes a connection after a complete HTTP request, or after `HELD_S`."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport
@@ -126,12 +127,12 @@ def _running(function: object, *arguments: object) -> Iterator[BaseProcess]:
 
 
 async def _writes_ms(address: str, seconds: float) -> list[float]:
-    """Return how long each of a program's writes took, in order of length."""
+    """Write for `seconds`, and return the sorted latencies."""
     times: list[float] = []
     began = time.perf_counter()
     async with aio.Client(address) as client:
         if (took_s := time.perf_counter() - began) > SETTLES_S:
-            print(f"a new client got in after {took_s:.1f} s", flush=True)
+            print(f"a new client took {took_s:.1f} s to connect", flush=True)
         variable = aio.Variable("flooded", client=client)
         await variable.set(0)
         ends = time.perf_counter() + seconds
@@ -147,7 +148,7 @@ def _p99_ms(cluster: RaftcoordCluster, doors: Mapping[str, str], flood: str, sec
         time.sleep(TLS_SETTLES_S if is_tls else SETTLES_S)
         times = uvloop.run(_writes_ms(cluster.address, seconds))
         if not flooding.is_alive():
-            raise RuntimeError("the flood has ended early; its message is above")
+            raise RuntimeError("the flood process exited early; see its output above")
     return percentile(times, 0.99)
 
 
@@ -156,7 +157,7 @@ def _terms(cluster: RaftcoordCluster) -> set[int]:
 
 
 def _lead_with_http(cluster: RaftcoordCluster, folder: Path, ops_listen: str) -> dict[str, str]:
-    """Have the first replica lead, and answer over HTTP; return where it listens."""
+    """Enable the first replica's ops port, make the replica the leader, and return its addresses."""
     [path] = folder.glob("*/replica-0/config.toml")
     path.write_text(
         path.read_text("utf-8").replace('ops_listen = ""', f'ops_listen = "{ops_listen}"'), "utf-8"
@@ -173,15 +174,15 @@ def _lead_with_http(cluster: RaftcoordCluster, folder: Path, ops_listen: str) ->
 
 
 def main() -> None:
-    """Measure each flood, and print how much longer writes took than with the discarding listener."""
+    """Run each flood, and print the write latency relative to the baseline."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=2.0)
-    parser.add_argument("--only", default="", help="floods whose names contain this text")
+    parser.add_argument("--only", default="", help="run only the floods whose names contain this text")
     parser.add_argument("--data-dir", type=Path, default=Path(tempfile.gettempdir()))
     options = parser.parse_args()
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))  # 1,024 are too few for all together
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))  # 1,024 is too few for all floods
     ports = reserve([0] * 4)
     ops, *discarding = (port.address for port in ports)
     figures = []
@@ -204,7 +205,7 @@ def main() -> None:
             figures.append(Figure(name=flood, unit="ms", section="floods", values=flooded, others=others))
             print(report.text(figures[-1:], "").strip(), flush=True)
             if not _terms(cluster) <= terms:
-                raise AssertionError(f"the leader did not go on leading: {flood}")
+                raise AssertionError(f"the leader changed during the flood: {flood}")
     report.save_and_announce(figures, "floods", options.data_dir)
     for port in ports:
         port.close()

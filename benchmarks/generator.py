@@ -1,14 +1,14 @@
-"""One load generator: a process that keeps a number of connections busy and says what it saw.
+"""A closed-loop load generator that runs in its own process.
 
-`python -m benchmarks.generator` reads a `Job` as JSON from its standard input, connects, prints `ready`,
-waits for a line, loads, and prints a `Load` as JSON. It is a process of its own so that two can run side by
-side, and so that its use of the CPU is known: a generator that is short of CPU measures itself.
+`python -m benchmarks.generator` reads a `Job` as JSON from stdin, connects, prints `ready`, waits for a line,
+runs the load, and prints a `Load` as JSON. A separate process lets two generators run in parallel, and makes
+their CPU use measurable: a CPU-bound generator measures itself rather than the server.
 
 Invariants:
-  1. All systems are driven by the same loop: each connection sends its next request when the answer to
-     the one before has come.
-  2. Throughput counts the answers that come within the measured window, whenever they were asked for: else a
-     slow system would lose one call on each connection. Latencies are those of all calls that touch it.
+  1. The same loop drives every system: each connection sends its next request when the previous response
+     arrives.
+  2. Throughput counts the responses that arrive within the window, whenever they were requested. Otherwise a
+     slow system would lose one call per connection. Latencies cover all calls that overlap the window.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ CONNECT_AT_A_TIME = 100
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Job:
-    """What one generator is to do.
+    """The parameters of one load generator.
 
-    `measure` is one of those of the system. Each connection makes `in_flight` calls at a time. All of them
-    have the same object if it `is_shared`, else each has its own. If there are `listeners`, these are further
-    connections, and the only other one tells them something; a call ends when all have heard it.
+    `measure` must be in the system's `measures`. Each connection has `in_flight` concurrent calls.
+    Connections share one object if `is_shared`, and otherwise use one each. `listeners` adds connections that
+    receive notifications from a single sender; a call is then complete when all of them have been notified.
     """
 
     system: str
@@ -58,13 +58,13 @@ class Job:
 
 
 async def _drive(step: Step, start: float, stop: float, latencies: list[float], late: list[float]) -> None:
-    """Make one call after the other, and keep the latencies of those that end in the window or after it."""
+    """Call `step` in a loop. Record latencies within the window in `latencies`, and later ones in `late`."""
     clock = time.perf_counter
     while (sent := clock()) < stop:
         await step()
         answered = clock()
         if answered >= start:
-            # One that is answered after the window does not count, but it has kept somebody waiting.
+            # A response after the window counts towards latency, but not towards throughput.
             (latencies if answered <= stop else late).append(answered - sent)
 
 
@@ -74,14 +74,14 @@ def _cpu_s() -> float:
 
 
 async def _prepare(job: Job, drivers: list[Driver]) -> list[Step]:
-    """Return what each connection does, one after the other."""
+    """Return the step that each connection repeats."""
     keys = [job.key_prefix if job.is_shared else f"{job.key_prefix}-{n}" for n in range(job.connections)]
     value = b"x" * job.value_bytes
     return [await driver.prepare(job.measure, key, value) for driver, key in zip(drivers, keys, strict=True)]
 
 
 async def generate(job: Job) -> Load:
-    """Connect, wait for the line on standard input, and load for warm-up and window."""
+    """Connect, wait for the start line on stdin, then run the warm-up and the measurement window."""
     drivers = [SYSTEMS[job.system].connect(job.address) for _ in range(job.connections + job.listeners)]
     for first in range(0, len(drivers), CONNECT_AT_A_TIME):
         await asyncio.gather(*(driver.connect() for driver in drivers[first : first + CONNECT_AT_A_TIME]))
@@ -125,7 +125,7 @@ def main() -> None:
 
 
 class Generator:
-    """The parent's end of a generator process."""
+    """Controls a load generator subprocess."""
 
     def __init__(self, job: Job) -> None:
         self._process = subprocess.Popen(
@@ -144,7 +144,7 @@ class Generator:
     def wait_ready(self) -> None:
         assert self._process.stdout is not None
         if self._process.stdout.readline() != "ready\n":
-            raise RuntimeError("the load generator could not connect; its message is above")
+            raise RuntimeError("the load generator could not connect; see its output above")
 
     def start(self) -> None:
         self._send("start")
@@ -152,11 +152,11 @@ class Generator:
     def result(self) -> Load:
         output, _ = self._process.communicate(timeout=PROCESS_TIMEOUT_S)
         if self._process.returncode:
-            raise RuntimeError("the load generator failed; its message is above")
+            raise RuntimeError("the load generator failed; see its output above")
         return Load(**json.loads(output))
 
     def kill(self) -> None:
-        """End the process if it still runs."""
+        """Kill the process if it is still running, and close its pipes."""
         if self._process.poll() is None:
             self._process.kill()
             self._process.wait()

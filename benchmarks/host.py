@@ -1,4 +1,4 @@
-"""What the machine tells about itself and about processes: CPU time, memory, file system."""
+"""Host and process statistics: CPU time, memory, file system type and sync latency."""
 
 from __future__ import annotations
 
@@ -15,32 +15,32 @@ _SYNCS = 51
 
 
 def cpu_s(pids: Iterable[int]) -> float:
-    """Return the CPU seconds that these processes have used so far, system time included."""
+    """Return the total user and system CPU seconds used by these processes."""
     total = 0
     for pid in pids:
-        # The name in parentheses may contain spaces; what follows it are numbers.
+        # Skip the process name in parentheses, which may contain spaces.
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
         total += int(fields[11]) + int(fields[12])
     return total / _TICKS_PER_S
 
 
 def busy_s() -> float:
-    """Return the CPU seconds that all programs have used so far, and those taken by the machine's host."""
+    """Return the CPU seconds used by all processes, including time stolen by the hypervisor."""
     numbers = [int(field) for field in Path("/proc/stat").read_text().partition("\n")[0].split()[1:9]]
     idle, waiting_for_disk = numbers[3:5]
     return (sum(numbers) - idle - waiting_for_disk) / _TICKS_PER_S
 
 
 def resident_bytes(pid: int) -> int:
-    """Return the memory of a process that is in RAM."""
+    """Return a process's resident set size."""
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith("VmRSS:"):
             return int(line.split()[1]) * 1024
-    raise ProcessLookupError(f"process {pid} has ended")
+    raise ProcessLookupError(f"process {pid} has exited")
 
 
 def file_system(folder: Path) -> str:
-    """Return the type of the file system that holds a folder, e.g. "ext4" or "tmpfs"."""
+    """Return the type of the file system that holds `folder`, such as "ext4" or "tmpfs"."""
     best, kind = Path("/"), "unknown"
     for line in Path("/proc/mounts").read_text().splitlines():
         _, mount, name, *_ = line.split()
@@ -50,7 +50,7 @@ def file_system(folder: Path) -> str:
 
 
 def sync_ms(folder: Path) -> float:
-    """Return the median time that it takes to append 300 B to a file, and to sync them."""
+    """Return the median time to append 300 B to a file and sync it."""
     times = []
     with tempfile.TemporaryFile(dir=folder, buffering=0) as file:
         for _ in range(_SYNCS):
@@ -62,7 +62,7 @@ def sync_ms(folder: Path) -> float:
 
 
 def describe_host(folder: Path) -> dict[str, str | int]:
-    """Return what a reader needs to judge absolute figures."""
+    """Return the facts about this machine that a reader needs to interpret absolute figures."""
     return {
         "cores": os.cpu_count() or 0,
         "system": f"{platform.system()} {platform.release()} {platform.machine()}",

@@ -1,13 +1,13 @@
-"""`python -m benchmarks.longest_step`: how long work on many variables, or one request, holds up all answers.
+"""Measures the leader's longest event loop step during bulk work and worst-case requests.
 
-A replica answers nobody during one step of its event loop. So the longest step of the leader is what such
-work can add to a call. Steps are measured in CPU time: other programs do not change that.
+A replica serves no other request during a step, so the longest step is the latency that such work can add to
+a call. Steps are measured in CPU time, which other processes do not affect.
 
-`python -m benchmarks.longest_step variable store` measures only requests about these kinds of objects.
-All requests take minutes; `python -m benchmarks.longest_step work` leaves them out.
+`python -m benchmarks.longest_step variable store` measures only the requests for those kinds of object.
+Measuring all requests takes minutes; `python -m benchmarks.longest_step work` skips them.
 
 Invariants:
-  1. The log has entries when the work begins: to drop them is a part of every snapshot.
+  1. The log is not empty when the work starts, because log compaction is part of every snapshot.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ from raftcoord.server.replica import ReplicaServer
 
 WRITES: Final = 50_000
 WRITES_IN_FLIGHT: Final = 500
-NAMES: Final = 1_000_000  # that are listed
-HELD: Final = 40_000  # by one session, a quarter of each kind; or as many waits
+NAMES: Final = 1_000_000  # the number of names to list
+HELD: Final = 40_000  # objects held by one session (a quarter of each kind), or its pending waits
 BATCH: Final = 1000
 VALUE: Final = b"x" * 100
 SHOWN: Final = 12
@@ -58,7 +58,7 @@ SHOWN: Final = 12
 
 @contextmanager
 def steps_ms() -> Iterator[list[float]]:
-    """Measure every step of the event loop inside the block."""
+    """Record the CPU time of every event loop step inside the block."""
     run, steps = asyncio.Handle._run, list[float]()
 
     def measured(handle: asyncio.Handle) -> None:
@@ -71,7 +71,7 @@ def steps_ms() -> Iterator[list[float]]:
 
 
 def _filled(count: int, operation: Callable[[int], Operation[Any]]) -> tuple[Machine, int]:
-    """Return a machine after so many operations, and the session that asked for them."""
+    """Return a state machine after `count` operations, and the id of the session that sent them."""
     machine = Machine(KINDS)
     begin = [RaiseVersion(THIS_RELEASE.max_version, THIS_RELEASE.name), OpenSession(bytes(16), 1000, "fill")]
     session = machine.apply(0, [Command(0, 0, 0, one) for one in begin]).results[-1][1]
@@ -82,14 +82,14 @@ def _filled(count: int, operation: Callable[[int], Operation[Any]]) -> tuple[Mac
 
 
 def _fill(data_dir: Path, variables: int) -> None:
-    """Make the data folder of a replica with so many variables."""
+    """Create a data directory that holds the given number of variables."""
     value = pack_value(VALUE)
     machine, _ = _filled(variables, lambda number: Set(pack_name(f"variable-{number}"), value))
     bootstrap_from_state(machine, (5, 1), str(data_dir), "r1", wall_clock_ms())
 
 
 def _batches_ms(machine: Machine, now_ms: int, *first: Command[Any]) -> list[float]:
-    """Return the time in ms of each batch until nothing more is due, the longest first."""
+    """Apply batches until nothing is due, and return their durations in ms, longest first."""
     steps, commands = [], list(first)
     while commands or machine.next_deadline_ms() is not None:
         began = time.thread_time()
@@ -105,7 +105,7 @@ def _end_waits() -> list[float]:
 
 
 def _serve_groups() -> list[float]:
-    """One put ends as many waits for the most queues as there can be; they share only that queue."""
+    """Time one put that serves the maximum number of multi-queue claims, which share only that queue."""
 
     def wait(number: int) -> ClaimMany:
         return ClaimMany([b"q", *(b"%d.%d" % (number, one) for one in range(GROUP_QUEUES_MAX - 1))], 1, [])
@@ -136,7 +136,7 @@ async def _hold(client: aio.Client, numbers: Iterator[int]) -> None:
 
 
 async def _hold_and_crash(address: str) -> int:
-    """Return the session of a client that holds much, and whose event loop ends without a word."""
+    """Return the session id of a client that acquires many objects and is never closed."""
     client = aio.Client(address, session_ttl=TIMEOUT_S)
     numbers = iter(range(HELD // 4))
     await asyncio.gather(*(_hold(client, numbers) for _ in range(WRITES_IN_FLIGHT)))
@@ -144,7 +144,7 @@ async def _hold_and_crash(address: str) -> int:
 
 
 async def _measure(folder: Path, work: Callable[[Operator], None]) -> list[float]:
-    """Return the leader's steps in ms during some work, the longest first."""
+    """Return the durations of the leader's steps during `work` in ms, longest first."""
     ports = reserve([0, 0])
     listen, peer = (port.address for port in ports)
     config = ServerConfig(
@@ -171,10 +171,10 @@ async def _measure(folder: Path, work: Callable[[Operator], None]) -> list[float
 
 
 WORK: Final = (
-    ("a backup of 200,000 variables", Operator.backup, VARIABLES),
-    ("a replica that joins, and has to get them", Operator.join, VARIABLES),
-    ("a list of a million names", Operator.list_names, NAMES),
-    ("the end of a session that holds 40,000 objects", Operator.end_session, BATCH),
+    ("backup of 200,000 variables", Operator.backup, VARIABLES),
+    ("adding a replica, 200,000 variables", Operator.join, VARIABLES),
+    ("listing a million names", Operator.list_names, NAMES),
+    ("ending a session that holds 40,000 objects", Operator.end_session, BATCH),
 )
 
 
@@ -185,7 +185,7 @@ def _longest(what: str, steps: list[float]) -> Figure:
 
 
 def _longest_requests(kinds: list[str]) -> Iterator[Figure]:
-    print(f"single requests, at the largest that they can be; the {SHOWN} that take longest:")
+    print(f"the {SHOWN} slowest requests, each at its maximum size:")
     for row in worst(kinds)[:SHOWN]:
         print(f"{row.ms:8.1f} ms  {row.operation:26} {row.circumstances}")
         name = f"`{row.operation}`: {row.circumstances}".removesuffix(": ")
@@ -200,11 +200,11 @@ def main() -> None:
     figures = [] if kinds == ["work"] else list(_longest_requests(kinds))
     has_work = kinds in ([], ["work"])
     if has_work or "queue" in kinds:
-        figures.append(_longest("a put that ends all waits for 256 queues", _serve_groups()))
-        figures.append(_longest("40,000 items that expire at once", _expire_items()))
+        figures.append(_longest("one put that serves all claims waiting on 256 queues", _serve_groups()))
+        figures.append(_longest("expiry of 40,000 items at once", _expire_items()))
     if not has_work:
         return
-    figures.append(_longest("the end of a session with 40,000 waits", _end_waits()))
+    figures.append(_longest("ending a session with 40,000 pending waits", _end_waits()))
     for what, work, variables in WORK:
         with tempfile.TemporaryDirectory() as folder:
             _fill(Path(folder, "data"), variables)

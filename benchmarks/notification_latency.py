@@ -1,7 +1,8 @@
-"""Measures how long news takes: one connection tells something, and others have asked for it.
+"""Measures notification latency: one connection writes or publishes, and the others listen.
 
 Invariants:
-  1. A step ends when every listener has what was told in it. What comes late from an earlier one is ignored.
+  1. A step ends when every listener has received that step's value. Late values from earlier steps are
+     ignored.
 """
 
 from __future__ import annotations
@@ -13,12 +14,12 @@ from typing import Final
 
 from benchmarks.systems.system import NotifyingDriver
 
-CANCEL_AGAIN_S: Final = 0.1  # redis-py may lose a cancellation that comes while it sends
-FIRST_WAIT_S: Final = 1.0  # until a listener is there, what it is told may get lost
+CANCEL_AGAIN_S: Final = 0.1  # redis-py may lose a cancellation that arrives while it is sending
+FIRST_WAIT_S: Final = 1.0  # notifications may be lost until a listener has subscribed
 
 
 class NotificationProbe:
-    """Listeners that have asked for the same news, and who tells them."""
+    """One sender and a group of listeners on the same key."""
 
     def __init__(
         self, teller: NotifyingDriver, listeners: list[NotifyingDriver], measure: str, key: str, size: int
@@ -43,20 +44,20 @@ class NotificationProbe:
                 self._all_heard.set()
 
     def _stopped(self, task: asyncio.Task[None]) -> None:
-        """A listener has failed: let the present step fail, too."""
+        """Fail the current step if a listener has failed."""
         if not task.cancelled():
             self._error = task.exception()
             self._all_heard.set()
 
     async def begin(self) -> None:
-        """Return once everybody listens."""
+        """Wait until all listeners are receiving."""
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(FIRST_WAIT_S):
                     return await self.notify()
 
     async def notify(self) -> None:
-        """Tell the next number, and return when all have heard it. Raises RuntimeError if one has stopped."""
+        """Send the next number and wait for all listeners. Raises RuntimeError if a listener has failed."""
         self._number += 1
         self._missing = set(range(self._count))
         self._all_heard.clear()
@@ -66,7 +67,7 @@ class NotificationProbe:
             raise RuntimeError("a listener has stopped") from self._error
 
     async def end(self) -> None:
-        """Stop listening."""
+        """Cancel the listeners."""
         listening = set(self._tasks)
         while listening:
             for task in listening:

@@ -33,7 +33,7 @@ PART: Final = re.compile(
     r".*?(?=<!-- until here -->)",
     re.DOTALL,
 )
-HEADINGS: Final = {"zookeeper": "ZooKeeper", "redis": "one Redis"}
+HEADINGS: Final = {"zookeeper": "ZooKeeper", "redis": "single Redis"}
 PLOT_TEXT: Final = "Write throughput and median latency of raftcoord and etcd, by connections and distance"
 
 About: TypeAlias = dict[str, Any]
@@ -122,14 +122,14 @@ PARTS: Final[dict[str, tuple[tuple[str, ...], Callable[[Figures], str]]]] = {
     "trips": ((round_trips.SECTION,), _trips),
     "failover": (("failover", "handover"), _pauses),
     "operators": (("backup", "members"), _pauses),
-    "memory": (("memory",), partial(_plain, "with 200,000 variables")),
+    "memory": (("memory",), partial(_plain, "200,000 variables")),
     "restart": (("restart",), partial(_plain, "figure")),
-    "steps": (("steps",), partial(_plain, "longest step during")),
-    "requests": (("requests",), partial(_plain, "longest step of a request")),
-    "floods": (("floods",), partial(_pairs, "p99 of writes during")),
+    "steps": (("steps",), partial(_plain, "longest step")),
+    "requests": (("requests",), partial(_plain, "longest step, by request")),
+    "floods": (("floods",), partial(_pairs, "p99 write latency")),
     "schedules": (("schedules",), partial(_plain, "figure")),
-    "dask-calls": (("calls",), partial(_pairs, "median of one call")),
-    "dask-topics": (("topics",), partial(_pairs, "messages of 100 B")),
+    "dask-calls": (("calls",), partial(_pairs, "median latency")),
+    "dask-topics": (("topics",), partial(_pairs, "throughput, 100 B messages")),
     "dask-handles": (("handles",), partial(_pairs, "10,000 unpickled handles in a worker")),
 }
 
@@ -186,7 +186,9 @@ def write(paths: Iterable[Path], pages: Sequence[Path] = PAGES) -> list[str]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.page", description=__doc__)
-    parser.add_argument("files", nargs="+", type=Path, metavar="FILE", help="from benchmarks/results/")
+    parser.add_argument(
+        "files", nargs="+", type=Path, metavar="FILE", help="result files from benchmarks/results/"
+    )
     try:
         left = write(parser.parse_args().files)
     except (OSError, ValueError, KeyError) as error:

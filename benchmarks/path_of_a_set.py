@@ -1,16 +1,16 @@
-"""`python -m benchmarks.path_of_a_set`: the functions that one `Variable.set` runs through.
+"""Traces the functions that one `Variable.set` runs through: `python -m benchmarks.path_of_a_set`.
 
-Three replicas and a client run in this process, on one event loop, with real sockets and files. A number of
-sets are recorded one by one, each until the cluster is at rest again. What every one of them entered is the
-path: so a heartbeat that happens to fall into one does not count.
+Three replicas and a client run on one event loop in this process, with real sockets and files. Several writes
+are recorded, each until the cluster is quiescent again. The path consists of the functions that every
+recording entered, which filters out incidental work such as heartbeats.
 
-A *hop* enters a function of raftcoord from another file than its own: what a reader who follows a set has to
-look up elsewhere. Each function counts once, for client and leader together. Properties and operators read
-like Python's own, and are counted apart. Followers do the same thing side by side, and are left out.
+A *hop* is a call to a raftcoord function from another file, which a reader who follows the write has to look
+up. Each function counts once across the client and the leader. Properties and operators read like built-ins,
+and are counted separately. Followers do the same work in parallel, and are omitted.
 
 Invariants:
-  1. A function belongs to the role in whose context it runs: whatever a replica or the client schedules
-     inherits the role under which it was started.
+  1. A call belongs to the role in whose context it runs: anything that a replica or the client schedules
+     inherits its role.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from raftcoord.server.replica import ReplicaServer
 
 NAMES: Final = ("r1", "r2", "r3")
 SETS: Final = 20
-REST_S: Final = 0.03  # after an answer: what the replicas still tell each other about it
+REST_S: Final = 0.03  # time after a response for the replicas to finish exchanging messages
 HOME: Final = str(Path(raftcoord.__file__).parent) + "/"
 CLIENT: Final = "client"
 LEADER: Final = "leader"
@@ -52,7 +52,7 @@ _role: ContextVar[str] = ContextVar("role", default="")
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A function that was entered; `is_hop` when that was from another file than its own."""
+    """One function call. `is_hop` is true if the caller is in another file."""
 
     role: str
     file: str
@@ -61,7 +61,7 @@ class Step:
 
 
 class Recorder:
-    """Notes the functions of raftcoord that are entered, in order."""
+    """Records calls to raftcoord functions, in order."""
 
     def __init__(self) -> None:
         self.steps: list[Step] = []
@@ -83,7 +83,7 @@ class Recorder:
         code, caller = frame.f_code, frame.f_back
         if event != "call" or not code.co_filename.startswith(HOME) or frame in self._resumable:
             return
-        if code.co_flags & _RESUMABLE:  # a coroutine is called again each time it goes on
+        if code.co_flags & _RESUMABLE:  # a coroutine gets a "call" event on every resume
             self._resumable.add(frame)
         is_hop = caller is None or caller.f_code.co_filename != code.co_filename
         self.steps.append(Step(_role.get(), code.co_filename[len(HOME) :], code.co_qualname, is_hop))
@@ -115,7 +115,7 @@ def _make_servers(folder: Path) -> list[ReplicaServer]:
 
 
 async def _as(role: str, work: Coroutine[Any, Any, _T]) -> _T:
-    """Run a coroutine, and whatever it starts, in a role."""
+    """Run a coroutine, and every task that it starts, under `role`."""
 
     async def run() -> _T:
         _role.set(role)
@@ -125,7 +125,7 @@ async def _as(role: str, work: Coroutine[Any, Any, _T]) -> _T:
 
 
 async def record(folder: Path, sets: int = SETS) -> list[Step]:
-    """Run a cluster in a folder; return what each of a number of sets enters in client and leader."""
+    """Run a cluster in `folder`, and return the client and leader calls common to `sets` writes."""
     servers = _make_servers(folder)
     try:
         for server in servers:
@@ -148,7 +148,7 @@ async def _record_sets(addresses: Iterable[str], sets: int) -> list[list[Step]]:
     recorded = []
     async with aio.Client(",".join(addresses)) as client:
         variable = aio.Variable("a variable", client=client)
-        for number in range(sets + 1):  # the first one meets what is done only once, and is not recorded
+        for number in range(sets + 1):  # the first write includes one-time setup, and is discarded
             recorder = Recorder()
             with recorder.recording():
                 await variable.set(number)
@@ -158,7 +158,7 @@ async def _record_sets(addresses: Iterable[str], sets: int) -> list[list[Step]]:
 
 
 def hops(steps: Iterable[Step]) -> dict[tuple[str, str], bool]:
-    """Return the distinct functions entered from another file, and whether each is called by name."""
+    """Map each distinct hop to whether it is called by name, rather than as a property or operator."""
     functions = {(step.file, step.function) for step in steps if step.is_hop}
     return {function: _is_called_by_name(*function) for function in functions}
 
@@ -175,21 +175,21 @@ def _is_called_by_name(file: str, function: str) -> bool:
 def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.path_of_a_set",
-        description="Count the functions that one Variable.set enters from another file than their own (>).",
+        description="Trace one Variable.set, and count its cross-file calls (marked with >).",
     )
-    parser.add_argument("--quiet", action="store_true", help="print the counts only")
+    parser.add_argument("--quiet", action="store_true", help="print only the counts")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="raftcoord-") as folder:
         steps = asyncio.run(record(Path(folder)))
-    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # so that `| head` ends it silently
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # exit silently when piped into `head`
     for step in () if options.quiet else steps:
         print(f"{step.role} {'>' if step.is_hop else ' '} {step.file:36} {step.function}")
     for title, roles in ((CLIENT, {CLIENT}), (LEADER, {LEADER}), ("together", {CLIENT, LEADER})):
         own = [step for step in steps if step.role in roles]
         found = list(hops(own).values())
         print(
-            f"{title}: {len(own)} functions entered, {sum(found)} distinct ones called from another file, "
-            f"{len(found)} with properties and operators, in {len({step.file for step in own})} files"
+            f"{title}: {len(own)} calls in {len({step.file for step in own})} files; {sum(found)} "
+            f"distinct cross-file functions, or {len(found)} with properties and operators"
         )
     return 0
 

@@ -1,12 +1,11 @@
-"""How long a writing client has to wait at most while operators work on a store of 200,000 variables.
+"""Measures the longest write pause during admin operations on a store of 200,000 variables.
 
-One client writes without pause. The longest time between two answers while an operator's work lasts is what
-that client saw. The same client is then watched for as long without any work: other programs cause pauses,
-too.
+One client writes continuously, and the pause is the longest gap between two responses during the operation.
+Other processes cause pauses too, so the client is then observed for the same duration as a baseline.
 
 Invariants:
-  1. A pause counts from the last answer before the work began.
-  2. No acknowledged write may be lost: the number that was written last must be there at the end.
+  1. The pause is measured from the last response before the operation started.
+  2. No acknowledged write may be lost: the last value written must be there at the end.
 """
 
 from __future__ import annotations
@@ -29,15 +28,15 @@ from raftcoord import aio
 REPETITIONS: Final = 10
 VALUE: Final = b"x" * 100
 SECTIONS: Final[dict[str, dict[str, Callable[[Operator], None]]]] = {
-    "verify": {"all replicas are compared": Operator.verify},
-    "backup": {"the store is backed up": Operator.backup},
-    "members": {"a new replica votes": Operator.join, "another one has replaced it": Operator.replace},
+    "verify": {"a corruption check": Operator.verify},
+    "backup": {"a backup": Operator.backup},
+    "members": {"member addition": Operator.join, "member replacement": Operator.replace},
 }
 
 
 @dataclass(frozen=True, slots=True)
 class Pauses:
-    """The longest pauses in ms during each repetition of some work and after it, and what the work took."""
+    """One operation's results per repetition: the longest pause during and after it, and its duration."""
 
     until: str
     busy_ms: list[float] = field(default_factory=list)
@@ -54,10 +53,10 @@ class Pauses:
         self.took_s.append(took_s)
 
     def figures(self, section: str) -> list[Figure]:
-        """Return the lines of the report."""
+        """Return the figures for the report."""
         pauses = {
-            f"longest pause of a writer until {self.until}": self.busy_ms,
-            f"the same for as long after {self.until}": self.idle_ms,
+            f"longest write pause during {self.until}": self.busy_ms,
+            f"baseline after {self.until}": self.idle_ms,
         }
         return [
             *(
@@ -71,12 +70,12 @@ class Pauses:
                 for name, values in pauses.items()
                 for statistic in ("median", "worst")
             ),
-            Figure(name=f"time until {self.until}", unit="s", section=section, values=tuple(self.took_s)),
+            Figure(name=f"duration of {self.until}", unit="s", section=section, values=tuple(self.took_s)),
         ]
 
 
 async def _pause_ms(writer: Writer, work: Callable[[], None]) -> tuple[float, float]:
-    """Return the writer's longest pause while something is done, and how many seconds that took."""
+    """Run `work`, and return the writer's longest pause in ms and the duration in seconds."""
     writer.answered_at.clear()
     await writer.wait_answered_since(time.perf_counter())
     began = time.perf_counter()
@@ -109,7 +108,7 @@ async def _measure(operator: Operator, section: str, repetitions: int) -> list[P
 def measure(
     sections: set[str], *, variables: int, repetitions: int, folder: Path, say: Callable[[str], None]
 ) -> list[Figure]:
-    """Return the figures of those of `SECTIONS` that are among `sections`."""
+    """Run each of `SECTIONS` that is in `sections`, and return the figures."""
     figures: list[Figure] = []
     chosen = [section for section in SECTIONS if section in sections]
     if not chosen:
@@ -121,7 +120,7 @@ def measure(
         fill(cluster.address, variables, lambda number: f"variable-{number}", lambda _: VALUE)
         for section in chosen:
             for pauses in uvloop.run(_measure(operator, section, repetitions)):
-                for moment, values in (("until", pauses.busy_ms), ("after", pauses.idle_ms)):
+                for moment, values in (("during", pauses.busy_ms), ("after", pauses.idle_ms)):
                     shown = " ".join(f"{pause:.0f}" for pause in sorted(values))
                     say(f"{section}: longest pauses {moment} {pauses.until}: {shown} ms")
                 figures += pauses.figures(section)

@@ -1,8 +1,8 @@
-"""The sets of section `zones` as a picture: a column for each distance, how many above, and how long below.
+"""Plots the writes of the `zones` section: throughput above latency, with one column per round-trip time.
 
 Invariants:
-  1. The same figures give the same file, byte for byte.
-  2. All distances share their axes, so that they can be compared. Those of the figures begin at 0.
+  1. The same figures produce the same file, byte for byte.
+  2. All columns share their axes, so that they can be compared. The y axes start at 0.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from typing import Any, Final
 from benchmarks.cases import ROUND_TRIPS_MS, ZONES_CONNECTIONS, distance_title, sets_from
 from benchmarks.figures import OWN, Figure
 
-ROWS: Final = {"": "sets a second", ", median": "median time, ms"}
-# Also those who see no colours can tell the lines apart.
+ROWS: Final = {"": "writes/s", ", median": "median latency (ms)"}
+# Markers and line styles differ too, for color-blind readers.
 LINES: Final[dict[str, dict[str, Any]]] = {
     OWN: {"color": "#0b62c4", "marker": "o", "linewidth": 2},
     "etcd": {"color": "#c8500a", "marker": "s", "linestyle": "--"},
 }
 STYLE: Final[dict[Any, Any]] = {
-    "svg.fonttype": "none",  # text stays text
+    "svg.fonttype": "none",  # keep text as text instead of converting it to paths
     "svg.hashsalt": OWN,
     "font.size": 10,
     "font.sans-serif": ["DejaVu Sans", "Verdana", "Arial"],
@@ -33,8 +33,8 @@ STYLE: Final[dict[Any, Any]] = {
 
 
 def draw(figures: Sequence[Figure], path: Path) -> None:
-    """Write the picture, in the format that the name of the file says."""
-    import matplotlib  # here, because nothing else needs it
+    """Write the plot to `path`, in the format of its extension."""
+    import matplotlib  # imported late, because only plotting needs it
     import matplotlib.figure
 
     named = {figure.name: figure for figure in figures}
@@ -50,7 +50,7 @@ def draw(figures: Sequence[Figure], path: Path) -> None:
             row[0].set_ylim(bottom=0)
             row[0].set_ylabel(label)
         for axes, round_trip_ms in zip(grid[0], ROUND_TRIPS_MS, strict=True):
-            axes.set_title(f"{round_trip_ms} ms for a round trip" if round_trip_ms else "no distance")
+            axes.set_title(f"{round_trip_ms} ms round trip" if round_trip_ms else "no added delay")
         for axes in grid[-1]:
             axes.set_xlabel("connections")
         grid[0][0].yaxis.set_major_formatter("{x:,.0f}")
@@ -60,7 +60,7 @@ def draw(figures: Sequence[Figure], path: Path) -> None:
 
 
 def _lines(axes: Any, figures: Sequence[Figure]) -> None:
-    """Draw a line for each system, in a band from its worst round to its best one."""
+    """Draw one line per system, with a band from its worst to its best round."""
     for system, style in LINES.items():
         if system in figures[0].systems:
             series = [figure.systems[system] for figure in figures]

@@ -1,7 +1,4 @@
-"""The figures as a table for the terminal, and as JSON. `page.py` writes those of the manual.
-
-Formatting only; nothing is measured or computed here.
-"""
+"""Formats benchmark figures as a terminal table and as JSON. `page.py` writes the manual's tables."""
 
 from __future__ import annotations
 
@@ -20,13 +17,13 @@ RESULTS: Final = Path(__file__).resolve().parent / "results"
 
 
 def number(value: float, unit: str) -> str:
-    """Return a figure as people read it."""
+    """Format a value with its unit."""
     text = f"{value:,.0f}" if abs(value) >= 100 else f"{round(value, 3) + 0.0:.3g}"
     return f"{text}/s" if unit == "/s" else f"{text} {unit}".rstrip()
 
 
 def text(figures: Sequence[Figure], title: str) -> str:
-    """Return a table for the terminal: a line for each figure, and below it one for each system."""
+    """Return a terminal table with a heading per figure, and one line per system below it."""
     lines = [title]
     for figure in figures:
         lines += ["", f"{figure.name} ({figure.section})"]
@@ -41,22 +38,22 @@ def text(figures: Sequence[Figure], title: str) -> str:
 def save_and_announce(
     figures: Sequence[Figure], name: str, folder: Path | None = None, path: Path | None = None, **more: Any
 ) -> Path:
-    """Save figures with a description of the machine; say where, and return that.
+    """Save the figures with a description of the machine, then print and return the path.
 
     Args:
-        name: how the name of the file begins, unless there is a `path`.
-        folder: where the data of the replicas was; None for the temporary one.
+        name: the prefix of the file name, used if `path` is None.
+        folder: the directory that held the replicas' data; None for the temporary directory.
     """
     now = datetime.datetime.now(datetime.UTC)
     about = describe_host(folder or Path(tempfile.gettempdir())) | {OWN: __version__} | more
     path = path or RESULTS / f"{name}-{now:%Y%m%dT%H%M%S}.json"
     save(figures, about | {"measured_at": now.isoformat(timespec="seconds")}, path)
-    print(f"all numbers are in {path}")
+    print(f"Saved the results to {path}")
     return path
 
 
 def save(figures: Sequence[Figure], about: dict[str, Any], path: Path) -> None:
-    """Write everything, also the numbers of each round, as JSON."""
+    """Write the figures as JSON, including the values of each round."""
     path.parent.mkdir(parents=True, exist_ok=True)
     document = {"about": about, "figures": [figure.as_map() for figure in figures]}
     path.write_text(json.dumps(document, indent=2) + "\n", encoding="utf-8")

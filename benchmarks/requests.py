@@ -1,11 +1,12 @@
-"""How long a replica answers nobody because of a single request, at the largest that its fields allow.
+"""Measures how long a single request of maximum size blocks a replica.
 
-The operations are found in the machine, and their values from the types of their fields: so a new one needs
-nothing here. Each is applied to objects that another one has filled, and to one for which many calls wait. It
-is refused as well: because of a token with many grants, and because something is wrong at its end.
+Operations are discovered from the state machine, and their values are generated from their field types, so a
+new operation needs no change here. Each is applied to objects that another operation has filled, and to an
+object with many waiters. Two rejections are measured as well: by a token with many permissions, and because
+the end of the request is malformed.
 
 Invariants:
-  1. Of several runs the shortest counts, in CPU time: other programs do not change that.
+  1. The result is the shortest of several runs, in CPU time, which other processes do not affect.
 """
 
 from __future__ import annotations
@@ -37,36 +38,36 @@ from raftcoord.protocol.values import NAME_BYTES_MAX, VALUE_BYTES_MAX, pack_valu
 from raftcoord.protocol.versions import THIS_RELEASE
 
 RUNS: Final = 3
-WAITS: Final = 10_000  # as many as one client may have
-_SHORT_MS: Final = 5.0  # what is below that is not measured again
+WAITS: Final = 10_000  # the limit for one client
+_SHORT_MS: Final = 5.0  # faster results are not measured again
 _WAITS_AT_ONCE: Final = 1000
-_ROOM: Final = FRAME_BYTES_MAX - 64 * 1024  # for the values in one request
-_CHOICES_MAX: Final = 4  # of a field, if the first ones do not go together with others
+_ROOM: Final = FRAME_BYTES_MAX - 64 * 1024  # bytes available for values in one request
+_CHOICES_MAX: Final = 4  # candidates per field, in case the first ones conflict with other fields
 _SMALL: Final = pack_value(1)
-_A_NUMBER: Final = 3  # the first one that is given out after those of the sessions, such as a fence
+_A_NUMBER: Final = 3  # the first id issued after the two session ids, such as a fencing token
 
 T = TypeVar("T")
 
 
 class Row(NamedTuple):
-    """How long one request took."""
+    """The duration of one request in one scenario."""
 
     ms: float
     operation: str
     circumstances: str
 
 
-# The largest operations.
+# Generating operations of maximum size.
 
 
 def _value_of(part: Any, last: Any) -> bytes:
-    """Return the largest value that consists of such parts."""
+    """Return the largest packed list of repeated `part`, ending with `last`."""
     return pack_value([*[part] * ((VALUE_BYTES_MAX - 100) // len(pack_value(part))), last])
 
 
 _PARTS: Final[tuple[Any, ...]] = ("ab", {"id": 1, "name": "a job"}, [], (1,), 1.5)
 FILLED: Final = [_value_of(part, 1) for part in _PARTS]
-ASKED: Final = [_value_of(part, 1.0) for part in _PARTS]  # equal, and packed otherwise
+ASKED: Final = [_value_of(part, 1.0) for part in _PARTS]  # equal to FILLED, but encoded differently
 
 
 def _names() -> Iterator[bytes]:
@@ -75,7 +76,7 @@ def _names() -> Iterator[bytes]:
 
 
 def _choices(kind: inspect.Type, value: bytes, names: Iterator[bytes], room: int) -> Iterator[Any]:
-    """Yield values of a field, the largest first."""
+    """Yield candidate values for a field, largest first."""
     match kind:
         case inspect.BytesType(max_length=int(longest)) if longest > NAME_BYTES_MAX:
             yield value if len(value) <= min(longest, room) else value[: min(longest, room)]
@@ -106,7 +107,7 @@ def _made(
     names: Callable[[], Iterator[bytes]],
     room: int,
 ) -> Iterator[T]:
-    """Yield structures whose fields go together."""
+    """Yield each valid struct that can be built from the fields' candidate values."""
     fields = list(fields)
     room //= max(1, sum(isinstance(field.type, inspect.ListType) for field in fields))
     by_name = {
@@ -119,14 +120,14 @@ def _made(
 
 
 def largest(operation: type[Operation[Any]], value: bytes, room: int = _ROOM) -> Operation[Any]:
-    """Return an operation with the largest fields that go together; all begin with the same names."""
+    """Return the largest valid instance of `operation`. All instances use the same sequence of names."""
     described = inspect.type_info(operation)
     assert isinstance(described, inspect.StructType)
     return next(_made(operation, described.fields, value, _names, room))
 
 
 def _waiting(operation: type[Operation[Any]]) -> Iterator[tuple[Operation[Any], Operation[Any]]]:
-    """Yield small operations, of which the second one may have to wait for the first one."""
+    """Yield pairs of small operations in which the first may make the second wait."""
     one = largest(operation, _SMALL, VALUE_BYTES_MAX)
     fields = {name: getattr(one, name) for name in one.__struct_fields__}
     fields |= {name: value[:1] for name, value in fields.items() if type(value) is list}
@@ -147,7 +148,7 @@ _CROWDED: Final = (
 )
 
 
-# Measuring.
+# Measurement.
 
 
 def _took_ms(function: Callable[[], Any]) -> float:
@@ -157,7 +158,7 @@ def _took_ms(function: Callable[[], Any]) -> float:
 
 
 class _Replica:
-    """A machine with sessions, to which entries of the log come."""
+    """A state machine with two sessions, to which log entries are applied directly."""
 
     def __init__(self) -> None:
         self.machine = Machine(KINDS)
@@ -175,13 +176,13 @@ class _Replica:
         return Command(session, self._sequences[session], 0, operation)
 
     def send(self, *operations: Operation[Any], is_same: bool = False) -> int:
-        """Apply operations of another client, or of the one that is measured then; return the last code."""
+        """Apply operations from the other session (the measured one if `is_same`); return the last code."""
         session = max(self._sequences) if is_same else min(self._sequences)
         code: int = self._apply(*(self._command(session, one) for one in operations))[-1][0]
         return code
 
     def measure_ms(self, operation: Operation[Any]) -> float:
-        """Return how long it takes to read, to apply and to answer a request."""
+        """Return the CPU time to decode and apply a request, and to encode its responses."""
         session = max(self._sequences)
         request = msgspec.msgpack.encode(self._command(session, operation))
         entry = msgspec.msgpack.encode((0, [msgspec.Raw(request)]))
@@ -216,16 +217,16 @@ def _after(earlier: type[Operation[Any]] | None, operation: type[Operation[Any]]
 def _while_many_wait(waiting: type[Operation[Any]], operation: type[Operation[Any]]) -> float:
     for first, then in _waiting(waiting):
         replica = _Replica()
-        replica.send(first, is_same=True)  # it may get what the others wait for
+        replica.send(first, is_same=True)  # it may acquire what the others then wait for
         if replica.send(then) == Code.WAITING:
             for _ in range(WAITS // _WAITS_AT_ONCE):
                 replica.send(*[then] * _WAITS_AT_ONCE)
             return replica.measure_ms(largest(operation, _SMALL))
-    return 0.0  # it waits only because of an option of its object
+    return 0.0  # this operation waits only if its object is configured to
 
 
 def _measure_with_max_waiters(waiting: type[Operation[Any]], change: type[Operation[Any]]) -> float:
-    """Measure a transaction that answers as many calls as may wait for what it changes."""
+    """Measure a transaction that wakes the maximum number of waiters."""
     replica, names = _Replica(), list(itertools.islice(_names(), PARTS_MAX))
     _, wait = next(_waiting(waiting))
     waits = [msgspec.structs.replace(wait, name=name) for name in names]
@@ -267,12 +268,12 @@ def _of_kinds() -> dict[str, list[type[Operation[Any]]]]:
 
 
 def rows(kinds: Collection[str] = ()) -> Iterator[Row]:
-    """Measure every operation that clients may ask for, or those of some kinds."""
+    """Measure every client operation, or only the operations of `kinds`."""
     by_kind = _of_kinds()
     for kind, operations in by_kind.items():
         if kinds and kind not in kinds:
             continue
-        # What is about several objects meets those of all kinds.
+        # Store operations span objects, so combine them with operations of every kind.
         others = operations if kind != "store" else [one for some in by_kind.values() for one in some]
         for operation in operations:
             for circumstances, measure in _scenarios(operation, others):
@@ -289,18 +290,18 @@ def _scenarios(
             for place in places:
                 yield f"after {name_of(earlier)}", partial(_after, earlier, operation, place)
         if "wait" in earlier.__struct_fields__:
-            what = f"while {WAITS:,} {name_of(earlier)} wait"
+            what = f"with {WAITS:,} waiting {name_of(earlier)} calls"
             yield what, partial(_while_many_wait, earlier, operation)
     if operation is Commit:
         for kind, waiting, change in _CROWDED:
-            yield f"while many wait for its {kind}", partial(_measure_with_max_waiters, waiting, change)
+            yield f"with many waiters on its {kind}", partial(_measure_with_max_waiters, waiting, change)
     yield "denied", partial(_refused_by_permissions, operation)
     for end in (b"\x90", b"\xa2ab"):
         yield "malformed", partial(_refused_as_malformed, operation, end)
 
 
 def worst(kinds: Collection[str] = ()) -> list[Row]:
-    """Return the requests that take longest, one for each operation."""
+    """Return the slowest scenario of each operation, slowest first."""
     found: dict[str, Row] = {}
     for row in rows(kinds):
         found[row.operation] = max(row, found.get(row.operation, row))

@@ -1,11 +1,12 @@
-"""`python -m benchmarks.return_of_clients`: how long it takes until all clients are back after a failover.
+"""Measures how long many clients take to reconnect after a failover.
 
-Each client speaks TLS, and holds a lock. After a while the leader is killed, and all come to the next one at
-once. A client is back when it has released its lock, which fails if its session was lost. If they have run
-for less than half a minute, some have no connection yet that stands by (`raftcoord/client/net/standby.py`).
+In `python -m benchmarks.return_of_clients`, each client uses TLS and holds a lock. When the leader is killed,
+all clients move to the new leader at once. A client counts as reconnected when it has released its lock,
+which fails if its session expired. During the first 30 s, some clients have no standby connection yet (see
+`raftcoord/client/net/standby.py`).
 
-The clients share one process, and a handshake takes them as much CPU time as the replica. So measure on a
-machine that does nothing else.
+All clients share one process, and a handshake costs them as much CPU time as it costs the replica, so run
+this on an idle machine.
 """
 
 from __future__ import annotations
@@ -25,14 +26,14 @@ from benchmarks.host import cpu_s
 from raftcoord import Admin, aio
 from raftcoord.protocol.errors import RaftcoordError
 
-AT_ONCE: Final = 20  # connections that are opened at the same time in the beginning
+AT_ONCE: Final = 20  # concurrent connection attempts during setup
 PATIENCE: Final = "500s"
 
 
 async def _measure_reconnects(
     cluster: RaftcoordCluster, token: str, count: int, ttl: str, idle_s: float
 ) -> tuple[list[float], float]:
-    """Return how long each client was away that kept its session, and the CPU time of the other replicas."""
+    """Return the reconnect times of the clients that kept their sessions, and the survivors' CPU time."""
     places = asyncio.Semaphore(AT_ONCE)
     async with contextlib.AsyncExitStack() as stack:
 
@@ -62,21 +63,21 @@ async def _measure_reconnects(
 
 
 def main() -> None:
-    """Measure, and print how long it took."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--clients", type=int, default=1000)
     parser.add_argument("--session-ttl", default="10s")
-    parser.add_argument("--idle-s", type=float, default=45.0, help="how long they have run before")
+    parser.add_argument("--idle-s", type=float, default=45.0, help="seconds to wait before the failover")
     parser.add_argument("--data-dir", type=Path, default=Path(tempfile.gettempdir()))
     options = parser.parse_args()
     count, ttl = options.clients, options.session_ttl
     with raftcoord_cluster(options.data_dir, limits={"connections_max": count}) as cluster:
         token = Admin(cluster.address, secret=cluster.settings["secret"]).add_token("return", write=["*"])
         times, used_s = uvloop.run(_measure_reconnects(cluster, token, count, ttl, options.idle_s))
-    print(f"{len(times)} of {count} clients with a time to live of {ttl} came back with their session")
-    print(f"that took the other replicas {used_s:.1f} s of CPU time")
+    print(f"{len(times)} of {count} clients kept their session (TTL {ttl})")
+    print(f"the surviving replicas used {used_s:.1f} s of CPU time")
     if times:
-        print(f"half of them were back after {times[len(times) // 2]:.1f} s, and all after {times[-1]:.1f} s")
+        print(f"reconnect time: median {times[len(times) // 2]:.1f} s, maximum {times[-1]:.1f} s")
 
 
 if __name__ == "__main__":

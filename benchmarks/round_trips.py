@@ -1,13 +1,13 @@
-"""How many round trips each call waits for: from the client to the leader, and from there to the followers.
+"""Counts the round trips of each call: from the client to the leader, and from the leader to followers.
 
-Real replicas answer each call twice: once with a long way to the client, and once with a long way between
-them. The time of the call, divided by that of the way, is the count. The way is so long that all else fits
-into a fraction of it, also on a busy machine.
+Each call is timed twice on real replicas: once with a delay on the client's link, and once with a delay
+between the replicas. The latency divided by the delay is the count. The delay is long enough that all other
+costs are a fraction of it, even on a busy machine.
 
 Invariants:
-  1. A first call is the first one of a client that has just connected. Another client has prepared for it.
-  2. Later calls follow each other without a pause, so they count what the one before has left under way.
-  3. No call waits for another client: a lock is free, and a queue has items.
+  1. A "first" call is the first from a newly connected client. Another client has prepared the objects.
+  2. "Later" calls run back to back, so they include anything that the previous call left in flight.
+  3. There is no contention: locks are free, and queues are not empty.
 """
 
 from __future__ import annotations
@@ -30,21 +30,21 @@ from raftcoord import aio
 
 SECTION: Final = "trips"
 WAY_MS: Final = 50
-EARLY: Final = 0.1  # of the way, by which it may be too short; all else only adds time
-CLIENTS: Final = 2  # each makes a first call; the quickest counts, because other programs only add time
+EARLY: Final = 0.1  # the fraction by which the delay may fall short; other errors only add time
+CLIENTS: Final = 2  # each makes a first call, and the fastest counts, because noise only adds time
 LATER: Final = 2
 TO_LEADER: Final = "client to leader"
 TO_FOLLOWERS: Final = "leader to followers"
 WAYS: Final = (TO_LEADER, TO_FOLLOWERS)
 MOMENTS: Final = ("first", "later")
-CONNECT: Final = "`Client.connect`, after the handshakes of TCP and TLS"
+CONNECT: Final = "`Client.connect`, after the TCP and TLS handshakes"
 
 Call: TypeAlias = Callable[[], Awaitable[object]]
 
 
 @dataclass(frozen=True, slots=True)
 class _Objects:
-    """What one client calls; all names begin alike."""
+    """The objects that one client uses, under a common name prefix."""
 
     client: aio.Client
     name: str
@@ -78,8 +78,8 @@ def _queue(objects: _Objects) -> Iterator[dict[str, Call]]:
     yield {"`Queue.put`": lambda: queue.put(1)}
     yield {"`Queue.get`": queue.get}
     yield {"`Queue.claim`": claim, "`Claim.ack`": lambda: claims.pop().ack()}
-    yield {"an item in a loop over `Queue.claims`": partial(work, queue.claims())}
-    yield {"the same with `ack_with_next=True`": partial(work, queue.claims(ack_with_next=True))}
+    yield {"`Queue.claims`, per item": partial(work, queue.claims())}
+    yield {"`Queue.claims(ack_with_next=True)`, per item": partial(work, queue.claims(ack_with_next=True))}
 
 
 def _others(objects: _Objects) -> Iterator[dict[str, Call]]:
@@ -87,7 +87,7 @@ def _others(objects: _Objects) -> Iterator[dict[str, Call]]:
     semaphore = aio.Semaphore(2, f"{objects.name}/Semaphore", client=objects.client)
     yield {"`Lock.acquire`": lock.acquire, "`Lock.release`": lock.release}
     yield {"`Semaphore.acquire`": semaphore.acquire, "`Semaphore.release`": semaphore.release}
-    yield {"`Event.set`": event.set, "`Event.wait`, if it is set": event.wait, "`Event.clear`": event.clear}
+    yield {"`Event.set`": event.set, "`Event.wait`, already set": event.wait, "`Event.clear`": event.clear}
     yield {"`RateLimit.acquire`": objects.of(aio.RateLimit, 1000).acquire}
     yield {"`Pub.put`": lambda: pub.put(1)}
 
@@ -103,17 +103,17 @@ def _transactions(objects: _Objects) -> Iterator[dict[str, Call]]:
         await transaction.get(variable)
         change(transaction)
 
-    yield {"`Client.transact` with two changes": lambda: objects.client.transact(change)}
-    yield {"the same, after one `get`": lambda: objects.client.transact(read_and_change)}
+    yield {"`Client.transact` with two writes": lambda: objects.client.transact(change)}
+    yield {"`Client.transact` with one read and two writes": lambda: objects.client.transact(read_and_change)}
 
 
 def _groups(objects: _Objects) -> list[dict[str, Call]]:
-    """Return the calls. Those of a group follow each other, again and again."""
+    """Return the calls in groups. The calls in a group run in sequence, repeatedly."""
     return [group for kind in (_variable, _queue, _others, _transactions) for group in kind(objects)]
 
 
 async def _least_ms(address: str) -> dict[tuple[str, str], float]:
-    """Return the shortest time of each call, by its name and its moment."""
+    """Return the minimum latency of each call, keyed by its name and "first" or "later"."""
     least: dict[tuple[str, str], float] = {}
 
     async def measure(name: str, moment: str, call: Call) -> None:
@@ -139,7 +139,7 @@ async def _least_ms(address: str) -> dict[tuple[str, str], float]:
 
 
 def measure(sections: set[str], *, folder: Path, say: Callable[[str], None]) -> list[Figure]:
-    """Return the figures of `trips` if that is among `sections`."""
+    """Run `trips` if it is in `sections`, and return its figures."""
     if SECTION not in sections:
         return []
     with in_zones("raftcoord", MEMBERS, folder) as cluster, Servers("distance", folder) as relay:
@@ -152,7 +152,7 @@ def measure(sections: set[str], *, folder: Path, say: Callable[[str], None]) -> 
     for way, least in times.items():
         counts = {call: int(ms / WAY_MS + EARLY) for call, ms in least.items()}
         rest = max(ms / WAY_MS - counts[call] for call, ms in least.items())
-        say(f"trips, {way}: all else took up to {rest:.1f} of one; near 1, the counts may be too high")
+        say(f"trips, {way}: overhead of up to {rest:.1f} round trips (counts may be too high if near 1)")
         figures += [
             Figure(name=f"{name}: {moment}: {way}", unit="", section=SECTION, values=(count,))
             for (name, moment), count in counts.items()

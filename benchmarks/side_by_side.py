@@ -1,12 +1,12 @@
-"""Throughput and latency of raftcoord and other systems, in rounds that alternate between them.
+"""Measures the throughput and latency of raftcoord and other systems in alternating rounds.
 
 Invariants:
-  1. Only the cluster that is being measured runs: an idle one still sends heartbeats, and on few cores
-     that would be a handicap for the others.
-  2. Each turn starts a new cluster with empty data on the same disk, and does the same steps.
-  3. Every system gets the number of generator processes and the event loop with which it is fastest, found
-     before the first round.
-  4. At each distance the systems follow each other, so that a ratio is one of neighbours in time.
+  1. Only the cluster being measured is running. An idle cluster still sends heartbeats, which would handicap
+     the others on a machine with few cores.
+  2. Each turn starts a new, empty cluster on the same disk, and performs the same steps.
+  3. Each system gets the number of generator processes and the event loop with which it is fastest, as
+     calibrated before the first round.
+  4. At each round-trip time the systems run back to back, so that ratios compare adjacent measurements.
 """
 
 from __future__ import annotations
@@ -29,18 +29,18 @@ from benchmarks.host import busy_s, cpu_s, sync_ms
 from benchmarks.systems.system import RunningCluster, Setup, System
 from benchmarks.systems.zones import Zones, in_zones
 
-OTHERS_CPU_MAX: Final = 0.2  # cores; the disk work of the kernel alone takes about a tenth
+OTHERS_CPU_MAX: Final = 0.2  # in cores; the kernel's disk I/O alone uses about 0.1
 CALIBRATION_S: Final = 1.0
 CALIBRATION_CONNECTIONS_MAX: Final = 100
-CALIBRATION_PASSES: Final = 2  # in turns, so that a hiccup of the machine does not decide
-FAILOVER_S: Final = 1.0  # the leader is killed in the middle; the call that waits then may end much later
+CALIBRATION_PASSES: Final = 2  # interleaved, so that a brief slowdown does not decide the result
+FAILOVER_S: Final = 1.0  # the leader is killed halfway through; the pending call may complete much later
 
-Loads: TypeAlias = dict[tuple[str, Hashable], list[Load]]  # by the name of the system, and `Case.load`
+Loads: TypeAlias = dict[tuple[str, Hashable], list[Load]]  # keyed by system name and `Case.load`
 
 
 @dataclass(frozen=True, slots=True)
 class _Results:
-    """What the rounds have yielded so far. Round trips are kept by the one that was asked for."""
+    """The results so far. Measured round-trip times are keyed by the requested time."""
 
     loads: Loads = field(default_factory=dict)
     round_trips_ms: dict[float, list[float]] = field(default_factory=dict)
@@ -48,7 +48,7 @@ class _Results:
 
 
 def run_load(cluster: RunningCluster, job: Job, setup: Setup) -> Load:
-    """Put a load on a running cluster, shared out among the generators."""
+    """Run `job` against a cluster, splitting its connections among the generator processes."""
     processes = min(setup.processes, job.connections)
     generators = []
     try:
@@ -68,7 +68,7 @@ def run_load(cluster: RunningCluster, job: Job, setup: Setup) -> Load:
             generator.start()
         if victim is not None:
             time.sleep(job.seconds / 2)
-            os.kill(victim, signal.SIGKILL)  # its CPU time can be read until its parent has waited for it
+            os.kill(victim, signal.SIGKILL)  # its CPU time stays readable until it is reaped
         load = Load.joined([generator.result() for generator in generators])
         elapsed_s = time.perf_counter() - began
         used = [cpu_s([pid]) - before for pid, before in zip(cluster.pids, used_before, strict=True)]
@@ -88,7 +88,7 @@ def run_load(cluster: RunningCluster, job: Job, setup: Setup) -> Load:
 
 
 def can_run(system: System, case: Case) -> bool:
-    """Whether a system offers what a case measures."""
+    """Whether `system` supports `case`."""
     if case.section == "zones" and system.members is None:
         return False
     return case.measure in system.measures and case.connections <= system.connections_max
@@ -101,7 +101,7 @@ def _start(system: System, folder: Path, round_trip_ms: float) -> AbstractContex
 
 
 def _job(system: System, cluster: RunningCluster, case: Case, seconds: float) -> Job:
-    longer = 2 if case.connections > CALIBRATION_CONNECTIONS_MAX else 1  # a call may take most of a second
+    longer = 2 if case.connections > CALIBRATION_CONNECTIONS_MAX else 1  # a call may take nearly 1 s
     job = Job(
         system=system.name,
         address=cluster.address,
@@ -116,7 +116,7 @@ def _job(system: System, cluster: RunningCluster, case: Case, seconds: float) ->
 
 
 def fastest_setup(system: System, case: Case, folder: Path, seconds: float) -> Setup:
-    """Try each way to drive a system, and return the best one."""
+    """Try each of the system's generator setups, and return the one with the highest throughput."""
     speeds = dict.fromkeys(system.setups, 0.0)
     with system.start(folder) as cluster:
         job = replace(
@@ -137,13 +137,13 @@ def measure(
     folder: Path,
     say: Callable[[str], None],
 ) -> list[Figure]:
-    """Return the figures of the chosen sections; `systems` are measured in turns, in the order given."""
+    """Run the cases in `sections`, alternating between `systems` in order, and return the figures."""
     cases = [case for case in CASES if case.section in sections]
     turns = [(system, [case for case in cases if can_run(system, case)]) for system in systems]
     turns = [(system, own_cases) for system, own_cases in turns if own_cases]
     setups = {}
     for system, own_cases in turns:
-        # The first of those with many connections: there, the way to drive it matters most.
+        # Calibrate on the first case with many connections, where the setup matters most.
         hardest = max(own_cases, key=lambda case: min(case.connections, CALIBRATION_CONNECTIONS_MAX))
         setups[system.name] = fastest_setup(system, hardest, folder, seconds)
         say(f"{system.name} is driven by {setups[system.name]}")
@@ -164,13 +164,13 @@ def measure(
     if found.loads:
         others_cpu = statistics.median(load.others_cpu for series in found.loads.values() for load in series)
         if others_cpu > OTHERS_CPU_MAX:
-            say(f"other programs used {others_cpu:.2f} cores meanwhile: repeat this on an idle machine")
+            say(f"other processes used {others_cpu:.2f} cores during the run; repeat it on an idle machine")
     figures = [figure for case in cases for figure in _figures(case, found.loads, setups)]
     return figures + (_host_baselines(found) if "zones" in sections else [])
 
 
 def _host_baselines(found: _Results) -> list[Figure]:
-    """Return what a write cannot do without."""
+    """Return the measured round-trip and sync times, which are the unavoidable costs of a write."""
     times = {distance_title(asked, REAL_ROUND_TRIP): real for asked, real in found.round_trips_ms.items()}
     return [
         Figure(name=name, unit="ms", section="zones", values=tuple(values))
@@ -180,16 +180,16 @@ def _host_baselines(found: _Results) -> list[Figure]:
 
 def _shown(load: Load) -> str:
     return (
-        f"{load.per_second:,.0f}/s, median {load.median_ms:.2f} ms, p99 {load.p99_ms:.2f} ms, longest "
-        f"{load.longest_ms:.0f} ms; CPU of generators {load.generator_cpu:.2f}, servers "
-        f"{load.cluster_cpu:.2f}, distance {load.distance_cpu:.2f}, others {load.others_cpu:.2f}"
+        f"{load.per_second:,.0f}/s, median {load.median_ms:.2f} ms, p99 {load.p99_ms:.2f} ms, max "
+        f"{load.longest_ms:.0f} ms; CPU: generators {load.generator_cpu:.2f}, servers "
+        f"{load.cluster_cpu:.2f}, proxy {load.distance_cpu:.2f}, other {load.others_cpu:.2f}"
     )
 
 
 def _figures(case: Case, loads: Loads, setups: dict[str, Setup]) -> Iterator[Figure]:
     by_system = {name: series for (name, load), series in loads.items() if load == case.load}
     bounds = {name: _median_load(series).bound_by(os.cpu_count() or 1) for name, series in by_system.items()}
-    if case.measure == "failover":  # its load is not meant to be high
+    if case.measure == "failover":  # not a saturation test, so it has no bottleneck
         bounds = dict.fromkeys(bounds, "")
     for what, unit, number in case.readings:
         found = {
@@ -218,5 +218,5 @@ def _figures(case: Case, loads: Loads, setups: dict[str, Setup]) -> Iterator[Fig
 
 
 def _median_load(series: list[Load]) -> Load:
-    """Return the load of the round in the middle."""
+    """Return the round with the median throughput."""
     return sorted(series, key=lambda load: load.per_second)[len(series) // 2]

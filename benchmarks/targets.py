@@ -1,4 +1,4 @@
-"""What is wanted of the sets in section `zones`, and whether a run has met it."""
+"""The performance targets for writes in the `zones` section, and whether a run met them."""
 
 from __future__ import annotations
 
@@ -8,27 +8,29 @@ from typing import Final
 from benchmarks.cases import REAL_ROUND_TRIP, SYNC, distance_title, sets_from
 from benchmarks.figures import Figure
 
-# By round trip in ms and connections: how many times the sets of etcd.
+# (round-trip time in ms, connections) -> minimum throughput, as a multiple of etcd's.
 TIMES_ETCD: Final = {(0, 100): 5, (1, 10): 2, (1, 30): 3, (1, 100): 6, (5, 100): 3}
-# By the same: how many round trips the median may take, besides a sync.
+# (round-trip time in ms, connections) -> maximum median latency, in round trips on top of one sync.
 ROUND_TRIPS_MAX: Final = {(5, 10): 1.3}
 
 
 def verdicts(figures: Sequence[Figure]) -> list[str]:
-    """Return a line for each aim whose figures are there."""
+    """Return a "met" or "MISSED" line for each target that `figures` covers."""
     named, lines = {figure.name: figure for figure in figures}, []
     for (distance, connections), wanted in TIMES_ETCD.items():
         figure = named.get(distance_title(distance, sets_from(connections)))
         if figure is not None and "etcd" in figure.others:
             ratio = figure.ratio("etcd")
-            lines.append(_line(ratio >= wanted, f"{figure.name}: {ratio:.2f} times etcd; wanted: {wanted}"))
+            lines.append(_line(ratio >= wanted, f"{figure.name}: {ratio:.2f} times etcd; target: {wanted}"))
     for (distance, connections), trips in ROUND_TRIPS_MAX.items():
         if figure := named.get(distance_title(distance, sets_from(connections)) + ", median"):
             trip_ms, sync_ms = named[distance_title(distance, REAL_ROUND_TRIP)].value, named[SYNC].value
             wanted_ms = trips * trip_ms + sync_ms
-            wish = f"{wanted_ms:.2f} ms ({trips} round trips of {trip_ms:.2f}, and a sync of {sync_ms:.2f})"
+            wish = (
+                f"{wanted_ms:.2f} ms ({trips} round trips of {trip_ms:.2f} ms, plus a {sync_ms:.2f} ms sync)"
+            )
             lines.append(
-                _line(figure.value <= wanted_ms, f"{figure.name}: {figure.value:.2f} ms; wanted: {wish}")
+                _line(figure.value <= wanted_ms, f"{figure.name}: {figure.value:.2f} ms; target: {wish}")
             )
     return lines
 

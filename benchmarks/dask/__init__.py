@@ -1,5 +1,5 @@
-"""raftcoord's Dask objects side by side with Dask's own.
+"""Benchmarks of raftcoord's Dask-compatible objects against Dask's own.
 
-`objects`, `topics`, `handles` and `turn` also run in an environment that has an old release of Dask and not
-what raftcoord needs, so they do not import raftcoord at the top.
+`objects`, `topics`, `handles` and `turn` also run under an old Dask release, in an environment without
+raftcoord's dependencies, so they must not import raftcoord at module level.
 """

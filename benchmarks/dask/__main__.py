@@ -1,9 +1,10 @@
-"""`python -m benchmarks.dask [SECTION…]`: raftcoord's Dask objects side by side with Dask's own.
+"""`python -m benchmarks.dask [SECTION…]`: compares raftcoord's Dask objects with Dask's own.
 
 Invariants:
-  1. The systems take turns, round by round, each with new processes and empty data; the other does not run.
-  2. Both are asked by the same lines of code (`objects`, `topics`, `handles`), from a client process and
-     from tasks on workers. Dask's scheduler is a process of its own.
+  1. The systems alternate round by round. Each turn has new processes and empty data, and only one system
+     runs at a time.
+  2. The same code (`objects`, `topics`, `handles`) measures both systems, from a client process and from
+     tasks on workers. Dask's scheduler runs in a separate process.
 """
 
 from __future__ import annotations
@@ -46,34 +47,31 @@ ADDRESSES_VARIABLE: Final = "DASK_RAFTCOORD__ADDRESSES"
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.dask",
-        description="Measure raftcoord's Dask objects (three replicas, fsync on) next to Dask's own.",
+        description="Compare raftcoord's Dask objects (three replicas, fsync on) with Dask's own.",
         epilog="sections: " + "; ".join(f"{name}: {section.text}" for name, section in SECTIONS.items()),
     )
-    parser.add_argument(
-        "sections", nargs="*", metavar="SECTION", help="what to measure (default: everything)"
-    )
-    parser.add_argument("--rounds", type=int, default=5, help="turns of each system (default %(default)s)")
-    parser.add_argument("--count", type=int, help="calls, messages or handles of one turn")
+    parser.add_argument("sections", nargs="*", metavar="SECTION", help="sections to run (default: all)")
+    parser.add_argument("--rounds", type=int, default=5, help="rounds per system (default %(default)s)")
+    parser.add_argument("--count", type=int, help="number of calls, messages or handles per round")
     parser.add_argument(
         "--old-dask",
         metavar="PYTHON",
-        help=f"an interpreter with Dask {OLD_DASK}, for topics (default: a new environment is made)",
+        help=f"an interpreter with Dask {OLD_DASK}, for the topics section (default: create a virtual "
+        "environment)",
     )
-    parser.add_argument("--data-dir", type=Path, default=RESULTS, help="folder for the replicas' data")
-    parser.add_argument(
-        "--json", type=Path, help="file to write (default: benchmarks/results/dask-TIME.json)"
-    )
+    parser.add_argument("--data-dir", type=Path, default=RESULTS, help="directory for the replicas' data")
+    parser.add_argument("--json", type=Path, help="result file (default: benchmarks/results/dask-TIME.json)")
     parser.add_argument("--markdown", action="store_true", help="print the table as Markdown")
     options = parser.parse_args()
     if unknown := sorted(set(options.sections) - set(SECTIONS)):
-        parser.error(f"unknown section {', '.join(unknown)}; there are {', '.join(SECTIONS)}")
+        parser.error(f"unknown section {', '.join(unknown)}; choose from {', '.join(SECTIONS)}")
     if options.rounds < 1 or (options.count is not None and options.count < 1):
         parser.error("--rounds and --count must be positive")
     return options
 
 
 def _old_dask(folder: Path) -> str:
-    """Make an environment with the last but one release that has Pub and Sub; return its interpreter."""
+    """Create a virtual environment with a Dask release that still has Pub and Sub; return its interpreter."""
     venv.create(folder, with_pip=True)
     python = str(folder / "bin" / "python")
     command = [python, "-m", "pip", "--disable-pip-version-check", "--quiet", "install"]
@@ -84,7 +82,7 @@ def _old_dask(folder: Path) -> str:
 def _turn(
     system: str, name: str, section: Section, *, count: int, python: str, folder: Path
 ) -> tuple[Samples, float]:
-    """Start everything, let one client process measure, and return its numbers, and the CPU others used."""
+    """Measure one system once. Return the samples, and the cores that other processes used meanwhile."""
     began, busy_before_s, own_before_s = time.monotonic(), busy_s(), _own_cpu_s()
     with contextlib.ExitStack() as stack:
         logs = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dask-", dir=folder)))
@@ -111,7 +109,7 @@ def _turn(
 
 
 def _own_cpu_s() -> float:
-    """Return the CPU seconds of this process, and of all those that it started and that have ended."""
+    """Return the CPU seconds used by this process and its terminated children."""
     usages = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
     return sum(usage.ru_utime + usage.ru_stime for usage in usages)
 
@@ -119,7 +117,7 @@ def _own_cpu_s() -> float:
 def _measure(
     options: argparse.Namespace, folder: Path, say: Callable[[str], None]
 ) -> tuple[list[Comparison], list[float]]:
-    """Return the figures, and the CPU that others used in each turn."""
+    """Return the comparisons, and the cores that other processes used during each turn."""
     chosen = {name: SECTIONS[name] for name in options.sections or SECTIONS}
     old_python = options.old_dask
     if old_python is None and any(section.on_old_dask for section in chosen.values()):
@@ -136,24 +134,27 @@ def _measure(
                 turn, others_cpu = _turn(system, name, section, count=count, python=python, folder=folder)
                 turns[system].append(turn)
                 all_others_cpu.append(others_cpu)
-                say(f"round {number + 1}/{options.rounds} {name} {system}, CPU of others: {others_cpu:.2f}")
+                say(
+                    f"round {number + 1}/{options.rounds} {name} {system}, other processes' CPU: "
+                    f"{others_cpu:.2f}"
+                )
         figures += [
             replace(each, section=name) for each in section.compared(turns["raftcoord"], turns["dask"])
         ]
     if (others_cpu := statistics.median(all_others_cpu)) > OTHERS_CPU_MAX:
-        say(f"other programs used {others_cpu:.2f} cores meanwhile: repeat this on an idle machine")
+        say(f"other processes used {others_cpu:.2f} cores during the run; repeat it on an idle machine")
     return figures, all_others_cpu
 
 
 def main() -> int:
-    # Without this a SIGTERM would leave the clusters' processes behind.
+    # Unwind on SIGTERM, so that no server processes are left behind.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     options = _arguments()
     options.data_dir.mkdir(parents=True, exist_ok=True)
     dask = importlib.metadata.version("distributed")
     about: dict[str, Any] = describe_host(options.data_dir) | {"raftcoord": __version__, "dask": dask}
     if about["file_system"] == "tmpfs":
-        print(f"{options.data_dir} is in memory, where fsync costs nothing: choose a disk with --data-dir")
+        print(f"{options.data_dir} is on tmpfs, where fsync is free. Choose a real disk with --data-dir.")
         return 2
     started = time.monotonic()
 
@@ -171,14 +172,14 @@ def main() -> int:
     }
     comparison.save(figures, about, path)
     title = (
-        f"Three replicas, fsync on ({about['file_system']}), against one scheduler of Dask {dask} "
-        f"(topics: {OLD_DASK}), {about['cores']} cores for everything, Python {about['python']}"
+        f"Three replicas, fsync on ({about['file_system']}), against one Dask {dask} scheduler "
+        f"(topics: {OLD_DASK}), {about['cores']} shared cores, Python {about['python']}"
     )
     if options.markdown:
         print(comparison.markdown(figures, title))
     else:
         comparison.print_table(figures, title)
-    print(f"all numbers are in {path}")
+    print(f"Saved the results to {path}")
     return 0
 
 

@@ -1,8 +1,8 @@
-"""The figures of both systems next to each other: arithmetic, table, JSON. Nothing is measured here.
+"""Compares the results of raftcoord and Dask, and formats them as a table or JSON.
 
 Invariants:
-  1. Ratios are taken round by round, before the median is (see `benchmarks.figures`).
-  2. A figure that something is wanted of says whether it was met.
+  1. Ratios are computed per round, before taking the median (see `benchmarks.figures`).
+  2. A figure that has a target reports whether the target was met.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from rich.table import Table
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Comparison:
-    """One line of the report; `values` and `dask_values` hold one number for each round.
+    """One row of the report. `values` and `dask_values` hold one number per round.
 
-    Exactly one of the wishes may be set: for `ratio_max` and `ratio_min` the ratio counts, which is
-    raftcoord divided by Dask, for `value_max` the figure of raftcoord alone.
+    At most one target may be set. `ratio_max` and `ratio_min` apply to the ratio of raftcoord to Dask, and
+    `value_max` to raftcoord's own value.
     """
 
     name: str
@@ -45,7 +45,7 @@ class Comparison:
 
     @property
     def ratios(self) -> tuple[float, ...]:
-        """raftcoord divided by Dask, round by round; empty when Dask's figure is 0 in one of them."""
+        """The ratio of raftcoord to Dask in each round. Empty if any of Dask's values is 0."""
         if not all(self.dask_values):
             return ()
         return tuple(own / other for own, other in zip(self.values, self.dask_values, strict=True))
@@ -63,7 +63,7 @@ class Comparison:
 
     @property
     def is_met(self) -> bool | None:
-        """Whether what is wanted holds; None when nothing is."""
+        """Whether the target is met, or None if there is no target to evaluate."""
         if self.value_max is not None:
             return self.value <= self.value_max
         if self.ratio is not None and self.ratio_max is not None:
@@ -73,12 +73,12 @@ class Comparison:
         return None
 
     def as_map(self) -> dict[str, Any]:
-        """Return everything, derived numbers included, for the JSON file."""
+        """Return all fields and derived values, for the JSON file."""
         derived = ("value", "dask_value", "ratios", "ratio", "wanted", "is_met")
         return asdict(self) | {name: getattr(self, name) for name in derived}
 
     def row(self) -> tuple[str, ...]:
-        """Return the texts of one line of the table."""
+        """Return the cells of this figure's table row."""
         verdict = {True: "yes", False: "NO", None: ""}[self.is_met]
         return (
             self.name,
@@ -102,13 +102,13 @@ def print_table(figures: Sequence[Comparison], title: str) -> None:
 
 
 def markdown(figures: Sequence[Comparison], title: str) -> str:
-    """Return a Markdown table under a line that says where it was measured."""
+    """Return `title`, followed by a Markdown table."""
     lines = [title, "", "| " + " | ".join(HEADINGS) + " |", "|---|---:|---:|---:|---|"]
     return "\n".join([*lines, *("| " + " | ".join(figure.row()) + " |" for figure in figures)])
 
 
 def save(figures: Sequence[Comparison], about: dict[str, Any], path: Path) -> None:
-    """Write everything, also the numbers of each round, as JSON."""
+    """Write the figures as JSON, including the values of each round."""
     path.parent.mkdir(parents=True, exist_ok=True)
     document = {"about": about, "figures": [figure.as_map() for figure in figures]}
     path.write_text(json.dumps(document, indent=2) + "\n", encoding="utf-8")

@@ -1,9 +1,9 @@
-"""What many unpickled handles cost a worker process: connections, threads, memory.
+"""Measures the connections, threads and memory that many unpickled handles cost a worker process.
 
 Invariants:
-  1. All handles are unpickled and dropped again, several times. The first time shows what one costs,
-     the later ones what it leaves behind: the interpreter keeps memory for later, but only once.
-  2. Everything is counted while all handles are alive.
+  1. All handles are unpickled and dropped several times. The first pass shows the cost per handle. Later
+     passes show leaks, because the memory that the interpreter keeps for reuse grows only once.
+  2. Resources are counted while all handles are alive.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _ESTABLISHED: Final = "01"
 
 
 class State(NamedTuple):
-    """What a process has at one moment."""
+    """A process's resource use at one moment."""
 
     connections: int
     threads: int
@@ -34,13 +34,13 @@ class State(NamedTuple):
 
 
 def connections(ports: set[int]) -> int:
-    """Count the TCP connections of this process to servers on these ports."""
+    """Count this process's established TCP connections to `ports`."""
     own = set()
     for descriptor in Path("/proc/self/fd").iterdir():
         try:
             own.add(os.readlink(descriptor))
         except FileNotFoundError:
-            continue  # the descriptor with which the folder was read
+            continue  # the descriptor that was used to list the directory
     count = 0
     for line in Path("/proc/self/net/tcp").read_text().splitlines()[1:]:
         _, _, remote, state, *rest = line.split()
@@ -56,14 +56,14 @@ def _state(ports: set[int]) -> State:
 
 
 def pickled(system: str, count: int) -> list[bytes]:
-    """Return pickled handles with different names."""
+    """Return `count` pickled handles with distinct names."""
     objects = module_of(system)
     kinds = [getattr(objects, kind) for kind in KINDS]
     return [pickle.dumps(kinds[number % len(kinds)](f"handle-{number}")) for number in range(count)]
 
 
 def growth(system: str, texts: list[bytes], ports: set[int]) -> dict[str, float]:
-    """Wake up handles in this process; return by how much it grew, and how long it took."""
+    """Unpickle handles in this process, and return their resource use and the time that it took."""
     objects = module_of(system)
     objects.Variable("handle-0").set(1)
     with objects.Lock("handle-2"):
@@ -78,17 +78,17 @@ def growth(system: str, texts: list[bytes], ports: set[int]) -> dict[str, float]
         handles.clear()
     return {
         "connections": alive[-1].connections,
-        "more threads": alive[-1].threads - fresh.threads,
-        "memory of one": (alive[0].resident_kib - fresh.resident_kib) / len(texts),
-        "memory left by one": (alive[-1].resident_kib - alive[1].resident_kib)
+        "extra threads": alive[-1].threads - fresh.threads,
+        "memory per handle": (alive[0].resident_kib - fresh.resident_kib) / len(texts),
+        "memory leaked per handle": (alive[-1].resident_kib - alive[1].resident_kib)
         / len(texts)
         / (REPETITIONS - 2),
-        "time to unpickle one": 1e6 * min(seconds) / len(texts),
+        "unpickle time per handle": 1e6 * min(seconds) / len(texts),
     }
 
 
 def measure(client: Any, system: str, count: int) -> dict[str, list[float]]:
-    """Return the growth of a worker process, and its connections to the replicas, or to the scheduler."""
+    """Run `growth` on a worker, counting connections to the replicas or to Dask's scheduler."""
     if system == "raftcoord":
         addresses = dask.config.get("raftcoord.addresses").split(",")
     else:

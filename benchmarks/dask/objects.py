@@ -1,6 +1,6 @@
-"""How long one call of a Variable, Queue or Lock takes, in a client and inside a task.
+"""Measures the latency of Variable, Queue and Lock calls, in a client and inside a task.
 
-The same lines measure both systems: they differ in the module that the objects come from.
+The same code measures both systems. Only the module that provides the classes differs.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ WARMUP_COUNT: Final = 30
 
 
 def module_of(system: str) -> Any:
-    """Return the module whose Variable, Queue, … belong to a system."""
+    """Return the module that provides a system's Variable, Queue and other classes."""
     return importlib.import_module(MODULES[system])
 
 
 def call_times_ms(system: str, count: int) -> dict[str, list[float]]:
-    """Call each operation `count` times, in turns, and return how long each call took."""
+    """Call each operation `count` times, round-robin, and return the latencies."""
     objects = module_of(system)
     variable, queue, lock = objects.Variable("bench"), objects.Queue("bench"), objects.Lock("bench")
     steps: dict[str, Callable[[], object]] = {
@@ -43,7 +43,7 @@ def call_times_ms(system: str, count: int) -> dict[str, list[float]]:
 
 
 def measure(client: Any, system: str, count: int) -> dict[str, list[float]]:
-    """Return the times of the calls from this process, and of those from a task on a worker."""
+    """Return the latencies of calls from this process and from a task on a worker."""
     here = call_times_ms(system, count)
     there = client.submit(call_times_ms, system, count, pure=False).result()
     return {f"{name}, client": times for name, times in here.items()} | {

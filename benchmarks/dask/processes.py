@@ -1,8 +1,8 @@
-"""A Dask scheduler, its workers and a client program as processes of their own.
+"""Runs a Dask scheduler, its workers and a client as separate processes.
 
 Invariants:
-  1. Each process is ended by its own pid, and was waited for when `close` returns.
-  2. The port of the scheduler stays ours while the scheduler is down.
+  1. Each process is killed by its pid, and has been reaped when `close` returns.
+  2. The scheduler's port stays reserved while the scheduler is down.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ LOOPBACK: Final = "127.0.0.1"
 
 
 class DaskProcesses:
-    """One scheduler and its workers; the workers may still be starting up when `start` returns.
+    """A scheduler and its workers. The workers may still be starting when `start` returns.
 
     Args:
-        folder: where the processes work and write their logs.
+        folder: the working directory of the processes, which also receives their logs.
         workers: the name of each worker.
-        threads: threads of each worker.
-        python: the interpreter of the environment whose Dask is to run.
-        path: folders that the processes can import from.
-        environment: variables besides those of this process.
+        threads: the number of threads per worker.
+        python: the interpreter, which selects the Dask installation.
+        path: the directories to put on `PYTHONPATH`.
+        environment: additional environment variables.
     """
 
     def __init__(
@@ -75,7 +75,7 @@ class DaskProcesses:
 
     @property
     def address(self) -> str:
-        """Where the scheduler listens, also after it was started again."""
+        """The scheduler's address, which stays the same across restarts."""
         return f"tcp://{self._port.address}"
 
     @property
@@ -87,14 +87,14 @@ class DaskProcesses:
         """Start the scheduler, wait until it listens, and start the workers.
 
         Raises:
-            RuntimeError: the scheduler ended, or did not listen in time; the message says what it wrote.
+            RuntimeError: the scheduler exited or did not listen in time. The message includes its log.
         """
-        # Whoever tries to connect too early backs off for seconds.
+        # Start the scheduler first, because a worker that connects too early backs off for seconds.
         self._scheduler = self._run("scheduler", "--port", str(self._port.port), "--dashboard-address", ":0")
         deadline = time.monotonic() + START_WAIT_S
         while not self._listens():
             if self._scheduler.poll() is not None or time.monotonic() > deadline:
-                raise RuntimeError(f"the scheduler does not listen:\n{self.logs()}")
+                raise RuntimeError(f"the scheduler did not start listening:\n{self.logs()}")
             time.sleep(POLL_INTERVAL_S)
         options = ("--nthreads", str(self._threads), "--no-nanny")
         self._workers = [
@@ -102,7 +102,7 @@ class DaskProcesses:
         ]
 
     def close(self) -> None:
-        """End what runs."""
+        """Kill all processes and release the port."""
         for process in (*self._workers, self._scheduler):
             if process is not None:
                 process.kill()
@@ -110,11 +110,11 @@ class DaskProcesses:
         self._port.close()
 
     def call(self, *arguments: str, timeout_s: float) -> str:
-        """Run a Python program next to them and return what it printed.
+        """Run Python with `arguments` in the same environment, and return its stdout.
 
         Raises:
-            RuntimeError: it failed; the message ends with what it wrote.
-            subprocess.TimeoutExpired: it took longer than `timeout_s`, and was killed.
+            RuntimeError: the program failed. The message includes its stderr and the logs.
+            subprocess.TimeoutExpired: it ran for longer than `timeout_s`, and was killed.
         """
         done = subprocess.run(
             [self._python, *arguments],
@@ -130,7 +130,7 @@ class DaskProcesses:
         return done.stdout
 
     def logs(self) -> str:
-        """Return what scheduler and workers wrote."""
+        """Return the logs of the scheduler and the workers."""
         return "\n".join(file.read_text("utf-8", "replace") for file in sorted(self._folder.glob("*.log")))
 
     def _listens(self) -> bool:

@@ -1,4 +1,4 @@
-"""What is measured, and what is wanted of it: one `Section` for each kind of load."""
+"""The sections of the Dask benchmark, with their targets."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from typing import Final
 from benchmarks.dask.comparison import Comparison
 from benchmarks.dask.topics import PUBLISHER, SUBSCRIBER
 
-Samples = Mapping[str, Sequence[float]]  # what one turn found: the numbers of each name
+Samples = Mapping[str, Sequence[float]]  # one turn's samples, by figure name
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Section:
-    """How the turns of a section are run, and how to read their numbers."""
+    """How to run one section, and the unit and target of its figures."""
 
     text: str
-    count: int  # calls, messages or handles of one turn
+    count: int  # calls, messages or handles per turn
     unit: str
     workers: tuple[str, ...]
     threads: int
@@ -27,7 +27,7 @@ class Section:
     ratio_min: float | None = None
 
     def compared(self, own: Sequence[Samples], other: Sequence[Samples]) -> list[Comparison]:
-        """Return the figures: the numbers of each turn become their median."""
+        """Return one comparison per figure, reducing each turn's samples to their median."""
         return [
             Comparison(
                 name=name,
@@ -44,7 +44,7 @@ class Section:
 
 SECTIONS: Final = {
     "calls": Section(
-        text="median time of one call of Variable, Queue and Lock, in a client and inside a task",
+        text="median latency of Variable, Queue and Lock calls, in a client and inside a task",
         count=300,
         unit="ms",
         workers=("one",),
@@ -52,7 +52,7 @@ SECTIONS: Final = {
         ratio_max=1.0,
     ),
     "topics": Section(
-        text="messages of 100 B per second through Pub and Sub, against the last but one release with them",
+        text="Pub/Sub throughput with 100 B messages, against a Dask release that still has them",
         count=5000,
         unit="/s",
         workers=(PUBLISHER, SUBSCRIBER),
@@ -61,7 +61,7 @@ SECTIONS: Final = {
         ratio_min=2.0,
     ),
     "handles": Section(
-        text="what 10,000 unpickled handles add to a worker process",
+        text="resource use of 10,000 unpickled handles in a worker process",
         count=10_000,
         unit="",
         workers=("one",),
@@ -70,11 +70,11 @@ SECTIONS: Final = {
 }
 VALUES_MAX: Final = {
     "handles, connections": 1,
-    "handles, more threads": 0,
-    "handles, memory left by one": 0.05,
+    "handles, extra threads": 0,
+    "handles, memory leaked per handle": 0.05,
 }
 UNITS: Final = {
-    "handles, memory of one": "KiB",
-    "handles, memory left by one": "KiB",
-    "handles, time to unpickle one": "µs",
+    "handles, memory per handle": "KiB",
+    "handles, memory leaked per handle": "KiB",
+    "handles, unpickle time per handle": "µs",
 }

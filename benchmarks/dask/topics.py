@@ -1,11 +1,11 @@
-"""How many messages per second go through Pub and Sub.
+"""Measures the throughput of Pub and Sub.
 
-The subscribers are tasks of one worker; the publisher is the client, or a task of another worker.
+The subscribers are tasks on one worker. The publisher is the client, or a task on another worker.
 
 Invariants:
-  1. Nothing counts before every subscriber has got a message: until then the publisher repeats a first one.
-  2. The time runs from the first call of `put` until the last subscriber has the last message.
-  3. Each subscriber checks that it got every message, in order.
+  1. Timing starts only when every subscriber is receiving. Until then, the publisher repeats a greeting.
+  2. The time runs from the first `put` until the last subscriber has the last message.
+  3. Each subscriber checks that it received every message, in order.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ MESSAGE_BYTES: Final = 100
 GREETING: Final = "hello"
 GREETING_INTERVAL_S: Final = 0.05
 GET_TIMEOUT_S: Final = 60
-PUBLISHER, SUBSCRIBER = "publisher", "subscriber"  # names of the two workers
+PUBLISHER, SUBSCRIBER = "publisher", "subscriber"  # the names of the two workers
 
 
 def listen(system: str, topic: str, count: int) -> float:
-    """Read `count` messages; return when the last one came, on the clock that all processes share."""
+    """Read `count` messages, and return when the last arrived, on the system-wide monotonic clock."""
     objects = module_of(system)
     subscription = objects.Sub(topic)
     assert subscription.get(timeout=GET_TIMEOUT_S) == GREETING
@@ -39,7 +39,7 @@ def listen(system: str, topic: str, count: int) -> float:
 
 
 def publish(system: str, topic: str, count: int, subscribers: int) -> float:
-    """Publish `count` messages once all subscribers are there; return when the first one was put."""
+    """Wait for all subscribers, publish `count` messages, and return the time at which publishing started."""
     objects = module_of(system)
     publisher, ready = objects.Pub(topic), objects.Queue(topic)
     while ready.qsize() < subscribers:
@@ -53,7 +53,7 @@ def publish(system: str, topic: str, count: int, subscribers: int) -> float:
 
 
 def per_second(client: Any, system: str, *, topic: str, count: int, subscribers: int, in_task: bool) -> float:
-    """Return the messages per second of one publisher, each to all subscribers."""
+    """Return the throughput, in messages per second, from one publisher to all subscribers."""
     listening = [
         client.submit(listen, system, topic, count, workers=[SUBSCRIBER], pure=False)
         for _ in range(subscribers)
@@ -67,7 +67,7 @@ def per_second(client: Any, system: str, *, topic: str, count: int, subscribers:
 
 
 def measure(client: Any, system: str, count: int) -> dict[str, list[float]]:
-    """Return messages per second with 1 and 10 subscribers, from a client and from a task."""
+    """Return the throughput with 1 and 10 subscribers, publishing from a client and from a task."""
     return {
         f"Pub to {subscribers} Sub, {'task' if in_task else 'client'}": [
             per_second(

@@ -1,9 +1,9 @@
-"""One turn of one system, in a process of its own.
+"""Measures one system once, in its own process.
 
     python -m benchmarks.dask.turn SYSTEM SCHEDULER SECTION COUNT WORKERS
 
-Connects to the scheduler, waits for the workers, measures, and prints what it found as JSON: a list of
-numbers for each name.
+It connects to the scheduler, waits for the workers, runs the section, and prints a JSON object with a list of
+samples per figure name.
 """
 
 from __future__ import annotations

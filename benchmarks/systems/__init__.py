@@ -1,4 +1,4 @@
-"""What raftcoord is compared with: a module for each system, which starts its servers and drives one client.
+"""The systems under comparison. Each module starts one system's servers and provides its client driver.
 
-`system.py` says what such a module has, and `all_systems.py` lists them.
+`system.py` defines the interface, and `all_systems.py` lists the systems.
 """

@@ -1,4 +1,4 @@
-"""All systems that can be measured. A new one is a module beside this file, and an entry here."""
+"""The registry of systems. To add one, write a module in this package and list it here."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from benchmarks.systems.redis_server import REDIS
 from benchmarks.systems.system import System
 from benchmarks.systems.zookeeper import ZOOKEEPER
 
-# raftcoord comes last: it is compared with its neighbours in time.
+# raftcoord runs last, so that it is close in time to the systems that it is compared with.
 SYSTEMS: Final[dict[str, System]] = {
     system.name: system for system in (ETCD, ZOOKEEPER, REDIS, FLOOR, RAFTCOORD)
 }

@@ -1,6 +1,6 @@
-"""A raw asyncio client of etcd's gRPC API: just the calls that are measured.
+"""A minimal asyncio client for etcd's gRPC API, with only the calls that are measured.
 
-Answers are left undecoded unless a field of theirs is needed.
+A response is decoded only if one of its fields is needed.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ import grpc.aio
 from benchmarks.systems.protobuf import decode, encode
 
 RpcError: type[Exception] = grpc.aio.AioRpcError
-_EQUAL, _VALUE = 0, 3  # of a comparison: what it must be, and of what
+_EQUAL, _VALUE = 0, 3  # values of Compare.result and Compare.target
 
 
 def _part(message: dict[int, int | bytes], *fields: int) -> bytes:
-    """Return a field of a field of a message."""
+    """Return a nested bytes field, given the path of field numbers."""
     for field in fields[:-1]:
         inner = message[field]
         assert isinstance(inner, bytes)
@@ -33,7 +33,7 @@ class EtcdConnection:
 
     def __init__(self, address: str) -> None:
         self.address = address
-        # Without a pool of its own a channel shares the connection of all others to the same address.
+        # Without a local pool, all channels to the same address would share one connection.
         self._channel: Any = grpc.aio.insecure_channel(
             address, options=[("grpc.use_local_subchannel_pool", 1)]
         )
@@ -57,29 +57,29 @@ class EtcdConnection:
         await self._range(encode({1: key}))
 
     async def add_one(self, key: bytes) -> None:
-        """Read a number, and set the next one unless the key has changed; repeat that until it has not."""
+        """Increment a number with compare-and-set, retrying on conflict."""
         request_range = encode({1: encode({1: key})})
         answer = decode(await self._range(encode({1: key})))
         while True:
-            seen = _part(answer, 2, 5)  # the value of the first key
+            seen = _part(answer, 2, 5)  # kvs.value
             compare = encode({1: _EQUAL, 2: _VALUE, 3: key, 7: seen})
             put = encode({2: encode({1: key, 2: b"%d" % (int(seen) + 1)})})
             changed = decode(await self._txn(encode({1: compare, 2: put, 3: request_range})))
-            if changed.get(2):  # it succeeded
+            if changed.get(2):  # TxnResponse.succeeded
                 return
             answer = decode(_part(changed, 3, 1))
 
     async def watch(self, key: bytes) -> AsyncIterator[bytes]:
-        """Iterate over the values that a key gets from now on."""
+        """Yield each new value of `key`."""
         call: Any = self._channel.stream_stream("/etcdserverpb.Watch/Watch")()
         await call.write(encode({1: encode({1: key})}))
         async for message in call:
             answer = decode(message)
-            if 11 in answer:  # events; the first answer has none
+            if 11 in answer:  # WatchResponse.events, which the first response lacks
                 yield _part(answer, 11, 2, 5)
 
     async def grant_lease(self, ttl_s: int) -> None:
-        """Make the lease that locks are held under; etcd has no lock without one."""
+        """Create the lease that etcd requires for holding locks."""
         grant: Any = self._channel.unary_unary("/etcdserverpb.Lease/LeaseGrant")
         lease = decode(await grant(encode({1: ttl_s})))[2]
         assert isinstance(lease, int)
@@ -90,7 +90,7 @@ class EtcdConnection:
         await self._unlock(encode({1: ownership}))
 
     async def leads(self) -> bool:
-        """Tell whether this member is the leader."""
+        """Return whether this member is the leader."""
         status: Any = self._channel.unary_unary("/etcdserverpb.Maintenance/Status")
         answer = decode(await status(b""))
         header = answer[1]

@@ -1,4 +1,4 @@
-"""A minimal replicated write, as the floor: see `floor_server.py`."""
+"""The "floor" baseline: a minimal replicated write. See `floor_server.py`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def _start(folder: Path) -> Iterator[Servers]:
 
 
 class FloorDriver(asyncio.Protocol):
-    """One connection that sends a value, and waits for one byte."""
+    """A connection that sends a value and waits for a one-byte acknowledgement."""
 
     def __init__(self, address: str) -> None:
         self._address = address

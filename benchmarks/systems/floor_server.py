@@ -1,8 +1,8 @@
-"""The least that a replicated write needs: `python -m benchmarks.systems.floor_server PORT [FOLLOWER…]`.
+"""A minimal replicated log: `python -m benchmarks.systems.floor_server PORT [FOLLOWER…]`.
 
-A leader appends what clients send to its file and sends it to the followers. It answers once its own disk and
-that of one follower have the data. There are no elections, no state and no checks. What is slower than this
-pays for them, and not for disks, sockets or Python.
+The leader appends client data to its file and sends it to the followers. It responds once it and one follower
+have synced the data. There are no elections, no state machine and no checks, so this measures the bare cost
+of disks, sockets and Python.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ ACK: Final = b"\x00"
 
 
 class File:
-    """An append-only file in the present folder."""
+    """An append-only file in the working directory."""
 
     def __init__(self, name: str) -> None:
         self._file = os.open(name, os.O_CREAT | os.O_WRONLY | os.O_APPEND)
 
     def append(self, data: bytes) -> None:
-        """Return once the disk has the data."""
+        """Append `data` and sync it."""
         os.write(self._file, data)
         os.fdatasync(self._file)
 
 
 class FramesProtocol(asyncio.Protocol):
-    """Collects whole frames: a length in 4 bytes, and as many bytes of data."""
+    """Splits a stream into frames, each with a 4-byte length prefix."""
 
     def __init__(self) -> None:
         self._buffer = b""
@@ -56,7 +56,7 @@ class FramesProtocol(asyncio.Protocol):
 
 
 class Follower(FramesProtocol):
-    """Stores each batch of the leader, and says so."""
+    """Syncs and acknowledges each batch from the leader."""
 
     def __init__(self, file: File) -> None:
         super().__init__()
@@ -68,19 +68,19 @@ class Follower(FramesProtocol):
 
 
 class Leader:
-    """Has one batch under way at a time; what comes meanwhile is the next one."""
+    """Replicates one batch at a time. Writes that arrive meanwhile form the next batch."""
 
     def __init__(self, file: File) -> None:
         self._file = file
         self._followers: list[asyncio.WriteTransport] = []
         self._waiting: list[tuple[Any, bytes]] = []
         self._under_way: list[Any] = []
-        self._batches = 0  # that were started
-        self._stored = 0  # of these, here
-        self._acknowledged = 0  # by the quickest follower
+        self._batches = 0  # batches started
+        self._stored = 0  # batches synced locally
+        self._acknowledged = 0  # batches acknowledged by the fastest follower
 
     async def connect(self, port: int) -> None:
-        """Add a follower. Raises OSError if it does not listen yet."""
+        """Connect to a follower. Raises OSError if it is not listening yet."""
         transport, _ = await asyncio.get_running_loop().create_connection(lambda: _Acks(self), HOST, port)
         self._followers.append(transport)
 
@@ -97,7 +97,7 @@ class Leader:
         framed = len(data).to_bytes(HEADER_BYTES, "big") + data
         for follower in self._followers:
             follower.write(framed)
-        # Only after this iteration of the loop, in which the followers get the data.
+        # Defer the blocking sync until this loop iteration has sent the data to the followers.
         asyncio.get_running_loop().call_soon(self._store, framed)
 
     def _store(self, batch: bytes) -> None:
@@ -106,7 +106,7 @@ class Leader:
         self._answer()
 
     def on_ack(self, batches: int) -> None:
-        """A follower has stored so many batches."""
+        """Record that a follower has synced `batches` batches in total."""
         self._acknowledged = max(batches, self._acknowledged)
         self._answer()
 
@@ -140,7 +140,7 @@ class _Client(FramesProtocol):
 
 
 async def serve(port: int, followers: list[int]) -> None:
-    """Serve until the process ends; a leader first waits for its followers."""
+    """Serve until the process is killed. A leader first waits for its followers."""
     file, loop = File(f"{port}.data"), asyncio.get_running_loop()
     if followers:
         leader = Leader(file)

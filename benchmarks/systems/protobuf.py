@@ -1,7 +1,7 @@
 """Just enough of the protobuf wire format for etcd's messages: varint and bytes fields.
 
-Written by hand because the messages are so small: this is less work per call than generated classes would
-need, and what is compared is etcd, not a Python protobuf library.
+For such small messages, this costs less per call than generated classes would. The benchmark should measure
+etcd, not a Python protobuf library.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ def _varint(number: int) -> bytes:
 
 
 def encode(fields: dict[int, int | bytes]) -> bytes:
-    """Return a protobuf message of varint and bytes fields, given by field number."""
+    """Encode varint and bytes fields, keyed by field number, as a protobuf message."""
     parts = []
     for number, value in fields.items():
         if isinstance(value, int):
@@ -30,10 +30,10 @@ def encode(fields: dict[int, int | bytes]) -> bytes:
 
 
 def decode(message: bytes) -> dict[int, int | bytes]:
-    """Return the fields of a protobuf message; of a repeated field the last one.
+    """Decode a message into its fields. For a repeated field, the last value wins.
 
     Raises:
-        ValueError: the message uses a wire type that etcd's answers do not have.
+        ValueError: the message has a wire type that etcd's responses do not use.
     """
     fields: dict[int, int | bytes] = {}
     position = 0

@@ -1,4 +1,4 @@
-"""Three replicas of raftcoord, and clients with a session, as users have them."""
+"""raftcoord: three replicas, driven by ordinary clients with sessions."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def _run_replicas(servers: Servers, clients: Addresses, peers: Addresses, far: A
 
 
 def _leader_of(clients: Addresses) -> str | None:
-    """Return the replica that leads, once all follow it."""
+    """Return the leader's address once all replicas follow it, else None."""
     try:
         statuses = {number: fetch_status(address, 1.0) for number, address in enumerate(clients)}
     except ObserveError:
@@ -50,7 +50,7 @@ def _leader_of(clients: Addresses) -> str | None:
 
 
 class RaftcoordDriver:
-    """A client of its own."""
+    """A driver with its own `aio.Client`."""
 
     def __init__(self, address: str) -> None:
         self._client = aio.Client(address, set_as_default=False)

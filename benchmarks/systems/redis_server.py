@@ -1,6 +1,6 @@
-"""One Redis that syncs every write to its disk before it answers, and redis-py with hiredis.
+"""Redis: a single server that syncs every write before responding, driven by redis-py with hiredis.
 
-There is no second copy: what it shows is how far replication is from a single disk.
+It is not replicated, so it shows what replication costs compared with a single disk.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from benchmarks.systems.servers import HOST, Servers, free_ports, send_probe
 from benchmarks.systems.system import Step, System
 
 LOCK_TTL_S: Final = 30
-# Sets a key if it still has the value that the client has read; else returns the one that it has now.
+# Compare-and-set: sets the key if it has the expected value, and otherwise returns the current value.
 _REPLACE: Final = """
 local found = redis.call('GET', KEYS[1])
 if found ~= ARGV[1] then return found end
@@ -38,7 +38,7 @@ def _version() -> str | None:
 
 @contextlib.contextmanager
 def run_redis(folder: Path, appendfsync: str = "always") -> Iterator[Servers]:
-    """Run one Redis."""
+    """Run a single Redis server."""
     (port,) = free_ports(1)
     with Servers("redis", folder) as servers:
         settings = {
@@ -56,7 +56,7 @@ def run_redis(folder: Path, appendfsync: str = "always") -> Iterator[Servers]:
 
 
 class RedisDriver:
-    """One connection of redis-py."""
+    """A single redis-py connection."""
 
     def __init__(self, address: str) -> None:
         import redis.asyncio
@@ -97,7 +97,7 @@ class RedisDriver:
         return {"lock": lock, "update": update, "queue": queue, "claim": claim}[measure]
 
     async def notify(self, measure: str, key: str, value: bytes) -> None:
-        """Publish in a stream: the messages of `PUBLISH` are neither stored nor repeated."""
+        """Append to a stream, because `PUBLISH` neither stores nor redelivers messages."""
         await self._client.xadd(key, {"message": value})
 
     async def listen(self, measure: str, key: str, heard: Callable[[bytes], None]) -> None:

@@ -1,4 +1,4 @@
-"""Server processes of any system, on loopback, with free ports and a folder of their own."""
+"""Runs any system's server processes on loopback, with free ports and a temporary directory."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _T = TypeVar("_T")
 
 
 def free_ports(count: int) -> list[int]:
-    """Return ports that nobody listens on at this moment."""
+    """Return `count` ports that are currently free."""
     with contextlib.ExitStack() as stack:
         sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
         for sock in sockets:
@@ -31,7 +31,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def send_probe(port: int, question: bytes) -> str:
-    """Send a few bytes to a server, and return what it answers first; empty if it does not answer."""
+    """Send a few bytes to a server, and return the start of its reply, or "" if there is none."""
     try:
         with socket.create_connection((HOST, port), timeout=1) as connection:
             connection.sendall(question)
@@ -41,7 +41,7 @@ def send_probe(port: int, question: bytes) -> str:
 
 
 def is_listening(port: int) -> bool:
-    """Whether a server accepts connections."""
+    """Whether a server accepts connections on `port`."""
     try:
         socket.create_connection((HOST, port), timeout=1).close()
     except OSError:
@@ -50,10 +50,10 @@ def is_listening(port: int) -> bool:
 
 
 class Servers:
-    """A context manager that leaves no process and no file behind.
+    """A group of server processes. Leaving the context kills them and deletes their files.
 
     Attributes:
-        address: where clients are served best; the system sets it.
+        address: the best address for clients, set by `wait_for`.
     """
 
     def __init__(self, name: str, folder: Path) -> None:
@@ -70,7 +70,7 @@ class Servers:
         return [process.pid for process in self._processes]
 
     def run(self, *command: str | Path, environment: Mapping[str, str] | None = None) -> None:
-        """Start one server. What it prints is shown if the servers do not get ready."""
+        """Start one server. Its output is reported if the servers fail to become ready."""
         with (self.folder / f"{len(self._processes)}.log").open("wb") as log:
             self._processes.append(
                 subprocess.Popen(
@@ -84,18 +84,18 @@ class Servers:
             )
 
     def wait_for(self, address: Callable[[], str | None]) -> None:
-        """Ask for the address of the servers until there is one. Raises RuntimeError."""
+        """Poll `address` as `wait_until` does, and store the result in `self.address`."""
         self.address = self.wait_until(address)
 
     def wait_until(self, answer: Callable[[], _T | None]) -> _T:
-        """Ask until there is an answer, and return it. Raises RuntimeError."""
+        """Poll `answer` until it returns a value. Raises RuntimeError on timeout or if a server exits."""
         deadline = time.monotonic() + START_TIMEOUT_S
         while time.monotonic() < deadline and all(process.poll() is None for process in self._processes):
             if (found := answer()) is not None:
                 return found
             time.sleep(POLL_S)
         logs = "".join(log.read_text(errors="replace")[-500:] for log in self.folder.glob("*.log"))
-        raise RuntimeError(f"{self._name} does not serve: {logs or 'no message'}")
+        raise RuntimeError(f"{self._name} did not become ready: {logs or 'no output'}")
 
     def __enter__(self) -> Servers:
         return self
@@ -104,7 +104,7 @@ class Servers:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         for process in self._processes:
-            process.kill()  # its data goes as well, and an orderly end takes seconds
+            process.kill()  # its data is discarded anyway, and a graceful shutdown takes seconds
         for process in self._processes:
             process.wait()
         shutil.rmtree(self.folder, ignore_errors=True)

@@ -1,8 +1,8 @@
-"""What the measurements need to know of a system.
+"""The interface that a system implements in order to be benchmarked.
 
 Invariants:
-  1. Every system gets the same values, connections and durability: a write is on the disk of a majority, or
-     of the only server, before it is answered.
+  1. Every system gets the same values, connections and durability: a write is synced by a quorum, or by the
+     only server, before it is acknowledged.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ Step: TypeAlias = Callable[[], Coroutine[Any, Any, Any]]
 
 
 class RunningCluster(Protocol):
-    """Servers with empty data. `address` is where clients are served best."""
+    """Newly started servers. `address` is the best address for clients."""
 
     @property
     def address(self) -> str: ...
@@ -34,47 +34,47 @@ class Driver(Protocol):
     async def connect(self) -> None: ...
 
     async def prepare(self, measure: str, key: str, value: bytes) -> Step:
-        """Return the coroutine function that makes one measured step; `measure` is one of the system's."""
+        """Return the coroutine function for one measured step. `measure` is in `System.measures`."""
 
     async def close(self) -> None: ...
 
 
 class NotifyingDriver(Driver, Protocol):
-    """A driver of a system that tells its clients what others have changed or published."""
+    """A driver for a system that supports watches or pub/sub."""
 
     async def notify(self, measure: str, key: str, value: bytes) -> None:
-        """Tell those who listen a value: `measure` is "watch" or "publish"."""
+        """Send `value` to the listeners of `key`. `measure` is "watch" or "publish"."""
 
     async def listen(self, measure: str, key: str, heard: Callable[[bytes], None]) -> None:
-        """Call a function with each value that is told, until this is cancelled."""
+        """Call `heard` with each value received, until cancelled."""
 
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """How many generator processes drive a system, and on which event loop."""
+    """A load generator setup: the number of processes and the event loop."""
 
     processes: int
     use_uvloop: bool
 
     def __str__(self) -> str:
-        loop = "uvloop" if self.use_uvloop else "asyncio's own loop"
+        loop = "uvloop" if self.use_uvloop else "asyncio"
         return f"{self.processes} generator process{'es' * (self.processes > 1)} on {loop}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class System:
-    """One system, and how to use it.
+    """How to start and drive one system.
 
     Attributes:
-        version: returns that of the servers; None if something is not installed.
-        package: what to install then.
-        start: runs new servers with their data in a folder.
-        members: how to run them in three zones; None if that is not measured.
-        connect: makes a driver for an address. Only generators call it: it imports the client.
-        measures: what a driver can be asked to do.
-        setups: the ways to drive it that are tried.
+        version: returns the server version, or None if the server or its client is not installed.
+        package: how to install what is missing.
+        start: starts new servers with their data under the given directory.
+        members: how to run the servers in three zones; None to skip the `zones` section.
+        connect: creates a driver for an address. It imports the client library, so only generators call it.
+        measures: the operations that the driver supports.
+        setups: the generator setups to try during calibration.
         warmup_s: how long each load runs before it is measured.
-        connections_max: more than this many clients do not fit on one machine.
+        connections_max: the most clients that fit on one machine.
     """
 
     name: str

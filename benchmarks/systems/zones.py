@@ -1,9 +1,9 @@
-"""Three servers of any system that stand in three zones.
+"""Runs three servers of any system as if they were in three availability zones.
 
 Invariants:
-  1. Whatever one server sends to another goes through `distance.py`, for all systems alike. Without a
-     distance nothing stands between them.
-  2. Clients are where the leader is, also after another one has taken over.
+  1. All traffic between servers goes through the proxy in `distance.py`, for every system. With a round-trip
+     time of 0, the servers connect directly.
+  2. Clients are in the leader's zone, even after a failover.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ Addresses: TypeAlias = Sequence[str]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Members:
-    """How to run the servers of a system.
+    """How to run a system's servers.
 
     Attributes:
-        run: starts one for each zone. It gets where they listen for clients, where for each other, and where
-            they reach each other.
-        leader: gets the addresses for clients, and returns the one that leads; None if none does.
+        run: starts one server per zone, given the client addresses, the peer addresses to listen on, and the
+            peer addresses to connect to.
+        leader: given the client addresses, returns the leader's, or None if there is no leader.
     """
 
     run: Callable[[Servers, Addresses, Addresses, Addresses], None]
@@ -44,13 +44,13 @@ class Members:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Zones:
-    """Servers that run.
+    """Running servers in three zones.
 
     Attributes:
-        address: of all servers, with commas; the first one led in the beginning.
-        distance_pids: of what delays the bytes.
-        round_trip_ms: what a byte took to another zone and back, before the servers started.
-        leader_pid: asks the servers who leads now.
+        address: the comma-separated client addresses, starting with the initial leader.
+        distance_pids: the process ids of the delay proxy.
+        round_trip_ms: the round-trip time between zones, measured before the servers started.
+        leader_pid: returns the current leader's process id.
     """
 
     address: str
@@ -61,12 +61,12 @@ class Zones:
 
 
 def addresses(count: int) -> list[str]:
-    """Return addresses at which nobody listens."""
+    """Return `count` free loopback addresses."""
     return [f"{HOST}:{port}" for port in free_ports(count)]
 
 
 def _round_trip_ms(dialled: str, target: str) -> float:
-    """Return the median time of a byte to an address at which nobody listens so far, and back."""
+    """Return the median round-trip time through `dialled` to a temporary listener on `target`."""
     times = []
     with (
         socket.create_server(parse_address(target)) as echo,
@@ -83,14 +83,14 @@ def _round_trip_ms(dialled: str, target: str) -> float:
 
 
 def run_relay(relay: Servers, round_trip_ms: float, ways: Mapping[str, str]) -> None:
-    """Pass on what comes to the keys of `ways` to their values, and return when that has begun."""
+    """Start the delay proxy from each key of `ways` to its value, and wait until it listens."""
     relay.run(sys.executable, DISTANCE, str(round_trip_ms / 2), *map("=".join, ways.items()))
     relay.wait_until(lambda: is_listening(parse_address([*ways][-1])[1]) or None)
 
 
 @contextlib.contextmanager
 def in_zones(name: str, members: Members, folder: Path, round_trip_ms: float = 0) -> Iterator[Zones]:
-    """Run new servers with their data in a folder."""
+    """Run new servers with their data under `folder`."""
     free = addresses(3 * ZONES)
     clients, peers, far = free[0::3], free[1::3], free[2::3] if round_trip_ms else free[1::3]
     with Servers("distance", folder) as relay, Servers(name, folder) as servers:

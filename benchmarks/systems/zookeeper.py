@@ -1,7 +1,7 @@
-"""Three ZooKeeper servers as Debian installs them, and kazoo.
+"""ZooKeeper: three servers from the Debian package, driven by kazoo.
 
-kazoo has threads of its own. Calls that it makes without waiting are awaited on the event loop; its recipes
-block, and have a thread for each connection.
+kazoo runs its own threads. Its asynchronous calls are awaited on the event loop. Its recipes block, so they
+get one thread per connection.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def _leader(ports: list[int]) -> str | None:
 
 
 class ZookeeperDriver:
-    """A session of kazoo at the leader."""
+    """A kazoo session with the leader."""
 
     def __init__(self, address: str) -> None:
         from kazoo.client import KazooClient
@@ -83,7 +83,7 @@ class ZookeeperDriver:
         return await self._loop.run_in_executor(self._thread, function)
 
     def _answer(self, result: Any) -> asyncio.Future[Any]:
-        """Return what to await for a call that kazoo has begun."""
+        """Return a future that completes with kazoo's asynchronous `result`."""
         future = self._loop.create_future()
 
         def finish(_: Any) -> None:
@@ -105,7 +105,7 @@ class ZookeeperDriver:
             (await self._answer(client.set_async(path, value))).get()
 
         async def get() -> None:
-            client.sync_async(path)  # else a follower may answer with an old value; answers come in order
+            client.sync_async(path)  # prevents a stale read from a follower; responses arrive in order
             (await self._answer(client.get_async(path))).get()
 
         async def update() -> None:
@@ -162,6 +162,6 @@ ZOOKEEPER: Final = System(
     start=_start,
     connect=ZookeeperDriver,
     measures=frozenset({"set", "get", "lock", "update", "queue", "claim", "watch"}),
-    warmup_s=1.5,  # Java compiles while it runs
-    connections_max=100,  # each client of kazoo has three threads
+    warmup_s=1.5,  # for the JIT compiler
+    connections_max=100,  # each kazoo client has three threads
 )

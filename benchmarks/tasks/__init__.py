@@ -1,1 +1,1 @@
-"""Celery on raftcoord and on Redis: how fast it is (`speed.py`), and what crashes do (`crashes.py`)."""
+"""Celery benchmarks: throughput compared with Redis (`speed.py`), and a crash test (`crashes.py`)."""

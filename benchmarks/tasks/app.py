@@ -1,4 +1,4 @@
-"""The app of Celery that the measurements run. The variable BROKER names its broker and backend."""
+"""The Celery app under test. The `BROKER` environment variable selects its broker and result backend."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from celery import Celery, schedules
 import raftcoord.celery  # noqa: F401
 
 BROKER: Final = os.environ.get("BROKER", "memory://")
-TICK_S: Final = 1.0  # of an entry that the cluster runs
-OFTEN_S: Final = 0.5  # of one that stays with beat
+TICK_S: Final = 1.0  # the interval of the beat entry that the cluster schedules
+OFTEN_S: Final = 0.5  # the interval of the entry that beat schedules itself
 
 
 def make_app(url: str) -> Any:
-    """Return the app for a broker."""
+    """Return the app, with `url` as its broker and result backend."""
     app = Celery("measured", broker=url, backend=url, set_as_current=False)
     app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True, beat_scheduler="raftcoord")
     app.conf.broker_transport_options = {"session_ttl": float(os.environ.get("SESSION_TTL_S", "10"))}
@@ -38,7 +38,7 @@ def nothing() -> None:
 
 
 def add(one: int, other: int) -> int:
-    """Return a result."""
+    """Return a small result."""
     return one + other
 
 
@@ -48,14 +48,14 @@ def times(text: str, count: int) -> str:
 
 
 def now() -> float:
-    """Return when this task ran."""
+    """Return the monotonic time at which this task ran."""
     return time.monotonic()
 
 
 def note(task: Any, what: Any, work_s: float = 0.0) -> Any:
-    """Work for some time, and then note that in a file, which no crash of a broker touches."""
+    """Sleep for `work_s`, then record the run in a file that is independent of the broker."""
     time.sleep(work_s)
-    what = sum(what) if isinstance(what, list) else what  # the results of a chord
+    what = sum(what) if isinstance(what, list) else what  # a chord passes a list of results
     with Path(os.environ["NOTES"]).open("a") as notes:
         notes.write(f"{task.request.id} {what} {task.request.get('due') or '-'} {time.time()}\n")
     return what

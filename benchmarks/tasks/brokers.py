@@ -1,4 +1,4 @@
-"""The brokers that are compared, and processes of Celery that use them."""
+"""The brokers under comparison, and the Celery processes that use them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 
 
 class Broker(NamedTuple):
-    """A broker that runs. It keeps the results, too."""
+    """A running broker, which is also the result backend."""
 
     url: str
     address: str
@@ -27,20 +27,20 @@ class Broker(NamedTuple):
 
 @contextlib.contextmanager
 def raftcoord_broker(folder: Path) -> Iterator[Broker]:
-    """Run three replicas."""
+    """Run a three-replica raftcoord cluster."""
     with raftcoord_cluster(folder) as cluster:
         yield Broker(f"raftcoord://{cluster.address}/celery", cluster.address, cluster)
 
 
 @contextlib.contextmanager
 def redis_broker(folder: Path) -> Iterator[Broker]:
-    """Run one Redis as most teams do: it syncs once a second."""
+    """Run a single Redis in its common configuration, which syncs once per second."""
     with run_redis(folder, appendfsync="everysec") as servers:
         yield Broker(f"redis://{servers.address}/0", servers.address)
 
 
 class Program:
-    """A command of Celery for the app in `app.py`, with all processes that it starts."""
+    """A Celery command for the app in `app.py`, running in its own process group."""
 
     def __init__(self, broker: Broker, log: Path, *arguments: str, **environment: str) -> None:
         self._command = [sys.executable, "-m", "celery", "--app", "benchmarks.tasks.app", *arguments]
@@ -55,7 +55,7 @@ class Program:
             )
 
     def kill(self) -> None:
-        """End it as a crash of its machine does."""
+        """Kill the whole process group, as a machine crash would."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait()

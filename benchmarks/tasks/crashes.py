@@ -1,7 +1,8 @@
-"""`python -m benchmarks.tasks.crashes`: workers, beats and the leader are killed while tasks flow.
+"""Celery crash test: kills workers, beats and the leader while tasks are running.
 
-Tasks note in a file that they ran. At the end, each task whose `delay()` had returned must be there, each
-chord must have its callback, and each due time of the cluster's schedule its task. It exits with 1 otherwise.
+Each task records its run in a file. At the end of `python -m benchmarks.tasks.crashes`, every task whose
+`delay()` returned must have run, every chord must have run its callback, and every scheduled run must have
+its task. Otherwise the exit code is 1.
 """
 
 from __future__ import annotations
@@ -31,17 +32,17 @@ from raftcoord.local.local_cluster import LocalCluster
 WORKERS: Final = (("prefork", 2), ("prefork", 2), ("threads", 4))
 BEATS: Final = 2
 WORK_S: Final = 0.05
-MEMBERS: Final = 5  # of a chord
+MEMBERS: Final = 5  # tasks per chord
 SETTLES_S_MAX: Final = 120
-VICTIMS: Final = ("worker", "process of a pool", "leader", "beat")
+VICTIMS: Final = ("worker", "pool process", "leader", "beat")
 
 
 class Plan(NamedTuple):
-    """How long and how hard a run is.
+    """The length and intensity of a run.
 
     Attributes:
-        pause_s: between two crashes, on average.
-        per_s: how many tasks, chains and chords are sent.
+        pause_s: the mean time between two crashes.
+        per_s: the number of tasks, chains and chords published per second.
     """
 
     kills: int
@@ -52,7 +53,7 @@ class Plan(NamedTuple):
 
 
 class TaskRun(NamedTuple):
-    """One run of a task that came to its end."""
+    """One completed execution of a task."""
 
     task_id: str
     what: str
@@ -61,22 +62,22 @@ class TaskRun(NamedTuple):
 
 
 def read_task_runs(file: Path) -> list[TaskRun]:
-    """Return what the tasks have noted."""
+    """Return the executions recorded in `file`."""
     lines = (line.split() for line in file.read_text().splitlines(keepends=True) if line.endswith("\n"))
     return [TaskRun(task_id, what, due, float(time_s)) for task_id, what, due, time_s in lines]
 
 
 def find_anomalies(notes: list[TaskRun], expected: dict[str, str]) -> list[str]:
-    """Return what is lost or wrong.
+    """Return a message for each lost or incorrect task, and for each skipped or duplicated scheduled run.
 
     Args:
-        expected: by task id, what the task must have noted.
+        expected: the value that each task must have recorded, by task id.
     """
     noted = defaultdict(set)
     for note in notes:
         noted[note.task_id].add(note.what)
     faults = [
-        f"task {task_id} noted {sorted(noted[task_id])}, and not {what}"
+        f"task {task_id} recorded {sorted(noted[task_id])}, expected {what}"
         for task_id, what in expected.items()
         if noted[task_id] != {what}
     ]
@@ -85,14 +86,14 @@ def find_anomalies(notes: list[TaskRun], expected: dict[str, str]) -> list[str]:
     }
     for (before_s, _), (after_s, _) in itertools.pairwise(sorted(turns)):
         if after_s - before_s != TICK_S:
-            faults.append(f"after the turn at {before_s}, the next one with another id is that of {after_s}")
+            faults.append(f"the scheduled run at {before_s} is followed by a run at {after_s}")
     if not turns or not any(note.what == "often" for note in notes):
-        faults.append("an entry of beat never ran")
+        faults.append("a beat entry never ran")
     return faults
 
 
 def publish(app: Any, per_s: float, end: threading.Event, expected: dict[str, str]) -> None:
-    """Send plain and delayed tasks, chains and chords, until the end."""
+    """Publish plain tasks, delayed tasks, chains and chords until `end` is set."""
     note = app.tasks["note"]
     for number in itertools.count():
         if number % 20 == 0:
@@ -110,11 +111,11 @@ def publish(app: Any, per_s: float, end: threading.Event, expected: dict[str, st
 def kill_and_restart(
     victim: str, rng: random.Random, cluster: LocalCluster, workers: list[Program], beats: list[Program]
 ) -> None:
-    """Kill something, and start it again."""
+    """Kill one process of the given kind. Restart it, except for a pool process, which Celery replaces."""
     if victim == "leader":
         cluster.kill(leader := cluster.leader())
         cluster.restart(leader)
-    elif victim == "process of a pool":
+    elif victim == "pool process":
         children = [child for worker in workers for child in psutil.Process(worker.process.pid).children()]
         with contextlib.suppress(IndexError, psutil.NoSuchProcess):
             rng.choice(children).kill()
@@ -125,7 +126,7 @@ def kill_and_restart(
 
 
 def run(broker: Broker, folder: Path, plan: Plan) -> list[str]:
-    """Run the load amid crashes, and print what happened; return the faults."""
+    """Run the load while killing processes, print a summary, and return the anomalies."""
     assert broker.cluster is not None
     notes, rng, end = folder / "notes", random.Random(plan.seed), threading.Event()
     expected: dict[str, str] = {}
@@ -161,7 +162,8 @@ def run(broker: Broker, folder: Path, plan: Plan) -> list[str]:
             beat.kill()
         client = stack.enter_context(contextlib.closing(app.backend.client))
         Schedule("beat/measured/tick", client=client).stop()
-        Queue[Any]("queues/celery", client=client).join(SETTLES_S_MAX)  # nothing waits, is delayed or claimed
+        # until no task is queued, delayed or claimed
+        Queue[Any]("queues/celery", client=client).join(SETTLES_S_MAX)
     found = read_task_runs(notes)
     again = len(found) - len({note.task_id for note in found})
     print(
@@ -169,24 +171,25 @@ def run(broker: Broker, folder: Path, plan: Plan) -> list[str]:
         ", ".join(f"{victim} {count} times" for victim, count in kills.items()),
     )
     print(
-        f"{len(expected):,} tasks, chains and chords were sent; of {len(found):,} runs, {again} were repeats"
+        f"published {len(expected):,} tasks, chains and chords; {again} of {len(found):,} runs were "
+        "duplicates"
     )
     return find_anomalies(found, expected)
 
 
 def _wait_for_beat(notes: Path) -> None:
-    """Wait until both entries have run: then beats and workers have started."""
+    """Wait until both beat entries have run, which shows that beats and workers are up."""
     end_s = time.monotonic() + SETTLES_S_MAX
     while {"tick", "often"} - {note.what for note in read_task_runs(notes)} and time.monotonic() < end_s:
         time.sleep(0.2)
 
 
 def main() -> None:
-    """Run as the command line says."""
+    """Run the crash test, and exit with 1 if it finds an anomaly."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--minutes", type=float, default=10)
-    parser.add_argument("--pause", type=float, default=2, help="mean seconds between two crashes")
-    parser.add_argument("--rate", type=float, default=20, help="tasks, chains and chords a second")
+    parser.add_argument("--pause", type=float, default=2, help="mean seconds between crashes")
+    parser.add_argument("--rate", type=float, default=20, help="tasks, chains and chords per second")
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))
     arguments = parser.parse_args()
     folder = Path(tempfile.mkdtemp(prefix="celery-crashes-"))
@@ -194,7 +197,7 @@ def main() -> None:
     with raftcoord_broker(folder) as broker:
         kills = round(arguments.minutes * 60 / arguments.pause)
         faults = run(broker, folder, Plan(kills, arguments.pause, arguments.rate, seed=arguments.seed))
-    print(*faults[:20], f"{len(faults)} faults" if faults else "nothing is lost or stuck", sep="\n")
+    print(*faults[:20], f"{len(faults)} anomalies" if faults else "no task was lost or stuck", sep="\n")
     sys.exit(bool(faults))
 
 

@@ -1,7 +1,7 @@
-"""`python -m benchmarks.tasks.speed`: Celery on three replicas, in turns with Celery on one Redis.
+"""Compares Celery on three raftcoord replicas with Celery on one Redis: `python -m benchmarks.tasks.speed`.
 
-Each round has new servers and workers. Ratios are taken within each round. Redis syncs once a second, and
-raftcoord has each write on two disks before it answers.
+The brokers alternate, each round has new servers and workers, and ratios are computed within each round.
+Redis syncs once per second, while raftcoord syncs each write on two replicas before responding.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def _worker(broker: Broker, folder: Path, pool: str, size: int) -> Iterator[None
     options = (f"--pool={pool}", f"--concurrency={size}", "--without-mingle", "--without-gossip")
     with contextlib.closing(Program(broker, folder / "worker.log", "worker", *options)) as worker:
         yield
-        worker.process.terminate()  # so that no wait of a killed worker gets the next tasks
+        worker.process.terminate()  # a killed worker's pending claims would take the next tasks
         worker.process.wait(TIMEOUT_S)
 
 
@@ -51,7 +51,7 @@ def _publishing(app: Any, count: int) -> dict[str, float]:
         for _ in range(count):
             nothing.apply_async(producer=producer)
 
-    def in_a_pipeline() -> None:  # each broker's own way
+    def in_a_pipeline() -> None:  # use each broker's own batching
         is_own = app.conf.broker_url.startswith("raftcoord")
         with (
             app.producer_or_acquire() as producer,
@@ -61,16 +61,16 @@ def _publishing(app: Any, count: int) -> dict[str, float]:
 
     nothing.delay()
     figures = {
-        "`delay()` one by one, /s": _per_second(count, one_by_one),
-        "tasks published in a pipeline, /s": _per_second(count, in_a_pipeline),
-        "tasks published as a group, /s": _per_second(count, group(add.s(n, n) for n in range(count)).delay),
+        "sequential `delay()`, /s": _per_second(count, one_by_one),
+        "publishing in a pipeline, /s": _per_second(count, in_a_pipeline),
+        "publishing a group, /s": _per_second(count, group(add.s(n, n) for n in range(count)).delay),
     }
     app.control.purge()
     return figures
 
 
 def _no_ops_per_second(app: Any, worker: contextlib.AbstractContextManager[None], count: int) -> float:
-    """The tasks wait before the worker starts; two others around them say when they ran."""
+    """Queue `count` tasks between two timestamp tasks, start the worker, and return the throughput."""
     first = app.tasks["now"].delay()
     group(app.tasks["nothing"].s() for _ in range(count)).delay()
     last = app.tasks["now"].delay()
@@ -84,18 +84,18 @@ def _with_results(app: Any, count: int) -> dict[str, float]:
     for number in range(count // 4 + 20):
         began = time.perf_counter()
         if add.delay(number, 1).get(TIMEOUT_S) != number + 1:
-            raise RuntimeError("a result is wrong")
+            raise RuntimeError("a task returned the wrong result")
         times_ms.append((time.perf_counter() - began) * 1000)
     began = time.perf_counter()
     chord([add.s(number, 0) for number in range(count // 2)])(app.tasks["now"].si()).get(TIMEOUT_S)
     return {
-        "a task with its result, median, ms": statistics.median(times_ms[20:]),
-        f"a chord of {count // 2:,} tasks, s": time.perf_counter() - began,
+        "task and result, median latency, ms": statistics.median(times_ms[20:]),
+        f"chord of {count // 2:,} tasks, s": time.perf_counter() - began,
     }
 
 
 def measure(broker: Broker, folder: Path, count: int) -> dict[str, float]:
-    """Return all figures of one broker."""
+    """Return all figures for one broker."""
     app = make_app(broker.url)
     app.set_current()
     figures = _publishing(app, count)
@@ -107,7 +107,7 @@ def measure(broker: Broker, folder: Path, count: int) -> dict[str, float]:
 
 
 def _round(name: str, data_dir: Path | None, count: int) -> dict[str, float]:
-    """The publisher is a new process, too: it keeps no connection to the servers of another round."""
+    """Measure one broker from a new process, which has no connections left from earlier rounds."""
     with (
         tempfile.TemporaryDirectory(dir=data_dir) as folder,
         BROKERS[name](Path(folder)) as broker,
@@ -117,14 +117,14 @@ def _round(name: str, data_dir: Path | None, count: int) -> dict[str, float]:
 
 
 def main() -> None:
-    """Measure, and print a table."""
+    """Run the benchmark and print a Markdown table."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--tasks", type=int, default=2000, help="of one measurement")
-    parser.add_argument("--data-dir", type=Path, help="on the disk that the servers use")
+    parser.add_argument("--tasks", type=int, default=2000, help="number of tasks per measurement")
+    parser.add_argument("--data-dir", type=Path, help="directory for the servers' data")
     arguments = parser.parse_args()
     if shutil.which("redis-server") is None:
-        parser.error("it needs redis-server; on Debian: apt-get install redis-server")
+        parser.error("redis-server is not installed; on Debian, run: apt-get install redis-server")
     rounds: dict[str, list[dict[str, float]]] = {name: [] for name in BROKERS}
     for number in range(arguments.rounds):
         for name in sorted(BROKERS, reverse=bool(number % 2)):

@@ -27,4 +27,4 @@ def test_each_call_is_measured_here_and_in_a_task(client: Client, system: str) -
 def test_thousands_of_handles_share_one_connection(client: Client) -> None:
     found = handles.measure(client, "raftcoord", HANDLES)
     assert found["handles, connections"] == [1]
-    assert found["handles, more threads"] == [0]
+    assert found["handles, extra threads"] == [0]

@@ -167,10 +167,10 @@ GOOD = [TaskRun("1", "7", "-", 0.0), TaskRun("o", "often", "-", 0.0), tick(1), t
     ("notes", "fault"),
     [
         (GOOD, "^$"),
-        (GOOD[1:], r"task 1 noted \[\]"),
-        ([*GOOD, TaskRun("1", "8", "-", 0.0)], "and not 7"),
-        ([*GOOD, tick(5)], "after the turn"),
-        ([*GOOD, tick(2, "another id")], "after the turn"),
+        (GOOD[1:], r"task 1 recorded \[\]"),
+        ([*GOOD, TaskRun("1", "8", "-", 0.0)], "expected 7"),
+        ([*GOOD, tick(5)], "is followed by"),
+        ([*GOOD, tick(2, "another id")], "is followed by"),
         ([GOOD[0], *GOOD[2:]], "never ran"),
     ],
 )

@@ -1,4 +1,4 @@
-"""The arithmetic behind the published figures, and the bytes that etcd is asked with."""
+"""The statistics behind the published benchmark figures, and the protobuf encoding used for etcd."""
 
 from __future__ import annotations
 
@@ -64,11 +64,13 @@ async def test_each_answer_in_the_window_counts(monkeypatch: pytest.MonkeyPatch)
     latencies: list[float] = []
     late: list[float] = []
     await generator._drive(step, 4, 10, latencies, late)
-    assert (latencies, late) == ([3, 3], [3]), "one in 3 s, although only one has begun and ended there"
+    assert (latencies, late) == ([3, 3], [3]), (
+        "two responses arrive in the window, although only one call lies within it"
+    )
 
 
 class _Radio:
-    """Tells each of its listeners one after the other, until one fails."""
+    """A fake driver that notifies its listeners in order. Setting `fails` makes them raise."""
 
     def __init__(self) -> None:
         self.listeners: list[Callable[[bytes], None]] = []
@@ -89,7 +91,7 @@ class _Radio:
 async def test_news_take_until_all_have_heard_them() -> None:
     radio: Any = _Radio()
     audience = NotificationProbe(radio, [radio, radio], "publish", "news", 4)
-    await asyncio.sleep(0)  # else the first news would come before the listeners
+    await asyncio.sleep(0)  # let the listeners subscribe before the first notification
     await audience.begin()
     assert radio.told == [b"0001"]
     assert len(radio.listeners) == 2
@@ -99,7 +101,7 @@ async def test_news_take_until_all_have_heard_them() -> None:
     for _ in range(5):
         await asyncio.sleep(0)
     assert not telling.done()
-    second(b"0001")  # late
+    second(b"0001")  # a late value from the previous step
     assert not telling.done()
     second(b"0002")
     await telling
@@ -171,7 +173,11 @@ def test_the_report_shows_each_figure_and_saves_all_rounds(tmp_path: Path) -> No
 def test_a_set_goes_through_few_functions(tmp_path: Path) -> None:
     steps = asyncio.run(path_of_a_set.record(tmp_path, sets=5))
     hops = path_of_a_set.hops(steps)
-    assert ("server/proposals/batcher.py", "Batcher.submit") in hops, "leader and client are in it"
+    assert ("server/proposals/batcher.py", "Batcher.submit") in hops, (
+        "the trace covers the leader and the client"
+    )
     assert ("objects/variable/handle.py", "Variable.set") in hops
     assert sum(hops.values()) <= 75, sorted(hops)
-    assert sum(step.role == path_of_a_set.LEADER for step in steps) <= 180, "each time that one is entered"
+    assert sum(step.role == path_of_a_set.LEADER for step in steps) <= 180, (
+        "counts every call, including repeats"
+    )

@@ -1,4 +1,4 @@
-"""The arithmetic behind the figures next to Dask's, and that their numbers find their names and wishes."""
+"""The statistics of the Dask benchmark, and how samples are matched with units and targets."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_a_turn_becomes_its_median() -> None:
 
 
 def test_handles_have_units_and_wishes_of_their_own() -> None:
-    turn = {"handles, more threads": [0.0], "handles, memory of one": [1.5]}
+    turn = {"handles, extra threads": [0.0], "handles, memory per handle": [1.5]}
     threads, memory = SECTIONS["handles"].compared([turn], [turn])
     assert (threads.unit, threads.wanted, threads.is_met) == ("", "≤ 0", True)
     assert (memory.unit, memory.wanted, memory.is_met) == ("KiB", "", None)

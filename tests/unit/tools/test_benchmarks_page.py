@@ -84,7 +84,8 @@ def test_zones_have_a_column_for_each_distance(
     tmp_path: Path, copies: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     drawn = []
-    monkeypatch.setattr(plot, "draw", lambda figures, path: drawn.append((figures, path)))  # needs the extra
+    # avoids matplotlib
+    monkeypatch.setattr(plot, "draw", lambda figures, path: drawn.append((figures, path)))
     figures = zones(times_etcd=4, median_ms=7)
     page.write([saved(tmp_path / "a", 1, *figures)], copies)
     text = text_of(copies)
