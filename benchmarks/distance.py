@@ -70,7 +70,9 @@ class Relay:
 
     def run(self) -> None:
         """Forward data until the process is killed."""
-        under_way, poll, clock = self._under_way, self._poll, time.time  # kernel timestamps use this clock
+        under_way = self._under_way
+        poll = self._poll
+        clock = time.time  # kernel timestamps use this clock
         waited_for = [poll.fileno()]
         while True:
             while under_way and under_way[0][0] <= clock():

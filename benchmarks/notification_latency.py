@@ -24,7 +24,10 @@ class NotificationProbe:
     def __init__(
         self, teller: NotifyingDriver, listeners: list[NotifyingDriver], measure: str, key: str, size: int
     ) -> None:
-        self._teller, self._measure, self._key, self._size = teller, measure, key, size
+        self._teller = teller
+        self._measure = measure
+        self._key = key
+        self._size = size
         self._number = 0
         self._missing: set[int] = set()
         self._all_heard = asyncio.Event()

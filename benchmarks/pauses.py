@@ -38,7 +38,7 @@ SECTIONS: Final[dict[str, dict[str, Callable[[Operator], None]]]] = {
 class Pauses:
     """One operation's results per repetition: the longest pause during and after it, and its duration."""
 
-    until: str
+    operation: str
     busy_ms: list[float] = field(default_factory=list)
     idle_ms: list[float] = field(default_factory=list)
     took_s: list[float] = field(default_factory=list)
@@ -55,8 +55,8 @@ class Pauses:
     def figures(self, section: str) -> list[Figure]:
         """Return the figures for the report."""
         pauses = {
-            f"longest write pause during {self.until}": self.busy_ms,
-            f"baseline after {self.until}": self.idle_ms,
+            f"longest write pause during {self.operation}": self.busy_ms,
+            f"baseline after {self.operation}": self.idle_ms,
         }
         return [
             *(
@@ -70,7 +70,9 @@ class Pauses:
                 for name, values in pauses.items()
                 for statistic in ("median", "worst")
             ),
-            Figure(name=f"duration of {self.until}", unit="s", section=section, values=tuple(self.took_s)),
+            Figure(
+                name=f"duration of {self.operation}", unit="s", section=section, values=tuple(self.took_s)
+            ),
         ]
 
 
@@ -86,14 +88,14 @@ async def _pause_ms(writer: Writer, work: Callable[[], None]) -> tuple[float, fl
 
 
 async def _measure(operator: Operator, section: str, repetitions: int) -> list[Pauses]:
-    found = {until: Pauses(until) for until in SECTIONS[section]}
+    found = {name: Pauses(name) for name in SECTIONS[section]}
     async with aio.Client(operator.address) as client:
         writer = Writer(aio.Variable("pauses", client=client))
         writing = asyncio.create_task(writer.run())
         try:
             for _ in range(repetitions):
-                for until, work in SECTIONS[section].items():
-                    await found[until].measure(writer, lambda: work(operator))  # noqa: B023
+                for name, work in SECTIONS[section].items():
+                    await found[name].measure(writer, lambda: work(operator))  # noqa: B023
                 await asyncio.to_thread(operator.tidy_up)
                 await asyncio.sleep(SETTLE_S)
         finally:
@@ -122,6 +124,6 @@ def measure(
             for pauses in uvloop.run(_measure(operator, section, repetitions)):
                 for moment, values in (("during", pauses.busy_ms), ("after", pauses.idle_ms)):
                     shown = " ".join(f"{pause:.0f}" for pause in sorted(values))
-                    say(f"{section}: longest pauses {moment} {pauses.until}: {shown} ms")
+                    say(f"{section}: longest pauses {moment} {pauses.operation}: {shown} ms")
                 figures += pauses.figures(section)
     return figures

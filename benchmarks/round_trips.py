@@ -83,7 +83,9 @@ def _queue(objects: _Objects) -> Iterator[dict[str, Call]]:
 
 
 def _others(objects: _Objects) -> Iterator[dict[str, Call]]:
-    lock, event, pub = objects.of(aio.Lock), objects.of(aio.Event), objects.of(aio.Pub)
+    lock = objects.of(aio.Lock)
+    event = objects.of(aio.Event)
+    pub = objects.of(aio.Pub)
     semaphore = aio.Semaphore(2, f"{objects.name}/Semaphore", client=objects.client)
     yield {"`Lock.acquire`": lock.acquire, "`Lock.release`": lock.release}
     yield {"`Semaphore.acquire`": semaphore.acquire, "`Semaphore.release`": semaphore.release}

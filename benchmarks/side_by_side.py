@@ -62,7 +62,9 @@ def run_load(cluster: RunningCluster, job: Job, setup: Setup) -> Load:
         zones = cluster if isinstance(cluster, Zones) else None
         victim = zones.leader_pid() if zones and job.measure == "failover" else None
         distance = zones.distance_pids if zones else []
-        began, busy_before, distance_before = time.perf_counter(), busy_s(), cpu_s(distance)
+        began = time.perf_counter()
+        busy_before = busy_s()
+        distance_before = cpu_s(distance)
         used_before = [cpu_s([pid]) for pid in cluster.pids]
         for generator in generators:
             generator.start()

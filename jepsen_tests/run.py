@@ -140,12 +140,10 @@ class _Run:
         report_progress: ProgressCallback,
         with_network: bool,
     ) -> None:
-        self.settings, self.directory, self.notes, self.report_progress = (
-            settings,
-            directory,
-            notes,
-            report_progress,
-        )
+        self.settings = settings
+        self.directory = directory
+        self.notes = notes
+        self.report_progress = report_progress
         self._scratch, self._lifeline = scratch, lifeline
         self.network = Network(scratch, lifeline) if with_network else None
         self._skip_unsupported_families()

@@ -99,7 +99,9 @@ def check_history(
         external_verdicts: the result of `run_external_checkers`.
     """
     start, external_verdicts = time.monotonic(), external_verdicts or {}
-    calls, restored, faults = calls_of(events), list(restored), _faults(events)
+    calls = calls_of(events)
+    restored = list(restored)
+    faults = _faults(events)
     problems = [Problem(what="replicas", text=text) for text in findings]
     problems += [
         Problem(what=name, text=output) for name, output in external_verdicts.items() if REFUTED in output

@@ -83,7 +83,9 @@ def _turn(
     system: str, name: str, section: Section, *, count: int, python: str, folder: Path
 ) -> tuple[Samples, float]:
     """Measure one system once. Return the samples, and the cores that other processes used meanwhile."""
-    began, busy_before_s, own_before_s = time.monotonic(), busy_s(), _own_cpu_s()
+    began = time.monotonic()
+    busy_before_s = busy_s()
+    own_before_s = _own_cpu_s()
     with contextlib.ExitStack() as stack:
         logs = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dask-", dir=folder)))
         environment = {}

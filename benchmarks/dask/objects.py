@@ -23,7 +23,9 @@ def module_of(system: str) -> Any:
 def call_times_ms(system: str, count: int) -> dict[str, list[float]]:
     """Call each operation `count` times, round-robin, and return the latencies."""
     objects = module_of(system)
-    variable, queue, lock = objects.Variable("bench"), objects.Queue("bench"), objects.Lock("bench")
+    variable = objects.Variable("bench")
+    queue = objects.Queue("bench")
+    lock = objects.Lock("bench")
     steps: dict[str, Callable[[], object]] = {
         "Variable.set": lambda: variable.set(VALUE),
         "Variable.get": variable.get,

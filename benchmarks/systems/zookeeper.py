@@ -99,7 +99,9 @@ class ZookeeperDriver:
         client, path = self._client, f"/{key}"
         if measure in ("set", "get", "update"):
             await self._in_thread(lambda: client.exists(path) or client.create(path, b"0"))
-        lock, items, claimed = client.Lock(path), Queue(client, path), LockingQueue(client, path)
+        lock = client.Lock(path)
+        items = Queue(client, path)
+        claimed = LockingQueue(client, path)
 
         async def set_value() -> None:
             (await self._answer(client.set_async(path, value))).get()

@@ -128,7 +128,9 @@ def kill_and_restart(
 def run(broker: Broker, folder: Path, plan: Plan) -> list[str]:
     """Run the load while killing processes, print a summary, and return the anomalies."""
     assert broker.cluster is not None
-    notes, rng, end = folder / "notes", random.Random(plan.seed), threading.Event()
+    notes = folder / "notes"
+    rng = random.Random(plan.seed)
+    end = threading.Event()
     expected: dict[str, str] = {}
     notes.touch()
     with contextlib.ExitStack() as stack:

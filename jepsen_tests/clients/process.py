@@ -25,11 +25,17 @@ from jepsen_tests.workloads.workload import Workload
 async def main(plan: dict[str, Any]) -> None:
     """Connect, then run the workload or the final read as `plan` specifies."""
     settings = Settings.from_dict(plan["settings"])
-    workload, number, is_final = WORKLOADS[settings.workload], plan["number"], plan["phase"] == FINAL
+    workload = WORKLOADS[settings.workload]
+    number = plan["number"]
+    is_final = plan["phase"] == FINAL
     rng = Random(f"{settings.seed} {number}")
-    flavour, ttl_s, timeout_s = rng.choice(FLAVOURS), rng.choice(SESSION_TTLS_S), CALL_TIMEOUT_S
+    flavour = rng.choice(FLAVOURS)
+    ttl_s = rng.choice(SESSION_TTLS_S)
+    timeout_s = CALL_TIMEOUT_S
     if is_final:  # the final read happens only once, so it must not time out on a slow machine
-        flavour, ttl_s, timeout_s = "aio", max(SESSION_TTLS_S), FINAL_TIMEOUT_S
+        flavour = "aio"
+        ttl_s = max(SESSION_TTLS_S)
+        timeout_s = FINAL_TIMEOUT_S
     client = f"{number}:{FINAL if is_final else flavour}"
     if settings.store == RAFTCOORD:
         connected = await connect(flavour, plan["address"], client, ttl_s, timeout_s)

@@ -54,7 +54,10 @@ class Worker:
         recorder: Recorder,
         shared_dir: Path,
     ) -> None:
-        self.settings, self.client, self.thread, self.objects = settings, client, thread, objects
+        self.settings = settings
+        self.client = client
+        self.thread = thread
+        self.objects = objects
         self.shared_dir = shared_dir
         self.rng = Random(f"{settings.seed} {number} {thread}")
         self.state: dict[Any, Any] = {}

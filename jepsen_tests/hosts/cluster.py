@@ -71,8 +71,12 @@ class Cluster:
         code: Path = ROOT,
     ) -> None:
         self.network = network
-        self.directory, self._logs, self._lifeline = directory, logs, lifeline
-        self.code, self.options, self._with_small_disks = code, [*options], with_small_disks
+        self.directory = directory
+        self._logs = logs
+        self._lifeline = lifeline
+        self.code = code
+        self.options = [*options]
+        self._with_small_disks = with_small_disks
         self._ports: list[ReservedPort] = []
         self._hosts = self._moves = self._data_dir_count = 0
         self.backups: list[BackupRecord] = []

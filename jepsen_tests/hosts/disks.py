@@ -36,7 +36,10 @@ class VolatileFile:
     """A file that buffers its writes in memory until `sync`."""
 
     def __init__(self, real: File, writes: _Writes, lock: threading.RLock, rng: Random) -> None:
-        self._real, self._writes, self._lock, self._rng = real, writes, lock, rng
+        self._real = real
+        self._writes = writes
+        self._lock = lock
+        self._rng = rng
 
     def pwrite(self, data: bytes | bytearray | memoryview, offset: int) -> None:
         copy = bytes(data)
@@ -249,7 +252,9 @@ class FaultyDisk:
 
 class _FaultyFile:
     def __init__(self, inner: File, path: str, disk: FaultyDisk) -> None:
-        self._inner, self._path, self._disk = inner, path, disk
+        self._inner = inner
+        self._path = path
+        self._disk = disk
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._inner, name)

@@ -77,7 +77,10 @@ class Replica:
         lifeline: Lifeline,
         small_disk: SmallDisk | None = None,
     ) -> None:
-        self.host, self.name, self.small_disk, self.settings = host, host.name, small_disk, settings
+        self.host = host
+        self.name = host.name
+        self.small_disk = small_disk
+        self.settings = settings
         self.launch = LaunchOptions()
         self.disk_faults = directory / f"{self.name}.faults"
         self.crashes: list[int] = []
@@ -237,4 +240,6 @@ class Replica:
 
     def _forget(self, process: subprocess.Popen[bytes]) -> None:
         self._lifeline.forget(process.pid)
-        self._process, self._was_killed, self._is_exit_allowed = None, False, False
+        self._process = None
+        self._was_killed = False
+        self._is_exit_allowed = False

@@ -97,7 +97,9 @@ def _holds(calls: Sequence[Call], grants: Mapping[str, Grant]) -> list[Record]:
     the end of that period.
     """
     key_calls = [call for call in calls if call.f in {*grants, *(grant.release for grant in grants.values())}]
-    records, releases, alive = records_of(key_calls), _releases(key_calls), _alive_until(calls)
+    records = records_of(key_calls)
+    releases = _releases(key_calls)
+    alive = _alive_until(calls)
     for call, record in zip(key_calls, [*records], strict=True):
         if call.f not in grants or call.type != "ok" or not _is_in_one_session(call):
             continue

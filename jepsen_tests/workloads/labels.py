@@ -71,7 +71,9 @@ def _check_priorities(calls: Sequence[Call], claims: Sequence[Call]) -> Iterator
     for claim in claims:
         if claim.type != "ok" or claim.returned_at is None:
             continue
-        start, end, rank = claim.called_at, claim.returned_at, priorities.get(claim.result[0], 0)
+        start = claim.called_at
+        end = claim.returned_at
+        rank = priorities.get(claim.result[0], 0)
         passed = [
             first
             for other, put, first in waits
