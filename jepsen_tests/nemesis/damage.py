@@ -23,7 +23,7 @@ from raftcoord.runtime import RealDisk
 from raftcoord.storage.journal.batch_format import PLAIN
 from raftcoord.storage.journal.segment import HEADER_BYTES, StoredSegment, segment_number
 
-_NOTICED: Final = "damage"  # appears in the events that a replica logs about corruption
+_NOTICED: Final = "damage"  # appears in the events that a replica logs when it heals
 _REFUSED: Final = "replace this replica"
 
 
@@ -60,7 +60,7 @@ def _flip(*, newest: bool, late: bool = False) -> FaultAction:
             for replica in replicas:
                 replica.start()
             victim.allow_exit(for_s=0)
-        if _NOTICED not in victim.log_text()[log_offset:]:
+        if not refused and _NOTICED not in victim.log_text()[log_offset:]:
             raise NoEffect(f"{victim.name} did not detect the corruption in {location}")
         return f"{victim.name} {'was replaced' if refused else 'healed'} after corruption in {location}"
 

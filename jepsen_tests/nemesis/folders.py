@@ -26,7 +26,7 @@ from jepsen_tests.nemesis.operator import (
 )
 
 _HEALED: Final = ("caught_up_after_damage", "folder_given_up")
-_REFUSED: Final = "damaged"
+_REFUSED: Final = "corrupt"
 _GARBAGE: Final = b"\xa5" * 16
 
 

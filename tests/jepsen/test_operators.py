@@ -52,7 +52,7 @@ def test_a_cluster_outlives_all_releases_machines_and_folders(tmp_path: Path) ->
     # The first fault also replaces members.
     faults = ("releases", "one after the other"), ("folders", "older copy")
     versions, folder = asyncio.run(carry_out(tmp_path, *faults, code=unpack(FIRST, tmp_path)))
-    assert versions.count("The cluster has version") == len(PUBLISHED) + 1
+    assert versions.count("The cluster is now at version") == len(PUBLISHED) + 1
     assert "was rolled back, and rejoined" in folder
 
 
