@@ -89,12 +89,11 @@ def check_history(
     restored: Iterable[tuple[Backup, Sequence[Call]]] = (),
     external_verdicts: Mapping[str, str] | None = None,
 ) -> Analysis:
-    """Check a run's history and return the analysis.
+    """Check the history of a run whose workload lasted `time_limit_s`.
 
     Args:
         findings: violations observed outside the history. Any finding makes the run INVALID.
         doubts: reasons why the run is inconclusive. Any doubt keeps it from being VALID.
-        time_limit_s: how long the workload ran.
         restored: each backup, with the calls to the cluster restored from it.
         external_verdicts: the result of `run_external_checkers`.
     """
