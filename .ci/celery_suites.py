@@ -1,12 +1,13 @@
-"""Runs the integration tests of Celery and kombu on Redis and on raftcoord, and compares what passes.
+"""Runs the Celery and kombu integration suites against Redis and raftcoord, and compares the results.
 
     make celery-suites CELERY=../celery KOMBU=../kombu
 
-CELERY and KOMBU are clones of these projects, at the tags of the installed releases. Nothing in them is
-changed. It needs `redis-server`, in which Celery's test tasks also note what they did.
+CELERY and KOMBU are clones of those projects, checked out at the tags of the installed releases. The clones
+are not modified. `redis-server` is required for both runs, because Celery's test tasks record their progress
+in Redis.
 
-It fails if a test passes on Redis only, and `REASONS` does not say why.
-pytest loads this file as a plugin, too.
+The run fails if a test passes only on Redis and is not listed in `REASONS`. pytest also loads this file as a
+plugin.
 """
 
 from __future__ import annotations
@@ -25,23 +26,23 @@ from xml.etree import ElementTree
 import pytest
 
 ROOT: Final = Path(__file__).resolve().parents[1]
-# These files test the code of another backend or broker, whichever one is configured.
+# These files test a specific other backend or broker, regardless of the configured one.
 OF_OTHERS: Final = ("backend", "cache_backend", "database_backend", "redis_backend", "connection_recovery")
-# These name a server of their own, which this program does not start.
+# These tests hard-code the address of a server that this script does not start.
 ELSEWHERE: Final = (
     "test_run_worker or test_request_backend_down or test_report_with_multiserver_result_backend"
 )
-_ONE_DRAIN: Final = "It expects three messages of one `drain_events`, which only py-amqp delivers."
-_IN_REDIS: Final = "It looks at the keys, channels or connections of the Redis server."
-_OF_OTHER_TESTS: Final = "It depends on the log level or the flags that other tests leave in the process."
+_ONE_DRAIN: Final = "It expects one `drain_events` call to deliver three messages, which only py-amqp does."
+_IN_REDIS: Final = "It inspects the keys, channels or connections of the Redis server."
+_OF_OTHER_TESTS: Final = "It depends on the log level or flags that other tests leave behind in the process."
 REASONS: Final = {
     "test_trace_log_arguments::test_task_success": _OF_OTHER_TESTS,
     "test_trace_log_arguments::test_task_failed": _OF_OTHER_TESTS,
     "test_worker::test_pidbox_reset_after_repeated_control_errors": _OF_OTHER_TESTS,
     "test_chain::test_chord_header_id_duplicated_on_rabbitmq_msg_duplication": (
-        "It publishes a property that is no JSON. Celery expects it to fail on Redis, too."
+        "It publishes a property that is not JSON-serializable. Celery expects it to fail on Redis too."
     ),
-    "test_chord::test_error_propagates_from_chord": "Celery expects it to fail on Redis, too (#6437).",
+    "test_chord::test_error_propagates_from_chord": "Celery expects it to fail on Redis too (#6437).",
     "test_backend_leak_in_fixture_teardown::test_fixture_teardown_releases_backend_connections": _IN_REDIS,
     "test_chord::test_chord_on_error": _IN_REDIS,
     "test_task_redis_result_backend::test_asyncresult_forget_cancels_subscription": _IN_REDIS,
@@ -50,7 +51,7 @@ REASONS: Final = {
     "test_BasePriority::test_publish_requeue_consume": _ONE_DRAIN,
 }
 
-# kombu has classes of tests that each transport derives from.
+# kombu provides base test classes, which each transport subclasses.
 _KOMBU_TESTS: Final = """
 import os, uuid, kombu, pytest
 from t.integration import common
@@ -76,7 +77,7 @@ for name, tests in vars(common).items():
 
 
 class _LikeRedis(str):
-    """A URL that passes Celery's check for Redis: most tests of chords are skipped with any other backend."""
+    """A URL that passes Celery's Redis check. Celery skips most chord tests with any other backend."""
 
     __slots__ = ()
 
@@ -92,7 +93,7 @@ def pytest_collection_finish() -> None:
 
 
 def outcomes(report: Path) -> dict[str, str]:
-    """Return "passed", "failed" or "skipped" for each test of a JUnit report; of repeated ones, the last."""
+    """Map each test in a JUnit report to "passed", "failed" or "skipped". For reruns, the last one counts."""
     found = {}
     for case in ElementTree.parse(report).iter("testcase"):
         tags = {child.tag for child in case}
@@ -104,13 +105,13 @@ def outcomes(report: Path) -> dict[str, str]:
 
 
 def run(suite: str, clone: Path, report: Path, environment: dict[str, str], selection: list[str]) -> None:
-    """Run a suite with the installed package, and the tests of its clone."""
+    """Run the tests in `clone` against the installed package."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         (folder / "t").symlink_to(clone.resolve() / "t")
         (folder / "sitecustomize.py").write_text(
             "import raftcoord.celery\n"
-        )  # also in workers that tests start
+        )  # registers the transport in worker subprocesses too
         (folder / "pytest.ini").write_text("[pytest]\npython_classes = test_*\n")
         (folder / "test_kombu.py").write_text(_KOMBU_TESTS)
         tests = ["t/integration", *(f"--ignore=t/integration/test_{other}.py" for other in OF_OTHERS)]
@@ -128,13 +129,13 @@ def run(suite: str, clone: Path, report: Path, environment: dict[str, str], sele
         command += [f"--junitxml={report}", *(tests if suite == "celery" else ["test_kombu.py"]), *selection]
         paths = {
             "PYTHONPATH": os.pathsep.join((name, str(ROOT / ".ci"))),
-            "PATH": os.pathsep.join((str(Path(sys.executable).parent), os.environ["PATH"])),  # has `celery`
+            "PATH": os.pathsep.join((str(Path(sys.executable).parent), os.environ["PATH"])),  # for `celery`
         }
         subprocess.run(command, cwd=folder, env={**os.environ, **environment, **paths}, check=False)
 
 
 def run_on(system: str, suite: str, clone: Path, report: Path, selection: list[str]) -> None:
-    """Start the servers, and run a suite."""
+    """Start the servers and run a suite against `system`, which is "redis" or "raftcoord"."""
     sys.path.insert(0, str(ROOT))
     from benchmarks.tasks.brokers import raftcoord_broker, redis_broker
     from raftcoord.local.ports import ReservedPort
@@ -150,7 +151,7 @@ def run_on(system: str, suite: str, clone: Path, report: Path, selection: list[s
 
 
 def compare(suite: str, on_redis: dict[str, str], on_raftcoord: dict[str, str]) -> bool:
-    """Print what differs; return whether all of it has a reason."""
+    """Print the differences; return whether every test that passes only on Redis has a known reason."""
     for system, found in (("Redis", on_redis), ("raftcoord", on_raftcoord)):
         print(
             f"{suite} on {system}:", ", ".join(f"{n} {what}" for what, n in Counter(found.values()).items())
@@ -174,14 +175,16 @@ def main() -> int:
     parser.add_argument("--celery", type=Path, metavar="CLONE")
     parser.add_argument("--kombu", type=Path, metavar="CLONE")
     parser.add_argument(
-        "--only", choices=("redis", "raftcoord"), help="take the other's report from the last run"
+        "--only",
+        choices=("redis", "raftcoord"),
+        help="run against one system, and reuse the other's last report",
     )
     parser.add_argument("--reports", type=Path, default=ROOT / "build" / "celery-suites", metavar="FOLDER")
-    parser.add_argument("-k", default="test", metavar="EXPRESSION", help="as for pytest")
+    parser.add_argument("-k", default="test", metavar="EXPRESSION", help="select tests, like pytest's -k")
     arguments = parser.parse_args()
     clones = {suite: clone for suite in ("kombu", "celery") if (clone := getattr(arguments, suite))}
     if not clones or not all((clone / "t" / "integration").is_dir() for clone in clones.values()):
-        parser.error("name a clone of Celery or of kombu: it has the folder t/integration")
+        parser.error("pass --celery or --kombu with the path of a clone that contains t/integration")
     arguments.reports.mkdir(parents=True, exist_ok=True)
     is_good = True
     for suite, clone in clones.items():

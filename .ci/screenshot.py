@@ -1,7 +1,7 @@
-"""`make screenshot`: takes the picture of `raftcoord ui` in the manual, a moment after a leader was killed.
+"""`make screenshot`: captures `raftcoord ui` for the manual, shortly after the leader was killed.
 
-Workers share a queue and a lock while a real browser looks. The picture has a digest of the page's files, by
-which `make lint` notices that it is old.
+Workers share a queue and a lock while a real browser shows the UI. The PNG embeds a digest of the UI's files,
+so that `make lint` can detect an outdated screenshot.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ PAGE: Final = ROOT / "raftcoord/console/page"
 KEY: Final = b"Digest of raftcoord/console/page"
 WIDTH: Final = 960
 WORKERS: Final = 5
-BEFORE_S, AFTER_S = 45, 12  # the leader is killed
+BEFORE_S, AFTER_S = 45, 12  # before and after the leader is killed
 
-# Somebody waits for the lock, while others work on jobs.
+# True while a worker waits for the lock and others hold claims.
 BUSY: Final = """
 document.querySelector("#held td:nth-child(5) div") && document.querySelector("#queues td:nth-child(4) div")
 """
-# Around the page is nothing, so that it looks good on any background.
+# Frame the page and make its surroundings transparent, so that it suits any background.
 FRAME: Final = """
 const {style} = document.body;
 document.documentElement.style.background = "transparent";
@@ -43,7 +43,7 @@ Object.assign(style, {border: "1px solid #9aa1ab", borderRadius: "12px"});
 Object.assign(style, {height: `${height}px`, overflow: "hidden"});
 height;
 """
-# A page has few colours: with a palette, the file is less than half as large.
+# The page has few colours, so a palette more than halves the file size.
 PALETTE: Final = """
 (async () => {
   const bitmap = await createImageBitmap(await (await fetch("data:image/png;base64,%s")).blob());
@@ -72,13 +72,13 @@ PALETTE: Final = """
 
 
 def digest() -> bytes:
-    """Return what stands for the present files of the page."""
+    """Return the SHA-256 digest of the UI's current files."""
     files = sorted(PAGE.iterdir())
     return hashlib.sha256(b"".join(file.name.encode() + b"\0" + file.read_bytes() for file in files)).digest()
 
 
 def digest_in(png: bytes) -> bytes | None:
-    """Return the digest of the page that a picture shows."""
+    """Return the digest embedded in a screenshot, or None if it has none."""
     place = 8
     while place < len(png):
         (length,) = struct.unpack_from(">I", png, place)
@@ -90,7 +90,7 @@ def digest_in(png: bytes) -> bytes | None:
 
 
 def png_of(width: int, height: int, colours: list[list[int]], pixels: bytes) -> bytes:
-    """Return a PNG file with a palette; a pixel is the place of its colour there."""
+    """Encode an indexed-colour PNG. Each byte of `pixels` is an index into `colours`."""
 
     def chunk(kind: bytes, data: bytes) -> bytes:
         return struct.pack(">I", len(data)) + kind + data + struct.pack(">I", zlib.crc32(kind + data))
@@ -111,7 +111,7 @@ def png_of(width: int, height: int, colours: list[list[int]], pixels: bytes) -> 
 
 @contextlib.contextmanager
 def at_work(address: str) -> Iterator[None]:
-    """Keep some workers busy, and a program that gives them jobs."""
+    """Run a producer and several workers in threads for the duration of the block."""
     from raftcoord import Client, Lock, Queue, RaftcoordError
 
     ended = threading.Event()
@@ -129,7 +129,7 @@ def at_work(address: str) -> Iterator[None]:
                     with jobs.claim(timeout=1):
                         time.sleep(chance.uniform(0.1, 0.7))
                         if chance.random() < 0.03:
-                            raise ValueError("a photo that nobody can read")
+                            raise ValueError("cannot decode the image")
                     if chance.random() < 0.2:
                         with Lock("report", client=client):
                             time.sleep(1)
@@ -147,14 +147,14 @@ def at_work(address: str) -> Iterator[None]:
 
 
 def take() -> bytes:
-    """Return a new picture."""
+    """Take a new screenshot and return it as a PNG."""
     sys.path.insert(0, str(ROOT / "tests/integration"))
     from browser import CHROMIUM, Browser
 
     from raftcoord import LocalCluster
 
     if CHROMIUM is None:
-        raise SystemExit("install chromium first: the picture is taken in a real browser")
+        raise SystemExit("Chromium was not found: install it to take the screenshot")
     with tempfile.TemporaryDirectory() as profile, LocalCluster() as cluster, at_work(cluster.address):
         command = [sys.executable, "-m", "raftcoord.cli", "--address", cluster.address, "ui", "--no-browser"]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as page:
@@ -173,7 +173,7 @@ def take() -> bytes:
 
 
 def picture_of(browser: Any) -> bytes:
-    """Return what a browser shows, down to the queues."""
+    """Capture the browser's page from the top to the end of the queue table."""
     height = browser.run(FRAME)
     browser("Emulation.setDefaultBackgroundColorOverride", color={"r": 0, "g": 0, "b": 0, "a": 0})
     browser(
@@ -187,11 +187,11 @@ def picture_of(browser: Any) -> bytes:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--check", action="store_true", help="only say whether the picture is old")
+    parser.add_argument("--check", action="store_true", help="only check that the screenshot is up to date")
     if not parser.parse_args().check:
         PICTURE.write_bytes(take())
     elif digest_in(PICTURE.read_bytes()) != digest():
-        print(f"{PICTURE.relative_to(ROOT)} shows an older page: run `make screenshot`", file=sys.stderr)
+        print(f"{PICTURE.relative_to(ROOT)} is out of date: run `make screenshot`", file=sys.stderr)
         return 1
     return 0
 

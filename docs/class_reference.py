@@ -1,7 +1,7 @@
-"""The public classes as Markdown, from their docstrings and signatures.
+"""Generates the Python API reference as Markdown, from docstrings and signatures.
 
-Invariant: a text depends on the source alone, not on the release of Python that reads it. So annotations stay
-as they are written, and defaults are those of the source.
+Invariant: the output depends only on the source, not on the Python version. Annotations and defaults
+therefore appear as they are written.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ import raftcoord
 SECTION = re.compile(r"^(Args|Attributes|Raises|Returns):\n((?: .*\n?|\n)+)", re.MULTILINE)
 ENTRY_BEGINS = re.compile(r"^(?= {4}\S)", re.MULTILINE)
 ENTRY_NAMES = re.compile(r" {4}[\w*, .]+")
-OWN = "raftcoord"  # members of other packages, such as `tuple`, are described there
+OWN = "raftcoord"  # members inherited from other packages, such as `tuple`, are omitted
 
 
 def classes(module: str) -> str:
-    """Return the public classes of a module: the client, the objects, the rest.
+    """Return the reference for a module's public classes: the client, then the objects, then the rest.
 
-    Errors have a page of their own. A class that `raftcoord` has too is described there only.
+    Exceptions have their own page. A class that `raftcoord` also exports is documented only there.
     """
     return "\n\n".join(_class(name, kind) for name, kind in _public_classes(module).items())
 
 
 def asyncio_classes() -> str:
-    """Return how the members of the classes in `raftcoord.aio` are called, and which of them are awaited.
+    """Return the signatures of the classes in `raftcoord.aio`, showing which members are awaited.
 
-    What they do is said once, for `raftcoord`. What only a client's own objects call is left out.
+    The descriptions appear only in the `raftcoord` reference. Members for internal use are omitted.
     """
     parts = []
     for name, kind in _public_classes("raftcoord.aio").items():
@@ -65,7 +65,7 @@ def _public_classes(module: str) -> dict[str, type]:
 def _class(name: str, kind: type) -> str:
     parts = [f"## {name}"]
     if not issubclass(kind, enum.Enum) and "client: Client," not in (form := f"{name}{_parameters(kind)}"):
-        parts.append(f"`{form}`")  # else only other objects make one
+        parts.append(f"`{form}`")  # users cannot construct the other classes
     parts.append(markdown(kind.__doc__ or ""))
     for member, value in _members(kind):
         parts += [f"### {name}.{member}", f"`{_form(member, value)}`", markdown(_text_of(value))]
@@ -73,9 +73,10 @@ def _class(name: str, kind: type) -> str:
 
 
 def _members(kind: type) -> Iterator[tuple[str, Any]]:
-    """Yield the documented methods and properties: those of the class first, as its source has them."""
+    """Yield the documented methods and properties in source order, the class's own before inherited ones."""
     seen = set()
-    is_extension = kind.__name__ == kind.__mro__[1].__name__  # then its base has what matters most
+    # extends a class of the same name: list the base first
+    is_extension = kind.__name__ == kind.__mro__[1].__name__
     for home in reversed(kind.__mro__) if is_extension else kind.__mro__:
         for name, value in vars(home).items():
             if name in seen or name.startswith("_") or not home.__module__.startswith(OWN):
@@ -94,7 +95,7 @@ def _text_of(member: Any) -> str:
 
 
 def _form(name: str, member: Any) -> str:
-    """Return how a member is used, such as `await get(timeout: Timeout = None) -> T`."""
+    """Return a member's usage, such as `await get(timeout: Timeout = None) -> T`."""
     function = _function_of(member)
     result = inspect.signature(function).return_annotation
     if isinstance(member, property):
@@ -106,7 +107,7 @@ def _form(name: str, member: Any) -> str:
 
 
 def _parameters(function: Callable[..., Any]) -> str:
-    """Return the parameters of a function or class, without `self`."""
+    """Return the parameter list of a function or class, without `self`."""
     parameters = list(inspect.signature(function).parameters.values())
     if not isinstance(function, type):
         parameters = parameters[1:]
@@ -140,7 +141,7 @@ def _default(value: Any) -> str:
 
 
 def markdown(docstring: str) -> str:
-    """Return a docstring with its sections as lists."""
+    """Convert a docstring to Markdown, with sections such as `Args:` as bullet lists."""
     parts = []
     for number, part in enumerate(SECTION.split(inspect.cleandoc(docstring))):
         if number % 3 == 0:
@@ -155,7 +156,7 @@ def markdown(docstring: str) -> str:
 
 
 def _entry(text: str) -> str:
-    """Return an entry of a section, such as `    name: what it is`, as one of a list."""
+    """Convert a section entry, such as `    name: description`, to a list item."""
     names, colon, meaning = text.strip("\n").partition(":")
     if not colon or not ENTRY_NAMES.fullmatch(names):
         return f"- {_plain(text.strip())}"
@@ -164,7 +165,7 @@ def _entry(text: str) -> str:
 
 
 def _plain(text: str) -> str:
-    """Escape what Markdown would take for markup: docstrings are plain text with `code` in it."""
+    """Escape Markdown syntax outside backticks: docstrings are plain text with `code` spans."""
     parts = text.split("`")
     parts[::2] = [re.sub(r"([*<|\[])", r"\\\1", part) for part in parts[::2]]
     return "`".join(parts)

@@ -1,14 +1,14 @@
-"""Writes the parts of the manual that come from the code into its pages, between two marks.
+"""Updates the parts of the manual that are generated from the code.
 
-A page names the part, and what that is about:
+A page marks each part with two comments, which name the generator and its optional argument:
 
     <!-- `make generate` writes this: settings limits -->
     <!-- until here -->
 
 Invariants:
-  1. A part is plain Markdown, which reads well where the code is, and in the site.
-  2. It depends on the code alone: not on the machine, the release of Python, or the order of imports.
-  3. What can be added has a line of its own, in an order that does not change: then changes seldom collide.
+  1. A part is plain Markdown, readable both in the repository and on the site.
+  2. A part depends only on the code, not on the machine, the Python version or the import order.
+  3. Each item has its own line, in a stable order, which keeps merge conflicts rare.
 """
 
 from __future__ import annotations
@@ -52,11 +52,11 @@ PART = re.compile(
 )
 GROUPS = (raftcoord.NotApplied, raftcoord.Indeterminate, raftcoord.Rejected)
 MIB = 1024 * 1024
-NOT_SENT = ("connection", "request_id", "requester")  # what a request is told besides its arguments
+NOT_SENT = ("connection", "request_id", "requester")  # handler parameters that clients do not send
 
 
 def error_classes() -> Iterator[tuple[type[RaftcoordError], dict[str, type[RaftcoordError]]]]:
-    """Yield each group of errors with its members, by their public names."""
+    """Yield each error group's base class and its subclasses, by public name."""
     public = {name: getattr(raftcoord, name) for name in raftcoord.__all__}
     errors = {
         name: value
@@ -75,7 +75,7 @@ def error_classes() -> Iterator[tuple[type[RaftcoordError], dict[str, type[Raftc
 
 
 def cause_and_cure(error: type[RaftcoordError]) -> tuple[str, str, str]:
-    """Return what an error means, its cause, and its cure. Raises ValueError if its docstring lacks one."""
+    """Split an error's docstring into meaning, cause and cure. Raises ValueError if one is missing."""
     parts = re.fullmatch(r"(.+?)\n\nCause: (.+?)\n\nCure: (.+)", cleandoc(error.__doc__ or ""), re.DOTALL)
     if parts is None:
         raise ValueError(f"the docstring of {error.__qualname__} needs paragraphs `Cause: …` and `Cure: …`")
@@ -84,7 +84,7 @@ def cause_and_cure(error: type[RaftcoordError]) -> tuple[str, str, str]:
 
 
 def errors() -> str:
-    """Return every error with its cause and its cure, from its docstring."""
+    """Return the error reference, generated from the exceptions' docstrings."""
     lines = []
     for group, members in error_classes():
         lines += [f"## {group.__name__}", cleandoc(group.__doc__ or "")]
@@ -98,14 +98,14 @@ def errors() -> str:
 
 
 def _is_specific(base: type) -> bool:
-    """Return whether it helps to know that an error is one of these, too."""
+    """Whether `base` is a standard exception that is specific enough to be worth mentioning."""
     general = (Exception, BaseException, object, OSError)
     return base not in general and base.__module__ in ("builtins", "threading")
 
 
 def settings(table: str = "") -> str:
-    """Return the settings of a replica, or those of a table of its file."""
-    rows = ["| setting | default | meaning |", "|---|---|---|"]
+    """Return the table of server settings: the top-level ones, or those in the TOML table `table`."""
+    rows = ["| Setting | Default | Description |", "|---|---|---|"]
     kinds: dict[str, type[msgspec.Struct]] = {"": ServerConfig, "limits": Limits}
     for field in msgspec.structs.fields(kinds[table]):
         if field.type is Limits:
@@ -118,7 +118,7 @@ def settings(table: str = "") -> str:
 
 def _default(field: msgspec.structs.FieldInfo) -> str:
     if field.required:
-        return "must be set"
+        return "required"
     default = field.default
     if isinstance(default, bool) or not isinstance(default, int | float):
         return f"`{str(default).lower()}`" if default not in ("", msgspec.NODEFAULT) else "none"
@@ -140,7 +140,7 @@ def _range(name: str, notes: list[msgspec.Meta]) -> str:
 
 
 def commands() -> str:
-    """Return what `--help` says of every command. The options of `serve` are the settings of a replica."""
+    """Return the `--help` output of every command except `serve`, whose options `settings` covers."""
     return "\n\n".join(_commands(cli, "raftcoord", None))
 
 
@@ -155,7 +155,7 @@ def _commands(command: click.Command, path: str, parent: click.Context | None) -
 
 
 def operations() -> str:
-    """Return what clients can ask of the store, for each kind of object."""
+    """Return the protocol reference for state machine operations, grouped by object kind."""
     groups: dict[str, list[type[Operation[Any]]]] = {}
     for operation in sorted(Machine(KINDS).requests, key=tag_of):
         groups.setdefault(operation.__module__, []).append(operation)
@@ -166,7 +166,7 @@ def operations() -> str:
         lines += [
             f"### Operations: {name}",
             rules,
-            "\n".join(["| operation | |", "|---|---|", *map(_row, members)]),
+            "\n".join(["| Operation | Description |", "|---|---|", *map(_row, members)]),
         ]
     return "\n\n".join(filter(None, lines))
 
@@ -181,15 +181,15 @@ def _row(operation: type[Operation[Any]]) -> str:
 
 
 def promises() -> str:
-    """Return what the simulation checks."""
+    """Return the table of invariants that the simulation checks."""
     rows = [f"| {name} | {meaning} |" for name, meaning in INVARIANTS.items()]
-    return "\n".join(["| promise | what must hold |", "|---|---|", *rows])
+    return "\n".join(["| Invariant | Description |", "|---|---|", *rows])
 
 
 def alerts() -> str:
-    """Return what each alert of `cluster/alerts.yml` means, and what to do."""
+    """Return the table of alerts in `cluster/alerts.yml`."""
     (group,) = yaml.safe_load((HERE.parent / "cluster" / "alerts.yml").read_text("utf-8"))["groups"]
-    rows = ["| alert | meaning | what to do |", "|---|---|---|"]
+    rows = ["| Alert | Meaning | What to do |", "|---|---|---|"]
     for rule in group["rules"]:
         summary = rule["annotations"]["summary"].replace(" {{ $labels.queue }}", "")
         summary = re.sub(r"\{\{ \$labels\.\w+ }}", "a replica", summary)
@@ -199,15 +199,15 @@ def alerts() -> str:
 
 
 def _replica() -> ReplicaServer:
-    """Return a replica that was never started: it has requests and metrics, but no files or ports."""
+    """Build an unstarted replica, which opens no files or ports, to inspect its requests and metrics."""
     values = {"name": "r1", "data_dir": "unused", "ops_listen": "", "peers": {"r1": "127.0.0.1:7401"}}
     return ReplicaServer(validate_config(msgspec.convert(values, ServerConfig)), Runtime())
 
 
 def requests() -> str:
-    """Return what clients and operators can ask of a replica, without the store."""
+    """Return the table of control and admin requests, which are not state machine operations."""
     control = _replica().gateway._control
-    rows = ["| request | |", "|---|---|"]
+    rows = ["| Request | Description |", "|---|---|"]
     functions: dict[str, Callable[..., Any]] = {name: row[0] for name, row in control._requests.items()}
     for name, function in {**functions, **control._admin.requests}.items():
         described = function.func if isinstance(function, partial) else function
@@ -218,13 +218,13 @@ def requests() -> str:
 
 
 def metrics() -> str:
-    """Return every metric of a replica, also those that it reports only at times."""
+    """Return the table of all metrics, including those that a replica exports only conditionally."""
     seen = _replica().observe()
     engine = msgspec.structs.replace(
         seen.engine, disk_checked_ago_s=0.0, counters=dict.fromkeys(ENGINE_COUNTERS, 0.0)
     )
     seen = msgspec.structs.replace(seen, engine=engine)
-    rows = ["| metric | meaning |", "|---|---|"]
+    rows = ["| Metric | Description |", "|---|---|"]
     for family in ReplicaCollector(lambda: seen, str(HERE)).collect():
         name = f"{family.name}_total" if family.type == "counter" else family.name
         labels = " and ".join(f"`{label}`" for label in vars(family)["_labelnames"])
@@ -251,7 +251,7 @@ PARTS: dict[str, Callable[..., str]] = {
 
 
 def written(page: str) -> str:
-    """Return the text of a page with its parts as they must be."""
+    """Return the text of a page with its generated parts up to date."""
 
     def part(found: re.Match[str]) -> str:
         about = [found["about"]] if found["about"] else []
@@ -261,8 +261,8 @@ def written(page: str) -> str:
 
 
 def main(options: list[str], folder: Path = HERE) -> None:
-    parser = argparse.ArgumentParser(description="Write the parts of the manual that come from the code.")
-    parser.add_argument("--check", action="store_true", help="write nothing; fail if a page is out of date")
+    parser = argparse.ArgumentParser(description="Update the generated parts of the manual.")
+    parser.add_argument("--check", action="store_true", help="do not write; fail if a page is out of date")
     is_check = parser.parse_args(options).check
     for path in sorted(folder.rglob("*.md")):
         text = path.read_text("utf-8")
@@ -271,7 +271,7 @@ def main(options: list[str], folder: Path = HERE) -> None:
             continue
         name = path.relative_to(folder.parent)
         if is_check:
-            sys.exit(f"{name} is out of date: run `make generate`, and commit what it writes")
+            sys.exit(f"{name} is out of date: run `make generate` and commit the result")
         path.write_text(fresh, "utf-8")
         print(f"wrote {name}")
 

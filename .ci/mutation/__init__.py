@@ -1,10 +1,10 @@
-"""`make mutate`: changes the product a little, again and again, and sees whether tests and simulation notice.
+"""Mutation testing (`make mutate`): injects small bugs, and checks that tests or the simulation catch them.
 
-__main__      the command: which changes are judged
-operators     the small changes that are made of a function; `effects` says whose order matters
-functions     the functions of the product, and how a changed one takes its place
-coverage_map  tests and seeds: what each of them reaches
-subprocesses  the same for processes that tests start
-runner        asks those who reach a change; `fork_pool` gives each change a process
-report        what was found, and `equivalent.toml`: changes without an effect
+__main__      the command line, and mutant selection
+operators     mutation operators; `effects` finds statements whose order does not matter
+functions     finds the functions to mutate, and installs a mutant in the running process
+coverage_map  records which lines each test and simulation seed covers
+subprocesses  mutation and coverage in processes that tests start
+runner        runs the checks that cover a mutant; `fork_pool` gives each mutant a process
+report        results and scores; `equivalent.toml` lists the equivalent mutants
 """

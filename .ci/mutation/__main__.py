@@ -1,6 +1,6 @@
-"""`make mutate`: change the product a little, again and again, and see whether tests and simulation notice.
+"""Mutation testing: inject small bugs, and check that the tests or the simulation catch them.
 
-What is judged, by whom, and what to do with survivors is in docs/internals/mutation-testing.md.
+docs/internals/mutation-testing.md explains what is mutated, which checks run, and how to handle survivors.
 """
 
 from __future__ import annotations
@@ -37,18 +37,18 @@ from mutation.runner import MISSED, Finding, MutantRunner, Verdict, verdict_on
 
 PYTEST_ARGUMENTS: Final = (
     *("-q", "-q", "-s", "--tb", "short", "-p", "no:cacheprovider", "--hypothesis-profile", "mutate"),
-    *("-W", "ignore::pytest.PytestAssertRewriteWarning"),  # of the simulation, which is loaded already
-    *("-p", "no:timeout", "-o", "faulthandler_timeout=0"),  # judges have limits of their own
-    # These would only be loaded, or look at the files, which do not change.
+    *("-W", "ignore::pytest.PytestAssertRewriteWarning"),  # the simulation is already imported
+    *("-p", "no:timeout", "-o", "faulthandler_timeout=0"),  # the runner enforces its own time limits
+    # These tests would only add import time, or inspect source files, which mutants do not modify.
     *("--ignore-glob", "*benchmarks*", "--ignore-glob", "*dask*", "--ignore-glob", "*architecture*"),
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Project:
-    """What is judged, by which tests and seeds. Paths are relative to `root`.
+    """The code to mutate, and the tests and seeds to run against it. Paths are relative to `root`.
 
-    The files `with_processes` are asked last, since they take seconds.
+    The test files in `with_processes` run last, because their tests take seconds.
     """
 
     root: Path
@@ -60,7 +60,7 @@ class Project:
 
     @property
     def folder(self) -> Path:
-        """Return where the tool keeps what it knows."""
+        """The directory for coverage data and results."""
         return self.root / ".mutation"
 
 
@@ -81,31 +81,34 @@ RAFTCOORD: Final = Project(
 
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
-    """Return the options of a command line."""
     parser = argparse.ArgumentParser(prog="make mutate", description=__doc__)
-    parser.add_argument("--count", type=int, default=100, help="how many mutants to judge (%(default)s)")
-    parser.add_argument("--seed", type=int, default=1, help="which ones: the same seed, the same mutants")
+    parser.add_argument("--count", type=int, default=100, help="number of mutants to test (%(default)s)")
+    parser.add_argument("--seed", type=int, default=1, help="random seed for sampling the mutants")
     parser.add_argument(
-        "--module", action="append", metavar="PATH", help="only below this path; may be repeated"
+        "--module", action="append", metavar="PATH", help="only mutate code under PATH; may be repeated"
     )
-    parser.add_argument("--function", metavar="TEXT", help="only functions with this text in their names")
+    parser.add_argument("--function", metavar="TEXT", help="only mutate functions whose name contains TEXT")
     parser.add_argument(
-        "--changed", nargs="?", const="HEAD", metavar="REV", help="only functions that git diff REV touches"
-    )
-    parser.add_argument("--again", action="store_true", help="only those that survived when last judged")
-    parser.add_argument("--seeds", type=int, default=8, help="seeds of the simulation for each (%(default)s)")
-    parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="processes (%(default)s)")
-    parser.add_argument(
-        "--errors", action="store_true", help="judge nothing: list the error paths that nobody reaches"
+        "--changed", nargs="?", const="HEAD", metavar="REV", help="only mutate functions changed since REV"
     )
     parser.add_argument(
-        "--score", action="store_true", help="judge nothing: print the score of all runs so far"
+        "--again", action="store_true", help="only retest mutants that survived their last run"
+    )
+    parser.add_argument("--seeds", type=int, default=8, help="simulation seeds per mutant (%(default)s)")
+    parser.add_argument(
+        "--jobs", type=int, default=os.cpu_count() or 1, help="number of parallel processes (%(default)s)"
+    )
+    parser.add_argument(
+        "--errors", action="store_true", help="list the error paths that no test covers, and exit"
+    )
+    parser.add_argument(
+        "--score", action="store_true", help="print the mutation score of all runs so far, and exit"
     )
     return parser.parse_args(arguments)
 
 
 def changed_lines(project: Project, revision: str) -> dict[str, list[range]]:
-    """Return the lines that differ from a revision, by file."""
+    """Return the line ranges that differ from `revision`, by file."""
     command = ("git", "-C", str(project.root), "diff", "--unified=0", revision, "--", *project.places)
     text = subprocess.run(command, check=True, capture_output=True, text=True).stdout
     found: dict[str, list[range]] = {}
@@ -119,7 +122,7 @@ def changed_lines(project: Project, revision: str) -> dict[str, list[range]]:
 
 
 def select(project: Project, functions: Sequence[Function], options: argparse.Namespace) -> list[Function]:
-    """Return the functions that the options leave."""
+    """Return the functions that match `--module`, `--function` and `--changed`."""
     changed = None if options.changed is None else changed_lines(project, options.changed)
     places = tuple(place.removeprefix("./") for place in options.module or [""])
     return [
@@ -138,7 +141,7 @@ def select(project: Project, functions: Sequence[Function], options: argparse.Na
 
 
 def sample(mutants: Sequence[Mutant], count: int, seed: int) -> list[Mutant]:
-    """Return some mutants. A mutant keeps its place in the order when others come and go."""
+    """Return `count` mutants in a seeded order that is stable when other mutants are added or removed."""
 
     def place(mutant: Mutant) -> bytes:
         return hashlib.sha256(f"{seed}\n{mutant.key}".encode()).digest()
@@ -147,7 +150,7 @@ def sample(mutants: Sequence[Mutant], count: int, seed: int) -> list[Mutant]:
 
 
 class Run:
-    """One run of the tool, as a plugin of pytest, which collects the tests."""
+    """One mutation run. It is a pytest plugin, so that pytest collects the tests."""
 
     def __init__(self, project: Project, options: argparse.Namespace, functions: Sequence[Function]) -> None:
         self._project = project
@@ -158,9 +161,9 @@ class Run:
         self.verdicts: list[Verdict] = []
 
     def pytest_runtestloop(self, session: pytest.Session) -> bool:
-        """Judge mutants in place of running the tests."""
+        """Replace pytest's test loop with the mutation run."""
         if session.testsfailed:
-            raise session.Interrupted("tests could not be loaded")
+            raise session.Interrupted("test collection failed")
         installer = Installer(sorted({function.file for function in self._functions}))
         project = self._project
         reached = project.folder / "reached"
@@ -188,14 +191,16 @@ class Run:
         files = bench.missing()
         if not files:
             return
-        print(f"recording what {len(files)} files of tests reach", flush=True)
+        print(f"recording the coverage of {len(files)} test files", flush=True)
         tasks = (
             (file, lambda folder, file=file: bench.record(file, self._functions, folder)) for file in files
         )
         for number, (file, folder) in enumerate(run_forked(tasks, self._options.jobs), start=1):
             print(f"[{number}/{len(files)}] {file}", flush=True)
             if file in bench.missing():
-                raise RuntimeError(f"{file} could not be recorded:\n{(folder / 'output').read_text()}")
+                raise RuntimeError(
+                    f"cannot record the coverage of {file}:\n{(folder / 'output').read_text()}"
+                )
 
     def _mutants(self) -> list[Mutant]:
         options = self._options
@@ -223,21 +228,24 @@ def _print_line(verdict: Verdict, done: int, total: int, took_s: float) -> None:
 
 
 def main(arguments: Sequence[str], project: Project = RAFTCOORD) -> int:
-    """Return 1 if a mutant survived."""
+    """Run the tool and return the exit code, which is 1 if a mutant survived."""
     options = parse(arguments)
     functions = functions_in(project.root, project.places)
     marks = read_marks(project.root / project.marks)
     for mark in stale_marks(marks.values(), functions):
-        print(f"stale mark in {project.marks}, remove it: {mark.function}\n{mark.change}", file=sys.stderr)
+        print(
+            f"stale mark in {project.marks}, update or remove it: {mark.function}\n{mark.change}",
+            file=sys.stderr,
+        )
     if options.score:
         existing = {mutant.key for function in functions for mutant in mutants_of(function)}
         verdicts = Results(project.folder / "results.json").verdicts
         print(score_table((verdict for key, verdict in verdicts.items() if key in existing), marks))
         return 0
-    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))  # leaving nothing running
+    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))  # so that cleanup code runs
     os.chdir(project.root)
     os.nice(10)
-    # Examples are the same for every mutant. One that fails is enough, and none is kept for other runs.
+    # Every mutant gets the same Hypothesis examples, with no shrinking and no example database.
     phases = (Phase.explicit, Phase.generate)
     settings.register_profile(
         "mutate", max_examples=10, deadline=None, database=None, derandomize=True, phases=phases
@@ -252,7 +260,7 @@ def main(arguments: Sequence[str], project: Project = RAFTCOORD) -> int:
     report.write_text(run_report(run.verdicts, marks), encoding="utf-8")
     missed = [verdict for verdict in run.verdicts if verdict.finding.outcome in MISSED]
     print(*map(survivor, missed), "", score_table(run.verdicts, marks), sep="\n")
-    print(f"\n{len(missed)} survived; {report.relative_to(project.root)} has the table")
+    print(f"\n{len(missed)} survived; the full report is in {report.relative_to(project.root)}")
     return int(bool(missed))
 
 

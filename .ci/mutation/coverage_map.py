@@ -1,9 +1,9 @@
-"""Who judges a mutant: single tests and seeds of the simulation, each with what it costs and what it reaches.
+"""Per-test coverage: the cost of each *check* (a test or a simulation seed), and the lines that it covers.
 
-What a judge reaches is recorded once, in a process of its own, and kept in a file for each file of tests. A
-file of tests is recorded anew when its text has changed, or that of a transcript or scenario beside it.
-Changes of the product leave the record as it is: lines are counted from the first one of their function, and
-of a function that has changed all lines count.
+Coverage is recorded once, in a separate process, and cached per test file. A test file is recorded again when
+it changes, or when a transcript or scenario next to it changes. Changes to production code do not invalidate
+the cache: line numbers are relative to the start of their function, and a check that covered any line of a
+changed function is assumed to cover all of it.
 """
 
 from __future__ import annotations
@@ -25,26 +25,26 @@ from mutation.functions import Function, Mutant
 from mutation.subprocesses import CONTEXT, record_subprocesses, recorded
 from raftcoord.testing.simulation.simulation import simulate
 
-SEEDS: Final = "seeds"  # stands where a file of tests would
+SEEDS: Final = "seeds"  # the pseudo test file that holds the seeds
 SEED: Final = "seed "
-DATA_SUFFIXES: Final = frozenset({".json", ".toml", ".txt"})  # of files that tests read
-JUDGE_CPU_S_MAX: Final = 2.0  # while it is recorded; what takes longer would judge too few mutants
-FILE_CPU_S_MAX: Final = 10.0  # for all judges of a file; those behind are left out
-PROCESSES_S_MAX: Final = 20.0  # for a judge that starts processes, by the clock on the wall
+DATA_SUFFIXES: Final = frozenset({".json", ".toml", ".txt"})  # of data files that tests read
+JUDGE_CPU_S_MAX: Final = 2.0  # per check, while recording; slower checks are dropped
+FILE_CPU_S_MAX: Final = 10.0  # per test file; the remaining checks are dropped
+PROCESSES_S_MAX: Final = 20.0  # wall-clock limit for a check that starts processes
 
 
 class Failure(Exception):
-    """What a judge objects to."""
+    """A check failed."""
 
 
 class RecordingTimeout(BaseException):
-    """Ends a judge that is recorded; no test, event loop or library takes it for an error of its own."""
+    """Aborts a slow check. It is a `BaseException`, so that tests and libraries do not catch it."""
 
 
 class Check(msgspec.Struct, frozen=True):
-    """A test, by its node id, or a seed. `cpu_s` is what it took with its lines being recorded.
+    """A test, named by its node id, or a seed. `cpu_s` is its CPU time with coverage enabled.
 
-    If it starts processes, `wall_s` is what it took by the clock on the wall.
+    `wall_s` is its wall-clock time if it starts processes, and 0 otherwise.
     """
 
     name: str
@@ -57,14 +57,14 @@ class Check(msgspec.Struct, frozen=True):
 
 
 class FunctionCoverage(msgspec.Struct):
-    """What was reached of one function: the judges, by their indexes, for each line from its first one."""
+    """The coverage of one function: for each line offset, the indexes of the checks that cover it."""
 
     digest: str
     lines: dict[int, list[int]]
 
 
 class FileCoverage(msgspec.Struct):
-    """What the judges of one file reach."""
+    """The checks in one test file (`judges`), and their coverage by function."""
 
     digest: str
     judges: list[Check]
@@ -72,9 +72,9 @@ class FileCoverage(msgspec.Struct):
 
 
 class CheckSuite:
-    """All judges: the tests that pytest has collected, and seeds. `folder` keeps what they reach.
+    """All checks: the collected tests and the seeds. Their coverage is cached in `folder`.
 
-    The tests in files of `with_processes` start processes.
+    `with_processes` lists the test files whose tests start processes.
     """
 
     def __init__(
@@ -96,7 +96,7 @@ class CheckSuite:
         self._records: dict[str, FileCoverage] = {}
 
     def missing(self) -> list[str]:
-        """Load what is recorded, and return the files of which there is no record, or an old one."""
+        """Load the cached coverage, and return the files whose record is missing or out of date."""
         for file in self._files:
             path = self._path(file)
             if file not in self._records and path.is_file():
@@ -106,7 +106,7 @@ class CheckSuite:
         return [file for file in self._files if file not in self._records]
 
     def record(self, file: str, functions: Sequence[Function], folder: Path) -> None:
-        """Run the judges of a file and write down what they reach; only in a process that ends afterwards."""
+        """Run a file's checks and cache their coverage. Call this only in a disposable process."""
         tracer = coverage.Coverage(data_file=None, include=sorted({each.file for each in functions}))
         tracer.set_option("run:disable_warnings", ["no-data-collected"])
         has_processes = file in self._with_processes
@@ -125,7 +125,7 @@ class CheckSuite:
                 with _time_limit(PROCESSES_S_MAX) if has_processes else _short():
                     self.run_check(name)
             except (Failure, RecordingTimeout):
-                continue  # it fails without any change, or takes too long
+                continue  # it fails even without a mutant, or is too slow
             took_s = time.monotonic() - began if has_processes else 0.0
             judges.append(Check(name, time.process_time() - began_cpu_s, took_s))
         tracer.stop()
@@ -135,14 +135,14 @@ class CheckSuite:
         self._path(file).write_bytes(msgspec.json.encode(record))
 
     def run_check(self, name: str) -> None:
-        """Run a test or a seed. Raises Failure."""
+        """Run a test or a seed. Raises `Failure` if it fails."""
         if name.startswith(SEED):
             run_seed(int(name.removeprefix(SEED)))
         else:
             run_test(self.items[name])
 
     def reached_lines(self, function: Function) -> set[int] | None:
-        """Return the lines that any judge reaches; None if the function has changed since."""
+        """Return the lines that any check covers, or None if the function changed after the recording."""
         known = [
             record.functions[function.key]
             for record in self._records.values()
@@ -158,9 +158,10 @@ class CheckSuite:
         }
 
     def choose(self, mutant: Mutant, seeds: int) -> list[Check]:
-        """Return those who reach the changed lines: tests, the fastest first, so many seeds, and processes.
+        """Return the checks that cover a mutant: tests (fastest first), up to `seeds` seeds, process tests.
 
-        If more seeds are wanted than were recorded, and some of these reach the lines, others are taken, too.
+        If `seeds` exceeds the number of recorded seeds and any of them covers the mutant, unrecorded seeds
+        are added.
         """
         function = mutant.function
         digest, first = function.digest(), function.first_line
@@ -234,7 +235,8 @@ def _end(number: int, frame: object) -> None:
 @contextlib.contextmanager
 def _short() -> Iterator[None]:
     signal.signal(signal.SIGPROF, _end)
-    signal.setitimer(signal.ITIMER_PROF, JUDGE_CPU_S_MAX, 10)  # again, if an event loop swallowed the first
+    # repeats, in case a loop swallows the exception
+    signal.setitimer(signal.ITIMER_PROF, JUDGE_CPU_S_MAX, 10)
     try:
         yield
     finally:
@@ -252,17 +254,17 @@ def _time_limit(limit_s: float) -> Iterator[None]:
 
 
 def run_seed(seed: int) -> None:
-    """Run a seed of the simulation. Raises Failure."""
+    """Run one simulation seed. Raises `Failure` on a violation or a crash."""
     try:
         violation = simulate(seed).violation
-    except Exception as error:  # of a check that stumbled over what it saw
+    except Exception as error:  # a checker crashed on an unexpected state
         raise Failure(f"the simulation failed: {error!r}") from error
     if violation is not None:
         raise Failure(f"{violation.invariant}: {violation.text}")
 
 
 class _ReportCollector:
-    """Hears the reports of one test."""
+    """A pytest plugin that records the first failure of one test."""
 
     def __init__(self) -> None:
         self.failure: str | None = None
@@ -278,13 +280,13 @@ def _reason(report: pytest.TestReport) -> str:
 
 
 def run_test(item: pytest.Item) -> None:
-    """Run a test with its fixtures, set up and taken down for it alone. Raises Failure."""
+    """Run one test, with full fixture setup and teardown. Raises `Failure` if it fails."""
     ear = _ReportCollector()
     item.config.pluginmanager.register(ear)
     try:
         item.ihook.pytest_runtest_protocol(item=item, nextitem=None)
-    except Exception as error:  # pytest cannot always show where a test was cut off
-        raise Failure(f"its end could not be reported: {error!r}") from error
+    except Exception as error:  # pytest can fail to format the traceback of an interrupted test
+        raise Failure(f"pytest could not report the result: {error!r}") from error
     finally:
         item.config.pluginmanager.unregister(ear)
     if ear.failure is not None:

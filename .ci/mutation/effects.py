@@ -1,7 +1,7 @@
-"""What statements read and write, as far as their text tells: two that do not meet may change places.
+"""Static read/write analysis: two statements that do not conflict can be swapped without any effect.
 
-Two names are taken for two things. A method that is named like one of a container is taken to change only
-what it is called on.
+The analysis ignores aliasing, and assumes that a method named like a container method modifies only its
+receiver.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ _WAITS: Final = (ast.Await, ast.Yield, ast.YieldFrom, ast.NamedExpr, ast.Lambda)
 
 
 class _Unknown(Exception):
-    """The text does not tell what is read and written."""
+    """The effects of the statement cannot be determined statically."""
 
 
 def may_swap(first: ast.stmt, second: ast.stmt) -> bool:
-    """Whether the order of two statements certainly does not matter."""
+    """Whether the two statements are known to commute."""
     try:
         (reads, writes), (other_reads, other_writes) = _effects(first), _effects(second)
     except _Unknown:

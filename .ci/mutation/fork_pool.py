@@ -1,6 +1,6 @@
-"""Runs tasks side by side, each in a process that is forked from this one and has everything loaded.
+"""A process pool that forks once per task, so that each task starts with all modules imported.
 
-Invariant: nothing outlives a task, no process of its group and no file in its folder.
+Invariant: when a task ends, its process group is killed and its temporary directory is removed.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ _T = TypeVar("_T")
 MEMORY_BYTES_MAX: Final = 4 << 30
 OUTPUT: Final = "output"
 
-Task: TypeAlias = Callable[[Path], None]  # takes a folder of its own, in which it leaves what it found
+Task: TypeAlias = Callable[[Path], None]  # receives a temporary directory, and writes its result there
 
 
 def run_forked(tasks: Iterable[tuple[_T, Task]], jobs: int) -> Iterator[tuple[_T, Path]]:
-    """Yield each name with the folder of its task, when that has ended; the folder is removed afterwards.
+    """Run up to `jobs` tasks at a time, and yield each task's name and directory as it finishes.
 
-    At most `jobs` run at a time. Closing the iterator ends all of them.
+    The directory is removed when the iterator advances. Closing the iterator kills the running tasks.
     """
     gc.collect()
-    gc.freeze()  # what is there already need not be walked, nor copied for it, in each process
+    gc.freeze()  # keeps the children's GC from touching, and so copying, inherited pages
     running: dict[int, tuple[_T, Path]] = {}
     try:
         for name, task in tasks:
@@ -60,8 +60,8 @@ def _next(running: dict[int, tuple[_T, Path]]) -> Iterator[tuple[_T, Path]]:
 
 
 def _end(process: int) -> None:
-    """End a process that was not waited for yet, so that its number still belongs to it, and its children."""
-    for end in (os.killpg, os.kill):  # it may not have made its group yet
+    """Kill a child and its process group, and reap it. Until it is reaped, its PID cannot be reused."""
+    for end in (os.killpg, os.kill):  # it may not have created its group yet
         try:
             end(process, signal.SIGKILL)
         except (ProcessLookupError, PermissionError):
@@ -92,4 +92,4 @@ def _run(task: Task, folder: Path) -> NoReturn:
     except BaseException:
         traceback.print_exc()
     finally:
-        os._exit(status)  # no handler and no clean-up of the process that this one was forked from
+        os._exit(status)  # skips the exit handlers inherited from the parent

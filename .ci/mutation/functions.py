@@ -1,7 +1,7 @@
-"""The functions of the product, their mutants, and how a mutant takes the place of its function.
+"""Finds the functions to mutate, and installs a mutant in the running process.
 
-Files are never touched. The changed source is compiled, and the function object that everybody refers to
-gets the new code, so that imported names, bound methods and tables of functions run it too.
+Source files are never modified. The mutated source is compiled and assigned to the existing function's
+`__code__`, so that imported names, bound methods and dispatch tables all run the mutant.
 """
 
 from __future__ import annotations
@@ -19,18 +19,18 @@ from typing import Final
 
 from mutation.operators import AnyFunction, Change, Changes, Source
 
-GENERATED: Final = "sync"  # modules that begin so are made from others
-# For people, and for the simulation, which asks whether all parts have come to rest.
+GENERATED: Final = "sync"  # the file name prefix of generated modules
+# Not mutated: debugging output, and the quiescence predicates that only the simulation calls.
 UNJUDGED: Final = frozenset({"__repr__", "__str__", "is_at_rest", "at_work"})
 ALSO_ASKED_BY_THE_PRODUCT: Final = frozenset(
     {"Outbox.is_at_rest", "Rounds.is_at_rest", "CopyOnWrite.is_at_rest"}
 )
-WITHOUT_JUDGE: Final = "__main__.py"  # runs in processes of its own only
+WITHOUT_JUDGE: Final = "__main__.py"  # runs only in separate processes
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Function:
-    """A function or method; those inside it are part of it. `name` is unique within the module."""
+    """A function or method, including its nested functions. `name` is unique within the module."""
 
     file: str
     name: str
@@ -40,12 +40,12 @@ class Function:
 
     @property
     def key(self) -> str:
-        """Name the function for people and for the files that this tool writes."""
+        """The function's identifier in reports and cache files."""
         return f"{self.file}:{self.name}"
 
     @property
     def first_line(self) -> int:
-        """Return the line that Python takes for the first one: that of the first decorator."""
+        """The function's `co_firstlineno`, which is the line of its first decorator, if it has one."""
         return min([self.node.lineno, *(decorator.lineno for decorator in self.node.decorator_list)])
 
     @property
@@ -53,13 +53,13 @@ class Function:
         return self.node.end_lineno or self.node.lineno
 
     def digest(self) -> str:
-        """Return a short hash of the text, which tells whether lines counted in it are still the same."""
+        """Return a short hash of the source, to detect that recorded line offsets are out of date."""
         return hashlib.sha256(self.source.of(self.node)).hexdigest()[:12]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Mutant:
-    """A function with one change. `text` has the changed lines, and is the same wherever they stand."""
+    """A function with one mutation. `text` is the diff, which does not depend on line numbers."""
 
     function: Function
     change: Change
@@ -70,18 +70,18 @@ class Mutant:
         return f"{self.function.key}\n{self.text}"
 
     def changed_text(self) -> bytes:
-        """Return the whole file with the change."""
+        """Return the whole source file with the mutation applied."""
         text, change = self.function.source.text, self.change
         return text[: change.start] + change.new + text[change.end :]
 
 
 def module_name(file: str) -> str:
-    """Return the dotted name of a file of the product."""
+    """Return the dotted module name of a source file."""
     return file.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
 
 
 def functions_in(root: Path, places: Iterable[str]) -> list[Function]:
-    """Return the functions of all files whose path begins with one of `places`."""
+    """Return the functions to mutate in `places`, which are files or directories under `root`."""
     found: list[Function] = []
     for place in places:
         paths = [root / place] if place.endswith(".py") else sorted((root / place).rglob("*.py"))
@@ -104,13 +104,13 @@ def _functions_of(file: str, text: bytes) -> Iterator[Function]:
                 if node.name in UNJUDGED and name not in ALSO_ASKED_BY_THE_PRODUCT:
                     continue
                 if any(ast.unparse(each) == "overload" for each in node.decorator_list):
-                    continue  # only type checkers read it
+                    continue  # never executed
                 seen[name] += 1  # a property and its setter have the same name
                 yield Function(file, name if seen[name] == 1 else f"{name}#{seen[name]}", source, node, owner)
 
 
 def mutants_of(function: Function) -> Iterator[Mutant]:
-    """Yield the mutants of a function, each text once."""
+    """Yield a function's mutants. Identical diffs are numbered, so that each `text` is unique."""
     seen = Counter[str]()
     for change in Changes(function.source, function.node, function.owner).all():
         text = _changed_lines(function.source.text, change)
@@ -130,7 +130,7 @@ def _changed_lines(text: bytes, change: Change) -> str:
 
 
 class Installer:
-    """Puts mutants in place of the functions that this process has loaded."""
+    """Patches mutants into the functions that this process has imported."""
 
     def __init__(self, files: Iterable[str]) -> None:
         names = {importlib.import_module(module_name(file)).__file__: file for file in files}
@@ -141,7 +141,7 @@ class Installer:
                 self._loaded.setdefault(place, []).append(each)
 
     def install(self, mutant: Mutant) -> bool:
-        """Replace the function's code for good; False if the change is no valid code or changes nothing.
+        """Replace the function's code permanently; return False if the mutant is invalid or changes nothing.
 
         Raises:
             LookupError: this process has not loaded the function.
@@ -163,7 +163,7 @@ class Installer:
 
 
 def compiled(mutant: Mutant, filename: str) -> types.CodeType | None:
-    """Return the code of the changed function; None if the change is no valid code or changes nothing."""
+    """Compile the mutated function; return None on a syntax error or if the bytecode is unchanged."""
     function = mutant.function
     try:
         original = _code_in(function.source.text, function, filename)
@@ -181,8 +181,8 @@ def _code_in(text: bytes, function: Function, filename: str) -> types.CodeType:
         for node in ast.walk(tree)
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.lineno == function.node.lineno
     )
-    # New code needs the variables of enclosing scopes that the old one had, and remains a generator if that
-    # was one. So the old body stays, where it is never reached.
+    # The new code must have the same free variables as the old, and a generator must stay a generator.
+    # Appending the old body as dead code ensures both.
     old = [part for part in function.node.body if not isinstance(part, ast.Global | ast.Nonlocal)]
     never = ast.If(ast.Constant(False), old or [ast.Pass()], [])
     node.body.append(ast.fix_missing_locations(ast.copy_location(never, node.body[-1])))
@@ -192,4 +192,4 @@ def _code_in(text: bytes, function: Function, filename: str) -> types.CodeType:
         if code.co_firstlineno == function.first_line and code.co_name == function.node.name:
             return code
         pending.extend(const for const in code.co_consts if isinstance(const, types.CodeType))
-    raise LookupError(f"{function.key} is not in its own file")
+    raise LookupError(f"cannot find {function.key} in its compiled file")

@@ -1,14 +1,14 @@
-"""The small changes that `make mutate` makes, as text that replaces text; nothing is run here.
+"""Mutation operators, which produce text replacements. Nothing is executed here.
 
-They are the slips that a refactoring makes: a boundary, a condition, a statement, two names. Changes that any
-test notices at once, such as a name that does not exist, are not worth a process and are left out. So are log
-messages, `__repr__`, constants of modules, and errors for what cannot happen.
+The operators imitate refactoring mistakes: an off-by-one boundary, a dropped condition or statement, two
+confused names. Mutations that any test would catch, such as an undefined name, are skipped. So are log
+messages, `__repr__`, module constants and errors for impossible cases.
 
 Neither mutmut (3.10) nor cosmic-ray (8.9) removes a statement, swaps two, or confuses two names of one type.
 
 Invariants:
-  1. The same source always gives the same changes in the same order.
-  2. A change lies inside the body of its function: never in its signature, its decorators or its docstring.
+  1. The same source always yields the same mutations in the same order.
+  2. A mutation is inside the body of its function, never in the signature, decorators or docstring.
 """
 
 from __future__ import annotations
@@ -43,15 +43,13 @@ MISTAKEN_CALLS: Final = {
 }
 COPIES: Final = frozenset({"list", "dict", "set", "tuple", "sorted", "reversed", "bytes"})
 REMOVABLE: Final = (ast.AugAssign, ast.Delete, ast.Raise, ast.Continue, ast.Break)
-UNIT_MIN: Final = (
-    1000  # such a number converts a unit: a little more or less is nothing that anybody mistakes
-)
+UNIT_MIN: Final = 1000  # constants this large convert units, so off-by-one is not a plausible mistake
 LOGGERS: Final = frozenset({"logger", "logging"})
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """`new` replaces the bytes from `start` to `end`; `lines` are those of the statement that it is in."""
+    """Replaces the bytes from `start` to `end` with `new`. `lines` spans the enclosing statement."""
 
     kind: str
     start: int
@@ -61,7 +59,7 @@ class Change:
 
 
 class Source:
-    """The text of a file, with the places of its nodes."""
+    """The contents of a source file, with the byte offsets of its AST nodes."""
 
     def __init__(self, text: bytes) -> None:
         self.text = text
@@ -70,23 +68,23 @@ class Source:
             self.line_starts.append(self.line_starts[-1] + len(line))
 
     def span(self, node: ast.expr | ast.stmt | ast.keyword) -> tuple[int, int]:
-        """Return where a node begins and ends, in bytes."""
+        """Return the start and end of a node as byte offsets."""
         assert node.end_lineno is not None
         assert node.end_col_offset is not None
         first, last = self.line_starts[node.lineno - 1], self.line_starts[node.end_lineno - 1]
         return first + node.col_offset, last + node.end_col_offset
 
     def of(self, node: ast.expr | ast.stmt | ast.keyword) -> bytes:
-        """Return the text of a node."""
+        """Return the source text of a node."""
         start, end = self.span(node)
         return self.text[start:end]
 
 
-Types: TypeAlias = Mapping[str, str]  # text of a name or of `self.name` -> text of its annotation
+Types: TypeAlias = Mapping[str, str]  # `name` or `self.name` -> annotation, both as source text
 
 
 def types_in(function: AnyFunction, owner: ast.ClassDef | None) -> Types:
-    """Return the types of the parameters, and of the attributes of the class where written down."""
+    """Return the types of the function's parameters and, where evident, of its class's attributes."""
     types = _parameters(function)
     if owner is None:
         return types
@@ -115,7 +113,7 @@ def _parameters(function: AnyFunction) -> dict[str, str]:
 
 
 class Changes:
-    """Finds the changes of one function."""
+    """Enumerates the mutations of one function."""
 
     def __init__(self, source: Source, function: AnyFunction, owner: ast.ClassDef | None = None) -> None:
         self._source = source
@@ -125,7 +123,7 @@ class Changes:
         self._lines = (0, 0)
 
     def all(self) -> list[Change]:
-        """Return them in the order of the source."""
+        """Return all mutations, in source order."""
         body = self._function.body
         return list(self._in_block(body[1:] if _is_text(body[0]) else body))
 
@@ -179,7 +177,7 @@ class Changes:
             yield self._change("sign", start, end, new)
 
     def _without_a_part(self, statement: ast.Assign) -> Iterator[Change]:
-        """Forget one of several things that are assigned at once: `a, self.b = 1, 2`."""
+        """Drop one target from a tuple assignment such as `a, self.b = 1, 2`."""
         match statement:
             case ast.Assign([ast.Tuple(targets)], ast.Tuple(values)) if len(targets) == len(values):
                 for index, target in enumerate(targets):
@@ -187,7 +185,7 @@ class Changes:
                         isinstance(target, ast.Attribute | ast.Subscript)
                         or _names(target, ast.Store) <= self._bound
                     ):
-                        continue  # a new local name is missed by every test
+                        continue  # any test would catch the undefined local
                     sides = (
                         b", ".join(self._source.of(part) for part in parts[:index] + parts[index + 1 :])
                         for parts in (targets, values)
@@ -198,14 +196,14 @@ class Changes:
         if isinstance(statement, ast.Expr):
             return isinstance(statement.value, ast.Call | ast.Await)
         if isinstance(statement, ast.Assign):
-            # A local name that is bound here for the first time is missed by every test.
+            # Keep the first binding of a local: any test would catch the undefined name.
             return all(isinstance(target, ast.Attribute | ast.Subscript) for target in statement.targets) or (
                 _names(statement, ast.Store) <= self._bound
             )
         if isinstance(statement, ast.Return):
             return not is_last
         if isinstance(statement, ast.Raise) and "AssertionError" in ast.unparse(statement):
-            return False  # what cannot happen
+            return False  # marks an impossible case
         return isinstance(statement, REMOVABLE)
 
     def _swapped(self, block: Sequence[ast.stmt]) -> Iterator[Change]:
@@ -214,7 +212,7 @@ class Changes:
             if not (isinstance(first, simple) and isinstance(second, simple)):
                 continue
             if not (isinstance(first, ast.Expr) or isinstance(second, ast.Expr)):
-                continue  # two assignments depend on each other by names only
+                continue  # the order of two assignments matters only through their names
             if _is_log(first) or _is_log(second) or _names(first, ast.Store) & _names(second, ast.Load):
                 continue
             if may_swap(first, second):
@@ -232,7 +230,7 @@ class Changes:
         while pending:
             node = pending.pop()
             if isinstance(node, ast.Lambda):
-                pending.append(node.body)  # its parameters are not the function's body
+                pending.append(node.body)  # skip its parameters
                 continue
             if isinstance(node, ast.JoinedStr):
                 continue
@@ -318,7 +316,7 @@ class Changes:
         return self._types.get(ast.unparse(node))
 
     def _other_name(self, node: ast.expr) -> Iterator[Change]:
-        """Put another name of the same type in its place: the next one, so that all get their turn."""
+        """Replace a name with the next name of the same type, cyclically, so that each is used."""
         text, kind = ast.unparse(node), self._type(node)
         alike = sorted(
             name
@@ -331,7 +329,7 @@ class Changes:
 
 
 def _expressions(statement: ast.stmt) -> Iterator[ast.expr]:
-    """Yield what a statement itself evaluates when it runs, without the statements inside it."""
+    """Yield the expressions that a statement evaluates itself, excluding its nested statements."""
     if isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
         return
     for part in ast.iter_child_nodes(statement):
@@ -346,7 +344,7 @@ def _is_text(statement: ast.stmt) -> bool:
 
 
 def _is_log(statement: ast.stmt) -> bool:
-    """Log messages are for people: no test should hold them fast."""
+    """Whether the statement is a logging call. Tests should not pin log messages."""
     if not (isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Call)):
         return False
     function = statement.value.func

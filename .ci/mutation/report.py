@@ -1,4 +1,4 @@
-"""What is known of mutants: verdicts of all runs, and those that are marked as equal in effect."""
+"""Mutation results: the verdicts of all runs, the list of equivalent mutants, and Markdown reports."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from mutation.runner import CAUGHT, MISSED, Verdict
 
 
 class EquivalentMutant(msgspec.Struct, frozen=True):
-    """A mutant that does the same as the original, and why."""
+    """An entry (*mark*) in `equivalent.toml`: a mutant that behaves like the original, and why."""
 
     function: str
     change: str
@@ -27,7 +27,7 @@ class EquivalentMutant(msgspec.Struct, frozen=True):
 
 
 def read_marks(path: Path) -> dict[str, EquivalentMutant]:
-    """Return the marks of a file by the keys of their mutants."""
+    """Read the equivalent mutants from a TOML file, indexed by mutant key."""
     marks = msgspec.convert(
         tomllib.loads(path.read_text(encoding="utf-8")), dict[str, list[EquivalentMutant]]
     )
@@ -35,7 +35,7 @@ def read_marks(path: Path) -> dict[str, EquivalentMutant]:
 
 
 def stale_marks(marks: Iterable[EquivalentMutant], functions: Iterable[Function]) -> list[EquivalentMutant]:
-    """Return the marks of changes that cannot be made any more."""
+    """Return the marks that match no mutant of the current code."""
     by_key = {function.key: function for function in functions}
     return [
         mark
@@ -46,7 +46,7 @@ def stale_marks(marks: Iterable[EquivalentMutant], functions: Iterable[Function]
 
 
 class Results:
-    """The newest verdict on each mutant, in a file that every run adds to."""
+    """The latest verdict for each mutant, accumulated across runs in a JSON file."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -62,7 +62,7 @@ class Results:
         self._path.write_bytes(msgspec.json.format(msgspec.json.encode(ordered), indent=1))
 
     def missed(self, marks: dict[str, EquivalentMutant]) -> set[str]:
-        """Return the keys of the mutants that survived and are not marked."""
+        """Return the keys of the surviving mutants that are not marked as equivalent."""
         return {
             key
             for key, verdict in self.verdicts.items()
@@ -71,13 +71,13 @@ class Results:
 
 
 def module_of(function: str) -> str:
-    """Return the part of the package in which a function is: a kind of object counts by itself."""
+    """Return the subpackage that contains a function, such as `raft` or `objects/queue`."""
     folders = function.partition(":")[0].split("/")[1:-1]
     return "/".join(folders) or "top level"
 
 
 def score_table(verdicts: Iterable[Verdict], marks: dict[str, EquivalentMutant]) -> str:
-    """Return a row for each module, in Markdown."""
+    """Return the mutation score of each subpackage as a Markdown table."""
     columns = ("test", "seed", "time limit", "missed", "equal")
     counts: dict[str, dict[str, int]] = defaultdict(lambda: dict.fromkeys(columns, 0))
     for verdict in verdicts:
@@ -86,7 +86,7 @@ def score_table(verdicts: Iterable[Verdict], marks: dict[str, EquivalentMutant])
         if column in columns:
             counts[module_of(verdict.function)][column] += 1
             counts["all"][column] += 1
-    rows = ["| module | judged | by tests | by seeds | by time | survived | equal in effect | caught |"]
+    rows = ["| module | mutants | by tests | by seeds | by timeout | survived | equivalent | caught |"]
     rows.append("|---|" + "---:|" * 7)
     for module in [*sorted(counts.keys() - {"all"}), *(["all"] if counts else [])]:
         row = counts[module]
@@ -99,9 +99,9 @@ def score_table(verdicts: Iterable[Verdict], marks: dict[str, EquivalentMutant])
 
 
 def unreached_errors(function: Function, reached: Collection[int] | None) -> Iterator[str]:
-    """Yield the lines of a function that handle or raise an error, and that nobody reaches.
+    """Yield the uncovered lines of a function that raise or handle an exception.
 
-    None is yielded if nobody knows, since the function has changed.
+    Yields nothing if `reached` is None, which means that the function changed after the recording.
     """
     if reached is None:
         return
@@ -114,7 +114,7 @@ def unreached_errors(function: Function, reached: Collection[int] | None) -> Ite
 
 
 def run_report(verdicts: Sequence[Verdict], marks: dict[str, EquivalentMutant]) -> str:
-    """Return what a run found, in Markdown: the score, each verdict, and the survivors with their changes."""
+    """Return a Markdown report of one run: the score, each verdict, and the diffs of the survivors."""
     lines = ["# Mutants", "", score_table(verdicts, marks), "", "| mutant | change | outcome | by | CPU s |"]
     lines.append("|---|---|---|---|---:|")
     for verdict in sorted(verdicts, key=lambda verdict: (verdict.function, verdict.line)):
@@ -127,6 +127,6 @@ def run_report(verdicts: Sequence[Verdict], marks: dict[str, EquivalentMutant]) 
 
 
 def survivor(verdict: Verdict) -> str:
-    """Return a mutant that was not caught, with its change."""
+    """Format a surviving mutant with its diff."""
     head = f"{verdict.function} (line {verdict.line}), {verdict.kind}: {verdict.finding.outcome}"
     return f"\n{head}\n\n```diff\n{verdict.change}\n```"

@@ -1,7 +1,7 @@
-"""Judges mutants: the tests that reach the change, the fastest first, then seeds, then tests with processes.
+"""Runs the checks that cover a mutant: tests (fastest first), then seeds, then tests that start processes.
 
-The first one that objects ends it. Each judge has a time limit, which the kernel keeps: it holds also for a
-mutant that never returns to Python, and if the process that watches is gone.
+The first failing check kills the mutant. The kernel enforces each check's time limit, so the limit holds even
+if the mutant never returns to the interpreter or the parent process is gone.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from mutation.fork_pool import run_forked
 from mutation.functions import Installer, Mutant
 from mutation.subprocesses import mutate_subprocesses
 
-TESTS_CPU_S_MAX: Final = 10.0  # for one mutant, as recorded
-PROCESSES_S_MAX: Final = 30.0  # the same for tests that start processes, by the clock on the wall
-SPARE_CPU_S: Final = 2.0  # that each judge gets, beside five times what it took
+TESTS_CPU_S_MAX: Final = 10.0  # test budget per mutant, in recorded CPU time
+PROCESSES_S_MAX: Final = 30.0  # the same for tests that start processes, in wall-clock time
+SPARE_CPU_S: Final = 2.0  # a check's limit is this plus five times its recorded time
 IDLE_LOOK_S: Final = 4.0
-IDLE_CPU_S: Final = 0.02  # a process that uses less between three looks waits
+IDLE_CPU_S: Final = 0.02  # a process that uses less across three samples is considered hung
 TEXT_MAX: Final = 300
 BEGUN, FINDING = "begun", "finding"
 
@@ -34,7 +34,7 @@ MISSED: Final = frozenset({"survived", "not reached"})
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """What judges say: `by` and `text` are of the one that objected, after `cpu_s`."""
+    """The result of a mutant's checks: the failing check (`by`), its message, and the total CPU time."""
 
     outcome: Outcome
     by: str = ""
@@ -43,7 +43,7 @@ class Finding(msgspec.Struct, frozen=True):
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """What came of a mutant. `function` and `change` name it also when its line has moved."""
+    """A mutant and its result. `function` and `change` identify the mutant even if its line has moved."""
 
     function: str
     change: str
@@ -57,7 +57,7 @@ class Verdict(msgspec.Struct, frozen=True):
 
 
 class MutantRunner:
-    """Judges mutants with `jobs` processes at a time and at most `seeds` seeds for each."""
+    """Tests mutants in `jobs` parallel processes, with at most `seeds` simulation seeds each."""
 
     def __init__(self, bench: CheckSuite, installer: Installer, *, jobs: int, seeds: int) -> None:
         self._bench = bench
@@ -66,7 +66,7 @@ class MutantRunner:
         self._seeds = seeds
 
     def run(self, mutants: Iterable[Mutant]) -> Iterator[Verdict]:
-        """Yield the verdicts as they come; closing the iterator ends what still runs."""
+        """Yield verdicts as they become available. Closing the iterator kills the running processes."""
         tasks = (
             (mutant, lambda folder, mutant=mutant: self._run_mutant(mutant, folder)) for mutant in mutants
         )
@@ -113,15 +113,15 @@ class MutantRunner:
 
 def _set_limits(judge: Check) -> None:
     signal.setitimer(signal.ITIMER_PROF, SPARE_CPU_S + 5 * judge.cpu_s)
-    if judge.wall_s:  # it waits for processes: what it does itself says nothing
+    if judge.wall_s:  # it waits for subprocesses, so its own CPU time cannot reveal a hang
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.setitimer(signal.ITIMER_REAL, 10 + 5 * judge.wall_s)
 
 
 def _exit_when_idle() -> None:
-    """End this process when it waits for what never comes: no test waits for real time to pass.
+    """Exit this process if it hangs. These tests never sleep in real time, so an idle process is hung.
 
-    What counts is what it does and not how long it takes, since a busy machine may give it little time.
+    This measures CPU time instead of elapsed time, because a busy machine may schedule the process rarely.
     """
     used_s = [-1.0, 0.0]
 
@@ -135,16 +135,18 @@ def _exit_when_idle() -> None:
 
 
 def verdict_on(mutant: Mutant, finding: Finding) -> Verdict:
-    """Return the verdict with what names the mutant."""
+    """Combine a mutant's identity and its finding into a verdict."""
     change = mutant.change
     return Verdict(mutant.function.key, mutant.text, change.lines[0], change.kind, finding)
 
 
 def _finding(folder: Path) -> Finding:
-    """Return what a process found. If it was ended, the judge that it had begun last caught the mutant."""
+    """Read a child's finding. If the child was killed, the last check that it started has timed out."""
     if (folder / FINDING).is_file():
         return msgspec.json.decode((folder / FINDING).read_bytes(), type=Finding)
     begun = (folder / BEGUN).read_text(encoding="utf-8").splitlines() if (folder / BEGUN).is_file() else []
     if not begun:
-        raise RuntimeError(f"a mutant could not be judged:\n{(folder / 'output').read_text()}")
-    return Finding("time limit", begun[-1], "did not come to its end")
+        raise RuntimeError(
+            f"the mutant's process ended before its first check:\n{(folder / 'output').read_text()}"
+        )
+    return Finding("time limit", begun[-1], "timed out")

@@ -1,6 +1,6 @@
-"""Processes that tests start: they run the mutant as well, and write down which lines they reach.
+"""Mutation and coverage in processes that tests start.
 
-Both go by the environment, which they inherit. A process that is killed writes nothing down.
+Both are configured through inherited environment variables. A process that is killed records no coverage.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from coverage import CoverageData
 
 from mutation.functions import Mutant, module_name
 
-CONTEXT: Final = "MUTATION_JUDGE"  # in whose name lines are recorded
+CONTEXT: Final = "MUTATION_JUDGE"  # names the check that coverage is attributed to
 
-# Python imports a module of this name at each start.
+# The template for `sitecustomize`, which Python imports at startup.
 SITE: Final = """
 import sys
 from importlib.machinery import SourceFileLoader
@@ -48,7 +48,7 @@ context = ${{{context}}}
 
 
 def mutate_subprocesses(mutant: Mutant, root: Path, folder: Path) -> None:
-    """Let all Python processes that are started from now on run the mutant."""
+    """Make Python subprocesses that are started from now on import the mutant."""
     file = mutant.function.file
     text = SITE.format(text=mutant.changed_text(), name=module_name(file), path=str(root / file))
     (folder / "sitecustomize.py").write_text(text, encoding="utf-8")
@@ -57,7 +57,7 @@ def mutate_subprocesses(mutant: Mutant, root: Path, folder: Path) -> None:
 
 
 def record_subprocesses(files: Iterable[Path], folder: Path) -> None:
-    """Let all Python processes that are started from now on record what they reach, in files of a folder."""
+    """Make Python subprocesses that are started from now on record their coverage in `folder`."""
     settings = folder / "recording.ini"
     names = ",".join(map(str, files))
     settings.write_text(RECORDING.format(folder=folder, files=names, context=CONTEXT), encoding="utf-8")
@@ -65,7 +65,7 @@ def record_subprocesses(files: Iterable[Path], folder: Path) -> None:
 
 
 def recorded(folder: Path) -> Iterator[CoverageData]:
-    """Yield what the processes have recorded."""
+    """Yield the coverage data that subprocesses wrote to `folder`."""
     for path in sorted(folder.glob("reached.*")):
         data = CoverageData(basename=str(path))
         data.read()

@@ -1,1 +1,1 @@
-"""For tests: pytest fixtures, checkers of histories, and the simulation. Production code never imports it."""
+"""pytest fixtures, a linearizability checker and deterministic simulation; not imported in production."""

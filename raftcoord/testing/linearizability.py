@@ -1,21 +1,20 @@
-"""Checks whether a recorded history is linearizable; knows only calls, returns and a model.
+"""A linearizability checker for recorded histories of calls and returns, against a sequential model.
 
-The algorithm is that of Wing and Gong with Lowe's cache of visited states, as in Porcupine:
-the calls and returns are in a doubly linked list in the order of their times. A call that comes before the
-first return may take effect next: the model says whether it can, and its call and return leave the list. When
-none of them can, the last choice is undone and the next one tried. What is added here concerns operations of
-unknown outcome, of which a store that fails over has many: see `_Search`.
+It uses the Wing and Gong algorithm with Lowe's cache of visited states, as Porcupine does. Calls and returns
+form a doubly linked list in time order. Any call that precedes the first return may be linearized next: if
+the model accepts it, its call and return are removed from the list. If the model accepts none, the search
+backtracks. Failovers leave many operations with an unknown outcome, so `_Search` adds optimizations for them.
 
-The models of objects are in `models` and `queue_model`. This module must not contain clocks, I/O, randomness
-or knowledge of raftcoord.
+The object models are in `models` and `queue_model`. This module must stay free of clocks, I/O, randomness and
+knowledge of raftcoord.
 
 Invariants:
-  1. An answered operation takes effect between its call and its return, both included: a call and a return
-     at the same time overlap, so that coarse clocks never make a good history look bad.
-  2. An operation of unknown outcome takes effect at any time after its call, or never.
-  3. The search ends: it makes at most `steps_max` steps, and then says UNDECIDED.
-  4. The same operations in the same order give the same result; nothing depends on the order of a set.
-  5. States that are equal are one state to the search, and so are inputs that are equal.
+  1. A completed operation takes effect between its call and its return, inclusive. A call and a return with
+     the same timestamp overlap, so a coarse clock never causes a false violation.
+  2. An operation with an unknown outcome takes effect at any time after its call, or never.
+  3. The search terminates: after `steps_max` steps, the verdict is UNDECIDED.
+  4. The same operations in the same order give the same result; nothing depends on set iteration order.
+  5. The search does not distinguish equal states, or equal inputs.
 """
 
 from __future__ import annotations
@@ -26,14 +25,14 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final, Protocol, TypeVar
 
-STEPS_MAX: Final = 2_000_000  # some seconds
+STEPS_MAX: Final = 2_000_000  # a few seconds
 EXPLAINED_OPERATIONS_MAX: Final = 20
 
 _Key = TypeVar("_Key", bound=Hashable)
 
 
 class Unknown(Enum):
-    """Stands for the output of an operation whose outcome its client never learned."""
+    """The output of an operation whose client never learned the outcome."""
 
     UNKNOWN = "unknown"
 
@@ -46,18 +45,20 @@ UNKNOWN: Final = Unknown.UNKNOWN
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:
-    """One operation as its client saw it. Without an output it is one of unknown outcome.
+    """One operation as its client observed it. Omit `output` if the outcome is unknown.
 
-    Leave out operations that certainly had no effect and no answer, such as a call that was never sent.
+    Leave operations out of the history if they certainly had no effect and no response, such as a call that
+    was never sent.
 
     Args:
-        client: the client that made it; only for people.
-        call_at, return_at: numbers of one clock. An operation of unknown outcome never returns. One that is
-            known to happen, but not by when, has an output and returns at `math.inf`.
-        input: what the model understands.
+        client: the calling client; used only in reports.
+        call_at, return_at: timestamps from a single clock. An operation with an unknown outcome never
+            returns. An operation that is known to take effect, but not by when, has an output and returns at
+            `math.inf`.
+        input: the request, in the form that the model expects.
 
     Raises:
-        ValueError: it returns before it is called, or it returns without an output.
+        ValueError: the operation returns before its call, or returns without an output.
     """
 
     client: int | str
@@ -68,10 +69,12 @@ class Operation:
 
     def __post_init__(self) -> None:
         if not self.call_at <= self.return_at:
-            raise ValueError(f"an operation cannot return at {self.return_at} when called at {self.call_at}")
+            raise ValueError(
+                f"return_at ({self.return_at}) must not be earlier than call_at ({self.call_at})"
+            )
         if self.output is UNKNOWN and self.return_at != math.inf:
-            # It would be held against the history, though it may take effect long after its client gave up.
-            raise ValueError("an operation of unknown outcome returns at math.inf")
+            # It may take effect long after its client gave up, so a return time would cause false violations.
+            raise ValueError("an operation with an unknown outcome must have return_at=math.inf")
 
     def __str__(self) -> str:
         ends = "never" if self.return_at == math.inf else self.return_at
@@ -79,20 +82,21 @@ class Operation:
 
 
 class Model(Protocol):
-    """The behaviour of an object, one operation after the other."""
+    """The sequential specification of an object."""
 
     def initial(self) -> Hashable:
-        """Return the first state."""
+        """Return the initial state."""
 
     def step(self, state: Any, operation_input: Any, output: Any) -> Iterable[Hashable]:
-        """Return the states in which the object may be after the operation; none if it cannot answer so.
+        """Return the possible states after the operation; none if it cannot produce `output` in `state`.
 
-        With UNKNOWN as output: all states to which any answer leads. States without an effect may be missing.
+        If `output` is UNKNOWN, return the states for every possible output. Outcomes without an effect may be
+        omitted.
         """
 
 
 class Verdict(Enum):
-    """The result of a check; UNDECIDED if it reached its limit of steps."""
+    """The verdict of a check. UNDECIDED means that the search reached its step limit."""
 
     LINEARIZABLE = "linearizable"
     NOT_LINEARIZABLE = "not linearizable"
@@ -101,15 +105,15 @@ class Verdict(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Result:
-    """A verdict and its reasons.
+    """A verdict, with the evidence for it.
 
     Args:
-        longest: an order of effect that explains as many answered operations as any other that was tried.
-        states: the states in which the object may be after it.
-        blocked: the answered operations of which one had to come next and, if the history is not
-            linearizable, none could; the first of them is the first to return.
-        operations_count: how many operations there are.
-        steps: how many times an operation was tried.
+        longest: the explored linearization that contains the most completed operations.
+        states: the possible states after `longest`.
+        blocked: the completed operations that could have been next, ordered by return time. If the history is
+            not linearizable, the model rejected all of them.
+        operations_count: the number of operations in the history.
+        steps: the number of attempts to linearize an operation.
     """
 
     verdict: Verdict
@@ -120,12 +124,12 @@ class Result:
     steps: int
 
     def explain(self) -> str:
-        """Return in a few lines how far the best order goes, and which operations could not follow."""
+        """Return a short report of the longest linearization, and the operations that could not follow it."""
         placed_count = len(self.longest)
         lines = [
-            f"{self.verdict.value}: {placed_count} of {self.operations_count} operations placed "
+            f"{self.verdict.value}: {placed_count} of {self.operations_count} operations linearized "
             f"in {self.steps} steps",
-            "order of effect:",
+            "longest linearization:",
         ]
         hidden_count = max(0, placed_count - EXPLAINED_OPERATIONS_MAX)
         if hidden_count:
@@ -134,12 +138,10 @@ class Result:
         lines += [
             f"  {position}. {operation}" for position, operation in enumerate(shown, start=hidden_count + 1)
         ]
-        lines.append("state after it: " + " or ".join(map(repr, self.states)))
+        lines.append("resulting state: " + " or ".join(map(repr, self.states)))
         if self.blocked:
             refused = self.verdict is Verdict.NOT_LINEARIZABLE
-            lines.append(
-                "one of these had to come next, and none could:" if refused else "next to be placed:"
-            )
+            lines.append("one of these had to come next, and none could:" if refused else "next candidates:")
             lines += [f"  - {operation}" for operation in self.blocked[:EXPLAINED_OPERATIONS_MAX]]
             more_count = len(self.blocked) - EXPLAINED_OPERATIONS_MAX
             lines += [f"  ... {more_count} more"] if more_count > 0 else []
@@ -147,12 +149,12 @@ class Result:
 
 
 def check(model: Model, operations: Iterable[Operation], *, steps_max: int = STEPS_MAX) -> Result:
-    """Return whether there is an order of effect that explains every answer.
+    """Check whether a history is linearizable with respect to a model.
 
     Args:
-        model: the behaviour of the object; its states must be hashable.
+        model: the object's sequential specification; its states must be hashable.
         operations: the operations on one object, in any order.
-        steps_max: how many times an operation may be tried.
+        steps_max: the maximum number of attempts to linearize an operation.
     """
     search = _Search(model, tuple(operations), steps_max)
     verdict = search.run()
@@ -162,9 +164,10 @@ def check(model: Model, operations: Iterable[Operation], *, steps_max: int = STE
 def partition(
     operations: Iterable[Operation], key: Callable[[Operation], _Key]
 ) -> dict[_Key, list[Operation]]:
-    """Group operations, e.g. by their object, and keep their order.
+    """Group operations by a key, such as their object, preserving their order.
 
-    A history of several objects is linearizable if the history of each is, and that is far less to search.
+    Linearizability is compositional: a history is linearizable if each object's history is. Checking the
+    objects separately is much faster.
     """
     groups: dict[_Key, list[Operation]] = {}
     for operation in operations:
@@ -173,13 +176,14 @@ def partition(
 
 
 class _Entry:
-    """A call or a return in one of the lists; also the ends of the lists.
+    """A list node: a call, a return, or a sentinel.
 
-    place      in the order of time, of calls and returns together
-    index      of its operation
-    bit        what stands for its operation in a set of operations
-    returns    of the call of an answered operation: its return
-    twin       of the call of an operation of unknown outcome: the one before it with the same input
+    Attributes:
+        position: its rank among all calls and returns, in time order.
+        index: the index of its operation.
+        bit: its operation's bit in a bit set.
+        returns: for the call of a completed operation, the matching return.
+        twin: for a call with an unknown outcome, the previous such call with the same input.
     """
 
     __slots__ = ("bit", "index", "next", "position", "previous", "returns", "twin")
@@ -201,18 +205,19 @@ class _Entry:
         self.next.previous = self.previous
 
     def relink(self) -> None:
-        """Undo `unlink`. The last one that was unlinked must be the first to return."""
+        """Undo `unlink`. Entries must be relinked in reverse order."""
         self.previous.next = self
         self.next.previous = self
 
 
 class _Search:
-    """The search through the orders of effect, depth first, without recursion.
+    """An iterative depth-first search for a linearization.
 
-    Each operation of unknown outcome that takes effect without need doubles what there is to search. So these
-    are in a list of their own, without returns, and are tried last; the search is over when the last answered
-    one is placed. What is reached with more of them is not searched again (`_is_new`), nor is what the last
-    one of them does as well without the one just before it (`_moves`).
+    Each operation with an unknown outcome that is linearized needlessly doubles the search space. These
+    operations are therefore kept in a separate list, without returns, and tried last; the search ends once
+    all completed operations are linearized. Two rules prune further: `_is_new` skips a state that was already
+    reached with a subset of the unknown operations, and `_moves` skips an unknown operation that makes the
+    preceding one redundant.
     """
 
     def __init__(self, model: Model, operations: tuple[Operation, ...], steps_max: int) -> None:
@@ -220,21 +225,21 @@ class _Search:
         self.operations = operations
         self.steps = 0
         self.steps_max = steps_max
-        self.placed = 0  # the answered operations in `order`, as bits
-        self.used = 0  # those of unknown outcome in `order`, as bits
+        self.placed = 0  # bit set of the completed operations in `order`
+        self.used = 0  # bit set of the unknown operations in `order`
         self.missing = sum(operation.output is not UNKNOWN for operation in operations)
         self.order: list[_Entry] = []
         self.best: list[_Entry] = []
         self.best_missing = self.missing
-        # The ends of the two circular lists. That of the second one is later than everything.
+        # The sentinels of the two circular lists. The second is positioned after every event.
         self.completed = _Entry(0, len(operations))
         self.unknown = _Entry(2 * len(operations), len(operations))
         self._fill()
-        # What was tried: operations placed and the state after them -> sets of unknown ones used on the way.
+        # The cache: (completed operations, resulting state) -> the sets of unknown operations that led there.
         self.tried: dict[tuple[int, Hashable], list[int]] = {}
 
     def _fill(self) -> None:
-        # At one time calls come before returns: invariant 1.
+        # At equal timestamps, calls sort before returns (invariant 1).
         events = [(operation.call_at, 0, index) for index, operation in enumerate(self.operations)]
         events += [(operation.return_at, 1, index) for index, operation in enumerate(self.operations)]
         events.sort()
@@ -280,9 +285,10 @@ class _Search:
     def _moves(
         self, state: Hashable, skipping: tuple[Hashable, ...] = ()
     ) -> Iterator[tuple[_Entry, Hashable]]:
-        """Yield what may take effect next, and the state after it. Finds the lists as they were on return.
+        """Yield each operation that may be linearized next, with the resulting state.
 
-        If the operation before is of unknown outcome, `skipping` has the state before that one.
+        The caller must restore the lists before it resumes this generator. If the previous operation has an
+        unknown outcome, `skipping` holds the state before that operation.
         """
         step = self.model.step
         for entry in self._candidates():
@@ -294,7 +300,7 @@ class _Search:
                 if entry.returns is None and any(
                     following in step(earlier, operation.input, UNKNOWN) for earlier in skipping
                 ):
-                    continue  # the one before was for nothing
+                    continue  # the previous operation made no difference
                 if self._is_new(entry, following):
                     yield entry, following
 
@@ -307,15 +313,17 @@ class _Search:
         first_return = entry.position
         entry = self.unknown.next
         while entry.position < first_return:
-            # Of two with the same input the later one may always do what the earlier one did.
+            # Use unknown operations with equal inputs in call order: the earlier one fits wherever the later
+            # one does.
             if entry.twin is None or entry.twin.bit & self.used:
                 yield entry
             entry = entry.next
 
     def _is_new(self, entry: _Entry, state: Hashable) -> bool:
-        """Note that a state is reached; False if it was before, with no more unknown ones used than now.
+        """Cache a state; return False if it was already reached with a subset of the unknown operations.
 
-        Whatever leads to an end from here led to it from there: one of unknown outcome need not take effect.
+        Any linearization that continues from here also continues from there, because an operation with an
+        unknown outcome need not take effect.
         """
         if entry.returns is None:
             placed, used = self.placed, self.used | entry.bit
@@ -351,12 +359,12 @@ class _Search:
         self.best = self.order.copy()
         self.best_missing = self.missing
         while self.best and self.best[-1].returns is None:
-            self.best.pop()  # an operation without effect explains nothing
+            self.best.pop()  # trailing unknown operations explain no output
 
     def result(self, verdict: Verdict) -> Result:
         while self.order:
             self._undo(self.order.pop())
-        states: dict[Hashable, None] = {self.model.initial(): None}  # a set that keeps its order
+        states: dict[Hashable, None] = {self.model.initial(): None}  # an ordered set
         for entry in self.best:
             self._place(entry)
             operation = self.operations[entry.index]
@@ -377,9 +385,9 @@ class _Search:
 
 
 def _twin_of(twins: dict[Any, _Entry], operation_input: Any, entry: _Entry) -> _Entry | None:
-    """Return the entry with the same input that came last, and be the next one's."""
+    """Return the latest entry with the same input, or None, and record `entry` as the latest."""
     try:
         earlier, twins[operation_input] = twins.get(operation_input), entry
-    except TypeError:  # not hashable: then it has no twin, which costs time and nothing else
+    except TypeError:  # an unhashable input has no twin, which only slows the search
         return None
     return earlier

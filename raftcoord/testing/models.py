@@ -1,18 +1,18 @@
-"""Models of variables, locks and events for `linearizability`.
+"""Sequential models of variables, locks, events and latches for the `linearizability` checker.
 
-Queues are in `queue_model`. The models follow the documented behaviour of the objects. They must not use code
-of the state machine: a model that shares its code would share its mistakes.
+The queue model is in `queue_model`. The models follow the objects' documented behaviour. They must not use
+the state machine's code, or they would share its bugs.
 
-Inputs are dataclasses, named after the calls. Values must be hashable and equal to themselves; as everywhere
-in Python 1, 1.0 and True are equal. A call that raised an error which says that nothing happened is left out
-of the history.
+Inputs are dataclasses named after the calls. Values must be hashable and equal to themselves; as usual in
+Python, 1, 1.0 and True are equal. Leave a call out of the history if its error guarantees that it had no
+effect.
 
 Invariants:
-  1. A model never refuses what the object may answer. Where it does not know it allows more: a revision or
-     fence that nobody has read is only known to be larger than the one before.
-  2. An operation of unknown outcome has every effect that it may have, whatever its answer would be.
-  3. States are as few as can be: with an unknown outcome nothing is counted that an answer would be needed
-     for, so that orders which come to the same give the same state.
+  1. A model never rejects a valid response. It over-approximates what it does not know: a revision or fencing
+     token that no client has read is only known to exceed the previous one.
+  2. An operation with an unknown outcome may have the effect of any possible response.
+  3. Models minimize the number of states. An unknown outcome advances no counter that only a response would
+     reveal, so that equivalent orders lead to the same state.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _Steps: TypeAlias = Mapping[type, Callable[[Any, Any, Any], Iterable[Hashable]]]
 
 @dataclass(frozen=True, slots=True)
 class Set:
-    """`set(value)`; any output but UNKNOWN says that it was done."""
+    """`set(value)`; any output other than UNKNOWN means success."""
 
     value: Any
 
@@ -62,7 +62,7 @@ class CompareAndSet:
 
 @dataclass(frozen=True, slots=True)
 class CompareRevisionAndSet:
-    """`compare_and_set(value=value, revision=revision)` -> bool; revision 0 stands for unset."""
+    """`compare_and_set(value=value, revision=revision)` -> bool; revision 0 means unset."""
 
     revision: int
     value: Any
@@ -82,11 +82,11 @@ class Delete:
 
 @dataclass(frozen=True, slots=True)
 class Take:
-    """`update(function)` whose function returns UNSET -> the value that is deleted, or UNSET."""
+    """`update(function)` with a function that returns UNSET -> the deleted value, or UNSET."""
 
 
 class RegisterState(NamedTuple):
-    """A variable. `revision` is that of the last set: exactly, or it is at least so large."""
+    """The state of a variable. `revision` belongs to the last write, and is a lower bound unless `exact`."""
 
     value: Any
     revision: int
@@ -94,7 +94,7 @@ class RegisterState(NamedTuple):
 
 
 class RegisterModel:
-    """A `Variable`. Revisions grow with every set, also across deletions; other objects use them up too."""
+    """The model of a `Variable`. Revisions increase with each write, even across deletes, and have gaps."""
 
     def initial(self) -> RegisterState:
         return RegisterState(UNSET, 0, True)
@@ -104,10 +104,10 @@ class RegisterModel:
 
 
 def _next_lower_bound(number: int, exact: bool, output: Any) -> int:
-    """Return the least number that may follow on a number that is known exactly, or to be at least so large.
+    """Return the lower bound of the next revision or fencing token after `number`.
 
-    With an unknown outcome a bound stays as it is. If it grew, every set of unknown outcome that has been
-    overwritten since would make two states out of one.
+    An unknown outcome does not raise an inexact bound. Otherwise every overwritten write with an unknown
+    outcome would double the number of states.
     """
     return number if output is UNKNOWN and not exact else number + 1
 
@@ -129,7 +129,7 @@ def _get_now(state: RegisterState, call: GetNow, output: Any) -> Iterable[Regist
 
 
 def _has_revision(state: RegisterState, revision: int) -> bool:
-    """Return whether a variable may have a revision."""
+    """Whether `revision` may be the variable's current revision."""
     if revision == 0 or state.value is UNSET:
         return revision == 0 and state.value is UNSET
     return revision == state.revision if state.exact else revision >= state.revision
@@ -160,7 +160,8 @@ def _compare_revision_and_set(
         return () if surely_holds else (state,)
     if not may_hold:
         return (state,) if output is UNKNOWN else ()
-    # A revision that is not known is now: with unknown outcome this is the one answer that has an effect.
+    # Success pins down the previous revision. For an unknown outcome, success is the only case with an
+    # effect.
     seen = state if not call.revision else RegisterState(state.value, call.revision, True)
     return _assigned(seen, call.value, output)
 
@@ -200,38 +201,38 @@ _REGISTER_STEPS: Final[_Steps] = {
 
 @dataclass(frozen=True, slots=True)
 class Acquire:
-    """`acquire()` -> fence; waits while the lock is held, by the same client also."""
+    """`acquire()` -> fencing token; waits while the lock is held, even by the same client."""
 
     client: Client
 
 
 @dataclass(frozen=True, slots=True)
 class TryAcquire:
-    """`acquire(blocking=False)` -> fence, or None when the lock is held."""
+    """`acquire(blocking=False)` -> fencing token, or None if the lock is held."""
 
     client: Client
 
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """`release()` of the grant with this fence; any output but UNKNOWN says that it was held and is free."""
+    """`release()` of the grant with this fencing token; any output other than UNKNOWN means success."""
 
     fence: int
 
 
 @dataclass(frozen=True, slots=True)
 class SessionEnd:
-    """The session of a client ends, and what it holds is free.
+    """A client's session ends, which releases its lock.
 
-    Mostly one of unknown outcome, called when the session was last known to be alive. Also stands for the end
-    of an `acquire` that was given up: it may have been granted, and then the client releases it by itself.
+    Usually recorded with an unknown outcome, and called when the session was last known to be alive. It also
+    models an abandoned `acquire`, which the client releases automatically if it was granted.
     """
 
     client: Client
 
 
 class LockState(NamedTuple):
-    """A lock. `fence` is that of the last grant: exactly, or it is at least so large."""
+    """The state of a lock. `fence` is the last grant's fencing token, and a lower bound unless `exact`."""
 
     holder: Client | None
     fence: int
@@ -239,7 +240,7 @@ class LockState(NamedTuple):
 
 
 class LockModel:
-    """A `Lock`. Every grant has a fence larger than every earlier one."""
+    """The model of a `Lock`. Each grant has a larger fencing token than all earlier grants."""
 
     def initial(self) -> LockState:
         return LockState(None, 0, True)
@@ -296,11 +297,11 @@ class ClearEvent:
 
 @dataclass(frozen=True, slots=True)
 class IsSet:
-    """`is_set()`; also a `wait()` that ended in time, whose output is True."""
+    """`is_set()` -> bool. Also models a successful `wait()`, with the output True."""
 
 
 class EventModel:
-    """An `Event`: its state is whether it is set."""
+    """The model of an `Event`. The state is whether the event is set."""
 
     def initial(self) -> bool:
         return False
@@ -317,22 +318,18 @@ class EventModel:
 
 @dataclass(frozen=True, slots=True)
 class CountDown:
-    """`count_down(n)` -> what is left."""
+    """`count_down(n)` -> the remaining count."""
 
     n: int
 
 
 @dataclass(frozen=True, slots=True)
 class Count:
-    """`count()` -> what is left; also a `wait()` that ended in time, whose output is 0."""
+    """`count()` -> the remaining count. Also models a successful `wait()`, with the output 0."""
 
 
 class LatchModel:
-    """A `Latch` that nobody deletes: its state is what is left.
-
-    Args:
-        begins_at: its count at first.
-    """
+    """The model of a `Latch` that is never deleted. The state is the remaining count."""
 
     def __init__(self, initial_count: int) -> None:
         self._initial_count = initial_count

@@ -1,6 +1,7 @@
-"""Fixtures for users' tests; pytest loads this in every run in which raftcoord is installed.
+"""The pytest plugin, which provides raftcoord's fixtures.
 
-So this module imports only pytest, which is loaded already, and does nothing before a test uses a fixture.
+pytest loads this module in every run where raftcoord is installed, so it imports only pytest and does no work
+until a test uses a fixture.
 """
 
 from __future__ import annotations
@@ -19,12 +20,12 @@ if TYPE_CHECKING:
 
 _ACCIDENTS: Final = "raftcoord_accidents"
 _MARK: Final = "raftcoord_seeds"
-_ONE_RUN: Final = "raftcoord.testing.accidents.one_run"  # loaded only where a test runs in a simulated world
+_ONE_RUN: Final = "raftcoord.testing.accidents.one_run"  # imported only in worker interpreters
 
 
 @pytest.fixture(scope="session")
 def raftcoord_cluster() -> Iterator[LocalCluster]:
-    """Three replica processes on loopback, one cluster for the whole test run."""
+    """A three-replica `LocalCluster` on loopback, shared by the whole test session."""
     from raftcoord.local.local_cluster import LocalCluster
 
     with LocalCluster() as cluster:
@@ -33,9 +34,9 @@ def raftcoord_cluster() -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def raftcoord_client(raftcoord_cluster: LocalCluster) -> Iterator[Client]:
-    """A new client for each test; replicas that an earlier test has stopped run again.
+    """A new client with a unique namespace for each test. Replicas that earlier tests stopped are restarted.
 
-    It has a namespace of its own. Another client meets the objects of the test if it gets the same one:
+    To access the test's objects from another client, pass the same namespace:
     `Client(raftcoord_client.address, namespace=raftcoord_client.namespace)`.
     """
     import uuid
@@ -49,39 +50,39 @@ def raftcoord_client(raftcoord_cluster: LocalCluster) -> Iterator[Client]:
 
 @pytest.fixture
 def raftcoord_accidents() -> Accidents:
-    """Runs programs on simulated replicas, through accidents. The test runs once for each of many seeds."""
+    """Runs application code on simulated replicas with injected faults. The test runs once per seed."""
     from raftcoord.testing.accidents.one_run import current_accidents
 
     return current_accidents()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the options for tests with `raftcoord_accidents`."""
+    """Add the command-line options for `raftcoord_accidents`."""
     group = parser.getgroup("raftcoord")
     group.addoption(
-        "--raftcoord-seed", type=int, metavar="N", help=f"run tests with {_ACCIDENTS} under this seed"
+        "--raftcoord-seed", type=int, metavar="N", help=f"run {_ACCIDENTS} tests with only this seed"
     )
     group.addoption(
         "--raftcoord-seeds",
         type=int,
         metavar="COUNT",
-        help=f"run tests with {_ACCIDENTS} under so many seeds",
+        help=f"run {_ACCIDENTS} tests with COUNT seeds, overriding the {_MARK} marker",
     )
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Declare the mark."""
-    config.addinivalue_line("markers", f"{_MARK}(count): how many seeds a test with {_ACCIDENTS} runs")
+    """Register the `raftcoord_seeds` marker."""
+    config.addinivalue_line("markers", f"{_MARK}(count): the number of seeds for a {_ACCIDENTS} test")
 
 
 def _needs_seed_runs(item: pytest.Item) -> bool:
-    """Whether a test has to run under many seeds, in interpreters of their own."""
+    """Whether the test uses `raftcoord_accidents` and this is the parent pytest, not a worker."""
     return _ACCIDENTS in getattr(item, "fixturenames", ()) and _ONE_RUN not in sys.modules
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: Any) -> None:
-    """Leave all fixtures of such a test to those who run it."""
+    """Skip fixture setup for a simulated test; the workers set up its fixtures for each seed."""
     if _needs_seed_runs(item):
         item.fixturenames = [_ACCIDENTS]
         item.funcargs[_ACCIDENTS] = None
@@ -89,7 +90,7 @@ def pytest_runtest_setup(item: Any) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Run such a test under its seeds."""
+    """Run a simulated test in worker interpreters, once per seed."""
     if not _needs_seed_runs(pyfuncitem):
         return None
     from raftcoord.testing.accidents.seeds import SEEDS_DEFAULT, run_seeds
@@ -103,7 +104,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 
 
 def _progress(config: pytest.Config, total: int) -> Callable[[int], object]:
-    """Return what shows how many seeds have passed, if somebody looks at a terminal."""
+    """Return a callback that shows the number of passed seeds, if the output is a terminal."""
     reporter: Any = config.pluginmanager.get_plugin("terminalreporter")
     capture: Any = config.pluginmanager.get_plugin("capturemanager")
     if reporter is None or not reporter.isatty or total == 1:

@@ -1,22 +1,24 @@
-"""A model of queues for `linearizability`, which also uses the whole history.
+"""A queue model for the `linearizability` checker that looks ahead in the history.
 
-Which of two overlapping puts came first shows only when their items are taken. To a search that must decide
-it when the puts take effect, every such pair doubles the number of states, and a queue of thirty items is out
-of reach. So the model is given the history, and leaves the order of overlapping puts open until it shows.
+The order of two concurrent puts becomes visible only when their items are taken. If the search had to choose
+the order when it linearizes the puts, every such pair would double the number of states, and a queue of
+thirty items would be infeasible. This model is therefore given the history, and leaves the order open until
+it is observed.
 
-What must not live here: anything of the state machine, as in `models`. What is said there of inputs, values
-and unknown outcomes holds here too.
+Like `models`, this module must not use the state machine's code. The conventions there for inputs, values and
+unknown outcomes also apply.
 
 Invariants:
-  1. A queue is a row of groups. An item of one group is in front of all items of later groups.
-  2. A put joins the last group as long as that is open. An answer that tells how many items there are closes
-     it: what is put afterwards was put later.
-  3. An item may leave the first group if no put of another item there returned before its own was called.
-     As calls and returns are intervals, some order of the puts then explains every order in which items left.
-  4. A take of unknown outcome takes nothing that must still be there for the answers of others.
-  5. Without the history every put is a group of its own, and the order is that of effect. With it the model
-     allows the same histories and, rarely, more: of equal items it is left open which put is whose, and two
-     puts that overlap may change places though a bound left room for one of them only. It never allows less.
+  1. A queue is a sequence of groups. Every item in a group precedes all items in later groups.
+  2. A put joins the last group while that group is open. A response that reveals the queue's size closes the
+     group, so that later puts are ordered after it.
+  3. An item may leave the first group unless another item in it was put strictly earlier in real time.
+     Because operations are intervals, every order of removal then matches some linearization of the puts.
+  4. A take with an unknown outcome never removes an item that other responses require.
+  5. Without the history, each put is its own group, in linearization order. With the history, the model
+     accepts the same histories and, rarely, more: it does not track which put added which of several equal
+     items, and it may swap two concurrent puts even though the size limit left room for only one. It never
+     accepts fewer.
 """
 
 from __future__ import annotations
@@ -34,14 +36,14 @@ Values: TypeAlias = tuple[Any, ...]
 _Batch: TypeAlias = tuple[int, Values]
 _Groups: TypeAlias = tuple[tuple[_Batch, ...], ...]
 
-_ALONE = -1  # instead of the number of a put: in a group of its own
+_ALONE = -1  # replaces the number of a put that forms its own group
 
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """`put(value)`; any output but UNKNOWN says that it was done. Waits while the queue is full.
+    """`put(value)`; any output other than UNKNOWN means success. Waits while the queue is full.
 
-    The items of a batch that still waits for more take no room.
+    Items that a waiting batch `get` will receive do not count towards the size limit.
     """
 
     value: Any
@@ -49,7 +51,7 @@ class Put:
 
 @dataclass(frozen=True, slots=True)
 class PutMany:
-    """`put_many(values)`: all of them, with nothing in between."""
+    """`put_many(values)`: adds all values atomically and contiguously."""
 
     values: Values
 
@@ -58,7 +60,8 @@ class PutMany:
 class Take:
     """`get()` -> value; waits while the queue is empty.
 
-    `loan` is for a take of unknown outcome whose client crashed or timed out: its name for `Return`.
+    Set `loan` if the outcome is unknown because the client crashed or timed out. `Return` refers to the take
+    by that name.
     """
 
     loan: Loan | None = None
@@ -66,7 +69,7 @@ class Take:
 
 @dataclass(frozen=True, slots=True)
 class TakeBatch:
-    """`get(batch=count)` -> list; waits until there are so many. `loan` as for `Take`."""
+    """`get(batch=count)` -> list; waits for `count` items. `loan` is as in `Take`."""
 
     count: int
     loan: Loan | None = None
@@ -74,9 +77,9 @@ class TakeBatch:
 
 @dataclass(frozen=True, slots=True)
 class Drain:
-    """`get(batch=True)` -> list of what is there. `loan` as for `Take`.
+    """`get(batch=True)` -> all available items. `loan` is as in `Take`.
 
-    Atomic only as long as it fits into one answer, so histories must keep their queues short enough.
+    This is atomic only if the items fit in one response, so workloads must keep their queues short.
     """
 
     loan: Loan | None = None
@@ -89,10 +92,10 @@ class Size:
 
 @dataclass(frozen=True, slots=True)
 class GiveBack:
-    """Items return to the head: their client had them, and crashed before it confirmed them.
+    """Items are requeued at the head, because their client received them but crashed before confirming.
 
-    Mostly one of unknown outcome, called when the client had the items. One for each take, since what several
-    clients lose together returns in the order in which it was taken.
+    Usually recorded with an unknown outcome, and called when the client received the items. Record one per
+    take, because items that several clients lose together are requeued in the order in which they were taken.
     """
 
     values: Values
@@ -100,18 +103,19 @@ class GiveBack:
 
 @dataclass(frozen=True, slots=True)
 class Return:
-    """What a take of unknown outcome took, if anything, returns to the head. Itself mostly one of these."""
+    """Requeues at the head any items that an unknown take removed. Its own outcome is usually unknown too."""
 
     loan: Loan
 
 
 class QueueState(NamedTuple):
-    """A queue.
+    """The state of a queue.
 
-    groups     the items, each with those that were put with it, and the number of that put
-    is_open    whether another put may join the last group; never without a group
-    loans      what named takes of unknown outcome took, in their order
-    is_over    whether the last put has room only because a batch takes items next
+    Attributes:
+        groups: the groups in queue order. Each consists of `(put number, values)` pairs.
+        is_open: whether another put may join the last group; False if there is no group.
+        loans: the items that each named take with an unknown outcome removed, in order.
+        is_over: whether the last put exceeded the size limit, so that a batch take must come next.
     """
 
     groups: _Groups = ()
@@ -129,7 +133,7 @@ class QueueState(NamedTuple):
 
 
 def _text(groups: _Groups) -> str:
-    """Return items as text; what is in braces is there in any order."""
+    """Format the items. Braces enclose items whose order is still open."""
     texts = []
     for group in groups:
         items = ", ".join(repr(value) for _, values in group for value in values)
@@ -138,12 +142,12 @@ def _text(groups: _Groups) -> str:
 
 
 class QueueModel:
-    """A `Queue`.
+    """The model of a `Queue`.
 
     Args:
-        history: what is going to be checked; without it long histories are out of reach.
-        maxsize: how many items fit; 0 for no bound. Items that return may exceed it.
-        has_batches: whether a batch may have waited in vain, which is not in the history.
+        history: the history to be checked. Without it, long histories are infeasible.
+        maxsize: the size limit, or 0 for none. Requeued items may exceed it.
+        has_batches: whether batch gets may have timed out without appearing in the history.
     """
 
     def __init__(
@@ -153,10 +157,10 @@ class QueueModel:
         self._numbers: dict[Values, int] = {}
         self._calls: list[float] = []
         self._returns: list[float] = []
-        # While a batch waits for more items than there are a drain gets none: then an empty one says nothing.
-        # And the items that are there take no room: a put may complete the batch.
+        # While a batch waits for more items, the existing ones are reserved for it. An empty drain then
+        # proves nothing, and a put may exceed the size limit to complete the batch.
         self._has_batches = has_batches
-        # How often a value may come into the queue, less how often it was certainly taken out.
+        # For each value: how often it may enter the queue, minus how often it was certainly taken.
         self._spare: Counter[Any] = Counter()
         self._returned_loans: set[Loan] = set()
         self._has_history = False
@@ -192,7 +196,7 @@ class QueueModel:
         if number == len(self._calls):
             self._calls.append(operation.call_at)
             self._returns.append(operation.return_at)
-        else:  # the same values again: which of the puts it was is left open as well
+        else:  # puts of equal values are indistinguishable, so merge their intervals
             self._calls[number] = min(self._calls[number], operation.call_at)
             self._returns[number] = max(self._returns[number], operation.return_at)
 
@@ -216,14 +220,14 @@ class QueueModel:
         number = self._numbers.get(values, _ALONE)
         groups, batch = state.groups, (number, values)
         if state.is_open and number != _ALONE:
-            # Sorted, so that the order of effect makes no difference to the state.
+            # Sort the group, so that the state does not depend on the linearization order.
             groups = (*groups[:-1], tuple(sorted((*groups[-1], batch), key=_number)))
         else:
             groups = (*groups, (batch,))
         return (QueueState(groups, number != _ALONE, state.loans, is_over),)
 
     def _heads(self, state: QueueState) -> Iterator[tuple[Any, QueueState]]:
-        """Yield what may be the first item, and the queue without it."""
+        """Yield each item that may be first (invariant 3), with the queue that remains without it."""
         if not state.groups:
             return
         first, later = state.groups[0], state.groups[1:]
@@ -238,7 +242,7 @@ class QueueModel:
             yield values[0], QueueState(groups, is_open, state.loans)
 
     def _without(self, state: QueueState, expected: Iterable[Any]) -> list[QueueState]:
-        """Return the queues that remain when these items are taken."""
+        """Return the possible states after taking exactly the items `expected`, in order."""
         states = [state]
         for value in expected:
             states = [rest for before in states for head, rest in self._heads(before) if head == value]
@@ -248,11 +252,11 @@ class QueueModel:
         return not self._has_history or self._spare[value] > 0
 
     def _loan_of(self, call: Take | TakeBatch | Drain) -> Loan | None:
-        """Return by which name the items may come back; None if they are gone for good."""
+        """Return the name under which the taken items may be requeued, or None if they never are."""
         return call.loan if not self._has_history or call.loan in self._returned_loans else None
 
     def _without_any(self, state: QueueState, count: int, loan: Loan | None) -> Iterable[QueueState]:
-        """Return the queues that remain when `count` unknown items are taken."""
+        """Return the possible states after taking `count` unknown items."""
         states: dict[tuple[QueueState, Values], None] = {(state, ()): None}
         for _ in range(count):
             states = {
@@ -307,17 +311,18 @@ class QueueModel:
 
 
 def check_queue(history: Iterable[Operation], *, maxsize: int = 0, steps_max: int = STEPS_MAX) -> Result:
-    """Return whether the history of one queue is linearizable, with the model that uses all of it."""
+    """Check whether the history of one queue is linearizable, using all of this module's optimizations."""
     operations = resolve_unknown_puts(history)
     return check(QueueModel(operations, maxsize=maxsize), operations, steps_max=steps_max)
 
 
 def resolve_unknown_puts(history: Iterable[Operation]) -> list[Operation]:
-    """Settle the puts of unknown outcome as far as the answers of others tell, without changing the verdict.
+    """Resolve puts with unknown outcomes from other clients' responses, without changing the verdict.
 
-    If a client got an item that was put once, it was put by then. If no client got any item of a put, the
-    history is as good without it: an order of effect remains one without the put, and without the takes of
-    unknown outcome that had its items. That is so unless sizes are told, or a batch may need the items.
+    If an item was put only once and a client received it, the put took effect by that time. If no client
+    received any of a put's items, the put is dropped: a linearization stays valid without it and without the
+    unknown takes that removed its items. Puts are not dropped if the history has size queries or batch takes,
+    which may depend on them.
     """
     operations = list(history)
     puts = Counter[Any]()
@@ -328,7 +333,7 @@ def resolve_unknown_puts(history: Iterable[Operation]) -> list[Operation]:
         for value in _taken_values(operation):
             taken_by[value] = min(operation.return_at, taken_by.get(value, operation.return_at))
     for operation in operations:
-        if isinstance(operation.input, GiveBack):  # one that may come before the first take is like a put
+        if isinstance(operation.input, GiveBack):  # a requeue that may precede the first take counts as a put
             puts.update(
                 value for value in operation.input.values if operation.call_at <= taken_by.get(value, inf)
             )
@@ -348,7 +353,7 @@ def resolve_unknown_puts(history: Iterable[Operation]) -> list[Operation]:
 
 
 def _taken_values(operation: Operation) -> Values:
-    """Return what a client certainly took."""
+    """Return the values that an operation is known to have removed."""
     if operation.output is UNKNOWN:
         return ()
     match operation.input:

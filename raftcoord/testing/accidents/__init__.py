@@ -1,12 +1,15 @@
-"""Programs of users on simulated replicas, through accidents that a seed decides: one fixture of pytest.
+"""The `raftcoord_accidents` fixture: deterministic fault injection (chaos testing) for application code.
 
-seeds               in the user's pytest: hands out seeds, and tells the story of the first that fails
-worker, one_test    an interpreter of its own, which collects one test, and runs it in a process for each seed
-one_run, judges     the simulated world of one seed; its replicas are judged, too
-run                 the fixture: starts programs, and waits for them
-program             one program: a process on a host, started again when it was killed
-shared_clients      clients that several programs have from the same module
-table               plays the database of the programs
-plan, striking      which accidents a seed has, and how they happen
-calls, story        what programs were answered, and all that happened, in plain words
+The public API calls faults *accidents*, and the application's functions *programs*.
+
+    seeds             in the user's pytest process: distributes seeds, shrinks and reports the first failure
+    worker, one_test  a separate interpreter that collects one test, and forks for each seed
+    one_run           builds the simulated world for one seed
+    checked_replica   replicas with Raft safety checks
+    run               the fixture object: starts programs and waits for them
+    program           a supervised process on a simulated host
+    shared_clients    per-process state for clients that programs share through a module
+    table             a simulated database
+    plan, injector    choose and inject the faults of a seed
+    calls, report     the responses that programs receive, and the trace of a run
 """

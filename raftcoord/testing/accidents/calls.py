@@ -1,4 +1,4 @@
-"""What programs ask the replicas, and are answered: for the story, and for what strikes right after that."""
+"""Intercepts client calls, to record them in the trace and to inject faults right after a response."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from raftcoord.testing.world.process import Process
 from raftcoord.testing.world.threads import current_gate, current_process, pause
 
 SHOWN_MAX: Final = 80
-_VALUES: Final = ("value", "values", "delta")  # of the user, in operations
+_VALUES: Final = ("value", "values", "delta")  # operation fields that hold user values
 
 ResponseCallback = Callable[[Process, str], None]
 
 
 def watch_calls(on_response: ResponseCallback) -> None:
-    """Have a function told (process, text) of each answer to a program, before the program sees it.
+    """Call `on_response(process, description)` for every response, before the program sees the response.
 
-    It may pause or kill the process. This is never undone.
+    The callback may pause or kill the process. This patches `aio.Client` permanently.
     """
     request = aio.Client.request
 
@@ -47,16 +47,16 @@ async def _watch_call(
 
 
 def block_if_paused_or_killed(process: Process) -> None:
-    """Let no more code of the process run if it was paused or killed just now.
+    """Block the calling thread if its process was just paused or killed.
 
-    An event loop of the simulation stops by itself, after this step. A thread has to be told.
+    A simulated event loop stops on its own after the current step, but a thread runs until it waits.
     """
     if current_gate() is not None and (process.is_paused or not process.is_alive):
         pause(0)
 
 
 def describe_operation(operation: Operation[Any]) -> str:
-    """Return an operation as its caller would name it."""
+    """Describe an operation for the trace, such as `queue 'orders': get`."""
     kind, _, method = name_of(type(operation)).partition("_")
     names = getattr(operation, "names", None) or [getattr(operation, "name", None)]
     objects = ", ".join(_format_value(name) for name in names if name is not None)
@@ -66,10 +66,10 @@ def describe_operation(operation: Operation[Any]) -> str:
 
 
 def _describe_response(operation: Operation[Any], code: int, payload: Any) -> str:
-    """Return what was answered, with an arrow; nothing if a change was made that says no more."""
+    """Describe a response as ` → result`; return "" for a successful write that returns no value."""
     if code != Code.OK:
         return f" → {Code(code).name.lower().replace('_', ' ')}"
-    if operation.grants and hasattr(operation, "names"):  # a lock, which has no value
+    if operation.grants and hasattr(operation, "names"):  # a lock, which has no value to show
         return " → granted"
     values = list(_values_in(payload))
     if values:
@@ -78,7 +78,7 @@ def _describe_response(operation: Operation[Any], code: int, payload: Any) -> st
 
 
 def _values_in(payload: Any) -> Iterator[bytes]:
-    """Yield the values of the user in an answer; all else is numbers of revisions and the like."""
+    """Yield the packed user values in a response, skipping metadata such as revisions."""
     if isinstance(payload, bytes):
         yield payload
     elif isinstance(payload, list | tuple):

@@ -1,6 +1,6 @@
-"""Replicas that are judged while programs use them: nobody should look for their faults in a program.
+"""Replicas with safety checks, so that a bug in raftcoord is not blamed on the application under test.
 
-The checks are those of raftcoord's own simulation, as far as they need no model of the objects.
+These are the checks of raftcoord's own simulation that need no model of the objects.
 """
 
 from __future__ import annotations
@@ -20,17 +20,16 @@ from raftcoord.testing.world.violation import Violation
 
 
 class CheckedReplica(ReplicaHost):
-    """The host of a replica that has no reason to stop by itself.
+    """A replica host that checks Raft safety, and treats an exit with an error as a violation.
 
     Attributes:
-        checks: what all replicas have done so far; set before the first one starts.
+        checks: the cluster-wide checker; must be set before the first replica starts.
     """
 
     checks: RaftChecks
     _view: EngineView | None = None
 
     def new_server(self, process: Process, runtime: Runtime) -> ReplicaServer:
-        """See `ReplicaHost`."""
         self._view = None
         server = super().new_server(process, runtime)
         self._watched = watch_machine(server, self.name, self)
@@ -39,7 +38,6 @@ class CheckedReplica(ReplicaHost):
         return server
 
     def on_started(self, server: ReplicaServer) -> None:
-        """See `ReplicaHost`."""
         super().on_started(server)
         self._view = watch_engine(
             server,
@@ -53,25 +51,23 @@ class CheckedReplica(ReplicaHost):
         )
 
     def on_iteration(self) -> None:
-        """See `ReplicaHost`."""
         view = self._view
         if view is not None and view.has_changed() and not view.has_failed:
             self._scheduler.check(self.checks.check_replica, view)
 
     def on_stopped(self, error: BaseException | None) -> None:
-        """See `ReplicaHost`."""
         if error is not None:
-            self._scheduler.fail(Violation("replicas run on", f"{self.name} has stopped: {error!r}"))
+            self._scheduler.fail(Violation("replicas run on", f"{self.name} stopped unexpectedly: {error!r}"))
 
-    # See `Observer` in `probe.py`.
+    # The `Observer` protocol of `probe.py`.
 
     def on_applied(self, name: str, index: int, payload: bytes, applied: Any, machine: Machine) -> None:
-        """An entry was applied."""
+        """Check that the applied entry is durable on a quorum."""
         if self._view is not None:
             self._scheduler.check(self.checks.on_apply, self._view, index)
 
     def on_restored(self, name: str, index: int, machine: Machine) -> None:
-        """The state machine stands at a snapshot."""
+        """Do nothing: checking a restore needs a model of the objects."""
 
     def on_snapshot(self, name: str, index: int, machine: Machine) -> None:
-        """The state machine is about to be written."""
+        """Do nothing: checking a snapshot needs a model of the objects."""

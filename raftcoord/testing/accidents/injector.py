@@ -1,4 +1,4 @@
-"""Lets accidents happen: to the program that was just answered, or to replicas and what is between them."""
+"""Injects faults into programs, replicas and the network."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from raftcoord.testing.world.world import World
 
 SLOW_NETWORK: Final = 50.0
 SLOW_DISK: Final = 100.0
-OUTAGE_S: Final = (0.1, 3.0)  # of replicas, and of what is between them
-REPLICAS: Final = "replicas"  # who they are, in the story
+OUTAGE_S: Final = (0.1, 3.0)  # the range of durations for planned replica and network faults
+REPLICAS: Final = "replicas"  # the actor's name in the trace
 
 
 class FaultInjector(ActiveFaults):
-    """The accidents of one run."""
+    """Injects the faults of one run, and records them in the trace."""
 
     def __init__(
         self, world: World[ReplicaHost], programs: Sequence[ProgramHost], log_event: EventLogger
@@ -29,14 +29,14 @@ class FaultInjector(ActiveFaults):
         self._rng = seeded_rng(world.seed, "striking")
 
     def inject(self, kind: str, program: ProgramHost, duration_s: float) -> None:
-        """Let one happen now, to this program or to replicas."""
+        """Inject a fault now. `program` is the target if `kind` is in `PROGRAM_FAULTS`."""
         if kind in PROGRAM_FAULTS:
             _PROGRAM_INJECTORS[kind](self, program, duration_s)
         else:
             _REPLICA_INJECTORS[kind](self, duration_s)
 
     def inject_planned(self, fault: PlannedFault, program: ProgramHost) -> None:
-        """Let one of the plan happen."""
+        """Inject a planned fault. Only the duration of a program fault scales with the session TTL."""
         if fault.kind in PROGRAM_FAULTS:
             duration_s = fault.ttl_ratio * program.session_ttl_s
         else:
@@ -50,7 +50,7 @@ class FaultInjector(ActiveFaults):
 
         self.until(round(duration_s * 1000), end)
 
-    # Programs.
+    # Program faults.
 
     def _kill(self, program: ProgramHost, _duration_s: float) -> None:
         if program.process is not None:
@@ -60,22 +60,22 @@ class FaultInjector(ActiveFaults):
     def _pause(self, program: ProgramHost, duration_s: float) -> None:
         process = program.process
         if process is not None and not process.is_paused:
-            self._log_event(program.name, f"stands still for {duration_s:.1f} s", True)
+            self._log_event(program.name, f"pauses for {duration_s:.1f} s", True)
             process.pause()
-            self._schedule_undo(duration_s, program.name, "goes on", process.resume)
+            self._schedule_undo(duration_s, program.name, "resumes", process.resume)
 
     def _isolate(self, program: ProgramHost, duration_s: float) -> None:
-        self._log_event(program.name, f"reaches no replica for {duration_s:.1f} s", True)
+        self._log_event(program.name, f"is partitioned from the replicas for {duration_s:.1f} s", True)
         directions = both_directions([program.name], self._world.replicas)
         self.block(directions, round(duration_s * 1000))
 
     def _restart_all(self, _program: ProgramHost, _duration_s: float) -> None:
-        self._log_event("programs", "are all killed and started again, as in a deployment", True)
+        self._log_event("programs", "are all killed and restarted, as in a deployment", True)
         for program in self._programs:
             if program.process is not None:
                 program.process.kill()
 
-    # Replicas.
+    # Replica and network faults.
 
     def _leader(self) -> ReplicaHost:
         hosts = list(self._world.replicas.values())
@@ -84,27 +84,27 @@ class FaultInjector(ActiveFaults):
 
     def _crash(self, duration_s: float) -> None:
         host = self._leader()
-        self._log_event(REPLICAS, f"{host.name} leads, and crashes for {duration_s:.1f} s", True)
+        self._log_event(REPLICAS, f"leader {host.name} crashes, down for {duration_s:.1f} s", True)
         host.crash(power=False, down_s=duration_s)
 
     def _power_failure(self, duration_s: float) -> None:
         host = self._leader()
-        self._log_event(REPLICAS, f"{host.name} leads, and has no power for {duration_s:.1f} s", True)
+        self._log_event(REPLICAS, f"leader {host.name} loses power for {duration_s:.1f} s", True)
         host.crash(power=True, down_s=duration_s)
 
     def _all_lose_power(self, duration_s: float) -> None:
-        self._log_event(REPLICAS, f"all have no power for {duration_s:.1f} s", True)
+        self._log_event(REPLICAS, f"all lose power for {duration_s:.1f} s", True)
         for host in self._world.replicas.values():
             host.crash(power=True, down_s=duration_s * (0.5 + self._rng.random() / 2))
 
     def _partition_leader(self, duration_s: float) -> None:
         host = self._leader()
-        self._log_event(REPLICAS, f"{host.name} leads, and reaches no other for {duration_s:.1f} s", True)
+        self._log_event(REPLICAS, f"leader {host.name} is partitioned for {duration_s:.1f} s", True)
         others = [name for name in self._world.replicas if name != host.name]
         self.block(both_directions([host.name], others), round(duration_s * 1000))
 
     def _slow_network(self, duration_s: float) -> None:
-        self._log_event("network", f"takes {SLOW_NETWORK:.0f} times as long for {duration_s:.1f} s", True)
+        self._log_event("network", f"is {SLOW_NETWORK:.0f} times slower for {duration_s:.1f} s", True)
         hosts = [*self._world.replicas, *(program.name for program in self._programs)]
         directions = both_directions(self._world.replicas, hosts)
         self.slow_down(sorted(set(directions)), SLOW_NETWORK, round(duration_s * 1000))

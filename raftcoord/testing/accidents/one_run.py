@@ -1,4 +1,4 @@
-"""One run of a test: builds the simulated world, and runs the test and its fixtures as a program there."""
+"""Runs a test with one seed: builds the simulated world, and runs the test and its fixtures inside it."""
 
 from __future__ import annotations
 
@@ -25,20 +25,21 @@ from raftcoord.testing.world.programs import patch_for_programs
 from raftcoord.testing.world.violation import Violation
 from raftcoord.testing.world.world import World
 
-IDLE_TIMEOUT_S: Final = 300.0  # of simulated time, for a test whose programs have ended
-_HIDDEN_FRAME_PATHS: Final = ("/raftcoord/", "/_pytest/", "/pluggy/", "/threading.py")  # in a stack
-SEGMENT_BYTES: Final = 64 * 1024  # of the log: a new file is written in full
+IDLE_TIMEOUT_S: Final = 300.0  # simulated time after which an idle test counts as hung
+# hidden in stack traces
+_HIDDEN_FRAME_PATHS: Final = ("/raftcoord/", "/_pytest/", "/pluggy/", "/threading.py")
+SEGMENT_BYTES: Final = 64 * 1024  # small, because each journal segment is preallocated
 
 _current: list[Accidents] = []
 
 
 def current_accidents() -> Accidents:
-    """Return what the fixture is in this run."""
+    """Return the fixture object of the current run."""
     return _current[0]
 
 
 def new_world(seed: int) -> World[ReplicaHost]:
-    """Return a world with replicas that have not started."""
+    """Return a world with checked replicas that have not been started."""
     world: World[ReplicaHost] = World(seed)
     checks = RaftChecks(len(REPLICAS), founders=REPLICAS)
     for number, name in enumerate(REPLICAS, start=1):
@@ -55,7 +56,7 @@ def new_world(seed: int) -> World[ReplicaHost]:
 
 
 def warm_up() -> None:
-    """Let replicas run for a moment: what they make once for each process, all runs find ready."""
+    """Run replicas briefly, so that every forked run inherits their once-per-process initialization."""
     world = new_world(0)
     for host in world.replicas.values():
         host.start()
@@ -64,8 +65,8 @@ def warm_up() -> None:
 
 
 def run_item(item: Any, task: Task) -> Outcome:
-    """Run a test under a seed. This changes the process for good, which should end after it."""
-    gc.disable()  # destructors must run when the run decides it, and not when memory does
+    """Run a test with one seed. This patches the process permanently, so it should exit afterwards."""
+    gc.disable()  # finalizers must run at deterministic points
     stdlib_patches.entropy.reseed(task.seed)
     world, timeline = new_world(task.seed), Timeline()
     accidents = Accidents(world, timeline, frozenset(task.skipped))
@@ -98,13 +99,14 @@ def run_item(item: Any, task: Task) -> Outcome:
 
 
 def _hang_outcome(test: ProgramHost, accidents: Accidents, timeline: Timeline) -> Outcome:
-    """Say where a test waits for what no program will do any more."""
+    """Return the failure for a hung test, with the stack at which it is blocked."""
     assert test.process is not None
     frame = sys._current_frames()[test.process.loop.program.main_thread.ident]
     lines = traceback.format_stack(frame)
     place = "".join(line for line in lines if not any(directory in line for directory in _HIDDEN_FRAME_PATHS))
     return Outcome(
-        failure=f"{place}\nThe test waits here, and nothing has happened for {IDLE_TIMEOUT_S:g} s.",
+        failure=f"{place}\nThe test is blocked here: nothing has happened for {IDLE_TIMEOUT_S:g} simulated "
+        "seconds.",
         kind="waits",
         injected=accidents.injected,
         lines=timeline.as_data(),
@@ -130,7 +132,7 @@ def _outcome_from_reports(
         if report.failed:
             crash = getattr(report.longrepr, "reprcrash", None)
             message = getattr(crash, "message", report.longreprtext)
-            if message.startswith("assert "):  # its numbers differ with each accident that is left out
+            if message.startswith("assert "):  # the values in the message change during shrinking
                 message = "AssertionError"
             return Outcome(
                 failure=report.longreprtext,

@@ -1,4 +1,4 @@
-"""The plugin of the pytest that runs in a worker: it collects one test, and hands it over."""
+"""The pytest plugin that collects a single test inside a worker interpreter."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import pytest
 
-# What the user's command line says to the pytest that has started this one, and not to this one.
+# The worker inherits the user's command line. These options apply only to the parent pytest, so reset them.
 _OPTION_OVERRIDES: Final[dict[str, Any]] = {
     "keyword": "",
     "markexpr": "",
@@ -28,7 +28,7 @@ _OPTION_OVERRIDES: Final[dict[str, Any]] = {
     "setuponly": False,
     "setupshow": False,
     "xmlpath": None,
-    "runxfail": True,  # the other one judges that
+    "runxfail": True,  # the parent pytest evaluates xfail
     "numprocesses": None,
     "dist": "no",
     "tx": [],
@@ -37,14 +37,14 @@ _OPTION_OVERRIDES: Final[dict[str, Any]] = {
 
 
 class SingleTestPlugin:
-    """Collects one test.
+    """Collects one test and passes it to `run`.
 
     Args:
-        test: an argument of pytest.
-        run: takes the test, and does not return.
+        test: the test, as a pytest command-line argument.
+        run: called with the collected item; does not return.
 
     Attributes:
-        problem: why there is none.
+        problem: why the test could not be collected.
     """
 
     def __init__(self, test: str, run: Callable[[pytest.Item], object]) -> None:
@@ -53,7 +53,7 @@ class SingleTestPlugin:
 
     @pytest.hookimpl(wrapper=True)
     def pytest_cmdline_parse(self) -> Generator[None, pytest.Config, pytest.Config]:
-        """Leave out what concerns other tests."""
+        """Select only this test, and reset the options in `_OPTION_OVERRIDES`."""
         config = yield
         config.args = [self._test]
         for name, value in _OPTION_OVERRIDES.items():
@@ -62,18 +62,18 @@ class SingleTestPlugin:
         return config
 
     def pytest_collectreport(self, report: pytest.CollectReport) -> None:
-        """Keep why a file cannot be imported."""
+        """Record a collection error."""
         if report.failed:
             self.problem = report.longreprtext
 
     def pytest_internalerror(self, excrepr: object) -> None:
-        """Keep what has failed in pytest or in a plugin."""
+        """Record an internal error in pytest or a plugin."""
         self.problem = str(excrepr)
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtestloop(self, session: pytest.Session) -> bool:
-        """Hand the test over."""
+        """Pass the collected test to `run` instead of running it normally."""
         if session.items:
             self._run(session.items[0])
-        self.problem = self.problem or f"pytest does not find {self._test} in an interpreter of its own"
+        self.problem = self.problem or f"pytest cannot find {self._test} in the worker interpreter"
         return True

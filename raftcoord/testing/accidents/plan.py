@@ -1,10 +1,11 @@
-"""Which accidents a seed has, as data.
+"""Fault plans: the faults that a seed injects, as data.
 
-Most faults of programs are between an answer and what the program does with it. So each accident waits for an
-answer: "the ninth that the second program gets". Early answers are drawn as often as late ones.
+Most application bugs lie between receiving a response and acting on it, so each fault is triggered by a
+response: for example, the ninth that the second program receives. The number is drawn log-uniformly, so that
+short programs are hit as well as long ones.
 
 Invariants:
-  1. A seed, the number of programs and the kinds decide the plan. Any part of a plan can be left out.
+  1. The seed, the number of programs and the fault kinds determine the plan. Any subset of it can be skipped.
 """
 
 from __future__ import annotations
@@ -18,10 +19,10 @@ import msgspec
 
 from raftcoord.testing.world.scheduler import seeded_rng
 
-COUNT_MAX: Final = 5  # of accidents in one seed
-RESPONSES_MAX: Final = 100  # the latest answer for which one waits
+COUNT_MAX: Final = 5  # faults per plan
+RESPONSES_MAX: Final = 100  # the highest response number that can trigger a fault
 
-# What befalls the program that was answered, and how often; durations are in `DURATION_TTL_RATIOS`.
+# Faults of the program that received the response, with their weights. See also `DURATION_TTL_RATIOS`.
 PROGRAM_FAULTS: Final = {"kill": 4, "stand still": 5, "cut off": 2, "restart all": 1}
 REPLICA_FAULTS: Final = {
     "crash": 3,
@@ -32,20 +33,20 @@ REPLICA_FAULTS: Final = {
     "slow disk": 1,
 }
 KINDS: Final = PROGRAM_FAULTS | REPLICA_FAULTS
-DELAYS_S: Final = (0.001, 1.0)  # some strike a while after the answer, while the program works
+DELAYS_S: Final = (0.001, 1.0)  # some faults are delayed, to hit the program while it works
 DELAY_PROBABILITY: Final = 0.4
-DURATION_TTL_RATIOS: Final = (0.05, 2.5)  # of the time to live of the program's session: longer ones lose it
+DURATION_TTL_RATIOS: Final = (0.05, 2.5)  # relative to the session TTL; longer faults expire the session
 
 
 class PlannedFault(msgspec.Struct, frozen=True):
-    """One accident.
+    """One fault in a plan.
 
     Attributes:
-        number: tells it apart in its plan.
-        program: the number of the program whose answer it waits for.
-        answer: which of its answers, of all its processes; counted from 1.
-        delay_s: how long after it.
-        part: how long it lasts, as a part of the session's time to live.
+        number: identifies the fault, so that shrinking can skip it.
+        program: the program whose response triggers the fault, counting from 1.
+        response_number: the triggering response, counting from 1 across the program's restarts.
+        delay_s: the time from that response to the fault.
+        ttl_ratio: the fault's duration as a multiple of the session TTL; in seconds for replica faults.
     """
 
     number: int
@@ -57,14 +58,14 @@ class PlannedFault(msgspec.Struct, frozen=True):
 
 
 def draw_plan(seed: int, run: int, programs: int, kinds: Sequence[str]) -> list[PlannedFault]:
-    """Return the plan of a seed.
+    """Return the fault plan for a seed.
 
     Args:
-        run: counts the plans of a test from 1.
+        run: which call of `Accidents.run` in the test this is, counting from 1.
     """
     rng = seeded_rng(seed, "accidents", run)
     count = rng.randint(1, COUNT_MAX) if kinds else 0
-    # Each seed has few kinds, so that different seeds reach different corners.
+    # Swarm testing: each seed enables a random subset of the kinds, so that seeds explore different states.
     chosen = [kind for kind in kinds if rng.random() < 0.5] or list(kinds)
     return [
         PlannedFault(
@@ -80,5 +81,5 @@ def draw_plan(seed: int, run: int, programs: int, kinds: Sequence[str]) -> list[
 
 
 def _log_uniform(rng: random.Random, low: float, high: float) -> float:
-    """Draw a number: small ones are as likely as large ones."""
+    """Draw a number between `low` and `high`, with every order of magnitude equally likely."""
     return math.exp(rng.uniform(math.log(low), math.log(high)))

@@ -1,8 +1,8 @@
-"""One program of a test: a process on a host of its own, as a supervisor runs it.
+"""A program under test: a supervised process on its own simulated host.
 
 Invariants:
-  1. A program that was killed, or has ended with an error of raftcoord, is started again, as a supervisor
-     does in production: accidents cause both. Every other exception is a bug, and ends the run.
+  1. A program that is killed or raises a raftcoord error is restarted, as a production supervisor would do,
+     because faults cause both. Any other exception is a bug and ends the run.
 """
 
 from __future__ import annotations
@@ -27,17 +27,17 @@ from raftcoord.testing.world.threads import SimThread, run_as
 from raftcoord.testing.world.world import World
 
 RESTART_S: Final = (0.1, 1.0)
-SESSION_TTL_S: Final = 10.0  # of a program that has no client yet: the default
+SESSION_TTL_S: Final = 10.0  # the default, assumed until the program receives a response
 
 EventLogger = Callable[[str, str, bool], None]
 
 
 class UserLoop(ProgramLoop):
-    """Carries out the calls that the threads of one process make.
+    """Executes the synchronous calls that the threads of one simulated process make.
 
     Attributes:
-        main_thread: the thread on which the program began.
-        session_ttl_s: how long the session lives in which it was answered last.
+        main_thread: the thread on which the program started.
+        session_ttl_s: the TTL of the session that received the latest response.
     """
 
     def __init__(self, process: Process, runtime: Runtime, main_thread: threading.Thread) -> None:
@@ -47,7 +47,7 @@ class UserLoop(ProgramLoop):
         self._is_calling_back = False
 
     def run_callback(self, function: Callable[[], object]) -> None:
-        """Call a function of the user soon, on a thread on which it may block; one after the other."""
+        """Queue a user callback. Callbacks run in order on a separate thread, so they may block."""
         self._callbacks.append(function)
         if not self._is_calling_back:
             self._is_calling_back = True
@@ -62,15 +62,15 @@ class UserLoop(ProgramLoop):
 
 
 class ProgramHost:
-    """Where one program runs.
+    """A simulated host that runs and supervises one program.
 
     Args:
-        tell: takes (who, what, whether it is an accident or its end).
-        on_end: called when the program has ended for good.
+        log_event: records `(actor, text, is_fault)` in the trace.
+        on_end: called when the program has ended and will not be restarted.
 
     Attributes:
-        answers: how many answers its processes have got.
-        error: what ended it, if that was a bug.
+        response_count: the number of responses that the program has received, across restarts.
+        error: the unexpected exception that ended the program, or None.
     """
 
     def __init__(
@@ -97,12 +97,12 @@ class ProgramHost:
         return f"<ProgramHost {self.name}#{self._starts} {self.process!r}>"
 
     def start(self) -> None:
-        """Start the program from its beginning."""
+        """Start the program in a new process, unless it is running or done."""
         if self.is_done or self.process is not None:
             return
         self._starts += 1
         if self._starts > 1:
-            self._log_event(self.name, "is started again", False)
+            self._log_event(self.name, "is restarted", False)
         world = self._world
         self.process = process = Process(
             world.scheduler, name=self.name, number=100 + self.number, clock=self.clock, rng=self._rng
@@ -128,7 +128,7 @@ class ProgramHost:
                 asyncio.run(result)
             self._shut_down(process.loop.program)
         except RaftcoordError as error:
-            self._log_event(self.name, f"ends with {type(error).__name__}: {error}", True)
+            self._log_event(self.name, f"raises {type(error).__name__}: {error}", True)
         except SystemExit as system_exit:
             self.is_done = system_exit.code in (None, 0)
             if not self.is_done:
@@ -140,7 +140,7 @@ class ProgramHost:
         process.kill()
 
     def _shut_down(self, program: UserLoop) -> None:
-        """Do what Python does at the end of a program: wait for threads, and end the sessions."""
+        """Imitate interpreter shutdown: join the non-daemon threads, then close the clients."""
         for thread in threading.enumerate():
             if not thread.daemon and thread is not program.main_thread and _belongs_to(thread, program):
                 thread.join()
@@ -157,7 +157,7 @@ class ProgramHost:
             self._world.scheduler.after(low_s + (high_s - low_s) * self._rng.random(), self.start)
 
     def end(self) -> None:
-        """End the program for good."""
+        """Kill the program without restarting it."""
         self.is_done = True
         if self.process is not None:
             self.process.kill()
@@ -166,7 +166,7 @@ class ProgramHost:
 
     @property
     def session_ttl_s(self) -> float:
-        """How long its session lives without it."""
+        """The TTL of the program's session."""
         program: UserLoop | None = None if self.process is None else self.process.loop.program
         return SESSION_TTL_S if program is None else program.session_ttl_s
 

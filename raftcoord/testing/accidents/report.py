@@ -1,4 +1,4 @@
-"""What happened in one run, in plain words."""
+"""The human-readable trace of one run."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 LINES_MAX: Final = 40
-CONTEXT_LINES: Final = 3  # lines before and after each accident that are told
+CONTEXT_LINES: Final = 3  # shown before and after each fault
 LAST_LINES: Final = 10
 
 
 class TimelineEvent(NamedTuple):
-    """One thing that happened.
+    """One line of the trace.
 
     Attributes:
-        is_special: an accident, or its end: all of them are told.
+        is_fault: whether the event is a fault or the end of one. An abridged trace keeps all such events.
     """
 
     at_s: float
@@ -27,22 +27,22 @@ class TimelineEvent(NamedTuple):
 
 
 class Timeline:
-    """Takes down what happens."""
+    """The events of one run, in order."""
 
     def __init__(self) -> None:
         self.lines: list[TimelineEvent] = []
 
     def add(self, at_s: float, actor: str, text: str, *, is_fault: bool = False) -> None:
-        """Add a line."""
+        """Append an event."""
         self.lines.append(TimelineEvent(at_s, actor, text, is_fault))
 
     def as_data(self) -> list[tuple[float, str, str, bool]]:
-        """Return all lines as plain values."""
+        """Return the events as plain tuples, for serialization."""
         return [(line.at_s, line.actor, line.text, line.is_fault) for line in self.lines]
 
 
 def abridge(lines: list[TimelineEvent]) -> Iterator[str]:
-    """Yield the lines that a reader needs: accidents, what was around them, and the end."""
+    """Yield an abridged trace: the faults, the events around them, and the last events."""
     special = [number for number, line in enumerate(lines) if line.is_fault]
     chosen = set(special)
     for distance in range(1, CONTEXT_LINES + 1):

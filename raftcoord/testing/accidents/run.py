@@ -1,4 +1,4 @@
-"""The fixture `raftcoord_accidents`: one run of a test in the simulated world."""
+"""The object that the `raftcoord_accidents` fixture provides."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from raftcoord.testing.world.scheduler import seeded_rng
 from raftcoord.testing.world.threads import ThreadGate, pause
 from raftcoord.testing.world.world import World
 
-POLL_INTERVAL_S: Final = 0.1  # at what `until` says
+POLL_INTERVAL_S: Final = 0.1  # between calls of `until`
 DEFAULT_TIMEOUT: Final = "60s"
 
 
 class NotEnded(AssertionError):
-    """Programs have not ended, long after the last accident."""
+    """The programs did not finish within the timeout after the last fault."""
 
 
 class _ManualFault(NamedTuple):
-    """An accident that the test has ordered."""
+    """A fault that the test requested with `Accidents.cause`."""
 
     kind: str
     duration_s: float
@@ -37,23 +37,23 @@ class _ManualFault(NamedTuple):
 
 
 class Accidents:
-    """Runs programs on simulated replicas, through accidents that the seed decides.
+    """Runs application code against simulated replicas, and injects faults that the seed determines.
 
     Attributes:
-        seed: the number that decides everything.
-        table: plays the database of the programs.
+        seed: the seed that determines this run.
+        table: a simulated database that all programs share.
     """
 
     def __init__(self, world: World[ReplicaHost], timeline: Timeline, skipped: frozenset[int]) -> None:
         self.seed = world.seed
-        self.injected: list[int] = []  # the numbers of the accidents that happened
+        self.injected: list[int] = []  # the numbers of the planned faults injected so far
         self._world, self._timeline, self._skipped = world, timeline, skipped
         self._programs: list[ProgramHost] = []
         self._plan: list[PlannedFault] = []
         self._manual_faults: list[_ManualFault] = []
         self._injector: FaultInjector | None = None
         self._waiting: tuple[ThreadGate, object] | None = None
-        self._is_evaluating_until = False  # what `until` says, which is no part of the story
+        self._is_evaluating_until = False  # calls that `until` makes are left out of the trace
         self._last_fault_s = 0.0
         self._runs = 0
         self.table = Table(seeded_rng(world.seed, "table"), self.on_response)
@@ -70,14 +70,16 @@ class Accidents:
         program: Callable[[], object] | None = None,
         lasts: Timeout = "1s",
     ) -> None:
-        """Cause an accident in the next `run`, or in the present one.
+        """Inject a specific fault during the current `run`, or during the next one if none is active.
 
         Args:
-            kind: see the manual.
-            at: how long after `run` has begun, or from now on.
-            after: strikes right after the first answer with this text in the story, such as "get".
-            program: whom it concerns, of those that are given to `run`; None for the first.
-            lasts: how long it lasts, if it ends by itself.
+            kind: the fault type, such as "kill", "stand still" or "crash". The manual lists all types.
+            at: the delay from the start of `run`, or from now if `run` is active.
+            after: if given, inject right after the first response whose trace line contains this text, such
+                as "get".
+            program: the target, one of the functions passed to `run`. The default is the first program or,
+                with `after`, the program that receives the response.
+            lasts: the duration of a temporary fault, such as a pause or partition.
         """
         (kind,) = _validate_kinds([kind])
         manual_fault = _ManualFault(
@@ -94,24 +96,24 @@ class Accidents:
         kinds: Iterable[str] = tuple(KINDS),
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> None:
-        """Run programs side by side, each as a process of its own, until all have ended.
+        """Run programs concurrently, each in its own simulated process, until all have returned.
 
-        Those that are killed are started again. So are those that end with an error of raftcoord.
+        A program that is killed or raises a raftcoord error is restarted.
 
         Args:
-            programs: functions without arguments, or `async def`.
-            until: ends the programs as soon as this returns something true.
-            kinds: the accidents that may happen: see the manual.
-            timeout: how much simulated time may pass after the last accident.
+            programs: functions or `async def` functions without arguments.
+            until: a predicate; the programs are stopped as soon as it returns true.
+            kinds: the fault types to inject; all by default.
+            timeout: the simulated time allowed after the last fault.
 
         Raises:
-            NotEnded: the programs have not ended in that time.
-            Exception: what a program raised.
+            NotEnded: the programs did not finish within `timeout`.
+            Exception: any other exception that a program raised.
         """
         __tracebackhide__ = True
         timeout_s, chosen = parse_duration(timeout, what="timeout"), _validate_kinds(kinds)
         if not programs:
-            raise ValueError("run takes the programs, such as run(worker, worker)")
+            raise ValueError("run() needs at least one program, for example run(worker, worker)")
         self._runs += 1
         first, names = 100 * self._runs, _names(programs)
         self._programs = [
@@ -138,7 +140,7 @@ class Accidents:
                 raise host.error
 
     def _wait(self, until: Callable[[], object] | None, timeout_s: float) -> None:
-        """Wait until all programs have ended, and end them if that is time."""
+        """Wait until all programs finish, one fails or `until` is true; then stop the remaining ones."""
         __tracebackhide__ = True
         while not all(host.is_done for host in self._programs):
             if any(host.error is not None for host in self._programs) or self._is_until_met(until):
@@ -160,38 +162,38 @@ class Accidents:
     def _timeout_message(self, until: Callable[[], object] | None, timeout_s: float) -> str:
         late = ", ".join(host.name for host in self._programs if not host.is_done)
         if until is not None:
-            return f"what `until=` says was not true {timeout_s:g} s after the last accident"
+            return f"`until=` was still false {timeout_s:g} s after the last fault"
         return (
-            f"{late} had not ended {timeout_s:g} s after the last accident: give programs that never end an "
-            "`until=`, and slow ones a longer `timeout=`"
+            f"{late} did not finish within {timeout_s:g} s of the last fault: pass `until=` for "
+            "programs that run indefinitely, or a longer `timeout=` for slow ones"
         )
 
     def _register(self, gate: ThreadGate, end: object) -> None:
         self._waiting = gate, end
 
     def _wake_test(self) -> None:
-        """A program has ended: have the test look whether it was the last."""
+        """Wake the test's thread after a program has ended, so that it can check for completion."""
         if self._waiting is not None:
             (gate, end), self._waiting = self._waiting, None
             gate.process.loop.call_soon(gate.resume, end)
 
-    # What happens.
+    # Events and faults.
 
     @property
     def idle_s(self) -> float:
-        """For how long nothing has happened, and no program runs."""
+        """The simulated time since the last event; 0 while `run` is active."""
         if self._injector is not None:
             return 0
         return self._world.scheduler.now - (self._timeline.lines[-1].at_s if self._timeline.lines else 0)
 
     def log_event(self, actor: str, text: str, is_fault: bool = False) -> None:
-        """Add something to the story."""
+        """Append an event to the trace. A fault also restarts the timeout of `run`."""
         self._timeline.add(self._world.scheduler.now, actor, text, is_fault=is_fault)
         if is_fault:
             self._last_fault_s = self._world.scheduler.now
 
     def _schedule_manual(self, manual_fault: _ManualFault) -> None:
-        """Wait for the moment of an accident that the test has ordered."""
+        """Schedule a fault that has a start time. `on_response` handles faults with `after`."""
         if not manual_fault.after:
             self._world.scheduler.after(manual_fault.at_s, self._inject_manual, manual_fault)
 
@@ -206,7 +208,7 @@ class Accidents:
             self._injector.inject_planned(fault, host)
 
     def on_response(self, process: Process, text: str) -> None:
-        """A program is about to learn something: now accidents strike."""
+        """Record a response that a program is about to see, and inject the faults that it triggers."""
         host = next((host for host in self._programs if host.process is process), None)
         if host is not None or not self._is_evaluating_until:
             self.log_event(process.name, text)
@@ -235,7 +237,7 @@ def _validate_kinds(kinds: Iterable[str]) -> Sequence[str]:
     chosen = [kinds] if isinstance(kinds, str) else list(kinds)
     unknown = [kind for kind in chosen if kind not in KINDS]
     if unknown:
-        raise ValueError(f"there is no accident {unknown[0]!r}; there are {', '.join(map(repr, KINDS))}")
+        raise ValueError(f"unknown fault kind {unknown[0]!r}: choose from {', '.join(map(repr, KINDS))}")
     return chosen
 
 
@@ -247,7 +249,7 @@ def _name_of(program: Callable[[], object]) -> str:
 
 
 def _names(programs: Sequence[Callable[[], object]]) -> list[str]:
-    """Return a name for each program; those that are there several times have a number."""
+    """Return a name for each program, numbering the names that occur more than once."""
     plain = [_name_of(program) for program in programs]
     seen: dict[str, int] = {}
     names = []

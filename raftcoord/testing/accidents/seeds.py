@@ -1,7 +1,7 @@
-"""Runs a test under many seeds on all cores. The first that fails ends that, and its story is told.
+"""Runs a test with many seeds on all cores, stops at the first failure, and shrinks and reports it.
 
 Invariants:
-  1. No code of the test runs in this process.
+  1. The test's code never runs in this process.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ XDIST_COUNT: Final = "PYTEST_XDIST_WORKER_COUNT"
 
 
 class Worker:
-    """An interpreter that runs one test; see `worker.py`."""
+    """A handle to a worker interpreter that runs one test; see `worker.py`."""
 
     def __init__(self, item: pytest.Item) -> None:
         path, names = str(item.path), item.nodeid.split("::")[1:]
@@ -50,8 +50,8 @@ class Worker:
         return process
 
     def run(self, task: Task) -> Outcome:
-        """Run the test once."""
-        for _ in range(2):  # where there is no `fork`, an interpreter runs one task
+        """Run the test once, starting the interpreter if necessary."""
+        for _ in range(2):  # without `fork`, an interpreter exits after one task
             if self._process is None:
                 self._process = self._start()
             process = self._process
@@ -64,15 +64,15 @@ class Worker:
             if line:
                 return msgspec.json.decode(line, type=Outcome)
             self.close()
-        return Outcome(failure="the interpreter in which the test runs has ended", kind=NOT_STARTED)
+        return Outcome(failure="the worker interpreter exited unexpectedly", kind=NOT_STARTED)
 
     def stop(self) -> None:
-        """End the interpreter while another thread waits for it."""
+        """Kill the interpreter, to unblock another thread that is inside `run`."""
         if self._process is not None:
             self._process.kill()
 
     def close(self) -> None:
-        """End the interpreter."""
+        """Kill the interpreter and wait for it to exit."""
         process, self._process = self._process, None
         if process is not None:
             process.kill()
@@ -80,16 +80,16 @@ class Worker:
 
 
 def available_cores() -> int:
-    """Return how many processes to use."""
+    """Return the number of workers to start: this pytest-xdist worker's share of the cores."""
     count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     return max(count // int(os.environ.get(XDIST_COUNT, "1")), 1)
 
 
 class SeedSearch:
-    """Looks for a seed that fails.
+    """Searches for a failing seed in parallel.
 
     Args:
-        progress: takes how many seeds have passed.
+        progress: called with the number of seeds that have passed.
     """
 
     def __init__(self, item: pytest.Item, seeds: Sequence[int], progress: Callable[[int], object]) -> None:
@@ -101,7 +101,7 @@ class SeedSearch:
         self.failed: tuple[int, Outcome] | None = None
 
     def run(self) -> None:
-        """Run seeds until one fails, or all have passed."""
+        """Run seeds until one fails or all have passed. A failure is stored in `failed`."""
         try:
             with ThreadPoolExecutor(self._jobs) as pool:
                 for done in [pool.submit(self._work, worker) for worker in self._workers]:
@@ -129,7 +129,7 @@ class SeedSearch:
 
 
 def shrink_candidates(parts: Sequence[int]) -> Iterator[list[int]]:
-    """Yield what is left without some of the parts: first without all, last without single ones."""
+    """Yield `parts` with one chunk removed, halving the chunk size from all parts down to one."""
     size = len(parts)
     while size >= 1:
         for start in range(0, len(parts), size):
@@ -138,7 +138,7 @@ def shrink_candidates(parts: Sequence[int]) -> Iterator[list[int]]:
 
 
 def shrink(run: Callable[[Task], Outcome], seed: int, outcome: Outcome) -> Outcome:
-    """Return the outcome with the fewest accidents that still makes the test fail in the same way."""
+    """Skip as many faults as possible while the test fails in the same way; return that outcome."""
     skipped: list[int] = []
     is_smaller = True
     while is_smaller and outcome.injected:
@@ -153,21 +153,23 @@ def shrink(run: Callable[[Task], Outcome], seed: int, outcome: Outcome) -> Outco
 
 
 def first_difference(one: Outcome, other: Outcome) -> str:
-    """Say what differed in two runs of one seed; nothing if they were the same."""
+    """Describe the first difference between two runs of one seed; return "" if they are identical."""
     for before, after in zip(one.lines, other.lines, strict=False):
         if before != after:
             return f"{TimelineEvent(*before)}\n{TimelineEvent(*after)}"
     if len(one.lines) != len(other.lines):
         longer = max(one.lines, other.lines, key=len)
-        return f"only one of them had this:\n{TimelineEvent(*longer[min(len(one.lines), len(other.lines))])}"
+        return (
+            f"only one run had this event:\n{TimelineEvent(*longer[min(len(one.lines), len(other.lines))])}"
+        )
     return "" if one.kind == other.kind else f"{one.kind or 'passed'}\n{other.kind or 'passed'}"
 
 
 def describe_failure(item: pytest.Item, seed: int, found: Outcome) -> str:
-    """Repeat a seed that fails in another interpreter, cut it down, and return its story."""
+    """Replay a failing seed in a new interpreter, shrink it, and return the failure report."""
     file = os.path.relpath(item.path, item.config.invocation_params.dir)
     test = "::".join([file, *item.nodeid.split("::")[1:]])
-    command = f'Repeat it with: pytest "{test}" --raftcoord-seed {seed}'
+    command = f'Reproduce with: pytest "{test}" --raftcoord-seed {seed}'
     if found.kind == NO_RESPONSE:
         return f"{found.failure}\n\n{command}"
     worker = Worker(item)
@@ -180,27 +182,28 @@ def describe_failure(item: pytest.Item, seed: int, found: Outcome) -> str:
     parts = [f"Seed {seed} fails."]
     if found.kind == "raftcoord":
         parts = [
-            f"Under seed {seed}, raftcoord {__version__} itself has broken a promise. This is no fault of "
-            "your program: please report it to the developers of raftcoord, with the seed and the test."
+            f"With seed {seed}, raftcoord {__version__} itself violated a guarantee. This is not a "
+            "bug in your code: please report it to the raftcoord developers, with the seed and the "
+            "test."
         ]
     count = len(minimal.injected)
-    kept = f"With {count} of its {len(found.injected)} accidents" if count else "Without any accident"
-    parts.append(f"{kept}, this happens:" if not difference else "This happened:")
+    kept = f"with {count} of {len(found.injected)} faults" if count else "without any faults"
+    parts.append(f"Trace, reproduced {kept}:" if not difference else "Trace:")
     parts += abridge([TimelineEvent(*line) for line in minimal.lines])
     parts += ["", minimal.failure]
     if minimal.output:
-        parts += ["", "The test and its programs have printed:", minimal.output.rstrip()]
+        parts += ["", "Captured output:", minimal.output.rstrip()]
     if difference:
         parts += [
             "",
-            "The same seed did not do the same again: the program depends on more than the seed. "
-            f"The runs differ here:\n{difference}",
+            "The test is not deterministic: replaying the seed gave a different run. The first "
+            f"difference:\n{difference}",
         ]
     return "\n".join([*parts, "", command])
 
 
 def run_seeds(item: pytest.Item, seeds: Sequence[int], progress: Callable[[int], object]) -> None:
-    """Run a test under seeds. Raises as `pytest.fail` or `pytest.skip`."""
+    """Run a test with each seed, and report the result through `pytest.fail` or `pytest.skip`."""
     search = SeedSearch(item, seeds, progress)
     search.run()
     if search.failed is None:
@@ -209,5 +212,5 @@ def run_seeds(item: pytest.Item, seeds: Sequence[int], progress: Callable[[int],
     if outcome.kind == "skipped":
         pytest.skip(outcome.failure)
     if outcome.kind == NOT_STARTED:
-        raise RuntimeError(f"the test cannot run in an interpreter of its own: {outcome.failure}")
+        raise RuntimeError(f"cannot run the test in a worker interpreter: {outcome.failure}")
     pytest.fail(describe_failure(item, seed, outcome), pytrace=False)

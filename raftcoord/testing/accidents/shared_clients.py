@@ -1,9 +1,10 @@
-"""Clients that modules or tests have made, and several programs use: each process has a session of its own.
+"""Gives each simulated process its own session on a `Client` that was created by a module or the test.
 
-In production, each process imports the module, or is forked. Here all have the same `Client` objects.
+In production, each process imports the module itself or is forked. Simulated processes share one interpreter,
+and so the same `Client` objects.
 
 Invariants:
-  1. A process that has not used a client finds it as new, whatever other processes do with it.
+  1. A client appears unused to a process that has not used it, whatever other processes do with it.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from raftcoord import aio
 from raftcoord.client.token_source import TokenSource
 from raftcoord.testing.world.programs import current_program
 
-# What a client knows of its process, with how that begins.
+# The client attributes that hold per-process state, with factories for their initial values.
 _PER_PROCESS_ATTRIBUTES: Final[dict[str, Callable[[Any], object]]] = {
     "_core": lambda program: None,
     "_closed": lambda program: False,
@@ -41,14 +42,14 @@ def _per_process_property(name: str, initial: Callable[[Any], object]) -> proper
 
 
 def share_clients() -> None:
-    """Give each simulated process its own part of every client. This is never undone."""
+    """Patch `aio.Client` permanently, so that its connection state is separate for each simulated process."""
     setattr(TokenSource, "find", lambda source: None)  # noqa: B010  # simulated replicas have no tokens
     for name, initial in _PER_PROCESS_ATTRIBUTES.items():
         setattr(aio.Client, name, _per_process_property(name, initial))
 
 
 def open_clients(program: Any) -> list[aio.Client]:
-    """Return the clients whose sessions a process ends when it exits: those of its synchronous objects."""
+    """Return the clients that a process closes at exit, which all run on its loop thread."""
     return [
         client
         for client, state in program.local_state.items()

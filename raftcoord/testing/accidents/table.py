@@ -1,4 +1,4 @@
-"""A table that plays the database of the programs: each access takes time, and accidents can strike there."""
+"""A simulated database. Each access takes simulated time, during which faults can be injected."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from typing import Any, Final
 from raftcoord.testing.world.process import Process
 from raftcoord.testing.world.threads import current_process, sleep
 
-ACCESS_S: Final = (0.0005, 0.004)  # on the way there, and again on the way back
+ACCESS_S: Final = (0.0005, 0.004)  # the range of latencies in each direction
 
 _NOTHING: Final = object()
 
 
 class Table:
-    """Rows by key, which all programs share and which outlive them.
+    """A key-value table that all programs share, and that survives their crashes.
 
-    `table[key]`, `get`, `table[key] = row`, `del` and `keys` are what they are in a dict. `change` reads and
-    writes in one transaction. Programs get copies, as from any database. `table.aio` is for `async def`.
+    `table[key]`, `get`, `table[key] = row`, `del` and `keys` work as on a dict. `change` is an atomic
+    read-modify-write. Rows are copied in and out, as with a real database. Use `table.aio` in async code.
 
     Args:
-        on_access: takes (process, text) of each access, before the program goes on.
+        on_access: called with `(process, description)` for each access, before the program continues.
     """
 
     def __init__(self, rng: random.Random, on_access: Callable[[Process, str], None]) -> None:
@@ -35,9 +35,9 @@ class Table:
         return f"<Table {self._rows!r}>"
 
     def change(self, key: Any, function: Callable[[Any], Any]) -> Any:
-        """Replace a row by what `function(row)` returns, in one transaction, and return that.
+        """Atomically replace a row with `function(row)`, and return the new row.
 
-        The row is None if there is none. If the function raises, nothing is changed.
+        `function` receives None if the row does not exist. If it raises, the row is unchanged.
         """
         return self._access(lambda: self._change(key, function))
 
@@ -78,7 +78,7 @@ class Table:
         return row
 
     def get(self, key: Any, default: Any = None) -> Any:
-        """Return a row, or the default if there is none."""
+        """Return a copy of the row, or `default` if it does not exist."""
         return self._access(lambda: self._read(key, default))
 
     def __setitem__(self, key: Any, row: Any) -> None:
@@ -88,7 +88,7 @@ class Table:
         self._access(lambda: self._delete(key))
 
     def keys(self) -> list[Any]:
-        """Return the keys that there are now, in the order in which they came."""
+        """Return the current keys in insertion order."""
         keys: list[Any] = self._access(self._list)
         return keys
 
@@ -103,27 +103,27 @@ class Table:
 
 
 class AioTable:
-    """The same table for `async def`: its loop goes on meanwhile."""
+    """The asyncio interface to a `Table`. Accesses do not block the event loop."""
 
     def __init__(self, table: Table) -> None:
         self._table = table
 
     async def change(self, key: Any, function: Callable[[Any], Any]) -> Any:
-        """See `Table.change`."""
+        """Atomically replace a row with `function(row)`, and return the new row; see `Table.change`."""
         return await asyncio.to_thread(self._table.change, key, function)
 
     async def get(self, key: Any, default: Any = None) -> Any:
-        """Return a row, or the default if there is none."""
+        """Return a copy of the row, or `default` if it does not exist."""
         return await asyncio.to_thread(self._table.get, key, default)
 
     async def set(self, key: Any, row: Any) -> None:
-        """Write a row."""
+        """Insert or replace a row."""
         await asyncio.to_thread(self._table.__setitem__, key, row)
 
     async def delete(self, key: Any) -> None:
-        """Delete a row. Raises KeyError if there is none."""
+        """Delete a row. Raises KeyError if it does not exist."""
         await asyncio.to_thread(self._table.__delitem__, key)
 
     async def keys(self) -> list[Any]:
-        """Return the keys that there are now."""
+        """Return the current keys in insertion order."""
         return await asyncio.to_thread(self._table.keys)

@@ -1,11 +1,11 @@
-"""An interpreter in which one test runs, once for each seed it is given.
+"""The worker interpreter, which runs one test once for each seed that it receives.
 
-It reads a line of JSON with a `WorkerSpec`, and then one with a `Task` for each run, which it answers with an
-`Outcome`. Each run is a process of its own, so that all begin with the same modules. Without `fork`, each run
-needs another interpreter.
+The protocol is JSON lines: the worker reads a `WorkerSpec`, then one `Task` per run, and replies to each with
+an `Outcome`. Each run is forked, so that all start from the same module state. Without `fork`, each run needs
+a new interpreter.
 
 Invariants:
-  1. The standard library is replaced before any code of the user or of pytest is imported.
+  1. The standard library is patched before any user code or pytest is imported.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ import msgspec
 
 from raftcoord.testing.world import stdlib_patches
 
-WALL_TIMEOUT_S: Final = 120.0  # for one run: code that never waits would take for ever
-REPLICAS: Final = ("r1", "r2", "r3")  # the names of their hosts
+WALL_TIMEOUT_S: Final = 120.0  # per run; code that never waits would otherwise run indefinitely
+REPLICAS: Final = ("r1", "r2", "r3")  # host names
 CAN_FORK: Final = hasattr(os, "fork")
-# Whoever makes an error of each warning does not mean that raftcoord was imported before pytest.
+# raftcoord is imported before pytest here. That warning must not fail users who treat warnings as errors.
 _QUIET: Final = ("-W", "ignore::pytest.PytestAssertRewriteWarning")
-# Kinds of outcomes in which the test did not end:
+# Outcome kinds for a test that did not run to completion:
 NOT_STARTED: Final = "not begun"
 NO_RESPONSE: Final = "no answer"
 
 
 class WorkerSpec(msgspec.Struct):
-    """What to run.
+    """The test that a worker runs.
 
     Attributes:
-        arguments: those of the user's pytest.
-        test: the one to run, as an argument of pytest.
+        arguments: the command-line arguments of the user's pytest.
+        test: the test, as a pytest command-line argument.
     """
 
     arguments: list[str]
@@ -42,22 +42,22 @@ class WorkerSpec(msgspec.Struct):
 
 
 class Task(msgspec.Struct):
-    """One run: the seed, and the accidents that do not happen."""
+    """One run: the seed, and the numbers of the planned faults to skip."""
 
     seed: int
     skipped: list[int] = []
 
 
 class Outcome(msgspec.Struct):
-    """What came of a run.
+    """The result of one run.
 
     Attributes:
-        failure: why the test failed, with its traceback; empty if it passed.
-        kind: what has failed, to compare runs: the name of an exception, "raftcoord", "skipped", or one of
-            the constants above.
-        struck: the accidents that happened.
-        lines: what happened, if the test failed: see `story.Line`.
-        output: what the test has printed, if it failed.
+        failure: the failure message with its traceback; empty if the test passed.
+        kind: the failure category, for comparing runs: an exception name, "raftcoord", "waits", "skipped",
+            `NOT_STARTED` or `NO_RESPONSE`.
+        injected: the numbers of the planned faults that were injected.
+        lines: the trace of a failed test; see `report.TimelineEvent`.
+        output: the captured output of a failed test.
     """
 
     failure: str = ""
@@ -68,13 +68,13 @@ class Outcome(msgspec.Struct):
 
 
 def main() -> None:
-    """Serve the process that has started this one."""
+    """Serve the parent process over stdin and stdout."""
     stdlib_patches.install()
     tasks, outcomes = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
     devnull = os.open(os.devnull, os.O_WRONLY)
     os.dup2(2 if os.environ.get("DBG") else devnull, 1)
     spec = msgspec.json.decode(tasks.readline(), type=WorkerSpec)
-    # Modules may make clients when they are imported.
+    # Set up the environment before collection, because modules may create clients at import time.
     os.environ["RAFTCOORD_ADDRESS"] = ",".join(REPLICAS)
     for name in ("RAFTCOORD_TOKEN", "RAFTCOORD_TOKEN_FILE"):
         os.environ.pop(name, None)
@@ -87,18 +87,20 @@ def main() -> None:
         pytest.main([*spec.arguments, *_QUIET], plugins=[plugin])
     except Exception:
         plugin.problem = traceback.format_exc()
-    write_outcome(outcomes, Outcome(failure=plugin.problem or "pytest ends without a word", kind=NOT_STARTED))
+    write_outcome(
+        outcomes, Outcome(failure=plugin.problem or "pytest exited without a reason", kind=NOT_STARTED)
+    )
     os._exit(1)
 
 
 def write_outcome(outcomes: IO[bytes], outcome: Outcome) -> None:
-    """Write a line."""
+    """Send an outcome to the parent as one line of JSON."""
     outcomes.write(msgspec.json.encode(outcome) + b"\n")
     outcomes.flush()
 
 
 def serve(item: Any, tasks: IO[bytes], outcomes: IO[bytes]) -> NoReturn:
-    """Run the test for each task that comes."""
+    """Run the test once for each incoming task, then exit the process."""
     import gc
 
     from raftcoord.testing.accidents.one_run import run_item, warm_up
@@ -120,7 +122,7 @@ def _run_in_child(item: Any, task: Task) -> Outcome:
     from raftcoord.testing.accidents.one_run import run_item
 
     if sys.platform == "win32":
-        raise OSError("there is no fork here")
+        raise OSError("fork is not available on Windows")
     reader, writer = os.pipe()
     child = os.fork()
     if not child:
@@ -134,8 +136,8 @@ def _run_in_child(item: Any, task: Task) -> Outcome:
     os.waitpid(child, 0)
     if not data:
         return Outcome(
-            failure=f"seed {task.seed} took more than {WALL_TIMEOUT_S:g} s, or its process has crashed: does a "
-            "program run in a loop that never waits?",
+            failure=f"seed {task.seed} crashed its process or ran for more than {WALL_TIMEOUT_S:g} s of real "
+            "time: check for a loop that never sleeps or waits",
             kind=NO_RESPONSE,
         )
     return msgspec.json.decode(data, type=Outcome)

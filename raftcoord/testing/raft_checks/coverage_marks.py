@@ -1,6 +1,6 @@
-"""Rare constellations: how often a run was in one, so that it shows whether seeds reach it at all.
+"""Coverage marks: counters for rare situations, which show whether the seeds reach them at all.
 
-Nothing is checked here. A promise that is broken there shows in the checks.
+Nothing is checked here. The checkers report any violation that occurs in these situations.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ SILENCE_S: Final = 1.0
 
 
 class CoverageMarks:
-    """What a run has reached; `counts` has it by the names above."""
+    """Counts how often a run hits each mark in `COVERAGE_MARKS`."""
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
-        self._files: dict[str, int] = {}  # the number of each replica's newest journal file
+        self._files: dict[str, int] = {}  # by replica: the number of its active journal segment
         self._last_entry_at = 0.0
 
     def __repr__(self) -> str:
         return f"<CoverageMarks {dict(self.counts)}>"
 
     def on_applied(self, view: EngineView, commands: int, now: float) -> None:
-        """A replica applied an entry with so many commands."""
+        """Count the marks for an applied entry that contains `commands` commands."""
         newest, before = view.active_segment, self._files.get(view.name, 0)
         self._files[view.name] = newest
         if view.is_writing_snapshot:
@@ -43,6 +43,6 @@ class CoverageMarks:
         self._last_entry_at = now
 
     def on_received(self, view: EngineView, envelope: m.Envelope) -> None:
-        """A message of a peer arrives at a replica."""
+        """Count a leader's receipt of a response to a message from an earlier term."""
         echo = envelope["echo"]
         self.counts[STALE_RESPONSE] += view.is_leader and echo is not None and echo[0] < view.term

@@ -1,11 +1,11 @@
-"""Watching a replica from inside: what it adds, syncs, sends, applies and restores is told to the checks.
+"""Instrumentation that reports a replica's appends, syncs, messages, applies and restores to the checkers.
 
-The engine knows nothing of it: methods of its parts are wrapped right after it has recovered, before it has
-run for the first time. Only connections of clients are made as watched ones (see `read_index.py`). All private
-names of production code that the simulation reads are in this file.
+The engine has no test hooks. Its methods are wrapped after recovery and before its first turn. Client
+connections are instead created as a checking subclass (see `read_index.py`). All of the simulation's access
+to private names of production code is in this file.
 
 Invariants:
-  1. A probe changes nothing: it calls what it wraps with the same arguments and returns the same result.
+  1. A probe does not change behaviour: it forwards the same arguments and returns the same result.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ SYNCED_MARK_PATH = "/data/synced"  # path of the synced mark on a simulated disk
 
 
 class Observer(Protocol):
-    """Who is told what a state machine is given."""
+    """Receives notifications about a replica's state machine."""
 
     def on_applied(self, name: str, index: int, payload: bytes, applied: Any, machine: Machine) -> None: ...
 
@@ -50,11 +50,11 @@ class Observer(Protocol):
 
 
 class WatchedMachine:
-    """Stands between the engine and the state machine of one replica.
+    """A proxy between a replica's engine and its state machine that notifies an `Observer`.
 
     Attributes:
-        applied_index: returns the index of the last entry that the engine has applied; set before it runs.
-        snapshot_index: returns that of the newest snapshot in the store; set once the engine has recovered.
+        applied_index: returns the engine's last applied index; set before the engine runs.
+        snapshot_index: returns the index of the latest stored snapshot; None until recovery is complete.
     """
 
     def __init__(self, name: str, inner: StateMachine, machine: Machine, observer: Observer) -> None:
@@ -68,11 +68,9 @@ class WatchedMachine:
 
     @property
     def version(self) -> int:
-        """See `StateMachine.version`."""
         return self._inner.version
 
     def apply_entry(self, payload: bytes) -> Any:
-        """See `StateMachine.apply_entry`."""
         index = self.applied_index() + 1
         applied = self._inner.apply_entry(payload)
         self.index = index
@@ -80,28 +78,25 @@ class WatchedMachine:
         return applied
 
     def begin_snapshot(self) -> Iterator[bytes]:
-        """See `StateMachine.begin_snapshot`."""
         self._observer.on_snapshot(self._name, self.index, self._machine)
         return self._inner.begin_snapshot()
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """See `StateMachine.restore`."""
         self._inner.restore(chunks)
         if self.snapshot_index is not None:
             self.restored(self.snapshot_index())
 
     def clear(self) -> None:
-        """See `StateMachine.clear`."""
         self._inner.clear()
 
     def restored(self, index: int) -> None:
-        """The machine stands at a snapshot."""
+        """Tell the observer that the state machine was restored from the snapshot at `index`."""
         self.index = index
         self._observer.on_restored(self._name, index, self._machine)
 
 
 class EngineView:
-    """A `ReplicaView` of the real engine."""
+    """Implements `ReplicaView` for the real engine."""
 
     def __init__(self, engine: RaftEngine, incarnation: int) -> None:
         self.name = engine._recovered.directory.id
@@ -114,7 +109,7 @@ class EngineView:
         return f"<EngineView {self.name}#{self.incarnation} {self._core!r}>"
 
     def has_changed(self) -> bool:
-        """Whether term, commit index, role or readiness are not what they were when this was asked last."""
+        """Whether the term, commit index, role or readiness has changed since the previous call."""
         core = self._core
         seen = (core.term, self.engine._journal.commit_index, core.role, self.engine.is_ready_leader)
         if seen == self._seen:
@@ -171,7 +166,7 @@ class EngineView:
 
     @property
     def received(self) -> tuple[int, int]:
-        """The snapshot that is coming in: its index, and how many bytes are here."""
+        """The index of the incoming snapshot and the bytes received so far; `(0, 0)` if there is none."""
         receiver = self.engine._follower._receiver
         return (0, 0) if receiver is None else (receiver.index, receiver.received_bytes)
 
@@ -181,24 +176,24 @@ class EngineView:
 
     @property
     def active_segment(self) -> int:
-        """The number of the journal's file that is written to."""
+        """The number of the journal segment that is being written."""
         return self.engine._journal._files._active.number
 
     def entry(self, index: int) -> Entry:
         return self.engine._journal.entries[index - self.engine._journal.first_index]
 
     def match_indexes(self) -> dict[str, int]:
-        """Return up to which index the leader takes each peer's log for its own."""
+        """Return the leader's match index for each peer."""
         return {peer: progress.match_index for peer, progress in self.engine._replication._progress.items()}
 
     def journal_ends(self) -> dict[str, int]:
-        """Return behind which byte of each journal file that is or will be written to nothing was written."""
+        """Return the write offsets of the active and spare journal segments, by path."""
         files = self.engine._journal._files
         return {file.path: file.offset for file in (files._active, files._spare) if file is not None}
 
 
 def watch_machine(server: ReplicaServer, host: str, observer: Observer) -> WatchedMachine:
-    """Put an observer between engine and machine; before the server is started. It is told of the host."""
+    """Install a `WatchedMachine` that reports under the name `host`. Call before the server starts."""
     engine: Any = server._engine
     watched = WatchedMachine(host, engine._state_machine, server._machine, observer)
     engine._state_machine = watched
@@ -208,7 +203,7 @@ def watch_machine(server: ReplicaServer, host: str, observer: Observer) -> Watch
 def watch_clients(
     server: ReplicaServer, confirmations: QuorumConfirmations, check: Callable[..., None]
 ) -> None:
-    """Have checked what clients are answered; before the server is started.
+    """Install the checks on client responses, ordering and session expiry. Call before the server starts.
 
     Args:
         check: `Scheduler.check`.
@@ -237,12 +232,13 @@ def watch_engine(
     on_message: Callable[[str, str, m.Envelope], None],
     coverage_marks: CoverageMarks,
 ) -> EngineView:
-    """Tell the checks what a replica recovered, and what it does from now on.
+    """Check a replica's recovered state, and report everything that it does from now on to the checkers.
 
     Args:
         check: `Scheduler.check`.
-        on_message: told (sender, receiver, envelope) of every message; may raise to end the sender.
-        corners: told what arrives.
+        on_message: called with `(sender, receiver, envelope)` for every message; may raise to crash the
+            sender.
+        coverage_marks: notified of every received message.
     """
     view = EngineView(server._engine, incarnation)
     journal, store = view.engine._journal, view.engine._recovered.store
@@ -287,7 +283,7 @@ def _watch_barriers(
 ) -> None:
     engine = view.engine
     read_barrier, begin_turn, receive = engine.read_barrier, engine.begin_turn, engine._receive
-    pending: dict[int, tuple[object, int]] = {}  # by the identity of its token: the token, and what had left
+    pending: dict[int, tuple[object, int]] = {}  # id(token) -> token, last message number sent
     confirmations.is_watching = True
 
     def watched_barrier(token: object) -> bool:
@@ -299,7 +295,7 @@ def _watch_barriers(
         if events.leadership_lost:
             pending.clear()
         for token in events.reads:
-            check(confirmations.require_quorum, pending.pop(id(token))[1], "lets a read pass")
+            check(confirmations.require_quorum, pending.pop(id(token))[1], "passes a read barrier")
         return events
 
     def watched_message(peer: str, envelope: m.Envelope) -> None:
@@ -316,10 +312,10 @@ def _watch_barriers(
 
 
 def _watch_reads(view: EngineView, checks: RaftChecks, check: Callable[..., None]) -> None:
-    """Hold the state that a read may see against all that was committed when it came, by any leader."""
+    """Check that each read sees everything that any leader had committed when the read arrived."""
     engine = view.engine
     begin_turn = engine.begin_turn
-    committed: dict[int, tuple[object, int]] = {}  # by the identity of its token: the token, and that index
+    committed: dict[int, tuple[object, int]] = {}  # id(token) -> token, commit index on arrival
 
     def watched(begin_read: Callable[[object], bool], token: object) -> bool:
         committed[id(token)] = token, checks.commit_index
@@ -339,13 +335,13 @@ def _watch_reads(view: EngineView, checks: RaftChecks, check: Callable[..., None
 
 
 def _require_pre_vote_reply(view: EngineView, peer: str) -> None:
-    """Check that a replica answers one that asks for its vote: known or not, and whether it counts or not."""
+    """Check that a replica replies to a pre-vote request, even from an unknown or non-voting peer."""
     recipients = [
         to for to, envelope in view.engine._outbox.waiting if envelope["body"]["type"] == m.PRE_VOTE_REPLY
     ]
     if peer not in recipients:
         raise Violation(
-            "every replica answers", f"{view.name} does not answer {peer}, which asks for its vote"
+            "every replica answers", f"{view.name} does not reply to the pre-vote request of {peer}"
         )
 
 
@@ -410,7 +406,7 @@ def _watch_journal(
 
 
 def watch_reactivation(view: EngineView, on_reactivated: Callable[[str], None]) -> None:
-    """Have `returns` told the number of its start when a replica that took part before does so again."""
+    """Call `on_reactivated(boot_id)` when a previously active replica becomes active again."""
     boot_history, elections = view.engine._recovered.boot_history, view.engine._elections
     begin = elections.activate
 
@@ -423,7 +419,7 @@ def watch_reactivation(view: EngineView, on_reactivated: Callable[[str], None]) 
 
 
 def needed_files(view: EngineView) -> set[str]:
-    """Return the journal's files from the first entry on, and the newest snapshot."""
+    """Return the paths of the journal segments from the first entry onwards, and of the latest snapshot."""
     journal, latest = view.engine._journal, view.engine._recovered.store.latest
     first, last = journal._log.first_segment() or 0, journal._files._active.number
     full = {f"{journal._directory}/{segment_name(number)}" for number in range(first, last)}
@@ -431,21 +427,21 @@ def needed_files(view: EngineView) -> set[str]:
 
 
 def has_rejoined(server: ReplicaServer) -> bool:
-    """Whether a replica that has lost its folder takes its old place as a new member."""
+    """Whether the replica lost its data directory and is rejoining as a new member."""
     return bool(server._engine._recovered.directory.owner.join)
 
 
 def is_corruption_harmless(server: ReplicaServer, path: str) -> bool:
-    """Whether a damaged file does no harm.
+    """Whether corruption of the file at `path` cannot affect the replica.
 
-    Either it has only not been removed yet: the log was written anew behind it. Or it is the mark, which
-    proves nothing then.
+    That is the case for a retired journal segment that awaits removal, and for the synced mark, which is
+    ignored if it is corrupt.
     """
     return path == SYNCED_MARK_PATH or path in server._engine._journal._files._retired
 
 
 def members_of(server: ReplicaServer) -> tuple[str, Membership, bool]:
-    """Return the id of a replica, the members by its log, and whether it knows that they are committed."""
+    """Return the replica's id, its latest configuration, and whether it knows that to be committed."""
     found = server._engine._recovered
     return (
         found.directory.id,
@@ -455,7 +451,7 @@ def members_of(server: ReplicaServer) -> tuple[str, Membership, bool]:
 
 
 def counted_voter_sets(server: ReplicaServer) -> list[frozenset[str]]:
-    """Return whom a replica counts for elections, and for commits and reads; nothing before it knows any."""
+    """Return the voter sets that a replica uses for elections and for replication; [] before bootstrap."""
     engine = server._engine
     if not engine._recovered.bootstrap.is_announced:
         return []
@@ -465,7 +461,7 @@ def counted_voter_sets(server: ReplicaServer) -> list[frozenset[str]]:
 
 
 def answerable_subscriptions(server: ReplicaServer) -> list[object]:
-    """Return the requests of subscribers that wait although there is an answer."""
+    """Return the subscriber requests that are still waiting although a response is available."""
     follow = server._machine.follower_query
     return [
         wait for wait in server.gateway.subscribers._waits if follow(wait.operation) not in (None, BEHIND)
@@ -473,17 +469,17 @@ def answerable_subscriptions(server: ReplicaServer) -> list[object]:
 
 
 def untracked_deadlines(machine: Machine) -> list[object]:
-    """Return the objects that have a time to live, of which no heap knows."""
+    """Return the objects whose TTL deadline is missing from the expiry heaps."""
     deadlines = machine._context.deadlines
     known = {id(entry) for heap in (deadlines._heap, deadlines._old_heap) for entry in heap}
     return [place for place, (_, _, entry) in deadlines._current.items() if id(entry) not in known]
 
 
 def state_of(machine: Machine) -> list[Any]:
-    """Return everything that a machine holds, in order, without disturbing a snapshot under way.
+    """Return a state machine's complete state in order, without disturbing a snapshot in progress.
 
-    Lines of waiters are looked at themselves: what a snapshot is made of could have them in another order.
-    What is not stored, as it follows from the rest, must be the same after a restore, too.
+    Wait queues are inspected directly, because their snapshot form could have a different order. Derived
+    state is included too, because a restore must rebuild it identically.
     """
     context = machine._context
     values: list[Any] = [
@@ -504,7 +500,7 @@ def state_of(machine: Machine) -> list[Any]:
 
 
 def size_of_store(machine: Machine) -> int:
-    """Return how many bytes a machine holds, by looking at all of it."""
+    """Compute the size of the store in bytes with a full scan."""
     stored = [
         *machine._context.sessions.values(),
         *machine.tokens.snapshot_objects(),

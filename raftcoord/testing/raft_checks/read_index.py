@@ -1,18 +1,19 @@
-"""What a leader says without the log: only once a majority has answered it since it was asked.
+"""Checks for responses that bypass the log: the leader must first confirm its leadership (thesis, 6.4).
 
-Reads, keep-alives and hellos for old sessions leave no trace in the log, so nothing shows afterwards that a
-leader which was deposed, or slept, should not have answered them: mostly what it says is still true.
+Reads, keep-alives and session resumptions leave no trace in the log, and a deposed or paused leader's
+responses are usually still correct. Checking results would therefore rarely catch a missing confirmation, so
+this module checks the protocol itself.
 
-Invariants of what is checked, for every process of a replica that leads:
-  1. A read barrier is passed only when a majority, the leader included, has answered an append or a chunk
-     that left after the barrier was asked for.
-  2. So it is for every answer to a client that says what the store holds, or that a session lives, counted
-     from the arrival of what is answered. Connections without a session promise nothing of the kind.
-  3. It reads from no client that has as many unanswered requests as it may have.
-  4. It ends no session before that has had its time to live, counted from the last bytes of its client.
-  5. It tells a follower an index to read at only when a majority has been heard of since that asked: the
-     leader, the follower by its question, and those who answered what left after the question came.
-  6. The commands of a token are applied in the order in which it took them, whatever is in flight.
+Checked invariants, for every leader process:
+  1. A read barrier passes only after a quorum, including the leader, has acknowledged an append or snapshot
+     chunk that was sent after the barrier was requested.
+  2. The same holds for every response that reports the store's contents or a live session, measured from the
+     arrival of the request. Connections without a session have no such guarantee.
+  3. The leader stops reading from a client that has reached its limit of in-flight requests (backpressure).
+  4. The leader expires a session only after its full TTL has passed since the client's last bytes.
+  5. The leader answers a follower's ReadIndex request only after hearing from a quorum since the request. The
+     leader and the requesting follower count, as does each peer that acknowledged a later message.
+  6. Commands of the same access token are applied in the order of acceptance, whatever else is in flight.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from raftcoord.server.proposals.batcher import Batcher, OnResult
 from raftcoord.testing.world.violation import Violation
 
 _ACKNOWLEDGED_TYPES: Final = frozenset({m.APPEND, m.SNAPSHOT_CHUNK})
-# What a replica may say of itself, or of the request, whoever leads.
+# Codes about the replica or the request itself, which need no confirmation of leadership.
 _LOCAL_CODES: Final = frozenset(
     {
         Code.NOT_LEADER,
@@ -47,45 +48,45 @@ _LOCAL_CODES: Final = frozenset(
 
 
 class QuorumConfirmations:
-    """What one process of a replica sent that asks for an answer, and what it was answered.
+    """Tracks the appends and snapshot chunks that one replica process sent, and their acknowledgements.
 
     Args:
-        replicas: how many there are, this one included.
+        replicas: the cluster size, including this replica.
 
     Attributes:
-        has_majority: whether these replicas are a majority, where members may change.
+        has_majority: if membership can change, tells whether the given peers and this replica form a quorum.
     """
 
     def __init__(self, name: str, replicas: int) -> None:
         self.name = name
-        self.sent = 0  # the number of the newest append or chunk that has left
-        self.is_watching = False  # whether messages are told to this; nothing is required before
+        self.sent = 0  # the number of the latest append or chunk sent
+        self.is_watching = False  # nothing is checked until messages are reported
         self._replicas = replicas
         self.has_majority: Callable[[Collection[str]], bool] | None = None
-        self._acknowledged: dict[str, int] = {}  # by peer: the newest of them that it answered
+        self._acknowledged: dict[str, int] = {}  # by peer: the highest acknowledged message number
         self._read_index_requests: dict[
             tuple[str, int], tuple[int, int]
-        ] = {}  # by peer and number: term, and `sent`
-        self.last_heard_at: dict[int, float] = {}  # by session: when bytes of its client last arrived
+        ] = {}  # (peer, request number) -> term, `sent` on arrival
+        self.last_heard_at: dict[int, float] = {}  # by session: when its client's last bytes arrived
 
     def __repr__(self) -> str:
-        return f"<QuorumConfirmations of {self.name} sent={self.sent} answered={self._acknowledged}>"
+        return f"<QuorumConfirmations of {self.name} sent={self.sent} acknowledged={self._acknowledged}>"
 
     def on_sent(self, envelope: m.Envelope) -> None:
-        """The replica sends a message."""
+        """Record an outgoing message."""
         if envelope["body"]["type"] in _ACKNOWLEDGED_TYPES:
             self.sent = max(self.sent, envelope["number"])
 
     def on_read_index_reply(self, peer: str, envelope: m.Envelope) -> None:
-        """The replica answers the question of a follower. Raises Violation."""
+        """Check a reply to a follower's ReadIndex request (invariant 5). Raises `Violation`."""
         term, since = self._read_index_requests.pop((peer, envelope["body"]["number"]))
         if envelope["body"]["index"]:
             self.require_quorum(
-                since, f"tells {peer} an index", also=[peer] if term == envelope["term"] else []
+                since, f"sends {peer} a read index", also=[peer] if term == envelope["term"] else []
             )
 
     def on_received(self, peer: str, envelope: m.Envelope) -> None:
-        """A message of a peer arrives."""
+        """Record the acknowledgement or ReadIndex request in an incoming message."""
         echo = envelope["echo"]
         if echo is not None:
             self._acknowledged[peer] = max(self._acknowledged.get(peer, 0), echo[1])
@@ -93,10 +94,11 @@ class QuorumConfirmations:
             self._read_index_requests[peer, envelope["body"]["number"]] = envelope["term"], self.sent
 
     def require_quorum(self, since: int, what: str, also: Collection[str] = ()) -> None:
-        """Check that a majority answered what has left since `sent` was `since`. Raises Violation.
+        """Raise `Violation` unless a quorum has acknowledged a message with a number above `since`.
 
         Args:
-            also: those who count without an answer.
+            what: the action that needs the quorum, for the error message.
+            also: peers that count without an acknowledgement.
         """
         if not self.is_watching:
             return
@@ -109,13 +111,13 @@ class QuorumConfirmations:
         if not is_enough:
             raise Violation(
                 "confirmed since it was asked",
-                f"{self.name} {what}; of what it sent since it was asked for that, from number {since + 1} "
-                f"on, only {acknowledged} answered something",
+                f"{self.name} {what} without a quorum: only {acknowledged} acknowledged a message "
+                f"sent after the request (number {since + 1} or later)",
             )
 
 
 class WatchedConnection(Connection):
-    """A client's connection, of which is checked what is answered, and when that was asked.
+    """A client connection that checks quorum confirmation, backpressure and buffer accounting.
 
     Args:
         check: `Scheduler.check`.
@@ -132,11 +134,10 @@ class WatchedConnection(Connection):
     ) -> None:
         super().__init__(shared, handler)
         self._confirmations, self._check = confirmations, check
-        self._arrived = 0  # what had left when the newest bytes, or the end of the hello, arrived
-        self._pending_since: dict[int, int] = {}  # likewise, by the sequence of what is not answered
+        self._arrived = 0  # `sent` when the latest bytes, or the end of the hello, arrived
+        self._pending_since: dict[int, int] = {}  # the same for each pending request, by sequence
 
     def data_received(self, data: bytes) -> None:
-        """See `asyncio.Protocol`."""
         if self.state is not ConnectionState.ATTACHING:
             self._arrived = self._confirmations.sent
         if self.is_backlogged and not self.closed:
@@ -149,7 +150,7 @@ class WatchedConnection(Connection):
     def _fail_backpressure(self) -> None:
         raise Violation(
             "memory is counted",
-            f"{self.peer} is read from, though {len(self.in_flight)} of its requests have no answer",
+            f"the replica reads from {self.peer} despite {len(self.in_flight)} in-flight requests",
         )
 
     def _check_buffer_accounting(self) -> None:
@@ -157,33 +158,33 @@ class WatchedConnection(Connection):
         if counted != held:
             raise Violation(
                 "memory is counted",
-                f"{self.peer} has {held} bytes of an incomplete frame, counted are {counted}",
+                f"{self.peer} has {held} bytes of an incomplete frame buffered, but {counted} are "
+                "accounted for",
             )
 
     def admit_request(self, sequence: int) -> bool:
-        """See `Connection.admit_request`."""
         if self.state is ConnectionState.SESSION:
-            self._pending_since.setdefault(sequence, self._arrived)  # a repetition may meet the first answer
+            # a retry may get the first attempt's response
+            self._pending_since.setdefault(sequence, self._arrived)
         return super().admit_request(sequence)
 
     def send_at_once(self, message: Any) -> None:
-        """See `Connection.send_at_once`; a hello is answered by it alone."""
+        """Check the reply to a hello, which is always sent through this method."""
         if self.state is ConnectionState.SESSION and message[0] == MAGIC and message[2] == Code.OK:
             what = f"attaches a client to session {message[3]['session']}"
             self._check(self._confirmations.require_quorum, self._arrived, what)
         super().send_at_once(message)
 
     def respond(self, sequence: int, code: int, payload: Any) -> None:
-        """See `Connection.respond`."""
         since = self._pending_since.pop(sequence, None)
         if since is not None and not self.closed and code not in _LOCAL_CODES:
-            what = f"answers request {sequence} of {self.peer} with code {code}"
+            what = f"responds to request {sequence} of {self.peer} with code {code}"
             self._check(self._confirmations.require_quorum, since, what)
         super().respond(sequence, code, payload)
 
 
 class OrderCheckingBatcher:
-    """Stands between the requests of clients and their batcher.
+    """A proxy for the batcher that checks the order of each principal's commands (invariant 6).
 
     Args:
         check: `Scheduler.check`.
@@ -191,18 +192,17 @@ class OrderCheckingBatcher:
 
     def __init__(self, batcher: Batcher, check: Callable[..., None]) -> None:
         self._batcher, self._check = batcher, check
-        self._submitted = 0  # how many commands were
-        self._applied: dict[str, int] = {}  # by token: the place of the newest one among those
+        self._submitted = 0  # the number of commands submitted so far
+        self._applied: dict[str, int] = {}  # by principal: the position of its last applied command
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._batcher, name)
 
     def submit(self, on_result: OnResult, *command: Any, principal: str) -> bool:
-        """See `Batcher.submit`."""
         position = self._submitted + 1
 
         def watched_result(sequence: int, code: int, payload: Any) -> None:
-            if position <= self._submitted:  # else it is refused at once, and not logged
+            if position <= self._submitted:  # otherwise it was rejected synchronously, and not logged
                 self._check(self._check_order, principal, position)
             on_result(sequence, code, payload)
 
@@ -212,21 +212,25 @@ class OrderCheckingBatcher:
 
     def _check_order(self, principal: str, position: int) -> None:
         if position <= self._applied.get(principal, 0):
-            text = f"of token {principal!r}, command {position} is applied after command {self._applied[principal]}"
+            text = (
+                f"command {position} of token {principal!r} is applied after command "
+                f"{self._applied[principal]}"
+            )
             raise Violation("commands stay in order", text)
         self._applied[principal] = position
 
 
 class Submitter(Protocol):
-    """What a session clock needs of its batcher."""
+    """The part of the batcher that the session expirer uses."""
 
     def submit(self, on_result: OnResult, command: Command[Any], *, bounded: bool = True) -> bool: ...
 
 
 class ExpiryCheckingBatcher:
-    """Stands between a session clock, whose `entries` these are, and its batcher.
+    """A proxy for the session expirer's batcher that checks for premature expiry (invariant 4).
 
     Args:
+        entries: the session expirer's table of sessions.
         check: `Scheduler.check`.
     """
 
@@ -242,7 +246,6 @@ class ExpiryCheckingBatcher:
         self._confirmations, self._check = confirmations, check
 
     def submit(self, on_result: OnResult, command: Command[ExpireSessions], *, bounded: bool = True) -> bool:
-        """See `Batcher.submit`."""
         for session in command.operation.sessions:
             self._check(self._check_time, session)
         return self._batcher.submit(on_result, command, bounded=bounded)
@@ -252,6 +255,6 @@ class ExpiryCheckingBatcher:
         if heard_at is not None and self._now() < heard_at + ttl_s:
             raise Violation(
                 "a session has its time",
-                f"{self._confirmations.name} ends session {session} {self._now() - heard_at:.3f} s after "
-                f"the last bytes of its client, which may be silent for {ttl_s:g} s",
+                f"{self._confirmations.name} expires session {session} {self._now() - heard_at:.3f} "
+                f"s after its client's last bytes, but the TTL is {ttl_s:g} s",
             )

@@ -1,27 +1,29 @@
-"""What must hold of the replicas' logs, terms, votes and commit indexes, whatever happens to them.
+"""Checks Raft's safety properties (Raft paper, figure 3) on logs, terms, votes and commit indexes.
 
-The checks know the whole cluster at once: every log ever written, what is durable on every disk, and what
-was ever said. Who tells them is `probe.py`.
+The checker has a global view: every log entry ever written, the durable state of every disk, and every
+message sent. `probe.py` feeds it.
 
-Invariants of what is checked (names as in `testing/simulation/checks/invariants.py`):
-  1. election safety: at most one replica leads in a term.
-  2. log matching: entries of the same index and term are the same, and so is everything before them.
-  3. leader completeness: a new leader's log holds every committed entry.
-  4. committed is for ever: no index is committed twice with different entries.
-  5. durable majority: when an entry is committed, it is synced on a majority.
-  6. nothing is said that is not durable: term, vote and acknowledged entries are synced before a message
-     that says so leaves; no replica votes twice in a term.
-  7. nothing goes back: commit index and term of a running replica; what is on a disk after a restart.
-  8. elected by a majority: whoever leads was voted for, in that term, by a majority.
-  9. counted, so durable: what a leader counts as a peer's is on that peer's disk (unless a later leader had
-     the peer replace it); what it commits by counting ends with an entry of its own term.
- 10. a leader serves only once it has applied an entry of its own term.
- 11. no replica removes a committed entry from its log but for a snapshot that covers it.
- 12. nobody disturbs a leader: an election begins only after a majority agreed to one of that term, or if the
-     leader asked for it.
- 13. a read sees what was committed: all that any replica had committed when the read came is applied.
+Checked invariants (`testing/simulation/checks/invariants.py` lists the names that violations use):
+  1. election safety: there is at most one leader per term.
+  2. log matching: entries with the same index and term are identical, and so are all preceding entries.
+  3. leader completeness: a new leader's log contains every committed entry.
+  4. committed is for ever: no index is committed with two different entries.
+  5. durable majority: an entry is synced on a quorum before it is committed.
+  6. nothing is said that is not durable: hard state and acknowledged entries are synced before a message that
+     depends on them is sent. No replica votes twice in a term.
+  7. nothing goes back: a running replica's term and commit index never decrease, and durable state survives a
+     restart.
+  8. elected by a majority: a leader received the votes of a quorum in its term.
+  9. counted, so durable: entries up to a peer's match index are on that peer's disk, unless a later leader
+     replaced them. A leader commits by counting replicas only up to an entry of its own term (Raft, 5.4.2).
+ 10. A leader serves clients only after applying an entry of its own term.
+ 11. A replica removes a committed entry from its log only if a snapshot covers it.
+ 12. nobody disturbs a leader: an election starts only after a quorum granted pre-votes for that term, or
+     through a leadership transfer.
+ 13. a read sees what was committed: every entry that any replica had committed when a read arrived is applied
+     before the read is served.
 
-Majorities are those of the members in force by the log of whoever counts (`voters.py`).
+Quorums follow the latest configuration in the log of the replica that counts them (`voters.py`).
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ Entry = tuple[bytes, int, int]  # command, index, term
 
 
 class ReplicaView(Protocol):
-    """What can be seen of a running replica."""
+    """The observable state of a running replica."""
 
     name: str
     incarnation: int
@@ -79,10 +81,13 @@ class ReplicaView(Protocol):
 
 
 class DurableLog:
-    """What is certainly on one disk: entries (index to term), term, vote, and the newest snapshot's index.
+    """A model of the state that is certainly on one disk: entries, hard state and the snapshot index.
 
-    `pending` is what was changed since the last sync: it may have reached the disk or not. `promised` is what
-    was there before a damage: the replica votes as if it had it still, until its log reaches as far again.
+    Attributes:
+        terms: the term of each entry, by index.
+        pending: the changes since the last sync, which may or may not have reached the disk.
+        before_corruption: the state before a corruption. The replica votes as if it still had that log (its
+            vote floor) until its own log has caught up.
     """
 
     def __init__(self) -> None:
@@ -98,18 +103,18 @@ class DurableLog:
         return f"<DurableLog last={last} term={self.term} vote={self.vote} pending={len(self.pending)}>"
 
     def holds(self, index: int, term: int) -> bool:
-        """Whether an entry would survive a loss of power."""
+        """Whether an entry would survive a power failure."""
         if index <= self.snapshot_index or self.terms.get(index) == term:
             return True
         return self.before_corruption is not None and self.before_corruption.holds(index, term)
 
     @property
     def last(self) -> tuple[int, int]:
-        """Term and index of the last entry."""
+        """The term and index of the last entry."""
         return max(((term, index) for index, term in self.terms.items()), default=(0, 0))
 
     def on_synced(self) -> None:
-        """Everything so far is on the disk."""
+        """Make the pending changes durable."""
         for what, value in self.pending:
             if what == "add":
                 self.terms[value[0]] = value[1]
@@ -125,10 +130,10 @@ class DurableLog:
             self.before_corruption = None
 
     def possible_states(self, *, in_parts: bool) -> Iterator[DurableLog]:
-        """Yield the states in which none or all of the pending changes reached the disk.
+        """Yield the states that a crash may leave on disk: with none or all of the pending changes.
 
         Args:
-            in_parts: they are written one after the other, so that the first of them may be there alone.
+            in_parts: also yield every prefix of the changes, because they may be written in several batches.
         """
         for count in range(len(self.pending) + 1) if in_parts else (0, len(self.pending)):
             later = DurableLog()
@@ -138,16 +143,16 @@ class DurableLog:
             yield later
 
     def state_above(self, index: int) -> tuple[dict[int, int], int, str | None]:
-        """Return what matters when everything up to `index` is in a snapshot."""
+        """Return the entries after `index` and the hard state: everything that a snapshot there lacks."""
         return {i: term for i, term in self.terms.items() if i > index}, self.term, self.vote
 
 
 class RaftChecks:
-    """The whole cluster's consensus so far.
+    """The cluster-wide safety checker. Its methods raise `Violation`.
 
     Args:
-        founders: the names of those who began the cluster, if members may change.
-        in_parts: what a journal syncs at once may be several batches.
+        founders: the names of the initial members, if membership can change.
+        in_parts: whether one journal sync may write several batches.
     """
 
     def __init__(self, replicas: int, *, founders: Collection[str] = (), in_parts: bool = False) -> None:
@@ -155,12 +160,13 @@ class RaftChecks:
         self._in_parts = in_parts
         self.durable: dict[str, DurableLog] = {}
         self.committed: dict[int, tuple[int, int | None]] = {}  # index -> term, CRC of the command
-        self._commit_terms: dict[int, int] = {}  # index -> the term in which it was committed, or a later one
+        self._commit_terms: dict[int, int] = {}  # index -> an upper bound of the term that committed it
         self.commit_index = 0
         self._leaders: dict[int, tuple[str, int]] = {}
-        self._entries: dict[tuple[int, int], tuple[int, int | None]] = {}  # (index, term) -> CRC, term before
+        # (index, term) -> CRC, previous term
+        self._entries: dict[tuple[int, int], tuple[int, int | None]] = {}
         self._votes: dict[tuple[str, int], str] = {}
-        self._pre_votes: dict[tuple[str, int], set[str]] = {}  # to an election, by candidate and term
+        self._pre_votes: dict[tuple[str, int], set[str]] = {}  # (candidate, term) -> granting replicas
         self._seen: dict[str, tuple[int, int, int]] = {}  # incarnation, term, commit index
 
     def __repr__(self) -> str:
@@ -168,13 +174,13 @@ class RaftChecks:
 
     @property
     def leaders_seen(self) -> int:
-        """How many terms had a leader."""
+        """The number of terms that had a leader."""
         return len(self._leaders)
 
     # Logs.
 
     def on_entry_added(self, name: str, entry: Entry, term_before: int | None) -> None:
-        """A replica appended an entry; `term_before` is that of the one before it, None when unknown."""
+        """Check log matching for a new entry. `term_before` is the previous entry's term, if known."""
         command, index, term = entry
         self.voter_tracker.on_entry_added(name, index, term, command)
         crc = zlib.crc32(command)
@@ -183,26 +189,31 @@ class RaftChecks:
             self._entries[index, term] = (crc, term_before)
             return
         if known[0] != crc:
-            raise Violation("log matching", f"{name}: entry {index} of term {term} is not the one of others")
+            raise Violation(
+                "log matching", f"{name}: entry {index} of term {term} differs from another replica's"
+            )
         if term_before is None or known[1] is None:
             return
         if known[1] != term_before:
             raise Violation(
                 "log matching",
-                f"{name}: before entry {index} of term {term} is one of term {term_before}, not {known[1]}",
+                f"{name}: entry {index} of term {term} follows an entry of term {term_before}, not "
+                f"{known[1]}",
             )
 
-    # After every iteration of a replica.
+    # Checks after each event loop iteration of a replica.
 
     def check_replica(self, view: ReplicaView) -> None:
-        """Compare a replica with what it was, and with all others."""
+        """Check a replica against its previous state and against the rest of the cluster."""
         term, commit = view.term, view.commit_index
         incarnation, old_term, old_commit = self._seen.get(view.name, (0, 0, 0))
         if incarnation == view.incarnation:
             if term < old_term:
-                raise Violation("nothing goes back", f"{view.name}: term {term} after {old_term}")
+                raise Violation("nothing goes back", f"{view.name}: term fell from {old_term} to {term}")
             if commit < old_commit:
-                raise Violation("nothing goes back", f"{view.name}: commit index {commit} after {old_commit}")
+                raise Violation(
+                    "nothing goes back", f"{view.name}: commit index fell from {old_commit} to {commit}"
+                )
         else:
             old_commit = 0
         self._record_snapshot(view)
@@ -212,7 +223,7 @@ class RaftChecks:
             if led_before and commit != old_commit:
                 self._check_own_term(view, commit, "commits")
             if view.is_ready_leader:
-                self._check_own_term(view, view.applied_index, "serves, and has applied")
+                self._check_own_term(view, view.applied_index, "serves clients at applied index")
         if commit != old_commit:
             self._record_commit(view, old_commit, commit)
         self._seen[view.name] = (view.incarnation, term, commit)
@@ -224,13 +235,13 @@ class RaftChecks:
             durable.snapshot_index = max(durable.snapshot_index, view.snapshot_index)
 
     def _record_leader(self, view: ReplicaView, term: int) -> bool:
-        """Check a new leader; return whether it is one that was seen to lead before."""
+        """Check a newly elected leader; return True if it was already known as this term's leader."""
         this = (view.name, view.incarnation)
         known = self._leaders.get(term)
         if known == this:
             return True
         if known is not None:
-            raise Violation("election safety", f"{view.name} and {known[0]} both lead in term {term}")
+            raise Violation("election safety", f"{view.name} and {known[0]} are both leader in term {term}")
         self._leaders[term] = this
         voters = {
             name for (name, in_term), choice in self._votes.items() if (in_term, choice) == (term, view.name)
@@ -238,7 +249,7 @@ class RaftChecks:
         if self.durable and not self.voter_tracker.has_majority(voters | {view.name}, view.name):
             raise Violation(
                 "elected by a majority",
-                f"{view.name} leads in term {term}; it was voted for by {sorted(voters)}",
+                f"{view.name} is leader in term {term} with votes from only {sorted(voters)}",
             )
         self._check_leader_completeness(view, term)
         return False
@@ -246,20 +257,20 @@ class RaftChecks:
     def _check_leader_completeness(self, view: ReplicaView, term: int) -> None:
         newest = self.commit_index
         while newest and self._commit_terms.get(newest, 0) >= term:
-            newest -= 1  # committed by a later leader: this one comes too late, and will commit nothing
+            newest -= 1  # a later leader committed it; this stale leader will commit nothing
         if newest and view.first_index <= newest:
             if view.last_index < newest:
                 raise Violation(
                     "leader completeness",
-                    f"{view.name} leads in term {term}, its log ends at {view.last_index}; "
-                    f"{newest} is committed",
+                    f"{view.name} is leader in term {term} with a log that ends at "
+                    f"{view.last_index}, but entry {newest} is committed",
                 )
             have, want = view.entry(newest)[2], self.committed[newest][0]
             if have != want:
                 raise Violation(
                     "leader completeness",
-                    f"{view.name} leads in term {term} with entry {newest} of term {have}; "
-                    f"that of term {want} is committed",
+                    f"{view.name} is leader in term {term} with entry {newest} of term {have}, but "
+                    f"the committed entry has term {want}",
                 )
 
     def _check_match_indexes(self, view: ReplicaView) -> None:
@@ -270,21 +281,23 @@ class RaftChecks:
             if index > view.last_index or not durable.holds(index, view.entry(index)[2]):
                 raise Violation(
                     "counted, so durable",
-                    f"{view.name} in term {view.term} counts {peer} up to {index}; durable is {durable!r}",
+                    f"{view.name} in term {view.term} has match index {index} for {peer}, whose disk "
+                    f"holds {durable!r}",
                 )
 
     def _check_own_term(self, view: ReplicaView, index: int, what: str) -> None:
         if index >= view.first_index and view.entry(index)[2] != view.term:
             raise Violation(
                 "of its own term",
-                f"{view.name} leads in term {view.term} and {what} {index} of term {view.entry(index)[2]}",
+                f"{view.name} is leader in term {view.term} and {what} {index} of term "
+                f"{view.entry(index)[2]}",
             )
 
     def on_truncate(self, view: ReplicaView, first: int) -> None:
-        """A replica removes its entries from an index on, because a leader has others there."""
+        """Check that truncating the log from index `first` removes no committed entry."""
         for index in range(first, min(view.last_index, self.commit_index) + 1):
             if index in self.committed and view.entry(index)[2] == self.committed[index][0]:
-                raise Violation("committed is for ever", f"{view.name} removes the committed entry {index}")
+                raise Violation("committed is for ever", f"{view.name} truncates committed entry {index}")
         self.voter_tracker.on_truncated(view.name, first)
 
     def _record_commit(self, view: ReplicaView, old: int, new: int) -> None:
@@ -294,7 +307,7 @@ class RaftChecks:
             )
         for index in range(max(old + 1, view.first_index), new + 1):
             command, _, term = view.entry(index)
-            # What a snapshot covers may stand in the log as a stub.
+            # An entry that the snapshot covers may be a stub without its command.
             crc = None if index <= view.snapshot_index else zlib.crc32(command)
             known = self.committed.get(index)
             if known is None:
@@ -304,24 +317,26 @@ class RaftChecks:
             elif known[0] != term or (known[1] not in (None, crc) and crc is not None):
                 raise Violation(
                     "committed is for ever",
-                    f"{view.name} commits entry {index} of term {term}; one of term {known[0]} is committed",
+                    f"{view.name} commits entry {index} of term {term}, but the committed entry has "
+                    f"term {known[0]}",
                 )
             elif known[1] is None:
                 self.committed[index] = (term, crc)
 
     def on_apply(self, view: ReplicaView, index: int) -> None:
-        """A replica applies an entry: whoever asked for it may be told from now on."""
+        """Check that an entry is durable on a quorum when it is applied, since clients may now see it."""
         if index <= self.commit_index and self.voter_tracker.has_changed:
-            return  # it was checked when it was committed; others may count by now
+            return  # checked at commit; the configuration may have changed since
         if index >= view.first_index and self.durable:
             self._require_durable(view, index, view.entry(index)[2])
 
     def on_read(self, view: ReplicaView, committed: int) -> None:
-        """A replica may read its state for a client; so far the log was committed when that asked."""
+        """Check that a read sees index `committed`, the cluster's commit index when the read arrived."""
         if view.applied_index < committed:
             raise Violation(
                 "a read sees what was committed",
-                f"{view.name} reads at {view.applied_index}; {committed} was committed when it was asked",
+                f"{view.name} reads at index {view.applied_index}, but {committed} was committed "
+                "before the request",
             )
 
     def _newly_committed(self, view: ReplicaView, index: int, term: int) -> None:
@@ -330,19 +345,20 @@ class RaftChecks:
                 "committed is for ever", f"{view.name} commits {index} right after {self.commit_index}"
             )
         self.commit_index = index
-        # The first entry is the same everywhere and counts as committed from the start.
+        # Entry 1 is identical on all replicas, and counts as committed from the start.
         if index > 1 and self.durable:
             self._require_durable(view, index, term)
         self.voter_tracker.on_committed(index, term)
 
     def _require_durable(self, view: ReplicaView, index: int, term: int) -> None:
         holders = [other for other, log in self.durable.items() if log.holds(index, term)]
-        # If the leader crashed at the moment of the commit, a follower is the first to be seen with it.
+        # If the leader crashes as it commits, the commit is first observed on a follower. Accept a quorum in
+        # either replica's configuration.
         leader = self._leaders.get(view.term, (view.name, 0))[0]
         if not self.voter_tracker.has_majority(holders, view.name, leader):
             raise Violation(
                 "durable majority",
-                f"{view.name} commits entry {index} of term {term}, which only {holders} hold durably",
+                f"{view.name} commits entry {index} of term {term}, which is durable only on {holders}",
             )
 
     # Restarts.
@@ -350,7 +366,7 @@ class RaftChecks:
     def on_recovered(
         self, view: ReplicaView, term: int, vote: str | None, *, was_corrupt: bool = False
     ) -> None:
-        """A replica started from its disk: all that was durable must be there, unless that was damaged."""
+        """Check that a restarted replica recovered all of its durable state, unless its log was corrupt."""
         now = DurableLog()
         now.snapshot_index = view.snapshot_index
         now.term, now.vote = term, vote
@@ -371,19 +387,20 @@ class RaftChecks:
         if was_corrupt and old is not None:
             now.before_corruption = (
                 old.before_corruption or old
-            )  # a second start during the healing promises no less
+            )  # a second restart during healing keeps the original vote floor
         if old is None or was_corrupt:
             return
         if now.snapshot_index < old.snapshot_index:
             raise Violation(
                 "nothing goes back",
-                f"{view.name}: snapshot {now.snapshot_index} after {old.snapshot_index} was durable",
+                f"{view.name} recovers snapshot {now.snapshot_index}, but snapshot "
+                f"{old.snapshot_index} was durable",
             )
         covered = now.snapshot_index
         found = now.state_above(covered)
         possible = list(old.possible_states(in_parts=self._in_parts))
         if old.terms.get(covered, view.snapshot_term) != view.snapshot_term:
-            for item in possible:  # the log that the snapshot replaced was another one: nothing of it counts
+            for item in possible:  # the snapshot replaced a conflicting log, which is discarded
                 item.terms.clear()
         if all(found != item.state_above(covered) for item in possible):
             raise Violation(
@@ -395,13 +412,14 @@ class RaftChecks:
     # Messages.
 
     def on_send(self, view: ReplicaView, peer: str, envelope: m.Envelope) -> None:
-        """A replica sends a message to another one."""
+        """Check an outgoing message against the sender's durable state."""
         self._record_snapshot(view)
         durable, body = self.durable[view.name], envelope["body"]
         if envelope["term"] > durable.term:
             raise Violation(
                 "nothing is said that is not durable",
-                f"{view.name} speaks of term {envelope['term']}, on its disk is {durable.term}",
+                f"{view.name} sends a message in term {envelope['term']}, but its durable term is "
+                f"{durable.term}",
             )
         kind = body["type"]
         if kind == m.VOTE_REPLY:
@@ -420,12 +438,12 @@ class RaftChecks:
     def _check_vote(self, name: str, term: int, choice: str) -> None:
         before = self._votes.setdefault((name, term), choice)
         if before != choice:
-            raise Violation("one vote a term", f"{name} votes for {choice} in term {term}, after {before}")
+            raise Violation("one vote a term", f"{name} votes for both {before} and {choice} in term {term}")
         durable = self.durable[name]
         if durable.term == term and durable.vote != choice:
             raise Violation(
                 "nothing is said that is not durable",
-                f"{name} votes for {choice} in term {term}, on its disk is a vote for {durable.vote}",
+                f"{name} votes for {choice} in term {term}, but its durable vote is for {durable.vote}",
             )
 
     def _check_pre_vote_quorum(self, name: str, term: int) -> None:
@@ -433,15 +451,15 @@ class RaftChecks:
         if not self.voter_tracker.has_majority(pre_votes, name):
             raise Violation(
                 "nobody disturbs a leader",
-                f"{name} begins an election of term {term}, to which only {sorted(pre_votes)} agreed",
+                f"{name} starts an election for term {term} with pre-votes from only {sorted(pre_votes)}",
             )
 
     def on_vote_counted(self, view: ReplicaView, peer: str, term: int) -> None:
-        """A replica takes a message for a vote that a peer gave it in a term."""
+        """Check that a vote that a candidate counts was really cast for it in that term."""
         if self._votes.get((peer, term)) != view.name:
             raise Violation(
                 "elected by a majority",
-                f"{view.name} counts a vote of {peer} in term {term}, which it did not give",
+                f"{view.name} counts a vote that {peer} did not cast for it in term {term}",
             )
 
     def _check_acknowledged(self, view: ReplicaView, index: int) -> None:
@@ -451,7 +469,7 @@ class RaftChecks:
         if index > view.last_index or not durable.holds(index, view.entry(index)[2]):
             raise Violation(
                 "nothing is said that is not durable",
-                f"{view.name} acknowledges entry {index}; durable is {durable!r}",
+                f"{view.name} acknowledges entry {index}, but its disk holds {durable!r}",
             )
 
 

@@ -1,13 +1,12 @@
-"""Who counts at any moment, as the checks see it: from the entries that replicas add to their logs and cut
-off.
+"""Checks membership changes, by deriving each replica's voters from its log appends and truncations.
 
-Production code has its own idea of that (`members/membership_log.py`), which this does not use.
+This is deliberately independent of the production code in `members/membership_log.py`.
 
-Invariants of what is checked:
-  1. Committed members that follow each other differ by one voter at most.
-  2. A leader logs a change only once it has committed an entry of its own term, and the change before.
-  3. A replica counts exactly the voters of the newest entry in its log, or else of its snapshot.
-  4. Whoever was told that it was removed was removed by a committed entry.
+Checked invariants:
+  1. Consecutive committed configurations differ by at most one voter (thesis, 4.1).
+  2. A leader appends a change only after committing the previous change and an entry of its own term.
+  3. A replica counts exactly the voters of the latest configuration in its log, or else in its snapshot.
+  4. A replica is told of its removal only after the removal is committed.
 """
 
 from __future__ import annotations
@@ -18,22 +17,22 @@ from typing import Final
 from raftcoord.members.membership import Membership
 from raftcoord.testing.world.violation import Violation
 
-MEMBERS: Final = 0x10  # the first byte of an entry about members
+MEMBERS: Final = 0x10  # the first byte of a configuration entry
 
 Voters = frozenset[str]
 
 
 class VoterTracker:
-    """The voters by the log of each replica.
+    """Tracks the set of voters according to each replica's log.
 
     Args:
-        replicas: how many began the cluster; `founders` are their names. Without names, members never
-            change, and everybody counts.
+        replicas: the initial cluster size.
+        founders: the names of the initial members. If empty, membership is fixed and every replica votes.
 
     Attributes:
-        has_changed: whether the voters have ever been others.
-        removed: the ids of those who were removed, by committed entries.
-        newest: the members of the last committed entry that has any.
+        has_changed: whether any log has had a voter set other than the initial one.
+        removed: the ids of the members whose removal is committed.
+        newest: the latest committed configuration, or None if no configuration entry is committed.
     """
 
     def __init__(self, replicas: int, founders: Collection[str] = ()) -> None:
@@ -52,7 +51,7 @@ class VoterTracker:
         return f"<VoterTracker committed={self._committed[-3:]}>"
 
     def on_entry_added(self, name: str, index: int, term: int, command: bytes) -> None:
-        """A replica added an entry."""
+        """Record an appended entry, if it is a configuration."""
         if self._initial_voters and command and command[0] == MEMBERS:
             membership = self._memberships.setdefault((index, term), Membership.decode(command[1:]))
             self._logs.setdefault(name, []).append((index, term))
@@ -60,44 +59,47 @@ class VoterTracker:
             self._record_voters(name)
 
     def on_change_proposed(self, name: str, commit_index: int, is_own_term: bool) -> None:
-        """A leader has just logged new members. Raises Violation.
+        """Check the configuration entry that a leader has just appended (invariant 2).
 
         Args:
-            is_own_term: whether the last entry that it has committed is of its own term.
+            is_own_term: whether the leader's last committed entry is from its own term.
         """
         *_, before, (index, _) = (0, 0), *self._logs[name]
         if before[0] > commit_index or not is_own_term:
-            why = "is a new leader" if not is_own_term else f"has not committed those of entry {before[0]}"
-            raise Violation("one change at a time", f"{name} logs members at {index}, and {why}")
+            why = "an entry of its own term" if not is_own_term else f"the change at {before[0]}"
+            raise Violation(
+                "one change at a time",
+                f"{name} appends a membership change at {index} before committing {why}",
+            )
 
     def on_truncated(self, name: str, first: int) -> None:
-        """A replica removed its entries from an index on."""
+        """Record that a replica truncated its log from index `first`."""
         self._logs[name] = [position for position in self._logs.get(name, []) if position[0] < first]
         self._record_voters(name)
 
     def on_log_replaced(self, name: str, index: int) -> None:
-        """A replica has nothing but a snapshot that ends at an index."""
+        """Record that a replica replaced its log with a snapshot at `index`."""
         self._logs[name] = []
         known = [voters for at, voters in self._committed if at <= index]
         self._bases[name] = known[-1] if known else self._initial_voters
         self._record_voters(name)
 
     def on_committed(self, index: int, term: int) -> None:
-        """An entry was committed. Raises Violation."""
+        """Check and record a committed entry, if it is a configuration (invariant 1)."""
         membership = self._memberships.get((index, term))
         if membership is None:
             return
         before = self._committed[-1][1] if self._committed else self._initial_voters
         voters = frozenset(membership.voters)
         if len(before ^ voters) > 1:
-            text = f"entry {index} makes {sorted(voters)} the voters, who were {sorted(before)}"
+            text = f"entry {index} changes the voters from {sorted(before)} to {sorted(voters)}"
             raise Violation("one change at a time", text)
         self._committed.append((index, voters))
         self.removed = {former.id for former in membership.removed}
         self.newest = membership
 
     def check_removal_notice(self, name: str, peer: str, commit_index: int) -> None:
-        """A replica tells another one that it is removed. Raises Violation unless that is certain."""
+        """Check that a removal is committed before `peer` is told about it (invariant 4)."""
         known = [
             self._memberships[position]
             for position in self._logs.get(name, [])
@@ -106,10 +108,10 @@ class VoterTracker:
         removed = {former.id for former in known[-1].removed} if known else set()
         if peer not in removed | self.removed:
             raise Violation(
-                "told when it is certain", f"{name} tells {peer} of a removal that may not happen"
+                "told when it is certain", f"{name} notifies {peer} of a removal that is not committed"
             )
 
-    # Counting.
+    # Quorums.
 
     def _current_voters(self, name: str) -> Voters:
         log = self._logs.get(name)
@@ -121,20 +123,23 @@ class VoterTracker:
         self._counted.setdefault(name, set()).add(self._current_voters(name))
 
     def check_counted(self, name: str, counted: Voters) -> None:
-        """Compare whom a replica counts with its log. Raises Violation."""
+        """Check that the voters that a replica counts match its log (invariant 3)."""
         if not counted and name not in self._initial_voters and not self._logs.get(name):
-            return  # it has just come, and has heard of no members yet
+            return  # a new member that has not received a configuration yet
         if self.has_changed and counted != self._current_voters(name):
-            text = f"{name} counts {sorted(counted)}; by its log, the voters are {sorted(self._current_voters(name))}"
+            text = (
+                f"{name} counts the voters {sorted(counted)}, but its log has "
+                f"{sorted(self._current_voters(name))}"
+            )
             raise Violation("members count by the log", text)
 
     def mark_checked(self, name: str) -> None:
-        """All that a replica has counted so far was checked."""
+        """Forget a replica's earlier voter sets, now that its actions under them have been checked."""
         if self.has_changed:
             self._counted[name] = {self._current_voters(name)}
 
     def has_majority(self, holders: Collection[str], *names: str) -> bool:
-        """Whether these are a majority by the log of a replica, now or at any time since it was looked at."""
+        """Whether `holders` are a quorum in any configuration that `names` had since their last check."""
         if not self._initial_voters:
             return 2 * len(holders) > self._replicas
         counted: Iterable[Voters] = {

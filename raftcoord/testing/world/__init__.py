@@ -1,12 +1,13 @@
-"""A world in one process: a seed decides what hosts, networks and disks do, and which accidents hit them.
+"""The deterministic simulation runtime: hosts, networks and disks in one process, driven by a seed.
 
-What runs on its hosts is the code of production. This folder knows nothing of who uses it: tests of programs
-(`raftcoord/testing/accidents`), and what judges raftcoord itself (`raftcoord/testing/simulation`).
+The simulated hosts run production code. This package does not depend on its two users, the fault injection
+fixture (`raftcoord/testing/accidents`) and raftcoord's own simulation (`raftcoord/testing/simulation`).
 
-    scheduler, process            virtual time; processes with an event loop, a clock and a life of their own
-    programs                      blocking calls on threads
-    network, connection           connections between hosts
-    link_rules, interception      what can go wrong with them
-    faulty_disk, disk             files that lose what was not synced
-    hosts, world, accidents       replicas on hosts, all of them together, and what befalls them
+    scheduler, process          virtual time; processes with their own event loop and clock
+    threads, loops, programs    threads, their event loops, and synchronous clients
+    stdlib_patches              simulated time, randomness and threading for unmodified code
+    network, connection         TCP between hosts
+    link_rules, interception    latency, partitions and man-in-the-middle attacks
+    faulty_disk, disk           a file system that loses unsynced writes; latency and failpoints
+    hosts, world, accidents     replica hosts, the assembled world, and temporary faults
 """

@@ -1,8 +1,8 @@
-"""What befalls hosts and links for a while, and how it ends.
+"""Temporary faults of hosts and links, and their recovery.
 
 Invariants:
-  1. An accident changes hosts, links and disks only; no code of replicas or programs is touched.
-  2. After `heal` nothing is wrong any more, whatever was under way.
+  1. A fault affects only hosts, links and disks, never the code of replicas or programs.
+  2. After `heal`, no fault is active and no pending step of a fault runs.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from raftcoord.testing.world.world import World
 
 
 class ActiveFaults:
-    """All that is wrong in a world at this moment."""
+    """Tracks the active faults of a world, and how to undo each."""
 
     def __init__(self, world: World[Any]) -> None:
         self._scheduler, self._rules = world.scheduler, world.network.rules
@@ -24,17 +24,17 @@ class ActiveFaults:
         self._is_healed = False
 
     def heal(self) -> None:
-        """End everything that is wrong."""
+        """End all active faults."""
         self._is_healed = True
         for number in list(self._undo):
             self._end(number)
 
     def later(self, delay_s: float, action: Callable[[], None]) -> None:
-        """Let the next part of an accident happen, unless everything was healed meanwhile."""
+        """Schedule the next step of a fault. The step is skipped if `heal` is called first."""
         self._scheduler.after(delay_s, lambda: None if self._is_healed else action())
 
     def until(self, duration_ms: int, undo: Callable[[], None]) -> None:
-        """Undo an accident after a while, or when everything is healed."""
+        """Call `undo` after `duration_ms`, or when `heal` is called, whichever comes first."""
         self._count += 1
         number = self._count
         self._undo[number] = undo
@@ -46,17 +46,17 @@ class ActiveFaults:
             undo()
 
     def block(self, directions: list[Direction], duration_ms: int) -> None:
-        """Let nothing through in these directions."""
+        """Block all traffic in these directions for `duration_ms`."""
         self._rules.block(directions)
         self.until(duration_ms, lambda: self._rules.unblock(directions))
 
     def slow_down(self, directions: list[Direction], factor: float, duration_ms: int) -> None:
-        """Let all take so many times as long in these directions."""
+        """Multiply latency and transfer time in these directions by `factor` for `duration_ms`."""
         self._rules.slow_down(directions, factor)
         self.until(duration_ms, lambda: self._rules.slow_down(directions, 1))
 
 
 def both_directions(some: Iterable[str], others: Iterable[str]) -> list[Direction]:
-    """Return the directions between some hosts and others."""
+    """Return both directions of every link between two groups of hosts."""
     others = list(others)
     return [pair for one in some for other in others for pair in ((one, other), (other, one))]

@@ -1,9 +1,9 @@
-"""One simulated connection: two transports, and a stream of bytes in each direction.
+"""A simulated TCP connection: two asyncio transports, and a byte stream in each direction.
 
 Invariants:
-  1. A transport calls its protocol only from its own process: `connection_made` first, `connection_lost`
-     last and once.
-  2. After `close` or `abort` the protocol is given no more data.
+  1. A transport calls its protocol only from its own process: `connection_made` first, and `connection_lost`
+     last and only once.
+  2. The protocol receives no data after `close` or `abort`.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from raftcoord.testing.world.process import Process
 if TYPE_CHECKING:
     from raftcoord.testing.world.network import SimNetwork
 
-SOCKET_BUFFER_BYTES: Final = 128 * 1024  # what the systems of both ends hold; more stays with the sender
+SOCKET_BUFFER_BYTES: Final = 128 * 1024  # the kernel buffers of both ends; the sender queues the rest
 HIGH_WATER_BYTES: Final = 64 * 1024
-SPLIT_PROBABILITY: Final = 0.05  # how often what was written at once arrives in two parts
+SPLIT_PROBABILITY: Final = 0.05  # that one write arrives in two chunks
 
-_END: Final = b""  # what a stream carries last
+_END: Final = b""  # marks the end of a stream, like FIN
 
 
 class Stream:
-    """One direction: chunks in order, each with the time at which it would arrive if nothing blocks it."""
+    """One direction of a connection: a FIFO of chunks, each with its arrival time on an unblocked link."""
 
     __slots__ = (
         "_armed",
@@ -50,14 +50,14 @@ class Stream:
         self._armed = False
         self.target = target
         self.direction = direction
-        self.is_silent = False  # what it carries gets lost, and nobody is told
+        self.is_silent = False  # if true, chunks are dropped silently
         self.pending_bytes = 0
 
     def __repr__(self) -> str:
         return f"<Stream {self.direction} chunks={len(self._chunks)} bytes={self.pending_bytes}>"
 
     def send(self, data: bytes, now: float) -> None:
-        """Put bytes on their way; the empty one ends the stream."""
+        """Queue bytes for delivery. Empty `data` ends the stream."""
         rng = self._network.rng
         if len(data) > 1 and rng.random() < SPLIT_PROBABILITY:
             cut = rng.randrange(1, len(data))
@@ -93,11 +93,11 @@ class Stream:
             self._arm()
 
     def resume(self) -> None:
-        """The direction is open again."""
+        """Resume delivery after the link was unblocked."""
         self._arrive()
 
     def drop(self) -> None:
-        """Lose everything that has not arrived."""
+        """Discard all chunks in flight."""
         self._chunks.clear()
         self.pending_bytes = 0
 
@@ -125,35 +125,35 @@ class SimTransport(asyncio.Transport):
         self._received: deque[bytes] = deque()
         self._is_reading = True
         self._is_closing = False
-        self._is_lost = False  # `connection_lost` was called, or will be
-        self._is_detached = False  # nothing is known of this connection here any more
+        self._is_lost = False  # `connection_lost` was called or is scheduled
+        self._is_detached = False  # the host's kernel no longer knows this connection
         self._high_bytes = HIGH_WATER_BYTES
         self._is_write_paused = False
         self.host = host
-        self.check: Callable[[Any], None] | None = None  # called with the protocol after each message
+        self.check: Callable[[Any], None] | None = None  # called with the protocol after each chunk
 
     def __repr__(self) -> str:
         return f"<SimTransport {self.host} to {self._extra_info['peername']} closing={self._is_closing}>"
 
     def join(self, peer: SimTransport) -> None:
-        """Name the other end."""
+        """Connect this transport to the other end."""
         self.peer = peer
         self.outgoing = Stream(self._network, peer, (self.host, peer.host))
 
     def attach_protocol(self, factory: ProtocolFactory) -> None:
-        """Hand the connection to a new protocol, in the process's next iteration."""
+        """Attach a new protocol in the process's next iteration."""
         self._soon(lambda: self.attach_protocol_now(factory()))
 
     def attach_protocol_now(self, protocol: asyncio.BaseProtocol) -> None:
-        """Hand the connection to a protocol at once; only from inside the process."""
+        """Attach a protocol immediately. Call this only from inside the process."""
         if self._is_closing:
-            return  # it broke before anybody looked at it
+            return  # the connection broke before it was accepted
         self._protocol = protocol
         protocol.connection_made(self)
         self._feed_all_soon()
 
     def abandon(self) -> None:
-        """The caller of connect gave up: close without ever having had a protocol."""
+        """Close a transport that never got a protocol, because the caller of `connect` gave up."""
         self._is_closing = self._is_lost = True
         self._end()
 
@@ -161,10 +161,10 @@ class SimTransport(asyncio.Transport):
         if self._process.is_alive:
             self._process.loop.call_soon(function, *arguments)
 
-    # What arrives.
+    # Incoming data.
 
     def on_data(self, data: bytes) -> None:
-        """Take what the stream from the other end brings."""
+        """Receive a chunk from the other end. If this end no longer exists, reply with a reset."""
         if self._is_detached or not self._process.is_alive:
             if self.host not in self._network.down_hosts:
                 self.reset_peer()
@@ -195,10 +195,10 @@ class SimTransport(asyncio.Transport):
                 self.check(self._protocol)
         self.peer.maybe_resume_writing()
 
-    # What the protocol asks for.
+    # The `asyncio.Transport` interface.
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Send bytes; they leave at the process's time."""
+        """Send bytes, timestamped with the process's progress through its current iteration."""
         if self._is_closing or self._is_detached or not self._process.is_alive or not data:
             return
         self.outgoing.send(bytes(data), self._process.now)
@@ -207,12 +207,12 @@ class SimTransport(asyncio.Transport):
             self._protocol.pause_writing()
 
     def get_write_buffer_size(self) -> int:
-        """Return how many bytes the process still holds: more than the systems' buffers take."""
+        """Return the number of unread bytes that do not fit in the kernel buffers."""
         unread = sum(map(len, self.peer._received))
         return max(0, self.outgoing.pending_bytes + unread - SOCKET_BUFFER_BYTES)
 
     def maybe_resume_writing(self) -> None:
-        """The other end read something: perhaps writing may go on."""
+        """Resume a paused writer if the other end has read enough."""
         if self._is_write_paused and self.get_write_buffer_size() <= self._high_bytes // 4:
             self._is_write_paused = False
             if not self._is_closing:
@@ -236,21 +236,21 @@ class SimTransport(asyncio.Transport):
 
     @property
     def is_used(self) -> bool:
-        """Whether a process that runs has this end open."""
+        """Whether a live process has this end open."""
         return self._process.is_alive and not self._is_closing
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return self._extra_info.get(name, default)
 
     def close(self) -> None:
-        """Close after what was written."""
+        """Close gracefully: pending writes are delivered first."""
         if not self._is_closing:
             self._is_closing = True
             self._end()
             self._notify_lost(None)
 
     def abort(self) -> None:
-        """Close; what was written still arrives."""
+        """Close like `close`: data that was already written still arrives."""
         self.close()
 
     def _end(self) -> None:
@@ -265,26 +265,26 @@ class SimTransport(asyncio.Transport):
             self._received.clear()
             self._soon(self._protocol.connection_lost, error)
 
-    # What happens to it from outside.
+    # External events.
 
     def close_by_system(self) -> None:
-        """The process ended: the other end sees what was sent, then the end."""
+        """Close as the kernel does when a process exits: the other end gets the sent data, then EOF."""
         if not self._is_detached:
             self._is_detached = self._is_closing = self._is_lost = True
             self.outgoing.send(_END, self._network.scheduler.now)
             self._network.forget(self)
 
     def vanish(self, *, lose_sent: bool) -> None:
-        """The host lost its power."""
+        """Disappear without notice, as in a power failure. `lose_sent` also drops the data in flight."""
         self._is_detached = self._is_closing = self._is_lost = True
         if lose_sent:
             self.outgoing.drop()
 
     def reset_peer(self) -> None:
-        """Tell the other end that nobody knows this connection (any more)."""
+        """Send a TCP reset to the other end, retrying while the link is blocked."""
         network = self._network
         if self.host in network.down_hosts:
-            return  # it lost its power again
+            return  # the host lost power again
         if network.rules.is_blocked(self.host, self.peer.host):
             network.scheduler.after(0.2, self.reset_peer)
             return
@@ -292,11 +292,11 @@ class SimTransport(asyncio.Transport):
         network.scheduler.after(network.rules.delay_s(self.host, self.peer.host), self.peer.reset)
 
     def reset_soon(self) -> None:
-        """Break off once the process has read what arrived."""
+        """Reset the connection after the process has read what has already arrived."""
         self._soon(self.reset)
 
     def reset(self) -> None:
-        """The connection is broken: nothing more comes or goes."""
+        """Reset this end: drop its outgoing data, and report ECONNRESET to the protocol."""
         if self._is_detached or not self._process.is_alive:
             return
         self._is_detached = self._is_closing = True

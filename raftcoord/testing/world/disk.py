@@ -1,11 +1,11 @@
-"""A host's disk as one process sees it: it takes time, fails on command, and is where processes die.
+"""A host's disk, with latency and failpoints.
 
-`FaultyDisk` says what survives; this file says how long operations take, and lets the nemesis wait for a
-moment: "the second time that it renames a snapshot".
+`FaultyDisk` models what survives a crash. This module adds the duration of operations, and failpoints that
+trigger a fault at a precise moment, such as the second rename of a snapshot.
 
 Invariants:
-  1. A process that has ended changes nothing on the disk.
-  2. Work that production runs in a thread takes its time without stopping the event loop.
+  1. A dead process cannot modify the disk.
+  2. Work that runs in a thread in production takes simulated time without blocking the event loop.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from raftcoord.testing.world.process import Process
 
 SYNCS: Final = frozenset({"sync", "sync_directory"})
 OPERATION_S: Final = 3e-6
-STALL_S_MAX: Final = 1.0  # of one operation, however slow the disk is
+STALL_S_MAX: Final = 1.0  # the longest that one operation takes, however slow the disk is
 THREAD_START_S: Final = 50e-6
 
 _T = TypeVar("_T")
 
-# Moments at which a crash is interesting, by what the disk is asked to do: operation and path.
+# Interesting points for a crash: name -> (disk operation, path pattern).
 FAILPOINTS: Final[dict[str, tuple[str, str]]] = {
     "journal_write": ("pwrite", r"/journal/\d+\.log$"),
     "journal_sync": ("sync", r"/journal/\d+\.log$"),
@@ -50,7 +50,7 @@ FAILPOINTS: Final[dict[str, tuple[str, str]]] = {
     "identity_rename": ("rename", r"/identity$"),
 }
 
-# Those of a replica that gives up its folder. Only directed scenarios wait for them.
+# Failpoints of a replica that abandons its data directory to rejoin. Only directed scenarios use them.
 REJOIN_FAILPOINTS: Final[dict[str, tuple[str, str]]] = {
     "give_up_mark": ("rename", r"/giving_up$"),
     "give_up_journal": ("rename", r"/given_up/journal/"),
@@ -61,7 +61,7 @@ REJOIN_FAILPOINTS: Final[dict[str, tuple[str, str]]] = {
 
 @dataclass(slots=True)
 class ArmedFailpoint:
-    """Something that happens at the `nth` operation of a kind on a path that matches, or right after it.
+    """An action that runs before, or after, the `nth` operation of a kind on a matching path.
 
     The path of a rename is "source > target".
     """
@@ -73,7 +73,7 @@ class ArmedFailpoint:
     after: bool
 
     def count_and_match(self, kind: str, path: str) -> bool:
-        """Count an operation; tell whether it is the one."""
+        """Count an operation if it matches; return whether the failpoint fires."""
         if kind == self.kind and self.path.search(path):
             self.nth -= 1
             return self.nth <= 0
@@ -81,7 +81,7 @@ class ArmedFailpoint:
 
 
 class HostDisk:
-    """The disk of a host, for all processes that run there one after the other. Durations are in seconds."""
+    """A host's disk, which persists across process restarts. Durations are in seconds."""
 
     def __init__(self, rng: random.Random, *, sync_s: float, snapshot_write_s: float = 0) -> None:
         self.store = FaultyDisk()
@@ -99,21 +99,21 @@ class HostDisk:
         return f"<HostDisk {self.store!r} armed={len(self._armed)}>"
 
     def arm(self, failpoint: str, nth: int, action: Callable[[], None], *, after: bool = False) -> None:
-        """Have `action` called at the nth operation from now that is such a moment; it may raise.
+        """Call `action` when the failpoint is hit for the `nth` time from now. The action may raise.
 
         Args:
-            after: once the operation took effect, and not before it.
+            after: fire after the operation takes effect, instead of before.
         """
         kind, path = (FAILPOINTS | REJOIN_FAILPOINTS)[failpoint]
         self._armed.append(ArmedFailpoint(kind, re.compile(path), nth, action, after))
 
     def put(self, contents: dict[str, bytes]) -> None:
-        """Make these the only files, while no process runs."""
+        """Replace all files with `contents`. No process may be running."""
         self.process = None
         self.store.put(contents)
 
     def disarm(self) -> None:
-        """Forget what was armed and has not happened, and all faults."""
+        """Remove all armed failpoints and end all disk faults."""
         self._armed.clear()
         self.store.heal()
         self.slow_factor = 1.0
@@ -154,14 +154,14 @@ class HostDisk:
 
 
 class ProcessDisk:
-    """A `raftcoord.runtime.Disk` for one process of a host."""
+    """Implements `raftcoord.runtime.Disk` for one process on a host."""
 
     def __init__(self, host_disk: HostDisk, process: Process) -> None:
         self._host_disk, self._process = host_disk, process
         self._store = host_disk.store
         self._order: asyncio.Lock | None = None
         host_disk.process = process
-        process.on_kill.append(self._store.kill)  # its files are closed
+        process.on_kill.append(self._store.kill)  # closes the process's files
 
     def __repr__(self) -> str:
         return f"<ProcessDisk of {self._process.name}>"
@@ -171,56 +171,46 @@ class ProcessDisk:
             raise OSError(errno.EBADF, os.strerror(errno.EBADF))
 
     def open(self, path: str, *, create: bool = False) -> File:
-        """See `Disk.open`."""
         self._check()
         return self._store.open(path, create=create)
 
     def open_direct(self, path: str) -> File:
-        """See `Disk.open_direct`."""
         self._check()
         return self._store.open_direct(path)
 
     def exists(self, path: str) -> bool:
-        """See `Disk.exists`."""
         self._check()
         return self._store.exists(path)
 
     def list_directory(self, path: str) -> list[str]:
-        """See `Disk.list_directory`."""
         self._check()
         return self._store.list_directory(path)
 
     def make_directory(self, path: str) -> None:
-        """See `Disk.make_directory`."""
         self._check()
         self._store.make_directory(path)
 
     def remove(self, path: str) -> None:
-        """See `Disk.remove`."""
         self._check()
         self._store.remove(path)
 
     def rename(self, source: str, target: str) -> None:
-        """See `Disk.rename`."""
         self._check()
         self._store.rename(source, target)
 
     def sync_directory(self, path: str) -> None:
-        """See `Disk.sync_directory`."""
         self._check()
         self._store.sync_directory(path)
 
     def place(self, path: str) -> str:
-        """See `Disk.place`."""
         return self._store.place(path)
 
     def lock(self, path: str) -> File:
-        """See `Disk.lock`."""
         self._check()
         return self._store.lock(path)
 
     async def run(self, function: Callable[[], _T]) -> _T:
-        """See `Disk.run`: its time passes beside the event loop's."""
+        """Run `function` as if on the disk thread: its duration does not block the event loop."""
         if self._order is None:
             self._order = asyncio.Lock()
         async with self._order:

@@ -1,8 +1,8 @@
-"""A file system in memory that loses, tears, fills up and fails on command.
+"""An in-memory file system with fault injection: lost and torn writes, a full disk, and I/O errors.
 
-What was written is seen at once by whoever reads, as through a system's cache, but survives a power failure
-only if it was synced: `File.sync` for contents, `Disk.sync_directory` for names. Everything else is drawn
-page by page and name by name, from all that a disk may have written on its own meanwhile.
+Writes are visible immediately, as through the page cache, but are only certain to survive a power failure
+once synced: `File.sync` for contents, `Disk.sync_directory` for names. Each unsynced page and directory
+change independently ends up in a random state that background writeback could have produced.
 """
 
 from __future__ import annotations
@@ -15,21 +15,21 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-PAGE_BYTES = 512  # what a disk writes whole or not at all: a sector
+PAGE_BYTES = 512  # the sector size: the unit of writeback and of read errors
 
 _T = TypeVar("_T")
 
 
 class PowerFailure(BaseException):
-    """The power went off in the middle of a disk operation; nothing in the process may handle it."""
+    """Power failed during a disk operation. It is a `BaseException`, so that the process cannot handle it."""
 
 
 @dataclass(eq=False)
 class Inode:
-    """One file: what is seen, what is durable, and for each page all versions since the last sync.
+    """A file's visible contents, its durable contents, and every version of each page since the last sync.
 
-    `path` is the name that it got last, also for who opened it under another one. `lost` are the pages that
-    cannot be read until somebody writes to them.
+    `path` is the file's latest name, even for handles that were opened under another. `lost` holds the bad
+    sectors, which are unreadable until they are overwritten.
     """
 
     path: str = ""
@@ -49,7 +49,7 @@ class Inode:
             self.lost.discard(page)
 
     def read(self, contents: bytearray, length: int, offset: int) -> bytes:
-        """Return a part of these contents. Raises OSError if a page of it is lost."""
+        """Return a slice of `contents`. Raises EIO if it includes a bad sector."""
         end = min(offset + length, len(contents))
         if self.lost and not self.lost.isdisjoint(range(offset // PAGE_BYTES, -(-end // PAGE_BYTES))):
             raise OSError(errno.EIO, os.strerror(errno.EIO))
@@ -71,7 +71,7 @@ class Inode:
         self.unsynced.clear()
 
     def read_directly(self) -> bytearray:
-        """Return what is on the disk itself. Before such a read, the system writes what was not synced."""
+        """Return the contents as direct I/O sees them: the kernel writes dirty pages back first."""
         contents = self.durable[: len(self.current)].ljust(len(self.current), b"\0")
         for page, versions in self.unsynced.items():
             start = page * PAGE_BYTES
@@ -86,7 +86,7 @@ class Inode:
             before = bytes(contents[start : start + PAGE_BYTES])
             after = rng.choice([before, *versions, versions[-1]]).ljust(len(before), b"\0")
             changed = [at for at in range(len(before)) if before[at] != after[at]] or [0]
-            # A tear in what stays the same would be none.
+            # Tear the page within the changed bytes; a tear elsewhere would have no effect.
             cut = rng.choice((len(before), len(before), rng.randint(changed[0] + 1, changed[-1] + 1)))
             contents[start : start + len(before)] = after[:cut] + before[cut:]
         self.current, self.durable = contents, bytearray(contents)
@@ -95,7 +95,7 @@ class Inode:
 
 @dataclass
 class Change:
-    """Names of one folder that change together: path to file, None for a removed name."""
+    """An atomic directory update: path -> inode, or None for a removed name."""
 
     directory: str
     names: dict[str, Inode | None]
@@ -115,7 +115,7 @@ class FaultyFile:
 
     @property
     def path(self) -> str:
-        """The name that the file has now: a loss of power may have undone that it was renamed."""
+        """The file's current name. A power failure may have undone a rename."""
         is_there = self._disk.files.get(self._path) is self._inode
         return self._path if is_there else self._inode.path or self._path
 
@@ -149,7 +149,7 @@ class FaultyFile:
         try:
             self._disk.operation("sync", self._inode.path)
         except OSError:
-            # As Linux does: the pages are taken for clean from now on, but never reached the disk.
+            # Like Linux after a failed fsync: the pages are marked clean, but never reach the disk.
             self._inode.unsynced.clear()
             raise
         self._inode.sync()
@@ -178,7 +178,7 @@ class FaultyFile:
 
 
 class DirectFile(FaultyFile):
-    """See `Disk.open_direct`."""
+    """A file that bypasses the page cache, for `Disk.open_direct`."""
 
     def pread(self, length: int, offset: int) -> bytes:
         self._check()
@@ -186,21 +186,21 @@ class DirectFile(FaultyFile):
 
 
 class FaultyDisk:
-    """See the module. `boot` counts restarts; files opened before the last one cannot be used."""
+    """An in-memory `raftcoord.runtime.Disk`. `boot` counts restarts, each of which invalidates open files."""
 
     def __init__(self) -> None:
         self.files: dict[str, Inode] = {}
         self.directories: set[str] = {"/"}
         self.locks: set[tuple[str, int]] = set()
         self.open_files: dict[FaultyFile, None] = {}
-        self.not_removed: set[str] = set()  # files of which the disk refused that
+        self.not_removed: set[str] = set()  # files whose removal failed
         self.boot = 0
-        self.full_count = 0  # writes that were refused for want of room
+        self.full_count = 0  # writes that failed with ENOSPC
         self.capacity_bytes: int | None = None
         self.operations: list[tuple[str, str]] = []
-        self.on_operation: Callable[[str, str], None] | None = None  # before it takes effect; kind, path
-        self.on_done: Callable[[str, str], None] | None = None  # right after it did
-        self.on_write: Callable[[bytes, int], None] | None = None  # before it takes effect; data, offset
+        self.on_operation: Callable[[str, str], None] | None = None  # (kind, path), before the operation
+        self.on_done: Callable[[str, str], None] | None = None  # (kind, path), after the operation
+        self.on_write: Callable[[bytes, int], None] | None = None  # (data, offset), before the write
         self._durable: dict[str, Inode] = {}
         self._changes: list[Change] = []
         self._fault: tuple[int, str | None, BaseException] | None = None
@@ -211,7 +211,7 @@ class FaultyDisk:
     # Faults.
 
     def fail(self, error: BaseException, *, after: int = 0, kind: str | None = None) -> None:
-        """Let an operation (of that kind) raise `error`, after `after` more have succeeded."""
+        """Make one operation raise `error` after `after` more have succeeded. `kind` limits which count."""
         self._fault = (after, kind, error)
 
     def fail_with(self, number: int, *, after: int = 0, kind: str | None = None) -> None:
@@ -222,14 +222,14 @@ class FaultyDisk:
         self.capacity_bytes = None
 
     def kill(self) -> None:
-        """End the process: open files are gone, what it wrote is still seen."""
+        """Simulate a process crash: open files and locks are lost, but unsynced writes stay visible."""
         self.boot += 1
         self.locks.clear()
         self.open_files.clear()
         self.heal()
 
     def lose_power(self, rng: random.Random) -> None:
-        """End everything: what was not synced survives in whole, in parts, or not at all."""
+        """Simulate a power failure: each unsynced change survives fully, partially or not at all."""
         names = dict(self._durable)
         for change in self._changes:
             if rng.random() < 0.5:
@@ -244,11 +244,11 @@ class FaultyDisk:
         return {path: bytes(inode.current) for path, inode in self.files.items()}
 
     def durable_contents(self) -> dict[str, bytes]:
-        """Return what certainly survives a loss of power."""
+        """Return the contents that are certain to survive a power failure."""
         return {path: bytes(inode.durable) for path, inode in self._durable.items()}
 
     def put(self, contents: dict[str, bytes]) -> None:
-        """Make these the only files, all durable."""
+        """Replace all files with `contents`, and make them durable."""
         self.files = {p: Inode(p, bytearray(data), bytearray(data)) for p, data in contents.items()}
         for path in contents:
             self.make_directory(path.rpartition("/")[0])
@@ -281,7 +281,7 @@ class FaultyDisk:
             self.full_count += 1
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    # What `raftcoord.runtime.Disk` asks for.
+    # The `raftcoord.runtime.Disk` interface.
 
     def open(self, path: str, *, create: bool = False) -> FaultyFile:
         if not create:

@@ -1,7 +1,7 @@
-"""The hosts of the replicas: a disk that outlives its processes, and one replica process after the other.
+"""Replica hosts: each has a persistent disk, and restarts its replica process like a supervisor.
 
 Invariants:
-  1. At most one process of a replica runs on its host at a time.
+  1. A host runs at most one replica process at a time.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from raftcoord.testing.world.violation import Violation
 CLIENT_PORT: Final = 7400
 PEER_PORT: Final = 7401
 HEAL_PAUSE_S: Final = 0.2
-RESTART_S: Final = (0.1, 0.6)  # after a replica stopped by itself
+RESTART_S: Final = (0.1, 0.6)  # the range of restart delays after a replica exits
 
 
 class SimRng:
-    """Randomness that the seed decides: a `raftcoord.runtime.Rng`."""
+    """A seeded `raftcoord.runtime.Rng`."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
@@ -49,7 +49,7 @@ class SimRng:
 
 
 class SimServerConfig(ServerConfig, frozen=True, kw_only=True):
-    """Settings of a replica, with those of the engine that production leaves alone."""
+    """A replica's configuration, plus engine parameters that are not configurable in production."""
 
     trailing_log_bytes: int = 4096
     snapshot_chunk_bytes: int = 1024
@@ -57,7 +57,7 @@ class SimServerConfig(ServerConfig, frozen=True, kw_only=True):
 
     @property
     def is_on_loopback(self) -> bool:
-        """As if: strangers are let in while there are no tokens."""
+        """Always true, so that unauthenticated clients are admitted while no tokens exist."""
         return True
 
     def engine_config(self) -> EngineConfig:
@@ -71,11 +71,11 @@ class SimServerConfig(ServerConfig, frozen=True, kw_only=True):
 
 
 def server_config(name: str, names: Iterable[str], **settings: Any) -> SimServerConfig:
-    """Return the settings of the replica on a host of this name.
+    """Return the configuration for the replica on host `name`.
 
     Args:
-        names: of the hosts on which the cluster begins.
-        settings: those that differ from the defaults.
+        names: the hosts of the initial members.
+        settings: overrides of the defaults.
     """
     return SimServerConfig(
         name=name,
@@ -92,16 +92,16 @@ async def _ignore_refusal(work: Coroutine[Any, Any, Any]) -> None:
 
 
 class ReplicaHost:
-    """One replica's host. Whoever watches replicas overrides the methods that begin with `on_`.
+    """The host of one replica. Subclasses observe the replica by overriding the `on_*` hooks.
 
     Attributes:
-        server: the replica that has recovered and serves; None while there is none.
-        is_out: its replica is not needed any more: it does not start again.
+        server: the replica once it has recovered and is serving; otherwise None.
+        is_retired: if true, the replica is not restarted.
 
     Args:
-        number: tells the hosts of a world apart; unique among all processes.
-        rate: of its clock, 1 being the world's.
-        sync_s, snapshot_write_s: what an `fsync` and a write to a snapshot take.
+        number: identifies the host; must be unique among all processes in the world.
+        rate: the speed of the host's clock relative to world time.
+        sync_s, snapshot_write_s: the duration of an `fsync` and of one snapshot write.
     """
 
     def __init__(
@@ -122,7 +122,7 @@ class ReplicaHost:
         self.server: ReplicaServer | None = None
         self.incarnation = 0
         self.is_retired = False
-        self._requests: list[asyncio.Task[Any]] = []  # of operators, who are told when it stops
+        self._requests: list[asyncio.Task[Any]] = []  # admin requests, cancelled when the replica stops
         self._number, self._seed = number, seed
         self._scheduler, self._network = scheduler, network
         self._rng = seeded_rng(seed, name)
@@ -139,41 +139,41 @@ class ReplicaHost:
 
     @property
     def is_up(self) -> bool:
-        """Whether a replica process runs here."""
+        """Whether a replica process is running."""
         return self.process is not None
 
     @property
     def leads(self) -> bool:
-        """Whether its replica leads, and serves clients."""
+        """Whether the replica is the leader and ready to serve clients."""
         return self.server is not None and self.server.engine_status().ready
 
-    # For whoever watches.
+    # Hooks for subclasses.
 
     def new_server(self, process: Process, runtime: Runtime) -> ReplicaServer:
-        """Return the replica that a new process runs."""
+        """Create the replica for a new process."""
         return ReplicaServer(self.config, runtime)
 
     def new_network(self, process: Process) -> HostNetwork:
-        """Return the network as a new process sees it."""
+        """Create a new process's view of the network."""
         return HostNetwork(self._network, process, self.name)
 
     def on_start(self) -> None:
-        """A process is about to start."""
+        """Called before a process starts."""
 
     def on_started(self, server: ReplicaServer) -> None:
-        """A replica has recovered, and listens."""
+        """Called when the replica has recovered and is listening."""
         self.server = server
 
     def on_iteration(self) -> None:
-        """The process has run for a moment."""
+        """Called after each iteration of the process's event loop."""
 
     def on_stopped(self, error: BaseException | None) -> None:
-        """The replica has stopped: it was asked to, or this error is why."""
+        """Called when the replica exits. `error` is None after a requested shutdown."""
 
     # Starting.
 
     def start(self) -> None:
-        """Start the replica from what is on the disk."""
+        """Start the replica from its disk, unless it is running or retired."""
         self._start_event = None
         if self.process is not None or self.is_retired:
             return
@@ -200,7 +200,7 @@ class ReplicaHost:
         self._start_event = self._scheduler.after(delay_s, self.start)
 
     def start_soon(self) -> None:
-        """Be started shortly, whatever was planned."""
+        """If the replica is down, restart it shortly, replacing any scheduled restart."""
         if self.process is None:
             self._start_after(RESTART_S[0] * self._rng.random())
 
@@ -228,7 +228,7 @@ class ReplicaHost:
         await asyncio.gather(*self._requests, return_exceptions=True)
         left = [*process.pending_work(), *self.disk.store.open_files]
         if left:
-            self._scheduler.fail(Violation("at rest", f"{self.name} has stopped, and has left {left}"))
+            self._scheduler.fail(Violation("at rest", f"{self.name} has stopped, but leaked {left}"))
         self._exit(process, error)
 
     def _exit(self, process: Process, error: BaseException | None) -> None:
@@ -239,20 +239,20 @@ class ReplicaHost:
         process.kill()
 
     def request(self, work: Callable[[ReplicaServer], Coroutine[Any, Any, Any]]) -> None:
-        """Have the replica do something for an operator, for as long as it runs."""
+        """Run an admin request as a task in the replica's process. Does nothing if the replica is down."""
         if self.server is not None and self.process is not None:
             self._requests.append(self.process.spawn(_ignore_refusal(work(self.server))))
 
-    # Ending.
+    # Stopping and crashing.
 
     def stop(self) -> None:
-        """Ask the replica to stop, as SIGTERM does; it is started again shortly after it did."""
+        """Shut the replica down gracefully, as SIGTERM does. It restarts shortly after it exits."""
         if self.process is not None and self.server is not None and not self._stopping:
             self._stopping = True
             self.process.loop.call_soon(self._stop_event.set)
 
     def crash(self, *, power: bool, down_s: float) -> None:
-        """Kill the replica, or take the power from its host; it is started again `down_s` later."""
+        """Kill the replica and, if `power` is true, cut the host's power. It restarts after `down_s`."""
         self._is_losing_power = power
         self._down_s = down_s
         if self.process is not None:
@@ -262,7 +262,7 @@ class ReplicaHost:
             self._start_after(max(down_s, self._start_at - self._scheduler.now))
 
     def crash_now(self, *, power: bool, down_s: float) -> None:
-        """Crash from inside the process's own code: does not return."""
+        """Crash from inside the process's own code, by raising `PowerFailure`."""
         self.crash(power=power, down_s=down_s)
         raise PowerFailure
 
@@ -277,7 +277,7 @@ class ReplicaHost:
             self._start_after(self._down_s)
 
     def lose_disk(self, down_s: float) -> None:
-        """Lose all data, and start again with an empty disk."""
+        """Crash, and restart after `down_s` with an empty disk."""
         self.crash(power=True, down_s=down_s)
         self.disk.put({})
 

@@ -1,6 +1,6 @@
-"""Somebody who stands between two ends of a connection that is to be encrypted: what he may do.
+"""The interface for a man-in-the-middle attacker on TLS connections.
 
-The network asks whoever is there; `SimNetwork.interceptor` is None if nobody is.
+The network consults `SimNetwork.interceptor`, which is None if there is no attacker.
 """
 
 from __future__ import annotations
@@ -9,26 +9,28 @@ import asyncio
 from enum import Enum
 from typing import Any, Final, Protocol
 
-CERTIFICATE: Final = b"his own certificate".ljust(32)  # which both ends see then
+CERTIFICATE: Final = b"his own certificate".ljust(32)  # shown to the connecting end instead of the listener's
 
 
 class Attack(Enum):
+    """What the attacker does: decrypt and relay, block TLS to force a downgrade, or pose as the listener."""
+
     PASSES_ON = "passes on"
     PREVENTS = "prevents"
     PRETENDS = "pretends"
 
 
 class Interceptor(Protocol):
-    """Somebody in between."""
+    """A man in the middle."""
 
     def draw(self, now: float) -> Attack | None:
-        """Return what he does to a connection that begins now."""
+        """Choose the attack on a new connection, or None to leave it alone."""
 
     def check_decrypted(self, protocol: Any) -> None:
-        """Look at an end of a connection that he decrypts, after each message."""
+        """Check one end of an intercepted connection, after each chunk that it receives."""
 
     def check_plain(self, protocol: Any) -> None:
-        """Look at an end that speaks plain text, though both ends know TLS."""
+        """Check one end of a plaintext connection between processes that both support TLS."""
 
     def pretend(self) -> asyncio.BaseProtocol:
-        """Return what answers in place of a listener."""
+        """Return the protocol that impersonates the listener."""

@@ -1,7 +1,7 @@
-"""How long what one host sends to another takes, and whether it gets there at all.
+"""Latency, bandwidth and partitions of the links between hosts.
 
 Invariants:
-  1. A direction is open only while no rule blocks it: rules of overlapping faults add up.
+  1. Blocks are reference-counted: with overlapping faults, a direction reopens only when the last one ends.
 """
 
 from __future__ import annotations
@@ -11,25 +11,25 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
-Direction = tuple[str, str]  # from host, to host
+Direction = tuple[str, str]  # source host, target host
 
-JITTER_RATIO: Final = 0.5  # of the latency, on average, on top of it
-RARE_DELAY: Final = (0.002, 0.03)  # how often something takes much longer, and up to how long (seconds)
+JITTER_RATIO: Final = 0.5  # the mean jitter, as a fraction of the latency
+RARE_DELAY: Final = (0.002, 0.03)  # latency spikes: probability, maximum extra delay in seconds
 
 
 @dataclass(frozen=True, slots=True)
 class LinkSpeed:
-    """What one direction is like: latency in seconds, bandwidth in bytes per second."""
+    """The latency and bandwidth of one direction of a link."""
 
     latency_s: float
     bytes_per_s: float = 50e6
 
 
 class LinkRules:
-    """The state of all directions between hosts.
+    """The state of every link, separately for each direction.
 
     Args:
-        pace_of: what a direction is like when nothing is wrong.
+        speed_of: returns the fault-free speed from one host to another.
     """
 
     def __init__(self, rng: random.Random, speed_of: Callable[[str, str], LinkSpeed]) -> None:
@@ -44,20 +44,20 @@ class LinkRules:
         return f"<LinkRules blocked={self.blocked()} slow={len(self._slow)}>"
 
     def blocked(self) -> list[Direction]:
-        """Return the directions in which nothing gets through."""
+        """Return the blocked directions, sorted."""
         return sorted(self._blocked)
 
     def is_blocked(self, source: str, target: str) -> bool:
-        """Whether nothing gets through in this direction."""
+        """Whether traffic from `source` to `target` is blocked."""
         return (source, target) in self._blocked
 
     def block(self, directions: Iterable[Direction]) -> None:
-        """Let nothing through in these directions; once for every `unblock`."""
+        """Block these directions until a matching `unblock`."""
         for direction in directions:
             self._blocked[direction] = self._blocked.get(direction, 0) + 1
 
     def unblock(self, directions: Iterable[Direction]) -> None:
-        """Take one block back in each of these directions."""
+        """Undo one `block` of each of these directions."""
         for direction in directions:
             left = self._blocked.pop(direction) - 1
             if left:
@@ -66,7 +66,7 @@ class LinkRules:
                 self.on_open(direction)
 
     def slow_down(self, directions: Iterable[Direction], factor: float) -> None:
-        """Multiply latency and transfer time in these directions; a factor of 1 ends it."""
+        """Multiply latency and transfer time in these directions by `factor`; 1 restores them."""
         for direction in directions:
             if factor == 1:
                 self._slow.pop(direction, None)
@@ -80,12 +80,12 @@ class LinkRules:
         return speed
 
     def transfer_s(self, source: str, target: str, size_bytes: int) -> float:
-        """Return for how long so many bytes keep the direction busy."""
+        """Return the time to transmit `size_bytes` at the link's bandwidth."""
         direction = (source, target)
         return size_bytes / self._speed(direction).bytes_per_s * self._slow.get(direction, 1.0)
 
     def delay_s(self, source: str, target: str) -> float:
-        """Draw how long the first byte takes from one host to another, when nothing blocks it."""
+        """Draw a one-way latency, including jitter and occasional spikes."""
         direction = (source, target)
         rng = self._rng
         delay_s = self._speed(direction).latency_s * (1 + 2 * JITTER_RATIO * rng.random())

@@ -1,8 +1,8 @@
-"""Event loops that programs run on their threads: those of asyncio, which wait in simulated time.
+"""Event loops for programs' own threads: asyncio's real loop, with a selector that waits in simulated time.
 
 Invariants:
-  1. Tasks and futures are hashed by when they were made, and not by where they are in memory. So the sets
-     that `asyncio.wait` returns have the same order in every process that runs a seed.
+  1. Tasks and futures hash by creation order, not by address, so the sets that `asyncio.wait` returns iterate
+     in the same order in every run of a seed.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _numbers: Final = count()
 
 
 class SimTask(asyncio.Task[_T]):
-    """A task with a number."""
+    """A task with a deterministic hash."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         self._number = next(_numbers)
@@ -33,7 +33,7 @@ class SimTask(asyncio.Task[_T]):
 
 
 class SimFuture(asyncio.Future[_T]):
-    """A future with a number."""
+    """A future with a deterministic hash."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         self._number = next(_numbers)
@@ -44,14 +44,14 @@ class SimFuture(asyncio.Future[_T]):
 
 
 class _Selector:
-    """Waits for the time, and for other threads: there is nothing else for which a loop could wait."""
+    """A selector without I/O: it waits only for a timeout or for a wake-up from another thread."""
 
     def __init__(self) -> None:
         self._is_woken = False
         self._waiting: tuple[ThreadGate, object] | None = None
 
     def select(self, timeout: float | None) -> list[Any]:
-        """Wait until `wake` is called, or for so many seconds."""
+        """Wait until `wake` is called or `timeout` simulated seconds have passed."""
         if not self._is_woken and (timeout is None or timeout > 0):
             pause(timeout, self._register)
             self._waiting = None
@@ -62,18 +62,18 @@ class _Selector:
         self._waiting = gate, end
 
     def wake(self) -> None:
-        """Let the loop go on; from any thread."""
+        """Interrupt `select`. May be called from any thread."""
         self._is_woken = True
         if self._waiting is not None:
             (gate, end), self._waiting = self._waiting, None
             gate.process.loop.call_soon(gate.resume, end)
 
     def close(self) -> None:
-        """Do nothing."""
+        """Do nothing: the selector holds no resources."""
 
 
 class ThreadLoop(asyncio.BaseEventLoop):
-    """What `asyncio.new_event_loop` makes in a simulated process."""
+    """The loop that `asyncio.new_event_loop` returns in a simulated process."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -84,24 +84,24 @@ class ThreadLoop(asyncio.BaseEventLoop):
         self.set_task_factory(_new_task)
 
     def time(self) -> float:
-        """Return the time of the host."""
+        """Return the simulated host's monotonic time."""
         return self.sim_process.clock.now()
 
     def create_future(self) -> asyncio.Future[Any]:
-        """Return one that belongs to this loop."""
+        """Return a future with a deterministic hash."""
         return SimFuture(loop=self)
 
     def _process_events(self, events: object) -> None:
-        """There are none."""
+        """Do nothing: there are no I/O events."""
 
     def _write_to_self(self) -> None:
         self._selector.wake()
 
     def add_signal_handler(self, sig: int, callback: Any, *args: Any) -> None:  # type: ignore[override]
-        """Do nothing: simulated processes get no signals. They are killed without a word."""
+        """Do nothing: simulated processes receive no signals, and are killed without warning."""
 
     def remove_signal_handler(self, sig: int) -> bool:
-        """Do nothing."""
+        """Return False: no handler is ever installed."""
         return False
 
 
@@ -110,7 +110,7 @@ def _new_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asy
 
 
 class _ThreadProcessView:
-    """A process as a connection sees it whose protocol runs on a loop of the program."""
+    """A view of a process that routes a connection's callbacks to one of its `ThreadLoop`s."""
 
     def __init__(self, process: Process, loop: ThreadLoop) -> None:
         self._process, self.loop = process, _Callbacks(loop)
@@ -126,7 +126,7 @@ class _ThreadProcessView:
 
 
 class _Callbacks:
-    """The part of a loop that the network uses."""
+    """The subset of the event loop interface that the network uses."""
 
     def __init__(self, loop: ThreadLoop) -> None:
         self._loop = loop
@@ -138,10 +138,11 @@ class _Callbacks:
 
 
 class ProgramNetwork(HostNetwork):
-    """The network as a program sees it, whichever of its loops a connection belongs to.
+    """A program's view of the network. Each connection belongs to the loop that opened it.
 
     Args:
-        servers: the addresses that there are. Others, such as those of production, lead to one of these.
+        servers: the simulated replicas' addresses. Any other address, such as a production one, is redirected
+            to one of them.
     """
 
     def __init__(
@@ -161,7 +162,6 @@ class ProgramNetwork(HostNetwork):
     async def connect(
         self, factory: ProtocolFactory, host: str, port: int, **options: Any
     ) -> tuple[Any, Any]:
-        """See `Network.connect`."""
         address = host, port
         if address not in self._servers:
             address = self._redirects.setdefault(
@@ -170,5 +170,4 @@ class ProgramNetwork(HostNetwork):
         return await self._current_network().connect(factory, *address, **options)
 
     def look_up(self, host: str) -> asyncio.Future[list[str]]:
-        """See `Network.look_up`."""
         return self._current_network().look_up(host)

@@ -1,16 +1,15 @@
-"""Simulated TCP between hosts: what asyncio's transports do, and what sockets do when hosts and links fail.
+"""Simulated TCP between hosts, including the behaviour of sockets when hosts and links fail.
 
-    a link that is blocked    delays: what was sent arrives, in order, after the block has ended
-    a process that is killed  its connections are closed, after what it had sent
-    a host without power      its connections fall silent; who writes to it later is told to reset
+    blocked link     data is delayed, and arrives in order once the link is unblocked
+    killed process   its connections are closed, after the data that it had sent
+    power failure    the host's connections go silent; its peers get a reset once it is back
 
-In place of TLS, the dialling end is shown the hash of a certificate, which each listener has.
+TLS is not simulated: the connecting end only sees a hash that stands for the listener's certificate.
 
 Invariants:
-  1. Each direction of a connection is a FIFO of bytes; bytes are lost only at the end of a connection.
-  2. A process that has ended gets nothing, and what it "sent" after its end is not delivered.
-  3. Connections are independent of each other: what a closed one still carries may arrive after the newer
-     one's first bytes.
+  1. Each direction of a connection is a FIFO of bytes; only the tail of a connection can be lost.
+  2. A dead process receives nothing, and anything that it writes after its death is not delivered.
+  3. Connections are independent: data on a closed connection may arrive after data on a newer one.
 """
 
 from __future__ import annotations
@@ -37,9 +36,9 @@ if TYPE_CHECKING:
     from raftcoord.testing.world.connection import Stream
 
 SYN_RETRY_S: Final = 0.3
-RETRANSMIT_S: Final = 0.2  # after a block has ended, what was held back starts within this time
+RETRANSMIT_S: Final = 0.2  # the longest delay before held data is retransmitted on an unblocked link
 LOOKUP_S: Final = 0.01
-RESET_S: Final = 0.3  # within this time after a host is up again, its peers learn that it was down
+RESET_S: Final = 0.3  # the longest delay before a rebooted host resets its old connections
 
 
 class SimListener:
@@ -56,17 +55,17 @@ class SimListener:
         return f"<SimListener of {self.process.name} open={self.is_open}>"
 
     def close(self) -> None:
-        """Accept no more."""
+        """Stop accepting connections."""
         self.is_open = False
 
 
 class ConnectionBreak(NamedTuple):
-    """How the connection of a host breaks.
+    """A scheduled break of one of a host's connections.
 
     Attributes:
-        chunks: how many of what it sends or gets still arrive.
-        late_s: how much later than the host the other end learns of it, unless it sends something.
-        is_read: whether the host still reads the next chunk, if that is for it; else it is lost.
+        chunks: the number of chunks to or from the host that are still delivered first.
+        late_s: the delay before the other end notices the break, unless it sends data earlier.
+        is_read: whether the host still reads the final chunk, if it is incoming; otherwise the chunk is lost.
     """
 
     chunks: int
@@ -75,10 +74,10 @@ class ConnectionBreak(NamedTuple):
 
 
 class DnsOutage:
-    """A host whose name server does not answer, or does not know the other hosts.
+    """A host's DNS failure: lookups hang if `is_silent`, and fail otherwise.
 
     Attributes:
-        waiting: called when it answers again.
+        waiting: callbacks that complete the hanging lookups when the outage ends.
     """
 
     def __init__(self, *, is_silent: bool) -> None:
@@ -87,7 +86,7 @@ class DnsOutage:
 
 
 class SimNetwork:
-    """All connections of a world."""
+    """All listeners and connections in a world."""
 
     def __init__(self, scheduler: Scheduler, rules: LinkRules, rng: random.Random) -> None:
         self.scheduler = scheduler
@@ -109,7 +108,7 @@ class SimNetwork:
     # Connections.
 
     def listen(self, process: Process, factory: ProtocolFactory, host: str, port: int) -> SimListener:
-        """Listen at a host's port. Raises OSError when another process does."""
+        """Listen on a port. Raises EADDRINUSE if a live process already listens there."""
         older = self._listeners.get((host, port))
         if older is not None and older.is_open and older.process.is_alive:
             raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
@@ -127,7 +126,7 @@ class SimNetwork:
         tls: bool = False,
         knows_tls: bool = True,
     ) -> tuple[SimTransport, asyncio.BaseProtocol]:
-        """Open a connection from a host. Waits for ever when nothing gets through."""
+        """Open a connection from host `source`. Waits indefinitely while the target is unreachable."""
         opened: asyncio.Future[tuple[SimTransport, asyncio.BaseProtocol]] = process.loop.create_future()
         attempt = _ConnectAttempt(
             self, process, source, factory, (host, port), opened, tls=tls, knows_tls=knows_tls
@@ -138,7 +137,7 @@ class SimNetwork:
     def accept(
         self, process: Process, source: str, listener: SimListener, *, tls: bool, attack: Attack | None = None
     ) -> SimTransport:
-        """Make both ends of a connection; the accepting process is told, the other end is returned."""
+        """Create both ends of a connection, pass one to the listener, and return the connecting end."""
         self._ports += 1
         shown = listener.certificate if tls else b""
         seen = shown if attack is None else CERTIFICATE
@@ -157,16 +156,16 @@ class SimNetwork:
         return near
 
     def listener_at(self, address: tuple[str, int]) -> SimListener | None:
-        """Return who listens at an address."""
+        """Return the live listener at an address, or None."""
         listener = self._listeners.get(address)
         return listener if listener is not None and listener.is_open and listener.process.is_alive else None
 
     def forget(self, transport: SimTransport) -> None:
-        """A transport is gone for good."""
+        """Remove a closed transport from its host's table."""
         self._transports.get(transport.host, {}).pop(transport, None)
 
     def hold(self, stream: Stream) -> None:
-        """Keep what a stream carries until its direction is open again."""
+        """Hold a stream's data until its direction is unblocked."""
         self._held.setdefault(stream.direction, []).append(stream)
 
     def _release(self, direction: Direction) -> None:
@@ -174,37 +173,37 @@ class SimNetwork:
             self.scheduler.after(self.rng.random() * RETRANSMIT_S, stream.resume)
 
     def peers_of(self, host: str) -> Iterator[str]:
-        """Yield the host at the other end of each connection that a process of this one has open."""
+        """Yield the remote host of each connection that is open on `host`."""
         return (end.peer.host for end in self._transports.get(host, {}) if end.is_used)
 
-    # What happens to hosts and links.
+    # Host and link faults.
 
     def process_died(self, host: str) -> None:
-        """The system closes the sockets of a process that ended."""
+        """Close the sockets of a dead process, as the kernel would."""
         for transport in list(self._transports.get(host, {})):
             transport.close_by_system()
 
     def power_lost(self, host: str) -> None:
-        """A host is gone, without a word."""
+        """Take a host down without notifying its peers."""
         self.down_hosts[host] = None
         for transport in list(self._transports.get(host, {})):
             transport.vanish(lose_sent=self.rng.random() < 0.5)
 
     def power_restored(self, host: str) -> None:
-        """A host is up again, and knows nothing of the connections it had."""
+        """Bring a host back up. It resets the connections from before the power failure."""
         self.down_hosts.pop(host, None)
         for transport in list(self._transports.get(host, {})):
             self.scheduler.after(self.rng.random() * RESET_S, transport.reset_peer)
 
     def reset(self, one: str, other: str) -> None:
-        """Break all connections between two hosts; both ends learn of it."""
+        """Reset all connections between two hosts, at both ends."""
         for transport in list(self._transports.get(one, {})):
             if transport.peer.host == other:
                 transport.reset()
                 transport.peer.reset()
 
     def blackhole(self, one: str, other: str) -> list[SimTransport]:
-        """Let all connections between two hosts lose what they carry from now on; return their ends."""
+        """Make the existing connections between two hosts drop data silently; return their transports."""
         near = [each for each in self._transports.get(one, {}) if each.peer.host == other]
         ends = [*near, *(each.peer for each in near)]
         for transport in ends:
@@ -212,11 +211,11 @@ class SimNetwork:
         return ends
 
     def break_later(self, host: str, connection_break: ConnectionBreak) -> None:
-        """Break the connection of a host at one of its next chunks."""
+        """Schedule a break of one of the host's connections at an upcoming chunk."""
         self._breaks[host] = connection_break
 
     def breaks_at(self, stream: Stream, data: bytes) -> bool:
-        """Whether the connection of a stream breaks with the chunk that would arrive now."""
+        """Apply a scheduled break that is due at this chunk; return whether the connection broke."""
         for host in stream.direction if self._breaks else ():
             connection_break = self._breaks.pop(host, None)
             if connection_break is None:
@@ -236,7 +235,7 @@ class SimNetwork:
 
 
 class _ConnectAttempt:
-    """One connect call until it is decided."""
+    """A pending `connect` call."""
 
     def __init__(
         self,
@@ -259,7 +258,7 @@ class _ConnectAttempt:
         return not self._process.is_alive or self._opened.done()
 
     def send_syn(self, now: float) -> None:
-        """Send the first packet; again later if it does not get through."""
+        """Send the SYN, or schedule a retry if the target is unreachable."""
         target, rules = self._address[0], self._network.rules
         if rules.is_blocked(self._source, target) or target in self._network.down_hosts:
             self._network.scheduler.at(now + SYN_RETRY_S, self._retry)
@@ -321,10 +320,10 @@ class _ConnectAttempt:
 
 
 class HostNetwork:
-    """The network as one process on one host sees it: a `raftcoord.runtime.Network`.
+    """Implements `raftcoord.runtime.Network` for one process on a host.
 
     Args:
-        knows_tls: whether the process does; release 0.1.0 does not.
+        knows_tls: whether the process supports TLS. Release 0.1.0 does not.
     """
 
     def __init__(self, network: SimNetwork, process: Process, host: str, *, knows_tls: bool = True) -> None:
@@ -341,7 +340,6 @@ class HostNetwork:
         certificate: Certificate | None = None,
         bounds: ListenerLimits | None = None,
     ) -> asyncio.AbstractServer:
-        """See `Network.listen`."""
         listener = self._network.listen(self._process, factory, host, port)
         listener.knows_tls = self._knows_tls and certificate is not None
         return cast(asyncio.AbstractServer, listener)
@@ -355,7 +353,6 @@ class HostNetwork:
         tls: bool = False,
         certificate: Certificate | None = None,
     ) -> tuple[Any, Any]:
-        """See `Network.connect`."""
         return await self._network.connect(
             self._process,
             self._host,
@@ -367,7 +364,7 @@ class HostNetwork:
         )
 
     def look_up(self, host: str) -> asyncio.Future[list[str]]:
-        """See `Network.look_up`. The name server of a host may be silent, or know nothing."""
+        """Resolve a host name to itself, unless a `DnsOutage` makes the lookup hang or fail."""
         found: asyncio.Future[list[str]] = self._process.loop.create_future()
         dns_outage = self._network.dns_outages.get(self._host)
         if dns_outage is None:

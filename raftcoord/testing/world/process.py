@@ -1,13 +1,14 @@
-"""Simulated processes: each has an event loop and a clock of its own, and can be paused and killed.
+"""Simulated processes, each with its own event loop and clock. They can be paused and killed.
 
-A process runs as an asyncio program does: in iterations, each of which runs what was ready when it began.
-Iterations take time: a little for the work itself, and what its blocking disk operations take. Within one
-iteration the world stands still, but the clock of the process moves on, and what it sends leaves later.
+Like an asyncio program, a process runs in iterations, each of which runs the callbacks that were ready when
+it started. An iteration takes a little simulated CPU time, plus the duration of its blocking disk operations.
+World time is frozen during an iteration, but the process's clock advances, and its messages leave
+correspondingly later.
 
 Invariants:
-  1. While code of a process runs, `asyncio.get_running_loop()` is its loop, and no other process runs.
-  2. Of a process that is killed nothing runs any more, not even what would clean up.
-  3. A paused process runs nothing; its clock goes on.
+  1. While a process runs, `asyncio.get_running_loop()` returns its loop, and no other process runs.
+  2. A killed process runs no more code, not even cleanup handlers.
+  3. A paused process runs no code, but its clock keeps advancing.
 """
 
 from __future__ import annotations
@@ -25,23 +26,23 @@ from typing import Any, Final, TypeVar, TypeVarTuple
 from raftcoord.testing.world.scheduler import Scheduler
 from raftcoord.testing.world.violation import Violation
 
-ITERATION_S: Final = (5e-6, 40e-6)  # how long the work of one iteration takes
-EXCEPTION_RETRIEVAL_TIMEOUT_S: Final = 1.0  # whoever waits for a task learns of its failure within that time
+ITERATION_S: Final = (5e-6, 40e-6)  # the range of CPU times for one iteration
+EXCEPTION_RETRIEVAL_TIMEOUT_S: Final = 1.0  # a task's exception must be retrieved within this time
 
 _T = TypeVar("_T")
 _Ts = TypeVarTuple("_Ts")
 
 
 class SimClock:
-    """The monotonic clock of one host: it may run faster or slower than the world's, and jump ahead."""
+    """A host's monotonic clock, which may drift relative to world time and jump forward."""
 
     __slots__ = ("_local", "_rate", "_scheduler", "_since", "elapsed_s", "jumps", "start_s")
 
     def __init__(self, scheduler: Scheduler, *, start_s: float, rate: float) -> None:
         self._scheduler, self.start_s = scheduler, start_s
         self._local, self._since, self._rate = start_s, scheduler.now, rate
-        self.elapsed_s = 0.0  # of the iteration that is under way, in the world's time
-        self.jumps = 0  # how often time passed without the processes of the host
+        self.elapsed_s = 0.0  # world time spent in the current iteration
+        self.jumps = 0  # the number of clock jumps and process pauses
 
     def __repr__(self) -> str:
         return f"<SimClock now={self.now():.6f} rate={self._rate}>"
@@ -51,21 +52,21 @@ class SimClock:
         return self._local + (self._scheduler.now + self.elapsed_s - self._since) * self._rate
 
     def world_time(self, local_s: float) -> float:
-        """Return when, in the world's time, this clock will show `local_s`."""
+        """Return the world time at which this clock will read `local_s`."""
         return self._since + (local_s - self._local) / self._rate
 
     def jump(self, forward_s: float) -> None:
-        """Skip some time."""
+        """Advance the clock by `forward_s` instantly."""
         self.jumps += 1
         self._local, self._since = self.now() + forward_s, self._scheduler.now + self.elapsed_s
 
 
 class Process:
-    """One process on a host.
+    """A simulated process on a host.
 
     Args:
-        number: tells the processes of a world apart in the hash of the run.
-        after_iteration: called after each iteration in which the process stayed alive.
+        number: identifies the process in the run's hash.
+        after_iteration: called after each iteration that the process survives.
     """
 
     def __init__(
@@ -84,9 +85,9 @@ class Process:
         self.loop = ProcessLoop(self)
         self.is_alive = True
         self.is_paused = False
-        self.busy_until = 0.0  # the world's time at which the last iteration has ended
-        self.on_kill: list[Callable[[], None]] = []  # called at once, in the middle of whatever it does
-        self.on_death: list[Callable[[], None]] = []  # called when nothing of it runs any more
+        self.busy_until = 0.0  # the world time at which the last iteration ends
+        self.on_kill: list[Callable[[], None]] = []  # called at once, even in mid-iteration
+        self.on_death: list[Callable[[], None]] = []  # called once the process's code has unwound
         self.tasks: dict[asyncio.Task[Any], None] = {}
         self._number = number
         self._rng = rng
@@ -103,28 +104,28 @@ class Process:
 
     @property
     def now(self) -> float:
-        """The world's time, as far as the iteration under way has got."""
+        """World time, including the time spent so far in the current iteration."""
         return self.scheduler.now + self.clock.elapsed_s
 
-    # Life.
+    # Life cycle.
 
     def spawn(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
         """Run a coroutine as a task of this process."""
         return self.loop.create_task(work)
 
     def pause(self) -> None:
-        """Stop running, as SIGSTOP does."""
+        """Suspend the process, as SIGSTOP does."""
         self.is_paused = True
         self.clock.jumps += 1
 
     def resume(self) -> None:
-        """Go on."""
+        """Resume the process, as SIGCONT does."""
         if self.is_paused:
             self.is_paused = False
             self._plan_next()
 
     def kill(self) -> None:
-        """End at once, as SIGKILL does. Code of it that runs must then be left by an exception."""
+        """Kill the process, as SIGKILL does. If it is running, the caller must raise to unwind its code."""
         if not self.is_alive:
             return
         self.is_alive = False
@@ -143,16 +144,16 @@ class Process:
             function()
 
     def pending_work(self) -> list[object]:
-        """Return the timers of this process, and the tasks that have not ended, but for the one that asks."""
+        """Return the process's pending timers and unfinished tasks, except the calling task."""
         current = asyncio.current_task(self.loop._as_loop)
         tasks = [task for task in self.tasks if task is not current and not task.done()]
         return [*tasks, *(handle for _, _, handle in self._timers if not handle.cancelled())]
 
-    # Running.
+    # Scheduling.
 
     @contextmanager
     def as_running_loop(self) -> Iterator[None]:
-        """Have code that asks for the running loop find that of this process: the world looks at it."""
+        """Make this process's loop the running loop, so that checkers can inspect its objects."""
         before = events._get_running_loop()
         events._set_running_loop(self.loop._as_loop)
         try:
@@ -161,7 +162,7 @@ class Process:
             events._set_running_loop(before)
 
     def call_soon(self, handle: asyncio.Handle) -> None:
-        """Have a handle run in the next iteration."""
+        """Schedule a handle for the next iteration."""
         if not self.is_alive:
             return
         self._ready.append(handle)
@@ -169,7 +170,7 @@ class Process:
             self._wake(self.scheduler.now)
 
     def call_at(self, handle: asyncio.TimerHandle) -> None:
-        """Have a handle run when the process's clock shows its time."""
+        """Schedule a timer by the process's own clock."""
         if not self.is_alive:
             return
         self._timer_count += 1
@@ -178,7 +179,7 @@ class Process:
             self._plan_next()
 
     def clock_jumped(self) -> None:
-        """Timers may be due earlier than planned."""
+        """Reschedule the next iteration, because timers may now be due earlier."""
         self._plan_next()
 
     def _wake(self, at: float) -> None:
@@ -195,11 +196,11 @@ class Process:
         while timers and timers[0][2].cancelled():
             heapq.heappop(timers)
         if timers:
-            # A little late, never early: rounding must not wake it before its time again and again.
+            # Wake slightly late: if rounding woke the process early, it would spin without firing the timer.
             self._wake(self.clock.world_time(timers[0][0]) + 1e-9)
 
     def _run_ready(self, count: int) -> None:
-        """Run so many handles, as long as the process lives."""
+        """Run `count` ready handles, stopping early if the process is killed."""
         ready = self._ready
         while count:
             count -= 1
@@ -211,7 +212,7 @@ class Process:
 
     def _iterate(self, planned_at: float) -> None:
         if planned_at != self._wake_at or not self.is_alive:
-            return  # another wake came first
+            return  # superseded by an earlier wake-up, or killed
         self._wake_at = float("inf")
         if self.is_paused:
             return
@@ -241,12 +242,12 @@ class Process:
 
 
 class ProcessLoop:
-    """What asyncio's tasks, futures and timeouts need of an event loop, and no more."""
+    """The minimal event loop interface that asyncio's tasks, futures and timeouts need."""
 
     def __init__(self, process: Process) -> None:
         self._process = process
         self._as_loop: Any = self
-        self.program: Any = None  # see `programs.py`
+        self.program: Any = None  # the process's `ProgramLoop`, if it has one
 
     def __repr__(self) -> str:
         return f"<ProcessLoop of {self._process!r}>"
@@ -255,7 +256,7 @@ class ProcessLoop:
         return self._process.clock.now()
 
     def time_of_day(self) -> float:
-        """Return what the wall clock of the host shows, in seconds: the same on all, unless it has jumped."""
+        """Return the host's wall clock in seconds since the world began, subject to drift and jumps."""
         return self._process.clock.now() - self._process.clock.start_s
 
     def call_soon(
@@ -291,7 +292,7 @@ class ProcessLoop:
         return handle
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """Asked by `TimerHandle.cancel`; cancelled ones are dropped when their time comes."""
+        """Do nothing: cancelled timers are dropped lazily. `TimerHandle.cancel` calls this."""
 
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self._as_loop)
@@ -304,21 +305,24 @@ class ProcessLoop:
         context: Context | None = None,
     ) -> asyncio.Task[_T]:
         task = asyncio.Task(coro, loop=self._as_loop, name=name, context=context)
-        # Kept also when the process has ended: a task that is freed would run its clean-up code.
+        # Keep the task even after the process dies: garbage-collecting it would run its cleanup code.
         self._process.tasks[task] = None
         task.add_done_callback(self._forget_task)
         return task
 
     def _forget_task(self, task: asyncio.Task[Any]) -> None:
         self._process.tasks.pop(task, None)
-        if not task.cancelled() and task._log_traceback:  # its exception is new
+        if not task.cancelled() and task._log_traceback:  # its exception has not been retrieved
             self._process.scheduler.after(EXCEPTION_RETRIEVAL_TIMEOUT_S, self._report_unretrieved, task)
 
     def _report_unretrieved(self, task: asyncio.Task[Any]) -> None:
-        """Report an exception that nobody asked for. asyncio would do so only when the task is freed."""
+        """Report an unretrieved exception now, instead of when the task is garbage-collected."""
         if task._log_traceback:
             self.call_exception_handler(
-                {"message": f"{task.get_name()} ended", "exception": task.exception()}
+                {
+                    "message": f"the exception of {task.get_name()} was never retrieved",
+                    "exception": task.exception(),
+                }
             )
 
     def is_running(self) -> bool:
@@ -331,7 +335,7 @@ class ProcessLoop:
         return False
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """An exception that nobody handles is a bug in what is simulated."""
+        """Fail the run: an unhandled exception is a bug in the simulated code."""
         if self._process.is_alive:
             error = context.get("exception")
             text = f"{self._process.name}: {context.get('message')}: {error!r}"

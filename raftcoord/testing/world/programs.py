@@ -1,11 +1,11 @@
-"""Synchronous programs: real threads that use the synchronous objects, in simulated time.
+"""Runs the synchronous client API on real threads, in simulated time.
 
-A thread runs until it waits for a call or its function ends, and the simulation stands still meanwhile.
+A thread runs until it blocks on a call or its function returns. The simulation is suspended meanwhile.
 
 Invariants:
-  1. Of the simulation and all threads, one runs at a time: a seed still decides everything.
-  2. A thread that waits can be interrupted, as by Ctrl-C.
-  3. The threads of a process that was killed end. Whatever they still call has no effect.
+  1. Either the simulation or a single thread runs at any time, so runs stay deterministic.
+  2. A blocked thread can be interrupted, as by Ctrl-C.
+  3. The threads of a killed process exit. Calls that they make while unwinding have no effect.
 """
 
 from __future__ import annotations
@@ -39,17 +39,17 @@ _T = TypeVar("_T")
 
 
 class _Killed(BaseException):
-    """The process of a thread was killed."""
+    """Unwinds a thread whose process was killed."""
 
 
 class ProgramLoop(CallLoop):
-    """What the synchronous objects of a simulated process have instead of a loop thread.
+    """Replaces the client's background loop thread in a simulated process.
 
     Args:
-        runtime: what the clients of the process get.
+        runtime: the runtime for the process's clients.
 
     Attributes:
-        own: what is global elsewhere.
+        local_state: this process's copies of state that is normally global.
     """
 
     def __init__(self, process: Process, runtime: Runtime, thread: threading.Thread) -> None:
@@ -60,12 +60,12 @@ class ProgramLoop(CallLoop):
 
 
 class Program(ProgramLoop):
-    """A process that makes calls with a client of the simulation, on threads or with asyncio.
+    """A simulated client process that makes calls from threads or asyncio tasks.
 
     Args:
-        client: of the process; the synchronous objects use it, too.
-        runtime: what other clients of the process get.
-        impatient: tasks that are cancelled in the moment in which the loop thread has what they asked for.
+        client: the process's asyncio client, which the synchronous objects use too.
+        runtime: the runtime for any other clients of the process.
+        impatient: tasks to cancel just as their result becomes ready on the loop thread.
     """
 
     def __init__(
@@ -80,7 +80,7 @@ class Program(ProgramLoop):
         process.on_kill.append(self._end)
 
     def enqueue(self, call: Call[Any] | Submitted[Any]) -> bool:
-        """Start a call soon, and let its thread wait in simulated time."""
+        """Schedule a call, and make its thread wait in simulated time."""
         thread = threading.current_thread()
         if isinstance(call, Call) and isinstance(thread, ProgramThread):
             if not self.process.is_alive:
@@ -93,18 +93,18 @@ class Program(ProgramLoop):
         return super().enqueue(call)
 
     def run_callback(self, function: Callable[[], object]) -> None:
-        """Call a function of the user soon. Those of the simulation do not block."""
+        """Schedule a user callback on the loop. The simulation's callbacks never block."""
         self.loop.call_soon(function)
 
     def new_thread(self) -> ProgramThread:
-        """Start a thread."""
+        """Start and return a new thread."""
         thread = ProgramThread(self)
         self._threads.append(thread)
         thread.start()
         return thread
 
     async def run(self, function: Callable[[], _T]) -> _T:
-        """Call a function on any thread that has nothing to do."""
+        """Call a function on an idle thread, starting one if necessary."""
         thread = self._idle.pop() if self._idle else self.new_thread()
         try:
             return await thread.call(function)
@@ -117,7 +117,7 @@ class Program(ProgramLoop):
 
 
 class _CallCompletion:
-    """The end of a call, for which a thread waits: takes the place of a lock."""
+    """Replaces the lock on which a thread waits for its call to complete."""
 
     def __init__(self, thread: ProgramThread) -> None:
         self._thread = thread
@@ -133,35 +133,35 @@ class _CallCompletion:
 
 
 class _Outcome(Generic[_T]):
-    """What a function has returned or raised."""
+    """A function's return value or exception."""
 
     def __init__(self, value: _T | None = None, error: BaseException | None = None) -> None:
         self._value, self.error = value, error
 
     def result(self) -> _T:
-        """Return or raise it."""
+        """Return the value, or raise the exception."""
         if self.error is not None:
             raise self.error
         return cast(_T, self._value)
 
 
 class ProgramThread(threading.Thread, ThreadGate):
-    """One thread of a program: it runs functions, one after the other."""
+    """A program's worker thread, which runs one function at a time."""
 
     def __init__(self, program: Program) -> None:
         threading.Thread.__init__(self, name="program", daemon=True)
         ThreadGate.__init__(self, program.process)
         self.program = program
         self.is_busy = False
-        self.task: asyncio.Task[Any] | None = None  # which waits for a function
-        self.outputs: dict[str, io.StringIO] = {}  # standard streams of its own
+        self.task: asyncio.Task[Any] | None = None  # the task that awaits the current function
+        self.outputs: dict[str, io.StringIO] = {}  # per-thread standard streams
         self._function: Callable[[], object] | None = None
         self._interrupt: BaseException | None = None
 
-    # On the thread.
+    # Called on this thread.
 
     def run(self) -> None:
-        """Run one function after the other."""
+        """Run the submitted functions until `end` is called."""
         register_gate(self)
         self._thread_may_run.acquire()
         while self._function is not None:
@@ -173,16 +173,16 @@ class ProgramThread(threading.Thread, ThreadGate):
         self._world_may_run.release()
 
     def wait(self, end: object) -> None:
-        """Let the simulation go on until the end of a call; raise what the thread was interrupted with."""
+        """Yield to the simulation until `end` is signalled; then raise any pending interrupt."""
         super().wait(end)
         interrupt, self._interrupt = self._interrupt, None
         if interrupt is not None:
             raise interrupt
 
-    # In the simulation.
+    # Called from the simulation.
 
     async def call(self, function: Callable[[], _T]) -> _T:
-        """Call a function on the thread, and return its result. Whoever gives up interrupts the thread."""
+        """Run a function on the thread and return its result. Cancellation raises KeyboardInterrupt there."""
         ended = asyncio.get_running_loop().create_future()
         self.is_busy, self.task = True, asyncio.current_task()
         outcome = self._start_call(function, lambda: ended.set_result(None))
@@ -197,11 +197,11 @@ class ProgramThread(threading.Thread, ThreadGate):
         return outcome[0].result()
 
     def call_nonblocking(self, function: Callable[[], _T]) -> _T:
-        """Call a function on the thread that makes no call."""
+        """Run a function that never blocks on the thread, and return its result."""
         return self._start_call(function, lambda: None)[0].result()
 
     def _start_call(self, function: Callable[[], _T], on_done: Callable[[], None]) -> list[_Outcome[_T]]:
-        """Run until the thread waits; return the list in which the outcome will be."""
+        """Run a function until it blocks or finishes; return a list that receives its outcome."""
         outcome: list[_Outcome[_T]] = []
 
         def work() -> None:
@@ -222,7 +222,7 @@ class ProgramThread(threading.Thread, ThreadGate):
             self.resume(self._waits_for)
 
     def end(self) -> None:
-        """End the thread, whatever it does."""
+        """Terminate the thread, interrupting its current function."""
         while self._function is not None:
             self._interrupt_with(_Killed())
         self._thread_may_run.release()
@@ -230,13 +230,13 @@ class ProgramThread(threading.Thread, ThreadGate):
 
 
 def calling_task() -> asyncio.Task[Any] | None:
-    """Return the task that makes a call, by itself or on a thread."""
+    """Return the task that is making the current call, either directly or through a thread."""
     owner = current_owner()
     return owner.task if isinstance(owner, ProgramThread) else asyncio.current_task()
 
 
 class _TaskThread:
-    """The thread on which the calls of a task are made, once there is one."""
+    """The lazily started thread for a task's synchronous calls."""
 
     def __init__(self, program: Program) -> None:
         self._program = program
@@ -253,12 +253,12 @@ _task_thread: Final[ContextVar[_TaskThread | None]] = ContextVar("own_thread", d
 
 
 def use_threads_of(program: Program) -> None:
-    """Make the synchronous calls of this task, and of those that it starts, on a thread of their own."""
+    """Give this task, and the tasks that it starts, a dedicated thread for synchronous calls."""
     _task_thread.set(_TaskThread(program))
 
 
 def call_on_thread(function: Callable[[], _T]) -> Coroutine[Any, Any, _T]:
-    """Call a function on the thread of this task, or on another one if it is busy; return an awaitable."""
+    """Return a coroutine that calls `function` on this task's thread, or on another if that is busy."""
     task_thread = _task_thread.get()
     assert task_thread is not None
     return (
@@ -269,9 +269,9 @@ def call_on_thread(function: Callable[[], _T]) -> Coroutine[Any, Any, _T]:
 
 
 class SyncAdapter:
-    """A synchronous object that is used like the asyncio one: its calls are made on the thread of the task.
+    """Gives a synchronous object the asyncio interface, by running its calls on the task's thread.
 
-    Methods that only the asyncio object has, such as `guard`, are those of that one.
+    Asyncio-only methods, such as `guard`, are forwarded to the underlying asyncio object.
     """
 
     def __init__(self, program: Program, kind: Callable[..., object], *args: Any, **options: Any) -> None:
@@ -297,21 +297,21 @@ class SyncAdapter:
 
 
 def current_program() -> Any:
-    """Return the `ProgramLoop` of the simulated process whose code calls this; None if it has none."""
+    """Return the `ProgramLoop` of the calling simulated process, or None."""
     process = current_process()
     return None if process is None else process.loop.program
 
 
 class _Threads(UserDict[str, Any]):
-    """The loop thread of this process, and the program of each simulated one."""
+    """Replaces the registry of loop threads, so that each simulated process finds its own `ProgramLoop`."""
 
     def get(self, key: str, default: Any = None) -> Any:
-        """Return what carries out the calls of this thread."""
+        """Return the calling process's `ProgramLoop`, or the real loop thread outside the simulation."""
         return current_program() or self.data.get(key, default)
 
 
 class _ProgramLocal:
-    """Something global, of which each program has its own."""
+    """A proxy for a global, with a separate instance per simulated process, like `threading.local`."""
 
     def __init__(self, real: Any, make: Callable[[], Any]) -> None:
         self._real, self._make = real, make
@@ -332,7 +332,7 @@ class _ProgramLocal:
 
 
 def _registry(real: Any) -> _ProgramLocal:
-    """Return what knows the clients of each program."""
+    """Return a client registry that is separate for each simulated process."""
 
     def make() -> Any:
         registry = copy.copy(real)
@@ -343,7 +343,7 @@ def _registry(real: Any) -> _ProgramLocal:
 
 
 class _Clients(list[aio.Client]):
-    """Those behind the synchronous clients of one program, in their order."""
+    """The asyncio clients behind a program's synchronous clients, in deterministic order."""
 
     add = list.append
 
@@ -355,7 +355,7 @@ def _runtime() -> Runtime:
 
 @contextmanager
 def patch_for_programs() -> Iterator[None]:
-    """Let simulated processes use clients and synchronous objects of their own inside a block."""
+    """Patch the client's globals within the block, so that each simulated process has its own."""
     threads = _Threads()
     threads.data = loop_thread._process_state.threads
     with (

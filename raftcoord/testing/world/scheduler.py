@@ -1,10 +1,10 @@
-"""Virtual time: one queue of events for the whole simulated world, and the hash of all that happened.
+"""The discrete-event scheduler: virtual time, one event queue for the whole world, and the run's hash.
 
-Nothing of replicas or networks is known here.
+This module knows nothing about replicas or networks.
 
 Invariants:
-  1. Events run in the order of their times; equal times in the order in which they were planned.
-  2. Only numbers enter the hash, so that it is the same in every process that runs the same seed.
+  1. Events run in time order. Events with equal times run in the order in which they were scheduled.
+  2. Only numbers enter the hash, so it is the same in every interpreter that runs the same seed.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from typing import Any, Final
 
 from raftcoord.testing.world.violation import Violation
 
-STEPS_MAX: Final = 3_000_000  # a run that takes more goes round in circles
+STEPS_MAX: Final = 3_000_000  # a run that takes more steps is considered livelocked
 
 
 class Event:
-    """Something planned; `cancel` makes it nothing."""
+    """A scheduled call that can be cancelled."""
 
     __slots__ = ("_arguments", "_callback")
 
@@ -33,17 +33,17 @@ class Event:
         return f"<Event {self._callback!r}>"
 
     def cancel(self) -> None:
-        """Let it not happen."""
+        """Prevent the call from running."""
         self._callback = None
 
     def fire(self) -> None:
-        """Call what was planned, unless it was cancelled."""
+        """Run the call, unless it was cancelled."""
         if self._callback is not None:
             self._callback(*self._arguments)
 
 
 class Scheduler:
-    """The time of the world, in seconds from 0."""
+    """Runs events in virtual time. `now` is the world time, in seconds from 0."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -57,51 +57,51 @@ class Scheduler:
         return f"<Scheduler now={self.now:.6f} steps={self.steps} planned={len(self._heap)}>"
 
     def at(self, time_s: float, callback: Callable[..., None], *arguments: Any) -> Event:
-        """Plan a call at a time, which may be cancelled; a time in the past is now."""
+        """Schedule a cancellable call at `time_s`, or now if that time has passed."""
         event = Event(callback, arguments)
         self.plan(time_s, event.fire)
         return event
 
     def plan(self, time_s: float, callback: Callable[..., None], *arguments: Any) -> None:
-        """Plan a call at a time for good: `at` with less work."""
+        """Schedule a call like `at`, but faster, because it cannot be cancelled."""
         self._planned += 1
         now = self.now
         heapq.heappush(self._heap, (time_s if time_s > now else now, self._planned, callback, arguments))
 
     def after(self, delay_s: float, callback: Callable[..., None], *arguments: Any) -> Event:
-        """Plan a call for so many seconds from now."""
+        """Schedule a cancellable call `delay_s` seconds from now."""
         return self.at(self.now + delay_s, callback, *arguments)
 
     def mix(self, *numbers: float) -> None:
-        """Let numbers tell this run from others."""
+        """Mix numbers and the current time into the run's hash."""
         self.hash = hash((self.hash, self.now, *numbers))
 
     def mix_bytes(self, data: bytes) -> None:
-        """Let bytes tell this run from others. Not by their CRC: with a CRC inside, others have the same."""
+        """Mix bytes into the run's hash. With a CRC, records that embed their own CRC would collide."""
         self.mix(int.from_bytes(blake2b(data, digest_size=8).digest()))
 
     def fail(self, violation: Violation) -> None:
-        """End the run: something that must hold does not. The first failure counts."""
+        """End the run with a violation after the current event. Only the first violation is kept."""
         if self.failure is None:
             self.failure = violation
 
     def check(self, function: Callable[..., None], *arguments: Any) -> None:
-        """Call a check; what it raises ends the run, and not the code in whose middle it is called."""
+        """Run a checker. A `Violation` ends the run, instead of propagating into the code under test."""
         try:
             function(*arguments)
         except Violation as violation:
             self.fail(violation)
 
     def clear(self) -> None:
-        """Let go of what was planned, and of what failed: clocks, and so this, may outlive the world."""
+        """Drop the pending events and the failure, because clocks may keep the scheduler alive."""
         self._heap.clear()
         self.failure = None
 
     def run(self, until_s: float, is_done: Callable[[], bool] | None = None) -> None:
-        """Let events happen up to a time, or until `is_done` holds, checked after every event.
+        """Run events until time `until_s`, or until `is_done` returns true after an event.
 
         Raises:
-            Violation: something failed.
+            Violation: an invariant was violated, or the run exceeded `STEPS_MAX` steps.
         """
         heap = self._heap
         while heap and heap[0][0] <= until_s:
@@ -118,5 +118,5 @@ class Scheduler:
 
 
 def seeded_rng(seed: int, *names: object) -> random.Random:
-    """Return randomness that depends on nothing but the seed and the names."""
+    """Return an independent random stream, determined by the seed and the names."""
     return random.Random(f"{seed}/{'/'.join(map(str, names))}")

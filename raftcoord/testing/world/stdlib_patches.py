@@ -1,12 +1,12 @@
-"""Gives simulated processes clocks, chance, threads and event loops of their own, in all code that they run.
+"""Patches the standard library, so that unmodified code uses simulated time, randomness, threads and loops.
 
-`install` replaces functions of the standard library for the whole interpreter. Each of them asks whether a
-simulated process calls it; everybody else gets the real one. It has to be called before other code is
-imported, which may say `from time import sleep`. Nothing undoes it.
+`install` patches the whole interpreter permanently. The patched clocks, threads and event loops behave
+normally unless a simulated process calls them. Call `install` before importing other code, which may bind the
+originals with `from time import sleep`.
 
 Invariants:
-  1. What a simulated process reads of time or chance depends on nothing but the seed.
-  2. What cannot be simulated is refused, with what to write instead.
+  1. The times and random values that a simulated process sees depend only on the seed.
+  2. An operation that cannot be simulated raises an error that suggests an alternative.
 """
 
 from __future__ import annotations
@@ -33,33 +33,33 @@ from raftcoord.testing.world.loops import ThreadLoop
 from raftcoord.testing.world.process import ProcessLoop
 from raftcoord.testing.world.threads import current_process
 
-START_TIME_S: Final = 1_767_268_800  # the time of day when a world begins: noon on 1 January 2026, UTC
-_NODE: Final = 0x0200_0000_0001  # the address of the network card, for `uuid1`
+START_TIME_S: Final = 1_767_268_800  # the wall clock at the start of a world: 2026-01-01 12:00 UTC
+_NODE: Final = 0x0200_0000_0001  # the MAC address for `uuid1`
 
 
 class NotSimulated(RuntimeError):
-    """A program does what the simulated world does not have."""
+    """A program attempted an operation that the simulation does not support."""
 
 
 def time_of_day() -> float:
-    """Return what the wall clock of this simulated process shows, in seconds since 1970."""
+    """Return the calling simulated process's wall clock as a Unix timestamp."""
     process = current_process()
     assert process is not None
     return START_TIME_S + process.loop.time_of_day()
 
 
 def monotonic() -> float:
-    """Return what the monotonic clock of this simulated process shows."""
+    """Return the calling simulated process's monotonic time."""
     process = current_process()
     assert process is not None
     return process.clock.now()
 
 
 def _replace(module: Any, name: str, replacement: Callable[..., Any]) -> None:
-    """Let simulated processes call another function."""
+    """Patch `module.name`, so that simulated processes call `replacement` instead."""
     real = getattr(module, name, None)
     if real is None:
-        return  # this system or release has none
+        return  # not available on this platform or Python version
 
     @functools.wraps(real)
     def function(*arguments: Any, **options: Any) -> Any:
@@ -69,11 +69,11 @@ def _replace(module: Any, name: str, replacement: Callable[..., Any]) -> None:
     _replaced[real] = function
 
 
-_replaced: Final[dict[Any, Any]] = {}  # functions, by the real ones
+_replaced: Final[dict[Any, Any]] = {}  # original function -> patched function
 
 
 def _replace_copies() -> None:
-    """Replace what modules have with `from time import monotonic`, as `threading` and `queue` do."""
+    """Patch the references bound by `from time import monotonic`, as in `threading` and `queue`."""
     for module in list(sys.modules.values()):
         for name, value in list(getattr(module, "__dict__", {}).items()):
             if isinstance(value, types.BuiltinFunctionType) and value in _replaced:
@@ -90,7 +90,7 @@ def _install_time() -> None:
     _replace(time, "sleep", threads.sleep)
     _replace(time, "clock_gettime", _clock_gettime)
     _replace(time, "clock_gettime_ns", lambda clock: round(_clock_gettime(clock) * 1e9))
-    # These read the clock if they are given no time.
+    # These functions read the clock when called without a time.
     for name in ("gmtime", "localtime", "ctime"):
         _replace(time, name, functools.partial(_at_time, getattr(time, name)))
     _replace(time, "asctime", functools.partial(_at_moment, time.asctime))
@@ -118,16 +118,16 @@ def _formatted(real: Callable[[str, Any], str], text: str, moment: Any = None) -
 
 
 def _install_dates() -> None:
-    """Replace the methods of `datetime` that read the clock of the system. All others ask `time.time`.
+    """Patch the `datetime` methods that read the system clock directly. The others call `time.time`.
 
-    The class must stay what it is: code compares types, and extensions in C have it already. A class of C
-    takes no new methods, so they are written into its dict.
+    The class cannot be replaced, because code compares types and C extensions already reference it. A C type
+    rejects attribute assignment, so the methods are written into its underlying dict.
     """
     real: Any = datetime.datetime
     real_now, real_utcnow = vars(real)["now"], vars(real)["utcnow"]
 
     def now(cls: Any, tz: datetime.tzinfo | None = None) -> Any:
-        """Return the time of day of this process."""
+        """Return the current date and time, simulated inside a simulated process."""
         return (
             real_now.__get__(None, cls)(tz)
             if current_process() is None
@@ -135,7 +135,7 @@ def _install_dates() -> None:
         )
 
     def utcnow(cls: Any) -> Any:
-        """Return the same in UTC, without a time zone."""
+        """Return the current UTC date and time as a naive datetime."""
         if current_process() is None:
             return real_utcnow.__get__(None, cls)()
         return cls.fromtimestamp(time.time(), datetime.UTC).replace(tzinfo=None)
@@ -146,19 +146,19 @@ def _install_dates() -> None:
 
 
 class SeededEntropy:
-    """The random numbers of a run, for all that asks the system for some. `begin` is called for each seed."""
+    """A seeded replacement for the operating system's entropy source. `reseed` is called for each run."""
 
     def __init__(self) -> None:
         self._rng = random.Random(0)
         self._seed = random.Random.seed
 
     def reseed(self, seed: int) -> None:
-        """Let a seed decide all that comes."""
+        """Seed this source and the global `random` generator."""
         self._seed(self._rng, f"{seed}/system")
         random.seed(f"{seed}/random")
 
     def random_bytes(self, count: int, flags: int = 0) -> bytes:
-        """Return what `os.urandom` does."""
+        """Replace `os.urandom` and `os.getrandom`."""
         return self._rng.randbytes(count)
 
 
@@ -166,7 +166,7 @@ entropy: Final = SeededEntropy()
 
 
 def _install_entropy() -> None:
-    """Let the seed decide: also for what is imported before there is one, such as the state of `random`."""
+    """Make all randomness deterministic, including at import time, before a run's seed is known."""
     seed = random.Random.seed
 
     def seeded(generator: random.Random, a: Any = None, version: int = 2) -> None:
@@ -177,7 +177,7 @@ def _install_entropy() -> None:
         if hasattr(module, name):
             setattr(module, name, entropy.random_bytes)
     random.seed(0)
-    for name in ("_generate_time_safe", "_UuidCreate"):  # which ask the system
+    for name in ("_generate_time_safe", "_UuidCreate"):  # these call the operating system
         if hasattr(uuid, name):
             setattr(uuid, name, None)
     setattr(uuid, "_node", _NODE)  # noqa: B010
@@ -218,15 +218,15 @@ def _install_loops() -> None:
     _replace(uvloop, "new_event_loop", ThreadLoop)
 
 
-# Audit events, with what a test does instead.
-_TABLE: Final = "let it use the fixture's `table`, which plays a database, or give it a function of yours"
+# The forbidden audit events: event -> (what the program did, suggested alternative).
+_TABLE: Final = "use the fixture's `table` as the database, or replace the call with a stub in the test"
 _REFUSED: Final = {
     "socket.__new__": ("opens a socket", _TABLE),
-    "socket.getaddrinfo": ("looks up a host", _TABLE),
-    "subprocess.Popen": ("starts a process", "call a function of yours there, and replace it in the test"),
-    "os.fork": ("forks", "pass the function to `run`, which plays a process of its own"),
-    "os.system": ("starts a process", "call a function of yours there, and replace it in the test"),
-    "os.posix_spawn": ("starts a process", "pass the function to `run`, which plays a process of its own"),
+    "socket.getaddrinfo": ("resolves a host name", _TABLE),
+    "subprocess.Popen": ("starts a process", "wrap the call in a function, and stub it in the test"),
+    "os.fork": ("forks", "pass the function to `run`, which simulates a separate process"),
+    "os.system": ("starts a process", "wrap the call in a function, and stub it in the test"),
+    "os.posix_spawn": ("starts a process", "pass the function to `run`, which simulates a separate process"),
 }
 
 
@@ -240,12 +240,12 @@ def _refuse(event: str, _arguments: object) -> None:
 
 
 def _signal(number: int, handler: Any) -> Any:
-    """Take a handler that is never called: simulated processes are killed without a word."""
+    """Ignore a signal handler: simulated processes receive no signals, and are killed without warning."""
     return signal.SIG_DFL
 
 
 def install() -> None:
-    """Replace what simulated processes must not share with this machine."""
+    """Apply all patches. They cannot be undone."""
     _install_time()
     _install_entropy()
     _install_dates()

@@ -1,12 +1,13 @@
-"""Threads, locks and sleeps in simulated time, for code that uses `threading` and knows nothing of the world.
+"""Deterministic threads, locks and sleeps for unmodified code that uses `threading`.
 
-Each simulated thread is a real one that runs only while the world stands still: until it waits for something.
+Each simulated thread is a real thread, scheduled cooperatively: it runs until it blocks, and the world is
+suspended meanwhile.
 
 Invariants:
-  1. Of the world and all threads, one runs at a time: a seed still decides everything.
-  2. Of a process that was killed, no thread runs any more, not even what would clean up.
-  3. Processes share what modules hold, but not the locks in there: each has its own state of a lock that was
-     made while no process ran.
+  1. Either the world or a single thread runs at any time, so runs stay deterministic.
+  2. The threads of a killed process never run again, not even their cleanup handlers.
+  3. Simulated processes share module globals, but not the state of locks in them: a lock that was created
+     outside any simulated process has separate state in each.
 """
 
 from __future__ import annotations
@@ -24,49 +25,49 @@ from raftcoord.testing.world.process import Process, ProcessLoop
 
 
 class ThreadGate:
-    """Gives a real thread its turns."""
+    """Passes control back and forth between the world and one real thread."""
 
     def __init__(self, process: Process) -> None:
         self.process = process
-        self._waits_for: object = self  # until it is given its first work
+        self._waits_for: object = self  # until the thread is first resumed
         self._thread_may_run, self._world_may_run = allocate_lock(), allocate_lock()
         self._thread_may_run.acquire()
         self._world_may_run.acquire()
 
     def wait(self, end: object) -> None:
-        """On the thread: let the world go on until this end has come."""
+        """Yield to the world until `resume(end)` is called. Call this on the thread."""
         self._waits_for = end
         self._world_may_run.release()
         self._thread_may_run.acquire()
 
     def resume(self, end: object) -> None:
-        """In the world: run the thread until it waits again, if it still waits for this."""
+        """From the world: if the thread is still waiting for `end`, run it until it blocks again."""
         if self._waits_for is end:
             self._waits_for = None
             self._thread_may_run.release()
             self._world_may_run.acquire()
 
 
-_gates: Final[dict[int, ThreadGate]] = {}  # by thread
+_gates: Final[dict[int, ThreadGate]] = {}  # by thread id
 
 
 def current_gate() -> ThreadGate | None:
-    """Return the turns of the simulated thread that calls this; None if it is none."""
+    """Return the calling thread's gate, or None if the thread is not simulated."""
     return _gates.get(get_ident())
 
 
 def register_gate(gate: ThreadGate) -> None:
-    """Make this thread a simulated one."""
+    """Mark the calling thread as simulated."""
     _gates[get_ident()] = gate
 
 
 def unregister_gate() -> None:
-    """Make this thread a real one again: its number will be used by others."""
+    """Unmark the calling thread before it exits, because thread ids are reused."""
     _gates.pop(get_ident(), None)
 
 
 def current_process() -> Process | None:
-    """Return the simulated process whose code calls this; None if it is none."""
+    """Return the calling simulated process, or None outside the simulation."""
     gate = _gates.get(get_ident())
     if gate is not None:
         return gate.process
@@ -75,7 +76,7 @@ def current_process() -> Process | None:
 
 
 class SimThread(ThreadGate):
-    """Runs one function, for whoever starts a thread."""
+    """A simulated thread that runs one function."""
 
     def __init__(self, process: Process, function: Callable[[], object]) -> None:
         super().__init__(process)
@@ -84,7 +85,7 @@ class SimThread(ThreadGate):
         self._joining: list[tuple[ThreadGate, object]] = []
 
     def start(self) -> None:
-        """Start soon."""
+        """Start the thread in its process's next iteration."""
         start_new_thread(self._run, ())
         self.process.loop.call_soon(self.resume, self)
 
@@ -101,7 +102,7 @@ class SimThread(ThreadGate):
             self._world_may_run.release()
 
     def join(self, timeout_s: float | None) -> None:
-        """Let the calling thread wait until this one has ended."""
+        """Block the calling thread until this thread ends or the timeout expires."""
         if not self.is_done:
             pause(timeout_s, lambda gate, end: self._joining.append((gate, end)))
 
@@ -109,17 +110,17 @@ class SimThread(ThreadGate):
 def pause(
     timeout_s: float | None, register: Callable[[ThreadGate, object], object] = lambda gate, end: None
 ) -> None:
-    """Let the calling thread wait in simulated time.
+    """Block the calling thread in simulated time.
 
     Args:
-        timeout_s: for how long at most; None for ever.
-        register: is given the turns of the thread, and for what it waits; something may end that earlier.
+        timeout_s: the maximum wait; None waits indefinitely.
+        register: called with `(gate, end)`, so that other code can wake the thread with `gate.resume(end)`.
     """
     gate = current_gate()
     if gate is None:
         raise RuntimeError(
-            "code of an event loop waits for a thread, which would stop the whole loop: use what asyncio has "
-            "for that, or `await asyncio.to_thread(...)`"
+            "a blocking call would stall the event loop: use the asyncio equivalent, or `await "
+            "asyncio.to_thread(...)`"
         )
     end = object()
     register(gate, end)
@@ -132,7 +133,7 @@ def pause(
 
 
 def sleep(seconds: float) -> None:
-    """Sleep in simulated time. An event loop stands still meanwhile."""
+    """Sleep in simulated time. Called on an event loop, this blocks the loop, as `time.sleep` does."""
     if seconds < 0:
         raise ValueError("sleep length must be non-negative")
     process = current_process()
@@ -144,14 +145,14 @@ def sleep(seconds: float) -> None:
 
 
 class _LockState:
-    """A lock as one process sees it."""
+    """The state of a lock within one process."""
 
     __slots__ = ("count", "lock", "owner", "waiting")
 
     def __init__(self) -> None:
         self.lock = allocate_lock()
         self.waiting: deque[tuple[ThreadGate, object]] = deque()
-        self.owner, self.count = 0, 0  # of a re-entrant one
+        self.owner, self.count = 0, 0  # used by `RLock`
 
     def acquire(self, blocking: bool, timeout: float) -> bool:
         if self.lock.acquire(False):
@@ -173,13 +174,13 @@ class _LockState:
         self.lock.release()
         while self.waiting:
             gate, end = self.waiting.popleft()
-            if gate._waits_for is end:  # else it has given up
+            if gate._waits_for is end:  # otherwise the waiter has timed out
                 gate.process.loop.call_soon(gate.resume, end)
                 break
 
 
 class Lock:
-    """Takes the place of `threading.Lock`."""
+    """Replaces `threading.Lock`."""
 
     __slots__ = ("__weakref__", "_default_state", "_is_shared", "_process_states")
 
@@ -204,7 +205,7 @@ class Lock:
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         if timeout != -1 and (not blocking or timeout < 0):
-            raise ValueError("a timeout must be positive, and goes with a blocking call only")
+            raise ValueError("timeout must be -1, or non-negative with a blocking call")
         return self._current_state().acquire(blocking, timeout)
 
     def release(self) -> None:
@@ -224,7 +225,7 @@ class Lock:
 
 
 class RLock(Lock):
-    """Takes the place of `threading.RLock`."""
+    """Replaces `threading.RLock`."""
 
     __slots__ = ()
 
@@ -252,7 +253,7 @@ class RLock(Lock):
     def __exit__(self, *error: object) -> None:
         self.release()
 
-    # What `threading.Condition` needs.
+    # The private interface that `threading.Condition` uses.
 
     def _is_owned(self) -> bool:
         return self._current_state().owner == get_ident()
@@ -269,7 +270,7 @@ class RLock(Lock):
         state.owner, state.count = get_ident(), count
 
 
-# Methods of `threading.Thread`. Threads that no simulated process starts are real ones.
+# Replacements for `threading.Thread` methods. Threads started outside the simulation behave normally.
 
 _real: Final = types.SimpleNamespace(
     start=threading.Thread.start, join=threading.Thread.join, is_alive=threading.Thread.is_alive
@@ -278,7 +279,7 @@ _KEY: Final = "_simulated"
 
 
 def start(thread: Any) -> None:
-    """See `Thread.start`."""
+    """Replace `Thread.start`."""
     process = current_process()
     if process is None:
         _real.start(thread)
@@ -290,7 +291,7 @@ def start(thread: Any) -> None:
 
 
 def run_as(thread: Any) -> None:
-    """Run a `Thread` on this thread."""
+    """Run a `Thread` object on the calling thread, which takes on its identity."""
     me = get_ident()
     thread._ident = me
     thread._started.set()
@@ -307,7 +308,7 @@ def run_as(thread: Any) -> None:
 
 
 def join(thread: Any, timeout: float | None = None) -> None:
-    """See `Thread.join`."""
+    """Replace `Thread.join`."""
     simulated: SimThread | None = vars(thread).get(_KEY)
     if simulated is None:
         _real.join(thread, timeout)
@@ -318,7 +319,7 @@ def join(thread: Any, timeout: float | None = None) -> None:
 
 
 def is_alive(thread: Any) -> bool:
-    """See `Thread.is_alive`."""
+    """Replace `Thread.is_alive`."""
     simulated: SimThread | None = vars(thread).get(_KEY)
     alive: bool = _real.is_alive(thread) if simulated is None else not simulated.is_done
     return alive

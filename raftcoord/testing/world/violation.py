@@ -1,10 +1,10 @@
-"""What a run ends with when a promise is broken."""
+"""The exception that ends a simulation run when an invariant is violated."""
 
 from __future__ import annotations
 
 
 class Violation(Exception):
-    """Something that must always hold does not. `invariant` is its name in `testing/simulation/checks/invariants.py`."""
+    """An invariant was violated. `invariant` is its name in `testing/simulation/checks/invariants.py`."""
 
     def __init__(self, invariant: str, text: str) -> None:
         super().__init__(f"{invariant}: {text}")

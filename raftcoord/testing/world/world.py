@@ -1,4 +1,4 @@
-"""Hosts of replicas on one network, under one time."""
+"""The simulated world: replica hosts that share a network and a scheduler."""
 
 from __future__ import annotations
 
@@ -12,24 +12,25 @@ from raftcoord.testing.world.scheduler import Scheduler, seeded_rng
 _Host = TypeVar("_Host", bound=ReplicaHost)
 
 ZONES: Final = 3
-SAME_ZONE_LATENCY_RATIO: Final = 0.05  # of the latency, within a zone
+SAME_ZONE_LATENCY_RATIO: Final = 0.05  # latency within a zone, relative to latency between zones
 
 
 def _zone_of(host: str) -> int:
-    """Return where a host stands: r1, r4 and c1 are in the same zone."""
+    """Derive a host's zone from the digits in its name: r1, r4 and c1 share a zone."""
     return int("".join(filter(str.isdigit, host)) or 0) % ZONES
 
 
 class World(Generic[_Host]):
-    """All that there is in one run.
+    """The scheduler, network and replica hosts of one run.
 
     Attributes:
-        replicas: the hosts of the replicas, by name. Whoever makes a world puts them there.
+        replicas: the replica hosts by name. The caller adds them.
 
     Args:
-        seed: decides all that happens.
-        latency_s: what a message takes from one host to another, on average.
-        has_zones: hosts stand in `ZONES` zones in turn, and only messages between two zones take so long.
+        seed: determines the whole run.
+        latency_s: the mean one-way latency between hosts, before jitter.
+        has_zones: spread the hosts round-robin over `ZONES` zones. `latency_s` then applies only between
+            zones.
     """
 
     def __init__(
@@ -51,11 +52,11 @@ class World(Generic[_Host]):
         self.network = SimNetwork(self.scheduler, rules, seeded_rng(seed, "network"))
 
     def client_addresses(self) -> list[str]:
-        """Return where the replicas listen for clients."""
+        """Return the replicas' client addresses."""
         return [f"{name}:{CLIENT_PORT}" for name in self.replicas]
 
     def close(self) -> None:
-        """End all processes, so that nothing runs any more when they are freed."""
+        """Kill all replica processes, so that garbage collection does not run their code."""
         for host in self.replicas.values():
             if host.process is not None:
                 host.process.on_death.clear()
