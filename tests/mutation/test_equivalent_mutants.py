@@ -1,0 +1,16 @@
+"""Keeps `.ci/mutation/equivalent.toml` in step with the code that it quotes."""
+
+from __future__ import annotations
+
+from mutation.__main__ import RAFTCOORD
+from mutation.functions import functions_in
+from mutation.report import read_marks, stale_marks
+
+
+def test_every_equivalent_mutant_matches_the_code() -> None:
+    marks = read_marks(RAFTCOORD.root / RAFTCOORD.marks)
+    assert marks
+    stale = stale_marks(marks.values(), functions_in(RAFTCOORD.root, RAFTCOORD.places))
+    assert not stale, f"update or remove these entries in {RAFTCOORD.marks}:\n\n" + "\n\n".join(
+        mark.key for mark in stale
+    )
