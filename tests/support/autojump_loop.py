@@ -1,7 +1,7 @@
-"""An event loop whose time jumps: when nothing is left to do, its clock moves on to the next timer.
+"""An event loop with virtual time: when the loop is idle, its clock jumps to the next timer.
 
-Sockets, files and threads are real; only waiting is not. Timeouts of minutes therefore pass at once, and
-nothing depends on how fast the machine is, or on whether it stands still for a moment.
+Sockets, files and threads are real; only waiting is simulated. Long timeouts therefore expire immediately,
+and no test depends on the speed of the machine or on a brief stall.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from raftcoord.runtime import SystemRng
 _T = TypeVar("_T")
 _Ts = TypeVarTuple("_Ts")
 _THREAD_POLL_S = 0.05
-_TURN_S = 0.00002  # what a turn of the loop takes of its time
+_TURN_S = 0.00002  # virtual time per loop iteration
 _FOREVER_S = 60.0
 _STEPS_PER_S = 1 << 20  # a power of two, so that times add up and compare exactly
 
 
 class _JumpingSelector(selectors.DefaultSelector):
-    """Keeps the loop's time: a turn takes always the same, and an idle wait jumps to its end.
+    """Owns the virtual clock: each iteration takes a fixed time, and an idle wait jumps to its deadline.
 
-    While a thread works for the loop, waiting is real: disk work must not look as if it took seconds.
+    Waiting is real while a thread works for the loop, so that disk I/O does not appear to take seconds.
     """
 
     now_s = 1000.0
@@ -38,7 +38,7 @@ class _JumpingSelector(selectors.DefaultSelector):
 
     def __init__(self) -> None:
         super().__init__()
-        self._echo = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)  # connected with itself
+        self._echo = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)  # connected to itself
         self._echo.bind(("127.0.0.1", 0))
         self._echo.connect(self._echo.getsockname())
         self._echo.settimeout(_FOREVER_S)
@@ -56,27 +56,26 @@ class _JumpingSelector(selectors.DefaultSelector):
             asked, really = timeout, 0
         ready = super().select(really)
         if not ready and asked > really:
-            # A busy system may deliver late what was sent on the loopback interface, but in order.
+            # A busy system may delay loopback traffic, but it preserves the order.
             self._echo.send(b".")
             self._echo.recv(1)
             ready = super().select(0)
-        assert ready or really < _FOREVER_S, "the test waits for what never happens"
+        assert ready or really < _FOREVER_S, "the test is waiting for an event that never happens"
         passed = _TURN_S if ready else max(asked, _TURN_S)
         self.now_s = math.ceil((self.now_s + passed) * _STEPS_PER_S) / _STEPS_PER_S
         return list(ready)
 
 
 class JumpingLoop(asyncio.SelectorEventLoop):
-    """An event loop whose time jumps to the next timer when nothing else happens.
+    """An event loop whose clock jumps to the next timer when it is idle.
 
-    Work takes none of it, and neither does a machine that stands still for a moment: a test may compare times
-    exactly.
+    Neither computation nor a stall of the machine takes virtual time, so tests may compare times exactly.
     """
 
     def __init__(self) -> None:
         self._jumping = _JumpingSelector()
         super().__init__(self._jumping)
-        self.ending = AsyncExitStack()  # what a test leaves open is closed on the loop on which it was opened
+        self.ending = AsyncExitStack()  # closes a test's resources on the loop that opened them
         self.failures: list[dict[str, Any]] = []
         self.set_exception_handler(lambda loop, context: self.failures.append(context))
 
@@ -95,7 +94,7 @@ class JumpingLoop(asyncio.SelectorEventLoop):
         self._jumping.threads_at_work -= 1
 
     async def shutdown_default_executor(self, timeout: float | None = None) -> None:
-        # From Python 3.12 on, this has a timeout, which would pass at once.
+        # Since Python 3.12 this has a timeout, which would expire immediately.
         self._jumping.threads_at_work += 1
         try:
             await super().shutdown_default_executor()
@@ -103,12 +102,12 @@ class JumpingLoop(asyncio.SelectorEventLoop):
             self._jumping.threads_at_work -= 1
 
     def stall(self, seconds: float) -> None:
-        """Let time pass as if the whole process had been stopped."""
+        """Advance the clock as if the whole process had been paused."""
         self._jumping.now_s += seconds
 
 
 class LoopClock:
-    """The time of the running loop, and that for which the machine was suspended."""
+    """The running loop's time, plus the time that the machine spent suspended."""
 
     suspended_s = 0.0
 
@@ -117,9 +116,9 @@ class LoopClock:
 
 
 def run(work: Coroutine[Any, Any, _T]) -> _T:
-    """Run a test on a `JumpingLoop`; whatever went wrong inside the loop fails it.
+    """Run a test on a `JumpingLoop`. Any unhandled error in the loop fails the test.
 
-    Pauses of random length are the same in every run.
+    Random delays are the same in every run.
     """
 
     async def with_cleanup() -> _T:
@@ -135,14 +134,14 @@ def run(work: Coroutine[Any, Any, _T]) -> _T:
 
 
 async def let_pass(seconds: float) -> None:
-    """Let the loop's time move on; it takes no real time unless there is work to do."""
+    """Advance virtual time. This takes real time only if the loop has work to do."""
     await asyncio.sleep(seconds)
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Let things go on until the condition holds; fail after a minute of the loop's time.
+    """Wait until `condition` holds, and fail after a minute of virtual time.
 
-    It looks every 10 ms, and after half a second whenever another fiftieth of the time has passed.
+    The polling interval is 10 ms for the first half second, then 2% of the elapsed time.
     """
     began = asyncio.get_running_loop().time()
     while not condition():

@@ -1,4 +1,4 @@
-"""Whole engines on loopback sockets in one event loop, each on a disk of its own that can fail."""
+"""Complete engines on loopback sockets in one event loop, each with its own simulated disk."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 
 class SlowValues(Values):
-    """Values whose snapshots take many turns of the loop. As in the machine, a second one ends the first."""
+    """`Values` whose snapshots take many loop iterations. As in `Machine`, a new one supersedes the last."""
 
     _snapshots = 0
 
@@ -37,24 +37,24 @@ class SlowValues(Values):
     def _slices(self, frozen: list[bytes], number: int) -> Iterator[bytes]:
         for value in frozen:
             if number != self._snapshots:
-                raise SnapshotSuperseded("another snapshot was begun")
+                raise SnapshotSuperseded("superseded by a newer snapshot")
             yield b"\x00" + value
 
 
 class PartialNetwork(LoopNetwork):
-    """The way out of one replica, on which some addresses cannot be reached."""
+    """A replica's outbound network, on which some addresses are unreachable."""
 
     def __init__(self) -> None:
         self.unreachable: set[str] = set()
 
     async def connect(self, factory: Any, host: str, port: int, **options: Any) -> tuple[Any, Any]:
         if f"{host}:{port}" in self.unreachable:
-            raise ConnectionRefusedError("there is no way to this address")
+            raise ConnectionRefusedError("no route to this address")
         return await super().connect(factory, host, port, **options)
 
 
 class Member:
-    """One replica: its disk outlives its engine."""
+    """A replica whose disk survives restarts of its engine."""
 
     def __init__(self, name: str, peers: dict[str, str], **options: Any) -> None:
         self.name = name
@@ -80,7 +80,7 @@ class Member:
         return RaftEngine(self.config, runtime, self.values)
 
     def move(self, address: str, **others: str) -> None:
-        """Be at another address from the next start on, and know those of others."""
+        """Change this replica's address, and the addresses it has for its peers, for the next start."""
         self.address = address
         self.config = replace(self.config, peers={self.name: address, **others})
 
@@ -91,13 +91,13 @@ class Member:
         await self.user.start()
 
     async def kill(self) -> None:
-        """End as SIGKILL does: files and sockets are gone, nobody is told."""
+        """Stop as if by SIGKILL: close files and sockets without notifying peers."""
         self.disk.kill()
         await self.engine.stop()
 
 
 class Cluster:
-    """Members by name."""
+    """The members of a test cluster, by name."""
 
     def __init__(self, names: str, **options: Any) -> None:
         peers = dict(zip(names, free_addresses(len(names)), strict=True))
@@ -112,12 +112,12 @@ class Cluster:
         return [member for member in self.members.values() if member.engine._running]
 
     async def leader(self) -> Member:
-        """Return the ready leader, when there is one."""
+        """Wait for a ready leader and return it."""
         await until(lambda: any(member.engine.is_ready_leader for member in self.running))
         return next(member for member in self.running if member.engine.is_ready_leader)
 
     async def member(self, name: str, join: str, **options: Any) -> Member:
-        """Start a replica that wants to join, at a peer address of its own."""
+        """Start a joining replica on a new peer address."""
         address = free_addresses(1)[0]
         newcomer = Member(name, {name: address}, join=(join,), **options)
         self.members[f"{name} at {address}"] = newcomer
@@ -125,7 +125,7 @@ class Cluster:
         return newcomer
 
     async def change(self, change: MembershipChange) -> None:
-        """Have the leader change the members, whoever that is meanwhile."""
+        """Make a membership change through the current leader, even if leadership moves."""
         order = partial(apply_once, request_id=secrets.token_hex(8), change=change)
         while True:
             try:
@@ -138,14 +138,14 @@ class Cluster:
         return [member for member in self.running if member is not leader]
 
     async def write(self, *values: bytes) -> None:
-        """Have values acknowledged by whoever leads; all of them are on their way at once."""
+        """Propose the values concurrently and wait until a leader has acknowledged them."""
         leader = await self.leader()
         fates = await asyncio.gather(*(leader.user.outcome(value) for value in values))
         assert set(fates) <= {Fate.ACKED}, fates
         self.acked += values
 
     async def agree(self) -> None:
-        """Return when every running replica applied what was acknowledged, in the same order."""
+        """Wait until every running replica has applied the acknowledged values in the same order."""
         await until(
             lambda: (
                 len({tuple(member.values.applied) for member in self.running}) == 1
@@ -156,7 +156,7 @@ class Cluster:
 
 @asynccontextmanager
 async def unstarted(names: str = "abc", **options: Any) -> AsyncIterator[Cluster]:
-    """Members that the test starts as it likes; all are stopped at the end."""
+    """Yield a cluster whose members the test starts itself. All members are stopped on exit."""
     running = Cluster(names, **options)
     try:
         yield running
@@ -167,7 +167,7 @@ async def unstarted(names: str = "abc", **options: Any) -> AsyncIterator[Cluster
 
 @asynccontextmanager
 async def cluster(names: str = "abc", **options: Any) -> AsyncIterator[Cluster]:
-    """Members that run."""
+    """Yield a running cluster."""
     async with unstarted(names, **options) as running:
         for member in running.members.values():
             await member.start()

@@ -1,4 +1,4 @@
-"""A user of an engine without clients: it drives the turns, and answers those who propose and read."""
+"""Drives an engine without a gateway: runs its turns and completes proposals and reads."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from raftcoord.raft.turns import Turns
 class EngineUser:
     """Drives one engine.
 
-    `ready_terms` are those of the leaderships that were announced. `events` has them in order with their
-    ends, and with the snapshots that were installed.
+    `ready_terms` lists the terms in which it became a ready leader. `events` records those leaderships, their
+    ends and installed snapshots, in order.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -26,7 +26,7 @@ class EngineUser:
         self.failures: list[BaseException] = []
         self._new_writes: list[tuple[bytes, Callable[[Fate], object]]] = []
         self._new_reads: list[Callable[[bool], object]] = []
-        self._writes: list[Callable[[Fate], object]] = []  # taken, and without a fate
+        self._writes: list[Callable[[Fate], object]] = []  # accepted, outcome pending
         self._reads: list[Callable[[bool], object]] = []
 
     def __repr__(self) -> str:
@@ -37,17 +37,17 @@ class EngineUser:
         await self.engine.start(self.turns.request_turn)
 
     def propose(self, payload: bytes, answer: Callable[[Fate], object]) -> None:
-        """Propose an entry in the next turn; `answer` is told its fate, once."""
+        """Propose an entry in the next turn. `answer` is called once with the outcome."""
         self._new_writes.append((payload, answer))
         self.turns.request_turn()
 
     def read(self, answer: Callable[[bool], object]) -> None:
-        """Have `answer` told whether the state machine may be read now."""
+        """Request a read barrier. `answer` is called with whether the state machine may be read."""
         self._new_reads.append(answer)
         self.turns.request_turn()
 
     async def outcome(self, payload: bytes) -> Fate:
-        """Propose an entry and return its fate."""
+        """Propose an entry and return its outcome."""
         done: asyncio.Future[Fate] = asyncio.get_running_loop().create_future()
         self.propose(payload, done.set_result)
         return await asyncio.wait_for(done, 10)

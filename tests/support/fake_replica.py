@@ -1,7 +1,7 @@
-"""A scripted replica: speaks the real protocol over TCP, and misbehaves exactly as a test says.
+"""A scripted fake replica that speaks the real protocol over TCP.
 
-It keeps no state of a store. Each test gives a function from a request to the answers; what the client sent
-is recorded in order.
+It has no store. Each test supplies a function that maps a request to its responses, and the fake records the
+client's requests in order.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ _operation = operation_converter(Machine(KINDS).requests)
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """One request as it came; `connection` counts the connections of the peer from 1.
+    """A received request. `connection` numbers the peer's connections from 1.
 
-    The `sequence` of a "follow" is its id, which is below 0.
+    For a "follow" request, `sequence` is the request id, which is negative.
     """
 
     connection: int
@@ -71,7 +71,7 @@ def answer(request: Request, code: Code, payload: Any = None) -> Answers:
 
 
 def granted(request: Request) -> Answers:
-    """Answer like a store in which everything works at once."""
+    """Respond as if every operation succeeded immediately."""
     fence = 100 + request.sequence
     match request.operation:
         case locks.Acquire(names=names, count=count):
@@ -88,10 +88,10 @@ def granted(request: Request) -> Answers:
 
 
 def scripted(script: Mapping[Any, Answerer]) -> Answerer:
-    """Answer some operations as told, the others like a store in which everything works."""
+    """Respond to the operations in `script` as specified, and to all others with `granted`."""
 
     def answered(request: Request) -> Answers:
-        kinds = type(request.operation).__mro__  # one that came later may extend an older one
+        kinds = type(request.operation).__mro__  # a newer operation may subclass an older one
         return next((script[kind] for kind in kinds if kind in script), granted)(request)
 
     return answered
@@ -107,14 +107,15 @@ def nothing(request: Request) -> Answers:
 
 @dataclass
 class Peer:
-    """One listener on the loopback.
+    """A fake replica that listens on loopback.
 
-    hello      from (connection number, options) to the answer; None stays silent
-    answers    from a request to the messages to send back, now
-    keep_alive whether keep-alives are answered
-    busy_until how many keep-alives are refused with BUSY before
-    follow     from a request "follow" to the messages to send back, now
-    reads      whether connections that are opened from now on are read after their hello
+    Attributes:
+        hello: maps (connection number, options) to the hello response, or to None for no response.
+        answers: maps a request to the messages to send back immediately.
+        keep_alive: whether to respond to keep-alives.
+        busy_until: the number of keep-alives to reject with BUSY first.
+        follow: maps a "follow" request to the messages to send back immediately.
+        reads: whether new connections are read after their hello.
     """
 
     hello: Callable[[int, dict[str, Any]], list[Any] | None] = lambda number, options: welcome()
@@ -149,14 +150,14 @@ class Peer:
         await asyncio.sleep(0)
 
     async def until(self, condition: Callable[[Peer], bool], *, limit_s: float = 5.0) -> None:
-        """Return once something that came makes the condition true."""
+        """Wait until a received message makes `condition` true."""
         async with asyncio.timeout(limit_s):
             while not condition(self):
                 self._arrived.clear()
                 await self._arrived.wait()
 
     async def begun(self, call: Awaitable[Any]) -> asyncio.Future[Any]:
-        """Begin a call; return its task when its request has arrived."""
+        """Start a call and return its task once the request has arrived."""
         count, task = len(self.requests), asyncio.ensure_future(call)
         await self.until(lambda peer: len(peer.requests) > count)
         return task
@@ -166,7 +167,7 @@ class Peer:
         return [request for request in self.requests if isinstance(request.operation, operations)]
 
     def asked(self, *operations: type[Operation[Any]]) -> list[Any]:
-        """Return these operations as they were asked for; without any, all."""
+        """Return the received operations of these types, or all of them if no type is given."""
         return [request.operation for request in (self.of(*operations) if operations else self.requests)]
 
     def send(self, *messages: list[Any]) -> None:
@@ -174,7 +175,7 @@ class Peer:
         self.connections[-1].send(*messages)
 
     def read_again(self) -> None:
-        """Read what came on the newest connection, and all that follows."""
+        """Resume reading from the newest connection."""
         self.reads = True
         self.connections[-1].transport.resume_reading()
 
@@ -232,7 +233,7 @@ class _PeerConnection(asyncio.Protocol):
 
 
 class Network(LoopNetwork):
-    """A network in which some hosts and ports are gone, connecting may take long, and names are as told."""
+    """A network with unreachable hosts and ports, slow connects and scripted name resolution."""
 
     def __init__(self) -> None:
         self.gone: set[object] = set()
@@ -263,11 +264,11 @@ def connected(**told: Any) -> Callable[[Test], Test]:
 def unconnected(**told: Any) -> Callable[[Test], Test]:
     """Give a test a `client` that is not connected yet.
 
-    It knows a scripted replica for each parameter of type `Peer`. A test may also ask for its `clock` and
-    `network`.
+    The client has the address of one fake replica per parameter of type `Peer`. The test may also take
+    `clock` and `network` parameters.
 
     Args:
-        told: fields of the replicas; all others are options of the client.
+        told: `Peer` fields. Any other keyword is a client option.
     """
     return _with_client(told, connects=False)
 
@@ -300,7 +301,7 @@ def _with_client(told: dict[str, Any], *, connects: bool) -> Callable[[Test], Te
 
 
 def threaded(**replica: Any) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Run a test in a thread of its own, with a connected synchronous `client` of a scripted `peer`."""
+    """Run a test in its own thread, with a synchronous `client` connected to a fake `peer`."""
 
     def decorate(test: Callable[..., None]) -> Callable[..., None]:
         async def run(fixtures: dict[str, Any]) -> None:
@@ -323,7 +324,7 @@ def threaded(**replica: Any) -> Callable[[Callable[..., None]], Callable[..., No
 
 
 def _as_test(played: Any, test: Any, given: set[str]) -> Any:
-    """Return what pytest takes for the test: what it is given already is no fixture."""
+    """Return the test with the parameters in `given` hidden, so that pytest does not look up fixtures."""
     fixtures = [each for name, each in signature(test).parameters.items() if name not in given]
     result = wraps(test)(played)
     result.__signature__ = signature(test).replace(parameters=fixtures)
@@ -331,7 +332,7 @@ def _as_test(played: Any, test: Any, given: set[str]) -> Any:
 
 
 def on_jumping_time(options: dict[str, Any]) -> dict[str, Any]:
-    """Have the client use the clock of the loop, too."""
+    """Return client options that use the loop's virtual clock."""
     runtime = options.get("runtime", Runtime())
     if isinstance(runtime.clock, MonotonicClock):
         runtime = replace(runtime, clock=LoopClock())
@@ -345,7 +346,7 @@ def elapsed() -> Callable[[], float]:
 
 
 async def lose_session(peer: Peer, client: aio.Client, *, session: int, **more: Any) -> None:
-    """Have the replicas end the client's session, and wait until it has one with another number."""
+    """End the client's session at the replica, and wait until the client has opened a new one."""
     present = client.session_id
     peer.hello = lambda number, options: (
         refusal(Code.SESSION_LOST, "unknown")

@@ -1,4 +1,4 @@
-"""Short ways to write histories down, and a search for an order of effect that is too simple to be wrong."""
+"""Shorthand for writing histories, and a brute-force linearizability checker to use as an oracle."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def lost(call_at: float, made: Any, client: int = 0) -> Operation:
 
 
 def in_turn(*steps: Any) -> list[Operation]:
-    """Build a history in which nothing overlaps: (input, output), or an input alone: unknown outcome."""
+    """Build a sequential history. A step is (input, output), or a bare input if the outcome is unknown."""
     return [
         done(2 * number, 2 * number + 1, *step) if type(step) is tuple else lost(2 * number, step)
         for number, step in enumerate(steps)
@@ -31,7 +31,7 @@ def is_linearizable(model: Model, operations: Iterable[Operation]) -> bool:
 
 
 def naive(model: Model, operations: Sequence[Operation]) -> bool:
-    """Tell whether a history is linearizable, by trying every order that the times allow."""
+    """Return whether a history is linearizable, by trying every order consistent with real time."""
     return _explains(model, model.initial(), list(operations))
 
 

@@ -1,6 +1,6 @@
-"""How many random examples a test tries: all of them with `--hypothesis-profile=thorough`, else a tenth.
+"""Hypothesis example counts: the full count with `--hypothesis-profile=thorough`, otherwise a tenth.
 
-`tests/conftest.py` has both profiles.
+`tests/conftest.py` registers both profiles.
 """
 
 from __future__ import annotations
@@ -13,5 +13,5 @@ PERCENT: Final = settings().max_examples
 
 
 def examples(thorough: int) -> int:
-    """Return the number for the profile in force, given that for a thorough run."""
+    """Scale the example count of a thorough run to the active profile."""
     return max(thorough * PERCENT // 100, 1)

@@ -15,7 +15,7 @@ from raftcoord.objects.queue import operations as queues
 from raftcoord.objects.semaphore import operations as semaphores
 from raftcoord.protocol import sessions
 
-# Python only reports that a destructor was interrupted, or that a coroutine was made and then not used.
+# Python only warns about an interrupted destructor or a coroutine that was never awaited.
 pytestmark = [
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
     pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning"),
@@ -25,14 +25,14 @@ BY_FENCE = (locks.Release, semaphores.Release, queues.Ack, queues.Nack)
 
 
 def kept(peer: Peer) -> set[int]:
-    """Return the sequences of the grants that were not given back."""
+    """Return the sequence numbers of the grants that were not released."""
     ended = {operation.fence - 100 for operation in peer.asked(*BY_FENCE)}
     ended |= {operation.target for operation in peer.asked(sessions.Return, sessions.Cancel)}
     return {request.sequence for request in peer.of(*GRANTS)} - ended
 
 
 def until(condition: Callable[[], bool], client: raftcoord.Client, what: str) -> None:
-    """Let the client go on until the condition holds."""
+    """Run the client until `condition` holds."""
     for _ in range(1000):
         if condition():
             return

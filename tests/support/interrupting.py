@@ -1,7 +1,7 @@
-"""Interrupts a thread at each place at which Python can, one after the other.
+"""Interrupts a thread at every point where Python can deliver an asynchronous exception, one per run.
 
-An exception of a signal handler, or of another thread, arrives where a function begins, and after a call into
-C. A trace function sees these places, and raises there.
+An exception from a signal handler or another thread is delivered on function entry and after a call into C. A
+trace function detects these points and raises there.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from typing import Any
 
 
 class Interrupt(BaseException):
-    """What a time limit raises."""
+    """The injected exception, like one raised by a task time limit."""
 
 
 class _Interrupter:
-    """Raises at the place with this number, counted from the call of a function with this name on."""
+    """Raises at the given interruption point, counting from the first call of the named function."""
 
     def __init__(self, place: int, begin: str) -> None:
         self.left = place
         self._begin = begin
         self.where = ""
-        self._last: tuple[FrameType, str] | None = None  # the last instruction, if nothing came since
+        self._last: tuple[FrameType, str] | None = None  # the last instruction, if no event followed
 
     def __call__(self, frame: FrameType, event: str, argument: Any) -> Any:
         if event == "call":
@@ -46,16 +46,16 @@ class _Interrupter:
             return
         self._begin = ""
         if self.left == 0:
-            self._last = None  # a frame keeps alive what was made in it
+            self._last = None  # a frame keeps its locals alive
             self.where = f"{frame.f_code.co_filename}:{frame.f_lineno} {name} {what}"
             raise Interrupt(self.where)
         self.left -= 1
 
 
 def interrupted_at(place: int, function: Callable[[], object], begin: str) -> str | None:
-    """Call a function in a thread of its own, and interrupt it at a place; return which one that is.
+    """Call `function` in a new thread, interrupt it at point number `place`, and describe that point.
 
-    Returns "" if Python ignored the exception there, and None if the function ended before.
+    Returns "" if Python ignored the exception there, and None if the function returned first.
     """
     interrupter = _Interrupter(place, begin)
     was_told = threading.Event()
@@ -76,10 +76,10 @@ def interrupted_at(place: int, function: Callable[[], object], begin: str) -> st
 
 
 def everywhere(function: Callable[[], object], begin: str = "") -> Iterator[str]:
-    """Call a function again and again, interrupted one place later each time; see `interrupted_at`.
+    """Call `function` repeatedly, interrupting it one point later each time. See `interrupted_at`.
 
     Args:
-        begin: interrupt it only after a function was called whose name ends with this.
+        begin: start counting at the first call of a function whose name ends with this string.
     """
     place = 0
     while (where := interrupted_at(place, function, begin)) is not None:

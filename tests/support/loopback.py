@@ -8,14 +8,14 @@ from typing import Final
 
 from raftcoord.local.ports import ReservedPort, reserve
 
-# So many stay reserved, the newest ones: more than any test needs. Otherwise another process could get the
-# port of a server that is to start, or to start again.
+# The most recent ports stay reserved, more of them than any test needs. Otherwise another process could take
+# the port of a server that is about to start or restart.
 _HELD_MAX: Final = 200
 _held: Final[deque[ReservedPort]] = deque()
 
 
 def free_addresses(count: int) -> list[str]:
-    """Return addresses that nobody listens on, and that no other process gets, sorted."""
+    """Return sorted addresses that have no listener and are reserved for this process."""
     ports = reserve([0] * count)
     _held.extend(ports)
     while len(_held) > _HELD_MAX:

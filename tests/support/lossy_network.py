@@ -28,7 +28,7 @@ QUEUE, LOCK, SUM, TOPIC = pack_value("q"), pack_value("l"), pack_value("n"), pac
 
 
 class Wire:
-    """A connection as the exchange sees it: takes frames, and is writable now and then."""
+    """The dispatcher's view of a connection: it accepts frames and is intermittently writable."""
 
     def __init__(self, network: Network) -> None:
         self._network = network
@@ -44,13 +44,13 @@ class Wire:
         self.writable = self._network.dice.random() > 0.1
 
     def drain(self) -> None:
-        """What was sent is written."""
+        """Flush the write buffer."""
         self.writable = True
         self.on_writable()
 
 
 class Network:
-    """Carries requests to the machine and answers back, as badly as its dice say."""
+    """Carries requests and responses between the dispatcher and the state machine, with random faults."""
 
     def __init__(self, dice: random.Random) -> None:
         self.dice = dice
@@ -64,7 +64,7 @@ class Network:
         self.feeder = self._open(b"f")
         session = ClientSession(b"c" * 16, 10.0)
         session.id, session.expires_at = self.client, math.inf
-        # Connections come and go by themselves here.
+        # The network itself breaks and restores connections.
         self.exchange = Dispatcher(session, 30.0, Runtime(), lambda: None, lambda: "the dice", lambda: None)
         self.wire = Wire(self)
         self.attached = False
@@ -73,7 +73,7 @@ class Network:
         opening = by_leader(sessions.OpenSession(letter * 16, 10_000, "test"))
         return int(self.machine.apply_entry(entry(0, opening)).results[0][1])
 
-    # The world.
+    # Network events.
 
     def connect(self) -> None:
         self.disconnect()
@@ -86,11 +86,11 @@ class Network:
             self.attached = False
             self.answers.clear()
             self.exchange.detach()
-            # What was sent may be lost, or still arrive at any time.
+            # A request that was already sent may be lost, or may still arrive at any time.
             self.in_flight = deque(request for request in self.in_flight if self.dice.random() < 0.3)
 
     def deliver(self, request: Request[Any]) -> None:
-        """Let one request arrive."""
+        """Deliver one request to the state machine."""
         if self.dice.random() < 0.05:
             self._answer([request.sequence, int(Code.BUSY), "the dice say so"])
             return
@@ -124,14 +124,14 @@ class Network:
         if not self.answers:
             return
         sequence, code, payload = self.answers.popleft()
-        if code == Code.SESSION_LOST:  # which is no matter of the exchange
-            assert self.is_closing, "the session is lost"
+        if code == Code.SESSION_LOST:  # handled outside the dispatcher
+            assert self.is_closing, "the session was lost unexpectedly"
             self.exchange.replace_session(ClientSession(b"n" * 16, 10.0), SessionLost("it was closed"))
         else:
             self.exchange.on_response(sequence, code, payload)
 
     def step(self) -> None:
-        """Let something happen."""
+        """Perform one random network event."""
         dice = self.dice
         chance = dice.random()
         if chance < 0.08:
@@ -141,14 +141,14 @@ class Network:
         elif chance < 0.50 and self.in_flight:
             self.deliver(self.in_flight.popleft())
         elif chance < 0.58 and self.sent:
-            self.deliver(dice.choice(self.sent))  # a copy that was thought lost
+            self.deliver(dice.choice(self.sent))  # a late duplicate
         elif chance < 0.92:
             self.answer_one()
         elif chance < 0.96 and self.attached:
             self.wire.drain()
 
     async def heal(self) -> None:
-        """From here on nothing is lost, until all is quiet."""
+        """Stop losing messages, and run until the client is quiescent."""
         self.dice = random.Random(0)
         self.dice.random = lambda: 1.0  # type: ignore[method-assign]
         self.connect()
@@ -162,4 +162,4 @@ class Network:
             await asyncio.sleep(0)
             if not (self.in_flight or self.answers or state.blocking or state.needs_confirm()):
                 return
-        raise AssertionError(f"it does not come to rest: {self.exchange!r} {state.open_calls()}")
+        raise AssertionError(f"the client never became quiescent: {self.exchange!r} {state.open_calls()}")

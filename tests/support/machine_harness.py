@@ -1,6 +1,6 @@
-"""A machine under test, with sessions that speak to it in few words.
+"""A test harness for the state machine, with a compact API for sessions.
 
-Commands go through the bytes of a log entry, so that no test does what the log cannot carry.
+Commands are encoded as log entries, so a test cannot apply anything that the log could not carry.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import ExpireSessions, OpenSession
 
 TTL_MS = 10_000
-WATCHED_BYTES_MAX = 5000  # of a store: all of it is written twice for each batch
+WATCHED_BYTES_MAX = 5000  # limit on the store size: each batch serializes the store twice
 
 
 class Client:
-    """One session: numbers its commands and confirms nothing unless told to."""
+    """A session that numbers its commands and acknowledges responses only on request."""
 
     def __init__(self, harness: Harness, session: int) -> None:
         self.harness = harness
@@ -38,14 +38,14 @@ class Client:
     def repeat(
         self, sequence: int, operation: Operation[Any], *, acked: int | list[int] = 0
     ) -> tuple[Code, Any]:
-        """Apply a command under a sequence of the caller's choice."""
+        """Apply a command with an explicit sequence number."""
         applied = self.harness.apply(Command(self.session, sequence, acked, operation))
         code, payload = applied.results[0]
         return Code(code), payload
 
 
 class Harness:
-    """A machine, and what applying has caused."""
+    """A state machine and the effects of the commands applied to it."""
 
     def __init__(self) -> None:
         self.machine = Machine(KINDS)
@@ -66,12 +66,12 @@ class Harness:
         return Client(self, self.apply(by_leader(hello)).results[0][1])
 
     def let_pass(self, milliseconds: int) -> Applied:
-        """Apply a batch of no commands that much later."""
+        """Advance cluster time by applying an empty batch."""
         self.now_ms += milliseconds
         return self.apply()
 
     def restore(self) -> None:
-        """Go on with a machine that was restored from a snapshot of this one."""
+        """Replace the state machine with one restored from its snapshot."""
         data = snapshot(self.machine)
         self.machine = restored(data)
         assert snapshot(self.machine) == data
@@ -86,40 +86,40 @@ class Harness:
         return completed
 
     def ask(self, operation: Operation[Any]) -> Any:
-        """Answer a read from the state; None when only a logged wait can answer it."""
+        """Serve a read from the state. None means that the read has to wait through the log."""
         answer = self.machine.query(operation)
         return None if answer is None else (Code(answer[0]), answer[1])
 
 
 def by_leader(operation: Operation[Any]) -> Command[Any]:
-    """Return a command of the leader itself."""
+    """Return a command proposed by the leader rather than by a session."""
     return Command(0, 0, 0, operation)
 
 
 def apply_beside_snapshot(machine: Machine, now_ms: int, *commands: Command[Any]) -> Applied:
-    """Apply one batch, while a snapshot is written that began before it and must not show it."""
+    """Apply a batch during a snapshot, and check that the snapshot does not include it."""
     batch = entry(now_ms, *commands)
     is_comparison = any(isinstance(command.operation, BeginComparison) for command in commands)
     if is_comparison or machine.store_bytes > WATCHED_BYTES_MAX or not machine._context.cow.is_at_rest:
         return machine.apply_entry(batch)
     before, slices = snapshot(machine), machine.begin_snapshot()
     applied = machine.apply_entry(batch)
-    assert b"".join(slices) == before, f"a snapshot that had begun shows {commands}"
+    assert b"".join(slices) == before, f"a snapshot in progress includes the later commands {commands}"
     return applied
 
 
 def entry(now_ms: Any, *commands: Any) -> bytes:
-    """Return an entry of the log."""
+    """Return an encoded log entry."""
     return msgspec.msgpack.encode((now_ms, commands))
 
 
 def snapshot(machine: Machine) -> bytes:
-    """Return a whole snapshot."""
+    """Return a complete snapshot."""
     return b"".join(machine.begin_snapshot())
 
 
 def restored(data: bytes, chunk_bytes: int = 1000) -> Machine:
-    """Return a machine made of a snapshot that arrives in chunks."""
+    """Return a state machine restored from a snapshot that is fed in chunks."""
 
     def chunks() -> Iterator[bytes]:
         for start in range(0, len(data), chunk_bytes):

@@ -1,4 +1,4 @@
-"""Replicas in a world whose messages and time a test moves by hand."""
+"""Clusters in which the test controls message delivery and time."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from manual_world import World
 
 @contextlib.contextmanager
 def world(names: str = "ABC", *, joined: bool = True, **options: Any) -> Iterator[World]:
-    """Run replicas with these options of `EngineConfig`."""
+    """Run replicas with the given `EngineConfig` options."""
     running = World(names, make=lambda world, name: OurReplica(world, name, **options))
     try:
         running.open(joined=joined)

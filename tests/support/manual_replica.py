@@ -1,7 +1,7 @@
-"""A replica in a `World`: the whole engine but its sockets, on a simulated disk and on the simulated links.
+"""A replica in a `World`: the real engine on a simulated disk and simulated links.
 
-The engine runs on the world's event loop; its connections are replaced by the world's links right after
-the start, everything else is what a replica process runs.
+The engine runs on the world's event loop. Its connections are replaced by the world's links right after
+startup; everything else is production code.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _FRAME_BYTES_MAX = 1 << 30
 
 
 class SeededRng:
-    """Randomness that a test can repeat."""
+    """A reproducible random number generator."""
 
     def __init__(self, seed: str) -> None:
         self._random = random.Random(seed)
@@ -46,7 +46,7 @@ class SeededRng:
 
 
 class WorstCase(random.Random):
-    """Chance at its worst for a disk that loses power: nothing that was not synced survives."""
+    """Worst-case randomness for a power loss: no unsynced data survives."""
 
     def random(self) -> float:
         return 1.0
@@ -59,14 +59,14 @@ class WorstCase(random.Random):
 
 
 class _NoServer:
-    """A listener to which nobody comes."""
+    """A listener that never accepts a connection."""
 
     def close(self) -> None:
-        """Nothing is open."""
+        """Do nothing: there is no socket to close."""
 
 
 class NoNetwork:
-    """A network on which nobody can be reached."""
+    """A network on which every address is unreachable."""
 
     async def listen(
         self, factory: ProtocolFactory, host: str, port: int, *options: Any
@@ -81,7 +81,7 @@ class NoNetwork:
 
 
 class Values:
-    """A state machine that is the list of values applied to it. Applying one returns how many there are."""
+    """A state machine that appends each value to a list and returns the list's length."""
 
     version = 2
 
@@ -110,7 +110,7 @@ class Values:
 
 
 class _Links:
-    """Stands in for the connections: messages go to the world's links as the frames they would be."""
+    """Replaces the peer connections, and passes encoded frames to the world's links."""
 
     def __init__(self, world: World, name: str) -> None:
         self._world, self._name = world, name
@@ -130,7 +130,7 @@ class _Links:
         self.is_open = False
 
     def set_peers(self, addresses: Mapping[str, Sequence[str]]) -> None:
-        """The test decides who is connected."""
+        """Do nothing: the test controls connectivity."""
 
     def last_error(self, peer: str) -> str | None:
         return None
@@ -161,7 +161,7 @@ class OurReplica:
         return self.engine._journal
 
     def start(self) -> None:
-        """Begin, or begin again, from what is on the disk."""
+        """Start or restart from the data on disk."""
         self._starts += 1
         self.state_machine = Values(self.world)
         config = EngineConfig(
@@ -169,7 +169,7 @@ class OurReplica:
             data_dir="/data",
             peers=dict.fromkeys(self.world.names, "127.0.0.1:1"),
             client_address=f"client of {self.name}",
-            found=True,  # a replica alone need not wait for others that might object
+            found=True,  # a lone replica need not wait for peers to confirm the bootstrap
             **self._options,
         )
         runtime = Runtime(
@@ -190,13 +190,13 @@ class OurReplica:
         self.engine._transport = self.engine._configuration._transport = links
 
     def crash(self) -> None:
-        """End without a word; the disk keeps what reached it."""
+        """Crash without notifying peers. The disk keeps everything that was written."""
         self.disk.kill()
         self.engine._transport.close_links("crashed")
         self.world.loop.run_until_complete(self.engine.stop())
 
     def lose_power(self) -> None:
-        """Crash, and keep nothing on the disk that was never synced."""
+        """Crash and discard all unsynced data."""
         self.disk.lose_power(WorstCase())
         self.crash()
 
@@ -207,11 +207,11 @@ class OurReplica:
         self.disk.put(state)
 
     def want_tick(self) -> None:
-        """Have the engine tick in its next turn, as any message does."""
+        """Make the engine tick in its next turn, as an incoming message would."""
         self.world.loop.call_soon(self.engine._request_tick)
 
     def run(self) -> None:
-        """Do what is due now."""
+        """Run the work that is due."""
         self.want_tick()
         self.world.drain()
 
@@ -232,11 +232,11 @@ class OurReplica:
         self.world.drain()
 
     def propose(self, value: bytes, write: Write) -> None:
-        """Pass a client's write on; it is taken in when the loop runs next."""
+        """Submit a client write. The engine accepts it when the loop next runs."""
         self.world.loop.call_soon(self.user.propose, value, write.answers.append)
 
     def begin_snapshot(self, turns: int) -> None:
-        """Begin a snapshot and get as far with it as so many turns of the event loop take it."""
+        """Start a snapshot and run it for `turns` event loop iterations."""
         self.world.loop.call_soon(self.world.loop.create_task, self._snapshot())
         self.world.drain(turns)
 
@@ -244,7 +244,7 @@ class OurReplica:
         await self.engine.snapshot()
 
     def snapshot(self) -> None:
-        """Write a snapshot and compact the log behind it."""
+        """Write a snapshot and compact the log."""
         self.world.loop.run_until_complete(self.engine.snapshot())
         self.world.drain()
 

@@ -1,8 +1,8 @@
-"""A deterministic world for a handful of replicas: simulated time, links that the test delivers by hand.
+"""A deterministic world for a few replicas, with simulated time and manual message delivery.
 
 Invariants:
-  1. Nothing happens by itself: time passes in `advance`, messages arrive in `deliver` and what builds on it.
-  2. A link is a FIFO; it loses messages only when it is cut, or when a scenario takes them out of its queue.
+  1. Nothing happens spontaneously: time passes only in `advance`, and messages arrive only in `deliver`.
+  2. A link is a FIFO queue. It loses messages only when it is cut or when a test removes them.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ ROUNDS_MAX = 60
 
 
 class SimClock:
-    """Time that passes when told to, and by `creep_s` whenever it is read."""
+    """A manually advanced clock that also advances by `creep_s` on every read."""
 
     def __init__(self) -> None:
         self.time_s = 1000.0
@@ -48,7 +48,7 @@ class SimLoop(asyncio.SelectorEventLoop):
 
 
 class Fate(Enum):
-    """What a client knows of its write."""
+    """The outcome of a write, as the client sees it."""
 
     OPEN = "open"
     ACKED = "acknowledged"
@@ -58,7 +58,7 @@ class Fate(Enum):
 
 @dataclass
 class Write:
-    """One write of a client, and every answer to it."""
+    """A client write and all the responses to it."""
 
     value: bytes
     answers: list[Fate] = field(default_factory=list)
@@ -73,7 +73,7 @@ class Write:
 
 
 class World:
-    """Replicas, which `make` builds, their links, and the one clock."""
+    """The replicas built by `make`, their links and their shared clock."""
 
     def __init__(self, names: str, *, make: Callable[[World, str], OurReplica]) -> None:
         self.names = list(names)
@@ -83,7 +83,7 @@ class World:
         self.down = set(self.links)
         self.sent: Counter[tuple[str, str, str]] = Counter()
         self.holds_elections = True
-        self.slow_apply_s = 0.0  # how long the state machine takes for one value
+        self.slow_apply_s = 0.0  # time that the state machine takes to apply one value
         self.on_send: Callable[[str, str, Message], bool] | None = None
         self.replicas = {name: make(self, name) for name in self.names}
         self.alive: set[str] = set()
@@ -101,7 +101,7 @@ class World:
             self.settle(0.5)
 
     def close(self) -> None:
-        """End all replicas, whatever state they are in."""
+        """Stop all replicas, whatever their state."""
         try:
             for name in sorted(self.alive):
                 self.replicas[name].crash()
@@ -112,7 +112,7 @@ class World:
     # Time.
 
     def drain(self, turns: int = 12) -> None:
-        """Let everything that is ready run; nothing waits for real time."""
+        """Run all ready callbacks without waiting in real time."""
 
         async def spin() -> None:
             for _ in range(turns):
@@ -127,12 +127,12 @@ class World:
                     self.replicas[name].set_election_deadline(self.clock.time_s + FAR_S)
 
     def advance(self, seconds: float) -> None:
-        """Let time pass; nobody runs meanwhile."""
+        """Advance the clock without running any replica."""
         self._hold()
         self.clock.time_s += seconds
 
     def run(self, *names: str) -> None:
-        """Let the replicas (all of them by default) do what is due now."""
+        """Run the work that is due on the named replicas (default: all)."""
         self._hold()
         for name in names or sorted(self.alive):
             if name in self.alive:
@@ -141,7 +141,7 @@ class World:
     # Links.
 
     def send(self, sender: str, receiver: str, message: Message) -> bool:
-        """Take a message from a replica; a private copy of it waits in the link."""
+        """Queue a copy of a message on the link from `sender` to `receiver`."""
         if (sender, receiver) in self.down or receiver not in self.alive:
             return False
         if self.on_send is not None and not self.on_send(sender, receiver, message):
@@ -161,7 +161,7 @@ class World:
                 self._hold()
 
     def cut(self, *pairs: str, noticed: bool = True) -> None:
-        """Break the connections of pairs such as "AB"; what is on its way is lost."""
+        """Disconnect pairs such as "AB", and drop their in-flight messages."""
         for pair in pairs:
             a, b = pair[0], pair[1]
             if (a, b) in self.down:
@@ -190,14 +190,14 @@ class World:
         return done
 
     def deliver_all(self, among: Iterable[str] | None = None) -> None:
-        """Deliver until nothing is on its way between `among` (all by default)."""
+        """Deliver messages until none is in flight between the replicas in `among` (default: all)."""
         names = set(among or self.names)
         for _ in range(ROUNDS_MAX):
             if not sum(self.deliver(a, b) for a, b in sorted(self.links) if {a, b} <= names):
                 return
 
     def settle(self, seconds: float, among: Iterable[str] | None = None, *, step_s: float = 0.11) -> None:
-        """Let time pass in steps, with everybody running and messages arriving among the given ones."""
+        """Advance time in steps, running every replica and delivering messages within `among`."""
         members = sorted(set(among or self.names))
         for _ in range(int(seconds / step_s) + 1):
             self.advance(step_s)
@@ -207,7 +207,7 @@ class World:
     # Scripts.
 
     def crash(self, name: str, *, power: bool = True) -> None:
-        """End a replica; what it sent already still arrives, what was sent to it is lost."""
+        """Crash a replica. Messages that it already sent still arrive; messages to it are lost."""
         self.alive.discard(name)
         if power:
             self.replicas[name].crash()
@@ -234,7 +234,7 @@ class World:
             self.join(min(name, peer) + max(name, peer))
 
     def restart_all(self, *, power: bool = True) -> None:
-        """Crash everybody, with or without the power, then start everybody again."""
+        """Crash and restart all replicas, with or without a power loss."""
         for name in sorted(self.alive):
             self.crash(name, power=power)
         for name in self.names:
@@ -242,13 +242,13 @@ class World:
         self.join()
 
     def campaign(self, name: str) -> None:
-        """Let one replica's election deadline pass after everybody's leader fell silent."""
+        """Expire one replica's election timeout, after all replicas have stopped hearing from a leader."""
         self.advance(1.0)
         self.replicas[name].set_election_deadline(self.clock.time_s - 0.01)
         self.replicas[name].run()
 
     def elect(self, name: str, among: Iterable[str] | None = None) -> None:
-        """Make one replica the leader by votes of `among` (all by default)."""
+        """Elect a replica with the votes of `among` (default: all)."""
         members = set(among or self.names) & self.alive
         self.campaign(name)
         for _ in range(6):
@@ -264,7 +264,7 @@ class World:
         self.settle(0.2, members)
 
     def candidacy(self, name: str, among: Iterable[str]) -> None:
-        """Bring one replica to where its requests for votes are on their way, and nothing else is."""
+        """Make a replica a candidate, with only its vote requests in flight."""
         self.campaign(name)
         helpers = sorted(set(among) - {name})
         for _ in range(6):
@@ -301,7 +301,7 @@ def kind_of(message: Message) -> str:
 
 
 def lost(writes: Iterable[Write], *replicas: OurReplica) -> list[str]:
-    """Complain about acknowledged writes that a replica did not apply."""
+    """Report acknowledged writes that a replica did not apply."""
     return [
         f"{write.value!r:.20} was acknowledged, {replica.name} applied {len(replica.applied)} without it"
         for replica in replicas
@@ -311,7 +311,7 @@ def lost(writes: Iterable[Write], *replicas: OurReplica) -> list[str]:
 
 
 def diverged(*replicas: OurReplica) -> list[str]:
-    """Complain when one replica's applied values are no prefix of another's."""
+    """Report replicas whose applied values are not a prefix of the longest sequence."""
     longest = max((replica.applied for replica in replicas), key=len)
     return [
         f"{replica.name} applied {replica.applied!r:.80}, another replica {longest!r:.80}"
@@ -321,6 +321,6 @@ def diverged(*replicas: OurReplica) -> list[str]:
 
 
 def body_of(message: Message) -> dict[str, Any]:
-    """Return the part of a message that the core reads."""
+    """Return the part of a message that the Raft core reads."""
     body: dict[str, Any] = message["body"]
     return body

@@ -19,12 +19,12 @@ def voters(member: Member) -> list[str]:
 
 
 async def votes(member: Member) -> None:
-    """Wait until a replica is a voter, by its own log."""
+    """Wait until a replica is a voter according to its own log."""
     await until(lambda: member.engine.status().standing == "voter")
 
 
 async def join(running: Cluster, name: str, known: Member) -> Member:
-    """Add a replica that knows one member, and wait until it votes."""
+    """Add a replica through the member `known`, and wait until it is a voter."""
     newcomer = await running.member(name, known.address)
     await running.change(add(name, newcomer))
     await votes(newcomer)
@@ -32,16 +32,16 @@ async def join(running: Cluster, name: str, known: Member) -> Member:
 
 
 async def all_see(running: Cluster, count: int) -> None:
-    """Wait until every running replica counts so many voters."""
+    """Wait until every running replica sees `count` voters."""
     await until(lambda: {len(voters(member)) for member in running.running} == {count})
 
 
 class SteadyLog:
-    """Journal and replication of a leader to which clients write: each turn brings the answer of one replica.
+    """Fake journal and replication of a leader under steady load. One follower responds per turn.
 
     Attributes:
-        last_index, commit_index, match: of the log, and of each follower.
-        changes: what was logged to change the members.
+        last_index, commit_index, match: the log's indexes, and each follower's match index.
+        changes: the membership changes that were appended.
     """
 
     def __init__(self, followers: str) -> None:
@@ -52,7 +52,7 @@ class SteadyLog:
         self.changes: list[bytes] = []
 
     def answer(self, follower: str, now: float) -> None:
-        if follower == "b":  # commits what was written, and the next entry goes out
+        if follower == "b":  # commits the pending entry, and the next one is sent
             self.commit_index = self.match[follower] = self.last_index
             self.last_index += 1
         else:

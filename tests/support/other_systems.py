@@ -1,8 +1,8 @@
-"""Takes away from this Python what other systems lack, before raftcoord is imported.
+"""Emulates other operating systems by removing what they lack before raftcoord is imported.
 
-`python other_systems.py win32 PROGRAM…` runs a program like on Windows, and `darwin` like on macOS. The types
-of the standard library, which come with mypy, say which names a system lacks. What it has in addition is not
-tested. What it does in another way is imitated as its sources say, where raftcoord relies on it.
+`python other_systems.py win32 PROGRAM…` runs a program as if on Windows, and `darwin` as if on macOS. The
+typeshed stubs bundled with mypy determine which names to remove. APIs that exist only on the other system are
+not tested. Behavior that differs is emulated from that system's source code, where raftcoord relies on it.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-# Of other packages, and of the standard library: they look at the system when they are imported.
+# Third-party and standard modules that inspect the platform at import time.
 IMPORTED_BEFORE = """
     asyncio click multiprocessing.reduction rich.console socket subprocess tempfile urllib.request
     uuid zoneinfo
 """
 MODULES = "errno fcntl mmap os resource select signal socket termios time"
 POSIX_MODULES = "fcntl grp pwd resource syslog termios tty uvloop"
-# The standard library of this system needs them itself, and `time.tzset` is left for programs to take away.
+# The host's standard library needs these names. Removing `time.tzset` is left to the program under test.
 KEPT = {
     "os": {"O_TMPFILE"},
     "select": {"EPOLLIN", "EPOLLOUT", "POLLIN", "POLLOUT"},
@@ -45,7 +45,7 @@ KEPT = {
 
 
 def _defined(statements: Iterable[ast.stmt], known: dict[str, Any]) -> Iterator[str]:
-    """Yield the names that a module has on a system."""
+    """Yield the names that a module's stub defines on a platform."""
     for each in statements:
         match each:
             case ast.If():
@@ -62,7 +62,7 @@ def _defined(statements: Iterable[ast.stmt], known: dict[str, Any]) -> Iterator[
 
 
 def lacking(module: str, system: str) -> set[str]:
-    """Return the names of a module that Linux has, and another system has not."""
+    """Return the names that `module` has on Linux but not on `system`."""
     (mypy,) = find_spec("mypy").submodule_search_locations  # type: ignore[union-attr,misc]
     path = Path(mypy, "typeshed", "stdlib", module)
     path = path / "__init__.pyi" if path.is_dir() else path.with_suffix(".pyi")
@@ -80,11 +80,11 @@ def _refuse_proc(event: str, arguments: tuple[Any, ...]) -> None:
 
 
 def _let_waits_go_on() -> None:
-    """Have Ctrl-C not end a wait for a lock, as on Windows: its handler runs after the wait."""
+    """Emulate Windows, where Ctrl-C does not interrupt a lock wait: the handler runs afterwards."""
     set_handler, let_go_on = signal.signal, signal.siginterrupt
 
     def signal_signal(number: int, handler: Any) -> Any:
-        before = set_handler(number, handler)  # which also lets the signal end waits
+        before = set_handler(number, handler)  # this also makes the signal interrupt waits
         let_go_on(number, False)
         return before
 
@@ -93,7 +93,7 @@ def _let_waits_go_on() -> None:
 
 
 def _select_sockets_only() -> None:
-    """Have `select` refuse other files, as Winsock does."""
+    """Make `select` reject anything but sockets, as Winsock does."""
     of_linux = select.select
 
     def only_sockets(*lists: Any) -> Any:
@@ -107,14 +107,14 @@ def _select_sockets_only() -> None:
 
 
 def _pipes_of_xnu() -> None:
-    """Have the writing end of a pipe tell what XNU tells: `pipe_ioctl`, `pipe_stat`, `poll_nocancel`."""
+    """Emulate XNU for the write end of a pipe: see its `pipe_ioctl`, `pipe_stat` and `poll_nocancel`."""
     ioctl, fstat, poll = fcntl.ioctl, os.fstat, select.poll
 
     def unread_bytes(descriptor: int) -> int:
         with_reader = poll()
         with_reader.register(descriptor, 0)
         if with_reader.poll(0):
-            return 0  # the reader has closed its end, and with it the buffer
+            return 0  # closing the read end discards the buffer
         count = array.array("i", [0])
         ioctl(descriptor, termios.FIONREAD, count)
         return count[0]
@@ -122,7 +122,7 @@ def _pipes_of_xnu() -> None:
     def own_buffer(descriptor: Any, request: int, argument: Any = 0, *rest: Any) -> Any:
         if request != termios.FIONREAD:
             return ioctl(descriptor, request, argument, *rest)
-        argument[0] = 0  # nobody writes to the writing end
+        argument[0] = 0  # the write end never has data to read
         return 0
 
     def with_size(descriptor: int) -> Any:
@@ -132,7 +132,7 @@ def _pipes_of_xnu() -> None:
         return SimpleNamespace(st_mode=found.st_mode, st_size=unread_bytes(descriptor))
 
     class Poll:
-        """Reports nothing about files for which no event was asked."""
+        """Reports nothing for files that were registered with an empty event mask."""
 
         def __init__(self) -> None:
             self._poll, self._is_watching = poll(), False
@@ -166,7 +166,7 @@ def _rename_closed_files_only() -> None:
 
 
 def _refuse_options_of_closed_sockets() -> None:
-    """Have a connection that the other side has closed refuse options, as `sosetoptlock` of XNU does."""
+    """Reject socket options once the peer has closed the connection, as XNU's `sosetoptlock` does."""
     set_option = socket.socket.setsockopt
 
     def setsockopt(self: socket.socket, level: int, name: int, *value: Any) -> None:
@@ -178,7 +178,7 @@ def _refuse_options_of_closed_sockets() -> None:
 
 
 def become(system: str) -> None:
-    """Take away what a system lacks, and imitate what it does in another way."""
+    """Remove what `system` lacks, and emulate its differences in behavior."""
     for name in IMPORTED_BEFORE.split():
         importlib.import_module(name)
     if system == "win32":

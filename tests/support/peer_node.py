@@ -1,4 +1,4 @@
-"""The connections of one replica over loopback sockets, without the engine; and a hand-made other end."""
+"""A replica's peer connections on loopback, without the engine, and a raw peer to test them against."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def empty_membership_log(bootstrap: Bootstrap) -> MembershipLog:
 
 
 class Node:
-    """One replica's connections, and what they reported."""
+    """One replica's peer connections and the events that they reported."""
 
     def __init__(
         self,
@@ -96,7 +96,7 @@ class Node:
         return self
 
     def ignore_blank_profiles(self) -> None:
-        """Take each profile as releases before 0.3.0 do."""
+        """Handle peer hellos as releases before 0.3.0 do."""
         new_link = self.transport._new_link
 
         def make(*arguments: Any, **options: Any) -> PeerLink:
@@ -108,7 +108,7 @@ class Node:
         cast(Any, self.transport)._new_link = make
 
     def as_second_release(self) -> Node:
-        """Say and ask what release 0.2.0 does."""
+        """Use the handshake of release 0.2.0."""
         handshake: Any = self.handshake
         make_profile = handshake.make_hello
 
@@ -123,18 +123,18 @@ class Node:
         return self
 
     def guard(self) -> Node:
-        """The cluster has a version whose members prove the secret first."""
+        """Act as in a cluster version that requires peers to authenticate first."""
         self.admission.set_cluster_version(GUARDED_SINCE)
         return self
 
     def twin(self, addresses: dict[str, str]) -> Node:
-        """Return a second process of this replica, with a copy of its folder."""
+        """Return a second process of this replica, running on a copy of its data directory."""
         copy = FaultyDisk()
         copy.put(self.disk.contents())
         return Node(self.name, addresses, seed="twin", disk=copy)
 
     def peer_up(self, peer: str, start: str) -> None:
-        assert peer not in self.up, "up twice"
+        assert peer not in self.up, "peer reported up twice"
         self.up.append(peer)
         self.events.append(f"up {peer}")
 
@@ -156,7 +156,7 @@ def stale(number: int = 1) -> m.Envelope:
 
 
 async def open_to(address: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Connect to an address until the end of the test."""
+    """Open a connection that is closed at the end of the test."""
     host, _, port = address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     jumping_loop().ending.callback(writer.close)
@@ -164,7 +164,7 @@ async def open_to(address: str) -> tuple[asyncio.StreamReader, asyncio.StreamWri
 
 
 class RawPeer:
-    """A hand-made other end that knows the secret: it does the handshake, then what the test wants."""
+    """A raw peer that knows the secret. It completes the handshake, then sends what the test specifies."""
 
     def __init__(self, node: Node) -> None:
         self.node = node
@@ -174,7 +174,7 @@ class RawPeer:
 
     @classmethod
     async def of(cls, node: Node) -> RawPeer:
-        """Connect to a replica as its peer a."""
+        """Connect to a replica as its peer "a"."""
         peer = cls(Node("a", {"a": "", "b": node.address}))
         await peer.connect(node.address)
         return peer
@@ -185,7 +185,7 @@ class RawPeer:
         assert await self.frame() == ["welcome"]
 
     async def greet(self, address: str) -> list[bytes]:
-        """Exchange profiles, and return the proof that is to follow."""
+        """Exchange peer hellos, and return the authentication frames to send next."""
         self.reader, self.writer = await open_to(address)
         handshake = self.node.handshake
         blank = handshake.make_anonymous_hello()
@@ -204,7 +204,7 @@ class RawPeer:
         return self._frames.pop(0)
 
     async def closed(self) -> None:
-        """Return when the other side has closed the connection."""
+        """Wait until the replica closes the connection."""
         try:
             while await asyncio.wait_for(self.reader.read(65536), 5):
                 continue

@@ -1,8 +1,8 @@
-"""Random operations of every kind of object, made from the types of their fields.
+"""Random operations for every kind of object, generated from the types of their fields.
 
-A new kind needs nothing here. The values are few, so that operations meet each other. A number that the
-store gives out (a fence, a revision, an offset) is not known before an operation is played: `Answered` stands
-for it.
+A new kind needs no change here. Values come from small sets, so that operations interact. Numbers that the
+store assigns (fencing tokens, revisions, offsets) are not known in advance, so `Answered` is their
+placeholder.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from raftcoord.protocol.requests import Operations, tag_of
 from raftcoord.protocol.sessions import CloseSession
 from raftcoord.protocol.values import NAME_BYTES_MAX, pack_value
 
-Choose: TypeAlias = Callable[[Sequence[Any]], Any]  # one of several: by Hypothesis, or by a seed
+Choose: TypeAlias = Callable[[Sequence[Any]], Any]  # picks one element, using Hypothesis or a seed
 
 
 @dataclass(frozen=True)
 class Answered:
-    """Stands for a number of an earlier answer, so many answers back and so far from it."""
+    """A placeholder for a number from an earlier response: how many responses back, plus an offset."""
 
     back: int
     distance: int = 0
@@ -39,13 +39,13 @@ class Answered:
 
 @dataclass(frozen=True)
 class Template:
-    """An operation in which some numbers are not known yet."""
+    """An operation that may contain placeholders."""
 
     operation: type[Operation[Any]]
     fields: tuple[tuple[str, Any], ...]
 
     def made(self, number: int) -> Operation[Any]:
-        """Return the operation, with this in place of what is not known yet."""
+        """Return the operation with its placeholders replaced by `number`."""
         return self.operation(**{name: filled_in(value, number) for name, value in self.fields})
 
     def __repr__(self) -> str:
@@ -53,7 +53,7 @@ class Template:
 
 
 def filled_in(value: Any, number: int) -> Any:
-    """Return a field with this number in place of what was not known yet, also in its parts."""
+    """Return a field value with its placeholders recursively replaced by `number`."""
     if isinstance(value, Answered):
         return number
     if isinstance(value, list):
@@ -74,9 +74,9 @@ _VALUES: Final = [
         for value in ({1, "a"}, [1, {"a", 1}], [1.0, {1, "a"}], Decimal("1.0"), Decimal("1.00"))
     ),
     pack_value(uuid.UUID(int=1)),
-    b"\xcf\x00\x00\x00\x00\x00\x00\x00\x01",  # 1 in a form that no client packs
+    b"\xcf\x00\x00\x00\x00\x00\x00\x00\x01",  # a non-canonical encoding of 1
     b"\xc1",  # not msgpack
-    b"\x91" * 300,  # nested too deep
+    b"\x91" * 300,  # nested too deeply
 ]
 _COUNTERS: Final = [*[Answered(0)] * 6, Answered(1), Answered(2), Answered(0, -1), Answered(0, 1), 0, 1]
 _TRIES_MAX: Final = 50
@@ -88,17 +88,17 @@ READS: Final[Operations] = frozenset(_MACHINE.requests & set(_MACHINE._queries))
 
 
 def kind_of(operation: type[Operation[Any]]) -> str:
-    """Return the name of the kind of object that an operation is for; "session" for those of sessions."""
+    """Return the name of an operation's object kind, or "session" for session operations."""
     return name_of(operation).partition("_")[0]
 
 
 def in_order(operations: Iterable[type[Operation[Any]]]) -> list[type[Operation[Any]]]:
-    """Return operations in an order that does not change from run to run."""
+    """Return the operations in a stable order."""
     return sorted(operations, key=tag_of)
 
 
 def weighted(operations: Iterable[type[Operation[Any]]]) -> list[type[Operation[Any]]]:
-    """Return operations, those that make interesting states more often than those that clear them away."""
+    """Return the operations, weighted towards building up state rather than deleting it."""
     chosen = []
     for operation in in_order(operations):
         weight = 6 if issubclass(operation, WaitOperation) else 4 if operation.gives_back else 2
@@ -107,7 +107,7 @@ def weighted(operations: Iterable[type[Operation[Any]]]) -> list[type[Operation[
 
 
 def any_operation(operations: Sequence[type[Operation[Any]]], choose: Choose) -> Template:
-    """Return one of these operations with values that it allows."""
+    """Return one of the operations, with valid field values."""
     operation = choose(operations)
     for _ in range(_TRIES_MAX):
         fields = ((name, any_value(kind, choose)) for name, kind in _fields_of(operation))
@@ -115,16 +115,16 @@ def any_operation(operations: Sequence[type[Operation[Any]]], choose: Choose) ->
         try:
             template.made(1)
         except ValueError:
-            continue  # the fields do not go together
+            continue  # invalid combination of fields
         return template
-    raise AssertionError(f"no values found that go together: {name_of(operation)}")
+    raise AssertionError(f"found no valid combination of fields for {name_of(operation)}")
 
 
 @cache
 def questions() -> list[Template]:
-    """Return all reads of the few objects that there may be, at and around the numbers that they have.
+    """Return every read of every possible object, at and around the numbers that the object has.
 
-    What is about several objects at once follows from them.
+    Multi-object reads are omitted, because their results follow from these.
     """
     return [
         Template(read, fields)
@@ -148,7 +148,7 @@ def _asked(kind: inspect.Type) -> Sequence[Any]:
             return [2]
         case inspect.UnionType(types=types) if any(isinstance(each, inspect.NoneType) for each in types):
             return [None]
-    raise AssertionError(f"nothing is known of this type: {kind}")
+    raise AssertionError(f"unsupported field type: {kind}")
 
 
 @cache
@@ -176,13 +176,13 @@ def any_value(kind: inspect.Type, choose: Choose) -> Any:
             return [any_value(item, choose) for _ in range(choose([1, 1, 2, 3]))]
         case inspect.StructType(cls=made, fields=fields):
             for _ in range(_TRIES_MAX):
-                with suppress(ValueError):  # the fields do not go together
+                with suppress(ValueError):  # invalid combination of fields
                     return made(**{field.name: any_value(field.type, choose) for field in fields})
-            raise AssertionError(f"no values found that go together: {made}")
+            raise AssertionError(f"found no valid combination of fields for {made}")
         case inspect.UnionType(types=types):
             return any_value(choose(types), choose)
         case inspect.StrType(min_length=length):
             return choose(["every 1000", "every 2000", "cron UTC 0 * * * *"]) if length else ""
         case inspect.NoneType():
             return None
-    raise AssertionError(f"nothing is known of this type: {kind}")
+    raise AssertionError(f"unsupported field type: {kind}")

@@ -11,7 +11,7 @@ from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 
 async def lose_folder(member: Member) -> None:
-    """Lose the data, and start again with the same settings."""
+    """Wipe the data directory and restart with the same settings."""
     await member.kill()
     member.disk = FaultyDisk()
     member.config = msgspec.structs.replace(member.config, found=False)
@@ -19,7 +19,7 @@ async def lose_folder(member: Member) -> None:
 
 
 async def begins_again(member: Member) -> None:
-    """Start it once more when it says that it gets its place, as its process does."""
+    """Restart the replica once it asks to rejoin, as the server process would."""
     await until(lambda: bool(member.user.failures))
     assert isinstance(member.user.failures[0], RestartRequired), member.user.failures
     await member.engine.stop()
@@ -27,7 +27,7 @@ async def begins_again(member: Member) -> None:
 
 
 async def settled(running: Cluster) -> None:
-    """Wait until the log says where all folders are, and nobody changes."""
+    """Wait until the log records every member's data directory and no membership change is pending."""
     leader = await running.leader()
     now = leader.engine._recovered.membership_log
     await until(lambda: now.latest.is_settled and all(each.folder for each in now.latest.members))

@@ -22,7 +22,8 @@ from raftcoord.protocol.values import pack_name
 A, B = pack_name("a/1"), pack_name("b/2")
 DEFINITION = schedule.Definition(B, "every 1000", 0, b"label", b"key")
 OPTIONS = queue.Options(dead_letters=B)
-# Every operation, and what it needs: "own" for nothing but a token, else `r` or `w` with the names.
+# Every operation with its required permissions: "own" for any valid token, otherwise `r` or `w` with the
+# names.
 NEEDED: list[tuple[Operation[Any], str]] = [
     (sessions.CloseSession(), "own"),
     (sessions.Confirm(), "own"),

@@ -1,4 +1,4 @@
-"""A replica of a cluster of one inside the test's process, on an event loop whose time jumps."""
+"""In-process replica servers on an event loop with virtual time."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ VALUE = pack_value("a value")
 
 
 def free_address() -> str:
-    """See `free_addresses`."""
+    """Return one address from `free_addresses`."""
     return free_addresses(1)[0]
 
 
 def make_config(folder: Path, **changes: Any) -> ServerConfig:
-    """Return settings of a cluster of one in `folder`; `limits` are given as a dict."""
+    """Return the configuration of a single-replica cluster in `folder`. Pass `limits` as a dict."""
     values: dict[str, Any] = {
         "name": "r1",
         "data_dir": str(folder / "data"),
@@ -41,7 +41,7 @@ def make_config(folder: Path, **changes: Any) -> ServerConfig:
         "found": "join" not in changes,
         "ops_listen": "",
         "segment_bytes": 256 * 1024,
-        "heartbeat_ms": 1000,  # every timer is a jump of the loop's time, and costs real time
+        "heartbeat_ms": 1000,  # every timer causes a clock jump, which costs real time
         "election_timeout_ms": 4000,
         **changes,
     }
@@ -50,7 +50,7 @@ def make_config(folder: Path, **changes: Any) -> ServerConfig:
 
 @contextlib.asynccontextmanager
 async def serving(folder: Path, *, count_from: int = 0, **changes: Any) -> AsyncIterator[ReplicaServer]:
-    """A started replica that leads; stopped at the end."""
+    """Run a single replica as leader, and stop it on exit."""
     config = make_config(folder, **changes)
     server = ReplicaServer(config, Runtime(clock=LoopClock()), count_from=count_from)
     await server.start()
@@ -65,7 +65,7 @@ async def serving(folder: Path, *, count_from: int = 0, **changes: Any) -> Async
 async def serving_three(
     folder: Path, releases: Sequence[Release] = (THIS_RELEASE,) * 3, **changes: Any
 ) -> AsyncIterator[list[ReplicaServer]]:
-    """Three started replicas of one cluster, one of which leads; all are stopped at the end."""
+    """Run a three-replica cluster with a leader, and stop it on exit."""
     peers = {name: free_address() for name in ("r1", "r2", "r3")}
     configs = [make_config(folder / name, name=name, peers=peers, **changes) for name in peers]
     servers = [
@@ -88,14 +88,14 @@ def leader_of(servers: Sequence[ReplicaServer]) -> ReplicaServer:
 
 
 async def leader_and_followers(servers: list[ReplicaServer]) -> tuple[ReplicaServer, list[ReplicaServer]]:
-    """Return who leads and who follows, once all know it."""
+    """Return the leader and the followers, once all replicas know the leader."""
     await until(lambda: all(server._engine.leader_hint() for server in servers))
     leader = leader_of(servers)
     return leader, [server for server in servers if server is not leader]
 
 
 class RawClient:
-    """A client that says exactly what a test tells it to."""
+    """A protocol-level client that sends exactly the messages that a test specifies."""
 
     speaks_tls: ClassVar[bool] = False
 
@@ -145,7 +145,7 @@ class RawClient:
         return await self.receive()
 
     async def receive(self) -> Any:
-        """Return the next message; None when the server closed the connection."""
+        """Return the next message, or None if the server closed the connection."""
         while not self._messages:
             try:
                 data = await self.reader.read(65_536)

@@ -1,4 +1,4 @@
-"""What the tests of snapshots share: a disk, a store on it, and small states."""
+"""Helpers for snapshot tests: a disk, a snapshot store and small states."""
 
 from __future__ import annotations
 
@@ -27,5 +27,5 @@ def write(store: SnapshotStore, index: int, term: int = 1, slices: list[bytes] |
 
 
 def small(index: int) -> list[bytes]:
-    """Return the slices of a small state that tells its index."""
+    """Return the slices of a small state that contains its index."""
     return [b"state of ", b"%d" % index, b"." * (index % 7)]

@@ -10,7 +10,7 @@ from raftcoord.runtime.tls import Certificate
 
 
 class Relay(asyncio.Protocol):
-    """Stands between two replicas: it passes on what each says, with a certificate of its own."""
+    """Relays traffic between two replicas, presenting its own certificate."""
 
     def __init__(self, address: str, *, tls: bool) -> None:
         self._address, self._tls = address, tls
@@ -37,7 +37,7 @@ class Relay(asyncio.Protocol):
             self._far.write(data)
 
     def data_received(self, data: bytes) -> None:
-        if not self._tls and data[:1] == b"\x16":  # as somebody who does not know TLS
+        if not self._tls and data[:1] == b"\x16":  # act like a peer without TLS support
             self._transport.close()
         elif self._far is None:
             self._early.append(data)

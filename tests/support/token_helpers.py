@@ -24,7 +24,7 @@ JOB, CONFIG = pack_name("jobs/1"), pack_name("config/x")
 
 @pytest.fixture(autouse=True)
 def _believing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A client is who it says: proofs have tests of their own."""
+    """Accept the principal that a client claims. Authentication has its own tests."""
 
     def authenticate(self: Authenticator, connection: Connection, options: Any) -> bool:
         connection.principal = options.get("as", "")
@@ -34,7 +34,7 @@ def _believing(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def connected(server: ReplicaServer, bearer: str, **options: Any) -> tuple[RawClient, list[Any]]:
-    """Return a client with a session, and the answer to its hello."""
+    """Return a client with a session, and the hello response."""
     client = await RawClient.connect(server)
     nonce = options.pop("nonce", bearer.encode().ljust(16, b"."))
     answer = await client.hello("session", {**session_options(nonce, **options), "as": bearer})
@@ -50,7 +50,7 @@ async def administrator(server: ReplicaServer, bearer: str = SECRET_PRINCIPAL) -
 
 
 async def asked(client: RawClient, request: str, *arguments: Any) -> Any:
-    """Return what an administrator gets for a request that must succeed."""
+    """Send an admin request that must succeed, and return its result."""
     _, code, payload = await client.ask([-1, request, *arguments])
     assert code == Code.OK, (request, payload)
     return payload

@@ -1,4 +1,4 @@
-"""Waiting for what real processes and threads do."""
+"""Polling for tests that use real processes and threads."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 
 def eventually(holds: Callable[[], bool], within_s: float = 60.0) -> bool:
-    """Wait until something holds; tell whether it did in time. If the machine is busy, a start takes 20 s."""
+    """Poll `holds` and return whether it became true in time. On a busy machine, startup can take 20 s."""
     deadline = time.monotonic() + within_s
     while not holds():
         if time.monotonic() > deadline:
             return False
-        time.sleep(0.1)  # what it looks at often costs more than waiting
+        time.sleep(0.1)  # the check often costs more than the wait
     return True

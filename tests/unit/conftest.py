@@ -1,4 +1,4 @@
-"""Coroutines among the tests run on an event loop whose time jumps. Fixtures that many files need."""
+"""Shared fixtures, and a hook that runs async tests on an event loop with virtual time."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raftcoord.server.replica import ReplicaServer
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Run a coroutine; what a fixture leaves to be entered with `async with` is entered on the same loop."""
+    """Run an async test, entering fixtures that are async context managers on the same loop."""
     test = pyfuncitem.obj
     if not inspect.iscoroutinefunction(test):
         return None
@@ -37,19 +37,19 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 
 @pytest.fixture
 def server(tmp_path: Path) -> AbstractAsyncContextManager[ReplicaServer]:
-    """Return a replica that serves while the test runs."""
+    """Return a replica that runs for the duration of the test."""
     return serving(tmp_path)
 
 
 @pytest.fixture
 def servers(tmp_path: Path) -> AbstractAsyncContextManager[list[ReplicaServer]]:
-    """Return three replicas of one cluster, one of which leads."""
+    """Return a three-replica cluster with a leader."""
     return serving_three(tmp_path)
 
 
 @pytest.fixture
 def running() -> AbstractAsyncContextManager[Cluster]:
-    """Return three engines of one cluster: a, b and c."""
+    """Return a cluster of three engines: a, b and c."""
     return cluster()
 
 
@@ -61,17 +61,17 @@ def one() -> AbstractAsyncContextManager[Cluster]:
 
 @pytest.fixture
 def addresses() -> dict[str, str]:
-    """Return free addresses on loopback for the replicas a and b."""
+    """Return free loopback addresses for replicas a and b."""
     return dict(zip("ab", free_addresses(2), strict=True))
 
 
 @pytest.fixture
 def harness() -> Harness:
-    """Return a machine without a replica."""
+    """Return a standalone state machine."""
     return Harness()
 
 
 @pytest.fixture
 def client(harness: Harness) -> Client:
-    """Return a session of this machine."""
+    """Return a session on that state machine."""
     return harness.open()

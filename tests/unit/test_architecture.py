@@ -1,25 +1,26 @@
-"""The rules of the code base that a reader would otherwise have to check by hand.
+"""Architecture rules that reviewers would otherwise have to check by hand.
 
-Each rule is a function from source text to complaints, so that the second half of this file can feed it
-text that breaks the rule and see it complain.
+Each rule is a function from source text to violations, so the second half of this file can check that the
+rule rejects code that breaks it.
 
 Rules:
-  1. Packages import only what `MAY_IMPORT` lists; clients and the top level may import `local` inside a
-     function only, since it starts servers. Nothing in production imports `testing`.
-  2. `machine`, `protocol`, and the operations and states in `objects` touch nothing but plain values:
-     standard modules from an allow-list, and no call that reads the world or depends on the process (`open`,
-     `hash`, `datetime.now`, …).
-  3. Libraries stay where they belong: `pysyncobj` in `raft`, and so on (`HOME_OF_LIBRARY`).
-  4. Nothing is ever unpickled, and nothing is executed from text.
-  5. Files have at most 800 lines, functions at most 60; of tests, only the files are measured. A function
+  1. Packages import only what `MAY_IMPORT` lists. Clients and the top level may import `local` only inside a
+     function, because it starts servers. Production code never imports `testing`.
+  2. `machine`, `protocol`, and the operations and states in `objects` are pure: they import only allowlisted
+     standard modules, and make no call that does I/O or depends on the process (`open`, `hash`,
+     `datetime.now`, …).
+  3. Each third-party library is confined to certain packages, such as `pysyncobj` to `raft`
+     (`HOME_OF_LIBRARY`).
+  4. Nothing is unpickled, and no text is executed as code.
+  5. Files have at most 800 lines and functions at most 60. In tests, only the file limit applies. A function
      that only constructs objects may be longer, so that it can name every argument.
-  6. Documents name no folder of somebody's machine, and their relative links lead somewhere.
-  7. The imports between modules have no cycle, also across packages, in functions and for type checkers. The
-     parts of the simulated world may know each other by type.
-  8. Functions that some builds of Python lack are not taken for granted. The code asks for them with
-     `getattr(os, "memfd_create", None)`, and says what it does without.
-  9. No two files of tests have the same name: pytest imports them by it, and only a run of all tests fails.
- 10. In `testing`, the simulated `world` imports nothing else of `testing`: what judges stays outside.
+  6. Documents contain no machine-specific paths and no broken relative links.
+  7. There are no import cycles, counting imports across packages, inside functions and under `TYPE_CHECKING`.
+     Modules of the simulated world may refer to each other's types.
+  8. Functions that some Python builds lack are looked up with `getattr(os, "memfd_create", None)`, and the
+     code documents its fallback.
+  9. Test file names are unique. pytest imports tests by file name, so a clash fails only in a full run.
+ 10. In `testing`, the simulated `world` imports nothing else from `testing`, so the checkers stay outside it.
  11. No module imports a test file. Code that tests share belongs in `tests/support`.
  12. `machine` and `objects` compare the cluster version with a named gate from `protocol/versions.py`, never
      with a bare number.
@@ -56,7 +57,7 @@ PACKAGES = frozenset(
     | {"client", "sync", "local", "testing", "cli", "console", "demo", "dask", "objects"}
     | {"brokers", "celery", "dramatiq"}
 )
-# A folder in `objects` has all there is to know about one kind of object; who may see what goes by file name.
+# Each package in `objects` holds one kind of object. Its import rules depend on the file name.
 OPERATIONS, STATE, KINDS = "objects: operations", "objects: state", "objects: kinds"
 HANDLE, SYNC_HANDLE = "objects: handle", "objects: sync"
 EVERYTHING = PACKAGES | {OPERATIONS, STATE, KINDS, HANDLE, SYNC_HANDLE, TOP}
@@ -173,7 +174,7 @@ HOME_OF_LIBRARY = {
 CODE_LOADERS = frozenset({"pickle", "_pickle", "cPickle", "cloudpickle", "dill", "marshal", "shelve"})
 CODE_RUNNERS = frozenset({"eval", "exec", "compile", "__import__", "Unpickler"})
 MACHINE_PATHS = re.compile(r"(?<![\w.])/(?:home|mnt|root|tmp|Users|work)/")
-# Missing where Python was built with glibc 2.17, as it is for many who install Python with a tool.
+# Missing from Python builds against glibc 2.17, which tools that install Python commonly use.
 NOT_EVERYWHERE = re.compile(
     r"\b(?:os|signal)\.(copy_file_range|eventfd|memfd_create|pidfd_\w+|setns|splice|timerfd_\w+|unshare)\b"
 )
@@ -193,7 +194,7 @@ class Import:
 
 
 def blocks_in(node: ast.AST) -> Iterator[ast.AST]:
-    """Yield the statements of a node, and not the many expressions in them."""
+    """Yield the statements under a node, skipping their expressions for speed."""
     for name in ("body", "orelse", "finalbody", "handlers", "cases"):
         found = getattr(node, name, ())
         if isinstance(found, list):
@@ -201,7 +202,7 @@ def blocks_in(node: ast.AST) -> Iterator[ast.AST]:
 
 
 def imports_of(tree: ast.Module) -> Iterator[Import]:
-    """Yield every import of a module; `from a import b` counts as `a.b`, which may be a name inside a."""
+    """Yield every import in a module. `from a import b` yields `a.b`, even if `b` is not a module."""
     pending: list[tuple[ast.AST, bool]] = [(tree, False)]
     while pending:
         node, lazy = pending.pop()
@@ -229,7 +230,7 @@ def package_of(path: Path) -> str:
 
 
 def part_of(names: Sequence[str]) -> str:
-    """Return the part of the package to which a module belongs, given its dotted name in parts."""
+    """Return the part of the package that a module belongs to, given the components of its dotted name."""
     if names[0] != "objects" or len(names) < 2:
         return names[0]
     if names[1] == "kinds":
@@ -254,7 +255,7 @@ def target_package(module: str) -> str | None:
 
 
 def import_complaints(path: Path, source: str) -> Iterator[str]:
-    """Rules 1 to 4, as far as imports can break them."""
+    """Rules 1 to 4: report forbidden imports."""
     package = package_of(path)
     for item in imports_of(ast.parse(source)):
         library, where = item.module.split(".")[0], f"{path}:{item.line}"
@@ -277,7 +278,7 @@ def import_complaints(path: Path, source: str) -> Iterator[str]:
 
 
 def world_complaints(path: Path, source: str) -> Iterator[str]:
-    """Rule 10; for files of the simulated world."""
+    """Rule 10, for files of the simulated world."""
     for item in imports_of(ast.parse(source)):
         if item.module.startswith(f"{PACKAGE}.testing.") and not item.module.startswith(f"{WORLD}."):
             yield f"{path}:{item.line}: the world must not import {item.module}"
@@ -340,7 +341,7 @@ def citation_complaints(path: Path, source: str, existing: set[str]) -> Iterator
 
 
 def modules_in_cycles(sources: Mapping[str, str], *, by_type: bool = True) -> set[str]:
-    """Rule 7: return the modules in or between cycles; `sources` has their text by dotted name."""
+    """Rule 7: return the modules in or between cycles. `sources` maps dotted names to source text."""
     modules = {
         name: {f"{item.module}." for item in imports_of(ast.parse(text)) if by_type or not item.lazy}
         for name, text in sources.items()
@@ -359,7 +360,7 @@ def modules_in_cycles(sources: Mapping[str, str], *, by_type: bool = True) -> se
 
 
 def call_complaints(path: Path, source: str) -> Iterator[str]:
-    """Rules 2 and 4, as far as calls can break them."""
+    """Rules 2 and 4: report forbidden calls."""
     forbidden = CODE_RUNNERS | (IMPURE_CALLS if package_of(path) in PURE_PACKAGES else frozenset())
     for node in ast.walk(ast.parse(source)):
         if not isinstance(node, ast.Call):
@@ -428,7 +429,7 @@ def document_complaints(path: Path, text: str) -> Iterator[str]:
     """Rule 6; `path` is absolute, so that links can be followed."""
     for number, line in enumerate(text.splitlines(), start=1):
         if MACHINE_PATHS.search(line):
-            yield f"{path}:{number}: names a folder of one machine: {line.strip()}"
+            yield f"{path}:{number}: machine-specific path: {line.strip()}"
         for target in MARKDOWN_LINK.findall(line):
             file = target.partition("#")[0]
             if file and "://" not in file and not (path.parent / file).exists():
@@ -707,7 +708,7 @@ def test_the_document_checker_complains(tmp_path: Path) -> None:
     assert not list(document_complaints(page, "[a](there.md#part) [b](https://x.org/y) [c](#here) a/work/b"))
     assert "dead link gone.md" in next(document_complaints(page, "see [a](gone.md)"))
     for path in ("/work/src/x", "`/root/.cache`", "/tmp/data/v", "/home/me/src"):
-        assert "one machine" in next(document_complaints(page, f"look at {path} now")), path
+        assert "machine-specific path" in next(document_complaints(page, f"look at {path} now")), path
 
 
 def test_the_cycle_checker_complains() -> None:

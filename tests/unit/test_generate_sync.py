@@ -1,4 +1,6 @@
-"""`make generate`: what it makes of an asyncio class. `make lint` checks that nobody forgot to run it."""
+"""The generator of the synchronous classes (`make generate`). `make lint` checks that its output is
+current.
+"""
 
 from __future__ import annotations
 
@@ -203,7 +205,7 @@ WATCHED = '''
 
 @pytest.fixture
 def bell(tmp_path: Path) -> Path:
-    """Return the folder of a new kind of object, in a package that has no other."""
+    """Return the directory of a new object kind, in an otherwise empty package."""
     package = tmp_path / "raftcoord"
     folder = package / "objects" / "bell"
     folder.mkdir(parents=True)
@@ -227,7 +229,9 @@ def test_a_handle_is_all_that_a_new_kind_needs(bell: Path) -> None:
         assert "from raftcoord.objects.bell.handle import " in public
         exported = public.partition("__all__ = ")[2].partition("]")[0]
         assert {'"Bell"', '"BellStatus"', '"Client"', '"Listener"'} <= set(exported.replace(",", "").split())
-        assert ('"BellCracked"' in exported) == (name == "__init__.py"), "exceptions are there only"
+        assert ('"BellCracked"' in exported) == (name == "__init__.py"), (
+            "only the top level exports exceptions"
+        )
         assert public.endswith(generate_sync.END + "\nlast = 1\n")
 
 

@@ -1,4 +1,4 @@
-"""The package's front door: every public name is there, and importing it costs nothing."""
+"""The public API: every public name is exported, and importing the package is cheap."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_the_annotations_of_public_records_resolve(module: str) -> None:
 
 
 def texts_of(module: str) -> Iterator[tuple[str, str]]:
-    """Yield what a module says to its users: the place and the docstring."""
+    """Yield the location and text of each public docstring in a module."""
     for name in importlib.import_module(module).__all__:
         value = getattr(importlib.import_module(module), name)
         yield name, inspect.getdoc(value) or ""
@@ -57,7 +57,7 @@ def texts_of(module: str) -> Iterator[tuple[str, str]]:
 
 
 def errors_in(text: str) -> set[str]:
-    """Return the names of errors that a docstring has, in its `Raises:` or anywhere."""
+    """Return the exception names that appear anywhere in a docstring."""
     _, _, raised = text.partition("Raises")
     names = set(re.findall(r"^ +([A-Z]\w+(?:, [A-Z]\w+)*):", raised, re.MULTILINE))
     names |= set(re.findall(r"\b[A-Z]\w+Error\b", text))

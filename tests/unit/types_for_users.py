@@ -1,7 +1,7 @@
-"""A program as users write it, for `make lint`: which mistakes mypy finds in it, and what it accepts.
+"""Sample user code that `make lint` type-checks, to pin what mypy accepts and rejects.
 
-Nobody runs it. Each `type: ignore` names an error that mypy must find there: one that it does not find is
-reported as unused.
+This file is never run. Each `type: ignore` marks an error that mypy must find; otherwise mypy reports the
+comment as unused.
 """
 # ruff: noqa: B018
 
@@ -50,7 +50,7 @@ for message in Sub("news", type=str):
 
 
 def work(queue: Queue, settings: Variable) -> None:
-    """Without a type, everything is allowed."""
+    """An untyped handle accepts any value."""
     queue.put(settings.get().anything)
     queue.get().anything
 

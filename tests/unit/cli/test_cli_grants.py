@@ -1,4 +1,4 @@
-"""Commands that wait for a grant, or cannot give it back as usual."""
+"""CLI commands that wait for a grant or cannot release it normally."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def ask(client: raftcoord.Client, on_lost: Callable[[], object], timeout: float 
 
 
 def run_at(peer: Peer, acquire: Acquire, *command: str) -> int:
-    """Run a command that this replica grants a lock."""
+    """Run a command under a lock granted by `peer`."""
     context = click.Context(click.Command("lock"))
     context.params["address"] = peer.address
     with context.scope():
@@ -81,7 +81,7 @@ def test_a_command_waits_for_its_lock_through_an_outage() -> None:
     def acquire(request: Request) -> Answers:
         if request.connection > 1:
             return ok(request, [5, [b"n"]])
-        peer.connections[-1].transport.abort()  # and the session ends before a replica answers again
+        peer.connections[-1].transport.abort()  # the session expires before any replica responds again
         return []
 
     peer = Peer(hello=hello, answers=scripted({locks.Acquire: acquire}))

@@ -1,4 +1,4 @@
-"""Lines on standard input: from any system, and never half of what came together."""
+"""Reading lines from standard input: encodings, line endings and all-or-nothing batches."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Feed = Callable[[bytes], None]
 
 @pytest.fixture
 def feed(monkeypatch: pytest.MonkeyPatch) -> Feed:
-    """Make some bytes standard input."""
+    """Return a function that replaces standard input with the given bytes."""
 
     def write(descriptor: int, content: bytes) -> None:
         with os.fdopen(descriptor, "wb") as file:

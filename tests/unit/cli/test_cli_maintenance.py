@@ -1,4 +1,4 @@
-"""What `raftcoord verify` and `raftcoord status` say about versions and states."""
+"""How `raftcoord verify` and `raftcoord status` report versions and replica states."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def status(name: str, knows: int, version: int = 1) -> dict[str, Any]:
     [
         ([], None),
         ([status("r1", 1), status("r2", 1)], None),
-        ([status("r1", 2, 2), status("r2", 2, 1)], None),  # r2 has not applied the rise yet
+        ([status("r1", 2, 2), status("r2", 2, 1)], None),  # r2 has not applied the upgrade yet
         ([status("r1", 2), status("r2", 1)], "version 2 needs a newer release on r2 (0.1.0)"),
         ([status("r1", 2), ObserveError("no answer")], "version 2 needs an answer from 1"),
         ([status("r1", 2), status("r2", 2)], "`raftcoord upgrade` raises it to 2"),

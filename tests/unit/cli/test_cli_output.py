@@ -1,4 +1,4 @@
-"""What commands do if nobody reads what they print, or if the terminal cannot show it."""
+"""CLI behavior when output cannot be written, is not read, or cannot be encoded for the terminal."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ from raftcoord.protocol.values import VERSION_MARKER, pack_value
 
 
 class Stopped(Exception):
-    """Ends a loop that has no other end."""
+    """Breaks out of an infinite loop."""
 
 
 @pytest.fixture(params=["its reader has ended", "its disk is full"])
 def unwritable(request: pytest.FixtureRequest) -> Iterator[TextIO]:
-    """A stream to which nothing can be written."""
+    """A stream on which every write fails."""
     if request.param == "its disk is full":
         stream = open("/dev/full", "w")  # noqa: SIM115 - its end fails as well
     else:
@@ -55,9 +55,9 @@ def unwritable(request: pytest.FixtureRequest) -> Iterator[TextIO]:
 def take_backups(
     monkeypatch: pytest.MonkeyPatch, folder: Path, count: int, *errors: Exception
 ) -> list[float]:
-    """Run `backup --every 1h --keep 2` without a cluster; return how long it sleeps after each backup.
+    """Run `backup --every 1h --keep 2` without a cluster, and return the sleep after each backup.
 
-    The first ones fail with these errors.
+    The first backups fail with the given errors.
     """
     left = list(errors)
     hours = itertools.count(1_800_000_000_000, 3_600_000)
@@ -126,7 +126,7 @@ def test_a_cluster_outlives_its_reader(unwritable: TextIO, monkeypatch: pytest.M
             return "the last line"
 
         def restart(self, index: int, *, wait: bool) -> None:
-            """It ends again at once."""
+            """Do nothing, as if the replica exited again immediately."""
 
     monkeypatch.setattr(sys, "stdout", unwritable)
     monkeypatch.setattr(cluster_commands, "_WATCH_INTERVAL_S", 0)
@@ -184,7 +184,7 @@ def test_unreadable_items_are_printed(capfd: pytest.CaptureFixture[str], count: 
 
 @pytest.mark.parametrize("is_read", [True, False])
 def test_ctrl_c_takes_back_only_what_was_not_read(is_read: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The reader may have the item a moment before the command looks."""
+    """The reader may consume the item just before the command checks the pipe."""
     reading, writing = os.pipe()
     kept = []
     loan: Any = SimpleNamespace(

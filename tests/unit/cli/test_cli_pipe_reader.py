@@ -12,7 +12,7 @@ from raftcoord.cli.pipe_reader import PipeReader
 
 
 class Pipe:
-    """Standard output as a pipe, and the program that reads it."""
+    """Standard output as a pipe, together with its reader."""
 
     def __init__(self) -> None:
         self._end, own_end = os.pipe()

@@ -1,4 +1,4 @@
-"""Values on the command line, settings as TOML: pure text in, values out."""
+"""Parsing and formatting of command-line values, and writing settings as TOML."""
 
 from __future__ import annotations
 

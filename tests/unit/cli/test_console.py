@@ -1,4 +1,4 @@
-"""What people are shown of a cluster: text that obeys nobody, what a token covers, and what is wrong."""
+"""The console's view of a cluster: escaping of untrusted text, token scopes and health problems."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def replica(**changes: Any) -> dict[str, Any]:
 
 
 def voter(number: int) -> dict[str, Any]:
-    """Return what others say of a replica."""
+    """Return a voter's entry in the member list."""
     return {
         "name": f"r{number}",
         "standing": "voter",
@@ -176,7 +176,7 @@ def test_of_a_replica_that_does_not_run_it_is_known_how_to_replace_it() -> None:
     ]
     without_leader = find_problems(
         {**seen, "leader": None}, DEFAULT_FORMATTER
-    )  # then nobody could carry the command out
+    )  # the command cannot run without a leader
     assert not [each for each in without_leader if "member replace" in each.command]
 
 
@@ -232,7 +232,7 @@ def test_what_a_terminal_would_obey_is_in_no_command(text: str) -> None:
 
 
 class Refused(Admin):
-    """Stands for a cluster that has refused these."""
+    """A fake cluster that has recorded the given access denials."""
 
     refused: Sequence[tuple[str, str]] = ()
 
@@ -283,7 +283,7 @@ def test_what_is_waited_for_longest_comes_first() -> None:
     assert found == ["old, wanted", "new, wanted", "old", "new", "9", "3"]
 
 
-# From a replica inside this process.
+# Against an in-process replica.
 
 
 async def test_what_is_waited_for_and_dead_letters_are_found_among_many_names(tmp_path: Path) -> None:
@@ -329,7 +329,7 @@ async def test_a_client_holds_its_ephemeral_variables(tmp_path: Path) -> None:
 
 
 class SlowVariables(Viewer):
-    """Stands for a store with so many variables that a look at all of them takes long."""
+    """A fake store with so many variables that scanning them is slow."""
 
     async def objects(self, begin: str = "", *, kind: str | None = None, **more: Any) -> Listing:
         if kind == "variable":

@@ -1,4 +1,4 @@
-"""What people see of schedules and rate limits: by name, in `top`, on the page and in metrics."""
+"""How schedules and rate limits appear in lookups by name, `top`, the web UI and metrics."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def test_a_schedule_is_seen_and_stopped_by_its_name(tmp_path: Path) -> Non
 
 
 async def planned(server: Any) -> None:
-    """Wait until the leader has looked at all schedules."""
+    """Wait until the leader has planned every schedule."""
     await until(lambda: all(one.next_ms for one in server._machine.schedules.table.values()))
 
 

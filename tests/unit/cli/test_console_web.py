@@ -1,4 +1,4 @@
-"""Who may ask the page of `raftcoord ui`, and what it answers to bad input."""
+"""Access control and input validation in the `raftcoord ui` web server."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftcoord.console.web import BODY_BYTES_MAX, WebServer
 
 
 class Recorder:
-    """Stands for the cluster: the door is what is tested here."""
+    """A fake cluster backend, because only the HTTP layer is under test."""
 
     def __init__(self) -> None:
         self.asked: list[Any] = []
@@ -55,7 +55,7 @@ def asked_of(server: WebServer) -> list[Any]:
 def answer(
     server: WebServer, path: str, headers: dict[str, str] | None = None, *, body: str | None = None
 ) -> tuple[int, Any, http.client.HTTPMessage]:
-    """Return status, content and headers; `path` is behind the secret, or begins with a slash."""
+    """Return the status, body and headers. `path` is relative to the secret URL unless it starts with "/"."""
     connection = http.client.HTTPConnection("127.0.0.1", server.server_port, timeout=60)
     whole = path if path.startswith("/") else f"/{server.secret}/{path}"
     connection.request("GET" if body is None else "POST", whole, body, headers or {})

@@ -1,4 +1,4 @@
-"""`raftcoord ui` opens its page in browsers that see only some files, and shows its secret to nobody else."""
+"""`raftcoord ui` opens its page in sandboxed browsers without exposing its secret to other users."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ URL = "http://127.0.0.1:7500/secret/"
 
 @pytest.fixture
 def opened(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[str]:
-    """What the browser was asked to open, by a user whose home folder is `tmp_path`."""
+    """The URLs that the browser was asked to open, with `tmp_path` as the home directory."""
     asked: list[str] = []
     monkeypatch.setattr(webbrowser, "open", asked.append)
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -30,7 +30,7 @@ def test_the_page_lies_where_browsers_look_and_only_its_user_reads_it(
     with ui_command._open_in_browser(URL, no_browser=False):
         page = Path(url2pathname(urlsplit(opened[0]).path))
         assert page.parents[1] == tmp_path
-        assert not page.parent.name.startswith(".")  # snaps see nothing hidden
+        assert not page.parent.name.startswith(".")  # snaps cannot read hidden directories
         assert URL in page.read_text("utf-8")
         assert page.parent.stat().st_mode & 0o077 == 0
     assert list(tmp_path.iterdir()) == []

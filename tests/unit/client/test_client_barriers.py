@@ -1,4 +1,4 @@
-"""Parties that give up: the others must learn of it, whatever became of the request."""
+"""When a party gives up on a barrier, the others are notified, whatever happened to its request."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _KEY = b"\xa1b"
 
 
 async def _cut_off(peer: Peer, client: aio.Client) -> Callable[[], None]:
-    """End the connection, and accept no other one until the returned function is called."""
+    """Drop the connection, and refuse new connections until the returned function is called."""
     hello, peer.hello = peer.hello, lambda number, options: None
     suspended = asyncio.Event()
     client.add_listener(lambda state: suspended.set())

@@ -1,6 +1,6 @@
-"""A connection that breaks at each message of a short call, and a client that is quiet afterwards.
+"""Breaks the connection at each message of a short call, after which the client stays idle.
 
-`test_client_delivery.py` has the network; here it does nothing by chance.
+Uses the network of `test_client_delivery.py`, without random faults.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from raftcoord.protocol.operation import WriteOperation
 from raftcoord.protocol.sessions import Confirm, ExpireSessions
 from raftcoord.protocol.values import pack_value
 
-CALLS = 2  # what the first one has left behind must not be in the way of the second
+CALLS = 2  # state left by the first call must not affect the second
 
 
 BEFORE, MEANWHILE, LATER = "before it is asked for", "while the connection is broken", "when it is awaited"
-# What is asked for, what makes it come, and what clears up for the next call.
+# The request, the operation that satisfies it, and the cleanup before the next call.
 CASES: dict[str, tuple[WriteOperation[Any], WriteOperation[Any], WriteOperation[Any] | None]] = {
     "item": (queues.Get(QUEUE, 1, wait=True), queues.Put(QUEUE, [pack_value("item")], wait=False), None),
     "value": (variables.Get(SUM, wait=True), variables.Set(SUM, pack_value(1)), variables.Delete(SUM)),
@@ -33,11 +33,11 @@ CASES: dict[str, tuple[WriteOperation[Any], WriteOperation[Any], WriteOperation[
 
 
 class Line:
-    """Delivers one message after the other; the connection breaks at number `breaks_at` of each call.
+    """Delivers messages one at a time, and breaks the connection at message `breaks_at` of each call.
 
     Args:
-        arrives: whether that message does.
-        on_break: called before there is a new connection.
+        arrives: whether that message is still delivered.
+        on_break: called before the client reconnects.
     """
 
     def __init__(self, *, breaks_at: int, arrives: bool, on_break: Callable[[], object]) -> None:
@@ -53,7 +53,7 @@ class Line:
         self.network.wire.drain()
 
     def move(self) -> bool:
-        """Deliver a message, or lose it; return False if there is none."""
+        """Deliver or drop the next message. Return False if there is none."""
         network = self.network
         if not (network.in_flight or network.answers):
             return False
@@ -71,9 +71,9 @@ class Line:
         return True
 
     async def rest(self) -> None:
-        """Return when no message is on its way."""
+        """Run until no message is in flight."""
         quiet = 0
-        while quiet < 3:  # turns in which the client may want to send more
+        while quiet < 3:  # iterations in which the client may send more
             await asyncio.sleep(0)
             quiet = 0 if self.move() else quiet + 1
 
@@ -85,7 +85,7 @@ def test_a_quiet_client_leaves_nothing_behind(what: str, when: str, arrives: boo
     ask, bring, clear = CASES[what]
 
     async def play(breaks_at: int) -> bool:
-        """Return whether a call has so many messages."""
+        """Return whether a call has enough messages to reach `breaks_at`."""
         is_there = False
 
         def come() -> None:
@@ -114,9 +114,10 @@ def test_a_quiet_client_leaves_nothing_behind(what: str, when: str, arrives: boo
         assert not machine._context.sessions[network.client].holds, "an item is still on loan"
         network.exchange._start_internal(Confirm(), None)
         await line.rest()
-        assert machine.counts()["answers"] <= 2, "the replicas keep answers for ever"  # the last ones of both
+        # the last response of each session
+        assert machine.counts()["answers"] <= 2, "the replicas keep cached responses indefinitely"
         machine.apply_entry(entry(0, by_leader(ExpireSessions([network.client]))))
-        assert machine.query(queues.Size(QUEUE)) in ((Code.OK, 0), None), "an item came back to its queue"
+        assert machine.query(queues.Size(QUEUE)) in ((Code.OK, 0), None), "an item was requeued"
         return line.moved >= breaks_at
 
     breaks_at = 1

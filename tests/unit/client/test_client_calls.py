@@ -1,4 +1,4 @@
-"""One client against one scripted replica: what is sent, confirmed, cancelled, undone and repeated."""
+"""Sending, acknowledging, cancelling, undoing and retrying calls, against one fake replica."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def test_calls_of_one_turn_are_all_in_flight_at_once(peer: Peer, client: a
     sets = [asyncio.ensure_future(variable.set(value)) for value in range(5)]
     await peer.until(lambda peer: len(peer.requests) == 5)
     assert [request.acked for request in peer.requests] == [0] * 5
-    for request in reversed(peer.requests):  # answers come in any order
+    for request in reversed(peer.requests):  # responses may arrive in any order
         peer.send(*ok(request, 1))
     await asyncio.gather(*sets)
     peer.answers = granted
@@ -79,7 +79,7 @@ async def test_waits_that_only_read_confirm_each_other(peer: Peer, client: aio.C
         peer.send([sequence, int(Code.OK), None])
         assert await pending
     assert [request.acked for request in peer.requests] == [0, [1, 1]]
-    peer.answers = ok  # from the state: what is listed there is not taken in, and is listed again
+    peer.answers = ok  # a read bypasses the log, so its acknowledgements are sent again
     assert await event.wait()
     await aio.Variable("x", client).set(1)
     assert [request.acked for request in peer.requests[2:]] == [[2, 2], [3, 2]]
@@ -235,7 +235,7 @@ async def test_codes_become_exceptions_that_name_the_object(
     peer.answers = lambda request: [[request.sequence, int(code), None]]
     with pytest.raises(error, match=f"variable 'x'{text}"):
         await aio.Variable("x", client).add(1)
-    assert len(peer.of(variables.Add)) == 1, "it was repeated"
+    assert len(peer.of(variables.Add)) == 1, "the call was retried"
 
 
 @connected()
@@ -281,7 +281,7 @@ async def test_close_confirms_and_ends_the_session(peer: Peer, client: aio.Clien
     await client.close()
 
 
-# The bookkeeping of a session.
+# Session bookkeeping.
 
 
 OPEN, WAITING, ANSWERED, DONE = "open", "waiting", "answered", "done"
@@ -294,7 +294,7 @@ def test_a_repeated_call_confirms_nothing() -> None:
     state.begin_send(repeated)
     state.grant(taken, Code.OK, None)
     state.acknowledge(taken)
-    assert state.begin_send(repeated) == 1  # its first copy may be the one that is applied
+    assert state.begin_send(repeated) == 1  # the first copy may be the one that is applied
     assert state.begin_send(Call(Set(b"v", b"\x01"), False)) == [1, 1]
 
 

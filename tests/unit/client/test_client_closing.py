@@ -1,4 +1,4 @@
-"""Closing a client: calls under way come to an end, the session is ended, and nothing goes on afterwards."""
+"""Closing a client ends its in-flight calls and its session, and leaves nothing running."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def links(loop: asyncio.AbstractEventLoop | None = None) -> list[asyncio.Task[An
 
 
 async def registered(client: aio.Client, count: int) -> None:
-    """Wait until the client has taken in that so many of its calls wait."""
+    """Wait until the client knows that `count` of its calls are waiting in the cluster."""
     await until(lambda: len(client.core.session.state.registered) == count)
 
 
@@ -161,12 +161,12 @@ async def test_a_block_that_cannot_be_entered_leaves_no_client_behind() -> None:
         client = aio.Client(peer.address, set_as_default=False, timeout="50ms")
         with pytest.raises(NotConnected):
             async with client:
-                raise AssertionError("no replica leads")
+                raise AssertionError("there is no leader")
         assert client.closed
         assert not links()
 
 
-# From elsewhere.
+# Closing from another thread or event loop.
 
 
 @contextmanager
@@ -235,7 +235,7 @@ def test_a_client_whose_loop_is_closed_can_be_closed(nobody: str) -> None:
 @pytest.mark.parametrize("code", [Code.LIMIT, Code.TOO_LARGE, Code.MALFORMED])
 @connected(answers=scripted({queues.Get: item, variables.Set: nothing}))
 async def test_what_a_refused_call_confirmed_is_confirmed(peer: Peer, client: aio.Client, code: Code) -> None:
-    """Else its items would come back if the client crashed, though their caller has them."""
+    """Otherwise a client crash would redeliver items that the caller has already received."""
 
     async def get_and_set() -> None:
         assert await aio.Queue("q", client=client).get() == 1

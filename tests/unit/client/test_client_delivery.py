@@ -1,9 +1,9 @@
-"""The client's calls against the real machine, over a network that loses, delays and doubles what it likes.
+"""Client calls against the real state machine, over a network that drops, delays and duplicates messages.
 
-One client under test runs tasks that are cancelled at random; a second, perfect client feeds it. The network
-keeps a copy of everything ever sent and may deliver any copy again, on whatever connection; answers reach the
-client only on the connection that is attached at that moment. In the end the network heals, and nothing may
-be lost, doubled, stuck or left behind.
+The client under test runs tasks that are cancelled at random, and a second, fault-free client feeds it. The
+network keeps every request ever sent and may redeliver it on any connection. Responses reach the client only
+on the currently attached connection. Finally the network heals, and nothing may be lost, duplicated, stuck or
+leaked.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.values import pack_value, unpack_value
 
 STEPS = 120
-# Of either kind, one is granted at a time.
+# Both kinds grant to one holder at a time.
 HOLDS = (locks.Acquire([LOCK]), locks.Acquire([LOCK, SUM], 2), semaphores.Acquire(LOCK, 1))
 
 
 class Player:
-    """The tasks of the client under test, and what they were told."""
+    """The tasks of the client under test, and the results that they received."""
 
     def __init__(self, network: Network) -> None:
         self.network = network
@@ -53,7 +53,7 @@ class Player:
 
     async def _request(self, operation: Operation[Any]) -> Any:
         code, payload = await self.network.exchange.request(operation, None)
-        assert code not in (Code.STALE, Code.SESSION_LOST), f"{operation} was answered {code}"
+        assert code not in (Code.STALE, Code.SESSION_LOST), f"{operation} failed with {code}"
         return payload if code == Code.OK else None
 
     async def get(self) -> None:
@@ -68,13 +68,13 @@ class Player:
         if claimed is None:
             return
         fence, blob, deliveries = claimed
-        assert deliveries <= self.nacks + 1, "what nobody got counts as delivered"
+        assert deliveries <= self.nacks + 1, "a delivery that no caller received was counted"
         if self.network.dice.random() < 0.3:
             self.nacks += 1
             await self._request(queues.Nack(QUEUE, fence, 0))
         else:
             self.claimed.add(unpack_value(blob))
-            self.got.append(unpack_value(blob))  # an ack reaches the store also when this task is cancelled
+            self.got.append(unpack_value(blob))  # the ack reaches the store even if this task is cancelled
             await self._request(queues.Ack(QUEUE, fence))
 
     async def hold(self) -> None:
@@ -125,7 +125,7 @@ async def play(seed: int) -> None:
         network.step()
         if dice.random() < 0.7:
             await asyncio.sleep(0)
-    for task in player.tasks:  # whoever still waits gives up, so that all comes to an end
+    for task in player.tasks:  # cancel the remaining waiters, so that the run ends
         if dice.random() < 0.5:
             task.cancel()
     await network.heal()
@@ -142,33 +142,34 @@ def check(network: Network, player: Player) -> None:
     left = []
     while (result := network.feed(queues.Get(QUEUE, queues.ALL, wait=False)))[1]:
         left += [unpack_value(blob) for blob in result[1]]
-    assert sorted(player.got + left) == list(range(player.put)), "items were lost or doubled"
+    assert sorted(player.got + left) == list(range(player.put)), "items were lost or duplicated"
     for fences in player.fences.values():
-        assert fences == sorted(set(fences)), "a grant was told twice, or out of turn"
+        assert fences == sorted(set(fences)), "a grant was returned twice or out of order"
     for name in (LOCK, SUM):
-        assert network.machine.query(locks.Status(name)) == (Code.OK, None), "a lock stayed behind"
+        assert network.machine.query(locks.Status(name)) == (Code.OK, None), "a lock was leaked"
     leases = network.machine.query(semaphores.Status(LOCK))
-    assert leases in ((Code.OK, [1, 0, 0]), (Code.OK, None)), f"a lease stayed behind: {leases}"
-    assert not network.machine._context.sessions[network.client].holds, "something is held and nobody knows"
+    assert leases in ((Code.OK, [1, 0, 0]), (Code.OK, None)), f"a lease was leaked: {leases}"
+    assert not network.machine._context.sessions[network.client].holds, "the session has a leaked hold"
     total = network.machine.query(variables.Get(SUM, wait=False))
     assert total is not None
     value = unpack_value(total[1][0]) if total[0] == Code.OK else 0
-    assert len(set(player.sums)) == len(player.sums) <= value <= player.adds, "an add counted twice, or not"
-    # One more command confirms all the rest; only its own answer, and the feeder's last, may be stored then.
+    assert len(set(player.sums)) == len(player.sums) <= value <= player.adds, "an add was duplicated or lost"
+    # One more command acknowledges all earlier responses. Only its own response and the feeder's last one may
+    # stay cached.
     network.exchange._start_internal(sessions.Confirm(), None)
     network.deliver(network.in_flight.popleft())
     counts = network.machine.counts()
     assert counts["waiters"] == 0
-    assert counts["answers"] <= 2, f"answers stay stored: {counts}"
+    assert counts["answers"] <= 2, f"responses are still cached: {counts}"
 
 
 async def play_and_close(seed: int) -> None:
-    """Close the client amid everything, on a network that is as bad as before for a while."""
+    """Close the client mid-run, while the network remains faulty for a while."""
     dice = random.Random(seed)
     network = Network(dice)
     player = Player(network)
     for step in range(STEPS):
-        if step == STEPS // 2:  # more than there are items, so that some still wait in the end
+        if step == STEPS // 2:  # more consumers than items, so that some are still waiting at the end
             player.tasks += [asyncio.ensure_future(player.get()) for _ in range(40)]
         player.act()
         network.step()
@@ -192,11 +193,11 @@ async def play_and_close(seed: int) -> None:
     left = []
     while (result := network.feed(queues.Get(QUEUE, queues.ALL, wait=False)))[1]:
         left += [unpack_value(blob) for blob in result[1]]
-    unsure = player.claimed  # an item whose claim was not acknowledged any more is delivered again
+    unsure = player.claimed  # an item whose claim was never acknowledged is redelivered
     assert set(player.got + left) == set(range(player.put)), "items were lost"
     assert sorted(set(player.got + left) - unsure) == sorted(
         number for number in player.got + left if number not in unsure
-    ), "items were doubled"
+    ), "items were duplicated"
 
 
 @pytest.mark.parametrize("scenario", [play, play_and_close])

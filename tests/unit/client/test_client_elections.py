@@ -1,4 +1,4 @@
-"""Elections: who leads, what the others are told, and what becomes of a variable with another use."""
+"""Leader election: who leads, what observers see, and conflicts with a variable of the same name."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ async def test_whoever_follows_a_leader_of_020_that_stands_still_leads_and_says_
         old, new = LegacyElection("n", "old", anna), aio.Election("n", "new", ben)
         await old.acquire()
         hold = old._holdings.remove(None)
-        await anna.request(locks.Release(hold.fence), None)  # and stands still before it removes its value
+        await anna.request(locks.Release(hold.fence), None)  # and stalls before removing its value
         began = asyncio.get_running_loop().time()
         async with new:
             assert 0.9 < asyncio.get_running_loop().time() - began < 3
@@ -196,7 +196,7 @@ async def test_an_election_inside_a_lock_that_is_lost_with_it_does_not_go_on(
 ) -> None:
     async def program() -> None:
         async with aio.Lock("outer", client), aio.Election("n", client=client):
-            pytest.fail("it leads without the outer lock")
+            pytest.fail("became leader without the outer lock")
 
     task = asyncio.ensure_future(program())
     await peer.until(lambda peer: bool(peer.of(Commit)))

@@ -1,4 +1,4 @@
-"""A client among replicas that refuse, name each other or fall silent, without any, and after a sleep."""
+"""Client failover: refusals, redirects, unresponsive replicas, total outages and machine suspends."""
 
 from __future__ import annotations
 
@@ -169,7 +169,7 @@ async def test_a_sent_wait_is_bounded_without_replicas(client: aio.Client, peer:
     peer.connections[-1].transport.abort()
     with pytest.raises(CallTimeout):
         await getting
-    # When a replica is back it learns first of all that the call was given up.
+    # The cancellation is the first thing that a replica receives after the outage.
     peer.hello = lambda number, options: welcome()
     peer.answers = granted
     await aio.Variable("x", client).set(1)
@@ -203,7 +203,7 @@ async def test_a_lost_session_fails_its_calls_and_a_new_one_follows(client: aio.
         _ = lock.fence
     with pytest.raises(LockLost):
         await lock.release()
-    assert await lock.acquire(), "after LockLost was told the handle can be used again"
+    assert await lock.acquire(), "the handle is reusable once it has raised LockLost"
     await lock.release()
 
 
@@ -223,14 +223,14 @@ async def test_a_session_that_the_replicas_end_is_followed_by_one_on_a_new_conne
 
 @unconnected(busy_until=10**6)
 async def test_what_begins_with_a_loss_is_of_the_next_session(client: aio.Client, peer: Peer) -> None:
-    """The old connection is still open then, and the replicas may still know the old session."""
+    """At that point the old connection is still open, and the old session may still exist in the cluster."""
     begun, states = [], []
 
     def begin(state: ClientState) -> None:
         states.append(state)
         if state is ClientState.LOST:
             putting = aio.Queue("q", client=client).put("once")
-            putting.send(None)  # its first step, as a task of `asyncio.eager_task_factory` takes it
+            putting.send(None)  # run the first step, as `asyncio.eager_task_factory` would
             begun.append(putting)
 
     client.add_listener(begin)
@@ -255,7 +255,7 @@ async def test_replicas_that_are_gone_are_last(client: aio.Client, first: Peer, 
         network.gone.add(port)
         first.connections[-1].transport.abort()
         await second.until(lambda peer: len(peer.hellos) == 1)
-        second.connections[-1].transport.abort()  # now it learns that the other one is gone
+        second.connections[-1].transport.abort()  # the client now finds that the other replica is gone
         await second.until(lambda peer: len(peer.hellos) == 2)
         network.tried.clear()
         second.connections[-1].transport.abort()
@@ -332,7 +332,7 @@ async def test_a_program_that_cancels_all_tasks_of_its_loop_can_go_on(client: ai
     assert len(peer.hellos) == 3
 
 
-# Without a replica.
+# No replica is reachable.
 
 
 @pytest.mark.parametrize("timeout", ["100ms", None], ids=["its own timeout", "that of the client"])
@@ -348,7 +348,7 @@ async def test_no_call_outlasts_its_timeout(client: aio.Client, name: str, timeo
 @unconnected()
 async def test_a_process_that_stood_still_hears_the_answer(client: aio.Client, peer: Peer) -> None:
     def answer_late(number: int, options: dict[str, Any]) -> list[Any]:
-        jumping_loop().stall(5)  # as long as it takes this process to do something else
+        jumping_loop().stall(5)  # the process is busy with other work
         return welcome()
 
     peer.hello = answer_late
@@ -381,7 +381,7 @@ async def test_a_wait_of_a_session_goes_on_through_an_outage(client: aio.Client,
     await peer.until(lambda peer: len(peer.hellos) > 1)
     late = asyncio.ensure_future(aio.Variable("late", client).get())
     with pytest.raises(CallTimeout):
-        await aio.Variable("x", client).set(1)  # takes as long as the client's timeout
+        await aio.Variable("x", client).set(1)  # lasts until the client's default timeout
     await asyncio.sleep(0.1)
     assert [early.done(), late.done()] == [False, False]
     peer.hello = lambda number, options: welcome()
@@ -395,12 +395,12 @@ async def test_the_unreachable_leader_is_named(
 ) -> None:
     for follower in (first, second):
         follower.hello = lambda number, options: refusal(Code.NOT_LEADER, nobody)
-    for _ in range(3):  # also in later rounds, which leave out who was silent
+    for _ in range(3):  # later rounds too, which skip unresponsive replicas
         with pytest.raises(NotConnected, match=rf"\({re.escape(nobody)} is the leader: .*failed.*\)"):
             await client.connect("300ms")
 
 
-# A machine that was suspended: its clock went on, and its timers stood still.
+# Machine suspend: the clock advanced, but no timers ran.
 
 
 @unconnected(hello=lambda number, options: welcome(ttl_ms=60_000))
@@ -419,9 +419,9 @@ async def test_a_late_answer_revives_no_session(client: aio.Client, peer: Peer, 
     lock = aio.Lock("l", client)
     await lock.acquire()
     clock.suspended_s = 0.6
-    with pytest.raises(LockLost):  # it is not released in the store, which happens with its session
+    with pytest.raises(LockLost):  # no release is sent: the store frees the lock when the session ends
         await lock.release()
-    # The next keep-alive is answered before a timer tells that the session is over.
+    # The next keep-alive response arrives before a timer detects that the session has expired.
     await peer.until(lambda peer: len(peer.hellos) == 2)
     assert peer.hellos[1]["session"] == 0
     assert peer.of(locks.Release) == []

@@ -1,4 +1,4 @@
-"""Reading from followers: which replica is asked, when it is left, and what a call sees."""
+"""Follower reads: choosing a replica, switching to another, and the results that calls return."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from raftcoord.server.replica import ReplicaServer
 
 @asynccontextmanager
 async def client_of(servers: list[ReplicaServer]) -> AsyncIterator[aio.Client]:
-    """A client of all replicas, once these know their leader."""
+    """Yield a client of all replicas, once they know their leader."""
     await until(lambda: all(server._engine.leader_hint() for server in servers))
     addresses = [server.config.listen for server in servers]
     async with aio.Client(addresses, set_as_default=False, runtime=Runtime(clock=LoopClock())) as client:
@@ -35,7 +35,7 @@ async def client_of(servers: list[ReplicaServer]) -> AsyncIterator[aio.Client]:
 
 
 def serving_followed(servers: list[ReplicaServer]) -> list[ReplicaServer]:
-    """The replicas at which a subscriber waits."""
+    """Return the replicas on which a subscriber is waiting."""
     return [server for server in servers if server.gateway.subscribers._waits]
 
 
@@ -44,7 +44,7 @@ async def test_messages_come_from_a_follower_and_from_another_one_when_it_stops(
         pub = aio.Pub("t", client)
         sub = aio.Sub("t", "start", client, read_from_followers=True)
         await pub.put(0)
-        assert await sub.get() == 0  # where the topic begins is for the leader to say
+        assert await sub.get() == 0  # the leader determines the starting offset
         for number in (1, 2):
             waiting = asyncio.create_task(sub.get())
             await until(lambda: len(serving_followed(servers)) == 1)
@@ -110,16 +110,16 @@ async def test_an_offset_of_another_store_is_no_endless_wait(tmp_path: Path) -> 
         with pytest.raises(CallTimeout):
             await sub.get("50ms")
         assert serving_followed(servers)
-        woken = pickle.loads(pickle.dumps(sub))  # noqa: S301  # ours
+        woken = pickle.loads(pickle.dumps(sub))  # noqa: S301  # trusted data
         assert woken._read_from_followers
         await woken.client.close()
 
 
-# Against replicas that misbehave.
+# Misbehaving replicas.
 
 
 def serve_offsets(request: Request) -> Answers:
-    """Answer like a topic of numbers that are their own offsets."""
+    """Respond like a topic in which each message equals its offset."""
     read: topics.Read = request.operation
     end = read.offset + read.count_max
     return ok(request, [end, 0, [pack_value(number) for number in range(read.offset, end)]])
@@ -146,7 +146,7 @@ async def test_tasks_that_share_a_subscription_share_its_messages(
 ) -> None:
     monkeypatch.setattr(
         follower_reads, "LEADER_FALLBACK_S", 0.0
-    )  # for which the only replica is not left either
+    )  # this does not make the client abandon its only replica either
     for from_followers in (True, False):
         sub = aio.Sub("t", 40, client, prefetch=2, read_from_followers=from_followers)
         taken = await asyncio.gather(*(sub.get() for _ in range(15)))
@@ -165,7 +165,7 @@ async def test_a_busy_replica_is_asked_until_it_refuses(peer: Peer, client: aio.
 
 
 class Constant(SystemRng):
-    """Lets addresses be tried in their own order."""
+    """Disables the shuffling of addresses."""
 
     def random(self) -> float:
         return 0.5
@@ -173,7 +173,7 @@ class Constant(SystemRng):
 
 @asynccontextmanager
 async def reading_from(*peers: Peer, **options: Any) -> AsyncIterator[aio.Client]:
-    """A client whose session is at the last peer, and which asks the others first, in this order."""
+    """Yield a client with a session on the last peer, which tries the other peers first, in order."""
     for number, peer in enumerate(peers):
         greet(peer, f"r{number}", leads=peer is peers[-1])
     async with AsyncExitStack() as stack:
@@ -264,7 +264,7 @@ async def test_a_connection_that_nobody_reads_from_is_closed(monkeypatch: pytest
         assert await _take(sub, 2) == [40, 41]
         await follower.until(lambda peer: not any(connection.open for connection in peer.connections))
         assert await _take(sub, 2) == [42, 43]
-        assert len(follower.connections) == 3  # the first one asked for a session
+        assert len(follower.connections) == 3  # the first connection was a session attempt
         assert not leader.follows
 
 
@@ -288,12 +288,12 @@ async def test_many_reads_are_repeated_at_once_when_their_replica_is_left(how: s
 
 
 def says(value: Any) -> Any:
-    """Answer every `get` with this value."""
+    """Respond to every `get` with `value`."""
     return scripted({variables.Get: lambda request: ok(request, [pack_value(value), 5])})
 
 
 async def has_follower(client: aio.Client) -> None:
-    """Return once the client has a connection to another replica than the leader."""
+    """Wait until the client is connected to a follower."""
     await aio.Variable("x", client).get()
     await until(lambda: client.core.follower_reads._follower)
 
@@ -302,10 +302,10 @@ async def test_a_follower_answers_reads_and_the_leader_all_else() -> None:
     follower, leader = Peer(answers=says("follower")), Peer(answers=says("leader"))
     async with reading_from(follower, leader, read_from_followers=True) as client:
         variable = aio.Variable("x", client)
-        assert await variable.get() == "leader"  # which is not kept waiting by the search for another one
+        assert await variable.get() == "leader"  # the read does not wait for the search for a follower
         await has_follower(client)
         assert await variable.get() == "follower"
-        assert await variable.get("900ms") == "leader"  # it leaves no time for a second attempt
+        assert await variable.get("900ms") == "leader"  # too short for a second attempt
         await variable.set(1)
         assert [request.acked for request in follower.requests] == [client.session_id]
         assert len(leader.of(variables.Set)) == 1
@@ -356,7 +356,7 @@ async def test_a_follower_with_much_work_is_left_later_than_a_silent_one() -> No
         took = elapsed()
         reads = [asyncio.create_task(aio.Variable("x", client).get()) for _ in range(10)]
         await follower.until(lambda peer: len(peer.requests) == 10)
-        for request in follower.requests[:0:-1]:  # the first one is never answered
+        for request in follower.requests[:0:-1]:  # the first request never gets a response
             await let_pass(0.15)
             follower.send([request.sequence, int(Code.OK), [pack_value("follower"), 5]])
         answers = await asyncio.gather(*reads)

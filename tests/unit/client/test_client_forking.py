@@ -1,4 +1,4 @@
-"""What a forked child finds in place of its parent's connections, and what it must not touch."""
+"""A forked child gets placeholders for its parent's connections and must not touch the originals."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_a_child_keeps_what_got_the_number_of_a_connection_that_was_never_closed
 
     with socket.create_server(("127.0.0.1", 0)) as server:
         number = asyncio.run(leave_open(server.getsockname()))
-    gc.collect()  # the socket is closed, and the connection was never told
+    gc.collect()  # closes the socket without notifying the connection
     reading, writing = pair()
     os.dup2(writing, number)
     assert in_child(number, b"mine") == 0
@@ -74,7 +74,7 @@ async def use(client: aio.Client) -> None:
 
 @pytest.mark.parametrize("leave", [aio.Client.close, use])
 def test_a_child_frees_nothing_of_its_parent(leave: Callable[[aio.Client], Awaitable[None]]) -> None:
-    """Destructors would touch what both processes share."""
+    """Destructors would affect resources that both processes share."""
 
     async def connected() -> aio.Client:
         async with Peer() as peer:

@@ -1,4 +1,4 @@
-"""How objects find their client, how they are pickled, and that both clients are used alike."""
+"""How handles find their client and are pickled, and API parity between the two clients."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ ONLY_AIO = {
     "request",
     "rng",
     "runtime",
-}  # what the asyncio objects and simulations use
-ONLY_SYNC = {"aio", "run"}  # what the synchronous objects use
+}  # used by asyncio handles and simulations
+ONLY_SYNC = {"aio", "run"}  # used by synchronous handles
 
 
 def test_both_clients_have_the_same_methods_with_the_same_arguments() -> None:
@@ -75,7 +75,7 @@ unused: Any = None
 
 @dataclass(eq=False)
 class Known:
-    """As much of a client as the registry looks at."""
+    """A fake client with only the attributes that the registry reads."""
 
     addresses: Addresses | None
     namespace: str | None
@@ -151,7 +151,7 @@ def test_handles_wake_up_with_their_options(kind: str) -> None:
             client.close()
 
 
-NOT_PICKLED = {  # the client is, apart from the options; callbacks are not
+NOT_PICKLED = {  # the client is pickled separately from the options; callbacks are dropped
     **dict.fromkeys(("Variable", "Queue", "Event", "Pub"), 1),
     **dict.fromkeys(("RLock", "RWLock", "MultiLock", "Semaphore", "Sub"), 2),
 }
@@ -176,7 +176,7 @@ ADDRESSES: list[Addresses] = [("a:1", "b:1"), ("b:1", "a:1"), ("c:1",)]
 @pytest.mark.parametrize("namespace", [None, "n", "m"])
 @pytest.mark.parametrize("addresses", ADDRESSES)
 def test_clients_are_shared_within_a_namespace(addresses: Addresses, namespace: str | None) -> None:
-    """Else a handle that was sent to another process would work on the objects of others."""
+    """Otherwise a handle sent to another process would operate on another namespace."""
     for current in (Known(own, name) for own in (None, *ADDRESSES) for name in (None, "n", "m")):
         registry = Registry(Known, unused, "test")
         registry.set_default(current)

@@ -1,4 +1,4 @@
-"""A thread that is interrupted in a call, wherever that happens: it holds nothing afterwards."""
+"""A thread that is interrupted at any point of a call holds nothing afterwards."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ def nested(lock: raftcoord.RLock) -> None:
 
 
 def enter_acquired(lock: raftcoord.Lock) -> None:
-    with lock.acquire(timeout=5):  # type: ignore[attr-defined]  # it says that it is a bool
+    with lock.acquire(timeout=5):  # type: ignore[attr-defined]  # annotated as bool
         pass
 
 
 def calls(client: raftcoord.Client) -> dict[str, Callable[[], object]]:
-    """Return what is interrupted. Objects are made before, because that may import modules."""
+    """Return the calls to interrupt. Handles are created up front, because that may import modules."""
     lock, rlock = raftcoord.Lock("n", client), raftcoord.RLock("n", client)
     rwlock, multilock = raftcoord.RWLock("n", client), raftcoord.MultiLock(["n"], client)
     semaphore, queue = raftcoord.Semaphore(9, "n", client), raftcoord.Queue("n", client=client)
@@ -75,9 +75,9 @@ KINDS = [
 @pytest.mark.parametrize("kind", KINDS)
 @threaded(answers=scripted(ITEMS))
 def test_an_interrupted_call_holds_nothing(client: raftcoord.Client, peer: Peer, kind: str) -> None:
-    returned: set[int] = set()  # what calls have brought that were not interrupted
+    returned: set[int] = set()  # grants returned by uninterrupted calls
     interrupts = 0
-    # These hold something before their block begins, a moment later.
+    # These calls acquire shortly before their block is entered.
     begin = {"a block of a claim": "Claim.__enter__", "a block of what acquire returned": "_is_with"}.get(
         kind, ""
     )
@@ -117,7 +117,7 @@ def test_a_program_whose_block_was_interrupted_neither_leads_nor_offers_a_servic
     interrupts, left = 0, set[Any]()
     for where in everywhere(block):
         interrupts += bool(where)
-        if "ends_block.__get__ begins" in where:  # before `with` can know what it ends
+        if "ends_block.__get__ begins" in where:  # before `with` has looked up `__exit__`
             left = announced()
         until(functools.partial(nothing_more_than, left), client, where)
     assert interrupts > 15
@@ -149,7 +149,7 @@ def test_what_a_thread_acquires_after_an_interrupt_stays_its_own() -> None:
     has_ended = threading.Event()
 
     async def slow() -> None:
-        await asyncio.sleep(0.2)  # a signal just before Python begins to wait is only noticed at the end
+        await asyncio.sleep(0.2)  # a signal just before a wait is handled only after the wait
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
         try:
             await asyncio.sleep(10)

@@ -1,4 +1,4 @@
-"""How a client finds its cluster: addresses that are gone, names, hints, and replicas of another cluster."""
+"""Leader discovery: dead addresses, host names, leader hints and replicas of another cluster."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from raftcoord.runtime import LoopNetwork, Runtime
 
 
 class Replicas:
-    """Peers that are the replicas of one cluster, of which one leads."""
+    """Fake replicas that form a cluster with one leader."""
 
     def __init__(self, *peers: Peer, cluster: str = "P", session: int = 7) -> None:
         self.leader: Peer | None = peers[0]
@@ -53,14 +53,14 @@ class Replicas:
         return welcome(self.session, options.get("ttl_ms", 0), replicas=addresses, cluster=self.cluster)
 
     def fail_over(self, to: Peer, after_s: float) -> None:
-        """The leader crashes; later another replica leads."""
+        """Crash the leader, and make `to` the leader after `after_s` seconds."""
         assert self.leader is not None
         transport, self.leader = self.leader.connections[-1].transport, None
         transport.abort()
         asyncio.get_running_loop().call_later(after_s, setattr, self, "leader", to)
 
 
-# Clusters that were restored.
+# Restored clusters.
 
 
 @unconnected()
@@ -79,7 +79,7 @@ async def test_a_client_never_goes_back_to_an_older_cluster(
     assert client.session_id == restored.session
 
 
-# Addresses that are gone.
+# Dead addresses.
 
 
 @unconnected()
@@ -100,7 +100,7 @@ async def test_a_failover_takes_as_long_as_the_election_however_many_addresses_a
             await until(lambda: client.state is ClientState.CONNECTED)
             await leader.until(lambda peer: any(each.open for each in peer.connections))
             took.append(time_of())
-        assert max(took[2:]) < 1.2, took  # by then it knows which ones are gone
+        assert max(took[2:]) < 1.2, took  # by then the client knows which addresses are dead
 
 
 @unconnected()
@@ -108,7 +108,7 @@ async def test_an_address_that_was_silent_is_tried_again_while_others_answer(
     client: aio.Client, follower: Peer, leader: Peer, network: Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftcoord.client.session.leader_discovery.SILENT_PAUSE_S", 0.2)
-    follower.hello = lambda number, options: refusal(Code.NOT_LEADER)  # it never learns who leads
+    follower.hello = lambda number, options: refusal(Code.NOT_LEADER)  # never learns the leader
     port = int(leader.address.rpartition(":")[2])
     network.gone = {port}
     connecting = asyncio.ensure_future(client.connect())
@@ -121,13 +121,13 @@ async def test_an_address_that_was_silent_is_tried_again_while_others_answer(
 async def test_an_address_that_answers_again_is_as_good_as_the_others(
     client: aio.Client, follower: Peer, leader: Peer, network: Network
 ) -> None:
-    follower.hello = lambda number, options: refusal(Code.NOT_LEADER)  # it never learns who leads
+    follower.hello = lambda number, options: refusal(Code.NOT_LEADER)  # never learns the leader
     network.gone = {int(leader.address.rpartition(":")[2])}
     connecting = asyncio.ensure_future(client.connect())
     await let_pass(2)
     network.gone = set()
     await connecting
-    await let_pass(1)  # else it would pause before the next search
+    await let_pass(1)  # otherwise the client would back off before the next search
     took = elapsed()
     leader.connections[-1].transport.abort()
     await leader.until(lambda peer: len(peer.hellos) == 2)
@@ -176,13 +176,13 @@ async def test_a_slow_name_server_only_delays_the_first_connection(peer: Peer) -
 
 @pytest.mark.parametrize("replicas", [1, 2, 3])
 async def test_a_name_may_stand_for_silent_hosts_too(replicas: int) -> None:
-    """One name leads to several replicas, by their ports, and to one that serves among several hosts."""
+    """A name may resolve to several replicas by port, and to several hosts of which only one serves."""
     network = Network()
     network.gone = {"127.0.0.2"}
 
     def look_up() -> asyncio.Future[list[str]]:
         found: asyncio.Future[list[str]] = asyncio.get_running_loop().create_future()
-        found.set_result(["127.0.0.2", "127.0.0.3", "127.0.0.1"])  # silent, refuses, serves
+        found.set_result(["127.0.0.2", "127.0.0.3", "127.0.0.1"])  # unresponsive, refusing, serving
         return found
 
     network.names["gateway"] = look_up
@@ -243,7 +243,7 @@ async def test_another_cluster_in_the_place_of_its_own_is_named(client: aio.Clie
 
 
 async def test_clients_go_on_with_a_cluster_that_has_no_identity(tmp_path: Path) -> None:
-    """`raftcoord up` is started again."""
+    """Simulates a restart of `raftcoord up`."""
     listen = free_address()
     async with serving(tmp_path / "old", listen=listen, count_from=10**15) as server:
         client = aio.Client(listen, set_as_default=False, runtime=Runtime(clock=LoopClock()))
@@ -262,7 +262,7 @@ async def test_an_old_pickle_finds_a_new_cluster(client: aio.Client, peer: Peer)
     assert client.session_id == 7
 
 
-# Reading from followers.
+# Follower reads.
 
 
 @unconnected()
@@ -275,17 +275,17 @@ async def test_reads_from_followers_work_over_a_slow_path(
     offsets = itertools.count(8)
     for peer in (a, b):
         peer.answers = peer.follow = lambda request: ok(request, [next(offsets), 0, [pack_value("m")]])
-    assert await sub.get() == "m"  # says that the topic exists
+    assert await sub.get() == "m"  # confirms that the topic exists
     took = elapsed()
     assert await sub.get() == "m"
     assert took() < 1
-    assert not a.follows + b.follows, "the leader has served it"
+    assert not a.follows + b.follows, "the leader should have served the read"
     while not a.follows + b.follows:
         await sub.get()
     assert took() < 3
 
 
-# Clients that were given no address.
+# Clients without a configured address.
 
 
 async def test_without_an_address_a_client_follows_raftcoord_up(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -315,7 +315,7 @@ async def test_without_an_address_a_client_joins_no_other_user(monkeypatch: pyte
     async with Peer() as peer:
         monkeypatch.setattr(shared_cluster, "find_cluster", lambda: peer.address)
         async with aio.Client(set_as_default=False) as client:
-            monkeypatch.setattr("os.getuid", lambda: 12345)  # as if the other one had this port now
+            monkeypatch.setattr("os.getuid", lambda: 12345)  # as if another user now owned the port
             client.core.disconnect("the test wants it")
             with pytest.raises(CallTimeout, match="another user of this machine"):
                 await aio.Variable("x", client).set(1, timeout=0.3)
@@ -368,7 +368,7 @@ async def test_a_client_leaves_its_cluster_only_if_nobody_answers(
 
 
 async def hosts_of(names: Resolver, host: str) -> list[str]:
-    """Return the hosts for which a name stands; raise the error if that is not known."""
+    """Return the hosts that a name resolves to, or raise the lookup error."""
     places = await names.resolve([f"{host}:7400"])
     for place in places:
         if place.error is not None:
@@ -428,7 +428,7 @@ async def test_the_scope_of_a_link_local_address_is_kept(monkeypatch: pytest.Mon
     assert await hosts_of(names, "[fe80::1%3]") == ["fe80::1%3"]
 
 
-# What replicas tell of each other.
+# Addresses learned from replicas.
 
 
 def pickled(client: aio.Client) -> aio.Client:

@@ -1,4 +1,4 @@
-"""What each kind of handle that holds something adds: guards, levels, bounds, names, readers, claims."""
+"""Behavior specific to each lease-holding handle: guards, reentrancy, limits, names, readers, claims."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ async def test_a_guard_gives_back_as_its_block_does(peer: Peer, client: aio.Clie
     async with queue.claim().guard() as claim:
         await claim.nack()
         await lose_session(peer, client, session=8)
-        await asyncio.sleep(0)  # nothing is held, and nobody is cancelled
+        await asyncio.sleep(0)  # nothing is held, so no task is cancelled
     assert list(map(type, peer.asked(queues.Ack, queues.Nack))) == [queues.Nack]
 
 
@@ -189,7 +189,7 @@ async def test_an_rlock_belongs_to_one_task(peer: Peer, client: aio.Client) -> N
             await lock.release()
         with pytest.raises(NotHolder):
             _ = lock.fence
-        assert not await lock.acquire(blocking=False), "the store was asked"
+        assert not await lock.acquire(blocking=False), "the request should go to the store"
 
     peer.answers = scripted({locks.Acquire: lambda r: answer(r, Code.HELD)})
     await asyncio.ensure_future(other())
@@ -215,7 +215,7 @@ async def test_a_generator_that_is_left_releases(
 
     async for _ in rows():
         break
-    gc.collect()  # the event loop closes it in a task of its own, while this one goes on
+    gc.collect()  # the event loop closes the generator in a separate task while this task continues
     await peer.until(lambda peer: len(peer.of(locks.Release)) == 1)
     unread = [rows()]
     await anext(unread[0])
@@ -225,7 +225,7 @@ async def test_a_generator_that_is_left_releases(
 
 @connected()
 async def test_generators_that_end_together_release_all_leases(peer: Peer, client: aio.Client) -> None:
-    """As when a proxy breaks off several downloads at a time, each of which holds a lease."""
+    """As when a proxy aborts several downloads at once, each of which holds a lease."""
     semaphore, never = aio.Semaphore(3, "s", client), asyncio.Event()
 
     async def rows() -> AsyncIterator[int]:
@@ -289,7 +289,7 @@ async def test_a_semaphore_that_is_closed_is_not_used_any_more(peer: Peer, clien
         await semaphore.close()
     with pytest.raises(RuntimeError, match="closed"):
         await semaphore.acquire()
-    assert not peer.of(semaphores.Release), "the lease was void"
+    assert not peer.of(semaphores.Release), "a lost lease must not be released"
     assert peer.asked(semaphores.Acquire) == [semaphores.Acquire(b"\xa1s", 2)]
     told = aio.Semaphore(2, "s", client)
     peer.answers = scripted({semaphores.Acquire: lambda r: answer(r, Code.CLOSED)})
@@ -307,7 +307,7 @@ async def test_a_multilock_says_what_it_holds(peer: Peer, client: aio.Client) ->
     assert await multilock.acquire(num_locks=2)
     keys = [pack_name(name) for name in multilock.names]
     assert peer.asked() == [locks.Acquire(keys, 2)]
-    assert multilock.names_held == (("b", 1),), "see the script"
+    assert multilock.names_held == (("b", 1),), "the fake replica grants only this name"
     assert multilock.locked()
     await multilock.release()
     assert peer.asked(locks.Release) == [locks.Release(77)]
@@ -371,7 +371,7 @@ async def test_a_claim_is_settled_once_by_its_block_or_inside(peer: Peer, client
     assert len(peer.of(queues.Claim)) == 4
     with pytest.raises(RuntimeError, match="has no item yet"):
         _ = queue.claim().value
-    assert not peer.of(sessions.Confirm), "a claim is no loan"
+    assert not peer.of(sessions.Confirm), "a claim is not a loan"
     peer.answers = scripted({queues.Ack: lambda r: answer(r, Code.NOT_HOLDER)})
     with pytest.raises(QueueClosed, match="void"):
         async with queue.claim():
@@ -400,7 +400,7 @@ async def test_who_holds_and_who_waits_is_told_by_name(peer: Peer, client: aio.C
     assert len(peer.requests) == before + 2
 
 
-# Every block of every kind.
+# `with` blocks of every kind.
 
 
 @pytest.mark.parametrize("end", ["returns", "raises", "is cancelled"])

@@ -1,4 +1,4 @@
-"""What handles hold: whose it is, what becomes of it when nobody wants it, and how a loss is told."""
+"""Leases: ownership, release of abandoned grants, and loss notification."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def claim(client: aio.Client) -> aio.Claim:
 KEY = b"\xa1n"
 GRANT = [17, [KEY]]
 ACQUIRES = [
-    # how it is acquired, what is granted, what gives that back
+    # the acquiring call, the grant, and the releasing operation
     pytest.param(lambda c: aio.Lock("n", c).acquire(timeout="30ms"), GRANT, locks.Release(17), id="lock"),
     pytest.param(lambda c: aio.RLock("n", c).acquire(timeout="30ms"), GRANT, locks.Release(17), id="rlock"),
     pytest.param(
@@ -54,10 +54,10 @@ WAITING = dict.fromkeys(ASKS, waiting)
 @connected(answers=scripted({locks.Acquire: lambda r: ok(r, GRANT), Commit: nothing}))
 async def test_a_candidate_that_is_closed_begins_nothing_new(peer: Peer, client: aio.Client) -> None:
     candidate = aio.Election("n", client=client).acquire()
-    candidate.send(None)  # it waits for the lock
+    candidate.send(None)  # waits for the lock
     await peer.until(lambda peer: bool(peer.asked(locks.Acquire)))
     await asyncio.sleep(0.01)
-    candidate.send(None)  # it has the lock, and waits until its value is announced
+    candidate.send(None)  # holds the lock, and waits for its value to be published
     before = asyncio.all_tasks()
     candidate.close()
     assert asyncio.all_tasks() == before
@@ -97,7 +97,8 @@ async def test_what_meets_the_cancellation_of_its_task_is_given_back(
     peer: Peer, client: aio.Client, acquire: Acquire, grant: Any, undo: Operation[Any]
 ) -> None:
     task = await peer.begun(acquire(client))
-    client.core.dispatcher.on_response(1, Code.OK, grant)  # delivered, and the task cancelled before it runs
+    # delivered, but the task is cancelled before it runs
+    client.core.dispatcher.on_response(1, Code.OK, grant)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
@@ -130,7 +131,7 @@ async def test_an_odd_grant_does_not_end_the_connection(peer: Peer, client: aio.
     for _ in range(2):
         await aio.Variable("x", client).set(1)
     assert len(peer.connections) == 1
-    assert client.core.session.state.floor == 4, "nothing stays open"
+    assert client.core.session.state.floor == 4, "no call may remain open"
 
 
 @connected(answers=nothing, timeout="1h")
@@ -229,7 +230,7 @@ async def test_a_loss_is_told_and_raised(peer: Peer, client: aio.Client, kind: s
 
     def on_lost() -> None:
         told.append(kind)
-        raise ZeroDivisionError  # logged; it must not keep others from being told
+        raise ZeroDivisionError  # logged, and must not stop other notifications
 
     blocks: dict[str, Callable[[], Any]] = {
         "lock": lambda: aio.Lock("n", client, on_lost=on_lost),
@@ -256,7 +257,7 @@ async def test_a_loss_is_told_and_raised(peer: Peer, client: aio.Client, kind: s
         await work(None)
     assert told == [kind, "other"]
     held = blocks[kind]()
-    with pytest.raises(KeyError):  # and not LockLost, which would hide it
+    with pytest.raises(KeyError):  # not LockLost, which would mask it
         await work(KeyError)
 
 
@@ -272,7 +273,7 @@ async def test_an_unanswered_release_is_repeated(peer: Peer, client: aio.Client)
     await multilock.acquire()
     await semaphore.acquire()
     done, undone = await queue.claim(), await queue.claim()
-    assert not await semaphore.release("20ms"), "as in Dask: False says that it is released later"
+    assert not await semaphore.release("20ms"), "as in Dask, False means that the release completes later"
     for call in (
         lock.release("20ms"),
         rwlock.release("20ms"),
@@ -334,7 +335,7 @@ async def test_a_loss_names_its_cause(
         async with aio.Lock("n", client):
             await work(peer)
 
-    with pytest.raises(LockLost, match=reason):  # perhaps before any timer has run
+    with pytest.raises(LockLost, match=reason):  # possibly before any timer has run
         await hold()
     await until(lambda: "session_lost" in caplog.text)
     assert re.search(reason, caplog.text)

@@ -1,4 +1,4 @@
-"""Rate limits: clients in clusters of this release and of older ones."""
+"""Rate limit clients against current and older cluster versions."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def test_a_call_that_gives_up_is_cancelled_and_takes_nothing(peer: Peer, c
     call.cancel()
     await peer.until(lambda peer: bool(peer.of(Cancel)))
     [request] = peer.of(Take)
-    peer.send(*ok(peer.of(Cancel)[0], [0, 77]))  # its turn came just before
+    peer.send(*ok(peer.of(Cancel)[0], [0, 77]))  # the permit was granted just before the cancellation
     await peer.until(lambda peer: bool(peer.of(GiveBack)))
     assert peer.asked(GiveBack) == [GiveBack(request.operation.name, 1, 77)]
 

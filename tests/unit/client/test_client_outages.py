@@ -1,4 +1,4 @@
-"""Calls that wait while the session ends: they go on in the next, unless their caller has lost something."""
+"""Waiting calls continue in the next session after a session loss, unless their caller lost a lease."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ async def test_who_loses_a_lock_does_not_wait_for_another_one(
 async def test_who_has_lost_a_lock_gives_back_what_comes_instead(
     peer: Peer, client: aio.Client, wait: Wait
 ) -> None:
-    """The call is made while there is no connection, and sent in the next session."""
+    """The call starts while disconnected and is sent in the next session."""
 
     async def cut_off() -> None:
         peer.hello = lambda number, options: None
@@ -172,7 +172,7 @@ async def test_others_of_the_same_client_wait_on(peer: Peer, client: aio.Client)
 
 @connected(answers=nothing)
 async def test_a_call_that_does_not_wait_is_not_made_again(peer: Peer, client: aio.Client) -> None:
-    """The old session may have got the lock, and keep it for a moment: it would seem to be held."""
+    """The old session may have acquired the lock and still hold it briefly, so a retry would fail."""
     task = await peer.begun(aio.Lock("n", client).acquire(blocking=False))
     await lose_session(peer, client, session=8)
     with pytest.raises(SessionLost):

@@ -1,4 +1,4 @@
-"""Durations, addresses, back-off, and what the objects check before anything is sent."""
+"""Durations, addresses, backoff and client-side argument validation."""
 
 from __future__ import annotations
 
@@ -107,14 +107,14 @@ def test_pauses_grow_from_short_to_the_bound_and_start_over() -> None:
     pauses = [backoff.next_s() for _ in range(60)]
     assert pauses[0] <= BACKOFF_INITIAL_S * 1.25
     assert all(BACKOFF_MAX_S * 0.75 <= pause <= BACKOFF_MAX_S * 1.25 for pause in pauses[-20:])
-    assert sum(pauses[:10]) < 0.3  # ten rounds within the time of an election
+    assert sum(pauses[:10]) < 0.3  # ten rounds fit into one election
     backoff.reset()
     assert backoff.next_s() <= BACKOFF_INITIAL_S * 1.25
 
 
 @pytest.mark.parametrize("ttl_s", [0.5, 1.0, 1.5, 3.0, 10.0, 60.0])
 def test_silence_is_noticed_while_the_session_can_still_be_saved(ttl_s: float) -> None:
-    # At worst the replica stops right after it answered a keep-alive; the next is due ttl/3 later.
+    # Worst case: the replica stops right after a keep-alive response, and the next is due ttl/3 later.
     assert ttl_s / 3 + silence_timeout_s(ttl_s) * 1.25 < ttl_s
 
 
@@ -144,7 +144,7 @@ def test_a_batch_that_cannot_be_put_is_refused_whole() -> None:
 
 @pytest.mark.parametrize("count", [9, 100, 3000, BATCH_ITEMS_MAX])
 def test_a_put_is_as_large_as_a_frame_allows(count: int) -> None:
-    """Of items that are all equally long, the longest that are not refused fill a frame, and fit into it."""
+    """The largest accepted batch of equal-sized items fills a frame without exceeding it."""
 
     def fits(length: int) -> bool:
         try:

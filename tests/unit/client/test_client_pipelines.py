@@ -1,4 +1,4 @@
-"""Pipelines: the order of their writes, what they cost, their bounds, and what holds after an error."""
+"""Pipelines: write ordering, cost, limits and guarantees after an error."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ async def test_nothing_overtakes_a_put_that_waits_for_room(version: int, tmp_pat
             for number in range(10):
                 await pipeline.put(queue, number)
             await pipeline.set(last, True)
-            await let_pass(40)  # longer than the client's own timeout
+            await let_pass(40)  # longer than the client's default timeout
             for number in range(7):
                 assert not await last.get(default=False)
                 assert await queue.get() == number
@@ -173,7 +173,7 @@ async def test_large_values_and_times_to_live(server: ReplicaServer) -> None:
     async with client_of(server) as client:
         queue, short = aio.Queue[bytes]("large", client=client), aio.Variable[int]("short", client)
         async with client.pipeline() as pipeline:
-            for _ in range(20):  # more than a frame, and more than may be unanswered
+            for _ in range(20):  # exceeds both one frame and the in-flight limit
                 await pipeline.put(queue, bytes(1_000_000))
             await pipeline.set(short, 1)
             await pipeline.set(short, 2, ttl="5s")

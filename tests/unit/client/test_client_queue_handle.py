@@ -1,4 +1,4 @@
-"""What a queue's handle makes of options, delays and keys, and when a worker's loop ends."""
+"""Queue handles: options, delays, deduplication keys and the end of a worker loop."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ Q = b"\xa1q"
 
 
 def named(peer: Peer) -> list[Options | None]:
-    """Return the options that the operations named, in their order."""
+    """Return the options that each operation carried, in order."""
     return [one.options for one in peer.asked(queues.Put, queues.Get, queues.Claim)]
 
 
@@ -69,7 +69,7 @@ async def test_a_handle_insists_on_its_options_until_accepted(peer: Peer, client
     with pytest.raises(CallTimeout):
         await queue.get(0)
     await queue.claim()
-    copy = pickle.loads(pickle.dumps(queue))  # noqa: S301  # ours
+    copy = pickle.loads(pickle.dumps(queue))  # noqa: S301  # trusted data
     await copy.put(1)
     insisting, yielding = Options(*given), Options(*given, yields=True)
     assert named(peer)[1:] == [insisting, insisting, insisting, insisting, yielding, insisting]
@@ -89,9 +89,9 @@ async def test_a_client_insists_on_options_once_for_all_its_handles(
 
     assert await use("q", 3)
     assert not await use("q", 3)
-    assert await use("q", 4)  # a program that disagrees with itself
+    assert await use("q", 4)  # one process uses conflicting options
     assert not await use("q", 3)
-    assert await use("r", 3)  # in place of the 4, which was not used since
+    assert await use("r", 3)  # evicts the 4, which is the least recently used
     assert not await use("q", 3)
     assert await use("q", 4)
     async with aio.Client(peer.address, set_as_default=False) as other:
@@ -159,7 +159,7 @@ async def test_a_claim_that_has_ended_begins_no_other_block(peer: Peer, client: 
         pass
     with pytest.raises(NotHolder):
         async with claim:
-            pytest.fail("nobody holds the item for this block")
+            pytest.fail("entered the block without holding the item")
     lost = await aio.Queue("q", client=client).claim()
     await lose_session(peer, client, session=(client.session_id or 0) + 1)
     with pytest.raises(LockLost):
@@ -264,7 +264,7 @@ async def test_a_first_claim_works_in_an_older_cluster(client: aio.Client, peer:
 
     peer.answers = scripted({queues.ClaimLabelled: old})
     queue = aio.Queue("q", client=client)
-    async with queue.claim() as claim:  # the client was not told the version yet
+    async with queue.claim() as claim:  # the client does not know the cluster version yet
         assert (claim.value, claim.headers) == ("item", {})
     async with queue.claim():
         pass
@@ -284,7 +284,7 @@ async def test_a_full_answer_is_not_taken_for_all_items(peer: Peer, client: aio.
 
 @connected()
 async def test_a_claim_that_was_undone_takes_the_next_item(peer: Peer, client: aio.Client) -> None:
-    """As after an interrupt of the thread that has waited for it."""
+    """As happens when the waiting thread is interrupted."""
     blobs = iter([b"\x01", b"\x02"])
     peer.answers = scripted({queues.Claim: lambda r: ok(r, [100 + r.sequence, next(blobs), 1])})
     claim = aio.Queue("q", client=client).claim()
@@ -305,7 +305,7 @@ async def test_items_come_page_by_page(peer: Peer, client: aio.Client) -> None:
     assert [one.after for one in peer.asked(queues.Items)] == [None, queues.Place(1, 0, 7)]
     assert (first.value, first.priority, first.headers, first.key) == ({"id": 7}, 5, {"from": "web"}, "k")
     assert (first.deliveries, first.due_in_s) == (2, 1.5)
-    with pytest.raises(WrongType):  # only whoever looks at it
+    with pytest.raises(WrongType):  # raised only when the value is accessed
         _ = second.value
     assert second.plain == "no job"
     assert repr(second) == "<QueueItem 'no job'>"

@@ -1,4 +1,4 @@
-"""What holds for each call of each handle: a refusal is no answer, and names stay in the namespace."""
+"""For every call of every handle: a refusal is never taken for a result, and names stay in the namespace."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ USES: dict[str, Use] = {
     "Schedule.stop": lambda client: aio.Schedule("n", client=client).stop(),
     "Schedule.status": lambda client: aio.Schedule("n", client=client).status(),
 }
-MADE_OF_OTHERS = {"Election", "Service"}  # their calls are those of locks, variables and `watch`
+MADE_OF_OTHERS = {"Election", "Service"}  # built on locks, variables and `watch`
 
 
 @pytest.mark.parametrize("name", USES)
@@ -133,7 +133,7 @@ async def test_a_refusal_of_any_request_is_raised(peer: Peer, client: aio.Client
         except BadRequest as error:
             texts.append(str(error))
         else:
-            assert len(peer.requests) < refused, f"request {refused} was refused, and the call went on"
+            assert len(peer.requests) < refused, f"the call continued after request {refused} was refused"
             break
     assert texts
     assert all("not like this" in text for text in texts)
@@ -197,7 +197,7 @@ async def test_a_schedule_ends_only_if_it_is_refused_for_good(
     peer.answers = scripted({**due, Commit: lambda request: ok(request, [6, 1])})
     count = len(peer.of(Commit))
     await until(lambda: len(peer.of(Commit)) > count)
-    assert caplog.text.count("refused_for_now") == (code != Code.BUSY)  # which the client repeats by itself
+    assert caplog.text.count("refused_for_now") == (code != Code.BUSY)  # the client retries BUSY itself
     await client.close()
     await running
 
@@ -206,11 +206,11 @@ def _now(request: Request) -> Answers:
     return ok(request, round(time.time() * 1000))
 
 
-# Bounds of the store refuse nothing for good that gives something back.
+# A store limit never permanently blocks a release.
 
 
 def full_at_first(then: Callable[[Request], Answers]) -> Callable[[Request], Answers]:
-    """Refuse the first request for a bound, and answer the others."""
+    """Refuse the first request with LIMIT, and pass later requests to `then`."""
     seen: list[Request] = []
 
     def answers(request: Request) -> Answers:

@@ -1,4 +1,4 @@
-"""Giving back: nothing stays held because of how, when or from where a release was called."""
+"""Releasing: no lease leaks, regardless of how, when or where the release is called."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ RELEASES = (locks.Release, semaphores.Release, queues.Ack, queues.Nack)
 
 
 def released(peer: Peer) -> list[int]:
-    """Return the fences that were given back."""
+    """Return the fencing tokens that were released."""
     return [operation.fence for operation in peer.asked(*RELEASES)]
 
 
 async def held(kind: str, client: aio.Client) -> tuple[Any, Callable[..., Any]]:
-    """Return a handle that holds something, and what gives it back."""
+    """Return a handle that holds a lease, and the method that releases it."""
     if kind in ("ack", "nack"):
         claim = await aio.Queue("n", client=client).claim()
         return claim, getattr(claim, kind)
@@ -142,7 +142,7 @@ async def test_a_release_over_a_bound_is_repeated(peer: Peer, client: aio.Client
     assert released(peer) == [101] * 3
     sequences = [request.sequence for request in peer.of(*RELEASES)]
     assert [request.acked for request in peer.of(*RELEASES)] == [each - 1 for each in sequences], (
-        "the answers that take up the room can be forgotten"
+        "the cached responses that count towards the limit must be acknowledged"
     )
 
 
@@ -161,11 +161,11 @@ async def test_a_release_is_repeated_less_and_less_often(peer: Peer, client: aio
     assert loop.time() - begun > 1
 
 
-# Whose it is.
+# Ownership.
 
 
 async def in_another_task(work: Coroutine[Any, Any, Any]) -> Any:
-    """Have something awaited as `asyncio.wait_for` does before Python 3.12."""
+    """Await `work` in a separate task, as `asyncio.wait_for` does before Python 3.12."""
     return await asyncio.ensure_future(work)
 
 
@@ -225,11 +225,11 @@ async def test_what_another_task_works_under_is_not_given_back(peer: Peer, clien
         await multilock.release()
     assert not released(peer)
     await asyncio.ensure_future(acquire())
-    await multilock.release()  # of one who has ended, and nothing else is left behind
+    await multilock.release()  # its owner has finished, and it is the only orphaned hold
     for _ in range(2):
         await asyncio.ensure_future(acquire())
     with pytest.raises(NotHolder):
-        await multilock.release()  # it may be either
+        await multilock.release()  # ambiguous: either hold could be meant
     assert len(released(peer)) == 1
     done.set()
     await worker
@@ -323,7 +323,7 @@ async def test_a_thread_does_not_give_back_what_a_running_one_has() -> None:
             await loop.run_in_executor(other, client.close)
 
 
-# A semaphore that is closed.
+# Closed semaphores.
 
 
 @connected()
@@ -355,7 +355,7 @@ async def test_a_release_beside_a_close_is_sent_and_done(peer: Peer, client: aio
     assert released(peer) == [102]
     with pytest.raises(NotHolder):
         _ = semaphore.fence
-    assert await semaphore.release(), "void since the close, and nothing to give back"
+    assert await semaphore.release(), "the close invalidated the lease, so there is nothing to release"
     assert released(peer) == [102]
 
 
@@ -414,7 +414,7 @@ async def test_a_claim_may_be_awaited_again_when_there_was_nothing(peer: Peer, c
 
 @owned_by_caller
 async def call(seen: list[object], *inner: Coroutine[Any, Any, None]) -> None:
-    """Note the owner, at the beginning and at the end; await other coroutines in between."""
+    """Record the owner before and after awaiting the inner coroutines."""
     seen.append(current_owner())
     for each in inner:
         await each
@@ -428,7 +428,7 @@ async def awaited(coroutine: Coroutine[Any, Any, None]) -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_a_call_belongs_to_the_task_that_makes_it(seed: int) -> None:
-    """Tasks make calls, carry out those of others, and go on: each is its own owner before and afterwards."""
+    """A task that awaits another task's call keeps its own identity before and after that call."""
     rng = random.Random(seed)
 
     async def work(depth: int) -> None:

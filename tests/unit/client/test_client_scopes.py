@@ -1,6 +1,6 @@
-"""Whose client an object uses: that of the `with` block it is made in, whatever other threads and tasks open.
+"""Default clients: a handle uses the client of the enclosing `with` block, whatever other threads open.
 
-Clients that connect to nobody suffice: objects choose theirs when they are made.
+Unconnected clients are enough, because a handle chooses its client when it is created.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _T = TypeVar("_T")
 
 @pytest.fixture(autouse=True)
 def nobody_to_connect_to(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Let `with` blocks begin without a cluster. Afterwards threads start as before."""
+    """Let `with` blocks start without a cluster, and restore thread startup afterwards."""
 
     async def connect(client: aio.Client, timeout: object = None) -> None:
         await asyncio.sleep(0)
@@ -57,12 +57,12 @@ def aio_client(namespace: str) -> aio.Client:
 
 
 def current(*_: object) -> str | None:
-    """Return the namespace of the client that an object without one uses."""
+    """Return the namespace of the current default client."""
     return raftcoord.Variable("x").client.namespace
 
 
 def in_thread(function: Callable[[], _T]) -> _T:
-    """Run a function on a new thread, which no pool has."""
+    """Run a function on a new thread, outside any pool."""
     answers: list[_T] = []
     thread = threading.Thread(target=lambda: answers.append(function()))
     thread.start()
@@ -71,10 +71,10 @@ def in_thread(function: Callable[[], _T]) -> _T:
 
 
 def two_requests(serve: Callable[[Callable[[], object]], _T]) -> list[_T]:
-    """Serve requests "a" and "b" on two threads, each in a block of its own.
+    """Serve requests "a" and "b" on two threads, each in its own client block.
 
     Args:
-        serve: takes a function that returns once the other request has called it, too.
+        serve: receives a function that blocks until the other request has called it too.
     """
     barrier = threading.Barrier(2, timeout=30)
 
@@ -90,7 +90,7 @@ def two_requests(serve: Callable[[Callable[[], object]], _T]) -> list[_T]:
 
 
 class Beside:
-    """A request that another thread serves in a block of its own, from `with` on."""
+    """A concurrent request that another thread serves in its own client block."""
 
     def __enter__(self) -> Beside:
         self._begun, self._end = threading.Event(), threading.Event()
@@ -236,7 +236,7 @@ def test_an_asyncio_listener_belongs_to_the_task_that_adds_it() -> None:
     assert seen == ["a", "b", "a", "b"]
 
 
-# Others keep theirs
+# Other threads and tasks keep their clients
 
 
 def test_a_request_leaves_the_client_of_the_program_to_others() -> None:
@@ -244,7 +244,7 @@ def test_a_request_leaves_the_client_of_the_program_to_others() -> None:
         assert current() == "module"
         assert in_thread(current) == "module"
     with ThreadPoolExecutor(1) as pool:
-        pool.submit(int).result()  # its thread is older than the block
+        pool.submit(int).result()  # the pool's thread predates the block
         with client("main"), Beside():
             assert current() == pool.submit(current).result() == "main"
     with Beside(), client("main"):
@@ -283,7 +283,7 @@ def test_nobody_takes_a_client_whose_block_is_about_to_begin(monkeypatch: pytest
     made, asked, begun, end = (threading.Event() for _ in range(4))
 
     def request() -> None:
-        own = client("request")  # a thread may be stopped here for a moment, also within one line
+        own = client("request")  # a thread may be preempted here, even within one line
         made.set()
         assert current() == "request"
         asked.wait(30)
@@ -303,7 +303,7 @@ def test_nobody_takes_a_client_whose_block_is_about_to_begin(monkeypatch: pytest
         thread.join()
 
 
-# One client serves a whole program
+# One client for the whole process
 
 
 def used_in_the_block(around: Callable[[], str | None]) -> str | None:
@@ -330,7 +330,7 @@ def test_a_client_that_is_made_inside_a_block_is_newer() -> None:
 
 
 def test_a_block_that_is_entered_elsewhere_serves_those_without_one() -> None:
-    """As a web framework does with the dependency of a request, and pytest with a fixture."""
+    """As a web framework does with a request dependency, or pytest with a fixture."""
     own = client("main")
     with ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
         first.submit(own.__enter__).result()
@@ -353,7 +353,7 @@ def test_an_executor_of_a_loop_finds_the_client() -> None:
     assert asyncio.run(main()) == ("main", "main")
 
 
-# Blocks that end in other ways
+# Unusual exits from a block
 
 
 def test_blocks_may_end_in_any_order() -> None:
@@ -445,7 +445,7 @@ def test_a_generator_may_leave_its_block_in_another_context() -> None:
 
 
 def test_closed_clients_do_not_stay_in_memory() -> None:
-    """A thread or task may go on long after the block in which it was started."""
+    """A thread or task may long outlive the block that started it."""
     end = threading.Event()
     ended: list[weakref.ref[raftcoord.Client]] = []
     threads: list[threading.Thread] = []
@@ -466,7 +466,7 @@ def test_closed_clients_do_not_stay_in_memory() -> None:
         thread.join()
 
 
-# Beside other libraries
+# Interaction with other libraries
 
 
 def test_nothing_is_wrapped_before_a_request_needs_it() -> None:
@@ -489,7 +489,7 @@ def test_nothing_is_wrapped_before_a_request_needs_it() -> None:
 
 
 def wrap_run(calls: list[str]) -> None:
-    """Replace `run` of each new thread, as libraries do that trace requests."""
+    """Wrap `run` of each new thread, as tracing libraries do."""
     start = threading.Thread.start
 
     def traced_start(thread: threading.Thread) -> None:
@@ -599,7 +599,7 @@ def test_a_thread_does_not_keep_itself_in_memory() -> None:
 
 
 def test_a_thread_with_a_context_of_its_own_keeps_it() -> None:
-    """From Python 3.14 on, a program can name the context of a thread, and some builds hand theirs over."""
+    """Since Python 3.14 a thread can be given an explicit context, and some builds inherit the caller's."""
 
     class WithContext(threading.Thread):
         context: contextvars.Context

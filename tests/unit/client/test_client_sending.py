@@ -1,4 +1,4 @@
-"""What a client sends, also to a replica that is slow or busy: bounded, in order, and nothing twice."""
+"""Sending is bounded, ordered and free of duplicates, even when the replica is slow or busy."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ VALUE = b"v" * 200_000
 
 @connected(answers=nothing)
 async def test_the_write_buffer_is_bounded_also_on_a_new_connection(peer: Peer, client: aio.Client) -> None:
-    """What is unanswered is repeated no faster than the replica reads, and in order."""
+    """Pending requests are resent in order, and no faster than the replica reads them."""
     variable = aio.Variable("x", client)
     setting = [asyncio.ensure_future(variable.set(VALUE)) for _ in range(150)]
     await peer.until(lambda peer: len(peer.requests) == 150)
@@ -100,12 +100,12 @@ async def test_a_bad_argument_fails_only_its_own_call(peer: Peer, client: aio.Cl
 
 @connected()
 async def test_the_first_of_many_unsent_calls_is_found_at_once(client: aio.Client) -> None:
-    """The first of a dict is found by walking over all that were taken from its front: that is quadratic."""
+    """Finding the first key of a dict skips over all deleted leading entries, which would be quadratic."""
     assert isinstance(client.core.dispatcher.send_queue.unsent, OrderedDict)
 
 
 class _EvenRng(SystemRng):
-    """Draws the middle of every range."""
+    """Always returns the middle of the range."""
 
     def random(self) -> float:
         return 0.5
@@ -136,7 +136,7 @@ async def test_a_busy_replica_is_asked_less_and_less_often(
     assert [request.sequence for request in peer.requests] == [1] * 9
     peer.requests.clear()
     await aio.Variable("x", client).set(2)
-    assert pauses[8:] == pauses[:8], "the next call begins anew"
+    assert pauses[8:] == pauses[:8], "the next call resets the backoff"
 
 
 @connected(busy_until=5, hello=lambda number, options: welcome(ttl_ms=500), session_ttl="500ms")
@@ -156,7 +156,7 @@ async def test_a_call_that_was_given_up_is_not_sent_again(peer: Peer, client: ai
     assert len(peer.requests) == 1
 
 
-# How much is in flight.
+# In-flight limits.
 
 
 @connected(answers=scripted({locks.Acquire: granted}))

@@ -1,4 +1,4 @@
-"""Services: what is found, what it costs, and what becomes of a registration that is refused."""
+"""Service discovery: lookups, their cost, and refused registrations."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ async def test_a_registration_that_is_refused_is_tried_again(
     await until(lambda: "works_again" in caplog.text)
     assert caplog.text.count("refused_for_now") == 1
     sent = len(peer.of(variables.Set))
-    peer.connections[-1].transport.abort()  # the session goes on
+    peer.connections[-1].transport.abort()  # the session survives
     await until(lambda: len(peer.connections) == 4)
     await let_pass(60)
     assert len(peer.of(variables.Set)) == sent

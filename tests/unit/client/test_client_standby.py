@@ -1,4 +1,4 @@
-"""Connections that stand by at the followers: after a failover, clients with tokens need no handshake."""
+"""Standby connections to followers, which spare authenticated clients a handshake after a failover."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ LEISURE_S = 6 * PAUSE_S
 
 @asynccontextmanager
 async def connected(servers: list[ReplicaServer], **options: Any) -> AsyncIterator[aio.Client]:
-    """A client with a token, which knows one address."""
+    """Yield a client with a token and a single configured address."""
     leader = leader_of(servers).config.listen
     token = await asyncio.to_thread(Admin(leader, secret=SECRET).add_token, "worker", write=["*"])
     async with aio.Client(leader, token=token, set_as_default=False, **on_jumping_time(options)) as client:
@@ -52,7 +52,7 @@ async def test_a_failover_needs_no_handshake(tmp_path: Path) -> None:
         await lock.release()
         assert client.session_id == session
         assert [server.metrics.connections_accepted for server in followers] == accepted
-        assert sum(map(standing_by, followers)) == 1, "the other one stands by all the same"
+        assert sum(map(standing_by, followers)) == 1, "the other follower still has a standby connection"
 
 
 async def test_they_last_as_long_as_the_client(tmp_path: Path) -> None:
@@ -92,7 +92,7 @@ async def test_they_give_way_to_others(tmp_path: Path, monkeypatch: pytest.Monke
         first, second = [await RawClient.connect(server) for _ in range(2)]
         for client in (first, second):
             assert (await client.hello("standby", {}))[2] == Code.OK
-        await RawClient.with_session(server)  # in the place of the first one
+        await RawClient.with_session(server)  # evicts the first connection
         assert await first.receive() is None
         assert standing_by(server) == 1
 
@@ -112,7 +112,7 @@ async def test_one_that_says_hello_gets_a_session(tmp_path: Path) -> None:
     async with serving(tmp_path) as server:
         client = await RawClient.connect(server)
         assert (await client.hello("standby", {}))[2] == Code.OK
-        await let_pass(100)  # longer than a hello may take otherwise
+        await let_pass(100)  # longer than the usual hello timeout
         assert (await client.hello("session", session_options()))[2] == Code.OK
         assert standing_by(server) == 0
         assert (await client.ask([-1, "keep_alive"]))[:2] == [-1, Code.OK]
@@ -129,7 +129,7 @@ async def test_one_that_says_anything_else_is_closed(tmp_path: Path, message: An
 
 
 async def test_who_has_only_one_asks_it_first_who_leads(tmp_path: Path) -> None:
-    """Else half of all clients would have a handshake with a replica that sends them away."""
+    """Otherwise half of all clients would handshake with a replica that only redirects them."""
     async with serving_three(tmp_path, secret=SECRET) as servers, connected(servers) as client:
         await let_pass(LEISURE_S)
         for _ in range(4):
@@ -143,7 +143,7 @@ async def test_who_has_only_one_asks_it_first_who_leads(tmp_path: Path) -> None:
 
 
 async def test_a_search_needs_one_handshake_however_long_it_takes(tmp_path: Path) -> None:
-    """Else all clients together would keep a replica without a leader busy."""
+    """Otherwise the clients would overload a replica with handshakes while there is no leader."""
     async with serving_three(tmp_path, secret=SECRET) as servers, connected(servers) as client:
         leader = leader_of(servers)
         last, other = (server for server in servers if server is not leader)

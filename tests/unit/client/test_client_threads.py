@@ -1,4 +1,4 @@
-"""Code of the user never runs on the event loop of the synchronous objects, and may call from anywhere."""
+"""User code never runs on the synchronous client's event loop, and may call the client from anywhere."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ NAMES: dict[Any, Any] = {
 
 @dataclass
 class Named:
-    """Notes which threads make it and compare it."""
+    """Records the threads that create and compare it."""
 
     name: str
 
@@ -57,7 +57,7 @@ class Named:
 
 
 class Level(IntEnum):
-    """Notes which threads look for a number that it lacks."""
+    """Records the threads that look up a missing value."""
 
     LOW = 1
 
@@ -107,7 +107,7 @@ def test_the_thread_of_the_caller_converts_values(client: raftcoord.Client) -> N
 
 
 class Handler(logging.Handler):
-    """Uses the client for each record, as a handler does that publishes them."""
+    """Calls the client for each record, like a handler that publishes logs."""
 
     def __init__(self, variable: raftcoord.Variable[str]) -> None:
         super().__init__()
@@ -133,7 +133,7 @@ def test_a_log_handler_uses_the_client_that_has_logged(client: raftcoord.Client)
         logger.info("on the loop")
 
     try:
-        with handler.lock or pytest.fail("a handler has a lock"):  # as in the middle of another record
+        with handler.lock or pytest.fail("a handler has a lock"):  # as if handling another record
             client.run(log())
         assert handler.handled.get(timeout=10) == ("raftcoord-logs", "on the loop")
         logger.info("elsewhere")
@@ -144,7 +144,7 @@ def test_a_log_handler_uses_the_client_that_has_logged(client: raftcoord.Client)
 
 
 class Job:
-    """Releases its lock when it is collected."""
+    """Releases its lock when it is garbage-collected."""
 
     def __init__(self, client: raftcoord.Client) -> None:
         self.itself = self
@@ -226,7 +226,7 @@ def test_a_task_that_outlives_its_call_confirms_what_it_gets(client: raftcoord.C
 @threaded(answers=scripted(NAMES))
 def test_what_a_thread_gets_is_confirmed_without_another_call(client: raftcoord.Client, peer: Peer) -> None:
     jobs = raftcoord.Queue("n", client=client)
-    for count in (1, 2, 3):  # again and again
+    for count in (1, 2, 3):  # repeatedly
         jobs.get()
         deadline = time.monotonic() + 5
         while len(peer.asked(sessions.Confirm)) < count:
@@ -278,7 +278,7 @@ def test_a_thread_does_not_wait_for_a_call_that_was_cancelled_before_its_first_s
 def test_after_the_thread_was_stopped_the_next_call_starts_another_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(_process_state, "threads", {})  # that of this process has work
+    monkeypatch.setattr(_process_state, "threads", {})  # the process-wide loop thread is in use
     before = loop_thread()
     assert stop_loop_thread()
     assert loop_thread() is not before
@@ -378,7 +378,7 @@ def test_a_callback_may_be_an_async_def() -> None:
 def test_the_end_of_a_program_is_no_loss_of_its_locks(monkeypatch: pytest.MonkeyPatch) -> None:
     lost: list[str] = []
     called = threading.Event()
-    loop_thread().run_callback(bool)  # there is a thread for callbacks already
+    loop_thread().run_callback(bool)  # the callback thread already exists
     with monkeypatch.context() as patch:
         patch.setattr("raftcoord.sync.loop_thread._process_state.exiting_thread", threading.current_thread())
         loop_thread().run_callback(lambda: lost.append("the lock"))

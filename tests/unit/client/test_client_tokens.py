@@ -1,4 +1,4 @@
-"""How a client finds its token, proves it, and says why that failed."""
+"""How a client finds its token, authenticates, and reports authentication failures."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ async def test_a_client_with_a_token_never_speaks_plain_text() -> None:
     said: list[bytes] = []
 
     async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """As release 0.1.0, for which a TLS handshake is a frame that is too long."""
+        """Act like release 0.1.0, which reads a TLS handshake as an oversized frame."""
         said.append(await reader.read(10_000))
         writer.close()
 
@@ -180,7 +180,7 @@ def test_a_file_with_two_tokens_or_none_is_refused(text: str) -> None:
 
 @pytest.mark.parametrize("variable", ["RAFTCOORD_TOKEN", "RAFTCOORD_TOKEN_FILE"])
 async def test_what_is_no_token_is_told_at_once(monkeypatch: pytest.MonkeyPatch, variable: str) -> None:
-    """Even if no replica answers."""
+    """The error is raised even if no replica is reachable."""
     monkeypatch.setenv(variable, "/nonexistent")
     text = variable if variable == "RAFTCOORD_TOKEN" else "/nonexistent"
     began = asyncio.get_running_loop().time()

@@ -1,4 +1,4 @@
-"""Pub, Sub, and what else is followed: positions, batches, gaps, updates, and what is resumed."""
+"""Pub, Sub and watches: offsets, batches, gaps, updates and resumption."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ from raftcoord.protocol.values import pack_name, pack_value
 
 
 class Topic:
-    """A topic of numbers that are their own offsets; what is before `first` is gone."""
+    """A topic in which each message equals its offset. Messages before `first` have been dropped."""
 
     def __init__(self, first: int, following: int) -> None:
         self.first, self.following = first, following
@@ -98,7 +98,7 @@ async def test_waiting_begins_however_long_it_takes(peer: Peer, client: aio.Clie
     else:
         await peer.until(lambda peer: len(peer.of(topics.Status)) == 2)
     peer.answers = Topic(7, 40).script()
-    peer.connections[-1].transport.abort()  # what is unanswered is asked again
+    peer.connections[-1].transport.abort()  # pending requests are resent
     assert await reading == 7
     peer.answers = nothing
     with pytest.raises(CallTimeout):
@@ -158,7 +158,7 @@ async def test_what_was_missed_is_counted_and_told(peer: Peer, client: aio.Clien
     assert await sub.get() == 8
     assert (sub.missed, sub.offset) == (3, 9)
     topic.first, topic.following = 100, 110
-    assert [await sub.get() for _ in range(3)] == [9, 100, 101], "what was fetched is not missed"
+    assert [await sub.get() for _ in range(3)] == [9, 100, 101], "prefetched messages do not count as missed"
     topic.following = 120
     assert [await sub.get() for _ in range(18)] == list(range(102, 120))
     assert (sub.missed, told) == (3 + 90, [3, 90])
@@ -206,7 +206,7 @@ async def test_a_queue_is_drained_within_the_timeout(peer: Peer, client: aio.Cli
     parts = iter([first_part])
     peer.answers = scripted({queues.Get: lambda r: [m for part in parts for m in ok(r, part)][:1]})
     items = await queue.get("1s", batch=True)
-    assert items == list(range(BATCH_ITEMS_MAX)), "what came in time"
+    assert items == list(range(BATCH_ITEMS_MAX)), "the messages that arrived before the timeout"
     assert peer.asked(queues.Get) == [queues.Get(b"\xa1q", queues.ALL, wait=False)] * 3
 
 
@@ -272,7 +272,7 @@ async def test_an_update_takes_the_default_or_waits(peer: Peer, client: aio.Clie
         await variable.update(lambda value: value, 0)
     peer.answers = scripted({variables.Get: unset, variables.CompareAndSet: deleted_meanwhile})
     assert await variable.update(lambda items: items.append(1) or items, default=[]) == [1], (
-        "a fresh one each time"
+        "each call gets a fresh copy"
     )
     with pytest.raises(TypeError, match="complex"):
         await variable.update(lambda value: complex(value), default=0)
@@ -336,7 +336,7 @@ async def test_waiting_for_an_event_goes_on_in_the_next_session(peer: Peer, clie
         await pending
 
 
-# Folders.
+# Key prefixes.
 
 
 @connected()
@@ -380,7 +380,7 @@ async def test_a_watch_learns_what_a_restored_store_has(peer: Peer, client: aio.
     peer.answers = scripted(
         {List: lambda r: ok(r, [100, None, next(lists)]), Changes: lambda r: ok(r, [100, []])}
     )
-    peer.follow = lambda request: ok(request, [200, None])  # it does not remember so much
+    peer.follow = lambda request: ok(request, [200, None])  # the change history does not reach back that far
     watch = Watch(client, "f/")
     assert await watch.next_changes("1s") == [("f/1", "later", 8), ("f/2", "new", 9)]
     assert await watch.next_changes("1s") == [("f/1", "backup", 3), ("f/2", aio.UNSET, 0)]

@@ -1,4 +1,4 @@
-"""What a transaction reads after it has changed something, and what one of threads passes on."""
+"""Transactions read their own writes, and the synchronous wrapper forwards every argument."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Objects with a `type`: their values come back as they were, or are refused in plain words."""
+"""Handles with a `type`: values round-trip unchanged, or are rejected with a clear error."""
 
 from __future__ import annotations
 
@@ -158,7 +158,7 @@ Other = namedtuple("Other", "a")
             Job,
             Job([], extra=PART),
             "would come back as",
-        ),  # `extra` may be anything, so nothing says that it is a Part
+        ),  # `extra` is untyped, so it would not be decoded as a Part
         (Annotated[int, msgspec.Meta(ge=0)], -1, "Expected `int` >= 0"),
         (object, object(), "cannot store a value of type builtins.object"),
     ],
@@ -187,7 +187,7 @@ class Pair(NamedTuple):
     ids=["list", "tuple", "named tuple", "dict", "dataclass", "lists"],
 )
 def test_one_part_that_would_change_is_enough_to_refuse_a_value(around: Callable[..., Any]) -> None:
-    """`Any` says of no part that it is a `Part`, so that it would come back as a dict."""
+    """Under `Any`, nothing marks an element as a `Part`, so it would be decoded as a dict."""
     value = around(1, "a", [])
     pack, unpack = converters(type(value), "x")
     assert unpack(pack(value)) == value
@@ -218,7 +218,7 @@ class Rank:
 
 
 def test_no_item_is_lost_that_cannot_be_read() -> None:
-    """Neither if the user's own code refuses it, nor if it is of a type of a newer release."""
+    """This holds both when user code rejects the value and when its type is from a newer release."""
     _, unpack = converters(Rank, "queue 'x'")
     newer = msgpack.packb(msgpack.ExtType(99, b"\x90"))
     for blob, value in ((pack_value({"name": "last"}), {"name": "last"}), (newer, newer)):

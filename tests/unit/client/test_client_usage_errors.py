@@ -1,4 +1,4 @@
-"""Mistakes of the first hour: each error names what was given, what is there, and the way out."""
+"""Common beginner mistakes: each error names the given value, the expected value and the fix."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def test_a_pattern_in_the_place_of_a_prefix_is_told_the_prefix(
 
 
 def defined(class_name: str, module: str = "__main__", /, **fields: Any) -> Any:
-    """Return a new dataclass, as the code that defines it does each time it runs."""
+    """Return a new dataclass, as rerunning its definition would."""
     return dataclasses.make_dataclass(class_name, fields.items(), namespace={"__module__": module})
 
 
@@ -140,7 +140,7 @@ def test_classes_of_one_name_are_told_by_their_modules(nowhere: raftcoord.Client
 
 @pytest.fixture
 def nowhere(nobody: str) -> Iterator[raftcoord.Client]:
-    """A client whose calls would never end: what is wrong must be told before one is made."""
+    """A client whose calls would never finish, so errors must be raised before a request is sent."""
     client = raftcoord.Client(nobody, set_as_default=False)
     yield client
     client.close()
@@ -160,7 +160,7 @@ def test_a_timeout_in_the_place_of_blocking_is_refused(nowhere: raftcoord.Client
             acquire(blocking)
 
 
-rc: Any = raftcoord  # people type what a checker would refuse
+rc: Any = raftcoord  # these calls deliberately fail type checking
 
 
 @pytest.mark.parametrize(
@@ -216,7 +216,8 @@ def test_what_people_type_first_is_told_as_it_is_called_here(
 
 
 def test_objects_can_be_copied_and_asked_for_what_they_lack(nowhere: raftcoord.Client) -> None:
-    queue = raftcoord.Queue("q", client=nowhere, dead_letter="failed")  # the queue may have deliveries_max
+    # the queue may already have deliveries_max
+    queue = raftcoord.Queue("q", client=nowhere, dead_letter="failed")
     assert copy.copy(queue).name == "q"
     assert not hasattr(queue, "put_nowait")
     assert not hasattr(raftcoord.Queue.__new__(raftcoord.Queue), "_aio")

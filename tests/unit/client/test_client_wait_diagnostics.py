@@ -1,4 +1,6 @@
-"""A program learns why it waits: it is refused, cannot reach the leader, or others hold what it wants."""
+"""A waiting client reports why: it is refused, it cannot reach the leader, or another client holds the
+lease.
+"""
 
 from __future__ import annotations
 
@@ -38,12 +40,12 @@ SILENT = None
 @pytest.mark.parametrize(
     ("codes", "final"),
     [
-        # What one replica says for all.
+        # Refusals that one replica makes for the whole cluster.
         ([Code.UNAUTHENTICATED, SILENT, SILENT], Code.UNAUTHENTICATED),
         ([Code.NOT_LEADER, Code.UNAUTHENTICATED, Code.LIMIT], Code.UNAUTHENTICATED),
         ([Code.SHUTTING_DOWN, Code.UNAUTHENTICATED, Code.OTHER_CLUSTER], Code.UNAUTHENTICATED),
         ([SILENT, Code.UPGRADE_NEEDED, Code.NOT_LEADER], Code.UPGRADE_NEEDED),
-        # What each says for itself.
+        # Refusals that apply to a single replica.
         ([Code.UNSUPPORTED_VERSION], Code.UNSUPPORTED_VERSION),
         ([Code.UNSUPPORTED_VERSION, SILENT, Code.UNSUPPORTED_VERSION], Code.UNSUPPORTED_VERSION),
         ([Code.OTHER_CLUSTER, Code.OTHER_CLUSTER, SILENT], Code.OTHER_CLUSTER),
@@ -103,7 +105,7 @@ def test_a_thread_gets_the_reason_too(peer: Peer, client: raftcoord.Client) -> N
 
 
 async def test_another_cluster_at_an_old_address_does_not_judge_the_token(tmp_path: Path) -> None:
-    """It leads, and does not know the token. The client's own cluster has no leader for a while."""
+    """The other cluster has a leader and rejects the token, while the client's own cluster has no leader."""
     secret = "a secret of the replicas"
     own, old = free_address(), free_address()
     async with serving(tmp_path / "own", secret=secret, listen=own) as server:
@@ -126,7 +128,7 @@ def test_a_question_for_a_proof_names_the_cluster_only_if_it_is_known() -> None:
     assert ClientAuthExchange(credential, b"", b"", "P").challenge[3]["cluster"] == "P"
 
 
-# No leader is reached.
+# The leader is unreachable.
 
 
 async def lose_leader(client: aio.Client, peer: Peer) -> None:
@@ -135,7 +137,7 @@ async def lose_leader(client: aio.Client, peer: Peer) -> None:
     await until(lambda: client.state is ClientState.SUSPENDED)
 
 
-# These say whether they got something in time: programs go on after False, also in an outage.
+# These calls return False on a timeout. Applications carry on after False, even during an outage.
 SAYS_IF = {
     *("Event.wait", "Lock.acquire", "MultiLock.acquire", "RLock.acquire"),
     *("RWLock.acquire_read", "Semaphore.acquire"),
@@ -149,7 +151,7 @@ async def test_no_call_takes_an_outage_for_an_answer(client: aio.Client, peer: P
     began = asyncio.get_running_loop().time()
     with pytest.raises(NoAnswer, match=r"no replica of .* accepted the session") as caught:
         await CALLS[name](client, "100ms")
-    assert isinstance(caught.value, CallTimeout)  # as programs of older releases expect
+    assert isinstance(caught.value, CallTimeout)  # for compatibility with older releases
     assert isinstance(caught.value, ConnectionError)
     assert asyncio.get_running_loop().time() - began < 0.2 + CANCEL_GRACE_S
 
@@ -182,7 +184,7 @@ async def test_what_others_hold_is_still_no_error(client: aio.Client, peer: Peer
 async def test_a_timeout_during_a_failover_waits_for_the_truth(
     client: aio.Client, peer: Peer, sent: bool
 ) -> None:
-    """A program that tries every 50 ms must not fail because the leader changes."""
+    """An application that polls every 50 ms must not fail because of a leader change."""
     peer.answers = nothing
     if sent:
         acquiring = await peer.begun(aio.Lock("l", client).acquire(timeout="50ms"))

@@ -1,4 +1,4 @@
-"""When a schedule is due next, as `Schedule.next_due` tells it, and arguments that contradict each other."""
+"""`Schedule.next_due`, and conflicting schedule arguments."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ def _schedule(**when: Any) -> aio.Schedule:
 @pytest.mark.parametrize(
     ("after", "due"),
     [
-        (datetime(2027, 3, 27, 12), "2027-03-28T03:30:00+02:00"),  # there is no 2:30 in this night
+        (datetime(2027, 3, 27, 12), "2027-03-28T03:30:00+02:00"),  # 2:30 does not exist that night
         (datetime(2027, 10, 30, 12), "2027-10-31T02:30:00+02:00"),
-        (datetime(2027, 10, 31, 2, 30), "2027-11-01T02:30:00+01:00"),  # and not once more an hour later
+        (datetime(2027, 10, 31, 2, 30), "2027-11-01T02:30:00+01:00"),  # no second run an hour later
         (datetime(2027, 6, 1, 12, tzinfo=UTC), "2027-06-02T02:30:00+02:00"),
     ],
 )

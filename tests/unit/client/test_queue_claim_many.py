@@ -1,4 +1,4 @@
-"""Claims of several queues at their bounds and in older clusters, and loops that do not wait for acks."""
+"""Multi-queue claims at their limits and in older clusters, and worker loops that do not wait for acks."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_many_items_expire_in_parts(newest: Harness) -> None:
 
 
 def test_operations_of_releases_take_nothing_new(newest: Harness) -> None:
-    """The leader would log them in an older cluster, whose replicas could not read them."""
+    """The leader of an older cluster would log new fields that its replicas cannot decode."""
     options, timed_put = (
         [None, None, None, None, False, 5],
         [44, b"q", [b"v"], None, 0, None, 0, 0, None, 5, False],

@@ -1,4 +1,4 @@
-"""What a program puts in a cluster of version 2 for the times that nobody ran a schedule."""
+"""How a client catches up on missed scheduled runs in a cluster at version 2."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.values import pack_value, unpack_value
 
 MINUTE_MS = 60_000
-LAST_MS = 1_790_000_040_000  # a whole minute, when it ran last
+LAST_MS = 1_790_000_040_000  # the last run, on a whole minute
 TIMES = [LAST_MS + number * MINUTE_MS for number in range(1, 8)]
 
 
@@ -42,7 +42,7 @@ def _runner(client: aio.Client, every: str, missed: Literal["last", "all"]) -> c
 
 
 def _put(commit: Commit) -> list[int]:
-    """Return the due times of the items that are put."""
+    """Return the scheduled times of the items that the commit puts."""
     values = [unpack_value(value) for one in commit.changes if isinstance(one, Put) for value in one.values]
     return [round(value["due"].timestamp() * 1000) for value in values]
 
@@ -62,7 +62,7 @@ async def test_all_times_are_made_up_for_more_and_more_at_once(peer: Peer, clien
         await runner.put_due()
     commits = peer.asked(Commit)
     assert [_put(commit) for commit in commits] == [TIMES[:1], TIMES[:2], TIMES[:4], TIMES]
-    # It goes on behind the last one that was put.
+    # The schedule resumes after the last run that was put.
     noted = [unpack_value(one.value) for commit in commits for one in commit.changes if isinstance(one, Set)]
     assert noted == [TIMES[0], TIMES[1], TIMES[3], TIMES[-1]]
 

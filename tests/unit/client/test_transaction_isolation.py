@@ -1,6 +1,6 @@
-"""What the function of a transaction reads was so at one moment, or what it does does not count.
+"""Transaction isolation: the function reads a consistent snapshot, or its effects are discarded.
 
-The peer has a real machine behind it. Another program changes that while the function runs.
+The fake replica is backed by a real state machine, which another client changes while the function runs.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class NotEnough(Exception):
 
 
 class Bank:
-    """Two accounts with 100 together, and another program that moves all of it at once."""
+    """Two accounts that total 100, and another client that atomically moves the whole balance."""
 
     def __init__(self, peer: Peer, version: int) -> None:
         self.harness = Harness()
@@ -133,7 +133,7 @@ async def test_a_change_of_one_variable_disturbs_nobody_who_saw_its_new_value(
     await client.transact(read)
     assert len(calls) == 1
     assert [len(one.conditions) for one in peer.asked(ReadTogether)] == [0, 0, 1]
-    assert not peer.asked(Commit), "what only reads needs no log"
+    assert not peer.asked(Commit), "a read-only transaction needs no log entry"
 
 
 @VERSIONS

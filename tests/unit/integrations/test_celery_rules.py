@@ -1,4 +1,4 @@
-"""The pure parts of the brokers: URLs, topics, messages, entries of beat, and the judge of crashes."""
+"""The pure parts of the brokers: URLs, topics, messages, beat entries and the crash test checker."""
 
 import re
 from datetime import UTC, datetime, timedelta
@@ -84,7 +84,7 @@ def test_how_a_message_is_put():
     task = {"task": "t", "id": "1"}
     assert put_options(message(priority=200, expiration="1500"), 9000) == {"priority": 9, "ttl": 1.5}
     assert put_options(message(expiration="0"), None)["ttl"] == 0.001
-    assert put_options(message(task, expiration="1500"), None) == {"priority": 0}  # its worker revokes it
+    assert put_options(message(task, expiration="1500"), None) == {"priority": 0}  # the worker revokes it
     for eta in (None, "soon", "2001-01-01T00:00:00+00:00"):
         assert "delay" not in put_options(message({**task, "eta": eta}), None)
     in_an_hour = datetime.now(UTC) + timedelta(hours=1)
@@ -123,7 +123,7 @@ def test_the_cluster_is_due_when_a_crontab_is(app, minute, hour, day, month, wee
         times = schedule_arguments(crontab, app)
         cron, last = Cron(times["cron"], times["tz"]), datetime(2030, 1, 31, 23, 58, tzinfo=UTC)
         for _ in range(5):
-            crontab.nowfun = last.replace  # older releases of Celery look at today's date
+            crontab.nowfun = last.replace  # older Celery releases read the current date
             began, delta, _ = crontab.remaining_delta(last)
             assert cron.next_ms(int(last.timestamp() * 1000)) == (began + delta).timestamp() * 1000
             last = began + delta

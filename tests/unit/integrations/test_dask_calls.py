@@ -1,4 +1,4 @@
-"""Dask's objects against scripted replicas, and their timeouts."""
+"""The Dask-compatible objects against fake replicas, and their timeouts."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ __all__ = ["pytestmark"]
 @threaded(answers=scripted(ITEMS))
 def test_an_interrupted_call_holds_nothing(client: raftcoord.Client, peer: Peer, kind: str) -> None:
     queue, lock = dask.Queue("n", address=peer.address), dask.Lock("n", address=peer.address)
-    queue.qsize()  # connects, which takes long
+    queue.qsize()  # connect first, which is slow
     lock.locked()
     calls: dict[str, Callable[[], object]] = {
         "Lock.acquire": lock.acquire,
@@ -73,7 +73,7 @@ CALLS: dict[str, Callable[[str], Callable[..., object]]] = {
 
 @pytest.fixture
 def address(nobody: str) -> Iterator[str]:
-    """An address at which nobody listens, and which the client of this process has."""
+    """An address with no listener, configured for this process's shared client."""
     client = raftcoord.Client(nobody, timeout="20ms")
     yield client.address
     client.close()
@@ -87,7 +87,7 @@ def test_a_call_that_waits_for_ever_does_not_return_as_if_it_had_timed_out(kind:
         await call()  # type: ignore[misc]
 
     for attempt in (call, lambda: call(timeout=0), lambda: asyncio.run(awaited())):
-        with pytest.raises(NotConnected):  # a program that ignores the result would go on without the lock
+        with pytest.raises(NotConnected):  # a caller that ignores the result would continue without the lock
             attempt()
     assert call(timeout="10ms") is False
 
@@ -107,10 +107,10 @@ async def test_a_future_set_during_a_delete_is_released_as_well(peer: Peer, clie
     peer.answers = scripted({variables.Get: get, variables.Delete: delete})
     assert await StoredVariable("v", client).remove() == [second]
     peer.answers = scripted({variables.Get: get, variables.Delete: lambda r: answer(r, Code.CONFLICT)})
-    assert await StoredVariable("v", client).remove() == []  # whoever was quicker releases it
+    assert await StoredVariable("v", client).remove() == []  # the client that removed it first releases it
 
 
-# Timeouts as Dask takes them.
+# Dask's timeout formats.
 
 
 @pytest.mark.parametrize(
@@ -182,7 +182,7 @@ async def test_messages_wait_for_as_long_as_nothing_can_be_published() -> None:
 
 @threaded(answers=scripted({variables.Get: lambda request: ok(request, [b"\x01", 7])}))
 def test_a_handle_whose_client_was_closed_finds_another_one(client: raftcoord.Client, peer: Peer) -> None:
-    """The last Dask worker of a process closes the client; there may be another worker later."""
+    """The last Dask worker in a process closes the client, but another worker may start later."""
     variable = dask.Variable("n", address=peer.address)
     for _ in range(2):
         assert variable.get() == 1
