@@ -150,9 +150,12 @@ class Handle:
         """Return the exception for a call that timed out."""
         timeout_s = timeout.timeout_s if isinstance(timeout, Deadline) else parse_timeout(timeout)
         if timeout_s is None:
-            return CallTimeout(f"{self._what} {message} in time")
-        within = f"within {round(timeout_s, 3):g} s" if timeout_s else "immediately"
-        return CallTimeout(f"{self._what} {message} {within}")
+            limit = "(timed out)"
+        elif timeout_s == 0:
+            limit = "(timeout=0)"
+        else:  # "stayed empty for 5 s", but "was not set within 5 s"
+            limit = f"{'for' if message.startswith('stayed ') else 'within'} {round(timeout_s, 3):g} s"
+        return CallTimeout(f"{self._what} {message} {limit}")
 
     def _deadline(self, timeout: Timeout) -> Deadline:
         """Return a deadline for several calls to share."""
