@@ -88,7 +88,7 @@ def _read_token_file(path: str) -> str:
             f"cannot read the token file {redact_tokens(repr(path))}: {error.strerror}"
         ) from None
     except ValueError as error:
-        raise ValueError(f"cannot read a token from {path!r}: the file {error}") from None
+        raise ValueError(f"cannot read a token from {redact_tokens(repr(path))}: the file {error}") from None
 
 
 def _parse_from_source(source: str, text: str) -> Credential:
