@@ -295,7 +295,7 @@ def _with_client(told: dict[str, Any], *, connects: bool) -> Callable[[Test], Te
                 given |= {"client": client, "clock": clock, "network": network}
                 await test(**{name: given[name] for name in asked if name in given}, **fixtures)
 
-        return _as_test(played, test, {*names, "client", "clock", "network"})
+        return _hide_parameters(played, test, {*names, "client", "clock", "network"})
 
     return decorate
 
@@ -318,12 +318,12 @@ def threaded(**replica: Any) -> Callable[[Callable[..., None]], Callable[..., No
         def played(**fixtures: Any) -> None:
             asyncio.run(asyncio.wait_for(run(fixtures), 60))
 
-        return _as_test(played, test, {"client", "peer"})
+        return _hide_parameters(played, test, {"client", "peer"})
 
     return decorate
 
 
-def _as_test(played: Any, test: Any, given: set[str]) -> Any:
+def _hide_parameters(played: Any, test: Any, given: set[str]) -> Any:
     """Return the test with the parameters in `given` hidden, so that pytest does not look up fixtures."""
     fixtures = [each for name, each in signature(test).parameters.items() if name not in given]
     result = wraps(test)(played)

@@ -79,7 +79,7 @@ def _refuse_proc(event: str, arguments: tuple[Any, ...]) -> None:
         raise FileNotFoundError(2, "there is no /proc on this system", arguments[0])
 
 
-def _let_waits_go_on() -> None:
+def _make_waits_uninterruptible() -> None:
     """Emulate Windows, where Ctrl-C does not interrupt a lock wait: the handler runs afterwards."""
     set_handler, let_go_on = signal.signal, signal.siginterrupt
 
@@ -106,7 +106,7 @@ def _select_sockets_only() -> None:
     select.select = only_sockets
 
 
-def _pipes_of_xnu() -> None:
+def _emulate_xnu_pipes() -> None:
     """Emulate XNU for the write end of a pipe: see its `pipe_ioctl`, `pipe_stat` and `poll_nocancel`."""
     ioctl, fstat, poll = fcntl.ioctl, os.fstat, select.poll
 
@@ -182,11 +182,11 @@ def become(system: str) -> None:
     for name in IMPORTED_BEFORE.split():
         importlib.import_module(name)
     if system == "win32":
-        _let_waits_go_on()
+        _make_waits_uninterruptible()
         _select_sockets_only()
         _rename_closed_files_only()
     else:
-        _pipes_of_xnu()
+        _emulate_xnu_pipes()
         _refuse_options_of_closed_sockets()
     for module in MODULES.split():
         there = importlib.import_module(module)

@@ -46,7 +46,7 @@ def test_the_annotations_of_public_records_resolve(module: str) -> None:
             assert typing.get_type_hints(cls).keys() == cls.__annotations__.keys()
 
 
-def texts_of(module: str) -> Iterator[tuple[str, str]]:
+def docstrings_of(module: str) -> Iterator[tuple[str, str]]:
     """Yield the location and text of each public docstring in a module."""
     for name in importlib.import_module(module).__all__:
         value = getattr(importlib.import_module(module), name)
@@ -66,7 +66,7 @@ def errors_in(text: str) -> set[str]:
 
 @pytest.mark.parametrize("module", PUBLIC_MODULES)
 def test_every_error_that_a_docstring_names_can_be_caught(module: str) -> None:
-    named = {error for _, text in texts_of(module) for error in errors_in(text)}
+    named = {error for _, text in docstrings_of(module) for error in errors_in(text)}
     assert "TimeoutError" in named
     others = (builtins, threading, raftcoord, importlib.import_module(module))
     assert not [error for error in named if not any(hasattr(other, error) for other in others)]

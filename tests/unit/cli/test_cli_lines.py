@@ -69,13 +69,17 @@ def test_lines_of_any_system(feed: Feed, content: bytes, encoding: str | None, v
 @pytest.mark.parametrize(
     ("content", "encoding", "text"),
     [
-        (b"1\n2\ncaf\xe9 noir\n", None, r"line 3 .* not utf-8: after 'caf' .* 0xe9; .* --encoding latin-1"),
-        (b"1\ncaf\xc3", None, "line 2 .* not utf-8"),
-        ("1\n2\n".encode("utf-16-le"), None, "line 1 .* zero byte; .* --encoding utf-16-le"),
-        (b"1\n\xe9", "ascii", r"line 2 .* not ascii: after '' comes the byte 0xe9$"),
+        (
+            b"1\n2\ncaf\xe9 noir\n",
+            None,
+            r"line 3 .* not valid utf-8: byte 0xe9 after 'caf'; .* --encoding latin-1",
+        ),
+        (b"1\ncaf\xc3", None, "line 2 .* not valid utf-8"),
+        ("1\n2\n".encode("utf-16-le"), None, "line 1 .* NUL byte; .* --encoding utf-16-le"),
+        (b"1\n\xe9", "ascii", r"line 2 .* not valid ascii: byte 0xe9 after ''$"),
         (b"1\n99999999999999999999\n", None, "line 2 .* 64 bits"),
-        (b"1\n2\n" + b"x" * 1_100_000, None, "line 3 .* over the limit"),
-        (b"x" * 4_000_000, None, "more than 3,145,728 characters"),
+        (b"1\n2\n" + b"x" * 1_100_000, None, "line 3 .* exceeds the limit"),
+        (b"x" * 4_000_000, None, "exceeds the limit of 3,145,728 characters"),
     ],
     ids=lambda value: repr(value)[:30],
 )
@@ -103,7 +107,7 @@ def test_an_error_tells_what_was_put_before(feed: Feed) -> None:
     feed(b"1\n" * 25_000)
     with pytest.raises(CallTimeout) as raised:
         put_lines(put_some, None, raw=False)
-    assert raised.value.__notes__ == ["The first 20,000 lines were put"]
+    assert raised.value.__notes__ == ["The first 20,000 lines were written"]
 
 
 @pytest.mark.parametrize("may_split", [True, False])
@@ -142,5 +146,5 @@ def test_one_value_is_all_of_the_text(feed: Feed, content: bytes, text: str) -> 
 
 def test_a_value_that_never_ends_is_refused(feed: Feed) -> None:
     feed(b"x" * 3_200_000)
-    with pytest.raises(click.UsageError, match="more than 3,145,728 bytes"):
+    with pytest.raises(click.UsageError, match="exceeds the limit of 3,145,728 bytes"):
         read_text(None)

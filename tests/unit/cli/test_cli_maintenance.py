@@ -22,7 +22,7 @@ def test_equal_replicas_are_named() -> None:
     assert format_verdict(Comparison(True, ("r1",), (), ())) == "r1 has the same state."
     assert (
         format_verdict(Comparison(True, ("r1", "r2"), (), ("r3",)))
-        == "r1 and r2 have the same state. Not compared: r3; repeat the command later."
+        == "r1 and r2 have the same state. Not compared: r3; try again later."
     )
 
 
@@ -31,9 +31,9 @@ def test_equal_replicas_are_named() -> None:
     [
         (
             Comparison(True, ("r1", "r2"), ("r3",), ()),
-            "r3 differed from r1 and r2, and stopped .* `raftcoord member replace r3 --peer HOST:PORT`",
+            "r3 diverged from r1 and r2 and stopped .* `raftcoord member replace r3 --peer HOST:PORT`",
         ),
-        (Comparison(False, ("r1",), ("r2",), ("r3",)), "r1 and r2 differ, and no majority agrees"),
+        (Comparison(False, ("r1",), ("r2",), ("r3",)), "r1 and r2 have diverged, but no majority agrees"),
         (Comparison(False, ("r1",), (), ("r2", "r3")), "too few .* Not compared: r2 and r3"),
         (
             Comparison(True, ("r1", "r2"), (), (), ("r3",)),
@@ -72,7 +72,7 @@ def test_status_says_what_holds_the_version_back(
     [
         (ObserveError(f"127.0.0.1:7400: {'a long path/' * 40}"), "unreachable"),
         (RequestRefused(Code.BUSY, "this replica is starting"), "runs"),
-        (RequestRefused(Code.DENIED, "it needs a token " * 20), "refuses you"),
+        (RequestRefused(Code.DENIED, "it needs a token " * 20), "access denied"),
     ],
 )
 def test_a_program_reads_each_line_of_status_whole(

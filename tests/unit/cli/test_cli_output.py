@@ -106,7 +106,7 @@ def test_a_backup_counts_if_older_ones_cannot_be_removed(
     assert take_backups(monkeypatch, tmp_path, 3) == [3600.0] * 3
     out, err = capsys.readouterr()
     assert out.count("up to entry 1") == 3
-    assert err == "raftcoord: older backups were not removed: [Errno 13] Permission denied\n"
+    assert err == "raftcoord: cannot remove older backups: [Errno 13] Permission denied\n"
 
 
 def test_a_cluster_outlives_its_reader(unwritable: TextIO, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -74,5 +74,5 @@ def test_settings_come_back_from_toml() -> None:
         "peers": {"replica-0": "127.0.0.1:1", "dotted.name": "x"},
     }
     assert tomllib.loads(toml_text(settings)) == settings
-    with pytest.raises(TypeError, match="NoneType"):
+    with pytest.raises(TypeError, match="cannot be None"):
         toml_text({"nothing": None})

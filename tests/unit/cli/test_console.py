@@ -129,33 +129,33 @@ WELL: dict[str, Any] = {
 @pytest.mark.parametrize(
     ("changes", "text", "command"),
     [
-        ({"leader": None}, "No replica leads", ""),
+        ({"leader": None}, "There is no leader", ""),
         (
             {"replicas": [SILENT, replica()]},
-            "r1 does not run. Start it again on its machine (h:1: refused)",
+            "r1 is not running. Start it on its machine (h:1: refused)",
             "systemctl start",
         ),
         (
             {"replicas": [{**SILENT, "runs": None}, replica()]},
-            "Nobody reaches r1. Look on its machine whether it runs (h:1: refused)",
+            "r1 is unreachable. Check on its machine whether it is running (h:1: refused)",
             "systemctl status",
         ),
         (
             {"replicas": [{**SILENT, "runs": None}], "reachable": 0, "leader": None},
-            "Nobody says whether one leads: 0 of 1",
+            "Cannot tell whether there is a leader: 0 of 1",
             "",
         ),
-        ({"replicas": [{**SILENT, "refused": True}, replica()]}, "r1 refuses you (h:1: refused)", ""),
-        ({"leader": None, "replicas": [{**SILENT, "refused": True}]}, "You are refused", ""),
-        ({"access": "observed"}, "Everybody is let in", "raftcoord auth on"),
-        ({"access": "observed", "observed_for_s": 7300.0}, "That ends in 2 h", "raftcoord auth on"),
+        ({"replicas": [{**SILENT, "refused": True}, replica()]}, "r1 denied access (h:1: refused)", ""),
+        ({"leader": None, "replicas": [{**SILENT, "refused": True}]}, "Access denied", ""),
+        ({"access": "observed"}, "clients without a token are admitted", "raftcoord auth on"),
+        ({"access": "observed", "observed_for_s": 7300.0}, "Enforcement resumes in 2 h", "raftcoord auth on"),
         ({"replicas": [replica(secret_flaw="is not set")]}, "the secret of r1 is not set", "openssl rand"),
-        ({"replicas": [replica(problem="its disk is broken")]}, "r1 waits: its disk", "journalctl"),
-        ({"replicas": [replica(missing=["r2 (p:2): refused"])]}, "r1 waits for r2 (p:2): refused", ""),
+        ({"replicas": [replica(problem="its disk is broken")]}, "r1 is blocked: its disk", "journalctl"),
+        ({"replicas": [replica(missing=["r2 (p:2): refused"])]}, "r1 is waiting for r2 (p:2): refused", ""),
         ({"replicas": [replica(warnings=["its clock is wrong"])]}, "r1: its clock is wrong", ""),
-        ({"store_outgrown": {"r1": 5000}}, "r1: the store is larger than fits", ""),
-        ({"replicas": [replica(disk_has_room=False)]}, "The disk of r1 has no room", "df -h"),
-        ({"replicas": [replica(lag=50_000)]}, "r1 lacks 50,000 entries", "raftcoord member list"),
+        ({"store_outgrown": {"r1": 5000}}, "r1: the store has outgrown this replica's", ""),
+        ({"replicas": [replica(disk_has_room=False)]}, "r1 does not have enough disk space", "df -h"),
+        ({"replicas": [replica(lag=50_000)]}, "r1 is lagging by 50,000 log entries", "raftcoord member list"),
         ({"fullness": "full"}, "The store is full", "raftcoord ls"),
         ({"store_bytes": 90}, "more than 80 % full", "raftcoord ls"),
         ({"upgrade": "`raftcoord upgrade` raises it to 2"}, "new release", "raftcoord upgrade"),
@@ -171,9 +171,11 @@ def test_each_fault_names_what_helps(changes: dict[str, Any], text: str, command
 
 def test_of_a_replica_that_does_not_run_it_is_known_how_to_replace_it() -> None:
     seen = {**WELL, "replicas": [SILENT, replica()]}
-    assert [each.command for each in find_problems(seen, DEFAULT_FORMATTER) if "of no use" in each.text] == [
-        "raftcoord member replace r1 --peer p:1"
-    ]
+    assert [
+        each.command
+        for each in find_problems(seen, DEFAULT_FORMATTER)
+        if "data directory is unusable" in each.text
+    ] == ["raftcoord member replace r1 --peer p:1"]
     without_leader = find_problems(
         {**seen, "leader": None}, DEFAULT_FORMATTER
     )  # the command cannot run without a leader
@@ -231,7 +233,7 @@ def test_what_a_terminal_would_obey_is_in_no_command(text: str) -> None:
     assert CommandFormatter()("token", "grant", "guest", "--read", text) == ""
 
 
-class Refused(Admin):
+class FakeAdmin(Admin):
     """A fake cluster that has recorded the given access denials."""
 
     refused: Sequence[tuple[str, str]] = ()
@@ -255,7 +257,7 @@ async def test_only_a_grant_of_a_known_token_is_offered() -> None:
         ("stranger", "a token of this cluster"): "",
         ("", "a token"): "",
     }
-    admin = Refused("h:1")
+    admin = FakeAdmin("h:1")
     admin.refused = list(refusals)
     seen = await Api(Viewer(aio.Client("h:1", set_as_default=False), admin)).read_handlers["access"]()
     assert [row["command"] for row in seen["refusals"]] == list(refusals.values())
@@ -350,6 +352,6 @@ async def test_a_refusal_is_asked_for_once(tmp_path: Path, caplog: pytest.LogCap
         async with aio.Client(server.config.listen, set_as_default=False) as client:
             api = Api(Viewer(client, Admin(server.config.listen)))
             answers = [await api.read_handlers["access"]() for _ in range(3)]
-        assert answers[0]["refusal"] == "Nobody needs a token here."
+        assert answers[0]["refusal"] == "Authentication is disabled."
         assert answers[0] == answers[1] == answers[2]
     assert caplog.text.count("token_list") == 1

@@ -56,7 +56,7 @@ async def test_what_is_prevented_or_due_soon_comes_first(tmp_path: Path) -> None
         viewer = Viewer(client, Admin(server.config.listen))
         seen = await fetch_overview(viewer)
         assert [one.name for one in seen.schedules] == ["prevented", "a day", "weekly"]
-        assert seen.schedules[0].notes == "puts nothing: its queue is full"
+        assert seen.schedules[0].notes == "blocked: its queue is full"
         assert seen.as_json()["schedules"][0]["obstacle"] == "its queue is full"
         api = Api(viewer)
         assert not seen.problems
@@ -74,7 +74,7 @@ def test_who_looks_learns_that_schedules_are_late() -> None:
 
     assert find_schedule_problems([seen("a", 0), seen("b", 5, None)], DEFAULT_FORMATTER) == []
     [problem] = find_schedule_problems([seen("a", 0), seen("b", 5), seen("c", 5)], DEFAULT_FORMATTER)
-    assert problem.text == "The schedule b puts nothing: its queue is full. 1 more is late, too"
+    assert problem.text == "The schedule b is blocked: its queue is full. 1 more is overdue"
     assert problem.command == "raftcoord schedule ls"
 
 

@@ -107,7 +107,7 @@ def test_the_page_gets_its_files_and_answers(server: WebServer) -> None:
 def test_nobody_without_the_secret_learns_anything(server: WebServer) -> None:
     for path in ("/", "/api/find?begin=&place=", "/app.js", f"/{server.secret[:-1]}/", "//", "/%C3%A9/"):
         status, content, _ = answer(server, path)
-        assert (status, content) == (404, {"error": "open the address that `raftcoord ui` has printed"})
+        assert (status, content) == (404, {"error": "open the URL that `raftcoord ui` printed"})
     assert answer(server, "/api/set", headers_of_the_page(server), body=CHANGE)[0] == 404
     assert asked_of(server) == []
 

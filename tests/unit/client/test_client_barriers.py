@@ -16,7 +16,7 @@ from raftcoord.protocol.errors import CallTimeout, NotConnected, OutcomeUnknown
 _KEY = b"\xa1b"
 
 
-async def _cut_off(peer: Peer, client: aio.Client) -> Callable[[], None]:
+async def _disconnect(peer: Peer, client: aio.Client) -> Callable[[], None]:
     """Drop the connection, and refuse new connections until the returned function is called."""
     hello, peer.hello = peer.hello, lambda number, options: None
     suspended = asyncio.Event()
@@ -45,7 +45,7 @@ async def test_a_cancelled_party_leaves_the_barrier(peer: Peer, client: aio.Clie
 @connected(answers=scripted({Arrive: nothing}))
 async def test_a_party_that_gives_up_tells_the_next_leader(peer: Peer, client: aio.Client) -> None:
     call = await peer.begun(aio.Barrier(2, "b", client).wait("50ms"))
-    reconnect = await _cut_off(peer, client)
+    reconnect = await _disconnect(peer, client)
     with pytest.raises(OutcomeUnknown):
         await call
     reconnect()
@@ -56,7 +56,7 @@ async def test_a_party_that_gives_up_tells_the_next_leader(peer: Peer, client: a
 @connected()
 async def test_a_party_whose_call_was_not_sent_breaks_the_barrier(peer: Peer, client: aio.Client) -> None:
     barrier = aio.Barrier(2, "b", client)
-    reconnect = await _cut_off(peer, client)
+    reconnect = await _disconnect(peer, client)
     with pytest.raises(CallTimeout, match="before it was sent"):
         await barrier.wait("10ms")
     repair = asyncio.ensure_future(barrier.reset())
@@ -69,7 +69,7 @@ async def test_a_party_whose_call_was_not_sent_breaks_the_barrier(peer: Peer, cl
 @connected()
 async def test_a_party_breaks_no_barrier_in_a_later_session(peer: Peer, client: aio.Client) -> None:
     barrier = aio.Barrier(2, "b", client)
-    await _cut_off(peer, client)
+    await _disconnect(peer, client)
     with pytest.raises(CallTimeout):
         await barrier.wait("10ms")
     await lose_session(peer, client, session=8)

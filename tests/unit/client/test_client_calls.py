@@ -225,7 +225,11 @@ async def test_nothing_is_sent_of_a_value_that_cannot_be_stored(peer: Peer, clie
         (Code.NOT_HOLDER, NotHolder, ""),
         (Code.TOO_LARGE, ValueTooLarge, ""),
         (99, RaftcoordError, ""),
-        (Code.STORE_FULL, StoreFull, " was not changed: the store is full; delete data, or ask"),
+        (
+            Code.STORE_FULL,
+            StoreFull,
+            " was not changed: the store is full; delete data, or have the quota raised",
+        ),
     ],
 )
 @connected()

@@ -340,7 +340,7 @@ async def test_a_program_that_cancels_all_tasks_of_its_loop_can_go_on(client: ai
 @unconnected(timeout="200ms")
 async def test_no_call_outlasts_its_timeout(client: aio.Client, name: str, timeout: str | None) -> None:
     took = elapsed()
-    with pytest.raises(NotConnected, match=r"no replica of 127\.0\.0\.1:\d+ .* Check the addresses"):
+    with pytest.raises(NotConnected, match=r"no replica at 127\.0\.0\.1:\d+ .* Check the addresses"):
         await CALLS[name](client, timeout)
     assert took() < (0.15 if timeout else 0.25)
 
@@ -366,7 +366,7 @@ async def test_something_else_at_an_address_is_named(caplog: pytest.LogCaptureFi
     port = server.sockets[0].getsockname()[1]
     async with server:
         client = aio.Client(f"127.0.0.1:{port}", set_as_default=False, timeout="300ms")
-        with pytest.raises(NotConnected, match=f"{port}: sent what no replica sends during the hello"):
+        with pytest.raises(NotConnected, match=f"{port}: sent invalid data during the handshake"):
             await aio.Variable("x", client).get()
         await client.close()
     assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []

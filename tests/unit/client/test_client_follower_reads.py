@@ -34,7 +34,7 @@ async def client_of(servers: list[ReplicaServer]) -> AsyncIterator[aio.Client]:
         yield client
 
 
-def serving_followed(servers: list[ReplicaServer]) -> list[ReplicaServer]:
+def servers_with_subscribers(servers: list[ReplicaServer]) -> list[ReplicaServer]:
     """Return the replicas on which a subscriber is waiting."""
     return [server for server in servers if server.gateway.subscribers._waits]
 
@@ -47,12 +47,12 @@ async def test_messages_come_from_a_follower_and_from_another_one_when_it_stops(
         assert await sub.get() == 0  # the leader determines the starting offset
         for number in (1, 2):
             waiting = asyncio.create_task(sub.get())
-            await until(lambda: len(serving_followed(servers)) == 1)
-            [follower] = serving_followed(servers)
+            await until(lambda: len(servers_with_subscribers(servers)) == 1)
+            [follower] = servers_with_subscribers(servers)
             assert not follower.gateway.is_serving
             if number == 2:
                 await follower.stop()
-                await until(lambda stopped=follower: serving_followed(servers) not in ([], [stopped]))  # type: ignore[misc]
+                await until(lambda stopped=follower: servers_with_subscribers(servers) not in ([], [stopped]))  # type: ignore[misc]
             await pub.put(number)
             assert await waiting == number
         assert (sub.missed, sub.offset) == (0, (await pub.status()).next_offset)
@@ -67,13 +67,13 @@ async def test_a_deleted_topic_and_a_closed_client_end_the_wait(tmp_path: Path) 
         pub = aio.Pub("t", client)
         await pub.put(0)
         deleted = asyncio.create_task((await aio.Sub("t", client=client, read_from_followers=True)).get())
-        await until(lambda: len(serving_followed(servers)) == 1)
+        await until(lambda: len(servers_with_subscribers(servers)) == 1)
         await pub.delete()
         with pytest.raises(TopicDeleted):
             await deleted
         await pub.put(1)
         closed = asyncio.create_task((await aio.Sub("t", client=client, read_from_followers=True)).get())
-        await until(lambda: len(serving_followed(servers)) == 1)
+        await until(lambda: len(servers_with_subscribers(servers)) == 1)
         await client.close()
         with pytest.raises(SessionLost):
             await closed
@@ -85,8 +85,8 @@ async def test_a_leader_is_left_for_followers(tmp_path: Path, monkeypatch: pytes
         pub = aio.Pub("t", client)
         await pub.put(0)
         reading = asyncio.create_task(_take(await aio.Sub("t", client=client, read_from_followers=True), 40))
-        await until(lambda: len(serving_followed(servers)) == 1)
-        [follower] = serving_followed(servers)
+        await until(lambda: len(servers_with_subscribers(servers)) == 1)
+        [follower] = servers_with_subscribers(servers)
         await next(s for s in servers if s.gateway.is_serving)._engine.transfer_leadership(
             follower.config.name
         )
@@ -95,7 +95,7 @@ async def test_a_leader_is_left_for_followers(tmp_path: Path, monkeypatch: pytes
             await pub.put(number)
             await asyncio.sleep(0.1)
             if number == 30:
-                assert serving_followed(servers) not in ([], [follower])
+                assert servers_with_subscribers(servers) not in ([], [follower])
         assert await reading == list(range(40))
 
 
@@ -106,10 +106,10 @@ async def test_an_offset_of_another_store_is_no_endless_wait(tmp_path: Path) -> 
         offset = await aio.Pub("t", client).put(0)
         sub = aio.Sub("t", offset, client, read_from_followers=True)
         assert await sub.get() == 0
-        assert not serving_followed(servers)
+        assert not servers_with_subscribers(servers)
         with pytest.raises(CallTimeout):
             await sub.get("50ms")
-        assert serving_followed(servers)
+        assert servers_with_subscribers(servers)
         woken = pickle.loads(pickle.dumps(sub))  # noqa: S301  # trusted data
         assert woken._read_from_followers
         await woken.client.close()
@@ -125,7 +125,7 @@ def serve_offsets(request: Request) -> Answers:
     return ok(request, [end, 0, [pack_value(number) for number in range(read.offset, end)]])
 
 
-def turn_away(request: Request) -> Answers:
+def reject(request: Request) -> Answers:
     return answer(request, Code.NOT_LEADER)
 
 
@@ -158,13 +158,13 @@ async def test_tasks_that_share_a_subscription_share_its_messages(
 async def test_a_busy_replica_is_asked_until_it_refuses(peer: Peer, client: aio.Client) -> None:
     codes = iter([(Code.BUSY, "busy"), (Code.BUSY, "busy"), (Code.UNKNOWN_OPERATION, "no such thing")])
     peer.follow = lambda request: answer(request, *next(codes))
-    with pytest.raises(UnsupportedVersion, match="needs a newer release on the replicas"):
+    with pytest.raises(UnsupportedVersion, match="needs newer replicas: upgrade them"):
         await sub_of(client).get()
     assert len(peer.follows) == 3
     assert len({request.sequence for request in peer.follows}) == 3
 
 
-class Constant(SystemRng):
+class ConstantRng(SystemRng):
     """Disables the shuffling of addresses."""
 
     def random(self) -> float:
@@ -180,7 +180,7 @@ async def reading_from(*peers: Peer, **options: Any) -> AsyncIterator[aio.Client
         for peer in peers:
             await stack.enter_async_context(peer)
         addresses = [peer.address for peer in peers]
-        runtime = Runtime(clock=LoopClock(), rng=Constant())
+        runtime = Runtime(clock=LoopClock(), rng=ConstantRng())
         client = aio.Client(addresses, set_as_default=False, runtime=runtime, **options)
         yield await stack.enter_async_context(client)
 
@@ -220,7 +220,7 @@ async def test_a_replica_that_disappoints_is_left_for_another_one(
     def disappoint(request: Request) -> Answers:
         if kind == "closes":
             bad.connections[-1].transport.abort()
-        answers = {"out of touch": turn_away(request), "babbles": [[7]]}
+        answers = {"out of touch": reject(request), "babbles": [[7]]}
         return answers.get(kind, [])
 
     bad, good, leader = Peer(follow=disappoint), Peer(follow=serve_offsets), Peer(follow=serve_offsets)
@@ -239,7 +239,7 @@ async def test_a_replica_that_disappoints_is_left_for_another_one(
 
 
 async def test_many_subscriptions_share_one_attempt_and_its_pauses() -> None:
-    away, leader = Peer(follow=turn_away), Peer(follow=turn_away)
+    away, leader = Peer(follow=reject), Peer(follow=reject)
     async with reading_from(away, leader) as client:
         subs = [aio.Sub("t", 40, client, read_from_followers=True) for _ in range(200)]
         results = await asyncio.gather(*(sub.get("600ms") for sub in subs), return_exceptions=True)
@@ -287,23 +287,23 @@ async def test_many_reads_are_repeated_at_once_when_their_replica_is_left(how: s
 # Variables.
 
 
-def says(value: Any) -> Any:
+def respond_with(value: Any) -> Any:
     """Respond to every `get` with `value`."""
     return scripted({variables.Get: lambda request: ok(request, [pack_value(value), 5])})
 
 
-async def has_follower(client: aio.Client) -> None:
+async def wait_for_follower(client: aio.Client) -> None:
     """Wait until the client is connected to a follower."""
     await aio.Variable("x", client).get()
     await until(lambda: client.core.follower_reads._follower)
 
 
 async def test_a_follower_answers_reads_and_the_leader_all_else() -> None:
-    follower, leader = Peer(answers=says("follower")), Peer(answers=says("leader"))
+    follower, leader = Peer(answers=respond_with("follower")), Peer(answers=respond_with("leader"))
     async with reading_from(follower, leader, read_from_followers=True) as client:
         variable = aio.Variable("x", client)
         assert await variable.get() == "leader"  # the read does not wait for the search for a follower
-        await has_follower(client)
+        await wait_for_follower(client)
         assert await variable.get() == "follower"
         assert await variable.get("900ms") == "leader"  # too short for a second attempt
         await variable.set(1)
@@ -324,9 +324,12 @@ async def test_a_follower_answers_reads_and_the_leader_all_else() -> None:
     ],
 )
 async def test_what_a_follower_does_not_answer_the_leader_does(code: Code) -> None:
-    follower, leader = Peer(answers=lambda request: answer(request, code)), Peer(answers=says("leader"))
+    follower, leader = (
+        Peer(answers=lambda request: answer(request, code)),
+        Peer(answers=respond_with("leader")),
+    )
     async with reading_from(follower, leader, read_from_followers=True) as client:
-        await has_follower(client)
+        await wait_for_follower(client)
         variable, took = aio.Variable("x", client), elapsed()
         assert [await variable.get() for _ in range(3)] == ["leader"] * 3
         assert took() < 0.1
@@ -341,18 +344,18 @@ async def test_no_read_waits_long_for_a_follower(how: str) -> None:
             follower.connections[-1].transport.abort()
         return [[7]] if how == "babbles" else []
 
-    follower, leader = Peer(answers=disappoint), Peer(answers=says("leader"))
+    follower, leader = Peer(answers=disappoint), Peer(answers=respond_with("leader"))
     async with reading_from(follower, leader, read_from_followers=True) as client:
-        await has_follower(client)
+        await wait_for_follower(client)
         variable, took = aio.Variable("x", client), elapsed()
         assert await asyncio.gather(*(variable.get() for _ in range(20))) == ["leader"] * 20
         assert took() < (follower_reads.SILENCE_TIMEOUT_S + 0.1 if how == "silent" else 0.1)
 
 
 async def test_a_follower_with_much_work_is_left_later_than_a_silent_one() -> None:
-    follower, leader = Peer(answers=lambda request: []), Peer(answers=says("leader"))
+    follower, leader = Peer(answers=lambda request: []), Peer(answers=respond_with("leader"))
     async with reading_from(follower, leader, read_from_followers=True) as client:
-        await has_follower(client)
+        await wait_for_follower(client)
         took = elapsed()
         reads = [asyncio.create_task(aio.Variable("x", client).get()) for _ in range(10)]
         await follower.until(lambda peer: len(peer.requests) == 10)
@@ -367,9 +370,9 @@ async def test_a_follower_with_much_work_is_left_later_than_a_silent_one() -> No
 
 async def test_a_flood_of_reads_is_shared(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(follower_reads, "NEWEST_MAX", 10)
-    follower, leader = Peer(answers=says("follower")), Peer(answers=says("leader"))
+    follower, leader = Peer(answers=respond_with("follower")), Peer(answers=respond_with("leader"))
     async with reading_from(follower, leader, read_from_followers=True) as client:
-        await has_follower(client)
+        await wait_for_follower(client)
         variable = aio.Variable("x", client)
         answers = await asyncio.gather(*(variable.get() for _ in range(30)))
         assert sorted(answers) == ["follower"] * 10 + ["leader"] * 20
@@ -377,9 +380,9 @@ async def test_a_flood_of_reads_is_shared(monkeypatch: pytest.MonkeyPatch) -> No
 
 async def test_a_cancelled_read_leaves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(follower_reads, "IDLE_S", 0.5)
-    follower, leader = Peer(answers=lambda request: []), Peer(answers=says("leader"))
+    follower, leader = Peer(answers=lambda request: []), Peer(answers=respond_with("leader"))
     async with reading_from(follower, leader, read_from_followers=True) as client:
-        await has_follower(client)
+        await wait_for_follower(client)
         reading = asyncio.create_task(aio.Variable("x", client).get())
         await follower.until(lambda peer: len(peer.requests) == 1)
         reading.cancel()

@@ -74,7 +74,7 @@ unused: Any = None
 
 
 @dataclass(eq=False)
-class Known:
+class FakeClient:
     """A fake client with only the attributes that the registry reads."""
 
     addresses: Addresses | None
@@ -86,8 +86,8 @@ def test_only_the_current_client_is_found_by_its_addresses() -> None:
     one, two = ("a:1", "b:1"), ("c:1",)
     for order in itertools.permutations(((one, None), (two, None), (one, "n"))):
         for closed in itertools.product((False, True), repeat=3):
-            registry: Registry[Known] = Registry(Known, unused, "test")
-            clients = [Known(*where) for where in order]
+            registry: Registry[FakeClient] = Registry(FakeClient, unused, "test")
+            clients = [FakeClient(*where) for where in order]
             for client in clients:
                 registry.set_default(client)
             for client, is_closed in zip(clients, closed, strict=True):
@@ -177,8 +177,8 @@ ADDRESSES: list[Addresses] = [("a:1", "b:1"), ("b:1", "a:1"), ("c:1",)]
 @pytest.mark.parametrize("addresses", ADDRESSES)
 def test_clients_are_shared_within_a_namespace(addresses: Addresses, namespace: str | None) -> None:
     """Otherwise a handle sent to another process would operate on another namespace."""
-    for current in (Known(own, name) for own in (None, *ADDRESSES) for name in (None, "n", "m")):
-        registry = Registry(Known, unused, "test")
+    for current in (FakeClient(own, name) for own in (None, *ADDRESSES) for name in (None, "n", "m")):
+        registry = Registry(FakeClient, unused, "test")
         registry.set_default(current)
         is_meant = set(current.addresses or ()) == set(addresses) and current.namespace == namespace
         assert registry.find(addresses, namespace) is (current if is_meant else None)

@@ -388,7 +388,7 @@ async def test_a_lookup_outlasts_the_attempts_and_the_last_result_serves_meanwhi
     names = Resolver(network)
     for _ in range(2):
         [place] = await names.resolve(["r1:1"])
-        assert "lookup of the name 'r1' is slow" in str(place.error)
+        assert "lookup of 'r1' is still in progress" in str(place.error)
     assert len(lookups) == 1
     lookups[0].set_result(["10.0.0.1"])
     await asyncio.sleep(0)

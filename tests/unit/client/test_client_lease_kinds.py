@@ -85,7 +85,7 @@ async def test_a_guard_that_ends_in_peace_releases_and_cancels_nobody(peer: Peer
     assert not task.cancelling()
     guard = lock.guard()
     async with guard:
-        with pytest.raises(RuntimeError, match="begun a block already"):
+        with pytest.raises(RuntimeError, match="guard was already used"):
             async with guard:
                 pass
 
@@ -135,7 +135,7 @@ async def test_a_guard_does_not_cancel_the_close_of_its_own_client(client: aio.C
 
 @connected(answers=scripted({locks.Acquire: lambda r: answer(r, Code.HELD)}))
 async def test_a_guard_that_is_not_granted_in_time_raises(client: aio.Client) -> None:
-    with pytest.raises(CallTimeout, match="was not acquired at once"):
+    with pytest.raises(CallTimeout, match=r"was not acquired \(timeout=0\)"):
         async with aio.Lock("n", client).guard(0):
             raise AssertionError
 

@@ -309,12 +309,12 @@ async def test_a_call_looks_at_few_leases(client: aio.Client, monkeypatch: pytes
     assert looks <= 400
 
 
-async def stand_still(peer: Peer) -> None:
+async def block_loop(peer: Peer) -> None:
     """Block the event loop."""
     jumping_loop().stall(11)
 
 
-async def be_alone(peer: Peer) -> None:
+async def lose_replicas(peer: Peer) -> None:
     peer.hello = lambda number, options: None
     peer.connections[-1].transport.abort()
     await let_pass(11)
@@ -323,8 +323,8 @@ async def be_alone(peer: Peer) -> None:
 @pytest.mark.parametrize(
     ("work", "reason"),
     [
-        (stand_still, r"event loop did not run for 1[12]\.\d s, and the session lives for 10 s.*to_thread"),
-        (be_alone, "no replica renewed it"),
+        (block_loop, r"event loop was stalled for 1[12]\.\d s, and the session TTL is 10 s.*to_thread"),
+        (lose_replicas, "it was not renewed within its TTL"),
     ],
 )
 @connected()

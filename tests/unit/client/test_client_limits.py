@@ -78,7 +78,7 @@ async def test_in_an_older_cluster_clients_reserve_their_turns(peer: Peer, clien
     answers=scripted({Reserve: lambda request: answer(request, Code.WRONG_TYPE)}),
 )
 async def test_there_a_variable_in_other_use_is_left_alone(peer: Peer, client: aio.Client) -> None:
-    with pytest.raises(WrongType, match="rate limit 'api' uses a variable that has another value"):
+    with pytest.raises(WrongType, match="rate limit 'api' conflicts with a variable of the same name"):
         await aio.RateLimit("api", client=client).acquire()
 
 

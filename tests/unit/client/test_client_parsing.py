@@ -136,7 +136,7 @@ def test_a_batch_that_cannot_be_put_is_refused_whole() -> None:
     assert aio_queue.pack_items([1, "a"]) == [b"\x01", b"\xa1a"]
     with pytest.raises(ValueTooLarge, match=f"{BATCH_ITEMS_MAX} items"):
         aio_queue.pack_items(range(BATCH_ITEMS_MAX + 1))
-    with pytest.raises(ValueTooLarge, match="one put takes at most"):
+    with pytest.raises(ValueTooLarge, match=r"a put is limited to .* bytes"):
         aio_queue.pack_items([b"x" * 1_000_000] * 9)
     with pytest.raises(TypeError, match="object"):
         aio_queue.pack_items([1, object()])
@@ -208,5 +208,5 @@ def test_a_put_may_have_exactly_as_many_bytes_as_are_left_for_its_items(count: i
     left = FRAME_BYTES_MAX - aio_queue._ENVELOPE_BYTES - count * aio_queue._ITEM_HEADER_BYTES
     small = [b""] * (count - 1)
     assert len(aio_queue.pack_items([*small, bytes(left)], bytes)) == count
-    with pytest.raises(ValueTooLarge, match="one put takes at most"):
+    with pytest.raises(ValueTooLarge, match=r"a put is limited to .* bytes"):
         aio_queue.pack_items([*small, bytes(left + 1)], bytes)

@@ -135,7 +135,7 @@ async def test_the_first_error_stops_all_later_writes(version: int, tmp_path: Pa
         for number in range(20):
             await (pipeline.add(text) if number == 13 else pipeline.put(queue, number))
         for call in (pipeline.flush(), pipeline.put(queue, 20), pipeline.__aexit__(None, None, None)):
-            with pytest.raises(errors.WrongType, match="variable 'text' does not hold a number") as raised:
+            with pytest.raises(errors.WrongType, match="variable 'text' does not contain a number") as raised:
                 await call
             assert "first 13 calls" in raised.value.__notes__[0]
         assert (pipeline.done, await queue.get(batch=True)) == (13, [*range(13)])
@@ -165,7 +165,7 @@ async def test_options_of_a_queue_are_insisted_on_once(server: ReplicaServer) ->
             await pipeline.put(queue, 2)
         pipeline = client.pipeline()
         await pipeline.put(aio.Queue("jobs", 7, client), 3)
-        with pytest.raises(InconsistentOptions, match="its maxsize is 6, not 7"):
+        with pytest.raises(InconsistentOptions, match="has set maxsize to 6, not 7"):
             await pipeline.flush()
 
 
@@ -193,7 +193,7 @@ async def test_wrong_arguments_raise_at_once_and_stop_nothing(peer: Peer, client
             (ValueError, "priority", pipeline.put(queue, 1, priority=10)),
             (TypeError, "pipeline.set takes a raftcoord.aio.Variable", pipeline.set(queue, 1)),
             (TypeError, "an int or a float", pipeline.add(aio.Variable("x", client), queue)),
-            (ValueError, "another client", pipeline.delete(aio.Variable("x", other))),
+            (ValueError, "uses a different client", pipeline.delete(aio.Variable("x", other))),
         ]:
             with pytest.raises(kind, match=text):
                 await call

@@ -57,13 +57,15 @@ async def test_a_handle_insists_on_its_options_until_accepted(peer: Peer, client
     queue = aio.Queue("q", 3, client, retry_delay="2s", deliveries_max=4, dead_letter="dead")
     given = 3, 2000, 4, pack_name("dead")
     peer.answers = scripted({queues.Put: lambda r: answer(r, Code.CONFLICT, ["retry_delay_ms", 500])})
-    with pytest.raises(InconsistentOptions, match=r"queue 'q': its retry_delay is 0\.5 s, not 2 s"):
+    with pytest.raises(
+        InconsistentOptions, match=r"queue 'q': another client has set retry_delay to 0\.5 s, not 2 s"
+    ):
         await queue.put(1)
     peer.answers = scripted({queues.Put: nothing, sessions.Cancel: nothing})
     with pytest.raises(OutcomeUnknown):
         await queue.put(1, "20ms")
     peer.answers = scripted({queues.Claim: lambda r: answer(r, Code.CONFLICT, ["dead_letters", Q])})
-    with pytest.raises(ValueError, match="its dead_letter is 'q', not 'dead'"):
+    with pytest.raises(ValueError, match="has set dead_letter to 'q', not 'dead'"):
         await queue.claim()
     peer.answers = scripted({queues.Get: lambda r: answer(r, Code.EMPTY)})
     with pytest.raises(CallTimeout):
@@ -139,7 +141,7 @@ async def test_messages_name_a_dead_letter_queue_as_the_user_does(peer: Peer, cl
     queue = aio.Queue("q", client=client, deliveries_max=1, dead_letter="b")
     other = client.key_of("a")
     peer.answers = scripted({queues.Put: lambda r: answer(r, Code.CONFLICT, ["dead_letters", other])})
-    with pytest.raises(InconsistentOptions, match="its dead_letter is 'a', not 'b'"):
+    with pytest.raises(InconsistentOptions, match="has set dead_letter to 'a', not 'b'"):
         await queue.put(1)
 
 
@@ -216,7 +218,7 @@ async def test_the_loop_of_a_worker_outlives_its_session(peer: Peer, client: aio
 @connected(answers=scripted({queues.Claim: lambda r: answer(r, Code.CONFLICT, ["deliveries_max", 0])}))
 async def test_who_names_dead_letters_learns_that_there_will_be_none(client: aio.Client) -> None:
     queue = aio.Queue("q", client=client, dead_letter="dead")
-    with pytest.raises(InconsistentOptions, match="Give both, such as deliveries_max=5"):
+    with pytest.raises(InconsistentOptions, match="pass both, for example deliveries_max=5"):
         await queue.claim()
 
 
@@ -240,11 +242,11 @@ async def test_only_what_needs_a_newer_cluster_asks_for_one(peer: Peer, client: 
     ("arguments", "error", "text"),
     [
         ({"priority": 10}, ValueError, "priority must be between 0 and 9, not 10"),
-        ({"priority": "high"}, TypeError, "priority is an int, not str"),
-        ({"once_for": "1h"}, ValueError, "once_for needs the key"),
-        ({"headers": "a=b"}, TypeError, "headers are a dict of texts, not str"),
-        ({"headers": {"a": 1}}, TypeError, "headers are a dict of texts, and 1 is none"),
-        ({"headers": {"a": "x" * 20_000}}, ValueTooLarge, "headers have at most 16384 bytes together"),
+        ({"priority": "high"}, TypeError, "priority must be an int, not str"),
+        ({"once_for": "1h"}, ValueError, "once_for requires a deduplication key"),
+        ({"headers": "a=b"}, TypeError, "headers must be a dict of strings, not str"),
+        ({"headers": {"a": 1}}, TypeError, "header names and values must be strings, not 1"),
+        ({"headers": {"a": "x" * 20_000}}, ValueTooLarge, "headers are 20006 bytes; the limit is 16384"),
     ],
 )
 @connected()
@@ -341,6 +343,6 @@ async def test_a_queue_knows_its_dead_letters(peer: Peer, client: aio.Client) ->
     apart = aio.Client(client.address, namespace="apart", set_as_default=False)
     with (
         mock.patch.object(apart, "request", client.request),
-        pytest.raises(ValueError, match="another namesp"),
+        pytest.raises(ValueError, match="outside this client's namespace"),
     ):
         await aio.Queue("q", client=apart).dead_letters()

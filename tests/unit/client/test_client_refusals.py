@@ -118,7 +118,7 @@ USES: dict[str, Use] = {
     "Schedule.stop": lambda client: aio.Schedule("n", client=client).stop(),
     "Schedule.status": lambda client: aio.Schedule("n", client=client).status(),
 }
-MADE_OF_OTHERS = {"Election", "Service"}  # built on locks, variables and `watch`
+COMPOSITE_HANDLES = {"Election", "Service"}  # built on locks, variables and `watch`
 
 
 @pytest.mark.parametrize("name", USES)
@@ -161,7 +161,7 @@ async def test_all_that_a_client_names_is_in_its_namespace(peer: Peer, client: a
 
 def test_every_handle_is_used() -> None:
     handles = {name for name, kind in vars(aio).items() if inspect.isclass(kind) and issubclass(kind, Handle)}
-    assert {name.partition(".")[0] for name in USES} | MADE_OF_OTHERS == handles
+    assert {name.partition(".")[0] for name in USES} | COMPOSITE_HANDLES == handles
 
 
 async def test_a_refusal_for_good_by_one_replica_is_not_that_of_all(nobody: str) -> None:
@@ -174,7 +174,7 @@ async def test_a_refusal_for_good_by_one_replica_is_not_that_of_all(nobody: str)
 
 @connected(answers=lambda request: answer(request, Code.UNKNOWN_OPERATION, "unknown operation 224"))
 async def test_what_the_replicas_do_not_know_needs_a_newer_release(peer: Peer, client: aio.Client) -> None:
-    with pytest.raises(UnsupportedVersion, match="schedule 'n' needs a newer release on the replicas"):
+    with pytest.raises(UnsupportedVersion, match="schedule 'n' needs newer replicas: upgrade them"):
         await aio.Schedule("n", "m", every="1d", client=client).start()
 
 
@@ -209,7 +209,7 @@ def _now(request: Request) -> Answers:
 # A store limit never permanently blocks a release.
 
 
-def full_at_first(then: Callable[[Request], Answers]) -> Callable[[Request], Answers]:
+def refuse_first_with_limit(then: Callable[[Request], Answers]) -> Callable[[Request], Answers]:
     """Refuse the first request with LIMIT, and pass later requests to `then`."""
     seen: list[Request] = []
 
@@ -222,7 +222,7 @@ def full_at_first(then: Callable[[Request], Answers]) -> Callable[[Request], Ans
 
 @connected()
 async def test_a_lock_granted_beside_a_refused_cancel_is_released(peer: Peer, client: aio.Client) -> None:
-    granted = full_at_first(lambda request: ok(request, [int(Code.OK), [33, [b"n"]]]))
+    granted = refuse_first_with_limit(lambda request: ok(request, [int(Code.OK), [33, [b"n"]]]))
     peer.answers = scripted({locks.Acquire: waiting, Cancel: granted})
     acquiring = await peer.begun(aio.Lock("n", client).acquire())
     acquiring.cancel()
@@ -234,7 +234,7 @@ async def test_a_lock_granted_beside_a_refused_cancel_is_released(peer: Peer, cl
 @connected()
 async def test_a_refused_confirmation_is_repeated_whole(peer: Peer, client: aio.Client) -> None:
     registered = {queues.Get: lambda request: [*waiting(request), *ok(request, [b"\xa4item"])]}
-    peer.answers = scripted({**registered, Confirm: full_at_first(ok)})
+    peer.answers = scripted({**registered, Confirm: refuse_first_with_limit(ok)})
     assert await aio.Queue("n", client=client).get() == "item"
     await peer.until(lambda peer: len(peer.of(Confirm)) == 2)
     first, second = (request.acked for request in peer.of(Confirm))

@@ -33,7 +33,7 @@ _T = TypeVar("_T")
 
 
 @pytest.fixture(autouse=True)
-def nobody_to_connect_to(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def stub_connect(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Let `with` blocks start without a cluster, and restore thread startup afterwards."""
 
     async def connect(client: aio.Client, timeout: object = None) -> None:
@@ -89,10 +89,10 @@ def two_requests(serve: Callable[[Callable[[], object]], _T]) -> list[_T]:
         return list(pool.map(request, "ab"))
 
 
-class Beside:
+class ConcurrentRequest:
     """A concurrent request that another thread serves in its own client block."""
 
-    def __enter__(self) -> Beside:
+    def __enter__(self) -> ConcurrentRequest:
         self._begun, self._end = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._serve)
         self._thread.start()
@@ -240,14 +240,14 @@ def test_an_asyncio_listener_belongs_to_the_task_that_adds_it() -> None:
 
 
 def test_a_request_leaves_the_client_of_the_program_to_others() -> None:
-    with closing(client("module")), Beside():
+    with closing(client("module")), ConcurrentRequest():
         assert current() == "module"
         assert in_thread(current) == "module"
     with ThreadPoolExecutor(1) as pool:
         pool.submit(int).result()  # the pool's thread predates the block
-        with client("main"), Beside():
+        with client("main"), ConcurrentRequest():
             assert current() == pool.submit(current).result() == "main"
-    with Beside(), client("main"):
+    with ConcurrentRequest(), client("main"):
         assert current() == in_thread(current) == "main"
 
 
@@ -530,7 +530,7 @@ def test_another_library_may_have_wrapped_the_start_of_timers(monkeypatch: pytes
         timer.join()
         return seen[0]
 
-    with Beside():
+    with ConcurrentRequest():
         assert in_thread(lambda: used_in_the_block(work)) == "main"
 
 

@@ -88,7 +88,7 @@ async def test_what_rides_on_too_large_a_request_rides_again(peer: Peer, client:
 
 @connected()
 async def test_a_bad_argument_fails_only_its_own_call(peer: Peer, client: aio.Client) -> None:
-    with pytest.raises(BadRequest, match="an argument cannot be sent"):
+    with pytest.raises(BadRequest, match="cannot encode an argument"):
         await client.request(variables.Watch(b"\xa1x", 2**70), None)
     variable = aio.Variable("x", client)
     await variable.set(1)
@@ -104,14 +104,14 @@ async def test_the_first_of_many_unsent_calls_is_found_at_once(client: aio.Clien
     assert isinstance(client.core.dispatcher.send_queue.unsent, OrderedDict)
 
 
-class _EvenRng(SystemRng):
+class _MidpointRng(SystemRng):
     """Always returns the middle of the range."""
 
     def random(self) -> float:
         return 0.5
 
 
-@connected(runtime=Runtime(rng=_EvenRng()))
+@connected(runtime=Runtime(rng=_MidpointRng()))
 async def test_a_busy_replica_is_asked_less_and_less_often(
     peer: Peer, client: aio.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

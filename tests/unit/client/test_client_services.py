@@ -61,9 +61,9 @@ async def test_what_changed_before_the_call_is_known(server: ReplicaServer) -> N
         for number, offer in enumerate(offers):
             await offer.leave()
             assert await asyncio.gather(*(web.addresses() for _ in range(3))) == [[*range(number + 1, 5)]] * 3
-        with pytest.raises(CallTimeout, match="was offered by no program within 1 s"):
+        with pytest.raises(CallTimeout, match="had no registered instance within 1 s"):
             await web.pick("1s")
-        with pytest.raises(CallTimeout, match="was offered by no program at once"):
+        with pytest.raises(CallTimeout, match=r"had no registered instance \(timeout=0\)"):
             await web.pick(0)
         picking = asyncio.ensure_future(web.pick())
         await let_pass(20)

@@ -34,7 +34,7 @@ async def connected(servers: list[ReplicaServer], **options: Any) -> AsyncIterat
         yield client
 
 
-def standing_by(server: ReplicaServer) -> int:
+def standby_count(server: ReplicaServer) -> int:
     return sum(each.state is ConnectionState.STANDBY for each in server.gateway.connections)
 
 
@@ -45,14 +45,14 @@ async def test_a_failover_needs_no_handshake(tmp_path: Path) -> None:
         session, leader = client.session_id, leader_of(servers)
         await let_pass(LEISURE_S)
         followers = [server for server in servers if server is not leader]
-        assert [standing_by(server) for server in followers] == [1, 1]
-        assert standing_by(leader) == 0
+        assert [standby_count(server) for server in followers] == [1, 1]
+        assert standby_count(leader) == 0
         accepted = [server.metrics.connections_accepted for server in followers]
         await leader.stop(graceful=False)
         await lock.release()
         assert client.session_id == session
         assert [server.metrics.connections_accepted for server in followers] == accepted
-        assert sum(map(standing_by, followers)) == 1, "the other follower still has a standby connection"
+        assert sum(map(standby_count, followers)) == 1, "the other follower still has a standby connection"
 
 
 async def test_they_last_as_long_as_the_client(tmp_path: Path) -> None:
@@ -61,7 +61,7 @@ async def test_they_last_as_long_as_the_client(tmp_path: Path) -> None:
             await let_pass(LEISURE_S)
             accepted = [server.metrics.connections_accepted for server in servers]
             await let_pass(3 * OBSERVER_IDLE_TIMEOUT_S)
-            assert sum(map(standing_by, servers)) == 2
+            assert sum(map(standby_count, servers)) == 2
             assert [server.metrics.connections_accepted for server in servers] == accepted
             assert not any(server.metrics.rejected for server in servers)
         await until(lambda: not any(len(server.gateway.connections) for server in servers))
@@ -74,16 +74,16 @@ async def test_a_replica_that_comes_back_gets_one_again(tmp_path: Path) -> None:
         for connection in follower.gateway.connections:
             connection.close()
         await let_pass(RETRY_AFTER_S + LEISURE_S)
-        assert standing_by(follower) == 1
+        assert standby_count(follower) == 1
         assert len(client.core._standby) == 2
 
 
 async def test_a_token_that_is_removed_leaves_none(tmp_path: Path) -> None:
     async with serving_three(tmp_path, secret=SECRET) as servers, connected(servers):
         await let_pass(LEISURE_S)
-        assert sum(map(standing_by, servers)) == 2
+        assert sum(map(standby_count, servers)) == 2
         await asyncio.to_thread(Admin(leader_of(servers).config.listen, secret=SECRET).remove_token, "worker")
-        await until(lambda: not sum(map(standing_by, servers)))
+        await until(lambda: not sum(map(standby_count, servers)))
 
 
 async def test_they_give_way_to_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -94,7 +94,7 @@ async def test_they_give_way_to_others(tmp_path: Path, monkeypatch: pytest.Monke
             assert (await client.hello("standby", {}))[2] == Code.OK
         await RawClient.with_session(server)  # evicts the first connection
         assert await first.receive() is None
-        assert standing_by(server) == 1
+        assert standby_count(server) == 1
 
 
 async def test_one_that_is_not_served_yet_stays_open(tmp_path: Path) -> None:
@@ -114,7 +114,7 @@ async def test_one_that_says_hello_gets_a_session(tmp_path: Path) -> None:
         assert (await client.hello("standby", {}))[2] == Code.OK
         await let_pass(100)  # longer than the usual hello timeout
         assert (await client.hello("session", session_options()))[2] == Code.OK
-        assert standing_by(server) == 0
+        assert standby_count(server) == 0
         assert (await client.ask([-1, "keep_alive"]))[:2] == [-1, Code.OK]
 
 
@@ -125,7 +125,7 @@ async def test_one_that_says_anything_else_is_closed(tmp_path: Path, message: An
         assert (await client.hello("standby", {}))[2] == Code.OK
         client.send(message)
         await client.rest()
-        assert standing_by(server) == 0
+        assert standby_count(server) == 0
 
 
 async def test_who_has_only_one_asks_it_first_who_leads(tmp_path: Path) -> None:

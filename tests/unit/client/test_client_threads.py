@@ -288,7 +288,7 @@ def test_after_the_thread_was_stopped_the_next_call_starts_another_one(
 
 def test_what_is_no_coroutine_is_refused_and_not_waited_for(nobody: str) -> None:
     client: Any = raftcoord.Client(nobody, set_as_default=False)
-    with pytest.raises(TypeError, match=r"takes a coroutine, not function: .* as in run\(work\(\)\)"):
+    with pytest.raises(TypeError, match=r"requires a coroutine, not function: .* as in run\(work\(\)\)"):
         client.run(asyncio.sleep)
 
 
@@ -400,5 +400,5 @@ def test_green_threads_are_refused_by_name(
     monkeypatch.setattr("raftcoord.sync.loop_thread._process_state.threads", {})
     for path, patcher in module.items():
         monkeypatch.setitem(sys.modules, path, patcher)
-    with pytest.raises(RuntimeError, match=f"{name} has replaced"):
+    with pytest.raises(RuntimeError, match=f"{name} has monkey-patched"):
         raftcoord.Client(nobody, set_as_default=False).connect()

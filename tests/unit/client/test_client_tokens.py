@@ -41,7 +41,7 @@ async def test_a_client_proves_what_it_knows_and_is_told_what_is_wrong(tmp_path:
             assert connection.principal == SECRET_PRINCIPAL
             assert connection.certificate
         for client, text in (
-            (client_of(address, "another secret of some"), "the `secret` is another one there"),
+            (client_of(address, "another secret of some"), "the `secret` does not match the cluster's"),
             (client_of(address, token=TOKEN.text), "the cluster has no token 'worker'"),
         ):
             with pytest.raises(AuthenticationFailed, match=text):
@@ -75,7 +75,7 @@ async def test_somebody_in_between_is_named(tmp_path: Path) -> None:
         address, own = free_address(), Certificate(NO_FILES, MonotonicClock())
         relay = await listen(address, lambda: Relay(server.config.listen, tls=True), own)
         client = client_of(address, SECRET)
-        with pytest.raises(NotConnected, match="somebody in between"):
+        with pytest.raises(NotConnected, match="possible man-in-the-middle attack"):
             await client.connect("5s")
         await client.close()
         assert server.metrics.rejected == {}
@@ -94,7 +94,7 @@ async def test_a_client_with_a_token_never_speaks_plain_text() -> None:
     host, _, port = address.rpartition(":")
     async with await asyncio.start_server(hang_up, host, int(port)):
         client = client_of(address, token=TOKEN.text)
-        with pytest.raises(NotConnected, match="speaks no TLS"):
+        with pytest.raises(NotConnected, match="does not support TLS"):
             await client.connect("5s")
         await client.close()
     assert said
@@ -130,6 +130,14 @@ def test_a_text_that_is_no_token_is_refused_and_not_repeated(text: str, tmp_path
     file.write_text(text)
     with pytest.raises(ValueError, match="token"):
         TokenSource(environment={"RAFTCOORD_TOKEN_FILE": str(file)}).find()
+
+
+def test_a_token_in_the_path_of_an_undecodable_file_is_redacted(tmp_path: Path) -> None:
+    file = tmp_path / TOKEN.text
+    file.write_bytes(b"\x80")
+    with pytest.raises(ValueError, match=r"cannot read a token from .* neither UTF-8") as caught:
+        TokenSource(environment={"RAFTCOORD_TOKEN_FILE": str(file)}).find()
+    assert TOKEN.text.rpartition("_")[2] not in str(caught.value)
 
 
 def test_a_token_is_in_no_repr_and_no_pickle() -> None:

@@ -150,14 +150,14 @@ Other = namedtuple("Other", "a")
         (int, True, "Expected `int`, got `bool`"),
         (int, None, "Expected `int`, got `null`"),
         (Part, {"id": 1}, "type=Part: Expected `uuid`, got `int`"),
-        (Color, "red", "'red' would come back as <Color.RED: 'red'>"),
-        (list[int], (1, 2), r"\(1, 2\) would come back as \[1, 2\]"),
+        (Color, "red", "'red' would be read back as <Color.RED: 'red'>"),
+        (list[int], (1, 2), r"\(1, 2\) would be read back as \[1, 2\]"),
         (Limits, {"rate": "x"}, r"at `\$.rate`"),
         (datetime.date, "2024-01-01", "got `str`"),
         (
             Job,
             Job([], extra=PART),
-            "would come back as",
+            "would be read back as",
         ),  # `extra` is untyped, so it would not be decoded as a Part
         (Annotated[int, msgspec.Meta(ge=0)], -1, "Expected `int` >= 0"),
         (object, object(), "cannot store a value of type builtins.object"),
@@ -192,14 +192,14 @@ def test_one_part_that_would_change_is_enough_to_refuse_a_value(around: Callable
     pack, unpack = converters(type(value), "x")
     assert unpack(pack(value)) == value
     for parts in ((PART, 1, 2), (1, PART, 2), (1, 2, PART)):
-        with pytest.raises(TypeError, match="would come back as"):
+        with pytest.raises(TypeError, match="would be read back as"):
             pack(around(*parts))
 
 
 def test_a_value_in_the_store_that_does_not_fit_is_told() -> None:
     _, unpack = converters(Part, "variable 'x'")
     with pytest.raises(
-        WrongType, match="variable 'x' has type=Part, and holds 'abc': Expected `object`, got `str`"
+        WrongType, match="variable 'x' has type=Part, but contains 'abc': Expected `object`, got `str`"
     ) as info:
         unpack(pack_value("abc"))
     assert info.value.value == "abc"
@@ -228,7 +228,7 @@ def test_no_item_is_lost_that_cannot_be_read() -> None:
 
 
 def test_a_type_that_cannot_be_read_is_refused_at_once() -> None:
-    with pytest.raises(TypeError, match="variable 'x': cannot read values of type="):
+    with pytest.raises(TypeError, match=r"variable 'x': type=.* is not supported"):
         converters(list[int] | set[int], "variable 'x'")
 
 

@@ -32,17 +32,18 @@ from raftcoord.protocol.errors import Code
         (
             lambda client: aio.Semaphore(6, "s", client).acquire(),
             semaphores.Acquire,
-            "semaphore 's' has a max_leases of 5, not 6. Give the same number everywhere, or `close`",
+            "semaphore 's' has a max_leases of 5, not 6: pass the same number everywhere, or `close`",
         ),
         (
             lambda client: aio.Latch(6, "lt", client).count_down(),
             latches.CountDown,
-            "latch 'lt' began with a count of 5, not 6. Give the same count everywhere, `delete`",
+            "latch 'lt' has an initial count of 5, not 6: pass the same count everywhere, `delete`",
         ),
         (
             lambda client: aio.Barrier(6, "bb", client).wait(),
             barriers.Arrive,
-            "barrier 'bb' has 5 parties, not 6. Give the same number everywhere, or take another name",
+            "barrier 'bb' has 5 parties, not 6: pass the same number everywhere, "
+            "or give each group its own name",
         ),
     ],
 )
@@ -61,11 +62,11 @@ async def test_programs_that_disagree_read_both_numbers(
 
 def test_a_client_of_the_other_flavour_is_told_by_its_full_name() -> None:
     threads = raftcoord.Client("127.0.0.1:1", set_as_default=False)
-    with pytest.raises(TypeError, match=r"takes a raftcoord\.Client, not raftcoord\.aio\.Client"):
+    with pytest.raises(TypeError, match=r"must be a raftcoord\.Client, not raftcoord\.aio\.Client"):
         raftcoord.Variable("x", threads.aio)  # type: ignore[arg-type]
-    with pytest.raises(TypeError, match=r"takes a raftcoord\.aio\.Client, not raftcoord\.Client"):
+    with pytest.raises(TypeError, match=r"must be a raftcoord\.aio\.Client, not raftcoord\.Client"):
         aio.Variable("x", threads)  # type: ignore[arg-type]
-    with pytest.raises(TypeError, match=r"takes a raftcoord\.Client, not builtins\.str"):
+    with pytest.raises(TypeError, match=r"must be a raftcoord\.Client, not builtins\.str"):
         raftcoord.Variable("x", "127.0.0.1:1")  # type: ignore[arg-type]
     threads.close()
 
@@ -73,12 +74,14 @@ def test_a_client_of_the_other_flavour_is_told_by_its_full_name() -> None:
 def test_without_a_client_the_error_names_the_one_that_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(ADDRESS_ENVIRONMENT, raising=False)
     threads = raftcoord.Client("127.0.0.1:1")
-    with pytest.raises(RuntimeError, match=r"create an aio\.Client\(\) first, which finds .*`raftcoord up`"):
+    with pytest.raises(
+        RuntimeError, match=r"first create an aio\.Client\(\), which connects to `raftcoord up`"
+    ):
         aio.Variable("x")
     threads.close()
     tasks = aio.Client("127.0.0.1:1")
     with pytest.raises(
-        RuntimeError, match=r"create a Client\(\) first, which .* An aio\.Client\(\) serves only"
+        RuntimeError, match=r"first create a Client\(\), which .* An aio\.Client\(\) serves only"
     ):
         raftcoord.Variable("x")
     asyncio.run(tasks.close())
@@ -87,17 +90,17 @@ def test_without_a_client_the_error_names_the_one_that_is_needed(monkeypatch: py
 @pytest.mark.parametrize(
     ("prefix", "text"),
     [
-        ("workers/*", "instead of 'workers/*' write 'workers/' for all names that begin so"),
-        ("workers/a/b*.txt", "write 'workers/a/' for all names that begin so"),
-        ("*", "instead of '*' write '' for all names"),
-        ("**/x", "instead of '**/x' write '' for all names"),
+        ("workers/*", "instead of 'workers/*', use 'workers/' for all names with that prefix"),
+        ("workers/a/b*.txt", "use 'workers/a/' for all names with that prefix"),
+        ("*", "instead of '*', use '' for all names"),
+        ("**/x", "instead of '**/x', use '' for all names"),
         ("workers", "as in 'workers/'"),
     ],
 )
 def test_a_pattern_in_the_place_of_a_prefix_is_told_the_prefix(
-    nowhere: raftcoord.Client, prefix: str, text: str
+    offline_client: raftcoord.Client, prefix: str, text: str
 ) -> None:
-    for call in (nowhere.names, nowhere.watch):
+    for call in (offline_client.names, offline_client.watch):
         with pytest.raises(ValueError, match=re.escape(text)):
             call(prefix)
 
@@ -119,27 +122,27 @@ def defined(class_name: str, module: str = "__main__", /, **fields: Any) -> Any:
 )
 @pytest.mark.parametrize("more", [{}, {"name": str}])
 def test_a_class_that_a_notebook_has_defined_again_is_told(
-    nowhere: raftcoord.Client,
+    offline_client: raftcoord.Client,
     wrap_type: Callable[[Any], Any],
     wrap: Callable[[Any], Any],
     more: dict[str, Any],
 ) -> None:
     before, after = defined("Job", id=int), defined("Job", id=int, **more)
     for old, new in ((before, after), (after, before)):
-        jobs = raftcoord.Queue("jobs", client=nowhere, type=wrap_type(old))
+        jobs = raftcoord.Queue("jobs", client=offline_client, type=wrap_type(old))
         value = wrap(new(*range(len(dataclasses.fields(new)))))
-        with pytest.raises(TypeError, match=r"another class .* ran again.* create the queue again"):
+        with pytest.raises(TypeError, match=r"a different class .* was redefined.* create the queue again"):
             jobs.put(value)
 
 
-def test_classes_of_one_name_are_told_by_their_modules(nowhere: raftcoord.Client) -> None:
+def test_classes_of_one_name_are_told_by_their_modules(offline_client: raftcoord.Client) -> None:
     shop, stock = defined("Job", "shop", id=int), defined("Job", "stock", id=int)
-    with pytest.raises(TypeError, match=r"the value has a stock\.Job, not a shop\.Job"):
-        raftcoord.Variable("x", nowhere, type=shop).set(stock(1))
+    with pytest.raises(TypeError, match=r"the value contains a stock\.Job, not a shop\.Job"):
+        raftcoord.Variable("x", offline_client, type=shop).set(stock(1))
 
 
 @pytest.fixture
-def nowhere(nobody: str) -> Iterator[raftcoord.Client]:
+def offline_client(nobody: str) -> Iterator[raftcoord.Client]:
     """A client whose calls would never finish, so errors must be raised before a request is sent."""
     client = raftcoord.Client(nobody, set_as_default=False)
     yield client
@@ -147,16 +150,18 @@ def nowhere(nobody: str) -> Iterator[raftcoord.Client]:
 
 
 @pytest.mark.parametrize("blocking", [0.5, 5, "5s", None, 1.0, -1, datetime.timedelta(1), object()])
-def test_a_timeout_in_the_place_of_blocking_is_refused(nowhere: raftcoord.Client, blocking: Any) -> None:
-    rwlock = raftcoord.RWLock("x", nowhere)
+def test_a_timeout_in_the_place_of_blocking_is_refused(
+    offline_client: raftcoord.Client, blocking: Any
+) -> None:
+    rwlock = raftcoord.RWLock("x", offline_client)
     for acquire in (
-        raftcoord.Lock("x", nowhere).acquire,
-        raftcoord.RLock("x", nowhere).acquire,
-        raftcoord.MultiLock(["x"], nowhere).acquire,
+        raftcoord.Lock("x", offline_client).acquire,
+        raftcoord.RLock("x", offline_client).acquire,
+        raftcoord.MultiLock(["x"], offline_client).acquire,
         rwlock.acquire_read,
         rwlock.acquire_write,
     ):
-        with pytest.raises(TypeError, match=r"blocking is True or False, not .*: write timeout="):
+        with pytest.raises(TypeError, match=r"blocking must be True or False, not .*: use timeout="):
             acquire(blocking)
 
 
@@ -166,14 +171,23 @@ rc: Any = raftcoord  # these calls deliberately fail type checking
 @pytest.mark.parametrize(
     ("call", "text"),
     [
-        (lambda c: rc.Queue("q", client=c).get(False), "not False: 0 does not wait, and None waits for ever"),
-        (lambda c: rc.Queue("q", client=c).get("q"), "'q' is not a duration.* has its name already"),
+        (
+            lambda c: rc.Queue("q", client=c).get(False),
+            "not False: 0 does not wait, and None waits indefinitely",
+        ),
+        (lambda c: rc.Queue("q", client=c).get("q"), "'q' is not a duration.* is already bound to queue 'q'"),
         (lambda c: rc.Lock("q", c).acquire(timeout=-1), "0 or more, not -1: 0 does not wait, and None"),
-        (lambda c: rc.Queue("q", client=c).put_many(5), "several values, .* single int, which `put` takes"),
-        (lambda c: rc.aio.Queue("q", c.aio), "maxsize is an int: give the client as client="),
-        (lambda c: rc.Semaphore("s", 5, c), r"not str: the name comes after it, as in Semaphore\(5, 's'\)"),
-        (lambda c: rc.Latch("s", 5, c), r"not str: the name comes after it, as in Latch\(5, 's'\)"),
-        (lambda c: rc.Barrier("s", 5, c), r"not str: the name comes after it, as in Barrier\(5, 's'\)"),
+        (lambda c: rc.Queue("q", client=c).put_many(5), "iterable of values, .* single int; use `put`"),
+        (lambda c: rc.aio.Queue("q", c.aio), "maxsize must be an int; pass the client as client="),
+        (
+            lambda c: rc.Semaphore("s", 5, c),
+            r"not str: the name is the second argument, as in Semaphore\(5, 's'\)",
+        ),
+        (lambda c: rc.Latch("s", 5, c), r"not str: the name is the second argument, as in Latch\(5, 's'\)"),
+        (
+            lambda c: rc.Barrier("s", 5, c),
+            r"not str: the name is the second argument, as in Barrier\(5, 's'\)",
+        ),
         (
             lambda c: rc.Queue("q", client=c).put_nowait(5),
             r"no attribute 'put_nowait': use `put\(value, timeout=0\)`",
@@ -184,52 +198,52 @@ rc: Any = raftcoord  # these calls deliberately fail type checking
         (lambda c: rc.Variable("v", c).aio, "'Variable' object has no attribute 'aio'$"),
         (lambda c: rc.Queue("q", client=c, dead_letter="d", deliveries_max=0), "deliveries_max=5"),
         (lambda c: rc.Variable("v", c).set(1, ttl=-1), "ttl: a timeout must be 0 or more, not -1$"),
-        (lambda c: rc.Variable("v", c).set(1, ephemeral="no"), "ephemeral is True or False, not 'no'"),
-        (lambda c: rc.Variable("v", c).update(5), "update takes a function, not int"),
-        (lambda c: rc.Lock("l", c, on_lost="x"), "on_lost takes a function, not str"),
-        (lambda c: rc.aio.Lock("l", c.aio, on_lost="x"), "on_lost takes a function, not str"),
-        (lambda c: rc.aio.Sub("t", client=c.aio, on_missed=5), "on_missed takes a function, not int"),
-        (lambda c: rc.Variable("v", c).set(rc.UNSET), r"to take the value away, call delete\(\)"),
+        (lambda c: rc.Variable("v", c).set(1, ephemeral="no"), "ephemeral must be True or False, not 'no'"),
+        (lambda c: rc.Variable("v", c).update(5), "update must be given a function, not int"),
+        (lambda c: rc.Lock("l", c, on_lost="x"), "on_lost must be given a function, not str"),
+        (lambda c: rc.aio.Lock("l", c.aio, on_lost="x"), "on_lost must be given a function, not str"),
+        (lambda c: rc.aio.Sub("t", client=c.aio, on_missed=5), "on_missed must be given a function, not int"),
+        (lambda c: rc.Variable("v", c).set(rc.UNSET), r"call delete\(\) to unset a variable"),
         (lambda c: rc.Variable("v", c).set(rc.Lock("l", c)), "store value.name"),
-        (lambda c: c.aio.add_listener(None), "add_listener takes a function, not NoneType"),
-        (lambda c: rc.Variable(["v", 1], c), r"str, int, bytes or tuple, not list: write tuple\(name\)"),
-        (lambda c: rc.Variable(1.5, c), r"str, int, bytes or tuple, not float: write str\(name\)"),
+        (lambda c: c.aio.add_listener(None), "add_listener must be given a function, not NoneType"),
+        (lambda c: rc.Variable(["v", 1], c), r"str, int, bytes or tuple, not list: use tuple\(name\)"),
+        (lambda c: rc.Variable(1.5, c), r"str, int, bytes or tuple, not float: use str\(name\)"),
         (lambda c: rc.MultiLock("a", c), r"not a single name: MultiLock\(\['a'\]\)"),
         (lambda c: rc.RWLock("l", c).read("x"), "'x' is not a duration"),
         (lambda c: rc.RWLock("l", c).acquire(), r"no attribute 'acquire': use `acquire_read\(\)` or"),
         (lambda c: rc.Latch(1, "l", c).count_down("x"), "n must be an int, not str$"),
-        (lambda c: rc.Client(5), "addresses are texts such as"),
+        (lambda c: rc.Client(5), "address must be a str such as"),
         (lambda c: rc.Client("a:1", session_ttl=0.1), "between 500 ms and 3600 s, not 0.1$"),
-        (lambda c: rc.Client("a:1", namespace=""), "a namespace must not be empty; None stands for none"),
+        (lambda c: rc.Client("a:1", namespace=""), "namespace must not be empty; pass None for no namespace"),
         (
             lambda c: rc.Variable("v", int),
-            "takes a raftcoord.Client, not the class int, which may be a type=",
+            r"must be a raftcoord.Client, not the class int \(did you mean type=int\?\)",
         ),
-        (lambda c: rc.Variable("v", c, type="int"), "cannot read values of type='int'"),
+        (lambda c: rc.Variable("v", c, type="int"), "type='int' is not supported"),
     ],
 )
 def test_what_people_type_first_is_told_as_it_is_called_here(
-    nowhere: raftcoord.Client, call: Callable[[raftcoord.Client], Any], text: str
+    offline_client: raftcoord.Client, call: Callable[[raftcoord.Client], Any], text: str
 ) -> None:
     with pytest.raises((TypeError, ValueError, AttributeError), match=text):
-        call(nowhere)
+        call(offline_client)
 
 
-def test_objects_can_be_copied_and_asked_for_what_they_lack(nowhere: raftcoord.Client) -> None:
+def test_objects_can_be_copied_and_asked_for_what_they_lack(offline_client: raftcoord.Client) -> None:
     # the queue may already have deliveries_max
-    queue = raftcoord.Queue("q", client=nowhere, dead_letter="failed")
+    queue = raftcoord.Queue("q", client=offline_client, dead_letter="failed")
     assert copy.copy(queue).name == "q"
     assert not hasattr(queue, "put_nowait")
     assert not hasattr(raftcoord.Queue.__new__(raftcoord.Queue), "_aio")
 
 
 @pytest.mark.parametrize("values", ["abc", b"abc"])
-def test_a_single_text_is_not_several_values(nowhere: raftcoord.Client, values: Any) -> None:
-    for many in (raftcoord.Queue("q", client=nowhere), raftcoord.Pub("t", client=nowhere)):
-        with pytest.raises(TypeError, match="several values, such as a list, and not a single"):
+def test_a_single_text_is_not_several_values(offline_client: raftcoord.Client, values: Any) -> None:
+    for many in (raftcoord.Queue("q", client=offline_client), raftcoord.Pub("t", client=offline_client)):
+        with pytest.raises(TypeError, match="iterable of values, such as a list, not a single"):
             many.put_many(values)
-    with pytest.raises(TypeError, match="several values, such as a list, and not a single"):
-        asyncio.run(aio.Queue("q", client=nowhere.aio).put_many(values))
+    with pytest.raises(TypeError, match="iterable of values, such as a list, not a single"):
+        asyncio.run(aio.Queue("q", client=offline_client.aio).put_many(values))
 
 
 @pytest.mark.parametrize(

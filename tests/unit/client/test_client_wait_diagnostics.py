@@ -149,7 +149,7 @@ SAYS_IF = {
 async def test_no_call_takes_an_outage_for_an_answer(client: aio.Client, peer: Peer, name: str) -> None:
     await lose_leader(client, peer)
     began = asyncio.get_running_loop().time()
-    with pytest.raises(NoAnswer, match=r"no replica of .* accepted the session") as caught:
+    with pytest.raises(NoAnswer, match=r"no replica at .* accepted the session") as caught:
         await CALLS[name](client, "100ms")
     assert isinstance(caught.value, CallTimeout)  # for compatibility with older releases
     assert isinstance(caught.value, ConnectionError)
@@ -167,9 +167,9 @@ async def test_a_program_that_waits_for_a_time_goes_on_in_an_outage(
 
 @connected(answers=nothing)
 async def test_a_leader_that_says_nothing_is_not_an_answer(client: aio.Client) -> None:
-    with pytest.raises(NoAnswer, match="'peer' leads"):
+    with pytest.raises(NoAnswer, match="last known leader is 'peer'"):
         await aio.Queue("q", client=client).get(timeout="100ms")
-    with pytest.raises(NoAnswer, match="'peer' leads"):
+    with pytest.raises(NoAnswer, match="last known leader is 'peer'"):
         await aio.Lock("l", client).acquire(blocking=False)
 
 
@@ -216,7 +216,7 @@ async def test_who_reaches_only_followers_is_told_which_address_is_missing(
         for connection in follower.connections:
             connection.transport.abort()
     caplog.set_level(logging.WARNING)
-    text = f"must reach the client port of every replica.*not reached: {nobody}"
+    text = f"must be able to reach the client port of every replica.*unreachable: {nobody}"
     await let_pass(WARN_AFTER_S - 1)
     assert "no_leader_reached" not in caplog.text
     for call in (client.connect("20s"), aio.Queue("q", client=client).get(timeout="20s")):

@@ -42,8 +42,8 @@ def test_without_a_time_it_is_the_next_one_from_now() -> None:
 @pytest.mark.parametrize(
     ("when", "text"),
     [
-        ({"every": "24h", "tz": "Europe/Zurich"}, "only cron= has a time zone"),
-        ({"cron": "30 2 * * *", "tz": 1}, "tz is a name such as 'Europe/Zurich', not int"),
+        ({"every": "24h", "tz": "Europe/Zurich"}, "tz applies only to cron="),
+        ({"cron": "30 2 * * *", "tz": 1}, "tz must be a time zone name such as 'Europe/Zurich', not int"),
     ],
 )
 def test_a_time_zone_that_would_be_ignored_is_refused(when: dict[str, Any], text: str) -> None:
@@ -54,7 +54,7 @@ def test_a_time_zone_that_would_be_ignored_is_refused(when: dict[str, Any], text
 async def test_a_name_alone_is_not_enough_to_start() -> None:
     schedule = aio.Schedule("nightly", client=CLIENT)
     for call in (schedule.start, schedule.run):
-        with pytest.raises(TypeError, match=f"`{call.__name__}` also needs into=, and cron= or every="):
+        with pytest.raises(TypeError, match=f"`{call.__name__}` also needs into= and either cron= or every="):
             await call()
     with pytest.raises(TypeError, match="`next_due`"):
         schedule.next_due()
@@ -65,8 +65,8 @@ async def test_a_name_alone_is_not_enough_to_start() -> None:
     ("some", "text"),
     [
         ({"into": "jobs"}, "either cron="),
-        ({"cron": "@daily"}, "the queue for its items"),
-        ({"every": "5m"}, "the queue for its items"),
+        ({"cron": "@daily"}, "needs a target queue"),
+        ({"every": "5m"}, "needs a target queue"),
         ({"item": 5}, "either cron="),
         ({"missed": "all"}, "either cron="),
         ({"tz": "Europe/Zurich"}, "either cron="),

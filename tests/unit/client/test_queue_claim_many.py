@@ -118,7 +118,7 @@ async def test_a_lost_acknowledgement_ends_a_loop_that_finds_nothing(peer: Peer,
 @connected()
 async def test_a_group_says_for_how_long_it_stayed_empty(peer: Peer, client: aio.Client) -> None:
     peer.answers = scripted({ClaimMany: waiting, sessions.Cancel: lambda r: ok(r, [Code.CANCELLED, None])})
-    with pytest.raises(CallTimeout, match=r"group of queue 'a' and 2 more stayed empty within 0\.05 s"):
+    with pytest.raises(CallTimeout, match=r"group of queue 'a' and 2 more stayed empty for 0\.05 s"):
         await aio.QueueGroup(["a", "b", "c"], client).claim_many(2, timeout=0.05)
 
 

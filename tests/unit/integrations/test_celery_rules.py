@@ -76,7 +76,7 @@ def test_a_message_is_stored_whole():
 
 @pytest.mark.parametrize("item", [None, "ab", [1, 2], ["{", b""], ["[]", b""], ['{"headers": 1}', b""]])
 def test_what_is_no_message_is_refused(item):
-    with pytest.raises(ValueError, match="no message"):
+    with pytest.raises(ValueError, match="not a kombu message"):
         decode_message(item)
 
 
@@ -144,11 +144,11 @@ class Own(schedules.schedule):
 @pytest.mark.parametrize(
     ("when", "reason"),
     [
-        (schedules.schedule(0.5), "more than once a second"),
+        (schedules.schedule(0.5), "shorter than one second"),
         (schedules.schedule(60, relative=True), "relative"),
         (schedules.schedule(60, nowfun=datetime.now), "in Python"),
         (Own(60), "in Python"),
-        (schedules.crontab(day_of_week="fri", day_of_month=13), "cron would take either"),
+        (schedules.crontab(day_of_week="fri", day_of_month=13), "cron would match either"),
     ],
 )
 def test_what_stays_with_beat(app, when, reason):
