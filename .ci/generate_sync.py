@@ -52,6 +52,7 @@ SPECIAL_METHODS = {
 TYPES = {"AsyncIterator": "Iterator", "Block": "SyncBlock"}
 WORDS = {  # substitutions in docstrings
     r"\btask(s?)\b": r"thread\1",
+    r"\ban `async with\b": "a `with",
     r"\basync with\b": "with",
     r"\bit must not block\b": "it has its own thread",
 }

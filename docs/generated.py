@@ -91,7 +91,7 @@ def errors() -> str:
         for name, error in members.items():
             meaning, cause, cure = cause_and_cure(error)
             others = [f"`{base.__name__}`" for base in error.__mro__ if _is_specific(base)]
-            also = f" It is also a {' and a '.join(others)}." if others else ""
+            also = f" It also derives from {' and '.join(others)}." if others else ""
             advice = f"- **Cause:** {cause}\n- **What to do:** {cure}".replace("\n", "\n  ")
             lines += [f"### {name}", f"{meaning}{also}", advice.replace("\n  - ", "\n- ")]
     return "\n\n".join(lines)
@@ -224,13 +224,13 @@ def metrics() -> str:
         seen.engine, disk_checked_ago_s=0.0, counters=dict.fromkeys(ENGINE_COUNTERS, 0.0)
     )
     seen = msgspec.structs.replace(seen, engine=engine)
-    rows = ["| Metric | Description |", "|---|---|"]
+    rows = []
     for family in ReplicaCollector(lambda: seen, str(HERE)).collect():
         name = f"{family.name}_total" if family.type == "counter" else family.name
         labels = " and ".join(f"`{label}`" for label in vars(family)["_labelnames"])
         by = f" by {labels}" if labels else ""
         rows.append(f"| `{name}` | {family.documentation} *({family.type}{by})* |")
-    return "\n".join(rows)
+    return "\n".join(["| Metric | Description |", "|---|---|", *sorted(rows)])
 
 
 PARTS: dict[str, Callable[..., str]] = {

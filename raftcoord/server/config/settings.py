@@ -82,7 +82,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         Meta(
             ge=1,
             le=100_000,
-            description="maximum in-flight requests per connection; more wait or are retried (backpressure)",
+            description="maximum in-flight requests per connection; further requests wait or are retried",
         ),
     ] = 4096
     pending_bytes_max: Annotated[
@@ -90,14 +90,14 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         Meta(
             ge=16 * _MIB,
             le=4096 * _MIB,
-            description="maximum total size of pending writes; clients retry further writes (backpressure)",
+            description="maximum total size of pending writes; beyond it, clients back off and retry",
         ),
     ] = 64 * _MIB
     store_bytes_max: Annotated[
         int,
         Meta(
             ge=0,
-            description="storage quota; 0 means a quarter of memory or disk, whichever is smaller",
+            description="store quota; 0 means a quarter of memory or disk, whichever is smaller",
         ),
     ] = 0
 
@@ -108,8 +108,8 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     name: Annotated[
         str,
         Meta(
-            description="name of this replica (letters, digits, `.`, `_`, `-`); defaults to the entry in "
-            "`peers` that matches this machine's hostname"
+            description="name of this replica (letters, digits, `.`, `_`, `-`); may be omitted if one "
+            "entry in `peers` matches this machine's hostname"
         ),
     ]
     data_dir: Annotated[
@@ -180,14 +180,19 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         int, Meta(ge=100, description="number of log entries that triggers a snapshot")
     ] = 500_000
     verify_every_s: Annotated[
-        float, Meta(ge=0, le=30 * 86_400, description="interval between corruption checks; 0 disables them")
+        float,
+        Meta(
+            ge=0,
+            le=30 * 86_400,
+            description="interval between consistency checks of the replicas' states; 0 disables them",
+        ),
     ] = 300
     segment_bytes: Annotated[
         int, Meta(ge=64 * 1024, le=1024 * _MIB, description="size of a log segment file")
     ] = 16 * _MIB
     heal: Annotated[
         Literal["on", "off"],
-        Meta(description="automatic recovery from a corrupt or lost disk: on, or off for manual recovery"),
+        Meta(description="`on` recovers from a corrupt or lost disk; `off` waits for an operator"),
     ] = "on"
     backup_dir: Annotated[
         str,
@@ -203,8 +208,8 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     audit: Annotated[
         Literal["changes", "writes"],
         Meta(
-            description="what the audit log (`audit.jsonl` in the data directory) records: changes for "
-            "denials and admin requests, or writes to add every write to an object"
+            description="what the audit log (`audit.jsonl` in the data directory) records: `changes` "
+            "for denials and admin requests, or `writes` for every write as well"
         ),
     ] = "changes"
     log_level: Annotated[

@@ -36,8 +36,8 @@ _ENGINE_GAUGES: tuple[tuple[str, str], ...] = (
     ("behind", "Replication lag: entries that the leader had committed a second ago and this replica lacks."),
 )
 _ENGINE_COUNTERS: dict[str, str] = {
-    "disk_checks": "Scrubber passes, each of which rereads all of this replica's files from disk.",
-    "disk_damages": "Corrupt files found by the scrubber.",
+    "disk_checks": "Disk checks, each of which rereads all of this replica's files to find corruption.",
+    "disk_damages": "Corrupt files found by disk checks.",
     "peers_refused": "Peer connections refused.",
     "pre_votes_started": "Pre-vote rounds started.",
     "read_rounds": "Heartbeat rounds for linearizable reads (ReadIndex).",
@@ -141,7 +141,7 @@ def _machine_families(observation: Observation) -> Iterator[Metric]:
     yield _gauge("waiters", "Calls blocked in a wait queue.", counts.pop("waiters"))
     usage = observation.quota_usage
     yield _gauge("store_bytes", "Size of the store, as counted against the quota.", usage.store_bytes)
-    yield _gauge("store_max_bytes", "Storage quota; authoritative on the leader.", usage.store_bytes_max)
+    yield _gauge("store_max_bytes", "Store quota; authoritative on the leader.", usage.store_bytes_max)
     yield _gauge(
         "store_fullness", "Quota state: 0 normal, 1 refusing new data, 2 also refusing locks.", usage.fullness
     )
@@ -179,7 +179,7 @@ def _gateway_families(observation: Observation) -> Iterator[Metric]:
         rejected.add_metric([reason], count)
     yield rejected
     comparisons = CounterMetricFamily(
-        _PREFIX + "comparisons", "Corruption checks, by outcome.", labels=["outcome"]
+        _PREFIX + "comparisons", "Consistency checks between replicas, by outcome.", labels=["outcome"]
     )
     for outcome in ("same", "different", "too_few"):
         comparisons.add_metric([outcome], metrics.comparisons[outcome])
@@ -222,7 +222,7 @@ def _engine_families(status: EngineStatus) -> Iterator[Metric]:
         role.add_metric([each.value], 1 if status.role is each else 0)
     yield role
     if status.disk_checked_ago_s is not None:
-        text = "Time since the last scrubber pass."
+        text = "Time since the last disk check finished."
         yield _gauge("disk_checked_ago_seconds", text, status.disk_checked_ago_s)
     yield _gauge("ready_leader", "1 while this replica is the leader and serves sessions.", int(status.ready))
     yield _gauge("has_leader", "1 while this replica knows the leader.", int(status.leader is not None))
