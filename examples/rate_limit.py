@@ -1,7 +1,5 @@
 """A per-user rate limit of three calls per minute, shared by all servers and unaffected by a crash.
 
-On a shared cluster, wait a minute between runs so that the token bucket refills.
-
 Prints:
     a server crashed after 2 calls by anna
     anna: [True, False]
@@ -10,8 +8,9 @@ Prints:
 
 import os
 from multiprocessing import get_context
+from uuid import uuid4
 
-from raftcoord import Client, RateLimit, Variable
+from raftcoord import Client, RateLimit
 
 
 def is_allowed(user: str) -> bool:
@@ -19,18 +18,18 @@ def is_allowed(user: str) -> bool:
     return RateLimit(("calls", user), 3, per="1m").acquire(timeout=0)
 
 
-def crash() -> None:
+def crash(namespace: str) -> None:
     """Serve two calls, and crash."""
-    calls = [is_allowed("anna"), is_allowed("anna")]
-    print("a server crashed after", sum(calls), "calls by anna", flush=True)
-    os._exit(1)
+    with Client(namespace=namespace):
+        calls = [is_allowed("anna"), is_allowed("anna")]
+        print("a server crashed after", sum(calls), "calls by anna", flush=True)
+        os._exit(1)
 
 
 if __name__ == "__main__":
-    client = Client()  # connects to your cluster, or starts a private one
-    for user in ("anna", "ben"):
-        Variable(("calls", user)).delete()
-    server = get_context("spawn").Process(target=crash)
+    namespace = f"run-{uuid4()}"  # so that every run starts with full token buckets
+    client = Client(namespace=namespace)  # connects to your cluster, or starts a private one
+    server = get_context("spawn").Process(target=crash, args=(namespace,))
     server.start()
     server.join()
     print("anna:", [is_allowed("anna") for _ in range(2)])

@@ -28,8 +28,7 @@ def docstring_of(program: str) -> str:
 PROGRAMS = sorted(file.name for file in EXAMPLES.glob("*.py") if PRINTS in docstring_of(file.name))
 
 
-@pytest.mark.parametrize("program", PROGRAMS)
-def test_a_program_prints_what_it_says(program: str, address: str, environment: Mapping[str, str]) -> None:
+def check_output(program: str, address: str, environment: Mapping[str, str]) -> None:
     done = subprocess.run(
         [sys.executable, str(EXAMPLES / program)],
         env={**environment, ADDRESS_ENVIRONMENT: address},
@@ -40,6 +39,16 @@ def test_a_program_prints_what_it_says(program: str, address: str, environment: 
     assert (done.returncode, done.stderr) == (0, "")
     expected = dedent(docstring_of(program).partition(PRINTS)[2]) + "\n"
     assert pattern_of(expected).fullmatch(done.stdout), done.stdout
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_a_program_prints_what_it_says(program: str, address: str, environment: Mapping[str, str]) -> None:
+    check_output(program, address, environment)
+
+
+def test_the_rate_limit_example_can_be_rerun(address: str, environment: Mapping[str, str]) -> None:
+    for _ in range(2):
+        check_output("rate_limit.py", address, environment)
 
 
 def test_the_list_is_complete() -> None:
