@@ -1,4 +1,4 @@
-"""The notebook in docs/ is valid, runs, and shows what it was saved with."""
+"""The notebook in docs/ is valid, runs, and reproduces its saved output."""
 
 from __future__ import annotations
 

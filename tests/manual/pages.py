@@ -1,14 +1,14 @@
-r"""The pages of the manual as tests: what a page tells its reader to do is done, and must show what it says.
+r"""Runs the pages of the manual as tests, and checks their output against what each page shows.
 
-What a page may have, in the order in which it is done:
-  1. A Python block runs in one session for the whole page. A `text` block after it is what it prints.
-  2. A block with a title, as in ```` ```python title="worker.py" ````, is a file in the reader's folder.
-  3. A `console` block is what a terminal shows: commands after `$ `, what they print, and `^C` or `^\` as
-     keys. Its title tells the terminals of a page apart.
-  4. `…` stands for any text, and alone in a line for any number of lines.
-  5. `<!-- not run: REASON -->` before a block skips it. After `<!-- numbers vary -->` any number is right.
-  6. `<!-- meanwhile: EVENT -->` before a block lets something happen first (`runbook.py`).
-  7. A Python block may use `await` as at the prompt of IPython: the event loop runs only for this block.
+Blocks run in page order, with these conventions:
+  1. All Python blocks of a page share one namespace. A `text` block after one is its expected output.
+  2. A titled block, such as ```` ```python title="worker.py" ````, is written to the working directory.
+  3. A `console` block is a terminal session: commands after `$ `, their output, and the keys `^C` and `^\`.
+     Blocks with the same title share a terminal.
+  4. `…` matches any text. On a line of its own, it matches any number of lines.
+  5. `<!-- not run: REASON -->` skips the next block. `<!-- numbers vary -->` makes it accept any numbers.
+  6. `<!-- meanwhile: EVENT -->` triggers an event before the next block; see `runbook.py`.
+  7. A Python block may use top-level `await`, as in IPython. The event loop runs only during that block.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _EVENT = "meanwhile: "
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """A code block; `notes` are the comments before it, and `line` is where it begins in its page."""
+    """A fenced code block. `notes` are the HTML comments before it, and `line` is its first line number."""
 
     kind: str
     title: str | None
@@ -53,7 +53,7 @@ class Block:
 
     @property
     def events(self) -> list[str]:
-        """What happens before the block is done."""
+        """The `meanwhile` events to trigger before the block runs."""
         return [note.removeprefix(_EVENT) for note in self.notes if note.startswith(_EVENT)]
 
 
@@ -72,7 +72,7 @@ def blocks_of(page: str) -> list[Block]:
 
 
 def pattern_of(shown: str, *, numbers_vary: bool = False) -> re.Pattern[str]:
-    """Return what matches the text that a page shows. Columns may have any width."""
+    """Compile the expected output on a page into a regular expression that ignores column widths."""
     text = "".join(
         "(?:.*\n)*?" if line.strip() == "…" else re.escape(line).replace("…", ".*")
         for line in shown.splitlines(keepends=True)
@@ -82,12 +82,12 @@ def pattern_of(shown: str, *, numbers_vary: bool = False) -> re.Pattern[str]:
 
 
 class Reader:
-    """Does what a page says, in a folder of its own.
+    """Runs a page's code blocks as a reader would.
 
     Args:
-        folder: an empty one.
-        environment: of the terminals.
-        replacements: what the page says, and what is true here instead: the addresses of the replicas.
+        folder: an empty working directory.
+        environment: the environment variables of the terminals.
+        replacements: maps text on the page, such as replica addresses, to its value in this test.
     """
 
     def __init__(self, folder: Path, environment: Mapping[str, str], replacements: Mapping[str, str]) -> None:
@@ -100,7 +100,7 @@ class Reader:
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def follow(self, page: str) -> None:
-        """Do everything that a page says, in order. Raises AssertionError if it shows something else."""
+        """Run all blocks in order. Raises AssertionError if the output differs from the page."""
         try:
             for block in blocks_of(page):
                 if block.is_run:
@@ -118,8 +118,8 @@ class Reader:
 
     def _text_of(self, block: Block) -> str:
         text = block.text
-        for said, true in self._replacements.items():
-            text = text.replace(said, true)
+        for shown, actual in self._replacements.items():
+            text = text.replace(shown, actual)
         return text
 
     def _do(self, block: Block) -> None:
@@ -134,7 +134,7 @@ class Reader:
             self._path_of(block.title).write_text(text, "utf-8")
         elif block.kind == "python":
             with contextlib.redirect_stdout(io.StringIO()) as printed:
-                self._execute("\n" * block.line + text)  # a traceback then names the line of the page
+                self._execute("\n" * block.line + text)  # pad, so that tracebacks show page line numbers
             self._printed = printed.getvalue()
         elif block.kind == "text":
             found = pattern_of(text, numbers_vary=varies).fullmatch(self._printed)

@@ -25,8 +25,8 @@ FOLDER: Final = Path("/cluster")  # manifest, pods, secrets, and volumes by clai
 SOURCE: Final = Path("/opt/source/cluster")
 NETWORK: Final = "10.9.0"
 WAIT_S: Final = 90.0
-LOOK_EVERY_S: Final = 0.1
-USER: Final = 10001  # and the group to whom volumes belong
+POLL_EVERY_S: Final = 0.1
+USER: Final = 10001  # also the group that owns the volumes
 START: Final = """
 set -e; hostname "$1"; user="$2"; shift 2
 while [ "$1" != -- ]; do mount --bind "$1" "$2"; shift 2; done; shift
@@ -46,13 +46,13 @@ def until(condition: Callable[[], Any], what: str) -> None:
     while not condition():
         if time.monotonic() > deadline:
             sys.exit(f"error: timed out waiting for {what}")
-        time.sleep(LOOK_EVERY_S)
+        time.sleep(POLL_EVERY_S)
 
 
 # The node.
 
 
-def wanted() -> dict[str, Any]:
+def desired_pods() -> dict[str, Any]:
     """Return the specifications of the pods that should run, by name."""
     manifest = FOLDER / "manifest.yaml"
     found = {}
@@ -71,7 +71,7 @@ def wanted() -> dict[str, Any]:
     return found
 
 
-def place_of(volume: dict[str, Any], pod: str) -> Path:
+def volume_path(volume: dict[str, Any], pod: str) -> Path:
     """Return a volume's directory, creating it if needed."""
     if "secret" in volume:
         folder = FOLDER / "secrets" / str(volume["secret"]["secretName"])
@@ -111,7 +111,7 @@ def start(pod: str, spec: dict[str, Any]) -> subprocess.Popen[bytes]:
     mounts = []
     for each in container["volumeMounts"]:
         Path(each["mountPath"]).mkdir(parents=True, exist_ok=True)
-        mounts += [str(place_of(volumes[each["name"]], pod)), each["mountPath"]]
+        mounts += [str(volume_path(volumes[each["name"]], pod)), each["mountPath"]]
     variables = environment(container)
     (FOLDER / "pods" / f"{pod}.env").write_text(json.dumps(variables), "utf-8")
     command = container.get("command", ["raftcoord", "serve"])
@@ -128,10 +128,10 @@ def start(pod: str, spec: dict[str, Any]) -> subprocess.Popen[bytes]:
     return process
 
 
-def give_address(pod: str) -> None:
+def create_network(pod: str) -> None:
     """Create a pod's network namespace, with an address on the shared bridge."""
     if subprocess.run(["ip", "netns", "add", pod], capture_output=True).returncode:
-        return  # it is there
+        return  # the namespace already exists
     link = "v" + address_of(pod).rpartition(".")[2]
     for command in (
         f"ip link add {link} type veth peer name eth0 netns {pod}",
@@ -144,7 +144,7 @@ def give_address(pod: str) -> None:
 
 
 def is_ready(pod: str, spec: dict[str, Any]) -> bool:
-    """Ask the container's probe."""
+    """Run the container's readiness probe."""
     probe = spec["containers"][0].get("readinessProbe")
     if probe is None:
         return (FOLDER / "pods" / f"{pod}.pid").exists()
@@ -177,12 +177,12 @@ def run_node() -> None:
     subprocess.run(["ip", "link", "set", "pods", "up"], check=True)
     running: dict[str, tuple[subprocess.Popen[bytes], Any]] = {}
     while True:
-        look(running, wanted())
-        time.sleep(LOOK_EVERY_S)
+        reconcile(running, desired_pods())
+        time.sleep(POLL_EVERY_S)
 
 
-def look(running: dict[str, tuple[subprocess.Popen[bytes], Any]], specs: dict[str, Any]) -> None:
-    """Take the next steps. Pods are updated one at a time, the last one first, as a StatefulSet does it."""
+def reconcile(running: dict[str, tuple[subprocess.Popen[bytes], Any]], specs: dict[str, Any]) -> None:
+    """Reconcile once. Like a StatefulSet, update one pod at a time, highest ordinal first."""
     for pod in [pod for pod in running if pod not in specs or (FOLDER / "doomed" / pod).exists()]:
         stop(pod, running.pop(pod)[0])
         (FOLDER / "doomed" / pod).unlink(missing_ok=True)
@@ -192,10 +192,10 @@ def look(running: dict[str, tuple[subprocess.Popen[bytes], Any]], specs: dict[st
             claim.unlink()
     for pod, spec in specs.items():
         if pod not in running or running[pod][0].poll() is not None:
-            give_address(pod)
+            create_network(pod)
             running[pod] = start(pod, spec), spec
             (FOLDER / "pods" / f"{pod}.spec").write_text(json.dumps(spec), "utf-8")
-    tell_names([pod for pod in running if pod[-1].isdigit()])
+    publish_dns([pod for pod in running if pod[-1].isdigit()])
     for pod in sorted(specs, reverse=True):
         if running[pod][1] != specs[pod]:
             stop(pod, running.pop(pod)[0])
@@ -204,7 +204,7 @@ def look(running: dict[str, tuple[subprocess.Popen[bytes], Any]], specs: dict[st
             return
 
 
-def tell_names(pods: list[str]) -> None:
+def publish_dns(pods: list[str]) -> None:
     """Publish DNS names for each pod and for the service, like a headless Service."""
     lines = [f"{address_of(pod)} {pod}.raftcoord {pod}\n{address_of(pod)} raftcoord\n" for pod in pods]
     text = "127.0.0.1 localhost\n" + "".join(lines)
@@ -237,10 +237,12 @@ def kubectl(arguments: list[str]) -> int:
                 key, value = options["from-literal"].split("=", 1)
                 (folder / key).write_text(value, "utf-8")
         case ["rollout", "status", _]:
-            until(lambda: all(is_up_to_date(*each) for each in wanted().items()), "the pods to be ready")
+            until(
+                lambda: all(is_up_to_date(*each) for each in desired_pods().items()), "the pods to be ready"
+            )
         case ["wait", _]:
             pod = words[1].removeprefix("pod/")
-            until(lambda: pod in wanted() and is_up_to_date(pod, wanted()[pod]), words[1])
+            until(lambda: pod in desired_pods() and is_up_to_date(pod, desired_pods()[pod]), words[1])
         case ["delete", kind, *names]:
             for name in names:
                 (FOLDER / "doomed" / name).touch()

@@ -38,7 +38,7 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 HOSTS: Final = 6
 WAIT_S: Final = 120.0
 STORE_BYTES: Final = 1_000_000  # the store quota
-SETTINGS_HERE: Final = {
+TEST_SETTINGS: Final = {
     "RAFTCOORD_LIMITS_STORE_BYTES_MAX": str(STORE_BYTES),
     "RAFTCOORD_ELECTION_TIMEOUT_MS": "1000",  # pages show the leader, so it must be stable under load
 }
@@ -79,13 +79,13 @@ class Host:
         text = re.sub(r'[^"]*\{[^"]*', lambda found: ",".join(expand_ranges(found[0])), text)
         # Unlike real hosts, these share a hostname and cannot listen on a wildcard address.
         own = f'name = "r{number}"\nadvertise = "{name}.example.org:7400"\n'
-        self.path(SETTINGS).write_text(self.here(own + text), "utf-8")
+        self.path(SETTINGS).write_text(self.localize(own + text), "utf-8")
 
     def path(self, path: str) -> Path:
         """Return the real location of a path on this host."""
         return self.folder / Path(path).name
 
-    def here(self, text: str) -> str:
+    def localize(self, text: str) -> str:
         """Map the hostnames and paths in a text to the simulated ones."""
         text = re.sub(r"\bhost(\d)(\.example\.org)?(?=[:/])", self._address_of, text)
         text = text.replace('secret = ""', f'secret = "{SECRET}"')
@@ -103,14 +103,14 @@ class Host:
     def start(self) -> None:
         unit = (CLUSTER / "raftcoord.service").read_text("utf-8")
         (command,) = re.findall(r"^ExecStart=(.+)$", unit, re.MULTILINE)
-        program, serve, *arguments = self.here(command).split()
+        program, serve, *arguments = self.localize(command).split()
         assert serve == "serve"
         with (self.folder / "journal").open("ab") as log:
             self._service = self._lifeline.start(
                 [*(self._program or [program, serve]), *arguments],
                 stdout=log,
                 stderr=log,
-                env={**os.environ, **SETTINGS_HERE, "PYTHONPATH": str(ROOT)},
+                env={**os.environ, **TEST_SETTINGS, "PYTHONPATH": str(ROOT)},
                 start_new_session=True,
             )
 
@@ -125,7 +125,7 @@ class Host:
         self._program = [str(BIN / "python"), NEXT_RELEASE]
         self.has_next_release = True
 
-    def get_faulty_disk(self) -> None:
+    def use_faulty_disk(self) -> None:
         """Restart with a disk that can be full."""
         self._program = [str(BIN / "python"), "-m", FAULTY_DISK, "--faults", str(self._disk_faults)]
         self.restart()
@@ -136,7 +136,7 @@ class Host:
     def free_disk(self) -> None:
         self._disk_faults.unlink(missing_ok=True)
 
-    def is_lost(self) -> None:
+    def destroy(self) -> None:
         """Crash, and lose all data."""
         self._end(subprocess.Popen.kill)
         shutil.rmtree(self.path(DATA), ignore_errors=True)
@@ -150,7 +150,7 @@ class Host:
         self.stop()
         self.path(DATA).rename(other.path(DATA))
         settings = self.path(SETTINGS).read_text("utf-8").replace(self.address, other.address)
-        own, new = (one.here(f"{one.name}.example.org:") for one in (self, other))
+        own, new = (one.localize(f"{one.name}.example.org:") for one in (self, other))
         other.path(SETTINGS).write_text(settings.replace(own, new), "utf-8")
 
     def _end(self, signal: Callable[[subprocess.Popen[bytes]], None]) -> None:
@@ -175,7 +175,7 @@ class Machines:
         self._clients: list[Client] = []
         self._moved: dict[str, str] = {}
 
-    def begin(self) -> None:
+    def reset(self) -> None:
         """Reset to the initial state: r1, r2 and r3 run on the first three hosts, and r1 is the leader."""
         for host in self.hosts.values():
             host.free_disk()
@@ -219,17 +219,17 @@ class Machines:
             client.close()
         self._clients.clear()
 
-    def happen(self, event: str) -> None:
+    def trigger(self, event: str) -> None:
         """Trigger a page's `meanwhile` event, one of `_EVENTS`."""
-        for pattern, happen in _EVENTS.items():
+        for pattern, action in _EVENTS.items():
             if found := re.fullmatch(pattern, event):
-                happen(self, *found.groups())
+                action(self, *found.groups())
                 return
         raise AssertionError(f"unknown event: {event}")
 
     def _lose(self, names: str) -> None:
         for name in re.findall(r"host\d", names):
-            self.hosts[name].is_lost()
+            self.hosts[name].destroy()
 
     def _retire(self, names: str) -> None:
         for name in re.findall(r"host\d", names):
@@ -243,7 +243,7 @@ class Machines:
 
     def _fill_disk(self, name: str) -> None:
         host = self.hosts[name]
-        host.get_faulty_disk()
+        host.use_faulty_disk()
         self._wait_for_votes("r1, r2 and r3")
         host.fill_disk()
         with Client(self.address, set_as_default=False) as client:
@@ -319,15 +319,17 @@ class Administrator(Reader):
 
     def _do(self, block: Block) -> None:
         for event in block.events:
-            self._machines.happen(event)
+            self._machines.trigger(event)
         if block.kind != "text":  # text blocks are log excerpts
             super()._do(block)
 
     def _text_of(self, block: Block) -> str:
-        return self._host(block.title).here(block.text)
+        return self._host(block.title).localize(block.text)
 
     def _make_terminal(self, title: str | None) -> Terminal:
         host = self._host(title)
         return Terminal(
-            host.folder, dict(self._environment), {host.here(text): do for text, do in host.commands.items()}
+            host.folder,
+            dict(self._environment),
+            {host.localize(text): do for text, do in host.commands.items()},
         )

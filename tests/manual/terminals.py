@@ -1,4 +1,4 @@
-"""A terminal as a page shows it: commands, what they print, and keys that end them."""
+"""Replays `console` blocks: runs their commands, checks the output, and sends signals for control keys."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from pathlib import Path
 from typing import Final
 
 WAIT_S: Final = 120.0
-KEYS: Final = {"^C": signal.SIGINT, "^\\": signal.SIGKILL}  # ^\ would leave a core file behind
-ERROR: Final = ("raftcoord: ", "FAILED ")  # of raftcoord, and of pytest
-ACTIVATE: Final = ". .venv/bin/activate"  # the tests have their environment already
+KEYS: Final = {"^C": signal.SIGINT, "^\\": signal.SIGKILL}  # SIGQUIT would leave a core file
+ERROR: Final = ("raftcoord: ", "FAILED ")  # how raftcoord and pytest start an error line
+ACTIVATE: Final = ". .venv/bin/activate"  # the tests already run in a virtual environment
 
 
 class Terminal:
-    """Runs one command at a time.
+    """A terminal that runs one command at a time.
 
     Args:
-        folder: where commands run.
-        environment: of the commands; `export` changes it.
-        own: commands that are carried out here, by their text, and not by a shell.
+        folder: the working directory.
+        environment: the commands' environment variables; `export` updates them.
+        own: maps command lines to functions that simulate them, instead of running them in a shell.
     """
 
     def __init__(
@@ -38,11 +38,11 @@ class Terminal:
         self._lines: queue.Queue[str | None] = queue.Queue()
         self._reader = threading.Thread()
         self._command = ""
-        self._skips = False  # whether the page leaves out what comes next
+        self._skips = False  # whether the page omits the next lines of output
         self._may_fail = False  # whether the page shows an error
 
     def play(self, text: str, pattern: Callable[[str], re.Pattern[str]]) -> None:
-        """Do what a block says. Raises AssertionError if a command prints something else, or fails."""
+        """Replay a block. Raises AssertionError if a command fails or its output differs."""
         for line in re.sub(r"\\\n\s*", "", text).splitlines():
             key = next((key for key in KEYS if line.startswith(key)), None)
             if key is not None:
@@ -55,20 +55,20 @@ class Terminal:
             self._skips = line == "…"
 
     def check_rest(self, *, wait: bool = False) -> None:
-        """Check that a command which has ended succeeded, and printed no more than the page shows.
+        """If the command has exited, check that it succeeded and printed no more than the page shows.
 
         Args:
-            wait: for its end.
+            wait: wait for the command to exit first.
         """
         if self._process is None or not (wait or self._process.poll() is not None):
             return
         status = self._end(self._process)
         rest = list(iter(lambda: self._lines.get(timeout=WAIT_S), None))
         is_right = (status == 0 or self._may_fail) and (self._skips or not rest)
-        assert is_right, f"{self._command!r} ended with {status}, and also printed {rest}"
+        assert is_right, f"{self._command!r} exited with {status}, and also printed {rest}"
 
     def close(self) -> None:
-        """End what still runs."""
+        """Kill the running command, if any."""
         if self._process is not None:
             self._press(signal.SIGKILL)
 
@@ -104,7 +104,7 @@ class Terminal:
             except queue.Empty:
                 raise AssertionError(f"{self._command!r} did not print {shown!r}, only {skipped}") from None
             if line is None:
-                raise AssertionError(f"{self._command!r} ended without {shown!r}, and printed {skipped}")
+                raise AssertionError(f"{self._command!r} exited without {shown!r}, and printed {skipped}")
             if pattern.fullmatch(line):
                 self._may_fail |= line.startswith(ERROR)
                 return
@@ -112,10 +112,10 @@ class Terminal:
             skipped.append(line)
 
     def _press(self, number: signal.Signals) -> None:
-        assert self._process is not None, "the page presses a key, but no command runs"
+        assert self._process is not None, "the page presses a key, but no command is running"
         if self._process.poll() is None:
             os.killpg(self._process.pid, number)
-        self._end(self._process)  # what it prints about its end is its own affair
+        self._end(self._process)  # output after the signal is not checked
 
     def _end(self, process: subprocess.Popen[str]) -> int:
         status = process.wait(WAIT_S)

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib.util
+import random
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import pytest
 from pages import Reader, blocks_of, pattern_of
 
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT
+from raftcoord.local.ports import LOOPBACK, ReservedPort, reserve
 
 pytest_plugins = ["manual_cluster"]
 
 ROOT = Path(__file__).resolve().parents[2]
 MANUAL_ADDRESS = "127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"
+# The openssl example builds its ports by appending the replica's number to these prefixes.
+PORT_PREFIXES = ("127.0.0.1:750", "127.0.0.1:751")
 UP = "$ raftcoord up\n"
 PATTERNS = (
     "README.md",
@@ -39,11 +44,30 @@ TEXTS = {str(file.relative_to(ROOT)): file.read_text("utf-8") for file in sorted
 PAGES = {name: text for name, text in TEXTS.items() if has_something_to_run(text)}
 
 
+def reserve_numbered_ports() -> list[ReservedPort]:
+    """Reserve three free ports that differ only in their last digit: 1, 2 and 3."""
+    for prefix in random.sample(range(2000, 3200), 100):  # below the ephemeral range
+        with contextlib.suppress(OSError):
+            return reserve(10 * prefix + number for number in (1, 2, 3))
+    raise AssertionError("found no three consecutive free ports")
+
+
+@pytest.fixture
+def free_ports(page: str) -> Iterator[dict[str, str]]:
+    """Map each of `PORT_PREFIXES` that the page uses to the prefix of three reserved ports."""
+    reserved = {prefix: reserve_numbered_ports() for prefix in PORT_PREFIXES if prefix in PAGES[page]}
+    yield {prefix: f"{LOOPBACK}:{ports[0].port // 10}" for prefix, ports in reserved.items()}
+    for ports in reserved.values():
+        for port in ports:
+            port.close()
+
+
 @pytest.mark.parametrize("page", PAGES)
 def test_a_page_does_what_it_says(
     page: str,
     up: str,
     address: str,
+    free_ports: Mapping[str, str],
     environment: Mapping[str, str],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -60,7 +84,7 @@ def test_a_page_does_what_it_says(
         text = text.replace(UP + shown, "")
     else:
         environment = {**environment, ADDRESS_ENVIRONMENT: address}
-    Reader(tmp_path, environment, {MANUAL_ADDRESS: address}).follow(text)
+    Reader(tmp_path, environment, {**free_ports, MANUAL_ADDRESS: address}).follow(text)
 
 
 @pytest.mark.parametrize(
@@ -69,7 +93,7 @@ def test_a_page_does_what_it_says(
         ("```python\nprint(1)\n```\n\n```text\n2\n```\n", "the program printed\n1"),
         ("```console\n$ echo one\ntwo\n```\n", "printed 'one', not 'two'"),
         ("```console\n$ echo one\n```\n\n```console\n$ true\n```\n", r"also printed \['one'\]"),
-        ("```console\n$ false\n$ true\n```\n", "ended with 1"),
+        ("```console\n$ false\n$ true\n```\n", "exited with 1"),
         ('```python title="x.py"\nprint(3)\n```\n\n```console\n$ python x.py\n4\n```\n', "printed '3'"),
     ],
 )

@@ -1,4 +1,4 @@
-"""No page is blank where the code is, and the reference is complete and fresh."""
+"""Checks that every page is readable in the repository, and that the reference is complete and current."""
 
 from __future__ import annotations
 
@@ -91,8 +91,8 @@ def test_links_lead_to_the_pages_of_the_site() -> None:
     )
 
 
-def faults_of(page: Path, text: str) -> Iterator[str]:
-    """Yield why somebody who reads a page in a clone does not find there what it promises."""
+def problems_in(page: Path, text: str) -> Iterator[str]:
+    """Yield the problems that a reader would find in a page's Markdown source, without the built site."""
     seen = COMMENT.sub("", text)
     if not re.match(r"# .+\n", seen.lstrip()) or len(seen.split()) < 10:
         yield "the page is blank"
@@ -109,7 +109,7 @@ def faults_of(page: Path, text: str) -> Iterator[str]:
 
 @pytest.mark.parametrize("page", sorted(generated.HERE.rglob("*.md")), ids=lambda page: page.stem)
 def test_no_page_is_blank_in_a_clone(page: Path) -> None:
-    assert list(faults_of(page, page.read_text("utf-8"))) == []
+    assert list(problems_in(page, page.read_text("utf-8"))) == []
 
 
 @pytest.mark.parametrize(
@@ -125,7 +125,7 @@ def test_no_page_is_blank_in_a_clone(page: Path) -> None:
     ],
 )
 def test_a_blank_page_is_noticed(text: str, fault: str) -> None:
-    assert any(found.startswith(fault) for found in faults_of(generated.HERE / "page.md", text))
+    assert any(found.startswith(fault) for found in problems_in(generated.HERE / "page.md", text))
 
 
 def test_a_page_that_is_out_of_date_is_noticed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -147,7 +147,7 @@ def test_a_page_that_is_out_of_date_is_noticed(tmp_path: Path, capsys: pytest.Ca
 def test_every_class_and_method_is_described() -> None:
     text = classes("raftcoord")
     assert "\n### Queue.put_many\n" in text
-    assert "\n### Lock.acquire\n" in text, "also what a class inherits"
+    assert "\n### Lock.acquire\n" in text, "inherited methods are included"
     assert "- `await acquire(" in asyncio_classes()
     assert "ForwardRef" not in text
     assert " at 0x" not in text

@@ -70,7 +70,7 @@ def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
 def test_an_administrator_does_what_the_page_says(
     page: str, machines: Machines, environment: Mapping[str, str], tmp_path: Path
 ) -> None:
-    machines.begin()
+    machines.reset()
     Administrator(tmp_path, environment, machines).follow(PAGES[page])
 
 
@@ -97,7 +97,7 @@ def commands_run(pages: Mapping[str, str]) -> Iterator[str]:
                 yield from re.findall(r"^\$ (.+)$", re.sub(r"\\\n\s*", "", block.text), re.MULTILINE)
 
 
-def commands_told(text: str) -> Iterator[str]:
+def commands_mentioned(text: str) -> Iterator[str]:
     """Return each command of a page that the tests above do not run."""
     for block in blocks_of(text):
         if block.kind == "sh":
@@ -113,7 +113,7 @@ def forgotten(pages: Mapping[str, str]) -> Iterator[str]:
         if len(FENCE.findall(DIRECTIVE.sub("", text))) != 2 * len(blocks):
             yield f"{name}: a block has no language, or is indented: it is never run"
         yield from (f"{name}: {block.text}" for block in blocks if not block.is_run)
-        for command in commands_told(text):
+        for command in commands_mentioned(text):
             path, options = form_of(command)
             is_run = any(path == other and options <= others for other, others in forms)
             if not is_run and not command.startswith(tuple(EXCUSED)):
@@ -125,8 +125,8 @@ def test_no_command_is_forgotten() -> None:
 
 
 def test_every_excuse_is_needed() -> None:
-    told = [command for text in PAGES.values() for command in commands_told(text)]
-    assert [begin for begin in EXCUSED if not any(command.startswith(begin) for command in told)] == []
+    mentioned = [command for text in PAGES.values() for command in commands_mentioned(text)]
+    assert [begin for begin in EXCUSED if not any(command.startswith(begin) for command in mentioned)] == []
 
 
 @pytest.mark.parametrize(
