@@ -62,6 +62,8 @@ BOUNDED_COMPARISON_SINCE: Final = 3  # comparing values has a budget of decoded 
 GUARDED_SINCE: Final = 3  # a replica reveals nothing to a peer before the peer has authenticated
 STANDBY_SINCE: Final = 3  # replicas accept standby connections from clients
 
+# Version 4 (release 0.4.0).
+
 
 class Release(msgspec.Struct, frozen=True):
     """A raftcoord release and the cluster versions that it supports.
@@ -88,4 +90,4 @@ class Release(msgspec.Struct, frozen=True):
         )
 
 
-THIS_RELEASE: Final = Release(__version__, first_releases=("0.1.0", "0.2.0", "0.3.0"))
+THIS_RELEASE: Final = Release(__version__, first_releases=("0.1.0", "0.2.0", "0.3.0", "0.4.0"))
