@@ -1,4 +1,4 @@
-"""Operators never act on two clusters at once: a restored copy may be at an address of its original."""
+"""Admin commands never act on two clusters at once, even if a restored copy reuses an original address."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ Status = dict[str, Any]
 
 @asynccontextmanager
 async def original_and_copy(folder: Path) -> AsyncIterator[tuple[list[ReplicaServer], ReplicaServer]]:
-    """Two replicas that are left of r1, r2 and r3, and a copy, restored at the client address of r1."""
+    """Yield the two surviving replicas of a cluster, and a restored copy at r1's client address."""
     async with serving_three(folder / "original") as servers:
         address = ",".join(server.config.listen for server in servers)
         await asyncio.to_thread(Admin(address).backup, folder / "store.backup")
@@ -38,7 +38,7 @@ async def original_and_copy(folder: Path) -> AsyncIterator[tuple[list[ReplicaSer
         config.peers["r1"] = retired.config.members["r1"]
         await asyncio.to_thread(restore, str(folder / "store.backup"), config.data_dir, "r1")
         copy = ReplicaServer(config, Runtime(clock=LoopClock()))
-        # It would refuse to begin if the backup knows where the others are, and it reached them.
+        # Without this patch, the split-brain guard would reach the original replicas and refuse to start.
         with mock.patch.object(split_brain_guard, "_probe", mock.AsyncMock(return_value=None)):
             await copy.start()
         try:
@@ -93,7 +93,7 @@ async def test_a_member_is_not_taken_for_the_copy_at_its_address(tmp_path: Path)
 
 
 async def test_replicas_that_tell_no_founders_are_told_apart_as_well(tmp_path: Path) -> None:
-    """Release 0.1.0 does not tell them."""
+    """Release 0.1.0 does not report its initial members."""
     async with original_and_copy(tmp_path) as (servers, copy):
         everyone = {one.config.listen: one.status() for one in (copy, *servers)}
         silent = {address: without_founders(status) for address, status in everyone.items()}
@@ -107,7 +107,7 @@ async def test_replicas_that_tell_no_founders_are_told_apart_as_well(tmp_path: P
             assert sorted(found, key=len) == [{copy.config.listen}, {one.config.listen for one in servers}]
         followers = [one for one in servers if not one.gateway.is_serving]
         alone = {one.config.listen: silent[one.config.listen] for one in (copy, *followers)}
-        assert len(group_by_cluster(alone)) == 2  # the copy leads, and does not know this one
+        assert len(group_by_cluster(alone)) == 2  # the copy is a leader that does not know this replica
 
 
 def without_founders(status: Status) -> Status:
@@ -125,7 +125,7 @@ async def test_one_cluster_is_one_whoever_is_connected_and_whatever_release_runs
         await lost.stop(graceful=False)
         await until(lambda: not all(peer["connected"] for peer in other.status()["peers"]))
         statuses |= {one.config.listen: without_founders(one.status()) for one in (leader, other)}
-        assert len(group_by_cluster(statuses)) == 1  # this one has answered before
+        assert len(group_by_cluster(statuses)) == 1  # the leader has heard from this replica before
 
 
 async def test_who_has_no_cluster_yet_is_in_none(tmp_path: Path) -> None:

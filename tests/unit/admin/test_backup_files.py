@@ -1,4 +1,4 @@
-"""Backup files: whole or refused, before anything is written; their names by time; the clock of a restore."""
+"""Backup files: verification before a restore, rotation, and the restore's check of the wall clock."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ def test_a_clock_behind_the_backup_is_refused(tmp_path: Path) -> None:
         "the clock of this machine says 2026-09-21 14:13:19 UTC, but the backup was taken at "
         "2026-09-21 14:13:20 UTC: set the clock, then repeat this"
     )
-    # The backup is of a cluster that was restored itself, by a clock that was fast.
+    # The backup comes from a cluster that was itself restored on a host with a fast clock.
     write_backup(path, some_machine(restore.NUMBERS_PER_MS * (TAKEN_AT_MS + 5000)))
     with pytest.raises(
         BackupError, match="says 2026-09-21 14:13:24 UTC, which cannot be right: the store has"
@@ -256,7 +256,7 @@ REMOVED_I = Membership(removed=(RemovedMember("r1", "i"),)).encode()
             {"founders": FOUNDERS, "index": 71, "term": 2},
             "its cluster was set back: it ends before",
         ),
-        # Release 0.1.0 does not tell the founders.
+        # Release 0.1.0 does not report its initial members.
         ({}, {"index": 71}, None),
         ({}, {"founders": FOUNDERS, "identity": "j", "index": 71}, None),
         ({}, {"identity": "j", "seen": ["i", "j"], "index": 71}, None),

@@ -1,4 +1,4 @@
-"""Folders for temporary files are cleaned by others: nothing that a running cluster needs may disappear."""
+"""Cleanup of temporary directories must not remove files that a running cluster needs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def temporary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def is_cleaned(folder: Path) -> bool:
-    """Whether systemd-tmpfiles would clean a folder: it first locks it, and skips it if that fails."""
+    """Whether systemd-tmpfiles would clean the directory. It skips directories that it cannot lock."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -1,4 +1,4 @@
-"""Operators find the replicas of a cluster and its leader from any of their addresses, also in an outage."""
+"""Admin commands discover all replicas and the leader from any one address, even during an outage."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ NAMES = ("r1", "r2", "r3")
 
 @asynccontextmanager
 async def running(configs: Sequence[ServerConfig]) -> AsyncIterator[list[ReplicaServer]]:
-    """Replicas with these settings; all are stopped at the end."""
+    """Start replicas with these configurations, and stop them on exit."""
     servers = [ReplicaServer(config, Runtime(clock=LoopClock())) for config in configs]
     try:
         for server in servers:
@@ -46,12 +46,12 @@ async def running(configs: Sequence[ServerConfig]) -> AsyncIterator[list[Replica
 
 
 def told(answers: dict[str, Any]) -> list[str]:
-    """Return the texts of all problems that people are shown."""
+    """Return the text of each problem that `raftcoord status` would show."""
     return [str(problem) for problem in find_problems(summarize_all(answers), DEFAULT_FORMATTER)]
 
 
 def settings_of(server: ReplicaServer, folder: Path) -> str:
-    """Write the settings of a replica as far as operators need them; return the path of the file."""
+    """Write a configuration file with the settings that admin commands need, and return its path."""
     config, file = server.config, folder / "raftcoord.toml"
     file.write_text(
         f'name = "{config.name}"\ndata_dir = "x"\nlisten = "{config.listen}"\nsecret = "{SECRET}"\n'
@@ -60,12 +60,12 @@ def settings_of(server: ReplicaServer, folder: Path) -> str:
     return str(file)
 
 
-# One name for all replicas, as that of a headless service in Kubernetes.
+# One DNS name for all replicas, like a headless service in Kubernetes.
 
 
 @pytest.fixture
 def hosts(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[str]]:
-    """Return the names that can be looked up in `.test`, with their IP addresses."""
+    """Fake DNS for the `.test` domain. Returns the mutable mapping from hostname to IP addresses."""
     known: dict[str, list[str]] = {}
     real = socket.getaddrinfo
 
@@ -82,7 +82,7 @@ def hosts(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[str]]:
 
 @asynccontextmanager
 async def behind_one_name(folder: Path, hosts: dict[str, list[str]]) -> AsyncIterator[list[ReplicaServer]]:
-    """Three replicas at `rc.test`, the leader last, whose own names cannot be looked up."""
+    """Yield three replicas behind `rc.test`, the leader last. Their own hostnames do not resolve."""
     port, peers = free_address().rpartition(":")[2], dict(zip(NAMES, free_addresses(3), strict=True))
     configs = [
         make_config(
@@ -143,7 +143,7 @@ async def test_of_a_replica_behind_one_name_it_is_said_what_was_tried(
 async def test_a_host_with_two_addresses_is_one_replica(tmp_path: Path, hosts: dict[str, list[str]]) -> None:
     async with serving(tmp_path) as server:
         port = server.config.listen.rpartition(":")[2]
-        hosts["host.test"] = ["127.0.0.9", "127.0.0.1"]  # nobody listens at the first one
+        hosts["host.test"] = ["127.0.0.9", "127.0.0.1"]  # nothing listens on the first address
         address = f"host.test:{port}"
         answers = await asyncio.to_thread(Admin(f"{address},{server.config.listen}").statuses)
         assert answers.keys() == {address}
@@ -160,7 +160,7 @@ async def test_a_name_that_is_unknown_here_is_no_replica_that_is_down(hosts: dic
 async def test_a_silent_name_service_hides_no_replica(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It may have lost its power as well."""
+    """The DNS server may be affected by the same power failure."""
     real, has_power = socket.getaddrinfo, threading.Event()
 
     def look_up(host: Any, *options: Any, **named: Any) -> list[Any]:
@@ -182,7 +182,7 @@ async def test_a_silent_name_service_hides_no_replica(
 
 
 class SlowRelay(Relay):
-    """Passes on each message to the replica after a while, as if its disk was slow."""
+    """Delays each message to the replica, as if its disk were slow."""
 
     slow_s = 0.0
 
@@ -209,7 +209,7 @@ async def test_a_slow_leader_is_seen_as_leader(
 
 
 async def test_a_replica_that_others_reach_is_not_down(tmp_path: Path) -> None:
-    """Nobody answers at its address for clients: this machine may be cut off from it."""
+    """Its client address is unreachable, but this host may be partitioned from it."""
     peers = dict(zip(NAMES, free_addresses(3), strict=True))
     nowhere = {"r1": free_address()}
     configs = [
@@ -229,7 +229,7 @@ async def test_a_replica_that_others_reach_is_not_down(tmp_path: Path) -> None:
 async def test_top_shows_what_is_held_although_a_replica_is_silent(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Somebody accepts connections there, and never answers: the client may come there first."""
+    """Its address accepts connections but never responds, and the client may try it first."""
     async with serving(tmp_path, secret=SECRET) as server:
         silent, file = free_address(), settings_of(server, tmp_path)
         line = ["--address", f"{silent},{server.config.listen}", "top", "--config", file]
@@ -244,7 +244,7 @@ async def test_top_shows_what_is_held_although_a_replica_is_silent(
 
 @asynccontextmanager
 async def one_came_back(folder: Path, *, has_snapshot: bool) -> AsyncIterator[tuple[ReplicaServer, str]]:
-    """The one replica of three that runs again, and the token of an administrator."""
+    """Yield the only one of three replicas that has restarted, and an admin token."""
     async with serving_three(folder, secret=SECRET) as servers:
         leader = leader_of(servers)
         admin = Admin(leader.config.listen, secret=SECRET)
@@ -285,7 +285,7 @@ async def test_a_token_in_a_snapshot_is_known_without_a_leader(tmp_path: Path) -
 async def test_the_settings_of_a_replica_are_enough_for_every_operator(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("RAFTCOORD_ADDRESS", "127.0.0.1:1")  # of another cluster
+    monkeypatch.setenv("RAFTCOORD_ADDRESS", "127.0.0.1:1")  # belongs to another cluster
     async with serving(tmp_path, secret=SECRET) as server:
         file = settings_of(server, tmp_path)
         for line in (
@@ -316,7 +316,7 @@ async def test_in_a_container_the_environment_is_enough(
             "ADVERTISE": config.listen,
             "PEERS": f"{config.name}={config.peers[config.name]}",
             "SECRET": SECRET,
-            "ADDRESS": f"localhost:{port}",  # of the same replica
+            "ADDRESS": f"localhost:{port}",  # the same replica
         }.items():
             monkeypatch.setenv(f"RAFTCOORD_{name}", value)
         await asyncio.to_thread(Admin(config.listen, secret=SECRET).add_token, "me")

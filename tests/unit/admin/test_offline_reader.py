@@ -1,8 +1,8 @@
-"""Folders whose replica does not run are read as far as they are whole, and never changed.
+"""The offline reader recovers the intact prefix of a stopped replica's data, and never modifies it.
 
-The replica under test is a journal and a snapshot store that work as its engine drives them, with entries
-that say their own number. Copies of its folder are made while it works, as `cp` makes them: file by file,
-each from its beginning to its end.
+The replica under test is a journal and a snapshot store, driven as the engine would drive them. Each entry
+contains its own index. The data directory is copied while the replica writes, the way `cp` does it: one file
+at a time, from start to end.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ PIECE_BYTES = 1000
 
 
 class Replica:
-    """Writes entries 1, 2, 3, …; `synced` is the last one that it may have acknowledged."""
+    """Writes entries 1, 2, 3, …; `synced` is the last entry that it may have acknowledged."""
 
     def __init__(self, seed: int = 0) -> None:
         self.rng = random.Random(seed)
@@ -63,13 +63,13 @@ class Replica:
         )()
 
     def copy(self) -> Iterator[dict[str, bytes]]:
-        """Copy the folder piece by piece; the last value is the copy."""
+        """Copy the data directory in small steps. The last value yielded is the complete copy."""
         copied = {}
         for folder in (PATH, self.folder.journal_directory, self.folder.snapshot_directory):
             paths = [f"{folder}/{name}" for name in self.disk.list_directory(folder)]
             self.rng.shuffle(paths)
             for path in paths:
-                if path in self.disk.files:  # else it is a folder, or was removed meanwhile
+                if path in self.disk.files:  # otherwise it is a directory, or has been removed
                     inode, data = self.disk.files[path], b""
                     while piece := bytes(inode.current[len(data) : len(data) + PIECE_BYTES]):
                         data += piece
@@ -79,7 +79,7 @@ class Replica:
 
 
 def reached(survivor: OfflineReplica) -> int:
-    """Return the last entry of the state, which must have all entries before it."""
+    """Return the index of the last entry in the state, and check that no earlier entry is missing."""
     known = 0
     if survivor.snapshots.latest is not None:
         (state,) = survivor.snapshots.read()
@@ -92,7 +92,7 @@ def reached(survivor: OfflineReplica) -> int:
 
 
 def read(disk: FaultyDisk) -> tuple[int, tuple[str, ...]]:
-    """Return how far a folder goes, and its flaws."""
+    """Return the last readable index of a data directory, and its defects."""
     before, operations = disk.contents(), len(disk.operations)
     with open_offline_replica(disk, PATH) as survivor:
         result = reached(survivor), survivor.defects
@@ -129,7 +129,7 @@ def test_a_copy_of_a_running_folder_is_read_as_far_as_it_is_whole() -> None:
                 replica.work()
         known, flaws = read(copied(contents))
         assert known <= replica.synced
-        assert flaws or known >= before, f"seed {seed}: {before - known} entries are missing without a word"
+        assert flaws or known >= before, f"seed {seed}: {before - known} entries were lost silently"
         flawed += bool(flaws)
     assert flawed
 
@@ -175,7 +175,7 @@ def test_each_damage_is_named_and_costs_no_more_than_it_must() -> None:
 
 
 def test_the_members_are_told_as_far_as_the_folder_knows_them() -> None:
-    """Those of the newest entry about them, else of the snapshot, else those with whom the cluster began."""
+    """The members come from the newest membership entry, else the snapshot, else the initial members."""
 
     def voters(disk: FaultyDisk) -> list[str]:
         with open_offline_replica(disk, PATH) as survivor:
@@ -184,7 +184,7 @@ def test_the_members_are_told_as_far_as_the_folder_knows_them() -> None:
     new = FaultyDisk()
     folder = DataDirectory.open(disk=new, rng=Runtime().rng, path=PATH, name="a")
     new.kill()
-    assert voters(new) == [], "it has not met the others yet"
+    assert voters(new) == [], "it has not met its peers yet"
 
     folder = DataDirectory.open(disk=new, rng=Runtime().rng, path=PATH, name="a")
     folder.record_members({"b": "2", "a": folder.identity})
@@ -212,7 +212,7 @@ def test_the_members_are_told_as_far_as_the_folder_knows_them() -> None:
 def test_entries_that_a_snapshot_replaced_are_not_used() -> None:
     replica = Replica()
     replica.add(10)
-    asyncio.run(replica.store.write(8, 2, iter([b"up to 8"])))  # of a later leader; then the power failed
+    asyncio.run(replica.store.write(8, 2, iter([b"up to 8"])))  # from a later leader, before a power loss
     assert read(copied(replica.disk.contents())) == (8, ())
 
 

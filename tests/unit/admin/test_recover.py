@@ -1,4 +1,4 @@
-"""Comparing the folders of a lost cluster: which goes furthest, what may be missing, and what is refused."""
+"""Disaster recovery: choosing the most up-to-date data directory, and reporting possible data loss."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def open_journal(directory: str) -> Journal:
 
 
 def make_cluster(folder: Path, logs: dict[str, list[int]]) -> dict[str, str]:
-    """Make the folders of replicas whose entries have these terms; return their paths by name."""
+    """Create data directories whose log entries have these terms, and return their paths by replica name."""
     runtime = Runtime()
     paths = {name: str(folder / name) for name in logs}
     opened = [
@@ -56,7 +56,7 @@ def make_cluster(folder: Path, logs: dict[str, list[int]]) -> dict[str, str]:
 
 
 def refusal(*folders: str) -> str:
-    """Return why these folders are not compared."""
+    """Return the error message with which the comparison of these directories fails."""
     with pytest.raises(BackupError) as refused, compare_data_directories(folders):
         pass
     return str(refused.value)
@@ -86,19 +86,19 @@ def test_it_says_what_may_be_missing(tmp_path: Path) -> None:
         )
     log = next(Path(paths["r1"], "journal").iterdir())
     data = bytearray(log.read_bytes())
-    data[4096 + 40] ^= 1  # in the only batch: it looks like one that was never finished
+    data[4096 + 40] ^= 1  # in the only batch, so it looks like a torn write
     log.write_bytes(data)
     Path(paths["r3"], "identity").write_text("nonsense")
-    with compare_data_directories([paths["r1"], paths["r3"]]) as comparison:  # r3 is whole but for its name
+    with compare_data_directories([paths["r1"], paths["r3"]]) as comparison:  # r3 has lost only its identity
         assert comparison.most_up_to_date.path == paths["r3"]
         assert not comparison.has_all_acknowledged_writes
 
 
 def test_a_damaged_folder_does_not_count_even_if_another_one_goes_furthest(tmp_path: Path) -> None:
-    """It may have had more."""
+    """The corrupt log may have been longer."""
     paths = make_cluster(tmp_path, {"r1": [1, 1, 1], "r2": [1, 1, 2], "r3": [1]})
     journal = open_journal(f"{paths['r1']}/journal")
-    journal.add(COMMAND + entry(0), 4, 1)  # in a batch of its own: so the first one was finished
+    journal.add(COMMAND + entry(0), 4, 1)  # a second batch proves that the first was complete
     journal.sync()
     journal.close()
     log = next(Path(paths["r1"], "journal").iterdir())
@@ -135,7 +135,7 @@ def test_folders_that_do_not_belong_together_are_refused(tmp_path: Path) -> None
 
 
 def test_of_a_replica_that_has_given_up_its_folder_that_one_counts(tmp_path: Path) -> None:
-    """Until it has got its place back: only then it has all data again."""
+    """The abandoned directory counts until the replica has rejoined, and so has all the data again."""
     paths = make_cluster(tmp_path, {"r1": [1, 1], "r2": [1], "r3": [1]})
     runtime, old = Runtime(), paths["r1"]
     mark_for_rejoin(runtime.disk, old, ["h:1"])
@@ -191,7 +191,7 @@ def test_a_read_only_disk_changes_nothing(tmp_path: Path) -> None:
 
 
 def test_on_nfs_the_lock_is_opened_for_writing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """NFS locks nothing exclusively that is open for reading only."""
+    """NFS refuses an exclusive lock on a file that is open read-only."""
     path, flock = make_cluster(tmp_path, {"r1": [1]})["r1"], fcntl.flock
 
     def flock_of_nfs(descriptor: int, operation: int) -> None:

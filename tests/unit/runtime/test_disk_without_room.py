@@ -1,4 +1,4 @@
-"""Files that cannot grow as far as they were to, and writes of which the system takes only a part."""
+"""`RealFile` on a full disk: failed resizes and short writes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def test_a_file_that_cannot_grow_is_as_large_as_before(
         room[0] -= 1
         pwrite(file, data, offset)
 
-    monkeypatch.delattr(os, "posix_fallocate")  # some file systems reserve nothing
+    monkeypatch.delattr(os, "posix_fallocate")  # some file systems cannot preallocate
     monkeypatch.setattr(RealFile, "pwrite", bounded)
     file = RealDisk().open(str(tmp_path / "reserve"), create=True)
     try:

@@ -1,4 +1,4 @@
-"""What root makes belongs to the owner of the folder that it is in, or is refused by its name."""
+"""Files that root creates get the owner of their directory. If that fails, the error names the file."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftcoord.runtime import RealDisk
 
 SERVICE = (4321, 1234)
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can change a file's owner")
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Listeners: they serve at each address that the machine has, and "[::]" stands for all of them."""
+"""Listeners bind every address of their host that is available, and "[::]" is dual-stack."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_clients_are_never_told_an_address_that_stands_for_all(host: str, tmp_pa
 
 
 def without_ipv6(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have this machine refuse IPv6, as one whose kernel does not know it."""
+    """Make IPv6 sockets fail, as on a kernel without IPv6 support."""
     create = socket.socket
 
     def create_socket(family: int = socket.AF_INET, *others: Any, **named: Any) -> socket.socket:
@@ -72,7 +72,7 @@ async def test_a_machine_without_ipv6_serves_ipv4(host: str, monkeypatch: pytest
     port = int(free_address().rpartition(":")[2])
     with monkeypatch.context() as patched:
         without_ipv6(patched)
-        if host == "localhost":  # as /etc/hosts has it, with and without IPv6
+        if host == "localhost":  # /etc/hosts lists both addresses, even without IPv6
             patched.setattr(socket, "getaddrinfo", lambda *_, **__: both)
         listener = await LoopNetwork().listen(asyncio.Protocol, host, port)
         if host == "localhost":
@@ -88,7 +88,7 @@ async def test_a_machine_without_ipv6_serves_ipv4(host: str, monkeypatch: pytest
 async def test_a_connection_that_takes_no_options_any_more_disturbs_nobody(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """macOS refuses options if the client has gone."""
+    """On macOS, `setsockopt` fails once the client has disconnected."""
     set_option = socket.socket.setsockopt
 
     def refuse_once(self: socket.socket, level: int, *others: Any) -> None:

@@ -1,4 +1,4 @@
-"""Whose a connection over loopback is, and that a program's cluster lets in only its user."""
+"""Finding the user behind a loopback connection. An application's local cluster admits only its owner."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from raftcoord.server.auth.authorizer import OWNED_BY_ANOTHER_USER, process_owne
 from raftcoord.server.replica import ReplicaServer
 
 OTHER = 4321
-on_linux = pytest.mark.skipif(sys.platform != "linux", reason="other systems do not tell")
+on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the owner of a socket")
 
 
 @pytest.fixture(params=["_query_netlink", "_scan_proc_net"])
 def lookup_method(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Use either way to find out."""
+    """Run the test with each of the two lookup methods."""
     monkeypatch.setattr(socket_owner, "lookup_method", lambda: getattr(socket_owner, request.param))
 
 
 @pytest.fixture(params=["127.0.0.1", "::1", "::ffff:127.0.0.1"])
 def ends(request: pytest.FixtureRequest) -> Iterator[tuple[socket.socket, socket.socket]]:
-    """Yield a client's socket and the server's, over each kind of address."""
+    """Yield a connected client socket and server socket, for each address family."""
     family = socket.AF_INET6 if ":" in request.param else socket.AF_INET
     served = "::1" if request.param == "::1" else "127.0.0.1"
     try:
@@ -39,7 +39,7 @@ def ends(request: pytest.FixtureRequest) -> Iterator[tuple[socket.socket, socket
             (served, 0), family=socket.AF_INET6 if served == "::1" else socket.AF_INET
         )
     except OSError:
-        pytest.skip("there is no IPv6 here")
+        pytest.skip("this machine has no IPv6")
     with listening, socket.socket(family) as client:
         client.connect((request.param, listening.getsockname()[1]))
         accepted, _ = listening.accept()
@@ -55,12 +55,12 @@ def test_the_system_knows_who_has_opened_a_connection(ends: tuple[socket.socket,
     assert peer_uid(*known) == os.geteuid()
     client.send(b"a request whose sender does not wait for the answer")
     client.close()
-    assert peer_uid(*known) == CLOSED, "Linux says that it is root's"
+    assert peer_uid(*known) == CLOSED, "Linux reports a closed socket as owned by root"
 
 
 @on_linux
 @pytest.mark.usefixtures("lookup_method")
-@pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="only root can be another user")
+@pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="only root can switch users")
 def test_a_socket_of_another_user(ends: tuple[socket.socket, socket.socket]) -> None:
     first, accepted = ends
     with socket.create_server((accepted.getsockname()[0], 0), family=accepted.family) as listening:
@@ -81,7 +81,7 @@ def test_whoever_uses_sudo_still_gets_in(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setenv("SUDO_UID", "1000")
     assert process_owner_uids() == {0, 1000}
     monkeypatch.setattr(os, "geteuid", lambda: 7)
-    assert process_owner_uids() == {0, 7}, "anybody can set this variable"
+    assert process_owner_uids() == {0, 7}, "any user can set this variable"
 
 
 @pytest.mark.parametrize(
@@ -89,7 +89,7 @@ def test_whoever_uses_sudo_still_gets_in(monkeypatch: pytest.MonkeyPatch) -> Non
     [
         *((OTHER, True, False), (CLOSED, True, False), (None, True, True), (0, True, True)),
         (os.geteuid(), True, True),
-        (OTHER, False, True),  # a service has programs of many users
+        (OTHER, False, True),  # a service has clients that run as many users
     ],
 )
 async def test_a_cluster_of_a_program_belongs_to_its_user(

@@ -1,6 +1,7 @@
-"""TLS as a transport: it understands that of Python, and bounds what the other side can do.
+"""The TLS transport interoperates with Python's `ssl`, and bounds the resources that a peer can consume.
 
-The second half carries the bytes between two ends in memory, cut anywhere, also for peers that misbehave.
+The second half of the file connects two endpoints in memory, splits the stream at arbitrary points, and
+includes misbehaving peers.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ LARGE = bytes(range(256)) * 20_000
 
 
 class Recorder(asyncio.Protocol):
-    """Notes what it is told; `reaction` is what it does with data."""
+    """A protocol that records its callbacks, and calls `reaction` with the data it receives."""
 
     def __init__(self, reaction: Callable[[Any], object] = lambda transport: None) -> None:
         self.events: list[str] = []
@@ -42,7 +43,7 @@ class Recorder(asyncio.Protocol):
         self.events.append("made")
 
     def data_received(self, data: bytes) -> None:
-        assert data, "without data there is nothing to tell"
+        assert data, "data_received was called without data"
         self.data += data
         self.reaction(self.transport)
 
@@ -60,7 +61,7 @@ class Recorder(asyncio.Protocol):
 
 
 class Door:
-    """A listener that speaks TLS, and the protocols of its connections."""
+    """A TLS listener, and the protocols of its connections."""
 
     def __init__(self) -> None:
         self.protocols: list[Recorder] = []
@@ -81,7 +82,7 @@ class Door:
         await self.listener.wait_closed()
 
     async def stream(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Connect as Python does it."""
+        """Connect with asyncio's own TLS implementation."""
         return await asyncio.open_connection(self.host, self.port, ssl=client_context())
 
 
@@ -218,7 +219,7 @@ async def test_nobody_is_served_with_an_older_tls() -> None:
 
 async def test_a_protocol_may_pause_whenever_it_gets_data() -> None:
     class Slow(Recorder):
-        """Reads on one turn later, each time."""
+        """Pauses after each read, and resumes in the next event loop iteration."""
 
         is_paused = False
 
@@ -243,11 +244,11 @@ async def test_a_protocol_may_pause_whenever_it_gets_data() -> None:
 
 
 ACCEPTING: Final = _build_contexts(b"", b"", b"")[0]
-DATA, HANDSHAKE = 23, 22  # types of records
+DATA, HANDSHAKE = 23, 22  # TLS record types
 
 
 class Below(asyncio.Transport):
-    """A plain connection, of which the test carries the bytes."""
+    """A plaintext transport whose bytes are delivered by the test."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -266,7 +267,7 @@ class Below(asyncio.Transport):
 
 
 class End:
-    """A transport with what is above and below it."""
+    """A TLS transport, with its protocol and its underlying transport."""
 
     def __init__(self, above: Recorder, host: str | None = None) -> None:
         self.above, self.below = above, Below()
@@ -278,7 +279,7 @@ class End:
             self.transport.data_received(data)
 
     def end(self) -> None:
-        """The other side has closed."""
+        """Simulate that the peer has closed the connection."""
         if not self.below.ending:
             self.transport.eof_received()
             self.below.close()
@@ -286,7 +287,7 @@ class End:
 
 
 def carry(sender: End, receiver: End, sizes: Callable[[], int] = lambda: 1 << 30) -> bool:
-    """Bring over what was written, in pieces of these sizes; return whether that was anything."""
+    """Deliver the sender's output in chunks of these sizes. Return whether there was any."""
     data = bytes(sender.below.written)
     sender.below.written.clear()
     start = 0
@@ -298,7 +299,7 @@ def carry(sender: End, receiver: End, sizes: Callable[[], int] = lambda: 1 << 30
 
 
 class Peer:
-    """Speaks as a client of Python does, and afterwards says whatever a test wants."""
+    """Performs a normal `ssl` client handshake, and then sends arbitrary records."""
 
     def __init__(self, near: End, folder: Path) -> None:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -326,7 +327,7 @@ class Peer:
         return header + self._cipher.encrypt(nonce, inner, header)
 
     def new_key(self) -> bytes:
-        """Return the record after which this side has another key, and which asks for the same."""
+        """Rotate this side's key, and return the KeyUpdate record, which asks the peer to do the same."""
         record = self.record(HANDSHAKE, b"\x18\0\0\1\1")
         self._use(_expand(self._secret, b"traffic upd", 48))
         return record
@@ -348,7 +349,7 @@ class Peer:
 
 
 def _expand(secret: bytes, label: bytes, size: int) -> bytes:
-    """HKDF-Expand-Label of RFC 8446, for at most one hash."""
+    """HKDF-Expand-Label (RFC 8446), for outputs of at most one hash length."""
     label = b"tls13 " + label
     text = size.to_bytes(2, "big") + bytes([len(label)]) + label + b"\0\1"
     return hmac.digest(secret, text, "sha384")[:size]
@@ -365,7 +366,7 @@ def test_whatever_the_cuts_all_arrives_in_order_and_then_the_end(data: st.DataOb
         far = End(Recorder(), "replica")
         sizes = data.draw(st.lists(SIZES, min_size=1, max_size=5))
         if min(sizes) < 300:
-            sizes.append(16_384)  # else it takes for ever
+            sizes.append(16_384)  # tiny chunks alone would be too slow
         turns = iter(range(1 << 30))
 
         def cut() -> int:

@@ -1,4 +1,4 @@
-"""Strangers cannot fill the audit log, and nobody pushes out what administrators did."""
+"""Unauthenticated clients cannot flood the audit log, and no traffic rotates out admin entries."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def test_refusals_of_a_host_for_a_reason_make_one_line_a_minute(written: l
     for port in range(1000):
         audit.record_denial("", f"a name at 10.0.0.{port % 2}", "connect", "a token")
         audit.record_denial("worker", f"10.0.0.1:{port}", "variable_set", "--write x")
-        await let_pass(0.2)  # 200 s in all
+        await let_pass(0.2)  # 200 s in total
     audit.close()
     counts: dict[tuple[str, str], list[int]] = {}
     for entry in written:
@@ -57,7 +57,7 @@ async def test_refusals_of_a_host_for_a_reason_make_one_line_a_minute(written: l
         ("a name at 10.0.0.1", "a token"): 500,
         ("10.0.0.1", "--write x"): 1000,
     }
-    assert {len(each) for each in counts.values()} == {5}  # at once, after each minute, and at the end
+    assert {len(each) for each in counts.values()} == {5}  # immediately, once a minute, and on close
 
 
 async def test_few_lines_come_of_strangers_with_many_addresses_and_names(written: list[Any]) -> None:
@@ -106,4 +106,4 @@ async def test_nobody_pushes_out_what_administrators_did(
     entry = json.loads(files.pop(ADMIN_FILE_NAME))
     assert (entry["event"], entry["request"], entry["arguments"]) == ("operator", "token_add", ["thief"])
     assert FILE_NAME in files
-    assert "thief" not in "".join(files.values())  # what the other file was made for
+    assert "thief" not in "".join(files.values())  # rotated out of the main log

@@ -1,4 +1,4 @@
-"""Settings: where they come from, which wins, and that every mistake is told in one clear line."""
+"""Configuration: its sources, their precedence, and a clear one-line error for each mistake."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ MINIMAL = ["--name", "a", "--data-dir", "/data"]
 
 
 def parse(flags: Sequence[str], environment: Mapping[str, str]) -> LoadedConfig:
-    """Read the configuration as a replica's process does."""
+    """Load the configuration as `raftcoord serve` does."""
     parser = argparse.ArgumentParser(allow_abbrev=False)
     add_arguments(parser)
     return load_config(parser.parse_args(flags), environment)
@@ -236,7 +236,7 @@ def test_a_replica_founds_a_cluster_or_joins_one() -> None:
 def test_all_replicas_may_have_the_same_line_with_those_to_join() -> None:
     join = ["--join", "h1:7401,h2:7401"]
     assert parse([*MINIMAL, *join, "--peer", "a=h1:7401"], {}).config.engine_config().join == ("h2:7401",)
-    # Whoever has nobody else to join must not found a cluster for that.
+    # A replica whose only join address is its own must not bootstrap a new cluster.
     alone = [*MINIMAL, "--join", "h1:7401", "--peer", "a=h1:7401"]
     assert parse(alone, {}).config.engine_config().join == ("h1:7401",)
 
@@ -304,7 +304,7 @@ def test_a_new_cluster_on_a_network_needs_a_secret_that_cannot_be_guessed() -> N
     for secret in ("", "fifteen letters"):
         with pytest.raises(ConfigError, match="at least 16 characters"):
             check_bootstrap_secret(config(secret=secret), is_new=True)
-        check_bootstrap_secret(config(secret=secret), is_new=False)  # as release 0.1.0 did
+        check_bootstrap_secret(config(secret=secret), is_new=False)  # allowed, as in release 0.1.0
         check_bootstrap_secret(config(secret=secret, join="10.0.0.2:1"), is_new=True)
         check_bootstrap_secret(config(secret=secret, peers={"a": "127.0.0.1:1"}), is_new=True)
     check_bootstrap_secret(config(secret="sixteen letters!"), is_new=True)
@@ -337,7 +337,7 @@ def test_files_for_tls_come_together(files: dict[str, str], missing: str) -> Non
         validate_config(ServerConfig(name="a", data_dir="/d", **files))  # type: ignore[arg-type]
 
 
-# Files as editors and people save them.
+# Encodings and common mistakes in configuration files.
 
 
 TEXT = """# Größe and place of the log
@@ -474,7 +474,7 @@ def test_a_tilde_is_the_home_folder_and_never_a_name(tmp_path: Path, monkeypatch
     assert load(text, tmp_path).config.data_dir == str(tmp_path / "home" / "data-r1")
     assert "names no home folder" in refusal(text.replace("~", "~nobody-has-this-name"), tmp_path)
     assert "begins with a variable" in refusal(text.replace("~", "$HOME"), tmp_path)
-    (tmp_path / "~" / "data-r1").mkdir(parents=True)  # release 0.1.0 took the text for a name
+    (tmp_path / "~" / "data-r1").mkdir(parents=True)  # release 0.1.0 did not expand the tilde
     message = refusal(text, tmp_path)
     assert f"has stored the data in {str(tmp_path / '~' / 'data-r1')!r}" in message
     assert load(text.replace("~", "./~"), tmp_path).config.data_dir == "./~/data-r1"
@@ -494,7 +494,7 @@ def test_port_0_is_any_free_port_of_a_listener(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("secret", ["shared by all members", "the same long random text on all members"])
 def test_the_example_of_a_manual_is_no_secret(secret: str) -> None:
-    """Older clusters go on with it, and are warned."""
+    """Existing clusters keep working with it, but get a warning."""
     on_network = ServerConfig(
         name="a", data_dir="/d", listen="10.0.0.1:1", peer_listen="10.0.0.1:2", secret=secret
     )
@@ -505,7 +505,7 @@ def test_the_example_of_a_manual_is_no_secret(secret: str) -> None:
 
 
 def test_no_page_shows_a_secret_that_works() -> None:
-    """People paste what they see."""
+    """Readers copy and paste examples."""
     root = Path(__file__).resolve().parents[3]
     for page in (*root.glob("docs/**/*.md"), *root.glob("cluster/*"), root / "README.md"):
         if page.is_file():
@@ -523,7 +523,7 @@ def test_a_cluster_that_began_on_loopback_needs_a_secret_before_a_network_reache
         served = replace(config, join="10.0.0.2:1", **change)
         with pytest.raises(ConfigError, match="began on loopback needs one of at least 16"):
             check_bootstrap_secret(served, is_new=False, has_bootstrapped=True)
-        check_bootstrap_secret(served, is_new=False)  # of an older release
+        check_bootstrap_secret(served, is_new=False)  # bootstrapped by an older release
         check_bootstrap_secret(replace(served, secret="s" * 16), is_new=False, has_bootstrapped=True)
 
 

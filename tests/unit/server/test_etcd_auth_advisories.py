@@ -1,16 +1,16 @@
-"""Holes that were found in the permissions of etcd, tried here.
+"""Authorization vulnerabilities that were found in etcd, tested against raftcoord.
 
-| in etcd | here |
+| Vulnerability in etcd | Rule in raftcoord |
 |---|---|
-| nested transactions skip all checks (GHSA-rfx7-8w68-q57q) | a transaction needs what its parts need |
-| previous values without a right to read (GHSA-x35m-3gp4-4fh5) | writing includes reading |
-| a watch "from this key on" shows all others (GHSA-xg4h-6gfc-h4m8) | an area needs a grant for all of it |
-| members, alarms and leases without a login (GHSA-q8m4-xhhv-38mg) | nobody says hello without a token |
-| a lease tells the names of keys that nobody may read (GHSA-3p4g-rcw5-8298) | `test_small_grants.py` |
-| a gateway lends the name in its certificate (CVE-2018-16886) | a token or the `secret` says who asks |
-| a proxy answers others with what one may read | whoever gets an answer was judged himself |
-| rights are checked, taken away, and then used | the session ends in the log, and reads are judged again |
-| the login of somebody else is good again after a restart | each connection has new nonces |
+| Nested transactions skip checks (GHSA-rfx7-8w68-q57q) | Each part of a transaction is authorized |
+| Previous values leak to writers (GHSA-x35m-3gp4-4fh5) | Write permission includes read permission |
+| An open-ended watch leaks keys (GHSA-xg4h-6gfc-h4m8) | A prefix needs permission for all of it |
+| Unauthenticated member, alarm and lease APIs (GHSA-q8m4-xhhv-38mg) | Every hello needs a token |
+| A lease reveals unreadable key names (GHSA-3p4g-rcw5-8298) | See `test_small_grants.py` |
+| Callers get a gateway's certificate name (CVE-2018-16886) | Only a token or `secret` identifies a caller |
+| A proxy shares one client's response with others | Each recipient is authorized separately |
+| A permission is revoked between check and use | The session ends in the log; reads are rechecked |
+| Another user's login can be replayed after a restart | Each connection has fresh nonces |
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from raftcoord.protocol.permissions import Permissions, required_permissions
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.values import pack_name
 
-__all__ = ["_believing"]  # a fixture: each client is who it says
+__all__ = ["_believing"]  # a fixture that trusts each client's claimed identity
 
 
 def test_a_transaction_needs_all_that_its_parts_need() -> None:
@@ -80,7 +80,7 @@ async def test_a_list_of_one_prefix_has_no_names_of_a_namespace_or_beyond_the_pr
 
 
 async def test_what_somebody_else_holds_is_not_released_with_its_number(tmp_path: Path) -> None:
-    """The numbers can be guessed, and these operations need no grant."""
+    """Fencing tokens can be guessed, and these operations need no permission."""
     async with serving(tmp_path, secret=SECRET) as server:
         admin = await administrator(server)
         await asked(admin, "token_add", "worker", KEY, Permissions((), ("jobs/",)))
@@ -135,7 +135,7 @@ async def test_a_read_without_its_right_is_empty(tmp_path: Path, monkeypatch: py
         add = gateway.barrier.add
 
         def add_and_revoke(*arguments: Any, **options: Any) -> bool:
-            """The next entry takes the right away, and then has what the worker must not see."""
+            """Revoke the permission in the next entry, followed by a write that the worker must not see."""
             monkeypatch.undo()
             later = (
                 Command(0, 0, 0, RevokeRights("worker", Permissions(("jobs/",)))),
@@ -160,4 +160,4 @@ def test_a_proof_that_was_overheard_is_worth_nothing_on_another_connection() -> 
     assert heard.verify_proof(said)
     assert not replica(b"2" * 32).verify_proof(said)
     for answer in heard.respond(leads=True)["proofs"]:
-        assert not heard.verify_proof(answer)  # what the replica says is no proof of a client
+        assert not heard.verify_proof(answer)  # a replica's proof is not a valid client proof

@@ -1,4 +1,4 @@
-"""All that strangers and clients can have a replica keep open fits into the files that it asks for."""
+"""Connections, authenticated or not, never exceed the file descriptor limit that a replica requests."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from raftcoord.server.replica import ReplicaServer
 
 @pytest.fixture
 def file_limit() -> Iterator[int]:
-    """Return the hard limit, and restore the soft one."""
+    """Yield the hard limit, and restore the soft limit afterwards."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     yield hard
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
@@ -59,7 +59,7 @@ async def test_a_flood_at_all_ports_takes_no_more_files_than_were_asked_for(
             await let_pass(0.01)
             taken = files() - before - len(flood)
             assert taken <= shares.files - INTERNAL_FILES
-        assert taken > 20  # the test does what its name says
+        assert taken > 20  # the flood did consume descriptors
     finally:
         for one in flood:
             one.close()

@@ -1,4 +1,4 @@
-"""Files of a replica belong to its user alone."""
+"""A replica's files are accessible only to its user."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from raftcoord.runtime import RealDisk
 from raftcoord.server.host.file_modes import restrict_file_modes
 
-pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows runs no replicas")
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="replicas do not run on Windows")
 
 
 def mode_of(path: Path) -> int:
@@ -20,7 +20,7 @@ def mode_of(path: Path) -> int:
 
 
 def old_folder(path: Path) -> Path:
-    """Make a data folder as release 0.2.0 has left it."""
+    """Create a data directory with the file modes of release 0.2.0."""
     for folder in (path, path / "journal", path / "snapshots"):
         folder.mkdir()
         folder.chmod(0o750)
@@ -54,7 +54,7 @@ def test_what_others_have_arranged_stays(tmp_path: Path) -> None:
     restrict_file_modes(str(path))
     assert mode_of(path / "notes.txt") == mode_of(elsewhere) == 0o640
     assert mode_of(path / "lock") == 0o660
-    assert mode_of(path) == 0o750, "whoever reads the notes still gets there"
+    assert mode_of(path) == 0o750, "the group must keep its access to notes.txt"
     assert mode_of(path / "identity") == 0o600
 
 

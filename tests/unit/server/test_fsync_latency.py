@@ -1,4 +1,4 @@
-"""How fast a disk is in these moments."""
+"""The estimate of a disk's recent fsync latency."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ def test_only_the_newest_syncs_count() -> None:
             pace.sample(now, syncs)
         return pace.sync_ms
 
-    assert write(0.15, 1, 2 * SYNCS_MIN) == 0  # too few
+    assert write(0.15, 1, 2 * SYNCS_MIN) == 0  # too few samples
     assert write(0.15, 1, 2) == 200
-    assert write(0.004, 100, 4) == 5  # most of those in the window
+    assert write(0.004, 100, 4) == 5  # the majority of the samples in the window
     assert write(0.15, 1, WINDOW_S - 2) == 5
     assert write(0.15, 1, 2 * SYNCS_MIN) == 200
-    assert write(0.15, 0, 3600) == 200  # nobody writes
-    assert write(0.0001, 1, 3600 * SYNCS_MIN, every_s=3600) == 1  # hardly anybody
+    assert write(0.15, 0, 3600) == 200  # no writes
+    assert write(0.0001, 1, 3600 * SYNCS_MIN, every_s=3600) == 1  # very few writes
     assert write(30, 100, 2) == 5000
     assert len(pace._samples) <= SYNCS_MIN + WINDOW_S

@@ -1,4 +1,4 @@
-"""What clients hear that come while the replicas elect a leader."""
+"""Responses to clients that connect during a leader election."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftcoord.server.replica import ReplicaServer
 
 async def test_whoever_comes_in_an_election_is_told_its_result(servers: list[ReplicaServer]) -> None:
     leader, followers = await leader_and_followers(servers)
-    await RawClient.with_session(leader)  # from now on the cluster is not new
+    await RawClient.with_session(leader)  # the cluster is no longer new
     clients = [await RawClient.connect(server) for server in followers]
     await leader.stop(graceful=False)
     await until(lambda: any(server._engine.expects_leader for server in followers))

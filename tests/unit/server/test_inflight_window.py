@@ -1,4 +1,4 @@
-"""How many batches are in flight: as many as pay."""
+"""The in-flight window grows only as far as pipelining improves throughput."""
 
 from __future__ import annotations
 

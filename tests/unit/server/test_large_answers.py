@@ -1,4 +1,4 @@
-"""Large values that many wait for: sessions do not store them, and the clients read them."""
+"""A large value with many waiters is not stored in each session: the clients read it again."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_a_large_value_is_stored_once_for_all(wait: Operation[Any], change: Oper
     assert harness.machine.store_bytes < 2 * len(LARGE)
     assert len(snapshot(harness.machine)) < 2 * len(LARGE)
     assert restored(snapshot(harness.machine)).store_bytes == harness.machine.store_bytes
-    assert clients[1].send(wait) == (Code.READ_AGAIN, None)  # it came to the log behind the change
+    assert clients[1].send(wait) == (Code.READ_AGAIN, None)  # this wait was logged after the change
 
 
 async def test_waiting_clients_get_the_large_value(tmp_path: Path) -> None:
@@ -77,7 +77,7 @@ async def test_a_value_that_has_gone_again_is_waited_for(peer: Peer, client: aio
 @connected()
 async def test_reading_again_and_again_ends(peer: Peer, client: aio.Client) -> None:
     def read_again(request: Request) -> list[Any]:
-        jumping_loop().stall(0.05)  # else the client asks ten thousand times
+        jumping_loop().stall(0.05)  # otherwise the client retries ten thousand times
         return answer(request, Code.READ_AGAIN)
 
     peer.answers = scripted({variables.Get: read_again})

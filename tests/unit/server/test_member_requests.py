@@ -1,4 +1,4 @@
-"""What operators say and see: `Admin` and `raftcoord member`, with real replicas in this process."""
+"""Membership changes through `Admin` and `raftcoord member`, with real in-process replicas."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ FAST = {"heartbeat_ms": 50, "election_timeout_ms": 300}
 
 
 class Machines:
-    """Replicas by the names of their machines."""
+    """Replicas by host name."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -52,7 +52,7 @@ class Machines:
         return server
 
     async def start_three(self) -> str:
-        """Start the replicas of a cluster; return the name of the one that leads."""
+        """Start a cluster of three replicas, and return the leader's name."""
         peers = {name: free_address() for name in ("r1", "r2", "r3")}
         for name in peers:
             await self.start(name, peers=peers)
@@ -156,7 +156,7 @@ async def test_members_are_told_also_by_a_follower(machines: Machines) -> None:
 
 @pytest.fixture
 def said(caplog: pytest.LogCaptureFixture) -> Iterator[list[str]]:
-    """The texts that the startup log reports, worded as `/readyz` words them."""
+    """Yield the messages of the startup log, in the wording of `/readyz`."""
     texts: list[str] = []
 
     def collect(record: logging.LogRecord) -> bool:

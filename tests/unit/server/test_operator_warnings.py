@@ -1,4 +1,4 @@
-"""Nothing ends without a warning: certificates, slow disks, and backups that nobody takes."""
+"""Operator warnings about expiring certificates, slow disks and missing backups."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Signed(NamedTuple):
         return self.certificate.public_bytes(serialization.Encoding.PEM)
 
     def write(self, folder: Path) -> dict[str, str]:
-        """Write both, and return the settings with their names."""
+        """Write the certificate and the key, and return the settings that point to the files."""
         key = self.key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         )
@@ -47,7 +47,7 @@ class Signed(NamedTuple):
 
 
 def sign(name: str, days: float, by: Signed | None = None, key: Any = None) -> Signed:
-    """Return a certificate that ends in so many days; without `by` it signs itself."""
+    """Return a certificate that expires in `days` days. Without `by`, it is self-signed."""
     key = key or ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
     certificate = (
@@ -85,7 +85,7 @@ def test_the_authorities_that_count_are_those_of_the_own_certificate() -> None:
 
 
 async def warnings_of(server: ReplicaServer) -> list[str]:
-    """Return what a replica says to operators."""
+    """Return the warnings in a replica's status."""
     observer = await RawClient.observer(server)
     _, code, status = await observer.ask([-1, "status"])
     assert code == Code.OK
@@ -169,7 +169,7 @@ async def test_the_log_has_each_warning_at_once_and_then_once_a_day(caplog: pyte
 def _backups_are_soon_old(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         operator_warnings, "BACKUP_WARNING_S", 180
-    )  # each day of a cluster takes seconds here
+    )  # simulating whole days would take seconds each
 
 
 @pytest.mark.usefixtures("_backups_are_soon_old")

@@ -1,4 +1,4 @@
-"""What a replica does for connections of which it does not know yet who they are."""
+"""Limits on connections that have not authenticated yet."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def client_hello() -> bytes:
 
 @pytest.fixture
 def threads_take_no_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else the loop's time runs on while a slow thread makes the certificate, or computes a handshake."""
+    """Stop virtual time from advancing while a thread generates the certificate or computes a handshake."""
     submit = ThreadPoolExecutor.submit
 
     def submit_and_wait(*arguments: Any) -> Future[Any]:
@@ -82,7 +82,7 @@ def threads_take_no_time(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_a_listener_rests_between_the_connections_of_a_flood() -> None:
-    """Also if it drops some, which makes room for others."""
+    """The throttle also applies when the listener drops connections, which frees slots for others."""
     async with listening(pending_max=2, accepts_per_turn=2, grace_s=0.0, accept_pause_s=0.1) as (
         _,
         host,
@@ -115,7 +115,7 @@ async def test_a_listener_without_files_waits_until_there_are_some(caplog: pytes
 
 @pytest.mark.usefixtures("threads_take_no_time")
 async def test_handshakes_of_one_address_that_fail_leave_time_for_others() -> None:
-    """Each costs CPU time, whoever hangs up in the middle."""
+    """Each handshake costs CPU time, even if the peer disconnects halfway."""
     begun = 0
 
     class Counting(Certificate):
@@ -154,7 +154,7 @@ async def test_an_address_whose_handshakes_stall_does_not_block_the_line() -> No
         await let_pass(3)
         began = jumping_loop().time()
         assert await is_served(host, port, tls=True)
-        assert jumping_loop().time() - began < 2, "a replica that dials waits no longer"
+        assert jumping_loop().time() - began < 2, "a connecting replica would have timed out"
         assert sum(map(len, server._queues.values())) <= 32
         for task in flood:
             task.cancel()
@@ -164,7 +164,7 @@ async def test_an_address_whose_handshakes_stall_does_not_block_the_line() -> No
 
 
 class Stalling(Certificate):
-    """Its handshakes stand still until `go_on` is set; in the loop's own thread they would fail."""
+    """Blocks its handshakes until `go_on` is set. They fail if they run on the event loop's thread."""
 
     def __init__(self) -> None:
         super().__init__(NO_FILES, MonotonicClock())
@@ -202,7 +202,7 @@ async def test_others_are_served_while_handshakes_are_computed(stalling: Stallin
         more = [asyncio.ensure_future(is_served(host, port, tls=True)) for _ in range(24)]
         for _ in range(20):
             assert await is_served(host, port)
-        assert stalling.begun < 16, "the others wait in line, where they keep their places"
+        assert stalling.begun < 16, "the other handshakes must stay queued"
         stalling.go_on.set()
         assert all(await asyncio.gather(first, *more))
 
@@ -215,7 +215,7 @@ async def test_a_listener_closes_while_a_handshake_is_computed(stalling: Stallin
     for outcome in await asyncio.gather(*dialling, return_exceptions=True):
         assert isinstance(outcome, ConnectionError)
     stalling.go_on.set()
-    await until(lambda: not server._first_steps)  # the thread has finished, and the loop has seen that
+    await until(lambda: not server._first_steps)  # the loop has seen the thread finish
 
 
 @pytest.mark.parametrize("piece_bytes", [7, 10_000])
@@ -236,7 +236,7 @@ async def test_a_handshake_may_come_in_any_pieces_with_data_behind_it(piece_byte
                 assert data
 
         await repeat(tls.do_handshake)
-        tls.write(b"hello")  # leaves together with the end of the handshake
+        tls.write(b"hello")  # sent together with the last handshake message
         assert await repeat(tls.read) == b"hello"
         writer.close()
 
@@ -286,7 +286,7 @@ async def test_the_address_with_most_unfinished_connections_loses_its_places() -
 
 async def test_who_has_spoken_keeps_his_place_though_the_replica_was_slow_to_listen() -> None:
     async with listening(pending_max=2, grace_s=0) as (_, host, port):
-        clients = [socket.create_connection((host, port)) for _ in range(6)]  # in one turn of the loop
+        clients = [socket.create_connection((host, port)) for _ in range(6)]  # in one loop iteration
         for client in clients:
             client.sendall(b"hello")
         for client in clients:
@@ -322,7 +322,7 @@ async def test_a_client_is_greeted_before_others_of_its_address_get_their_handsh
         await until(lambda: len(made) == 4)
         await let_pass(1)
         assert len(made) == 4
-        await until(lambda: len(made) == 6)  # whoever is slow does not keep others out
+        await until(lambda: len(made) == 6)  # slow clients do not lock others out
         for transport, _ in await asyncio.gather(*dialling):
             transport.close()
 

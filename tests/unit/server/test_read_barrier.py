@@ -1,4 +1,4 @@
-"""`ReadBarrier`: when it asks for a turn."""
+"""`ReadBarrier`: when it requests a turn, and how many requests it admits."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_work_that_is_collected_together_asks_for_one_turn() -> None:
     add(2)
     assert turns == ["asked"]
     first = queue.take()
-    add(3)  # its round need not wait for the first one
+    add(3)  # its round does not wait for the first round
     assert turns == ["asked"] * 2
     queue.run(first)
     queue.run(queue.take())
@@ -32,7 +32,7 @@ def test_work_that_is_collected_together_asks_for_one_turn() -> None:
     add(4)
     assert turns == ["asked"] * 3
     queue.take()
-    queue.demote()  # leadership is lost: no turn passes that barrier
+    queue.demote()  # after a loss of leadership, that barrier is never passed
     add(5)
     assert turns == ["asked"] * 4
 
@@ -60,7 +60,7 @@ def test_a_token_that_floods_leaves_room_and_turns_for_others(monkeypatch: pytes
     queue = ReadBarrier(lambda: None)
 
     def add(principal: str, *, is_read: bool = True) -> int:
-        """Add as much as is taken, at most 1000."""
+        """Add requests until one is rejected, up to 1000, and return how many were admitted."""
         connection: Any = SimpleNamespace(principal=principal, is_turn_full=True)
 
         def note(connection: Any, number: int) -> None:
@@ -70,8 +70,8 @@ def test_a_token_that_floods_leaves_room_and_turns_for_others(monkeypatch: pytes
 
     assert add("flood") == 50
     assert add("other") == 25
-    assert add("") == 25  # who has no token is in a cluster that nobody shares
-    assert add("third", is_read=False) == 50  # keep-alives do not need the places of reads
+    assert add("") == 25  # no fair share without a token: the cluster has one tenant
+    assert add("third", is_read=False) == 50  # keepalives do not compete with reads
     queue.run(queue.take())
     assert done[:2] == [("flood", 0), ("other", 0)]
     assert done[2:] == [("third", number) for number in range(50)]

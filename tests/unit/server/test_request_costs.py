@@ -1,6 +1,7 @@
-"""What a request costs a replica is bounded by what it may contain, whether it is taken or refused.
+"""The cost of a request is bounded by the protocol's limits, whether it is accepted or rejected.
 
-A replica answers nobody meanwhile. So nothing here measures time: objects and steps are counted.
+A replica serves no other client while it processes a request. These tests count allocations and function
+calls instead of measuring time.
 """
 
 from __future__ import annotations
@@ -35,12 +36,12 @@ decode = request_decoder(Machine(KINDS).requests)
 
 
 def many(part: bytes) -> bytes:
-    """Return a packed list of so many of these."""
+    """Return a packed list with many copies of `part`."""
     return b"\xdd" + PARTS.to_bytes(4, "big") + part * PARTS
 
 
 def objects_bytes(payload: bytes) -> int:
-    """Return how much memory a replica needs to find out what a frame is."""
+    """Return the memory that a replica needs to decode a frame."""
     tracemalloc.start()
     try:
         decode(payload)
@@ -58,13 +59,13 @@ def objects_bytes(payload: bytes) -> int:
 @pytest.mark.parametrize(
     "head",
     [
-        b"",  # no request
-        b"\x93\x01",  # in place of what it confirms
-        b"\x93\x01\x00",  # of an operation
-        b"\x93\x01\x00\x92\x11",  # of a name
-        b"\x93\x01\x00\x93\x10\xc4\x01n",  # of a value
-        b"\x93\xff\xa4look\x92\x11",  # in a request about a replica
-        b"\x92\xff",  # of its name
+        b"",  # in place of the request
+        b"\x93\x01",  # in place of the acknowledged sequence number
+        b"\x93\x01\x00",  # in place of the operation
+        b"\x93\x01\x00\x92\x11",  # in place of a name
+        b"\x93\x01\x00\x93\x10\xc4\x01n",  # in place of a value
+        b"\x93\xff\xa4look\x92\x11",  # inside a connection-level request
+        b"\x92\xff",  # in place of that request's name
     ],
     ids=bytes.hex,
 )
@@ -120,7 +121,7 @@ def test_parts_are_counted_at_any_depth() -> None:
 
 
 class Values:
-    """A machine with variables, and a client that compares them."""
+    """A state machine with variables, and a client that compares them."""
 
     def __init__(self, version: int) -> None:
         self.harness = Harness()
@@ -128,13 +129,13 @@ class Values:
         self.client = self.harness.open()
 
     def compare(self, name: bytes, stored: bytes, expected: bytes) -> Code:
-        """Return the answer of a `CompareAndSet`."""
+        """Return the result code of a `CompareAndSet`."""
         self.client.send(variable.Set(name, stored))
         return self.client.send(variable.CompareAndSet(name, expected, b"\x01"))[0]
 
 
 def steps_of(function: Callable[[], Any]) -> int:
-    """Return how many functions are called meanwhile, those in C included."""
+    """Return the number of function calls that `function` makes, including calls to C functions."""
     calls = 0
 
     def count(frame: object, event: str, argument: object) -> None:
@@ -150,7 +151,7 @@ def steps_of(function: Callable[[], Any]) -> int:
 
 
 def records(count: int, number: float) -> bytes:
-    """Return a packed list of ordinary dicts, of which the last one has another number."""
+    """Return a packed list of typical dicts, in which the last dict has `number` as its id."""
     return pack_value(
         [{"id": place, "name": f"job {place}"} for place in range(count - 1)] + [{"id": number}]
     )
@@ -194,7 +195,7 @@ def test_what_has_too_many_parts_is_equal_only_as_it_is_packed(part: bytes) -> N
 
 
 def test_a_transaction_looks_at_no_more_parts_than_a_single_command() -> None:
-    """Values that are packed alike cost nothing, so any number of them can be compared."""
+    """Values with identical encodings are cheap to compare, so their number is not limited."""
     values = Values(3)
     names = [b"%d" % number for number in range(20)]
     stored, equal = records(20_000, 1), records(20_000, 1.0)
@@ -248,11 +249,13 @@ def test_one_transaction_answers_only_so_many_calls(monkeypatch: pytest.MonkeyPa
     assert set(codes) == {Code.WAITING, Code.LIMIT}
     values.harness.restore()
     assert client.send(wait(names[0]))[0] is Code.LIMIT
-    assert client.send(wait(b"another"))[0] is Code.WAITING, "a crowd elsewhere keeps others from waiting"
+    assert client.send(wait(b"another"))[0] is Code.WAITING, (
+        "waiters on one variable block waiters on another"
+    )
     client.send(store.Commit([], [change(name) for name in names]))
     assert len(values.harness.take_completed()) == 4 * 2 + 5
     codes = [client.send(wait(b"new"))[0] for _ in range(9)]
-    assert codes.count(Code.WAITING) == 2 + 5, "waits that were answered count as if they went on"
+    assert codes.count(Code.WAITING) == 2 + 5, "completed waits still count toward the limit"
     values.harness.expire(client)
     assert values.harness.machine.is_at_rest
 
@@ -274,7 +277,7 @@ def test_a_transaction_puts_no_more_values_than_one_command(version: int) -> Non
 
 
 def test_a_short_value_is_not_compared_with_a_long_one_part_by_part() -> None:
-    """Else a thousand small commands in one entry of the log could each cost as much as a large one."""
+    """Otherwise each of a thousand small commands in one log entry could cost as much as a large command."""
     large = records(20_000, 1)
     assert steps_of(lambda: ValueComparator(3).equal(large, b"\x91\x01")) < 20
     ints, floats = pack_value([1] * 10_000), pack_value([1.0] * 10_000)

@@ -1,4 +1,4 @@
-"""When the leader logs what of a schedule: clocks that are set, refusals, and steps that stay short."""
+"""The leader's scheduler: clock adjustments, refused runs, and the bound on the work per step."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ BEGIN_S = 1_790_000_000
 
 
 class Replica:
-    """A leader: a batcher that applies at once, and a time of day that can be set."""
+    """A fake leader, with a batcher that applies immediately and an adjustable wall clock."""
 
     def __init__(self) -> None:
         self.machine = Machine(KINDS)
@@ -61,10 +61,10 @@ class Replica:
         return round((self.clock.now() - self.began_s) * 1000)
 
     def submit_time(self) -> None:
-        """The log gets a time."""
+        """Ignore the request to log a timestamp."""
 
     def update(self, **facts: Any) -> None:
-        """It reports something."""
+        """Ignore this replica's own report."""
 
     def all(self) -> dict[str, Report]:
         return self.others
@@ -89,7 +89,7 @@ class Replica:
         self.send(Keep(NAME, Definition(JOBS, times, missed, NAME, b"\xa1k", **more)))
 
     def take(self) -> list[int]:
-        """Return the due times of all items, in seconds since the beginning."""
+        """Drain the queue, and return the items' scheduled times in seconds since the start."""
         _, blobs = self.send(Get(JOBS, -1))
         return [round(unpack_value(blob)["due"].timestamp()) - BEGIN_S for blob in blobs]
 
@@ -152,7 +152,7 @@ async def test_a_full_queue_gets_its_items_once_it_has_room() -> None:
     await asyncio.sleep(10.5)
     count = len(replica.logged)
     await asyncio.sleep(0.4)
-    assert len(replica.logged) == count  # nothing is logged that would be refused
+    assert len(replica.logged) == count  # a run that would be refused is not proposed
     found = []
     for _ in range(8):
         found += replica.take()
@@ -189,7 +189,7 @@ async def test_the_leader_knows_what_is_late_and_for_how_long() -> None:
     assert replica.schedules.lateness == (0, 0)
     await asyncio.sleep(600)
     prevented, late_s = replica.schedules.lateness or (0, 0)
-    assert (prevented, round(late_s, 1)) == (1, 599.5)  # since the second one was due
+    assert (prevented, round(late_s, 1)) == (1, 599.5)  # since the second run was due
     replica.take()
     await asyncio.sleep(1.1)
     prevented, late_s = replica.schedules.lateness or (0, 0)

@@ -1,4 +1,4 @@
-"""Backups as a replica sends them: what is in them, how many at a time, and that no file stays open."""
+"""Serving backups: their contents, the limit on concurrent backups, and that no file is left open."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def key(number: int) -> bytes:
 
 
 async def begin(client: RawClient, name: bytes = KEY) -> dict[str, Any]:
-    """Begin a backup, and wait until its snapshot is there."""
+    """Start a backup, and wait until its snapshot is ready."""
     while True:
         _, code, payload = await client.ask([-1, "backup_begin", name])
         assert code == Code.OK, payload
@@ -43,7 +43,7 @@ async def begin(client: RawClient, name: bytes = KEY) -> dict[str, Any]:
 
 
 async def fetch(client: RawClient, name: bytes = KEY) -> bytes:
-    """Return the whole file of a backup that has begun."""
+    """Download the whole file of a started backup."""
     data = b""
     while True:
         _, code, piece = await client.ask([-2, "backup_read", name, len(data)])
@@ -63,7 +63,7 @@ def restored(data: bytes, folder: Path) -> Machine:
 
 
 def is_at_rest(server: ReplicaServer) -> bool:
-    """Whether no backup is under way, and no snapshot is open in this process."""
+    """Whether no backup is in progress, and this process has no snapshot open."""
     descriptors = (os.path.realpath(link) for link in Path("/proc/self/fd").iterdir())
     return "<Control" not in repr(server.at_work()) and not any(".snap" in path for path in descriptors)
 
@@ -78,9 +78,9 @@ async def test_a_backup_has_all_that_was_acknowledged_before(tmp_path: Path) -> 
                 assert acknowledged >= server.engine_status().commit_index - 1
                 await operator.ask([-2, "backup_end", key(sequence)])
         info = await begin(operator)
-        await writer.ask([30, 0, variable.Set(NAME, VALUE)])  # it comes too late
+        await writer.ask([30, 0, variable.Set(NAME, VALUE)])  # too late for the backup
         await writer.ask([31, 0, variable.Set(b"1", VALUE)])
-        await operator.ask([-1, "snapshot"])  # which replaces the file on the disk
+        await operator.ask([-1, "snapshot"])  # replaces the snapshot file on disk
         data = await fetch(operator)
         assert len(data) == info["size_bytes"] > 2 * PIECE_BYTES
         machine = restored(data, tmp_path)
@@ -111,7 +111,7 @@ async def test_the_number_of_open_files_is_bounded(server: ReplicaServer) -> Non
     operator = await RawClient.observer(server)
     for number in range(BACKUPS_MAX):
         await begin(operator, key(number))
-        await begin(operator, key(number))  # a repeated request joins the first one
+        await begin(operator, key(number))  # a retry joins the first request
     _, code, text = await operator.ask([-1, "backup_begin", KEY])
     assert (code, text) == (
         Code.REFUSED,
@@ -128,7 +128,7 @@ async def test_a_backup_that_nobody_fetches_any_more_makes_room_for_the_next_one
     operator = await RawClient.observer(server)
     for number in range(BACKUPS_MAX):
         await begin(operator, key(number))
-    for _ in range(3):  # as long as it is fetched, it stays
+    for _ in range(3):  # a backup is not preempted while it is being read
         await let_pass(0.9 * PREEMPT_AFTER_S)
         assert (await operator.ask([-1, "backup_begin", KEY]))[1] == Code.REFUSED
         for number in range(BACKUPS_MAX):
@@ -151,7 +151,7 @@ async def test_after_a_killed_command_the_next_backup_begins_at_once(server: Rep
         await begin(await RawClient.observer(server), KEY)
         assert asyncio.get_running_loop().time() - began < 2 * RECONNECT_GRACE_S
         await (await RawClient.observer(server)).ask([-1, "backup_end", KEY])
-    # Release 0.1.0 begins on one connection and reads on the next: another command must wait.
+    # Release 0.1.0 starts a backup on one connection and reads it on the next, so others must wait.
     operator = await RawClient.observer(server)
     await begin(operator, key(9))
     await operator.close()
@@ -169,7 +169,7 @@ async def test_only_a_leader_begins_a_backup(servers: list[ReplicaServer]) -> No
     _, code, hint = await operator.ask([-1, "backup_begin", KEY])
     assert (code, hint) == (Code.NOT_LEADER, leader.config.listen)
     assert is_at_rest(follower)
-    # Whoever has begun one goes on sending it.
+    # A replica keeps serving a backup that it has already started.
     operator = await RawClient.observer(leader)
     info = await begin(operator)
     assert (await operator.ask([-1, "transfer", None]))[1:] == [Code.OK, True]

@@ -1,4 +1,4 @@
-"""Everything that a client can make a replica hold is bounded, and reaching a bound has a defined answer."""
+"""Every resource that a client can make a replica hold is bounded, with a defined response at the limit."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def test_silence_instead_of_a_hello_is_cut_off(server: ReplicaServer) -> N
     assert await silent.rest() == []
     assert await half.rest() == []
     assert HELLO_TIMEOUT_S <= jumping_loop().time() - started < HELLO_TIMEOUT_S + 1
-    assert server.metrics.rejected == {"hello_timeout": 1}  # who says nothing at all is not known yet
+    assert server.metrics.rejected == {"hello_timeout": 1}  # a silent connection is not counted yet
 
 
 async def test_half_a_frame_and_silence_ends_with_the_session(server: ReplicaServer) -> None:
@@ -93,7 +93,7 @@ async def test_connections_over_the_limit_are_told_and_the_others_go_on(tmp_path
 async def test_far_too_many_connections_are_cut_off_without_a_word(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # The loop's time moves on whenever the system delivers something late: none of it counts here.
+    # Virtual time jumps whenever the kernel delivers data late, so the timeouts must not apply here.
     monkeypatch.setattr(connections_module, "HELLO_GRACE_S", 3600.0)
     monkeypatch.setattr(connection_module, "HELLO_TIMEOUT_S", 3600.0)
     async with serving(tmp_path, limits={"connections_max": 1}) as server:
@@ -171,7 +171,7 @@ async def test_what_needs_the_log_is_put_off_while_that_has_no_room(
 ) -> None:
     client = await RawClient.with_session(server)
     monkeypatch.setattr(server.gateway.batcher, "_pending_bytes_max", 0)
-    for operation in (variable.Set(NAME, VALUE), variable.Get(NAME)):  # which has to wait there
+    for operation in (variable.Set(NAME, VALUE), variable.Get(NAME)):  # the read queues behind the write
         assert (await client.ask([1, 0, operation]))[:2] == [1, Code.BUSY]
     other = await RawClient.connect(server)
     assert (await other.hello("session", session_options(b"o" * 16)))[2] == Code.BUSY
@@ -204,7 +204,7 @@ async def test_a_client_that_does_not_read_neither_fills_memory_nor_stops_others
     await good.ask([1, 0, variable.Set(NAME, LARGE)])
     greedy = await RawClient.with_session(server, nonce=b"d" * 16)
     its_socket = greedy.writer.get_extra_info("socket")
-    its_socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 * 1024)  # the system's
+    its_socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 * 1024)  # limit the kernel's buffer
     greedy.writer.transport.pause_reading()
     for sequence in range(1, 101):
         greedy.send([sequence, 0, variable.Get(NAME, wait=False)])
@@ -237,7 +237,7 @@ async def test_a_client_that_does_not_read_is_not_read_from(tmp_path: Path) -> N
 async def test_many_large_items_that_are_taken_at_once_all_arrive(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They come from the log together, and are more than a client may leave unread."""
+    """The responses are produced together, and exceed the limit on a client's unread data."""
     count = 40
     monkeypatch.setattr(connection_module, "WRITE_BUFFER_BYTES_MAX", 20 * len(LARGE))
     client = await RawClient.with_session(server)
@@ -300,7 +300,7 @@ async def test_clients_that_read_slowly_leave_room_for_small_answers(
 async def test_a_client_whose_address_the_system_does_not_know_is_cut_off_like_any_other(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """It may have left before it was accepted."""
+    """The client may have disconnected before the connection was accepted."""
 
     class Nameless(asyncio.Transport):
         aborted = False
@@ -334,7 +334,7 @@ async def test_a_client_whose_address_the_system_does_not_know_is_cut_off_like_a
 
 
 async def test_an_entry_of_the_log_compares_only_so_much(server: ReplicaServer) -> None:
-    """Replicas apply an entry in one step, and a comparison takes far longer than storing as many bytes."""
+    """An entry is applied in one step, and comparing values is much slower than storing them."""
     client = await RawClient.with_session(server)
     value = b"v" * 20_000
     entries = []

@@ -1,4 +1,4 @@
-"""What clients of three replicas see: followers, hand-over, a leader that stops, one that cannot go on."""
+"""A three-replica cluster as clients see it: followers, leadership transfer, shutdown and fatal errors."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ async def write(client: RawClient, sequence: int) -> None:
 async def test_one_that_still_applies_its_log_is_passed_over_or_waited_for_if_there_is_no_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, others_run: bool
 ) -> None:
-    held: set[object] = set()  # the machines that get no entries
+    held: set[object] = set()  # the state machines that apply no entries
     apply_slice = Applier.apply_slice
 
     def apply_unless_held(self: Applier) -> list[tuple[Any, object]]:

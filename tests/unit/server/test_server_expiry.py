@@ -1,4 +1,4 @@
-"""What is due by time is expired by the leader, on time, also when nobody says anything."""
+"""The leader expires objects on time, even when the cluster is idle."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from raftcoord.server.proposals.batcher import Batch, Batcher
 from raftcoord.server.replica import ReplicaServer
 
 SEED = 20_240_601
-TICK_S = 0.001  # of cluster time, which counts whole milliseconds
+TICK_S = 0.001  # cluster time has a resolution of one millisecond
 
 
 async def test_a_variable_expires_on_time_and_its_watcher_is_told(server: ReplicaServer) -> None:
@@ -41,7 +41,7 @@ async def test_a_change_of_leader_prolongs_a_time_to_live_by_seconds_only(
     client = await RawClient.with_session(leader, ttl_ms=3_600_000)
     await client.ask([1, 0, variable.Set(NAME, VALUE, 100_000)])
     started = jumping_loop().time()
-    for _ in range(9):  # the client is alive, and nothing it says is logged
+    for _ in range(9):  # keep the session alive without writing to the log
         await let_pass(10)
         await client.ask([-1, "keep_alive"])
     await leader.stop(graceful=True)
@@ -60,7 +60,7 @@ async def test_the_log_learns_the_time_while_something_is_going_to_expire() -> N
     clock.promote()
     started = machine_now[0]
     await let_pass(3)
-    machine_now[0] = batcher.now_ms()  # a batch with commands will do
+    machine_now[0] = batcher.now_ms()  # any batch of commands advances cluster time
     await let_pass(4.8)
     assert batcher.proposed_at == []
     await let_pass(0.4)
@@ -68,12 +68,14 @@ async def test_the_log_learns_the_time_while_something_is_going_to_expire() -> N
     machine_now[0] = batcher.now_ms()
     await let_pass(STAMP_EVERY_S - 0.2)
     assert len(batcher.proposed_at) == 1
-    await let_pass(0.2 + 2.5 * RETRY_S)  # refused, say
+    await let_pass(0.2 + 2.5 * RETRY_S)  # as if the proposal had been refused
     assert len(batcher.proposed_at) == 4
     machine_now[0] = started + 22_000
     await let_pass((deadline - batcher.now_ms()) / 1000 + 0.1)
     assert len(batcher.proposed_at) == 5
-    assert 0 <= batcher.proposed_at[-1] - deadline < 100, "on time, however near the last proposal was"
+    assert 0 <= batcher.proposed_at[-1] - deadline < 100, (
+        "expiry must be on time, however recent the last proposal"
+    )
     clock.demote()
 
 
@@ -92,7 +94,7 @@ async def test_more_than_one_batch_expires_goes_on_at_once(
 
 
 class FakeBatcher(Batcher):
-    """Counts proposals; its time is the loop's."""
+    """Records proposals, and uses the event loop's time as cluster time."""
 
     def __init__(self) -> None:
         self.proposed_at: list[int] = []
@@ -114,7 +116,7 @@ async def test_a_proposal_comes_at_its_time_and_is_repeated_while_it_has_no_effe
     )
     clock.poll()
     await let_pass(max(delay_ms, 0) / 1000 + 0.5)
-    assert batcher.proposed_at == []  # not a leader
+    assert batcher.proposed_at == []  # not the leader
     deadline[0] = start_ms = batcher.now_ms() + delay_ms
     clock.promote()
     for _ in range(3):
@@ -137,7 +139,7 @@ async def test_a_proposal_comes_at_its_time_and_is_repeated_while_it_has_no_effe
 
 
 class Log:
-    """Takes the entries of whichever replica leads, and has applied them at once."""
+    """A fake log that immediately applies the entries of any leader."""
 
     busy_s = 0.0
 
@@ -150,9 +152,9 @@ class Log:
 
 
 def test_the_time_of_the_cluster_goes_on_under_every_leader() -> None:
-    """It has passed as long as all leaders have led, whatever their own clocks say."""
+    """Cluster time is the sum of all leaders' time in office, regardless of their clocks' offsets."""
     rng, led_ms = random.Random(SEED), 0
-    log: Any = Log()  # which has as much of an engine as is needed here
+    log: Any = Log()  # implements just enough of the engine
     state = mock.Mock(version=1)
     clocks = [SimClock() for _ in range(3)]
     for number, clock in enumerate(clocks):

@@ -1,4 +1,4 @@
-"""Linearizable reads at a follower: what it answers, what it leaves to the leader, and when."""
+"""Linearizable follower reads: which reads a follower serves, when, and which it leaves to the leader."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ GET = variable.Get(NAME, wait=False)
 
 
 async def reading(servers: list[ReplicaServer]) -> tuple[ReplicaServer, ReplicaServer, int, RawClient]:
-    """Return the leader, a follower, a session, and who reads for it at the follower."""
+    """Return the leader, a follower, a session, and a client that reads for that session on the follower."""
     leader, (follower, _) = await leader_and_followers(servers)
     client = await RawClient.with_session(leader)
     return leader, follower, client.session, await RawClient.observer(follower)
 
 
 def count_questions(leader: ReplicaServer, monkeypatch: pytest.MonkeyPatch) -> list[m.Body]:
-    """Note the questions of followers from now on."""
+    """Return a list that records the ReadIndex requests that the leader receives from now on."""
     asked: list[m.Body] = []
     handle = leader._engine._handlers[m.READ_INDEX]
 
@@ -96,7 +96,7 @@ async def test_a_read_is_not_answered_by_an_older_question(
 async def test_what_a_follower_cannot_answer_is_left_to_the_leader(servers: list[ReplicaServer]) -> None:
     _, _, session, reader = await reading(servers)
     for request, code in (
-        ([0, GET], Code.NOT_LEADER),  # there is no such session: this may be another cluster
+        ([0, GET], Code.NOT_LEADER),  # unknown session: this may be another cluster
         ([session, variable.Set(NAME, VALUE)], Code.MALFORMED),
         ([session, Find([NAME])], Code.UNKNOWN_OPERATION),
         ([session, TimeOfDay()], Code.UNKNOWN_OPERATION),
@@ -150,7 +150,7 @@ async def test_a_leader_that_does_not_answer_holds_nobody_up_for_long(
         )
         reader.send([2, session, GET])
         await until(lambda: len(late) == 2)
-        handle(*late[0])  # the answer to this one comes too late for anybody
+        handle(*late[0])  # the read behind this request has already timed out
         await let_pass(0.1)
         assert not follower.gateway.reads.follower_barrier.is_at_rest
         handle(*late[1])
@@ -159,12 +159,12 @@ async def test_a_leader_that_does_not_answer_holds_nobody_up_for_long(
 
 async def test_a_follower_asks_only_who_knows_the_question(servers: list[ReplicaServer]) -> None:
     _, follower, session, reader = await reading(servers)
-    follower._engine._configuration.address_book.relay_capable.clear()  # as if all had release 0.1.0
+    follower._engine._configuration.address_book.relay_capable.clear()  # as if all replicas ran release 0.1.0
     assert (await reader.ask([1, session, GET]))[:2] == [1, Code.NOT_LEADER]
 
 
 def hold(server: ReplicaServer, kind: str, monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...]]:
-    """Have a replica put the messages of a kind aside from now on."""
+    """Make a replica hold back all further messages of this kind, and return the list that collects them."""
     held: list[tuple[Any, ...]] = []
     monkeypatch.setitem(server._engine._handlers, kind, lambda *given: held.append(given))
     return held
@@ -174,7 +174,7 @@ async def test_among_three_the_question_completes_the_majority(servers: list[Rep
     leader, (follower, _) = await leader_and_followers(servers)
     client, reader = await RawClient.with_session(leader), await RawClient.observer(follower)
     rounds, began_at = leader._engine._leader_reads.started_count, jumping_loop().time()
-    for number in range(1, 20):  # the follower holds each write, and has not heard that it is committed
+    for number in range(1, 20):  # the follower has each write, but not yet its commit index
         await client.ask([number, number - 1, variable.Set(NAME, bytes((number,)))])
         assert (await reader.ask([number, client.session, GET]))[2][0] == bytes((number,))
     assert leader._engine._leader_reads.started_count == rounds
@@ -216,7 +216,7 @@ async def test_reads_have_rounds_of_their_own_if_the_others_are_far(
     handle(*held[0])
     leader.gateway.turns.request_turn()
     assert (await reader.receive())[0] == 2
-    assert follower.gateway.reads.follower_barrier._pending == 19, "the answer says nothing of later reads"
+    assert follower.gateway.reads.follower_barrier._pending == 19, "the response must not cover later reads"
 
 
 async def test_reads_share_rounds_while_these_are_late(servers: list[ReplicaServer]) -> None:

@@ -1,4 +1,4 @@
-"""Whatever a client sends, nothing escapes into the event loop and the other clients go on."""
+"""Fuzzing the client port: no input raises into the event loop or disturbs other clients."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def running_server(folder: Path) -> Iterator[tuple[asyncio.Runner, JumpingLoop, 
             server = ReplicaServer(make_config(folder), Runtime(clock=LoopClock()))
             await server.start()
             await until(lambda: server.gateway.is_serving)
-            # Examples make time jump, so the witness lives as long as a session can.
+            # Examples advance virtual time, so the witness session has the maximum TTL.
             return server, await RawClient.with_session(server, nonce=b"w" * 16, ttl_ms=3_600_000)
 
         server, witness = runner.run(start())
@@ -147,21 +147,22 @@ def test_nesting_as_deep_as_a_frame_can_be_is_survived(stage: Any, opening: str,
 @given(requests=st.lists(REQUEST, min_size=1, max_size=10))
 def test_every_answerable_request_is_answered_or_the_connection_ends(stage: Any, requests: list[Any]) -> None:
     runner, loop, server, _, counter = stage
-    counter[0] += 1  # a nonce must not come twice, also when an example is replayed
+    counter[0] += 1  # nonces must be unique, even when an example is replayed
     nonce = counter[0].to_bytes(16, "big")
 
     async def example() -> None:
         client = await RawClient.with_session(server, nonce=nonce, ttl_ms=500)
         for request in requests:
             client.send(request)
-        # This ends the session, and with it the connection. If a request before has acknowledged it already,
-        # the session ends with its time to live.
+        # This ends the session and its connection. If an earlier request has already acknowledged this
+        # sequence number, the session ends when its TTL expires instead.
         client.send([10_000, 0, CloseSession()])
         answered = {message[0] for message in await client.rest()}
         await client.close()
         wanted = {request[0] for request in requests}
         ended = 10_000 in answered
-        assert not ended or wanted <= answered or 0 in answered, (wanted, answered)  # 0 answers all
+        # id 0 covers all requests
+        assert not ended or wanted <= answered or 0 in answered, (wanted, answered)
 
     runner.run(example())
     assert not loop.failures, loop.failures

@@ -1,4 +1,4 @@
-"""Opening a connection: who is let in, who is told what, and that a session has one connection."""
+"""The client handshake: admission, error responses, and the rule of one connection per session."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ HELLO = [MAGIC, PROTOCOL_VERSION]
 
 
 async def greeted(server: ReplicaServer, kind: str = "session", **options: Any) -> tuple[RawClient, Any]:
-    """Connect and say hello; return the client and its answer."""
+    """Connect and send a hello. Return the client and the response."""
     client = await RawClient.connect(server)
     return client, await client.hello(kind, (session_options() if kind == "session" else {}) | options)
 
@@ -70,7 +70,7 @@ async def test_clients_of_another_cluster_are_refused(
     server.gateway.serve(TurnEvents(leadership_lost=True))
     assert (await greeted(server, cluster="another"))[1][2] == Code.OTHER_CLUSTER
     told = [each for each in caplog.messages if each.startswith("client_of_another_cluster ")]
-    assert len(told) == 1, "an operator is told once"
+    assert len(told) == 1, "the warning must be logged only once"
 
 
 async def test_who_knows_its_cluster_waits_until_a_new_one_has_its_identity(

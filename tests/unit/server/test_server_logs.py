@@ -1,4 +1,4 @@
-"""Log lines: one per record, in both formats, with nothing in them that a terminal would obey."""
+"""Log output has one line per record in both formats, and no terminal control characters."""
 
 from __future__ import annotations
 

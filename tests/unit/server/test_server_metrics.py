@@ -1,4 +1,4 @@
-"""The counters of a replica, against what its clients did."""
+"""A replica's metrics match what its clients did."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from raftcoord.server.replica import ReplicaServer
 
 
 class Counting(RawClient):
-    """A client that counts the bytes of both directions."""
+    """A client that counts the bytes it sends and receives."""
 
     wrote = read = 0
 
@@ -47,11 +47,11 @@ async def test_counters_count_what_happened(server: ReplicaServer) -> None:
     assert server.status()["objects"]["variables"] == 2
     counters = server.metrics.as_counters()
     assert counters["connections_accepted"] == 3
-    # The cluster begins with three operations, and each session with one.
+    # Bootstrapping takes three operations, and opening a session takes one.
     assert (counters["operations"], counters["batches"]) == (3 + 2 + 5 + 2, 1 + 2 + 5 + 1)
     assert counters["sessions_expired"] == 0
     assert (counters["bytes_received"], counters["bytes_sent"]) == (Counting.wrote, Counting.read)
-    await two.close()  # the other one is silent from now on
+    await two.close()  # the other client goes silent
     await until(lambda: server.status()["sessions"] == 0)
     assert server.metrics.as_counters()["sessions_expired"] == 2
 
@@ -90,7 +90,7 @@ async def test_the_leader_tells_how_old_the_newest_backup_is(tmp_path: Path) -> 
         await let_pass(200)
         observer = await RawClient.observer(server)
         assert await observer.ask([-1, "backup_taken", 5000]) == [-1, Code.OK, None]
-        assert await observer.ask([-2, "backup_taken", 90_000]) == [-2, Code.OK, None]  # an older one
+        assert await observer.ask([-2, "backup_taken", 90_000]) == [-2, Code.OK, None]  # an older backup
         await let_pass(100)
         age_s = registry.get_sample_value("raftcoord_backup_ago_seconds")
         assert 105 <= age_s < 110

@@ -1,4 +1,4 @@
-"""HTTP for operators: health, readiness and metrics of a running replica."""
+"""The ops HTTP server: health, readiness and metrics of a running replica."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ async def open_http(
 
 
 async def said(reader: asyncio.StreamReader) -> bytes:
-    """Return all that a replica says until it closes the connection."""
+    """Read until the replica closes the connection."""
     with contextlib.suppress(ConnectionError):
         return await reader.read()
     return b""
 
 
 async def ask(server: ReplicaServer, request: bytes, **options: Any) -> tuple[int, str]:
-    """Return status and text of the answer to a request."""
+    """Send a raw request, and return the status and body of the response."""
     reader, writer = await open_http(server, **options)
     writer.write(request)
     head, _, body = (await said(reader)).partition(b"\r\n\r\n")
@@ -57,7 +57,7 @@ async def ask(server: ReplicaServer, request: bytes, **options: Any) -> tuple[in
 
 
 async def get(server: ReplicaServer, path: str, *, headers: str = "", **options: Any) -> tuple[int, str]:
-    """Return status and text of a page."""
+    """GET a path, and return the status and body of the response."""
     return await ask(server, f"GET /{path} HTTP/1.1\r\nHost: r1\r\n{headers}\r\n".encode(), **options)
 
 
@@ -252,7 +252,7 @@ def test_histograms_count_up_to_and_including_each_bound() -> None:
 
 
 def parse_metrics(text: str) -> dict[tuple[str, ...], float]:
-    """Return every sample by its name and label values; an operation goes before its code."""
+    """Return all samples, keyed by metric name and label values. The operation label precedes the code."""
     result = {}
     for family in text_string_to_metric_families(text):
         for sample in family.samples:

@@ -1,4 +1,4 @@
-"""Whoever does not know a token gets no further than his hello, whatever he says."""
+"""Fuzzing the handshake: a client without a valid token never gets past the hello."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from raftcoord.server.replica import ReplicaServer
 SECRET: Final = "a secret of replicas"
 KEY: Final = bytes(range(32))
 ATTEMPTS: Final = 80
-NONCE: Final = b"w" * 16  # of the session of somebody who does know it
+NONCE: Final = b"w" * 16  # the session nonce of an authenticated client
 TOKENS: Final = (
     ["worker"] * 6
     + [SECRET_PRINCIPAL] * 3
@@ -34,17 +34,17 @@ KINDS: Final = ["session", "session", "observer", PROVE, "", None, []]
 
 
 class Stranger:
-    """A connection of somebody who has overheard the proof of another one, and knows all but the secrets."""
+    """An unauthenticated client that has seen another client's proof, and knows all but the secrets."""
 
     def __init__(self, client: RawClient, rng: random.Random, overheard: bytes) -> None:
         self._client, self._rng, self._overheard = client, rng, overheard
         self._certificate = peer_fingerprint(client.writer.get_extra_info("ssl_object"))
 
     async def greet(self, number: int, session: int) -> Any:
-        """Return the answer to the hello; None if the replica has closed the connection.
+        """Return the response to the hello, or None if the replica closed the connection.
 
         Args:
-            number: of the attempt; so each proof is tried at each door.
+            number: the attempt number, which selects the combination of proof and handshake.
         """
         choose = self._rng.choice
         is_odd = number % 4 == 0
@@ -60,14 +60,14 @@ class Stranger:
         return await self._client.hello(kind, {**options, "proof": wrong[number // 4 % len(wrong)]})
 
     def _proofs(self, token: str, nonce: bytes, said: dict[str, Any]) -> list[Any]:
-        """Return what looks like the proof that the replica waits for."""
+        """Return plausible forgeries of the proof that the replica expects."""
         parts = [token.encode(), nonce, said["nonce"], self._certificate]
         wrong = [
             authentication.compute_proof(key, authentication._CLIENT_LABEL, parts)
             for key in (b"", b"k" * 32, said["nonce"], token.encode())
         ]
         real = SECRET.encode() if token == SECRET_PRINCIPAL else KEY
-        wrong += [  # which others have made with the secret, for something else
+        wrong += [  # computed with the real secret, but for another purpose
             authentication.compute_proof(real, authentication._REPLICA_LABEL, parts),
             authentication.compute_proof(real, authentication._CLIENT_LABEL, [*parts[:3], b"c" * 32]),
             authentication.compute_proof(
@@ -89,7 +89,7 @@ class Stranger:
 
 
 async def proven(server: ReplicaServer) -> tuple[bytes, Any]:
-    """Return the proof of somebody who knows the token, and the answer to his hello."""
+    """Authenticate with a valid token. Return the proof and the response to the hello."""
     client = await RawClient.connect(server)
     certificate = peer_fingerprint(client.writer.get_extra_info("ssl_object"))
     side = ClientAuthExchange(Credential("worker", KEY), b"n" * 32, certificate)

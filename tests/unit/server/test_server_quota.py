@@ -1,4 +1,4 @@
-"""A store that is full refuses data, and nothing else; it ends by itself."""
+"""A store that is over quota rejects only new data, and recovers automatically once space is freed."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ VALUE = b"v" * 1000
 
 
 class Caller:
-    """Sends one command after the other."""
+    """Sends commands sequentially."""
 
     def __init__(self, client: RawClient) -> None:
         self._client, self.sequence = client, 0
@@ -62,7 +62,7 @@ async def test_a_full_store_refuses_data_until_some_was_deleted(tmp_path: Path) 
         assert server.status()["fullness"] == "full"
 
         taken = caller.sequence - 1, variable.Set(names[count - 1], VALUE)
-        assert await caller.repeat(*taken) == (Code.OK, last)  # it has taken effect, and says so again
+        assert await caller.repeat(*taken) == (Code.OK, last)  # a retry gets the stored result
         assert (await caller.call(variable.Get(names[0])))[0] == Code.OK
         assert (await caller.call(queue.Get(b"q", 1))) == (Code.OK, [b"item"])
         code, grant = await caller.call(lock.Acquire([b"l"]))
@@ -81,7 +81,7 @@ async def test_a_full_store_refuses_data_until_some_was_deleted(tmp_path: Path) 
 async def test_a_majority_without_room_on_its_disks_makes_the_store_full(server: ReplicaServer) -> None:
     caller = Caller(await RawClient.with_session(server))
     reserves = server._engine._recovered.reserves
-    await until(lambda: reserves.is_at_rest)  # else what is being made would tell that there is room
+    await until(lambda: reserves.is_at_rest)  # a refill in progress would report free space
     reserves.on_disk_full(OSError("no room"))
     reserves._retry_at = float("inf")
     await until(lambda: server.status()["fullness"] == "full")
@@ -118,9 +118,9 @@ FULL, HAS_ROOM = (msgspec.msgpack.encode(Report(has_room=has_room)) for has_room
 
 @contextmanager
 def told(server: ReplicaServer) -> Iterator[Callable[[dict[str, bytes]], bool]]:
-    """Give a leader two more voters and two learners; yield what tells it of their disks.
+    """Add two voters and two learners to a leader, and yield a function that reports their disk states.
 
-    That returns whether a majority has room, as the leader sees it then.
+    The function returns whether the leader then considers a quorum to have free space.
     """
     capacity, engine = server.gateway.quota, server._engine
     peers = [PeerStatus(name, "", True, id=name) for name in ("r2", "r3")]
@@ -145,7 +145,7 @@ async def test_voters_that_stopped_without_room_still_count_and_learners_do_not(
     with told(server) as tell:
         assert tell({"r2": FULL, "l1": FULL, "l2": FULL})
         assert not tell({"r2": FULL, "r3": FULL})
-        assert not tell({"r3": FULL})  # r2 has used up its reserve, and stopped
+        assert not tell({"r3": FULL})  # r2 has used up its reserve and stopped
         assert tell({"r2": HAS_ROOM, "r3": FULL})
 
 
@@ -153,7 +153,7 @@ async def test_a_new_leader_keeps_a_store_full_until_a_majority_has_reported_roo
     async with serving(tmp_path, limits={"store_bytes_max": LIMIT_BYTES}) as server:
         with told(server) as tell:
             server.gateway.quota.promote()
-            assert tell({})  # it had room before: silence says nothing
+            assert tell({})  # missing reports do not change the previous state
             caller = Caller(await RawClient.with_session(server))
             while (await caller.call(variable.Set(b"%d" % caller.sequence, VALUE)))[0] == Code.OK:
                 pass
@@ -176,7 +176,7 @@ async def test_the_smallest_limit_of_all_voters_counts_and_status_says_whose_it_
             assert server.status()["store_bytes"] < 2 * LIMIT_BYTES
             assert server.status()["store_bytes_max"] == LIMIT_BYTES
             assert server.status()["store_limit_of"] == ["r2"]
-            tell({})  # it is down, and will hold the whole store again
+            tell({})  # r2 is down, but must hold the whole store when it returns
             capacity._update_limit()
             assert server.status()["store_limit_of"] == ["r2"]
 
@@ -187,7 +187,7 @@ async def test_the_next_leader_knows_the_limit_of_a_voter_that_is_down(tmp_path:
             tell({"r2": msgspec.msgpack.encode(Report(store_bytes_max=LIMIT_BYTES)), "r3": HAS_ROOM})
             await until(lambda: server._machine.store_limit == LIMIT_BYTES)
             capacity = server.gateway.quota
-            capacity._voter_reports.clear()  # as if another replica led now
+            capacity._voter_reports.clear()  # as after a leader change
             tell({"r3": HAS_ROOM})
             capacity._update_limit()
             assert server.status()["store_bytes_max"] == LIMIT_BYTES
@@ -258,5 +258,5 @@ async def test_the_log_warns_while_the_store_fills(tmp_path: Path, caplog: pytes
         for percent, steps in ((75, []), (82, [80]), (84, [80]), (92, [80, 90]), (50, [80, 90])):
             await fill(percent)
             assert [10 * (seen // 10) for seen in warned()] == steps
-        await fill(95)  # it has filled again
+        await fill(95)  # the store fills up again
         assert len(warned()) == 3

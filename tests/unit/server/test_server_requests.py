@@ -1,4 +1,4 @@
-"""Requests on an open connection: answers, refusals that leave no trace, and connection-level requests."""
+"""Requests on an open connection: responses, rejections without side effects, and control requests."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ async def test_a_wait_is_announced_and_served_on_the_connection_that_its_session
     assert await moved.receive() == [1, Code.OK, [VALUE]]
     await moved.close()
     again = await RawClient.with_session(server, nonce=b"g" * 16, session=getter.session)
-    assert await again.ask(request) == [1, Code.OK, [VALUE]]  # stored until it is confirmed
+    assert await again.ask(request) == [1, Code.OK, [VALUE]]  # stored until it is acknowledged
 
 
 async def test_a_wait_served_in_its_own_batch_is_announced_first(server: ReplicaServer) -> None:
@@ -101,7 +101,7 @@ async def test_a_bad_request_is_answered_and_leaves_no_trace(server: ReplicaServ
         assert answer[:2] == [1, code], request_tail
         assert isinstance(answer[2], str)
     assert server.engine_status().last_index == before
-    assert (await client.ask([1, 0, variable.Set(NAME, VALUE)]))[1] == Code.OK, "the session goes on"
+    assert (await client.ask([1, 0, variable.Set(NAME, VALUE)]))[1] == Code.OK, "the session must survive"
 
 
 async def test_what_cannot_be_answered_closes_the_connection(server: ReplicaServer) -> None:

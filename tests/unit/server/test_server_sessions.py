@@ -1,4 +1,4 @@
-"""Sessions live while they are heard of; once their end is proposed nobody says otherwise."""
+"""A session stays alive while its client is heard from, and cannot be renewed once its expiry is proposed."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ async def test_a_keep_alive_that_waited_out_a_stall_counts(server: ReplicaServer
     client = await RawClient.with_session(server, ttl_ms=1000)
     silent = await RawClient.with_session(server, nonce=b"s" * 16, ttl_ms=1000)
     client.send([-1, "keep_alive"])
-    jumping_loop().stall(30.0)  # the bytes are in the socket, every timer is overdue
+    jumping_loop().stall(30.0)  # the keepalive is in the socket, and every timer is overdue
     assert await client.receive() == [-1, Code.OK, None]
     await let_pass(0.5)
     assert set(server.gateway.session_expirer.entries) == {client.session}
@@ -156,7 +156,7 @@ async def test_many_sessions_expire_together(server: ReplicaServer) -> None:
         client = await RawClient.with_session(server, nonce=number.to_bytes(16, "big"), ttl_ms=60_000)
         await client.close()
     assert server.counts()["sessions"] == 300
-    # A new leadership gives all of them the same deadline, however long it took to open them.
+    # A new leader gives all sessions the same deadline, however long it took to open them.
     server.gateway.serve(TurnEvents(leadership_lost=True))
     server.gateway.serve(TurnEvents(ready_term=server.engine_status().term))
     before = server.engine_status().last_index
@@ -167,11 +167,11 @@ async def test_many_sessions_expire_together(server: ReplicaServer) -> None:
 
 
 async def test_a_session_keeps_nothing_of_a_connection_that_has_ended(server: ReplicaServer) -> None:
-    """What has arrived of a frame may be large, and sessions without a client may be many."""
+    """A partially received frame may be large, and there may be many sessions without a connection."""
     client = await RawClient.with_session(server, ttl_ms=60_000)
     client.send_bytes(b"\x00\x02\x00\x00" + b"x" * 100_000)
     (connection,) = server.gateway.connections
     await client.close()
     await let_pass(HELLO_TIMEOUT_S + 1)
     assert server.counts()["sessions"] == 1
-    assert sys.getrefcount(connection) <= 2, "only this test has it, and the call here"
+    assert sys.getrefcount(connection) <= 2, "only this test and getrefcount may hold a reference"

@@ -1,4 +1,4 @@
-"""A client behind a slow link asks for many large values at once."""
+"""A client behind a slow link requests many large values at once."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PIECE_BYTES = 64 * 1024
 
 
 class SlowLink:
-    """Passes on what a replica says, at a bounded speed; what clients say passes at once."""
+    """A proxy that limits the bandwidth from the replica to its clients. The other direction is unlimited."""
 
     def __init__(self, replica: str, bytes_per_s: int) -> None:
         self._host, _, port = replica.rpartition(":")
@@ -36,7 +36,7 @@ class SlowLink:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         dialled = socket.socket()
-        dialled.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, PIECE_BYTES)  # a link holds little by itself
+        dialled.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, PIECE_BYTES)  # the link buffers little
         dialled.setblocking(False)
         await asyncio.get_running_loop().sock_connect(dialled, (self._host, self._port))
         from_replica, to_replica = await asyncio.open_connection(sock=dialled, limit=PIECE_BYTES)
@@ -67,7 +67,7 @@ def client_at(address: str, secret: str) -> aio.Client:
 async def test_a_dozen_large_values_come_over_a_slow_link_and_all_keep_their_locks(
     tmp_path: Path, secret: str
 ) -> None:
-    """The answers take longer than a session lives."""
+    """The responses take longer than the session TTL."""
     async with (
         serving(tmp_path, secret=secret) as server,
         SlowLink(server.config.listen, bytes_per_s=1_000_000) as link,
@@ -92,7 +92,7 @@ async def test_a_dozen_large_values_come_over_a_slow_link_and_all_keep_their_loc
 
 
 async def test_a_client_with_a_token_keeps_its_place_in_the_queue_of_a_busy_replica(tmp_path: Path) -> None:
-    """To come again would cost both sides more, after a failover for example."""
+    """Reconnecting would cost both sides more than waiting, for example after a failover."""
     begun: list[object] = []
 
     class BusyLink(SlowLink):

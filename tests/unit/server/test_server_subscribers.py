@@ -1,4 +1,4 @@
-"""Subscribers that any replica serves: what they are given, when they are turned away, what is bounded."""
+"""Topic subscribers, which any replica can serve: delivery, rejection and limits."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ READ = tag_of(topic.Read)
 
 
 def read(offset: int) -> topic.Read:
-    """Ask for one message."""
+    """Return a request for one message."""
     return topic.Read(NAME, offset, 1)
 
 
 async def publish(client: RawClient, sequence: int, *values: bytes) -> int:
-    """Publish, and return the offset of the first."""
+    """Publish the values, and return the offset of the first."""
     operation = topic.Publish(NAME, 1000, 10**9, 0, list(values))
     _, code, payload = await client.ask([sequence, sequence - 1, operation])
     assert code == Code.OK

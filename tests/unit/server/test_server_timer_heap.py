@@ -1,4 +1,4 @@
-"""The lazy timer heap under the session clock and the silence timeouts."""
+"""The lazy timer heap behind session expiry and idle timeouts."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Item:
 
 
 class Watch:
-    """A heap and what it reported, with the times."""
+    """A timer heap, and a record of which items expired and when."""
 
     def __init__(self) -> None:
         self.clock = LoopClock()
@@ -73,7 +73,7 @@ async def test_a_far_deadline_is_kept_over_many_visits() -> None:
 
 
 async def test_what_waits_to_be_read_counts_however_long_each_turn_takes() -> None:
-    """A slow disk holds the loop up. uvloop runs the timers that are late before it reads what has come."""
+    """A slow disk blocks the event loop, and uvloop runs overdue timers before it reads pending data."""
     watch = Watch()
     renewed, silent = watch.add("renewed", 10.0), watch.add("silent", 10.0)
     for _ in range(5):
@@ -102,7 +102,7 @@ async def test_nothing_is_reported_that_was_cleared_while_the_loop_read() -> Non
 async def test_an_early_deadline_after_a_suspension_does_not_wait_for_a_late_one() -> None:
     watch = Watch()
     watch.add("late", 20.0)
-    watch.clock.suspended_s = 60.0  # timers stood still, the clock did not
+    watch.clock.suspended_s = 60.0  # timers stop during a suspend, but the clock does not
     watch.add("early", 0.5)
     await let_pass(2)
     assert [name for name, _ in watch.reported] == ["late", "early"]

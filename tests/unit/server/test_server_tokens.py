@@ -1,4 +1,4 @@
-"""Tokens and grants on a replica: what is refused, with which words, and what ends with a right."""
+"""Authorization on a replica: denials, their messages, and the effects of revoking a permission."""
 
 from __future__ import annotations
 
@@ -177,7 +177,7 @@ async def test_a_loopback_cluster_is_open_until_it_has_a_token(server: ReplicaSe
     assert code == Code.DENIED
     assert text.startswith("a token is needed to administer the cluster")
     assert "`raftcoord token add NAME --admin --config FILE` makes the first one" in text
-    assert len(text) <= 190  # clients cut off what is longer
+    assert len(text) <= 190  # clients truncate longer messages
     await asked(await administrator(server), "token_add", "worker", KEY, Permissions())
     assert (await client.receive())[1] == Code.SESSION_LOST
     assert await stranger.receive() is None
@@ -210,7 +210,7 @@ async def test_while_it_observes_nobody_is_refused_and_all_who_would_be_are_note
         ["test at 127.0.0.1", "a token", 1],
         ["token 'worker'", "--write config/x", 1],
     ]
-    assert await asked(admin, "access", "observe") == "observed"  # from now on
+    assert await asked(admin, "access", "observe") == "observed"  # resets the notes
     assert "--write config/x" not in str(await asked(admin, "access_notes"))
     assert await asked(admin, "access", "on") == "closed"
     assert server._machine.tokens.access is Access.CLOSED
@@ -247,7 +247,7 @@ async def test_what_no_token_can_be_called_is_noted_nowhere(
         assert await stranger.rest() == []
     assert await asked(admin, "refusals") == []
     assert "planted" not in caplog.text
-    stranger = await RawClient.connect(server)  # a name that may be a typing error
+    stranger = await RawClient.connect(server)  # a valid name, which may be a typo
     answer = await stranger.ask([MAGIC, PROTOCOL_VERSION, PROVE, {"token": "worker-1", **question}])
     assert answer[2:] == [Code.UNAUTHENTICATED, "the cluster has no token 'worker-1'"]
     assert [refusal[1:4] for refusal in await asked(admin, "refusals")] == [["worker-1", "", "connect"]]
@@ -297,7 +297,7 @@ def test_one_token_does_not_take_the_room_of_others() -> None:
 
     assert room / 2 - 1100 < fill("greedy") <= room / 2
     assert room / 4 - 1100 < fill("late") <= room / 4
-    assert fill("") > room / 4 - 2200  # who has no token is in a cluster that nobody shares
+    assert fill("") > room / 4 - 2200  # no fair share without a token: the cluster has one tenant
     while batcher.pending_bytes:
         batcher.propose()
         batcher.deliver_results(proposed[-1], [(0, 1)] * len(proposed[-1].submitted))
@@ -368,10 +368,10 @@ def test_a_replica_that_knows_no_tokens_yet_sends_clients_elsewhere(
         True,
         False,
     ]
-    assert not Authorizer(Machine(KINDS), make_config(tmp_path)).lacks_auth_state("")  # it was always open
+    assert not Authorizer(Machine(KINDS), make_config(tmp_path)).lacks_auth_state("")  # always open
 
 
-# No token keeps others from what all share: sessions, waiting subscribers, and memory for their requests.
+# No token can exhaust shared resources: sessions, waiting subscribers and request memory.
 
 
 async def give_tokens(server: ReplicaServer) -> None:
@@ -390,7 +390,7 @@ async def test_a_token_leaves_room_for_the_sessions_of_others(
         for number in range(count):
             client, answer = await connected(server, bearer, nonce=f"{bearer}{number:010}".encode())
             codes.append(answer[2])
-            await client.close()  # the session stays for its time to live
+            await client.close()  # the session stays until its TTL expires
     assert codes == [Code.OK] * 4 + [Code.LIMIT] * 2 + [Code.OK] * 2
     _, answer = await connected(server, "greedy", nonce=b"greedy0000000000")
     assert answer[2] == Code.LIMIT
@@ -439,7 +439,7 @@ async def test_whoever_keeps_most_requests_incomplete_is_cut_off(
     assert (await crowd[-1].receive())[:2] == [1, Code.OK]
 
 
-# What connections still get whose token does not count any more, or never did.
+# Connections whose token has been revoked, or was never valid.
 
 
 async def test_a_snapshot_that_closes_the_cluster_ends_the_waits_of_those_without_a_token(
@@ -463,17 +463,17 @@ async def test_a_snapshot_that_closes_the_cluster_ends_the_waits_of_those_withou
 
 
 async def test_after_a_snapshot_every_token_must_be_proved_again(server: ReplicaServer) -> None:
-    """Nobody knows which tokens it has removed."""
+    """The replica cannot tell which tokens were revoked in the entries that the snapshot replaces."""
     admin = await administrator(server)
     await asked(admin, "token_add", "viewer", KEY, Permissions(("*",), ()))
     viewer = await administrator(server, "viewer")
     server.gateway.serve(TurnEvents(restored=True))
     assert await viewer.rest() == []
-    assert len(await asked(admin, "token_list")) == 1  # who has the secret of the replicas goes on
+    assert len(await asked(admin, "token_list")) == 1  # the cluster secret stays valid
 
 
 async def test_who_reads_which_topic_is_no_reason_to_note_a_missing_grant(server: ReplicaServer) -> None:
-    """While a cluster is observed, an operator gives each token what was noted."""
+    """In permissive mode, an operator grants each token the permissions that were recorded as missing."""
     admin = await administrator(server)
     assert await asked(admin, "access", "observe") == "observed"
     for name in ("worker", "viewer"):
@@ -510,7 +510,7 @@ async def test_whoever_takes_his_own_rights_away_is_told_that_it_worked(
 async def test_a_replica_without_a_leader_since_its_start_shows_values_only_to_who_proves_the_secret(
     tmp_path: Path,
 ) -> None:
-    """Its snapshot may have tokens that were removed since."""
+    """Its snapshot may contain tokens that have since been revoked."""
     async with serving_three(tmp_path, secret=SECRET) as servers:
         leader, followers = await leader_and_followers(servers)
         admin = await administrator(leader)

@@ -1,4 +1,4 @@
-"""Three replicas of several releases raise their version, and compare their states."""
+"""Cluster version upgrades and corruption checks, on three replicas of mixed releases."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ THIS = THIS_RELEASE.max_version
 
 
 async def ask(server: ReplicaServer, request: str, *arguments: Any) -> Any:
-    """Make a request of an operator; return code and payload."""
+    """Send an admin request, and return the response's code and payload."""
     return (await (await RawClient.observer(server)).ask([-1, request, *arguments]))[1:]
 
 
 def drift(server: ReplicaServer) -> None:
-    """Let the state of a replica differ in one value."""
+    """Make a replica's state diverge in one value."""
     [table] = [kind.table for kind in server._machine._kinds if kind.tag == "variables"]
     table[NAME].value = b"\x07"
 
@@ -56,7 +56,7 @@ async def write(server: ReplicaServer, count: int = 1) -> None:
         assert answer[1] == Code.OK
 
 
-# The version.
+# Cluster version.
 
 
 class Newer(LeaderOperation[None], tag=9001):
@@ -70,7 +70,7 @@ async def test_a_new_cluster_has_the_newest_version_that_all_its_founders_know(
     tmp_path: Path, founders: list[Release], version: int
 ) -> None:
     async with serving_three(tmp_path, founders) as servers:
-        await write(leader_of(servers))  # no client sees it without its version
+        await write(leader_of(servers))  # clients never see a cluster without its version
         assert leader_of(servers)._machine.version == version
 
 
@@ -145,7 +145,7 @@ async def test_the_version_rises_once_all_releases_know_it(tmp_path: Path) -> No
 async def test_who_loses_the_lead_while_it_waits_for_reports_blames_nobody(
     tmp_path: Path, request_: tuple[Any, ...]
 ) -> None:
-    """Nobody reports to a replica that does not lead any more."""
+    """Replicas do not report to a former leader."""
     async with serving_three(tmp_path) as servers:
         leader = leader_of(servers)
         next_one, silent = (server._engine.status().id for server in servers if server is not leader)
@@ -178,7 +178,7 @@ async def test_a_replica_that_is_down_holds_the_version_back(tmp_path: Path) -> 
         assert f"{down.config.name} did not report to the leader" in text
 
 
-# Comparing.
+# Corruption check.
 
 
 async def test_equal_replicas_find_that_they_are(servers: list[ReplicaServer]) -> None:
@@ -232,7 +232,7 @@ async def test_a_replica_that_differs_stops_until_it_is_replaced(
     await until(lambda: any(server.gateway.is_serving for server in others))
     await write(leader_of(others))
     assert all(server.fatal_error is None for server in others)
-    # Whoever is left tells of it, also to those who ask later.
+    # The remaining replicas report the mismatch, even when asked later.
     assert [dict(server.metrics.comparisons) for server in others] == [{"different": 1}] * 2
     found = (await ask(leader_of(others), "verify"))[1]
     assert (found["majority"], found["absent"], found["skipped"]) == (True, [name], [])
@@ -282,14 +282,14 @@ async def test_a_leader_that_began_alone_compares_once_others_have_joined(tmp_pa
         others = tuple(PeerStatus(name, "", True, id=name) for name in ("r2", "r3"))
         server._engine.status = lambda: replace(status(), peers=others)
         await let_pass(10)
-        assert server.metrics.comparisons["too_few"]  # they are not really there
+        assert server.metrics.comparisons["too_few"]  # the fake peers never report
 
 
 async def test_a_replica_that_stops_gives_up_what_it_compares(server: ReplicaServer) -> None:
     given_up = []
 
     def slices() -> Generator[bytes]:
-        """A state so large that hashing it never ends."""
+        """Simulate a state so large that hashing never finishes."""
         try:
             while True:
                 yield b"a part"

@@ -1,4 +1,4 @@
-"""What any replica shows of its own state: how old it is, to whom, and also without a leader."""
+"""Stale reads of a replica's local state: their reported age, authorization, and use without a leader."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def test_every_replica_shows_its_state_and_says_how_old_it_is(tmp_path: Pa
             ages.append(age_ms)
         assert ages[0] == 0
         assert all(0 <= age_ms < 5000 for age_ms in ages[1:])
-        # Without a majority, the last replica still shows what it has.
+        # Without a quorum, the last replica still serves its local state.
         for server in (leader, followers[0]):
             await server.stop(graceful=False)
         await let_pass(60)
@@ -47,7 +47,7 @@ async def test_every_replica_knows_for_how_long_nothing_has_changed(tmp_path: Pa
         leader, followers = await leader_and_followers(servers)
         client = await RawClient.with_session(leader)
         assert (await client.ask([1, 0, variable.Set(NAME, VALUE)]))[1] == Code.OK
-        await let_pass(60)  # and no entry comes into the log
+        await let_pass(60)  # no entries are logged meanwhile
         for server in (leader, *followers):
             observer = await RawClient.observer(server)
             _, _, (_, [entry]) = await observer.ask([-1, "look", Find([NAME])])

@@ -1,4 +1,4 @@
-"""How large a store may be: what the control groups of a process leave it, and whose limit counts."""
+"""The store's size limit: reading cgroup memory limits, and choosing which replica's limit applies."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ SERVICE = "system.slice/raftcoord.service"
 
 
 def machine(folder: Path, groups: str, mounts: list[str], limits: dict[str, Any]) -> Path:
-    """Return a root with the files that some kernel shows; those with limits are below /sys/fs/cgroup."""
+    """Create a fake root with a kernel's cgroup files. The paths in `limits` are relative to
+    /sys/fs/cgroup.
+    """
     contents = {f"sys/fs/cgroup/{name}": str(limit) for name, limit in limits.items()}
     contents |= {"proc/self/cgroup": groups, "proc/self/mountinfo": "\n".join(mounts) + "\n"}
     for name, text in contents.items():

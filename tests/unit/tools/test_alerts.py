@@ -52,8 +52,8 @@ HEALTHY = {
 }
 # The relevant series of the other replica, a follower with stale data.
 FOLLOWER = {"raftcoord_ready_leader{@}": "0", 'raftcoord_queue_idle_seconds{@, queue="jobs"}': "9000"}
-# How the labels of two clusters differ, whose replicas have the same names. By the annotations of the chart,
-# all pods are in one job. The Prometheus Operator makes one for each of its monitors.
+# The labels that distinguish two clusters with the same replica names. With the chart's annotations, all pods
+# share one job. The Prometheus Operator creates one job per monitor.
 SITES = {
     "a job for each": ['job="raftcoord"', 'job="another"'],
     "two namespaces": ['job="pods", namespace="prod"', 'job="pods", namespace="test"'],
@@ -64,7 +64,7 @@ SITES = {
 # The series that differ from `HEALTHY` while each alert fires.
 FAULTS: dict[str, dict[str, str]] = {
     "RaftcoordNoLeader": {"raftcoord_ready_leader{@}": "0"},
-    "RaftcoordTwoLeaders": {"raftcoord_ready_leader{@}": "2"},  # together
+    "RaftcoordTwoLeaders": {"raftcoord_ready_leader{@}": "2"},  # summed over the replicas
     "RaftcoordReplicaDown": {'raftcoord_peer_connected{@, peer="r2"}': "0"},
     "RaftcoordReplicaBehind": {"raftcoord_behind{@}": "3"},
     "RaftcoordReplicaSilent": {"up{@}": "0"},
@@ -178,7 +178,7 @@ def test_some_alerts_take_days(tmp_path: Path) -> None:
 
 
 def restarts(rounds: int, replicas: int) -> dict[str, str]:
-    """Return two hours in minutes. From the 60th on, replicas restart, and leaders change each time."""
+    """Return two hours of samples, one per minute. From minute 60, each restart causes a leader change."""
     every_minutes, series = 2, {}
     term, start = [7] * 121, [[0] * 121 for _ in range(replicas)]
     for number in range(rounds * replicas):

@@ -141,12 +141,12 @@ def test_the_chart_is_of_this_release_and_has_a_schema_for_each_value(container:
     assert chart["version"] == chart["appVersion"] == raftcoord.__version__
     assert container["image"].endswith(f":{raftcoord.__version__}")
     assert schema["properties"].keys() == {*values, "global"}
-    assert values["image"] == ""  # else `helm upgrade --set replicas=5` would replace the user's image
+    assert values["image"] == ""  # otherwise `helm upgrade --set replicas=5` would replace the image
 
 
 def replicas_of_compose() -> Iterator[tuple[str, dict[str, Any]]]:
     text = (CLUSTER / "compose.yaml").read_text("utf-8")
-    found = yaml.safe_load(re.sub(r"\$\{\w+:-([^}]*)\}", r"\1", text))  # as without variables
+    found = yaml.safe_load(re.sub(r"\$\{\w+:-([^}]*)\}", r"\1", text))  # substitute the defaults
     return ((name, each) for name, each in found["services"].items() if each["image"] == "raftcoord")
 
 
@@ -162,7 +162,7 @@ def test_containers_form_a_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_one_service_builds_the_image_for_all() -> None:
-    # Builds of the same image at the same time fail: "already exists".
+    # Concurrent builds of the same image fail with "already exists".
     builds = {name for name, service in replicas_of_compose() if "build" in service}
     others = {name: service["pull_policy"] for name, service in replicas_of_compose() if name not in builds}
     assert len(builds) == 1

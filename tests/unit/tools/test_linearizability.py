@@ -188,7 +188,7 @@ def test_an_answered_operation_without_a_return_must_still_take_effect() -> None
 
 
 class CoinModel:
-    """`flip` answers nothing and leaves either side up; `look` tells which."""
+    """`flip` returns nothing and leaves either side up; `look` returns the side."""
 
     def initial(self) -> str:
         return "heads"
@@ -544,7 +544,7 @@ def test_every_operation_is_answered_and_of_unknown_outcome_somewhere() -> None:
     steps = [step for _, _, table in CASES for _, case in table.values() for step in case]
     answered = {type(step[0]) for step in steps if type(step) is tuple}
     unknown = {type(step) for step in steps if type(step) is not tuple}
-    assert answered ^ unknown == {Return}  # nobody is told of a return
+    assert answered ^ unknown == {Return}  # no client observes a `Return`
 
 
 def test_puts_of_unknown_outcome_are_settled_by_what_others_took() -> None:
@@ -609,7 +609,7 @@ def test_a_size_closes_the_order() -> None:
     early = [done(0, 1, Put(1), None), two, done(2, 3, Size(), 1), done(4, 5, Size(), 2)]
     assert check_queue([*early, done(10, 11, TakeBatch(2), [1, 2])]).verdict is Verdict.LINEARIZABLE
     assert check_queue([*early, done(10, 11, TakeBatch(2), [2, 1])]).verdict is Verdict.NOT_LINEARIZABLE
-    # The puts overlap, but 1 was there alone before 2 was called.
+    # The puts overlap, but the queue held only 1 before the put of 2 was invoked.
     open_put = [done(0, 9, Put(1), None), done(3, 9, Put(2), None), done(10, 11, TakeBatch(2), [2, 1])]
     assert check_queue(open_put).verdict is Verdict.LINEARIZABLE
     assert check_queue([done(1, 2, Size(), 1), *open_put]).verdict is Verdict.NOT_LINEARIZABLE

@@ -1,4 +1,4 @@
-"""`make screenshot`: `make lint` notices when the page has changed since its picture was taken."""
+"""`make lint` detects that the web UI has changed since `make screenshot` last ran."""
 
 from __future__ import annotations
 
