@@ -73,7 +73,7 @@ async def test_nothing_is_done_for_two_clusters(
             assert (code, "lead to different clusters: " in text) == (1, True), arguments
             for cluster, names in (([copy], "r1"), (servers, "r1, r2, r3")):
                 assert f"{', '.join(one.config.listen for one in cluster)} to " in text
-                assert f"(began with {names})" in text
+                assert f"(initial members: {names})" in text
         assert before == [server.engine_status().last_index for server in (copy, *servers)]
 
 
@@ -140,7 +140,7 @@ async def test_the_error_is_one_that_programs_know(tmp_path: Path) -> None:
     async with original_and_copy(tmp_path) as (servers, copy):
         admin = Admin(address_of(copy, *servers))
         for request in (admin.members, admin.verify, admin.transfer_leadership, admin.upgrade):
-            with pytest.raises(RequestImpossible, match="Give only those of the cluster that you mean"):
+            with pytest.raises(RequestImpossible, match="Pass only the addresses of the intended cluster"):
                 await asyncio.to_thread(request)
         with pytest.raises(RequestImpossible, match="lead to different clusters"):
             await asyncio.to_thread(admin.backup, tmp_path / "new.backup")

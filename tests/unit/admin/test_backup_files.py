@@ -72,12 +72,12 @@ def test_damage_of_any_kind_is_refused_before_anything_is_written(tmp_path: Path
 @pytest.mark.parametrize(
     ("data", "message"),
     [
-        (b"", "store is not a backup of raftcoord"),
-        (b"PK\x03\x04 something else", "store is not a backup of raftcoord"),
+        (b"", "store is not a raftcoord backup"),
+        (b"PK\x03\x04 something else", "store is not a raftcoord backup"),
         (b"raftcoord backup 2\n{}", r"has a newer format \(raftcoord backup 2\): use a newer release"),
         (
             b"raftcoord backup 1\n{}\n00000000\n",
-            "is damaged: its description does not verify; use another one",
+            "is corrupt: checksum mismatch in the metadata; use another backup",
         ),
     ],
 )
@@ -95,13 +95,13 @@ def test_an_unfinished_backup_leaves_the_older_one_alone(tmp_path: Path) -> None
     with BackupWriter(str(path), info) as writer:
         writer.add(b"not whole")
         assert len(list(tmp_path.iterdir())) == 2
-        with pytest.raises(BackupError, match="is damaged: it has 9 bytes of data instead of"):
+        with pytest.raises(BackupError, match="is corrupt: the snapshot has 9 bytes, expected"):
             writer.finish()
     assert path.read_bytes() == data
     assert list(tmp_path.iterdir()) == [path]
-    with pytest.raises(IsADirectoryError, match="is a folder: name a file"):
+    with pytest.raises(IsADirectoryError, match="is a directory: give a file name"):
         BackupWriter(str(tmp_path), info)
-    with pytest.raises(FileNotFoundError, match="missing is not a folder: make it first"):
+    with pytest.raises(FileNotFoundError, match="missing does not exist: create it first"):
         BackupWriter(str(tmp_path / "missing" / "file"), info)
 
 
@@ -129,13 +129,14 @@ def test_a_clock_behind_the_backup_is_refused(tmp_path: Path) -> None:
     with pytest.raises(BackupError) as refusal:
         restore.restore(str(path), new, "r1", now_ms=TAKEN_AT_MS - 1000)
     assert str(refusal.value) == (
-        "the clock of this machine says 2026-09-21 14:13:19 UTC, but the backup was taken at "
-        "2026-09-21 14:13:20 UTC: set the clock, then repeat this"
+        "this machine's clock says 2026-09-21 14:13:19 UTC, but the backup was taken later, at "
+        "2026-09-21 14:13:20 UTC: correct the clock and try again"
     )
     # The backup comes from a cluster that was itself restored on a host with a fast clock.
     write_backup(path, some_machine(restore.NUMBERS_PER_MS * (TAKEN_AT_MS + 5000)))
     with pytest.raises(
-        BackupError, match="says 2026-09-21 14:13:24 UTC, which cannot be right: the store has"
+        BackupError,
+        match="says 2026-09-21 14:13:24 UTC, which cannot be right: cannot advance the store's counter",
     ):
         restore.restore(str(path), new, "r1", now_ms=TAKEN_AT_MS + 4000)
     assert not Path(new).exists()
@@ -205,7 +206,7 @@ def test_a_folder_in_use_is_refused(tmp_path: Path) -> None:
     path, new = tmp_path / "store.backup", str(tmp_path / "new")
     write_backup(path, some_machine())
     restore.restore(str(path), new, "r1")
-    with pytest.raises(BackupError, match="new already holds the data of a replica: name a new folder"):
+    with pytest.raises(BackupError, match="new already holds a replica's data: choose a new directory"):
         restore.restore(str(path), new, "r1")
 
 
@@ -245,16 +246,20 @@ REMOVED_I = Membership(removed=(RemovedMember("r1", "i"),)).encode()
     ("before", "after", "text"),
     [
         ({"founders": FOUNDERS}, {"founders": FOUNDERS, "identity": "j", "index": 71}, None),
-        ({"founders": FOUNDERS}, {"founders": {"r1": "k"}, "index": 71}, "it is from another cluster than"),
+        (
+            {"founders": FOUNDERS},
+            {"founders": {"r1": "k"}, "index": 71},
+            "it is from a different cluster than",
+        ),
         (
             {"founders": FOUNDERS},
             {"founders": FOUNDERS, "index": 69},
-            "its cluster was set back: it ends before",
+            "its cluster was rolled back: its log ends before",
         ),
         (
             {"founders": FOUNDERS},
             {"founders": FOUNDERS, "index": 71, "term": 2},
-            "its cluster was set back: it ends before",
+            "its cluster was rolled back: its log ends before",
         ),
         # Release 0.1.0 does not report its initial members.
         ({}, {"index": 71}, None),
@@ -262,8 +267,8 @@ REMOVED_I = Membership(removed=(RemovedMember("r1", "i"),)).encode()
         ({}, {"identity": "j", "seen": ["i", "j"], "index": 71}, None),
         ({"seen": ["i", "j"]}, {"identity": "j", "index": 71}, None),
         ({}, {"identity": "j", "members": REMOVED_I, "index": 71}, None),
-        ({}, {"identity": "k", "index": 71}, "it is from another cluster than"),
-        ({"identity": "l"}, {"founders": FOUNDERS, "index": 71}, "it is from another cluster than"),
+        ({}, {"identity": "k", "index": 71}, "it is from a different cluster than"),
+        ({"identity": "l"}, {"founders": FOUNDERS, "index": 71}, "it is from a different cluster than"),
     ],
 )
 def test_only_a_backup_that_continues_an_older_one_takes_its_place(
@@ -278,7 +283,7 @@ def test_only_a_backup_that_continues_an_older_one_takes_its_place(
         assert rotation.lineage_error(newer) is None
         assert rotation.remove_oldest(newer) == [older]
     else:
-        assert str(rotation.lineage_error(newer)).startswith(f"{text} {older} of ")
+        assert str(rotation.lineage_error(newer)).startswith(f"{text} {older} (")
         assert rotation.remove_oldest(newer) == []
         with pytest.raises(
             BackupError, match="was not replaced, because the new backup does not continue it: it"

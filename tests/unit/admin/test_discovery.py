@@ -45,12 +45,12 @@ async def running(configs: Sequence[ServerConfig]) -> AsyncIterator[list[Replica
             await server.stop(graceful=False)
 
 
-def told(answers: dict[str, Any]) -> list[str]:
+def problem_texts(answers: dict[str, Any]) -> list[str]:
     """Return the text of each problem that `raftcoord status` would show."""
     return [str(problem) for problem in find_problems(summarize_all(answers), DEFAULT_FORMATTER)]
 
 
-def settings_of(server: ReplicaServer, folder: Path) -> str:
+def write_config(server: ReplicaServer, folder: Path) -> str:
     """Write a configuration file with the settings that admin commands need, and return its path."""
     config, file = server.config, folder / "raftcoord.toml"
     file.write_text(
@@ -107,7 +107,7 @@ async def test_commands_find_the_leader_behind_one_name(
 ) -> None:
     async with behind_one_name(tmp_path, hosts) as servers:
         port = servers[0].config.listen.rpartition(":")[2]
-        file = settings_of(servers[0], tmp_path)
+        file = write_config(servers[0], tmp_path)
         await asyncio.to_thread(Admin(f"rc.test:{port}", secret=SECRET).backup, tmp_path / "store.backup")
         for line in (
             ["verify"],
@@ -136,8 +136,8 @@ async def test_of_a_replica_behind_one_name_it_is_said_what_was_tried(
         answers = await asyncio.to_thread(admin.statuses)
         assert answers.keys() == {lost.config.advertise, *(one.config.listen for one in others)}
         assert str(answers[lost.config.advertise]) == f"{lost.config.listen}: Connection refused"
-        [text] = [text for text in told(answers) if "Start it again" in text]
-        assert text.startswith(f"{lost.config.name} does not run. ")
+        [text] = [text for text in problem_texts(answers) if "Start it on its machine" in text]
+        assert text.startswith(f"{lost.config.name} is not running. ")
 
 
 async def test_a_host_with_two_addresses_is_one_replica(tmp_path: Path, hosts: dict[str, list[str]]) -> None:
@@ -147,13 +147,13 @@ async def test_a_host_with_two_addresses_is_one_replica(tmp_path: Path, hosts: d
         address = f"host.test:{port}"
         answers = await asyncio.to_thread(Admin(f"{address},{server.config.listen}").statuses)
         assert answers.keys() == {address}
-        assert told(answers) == []
+        assert problem_texts(answers) == []
 
 
 async def test_a_name_that_is_unknown_here_is_no_replica_that_is_down(hosts: dict[str, list[str]]) -> None:
     answers = await asyncio.to_thread(Admin("r1.test:7400").statuses)
-    _, text = told(answers)
-    assert "r1.test:7400: its name cannot be looked up here: Name or service not known" in text
+    _, text = problem_texts(answers)
+    assert "r1.test:7400: cannot resolve the host name: Name or service not known" in text
     assert "Start it" not in text
 
 
@@ -175,7 +175,7 @@ async def test_a_silent_name_service_hides_no_replica(
         assert time.monotonic() - began < 30
         has_power.set()
         assert summarize_all(answers)["leader"] == "r1"
-        assert "the name service has not answered within 2 s" in str(answers["r2.test:7400"])
+        assert "DNS lookup timed out after 2 s" in str(answers["r2.test:7400"])
 
 
 # Slow replicas.
@@ -203,7 +203,7 @@ async def test_a_slow_leader_is_seen_as_leader(
             assert all(peer["connected"] for peer in status.status()["peers"])
         answers = await asyncio.to_thread(Admin(slow).statuses)
         assert summarize_all(answers)["leader"] == leader.config.name
-        assert told(answers) == []
+        assert problem_texts(answers) == []
         assert (await asyncio.to_thread(Admin(slow).verify)).majority
         relay.close()
 
@@ -222,8 +222,8 @@ async def test_a_replica_that_others_reach_is_not_down(tmp_path: Path) -> None:
         await until(lambda: all(peer["connected"] for one in servers for peer in one.status()["peers"]))
         answers = await asyncio.to_thread(Admin(servers[1].config.listen).statuses)
         assert isinstance(answers[nowhere["r1"]], ObserveError)
-        [text] = told(answers)
-        assert text.startswith("r1 runs: r2 and r3 can reach it. ")
+        [text] = problem_texts(answers)
+        assert text.startswith("r1 is running and connected to r2 and r3, but ")
 
 
 async def test_top_shows_what_is_held_although_a_replica_is_silent(
@@ -231,19 +231,21 @@ async def test_top_shows_what_is_held_although_a_replica_is_silent(
 ) -> None:
     """Its address accepts connections but never responds, and the client may try it first."""
     async with serving(tmp_path, secret=SECRET) as server:
-        silent, file = free_address(), settings_of(server, tmp_path)
+        silent, file = free_address(), write_config(server, tmp_path)
         line = ["--address", f"{silent},{server.config.listen}", "top", "--config", file]
         with socket.create_server(("127.0.0.1", int(silent.rpartition(":")[2]))):
             for _ in range(3):
                 assert await asyncio.to_thread(run_command, line) == 0
-                assert "Nothing is held, and nobody waits." in capsys.readouterr().out
+                assert "No holders or waiters." in capsys.readouterr().out
 
 
 # After a power failure.
 
 
 @asynccontextmanager
-async def one_came_back(folder: Path, *, has_snapshot: bool) -> AsyncIterator[tuple[ReplicaServer, str]]:
+async def lone_restarted_replica(
+    folder: Path, *, has_snapshot: bool
+) -> AsyncIterator[tuple[ReplicaServer, str]]:
     """Yield the only one of three replicas that has restarted, and an admin token."""
     async with serving_three(folder, secret=SECRET) as servers:
         leader = leader_of(servers)
@@ -258,11 +260,11 @@ async def one_came_back(folder: Path, *, has_snapshot: bool) -> AsyncIterator[tu
 
 
 async def test_who_proves_the_secret_sees_what_a_replica_waits_for(tmp_path: Path) -> None:
-    async with one_came_back(tmp_path, has_snapshot=False) as (alone, token):
+    async with lone_restarted_replica(tmp_path, has_snapshot=False) as (alone, token):
         address, name = alone.config.listen, alone.config.name
         answers = await asyncio.to_thread(Admin(address, secret=SECRET).statuses)
         absent = [each for each in NAMES if each != name]
-        [waits] = [text for text in told(answers) if text.startswith(f"{name} waits for ")]
+        [waits] = [text for text in problem_texts(answers) if text.startswith(f"{name} is waiting for ")]
         assert all(f"{each}: " in waits for each in absent)
         summary = summarize_all(answers)
         assert (summary["leader"], summary["is_applied"]) == (None, False)
@@ -270,16 +272,16 @@ async def test_who_proves_the_secret_sees_what_a_replica_waits_for(tmp_path: Pat
 
         [refusal] = (await asyncio.to_thread(Admin(address, token=token).statuses)).values()
         assert isinstance(refusal, RequestRefused)
-        assert "this replica waits for a leader, and does not know the token 'me' yet" in str(refusal)
+        assert "this replica is waiting for a leader and does not know the token 'me' yet" in str(refusal)
         assert not any(each in str(refusal) for each in absent)
-        _, text = told({address: refusal})
+        _, text = problem_texts({address: refusal})
         assert text.endswith("raftcoord status --config /etc/raftcoord.toml")
 
 
 async def test_a_token_in_a_snapshot_is_known_without_a_leader(tmp_path: Path) -> None:
-    async with one_came_back(tmp_path, has_snapshot=True) as (alone, token):
+    async with lone_restarted_replica(tmp_path, has_snapshot=True) as (alone, token):
         answers = await asyncio.to_thread(Admin(alone.config.listen, token=token).statuses)
-        assert any(text.startswith(f"{alone.config.name} waits for ") for text in told(answers))
+        assert any(text.startswith(f"{alone.config.name} is waiting for ") for text in problem_texts(answers))
 
 
 async def test_the_settings_of_a_replica_are_enough_for_every_operator(
@@ -287,7 +289,7 @@ async def test_the_settings_of_a_replica_are_enough_for_every_operator(
 ) -> None:
     monkeypatch.setenv("RAFTCOORD_ADDRESS", "127.0.0.1:1")  # belongs to another cluster
     async with serving(tmp_path, secret=SECRET) as server:
-        file = settings_of(server, tmp_path)
+        file = write_config(server, tmp_path)
         for line in (
             ["token", "add", "me", "--read", "jobs/"],
             ["status"],
@@ -300,7 +302,7 @@ async def test_the_settings_of_a_replica_are_enough_for_every_operator(
             code = await asyncio.to_thread(run_command, [*line, "--config", file])
             out, error = capsys.readouterr()
             assert (code, error) == (0, ""), line
-            assert "refuses you" not in out
+            assert "denied" not in out.lower()
 
 
 async def test_in_a_container_the_environment_is_enough(
@@ -331,5 +333,5 @@ async def test_status_names_what_a_replica_has_set_aside(tmp_path: Path) -> None
     async with serving(tmp_path) as server:
         os.mkdir(f"{server.config.data_dir}/given_up")
         answers = await asyncio.to_thread(Admin(server.config.listen).statuses)
-        [text] = told(answers)
-        assert text.startswith("r1: its data folder has `given_up`. ")
+        [text] = problem_texts(answers)
+        assert text.startswith("r1: the data directory has quarantined files in `given_up`. ")

@@ -78,7 +78,7 @@ class Replica:
         yield copied
 
 
-def reached(survivor: OfflineReplica) -> int:
+def last_applied(survivor: OfflineReplica) -> int:
     """Return the index of the last entry in the state, and check that no earlier entry is missing."""
     known = 0
     if survivor.snapshots.latest is not None:
@@ -95,7 +95,7 @@ def read(disk: FaultyDisk) -> tuple[int, tuple[str, ...]]:
     """Return the last readable index of a data directory, and its defects."""
     before, operations = disk.contents(), len(disk.operations)
     with open_offline_replica(disk, PATH) as survivor:
-        result = reached(survivor), survivor.defects
+        result = last_applied(survivor), survivor.defects
     assert disk.contents() == before
     assert {kind for kind, _ in disk.operations[operations:]} <= {"lock"}
     return result
@@ -127,10 +127,10 @@ def test_a_copy_of_a_running_folder_is_read_as_far_as_it_is_whole() -> None:
         while not (contents := next(copying)):
             for _ in range(replica.rng.choice([0, 0, 0, 1, 3])):
                 replica.work()
-        known, flaws = read(copied(contents))
+        known, defects = read(copied(contents))
         assert known <= replica.synced
-        assert flaws or known >= before, f"seed {seed}: {before - known} entries were lost silently"
-        flawed += bool(flaws)
+        assert defects or known >= before, f"seed {seed}: {before - known} entries were lost silently"
+        flawed += bool(defects)
     assert flawed
 
 
@@ -153,25 +153,25 @@ def test_each_damage_is_named_and_costs_no_more_than_it_must() -> None:
         data[at] ^= 1
         return read(copied({**contents, path: bytes(data)}))
 
-    known, flaws = without(files[2])
+    known, defects = without(files[2])
     assert 40 < known < 100
-    assert flaws[0] == f"{files[2]}: the file is missing"
+    assert defects[0] == f"{files[2]}: the file is missing"
     assert re.fullmatch(
-        rf"entries {known + 1} to (\d+) are missing, so entries \d+ to 100 cannot be used", flaws[1]
+        rf"entries {known + 1} to (\d+) are missing, so entries \d+ to 100 cannot be used", defects[1]
     )
-    known, flaws = flipped(files[2], 5000)
+    known, defects = flipped(files[2], 5000)
     assert 40 < known < 100
-    assert re.match(rf"{files[2]}: what was written at byte \d+ does not verify", flaws[0])
-    known, flaws = flipped(files[1], 8)
-    assert (known >= 40, flaws[0]) == (True, f"{files[1]}: the header does not verify")
+    assert re.match(rf"{files[2]}: corrupt batch at byte \d+", defects[0])
+    known, defects = flipped(files[1], 8)
+    assert (known >= 40, defects[0]) == (True, f"{files[1]}: the segment header is corrupt")
     snapshot = next(path for path in contents if path.endswith(".snap"))
-    known, flaws = flipped(snapshot, 40)
+    known, defects = flipped(snapshot, 40)
     assert known == 0
-    assert flaws[0] == f"{snapshot}: chunk 0 does not verify"
-    assert "entries 1 to" in flaws[1]
-    known, flaws = flipped(f"{PATH}/identity", 40)
+    assert defects[0] == f"{snapshot}: checksum mismatch in chunk 0"
+    assert "entries 1 to" in defects[1]
+    known, defects = flipped(f"{PATH}/identity", 40)
     assert known == 100
-    assert flaws == (f"{PATH}/identity: the file is damaged: its checksum is wrong",)
+    assert defects == (f"{PATH}/identity: the file is corrupt: checksum mismatch",)
 
 
 def test_the_members_are_told_as_far_as_the_folder_knows_them() -> None:
@@ -227,8 +227,8 @@ def test_a_folder_that_a_new_cluster_began_with_is_read() -> None:
 
 def test_a_folder_in_use_and_what_is_no_data_folder_are_refused() -> None:
     for disk, path, reason in (
-        (Replica().disk, f"{PATH}/", "data folder /data is in use: stop its replica first"),
-        (FaultyDisk(), "/x", "/x is not the data folder of a replica: it has no folder 'journal'"),
+        (Replica().disk, f"{PATH}/", "data directory /data is in use: stop its replica first"),
+        (FaultyDisk(), "/x", "/x is not a replica's data directory: it has no 'journal' subdirectory"),
     ):
         with pytest.raises(OfflineReadError, match=reason), open_offline_replica(disk, path):
             pass

@@ -67,8 +67,8 @@ def test_the_newest_term_goes_furthest_not_the_longest_log(tmp_path: Path) -> No
     with compare_data_directories([paths["r1"], paths["r2"]]) as comparison:
         assert (comparison.most_up_to_date.id, comparison.most_up_to_date.last) == ("r2", (2, 3))
         assert comparison.verdict == (
-            "Every acknowledged write is there: the folders of 2 of 3 members were compared, and they are "
-            "whole. This holds for folders as their replicas left them, not for earlier copies."
+            "No acknowledged write was lost: the data directories of 2 of 3 members were compared, and they "
+            "are intact. This holds only for directories as their replicas left them, not for earlier copies."
         )
         made = recover(comparison.most_up_to_date, str(tmp_path / "new"), "r9", now_ms=NOW_MS)
         assert (made.ended_sessions, made.counts["sessions"]) == (3, 0)
@@ -81,8 +81,8 @@ def test_it_says_what_may_be_missing(tmp_path: Path) -> None:
     paths = make_cluster(tmp_path, {"r1": [1, 1, 1], "r2": [1, 1, 2], "r3": [1]})
     with compare_data_directories([paths["r1"]]) as comparison:
         assert comparison.verdict == (
-            "Writes may be missing: the folders of 1 of 3 members were compared. Those behind entry 3 are "
-            "lost, if there were any. If you have the folder of r2 or r3, add it."
+            "Writes may be missing: the data directories of 1 of 3 members were compared. Any writes after "
+            "entry 3 are lost. If you have the data directory of r2 or r3, add it."
         )
     log = next(Path(paths["r1"], "journal").iterdir())
     data = bytearray(log.read_bytes())
@@ -107,7 +107,7 @@ def test_a_damaged_folder_does_not_count_even_if_another_one_goes_furthest(tmp_p
     log.write_bytes(data)
     with compare_data_directories([paths["r1"], paths["r2"]]) as comparison:
         assert comparison.most_up_to_date.path == paths["r2"]
-        assert comparison.verdict.startswith("Writes may be missing: the folders of 2 of 3 members")
+        assert comparison.verdict.startswith("Writes may be missing: the data directories of 2 of 3 members")
 
 
 def test_the_folder_of_a_replica_that_was_replaced_does_not_count(tmp_path: Path) -> None:
@@ -121,7 +121,7 @@ def test_the_folder_of_a_replica_that_was_replaced_does_not_count(tmp_path: Path
     with compare_data_directories([paths["r1"], paths["r3"]]) as comparison:
         assert comparison.absent == ["r2", "r3~0a1b2c3d"]
         assert not comparison.has_all_acknowledged_writes
-        assert comparison.verdict.endswith("If you have the folder of r2 or r3, add it.")
+        assert comparison.verdict.endswith("If you have the data directory of r2 or r3, add it.")
 
 
 def test_folders_that_do_not_belong_together_are_refused(tmp_path: Path) -> None:
@@ -130,8 +130,10 @@ def test_folders_that_do_not_belong_together_are_refused(tmp_path: Path) -> None
     three = make_cluster(tmp_path / "three", {"r3": [1]})
     for stranger in (two["r2"], three["r3"]):
         text = refusal(one["r1"], stranger)
-        assert "belong to different clusters: compare folders of one cluster only" in text
-    assert "a data folder was given twice: name each one once" in refusal(one["r1"], f"{one['r1']}/")
+        assert "belong to different clusters: pass only data directories of one cluster" in text
+    assert "the same data directory was given twice: list each one once" in refusal(
+        one["r1"], f"{one['r1']}/"
+    )
 
 
 def test_of_a_replica_that_has_given_up_its_folder_that_one_counts(tmp_path: Path) -> None:
@@ -219,7 +221,7 @@ def test_a_folder_that_cannot_be_locked_is_refused_with_a_way_out(
 
     monkeypatch.setattr(fcntl, "flock", refuse)
     opened = os.listdir("/proc/self/fd")
-    assert re.search("cannot be locked .* copy the folder", refusal(path))
+    assert re.search("cannot lock data directory .* pass a copy of the directory", refusal(path))
     assert os.listdir("/proc/self/fd") == opened
 
 
@@ -229,5 +231,5 @@ def test_a_state_that_differed_is_the_last_resort(tmp_path: Path) -> None:
     with compare_data_directories(list(paths.values())) as comparison:
         assert (comparison.most_up_to_date.last, comparison.has_all_acknowledged_writes) == ((1, 2), True)
     with compare_data_directories([paths["r3"]]) as comparison:
-        assert "differed" in comparison.most_up_to_date.defects[0]
+        assert "diverged" in comparison.most_up_to_date.defects[0]
         assert not comparison.has_all_acknowledged_writes

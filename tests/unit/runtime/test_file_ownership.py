@@ -61,6 +61,8 @@ def test_a_file_that_cannot_be_given_away_is_refused_by_its_name(
 
     monkeypatch.setattr(os, "fchown", refuse)
     for make in (RealDisk().lock, lambda path: RealDisk().open(path, create=True)):
-        with pytest.raises(PermissionError, match="of the service/lock cannot be given to user 4321"):
+        with pytest.raises(
+            PermissionError, match=r"cannot change the owner of .*of the service/lock to uid 4321"
+        ):
             make(str(folder / "lock"))
     assert not list(folder.iterdir())

@@ -26,7 +26,7 @@ on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux report
 @pytest.fixture(params=["_query_netlink", "_scan_proc_net"])
 def lookup_method(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run the test with each of the two lookup methods."""
-    monkeypatch.setattr(socket_owner, "lookup_method", lambda: getattr(socket_owner, request.param))
+    monkeypatch.setattr(socket_owner, "_select_lookup", lambda: getattr(socket_owner, request.param))
 
 
 @pytest.fixture(params=["127.0.0.1", "::1", "::ffff:127.0.0.1"])

@@ -60,7 +60,7 @@ class Recorder(asyncio.Protocol):
         self.events.append("resumed")
 
 
-class Door:
+class TlsServer:
     """A TLS listener, and the protocols of its connections."""
 
     def __init__(self) -> None:
@@ -72,7 +72,7 @@ class Door:
         self.protocols.append(Recorder())
         return self.protocols[-1]
 
-    async def __aenter__(self) -> Door:
+    async def __aenter__(self) -> TlsServer:
         certificate = Certificate(NO_FILES, MonotonicClock())
         self.listener = await LoopNetwork().listen(self._make, self.host, self.port, certificate)
         return self
@@ -87,14 +87,14 @@ class Door:
 
 
 @pytest.fixture
-def door() -> Door:
-    return Door()
+def tls_server() -> TlsServer:
+    return TlsServer()
 
 
-async def test_it_understands_the_tls_of_python_in_both_directions(door: Door) -> None:
-    reader, writer = await door.stream()
+async def test_it_understands_the_tls_of_python_in_both_directions(tls_server: TlsServer) -> None:
+    reader, writer = await tls_server.stream()
     writer.write(LARGE)
-    near = door.protocols[0]
+    near = tls_server.protocols[0]
     await until(lambda: len(near.data) == len(LARGE))
     assert near.data == LARGE
     near.transport.write(LARGE)
@@ -106,10 +106,10 @@ async def test_it_understands_the_tls_of_python_in_both_directions(door: Door) -
     assert events == ["made", "eof", "lost"]
 
 
-async def test_what_was_written_before_a_close_arrives_and_nothing_after_it(door: Door) -> None:
-    reader, writer = await door.stream()
-    await until(lambda: bool(door.protocols[0].events))
-    transport = door.protocols[0].transport
+async def test_what_was_written_before_a_close_arrives_and_nothing_after_it(tls_server: TlsServer) -> None:
+    reader, writer = await tls_server.stream()
+    await until(lambda: bool(tls_server.protocols[0].events))
+    transport = tls_server.protocols[0].transport
     transport.write(LARGE)
     transport.close()
     transport.write(b"too late")
@@ -118,13 +118,13 @@ async def test_what_was_written_before_a_close_arrives_and_nothing_after_it(door
     writer.close()
 
 
-async def test_both_ends_pause_a_writer_whose_peer_does_not_read(door: Door) -> None:
-    client, protocol = await LoopNetwork().connect(Recorder, door.host, door.port, tls=True)
-    await until(lambda: bool(door.protocols[0].events))
-    near = door.protocols[0].transport
+async def test_both_ends_pause_a_writer_whose_peer_does_not_read(tls_server: TlsServer) -> None:
+    client, protocol = await LoopNetwork().connect(Recorder, tls_server.host, tls_server.port, tls=True)
+    await until(lambda: bool(tls_server.protocols[0].events))
+    near = tls_server.protocols[0].transport
     for writer, reader, events in (
         (client, near, protocol.events),
-        (near, client, door.protocols[0].events),
+        (near, client, tls_server.protocols[0].events),
     ):
         reader.pause_reading()
         while "paused" not in events:
@@ -134,18 +134,18 @@ async def test_both_ends_pause_a_writer_whose_peer_does_not_read(door: Door) -> 
         reader.resume_reading()
         await until(lambda seen=events: seen[-1] == "resumed")
     client.abort()
-    await until(lambda: door.protocols[0].events[-1] == "lost")
+    await until(lambda: tls_server.protocols[0].events[-1] == "lost")
     assert protocol.events[-1] == "lost"
 
 
 @pytest.mark.parametrize("said", [b"\x16\x03\x01\x00\x05hello", b"\x16"])
-async def test_who_speaks_no_tls_after_all_reaches_no_protocol(door: Door, said: bytes) -> None:
-    reader, writer = await asyncio.open_connection(door.host, door.port)
+async def test_who_speaks_no_tls_after_all_reaches_no_protocol(tls_server: TlsServer, said: bytes) -> None:
+    reader, writer = await asyncio.open_connection(tls_server.host, tls_server.port)
     writer.write(said)
     await reader.read(-1)
     writer.close()
-    await until(lambda: not door.listener._pending)
-    assert all(not protocol.events for protocol in door.protocols)
+    await until(lambda: not tls_server.listener._pending)
+    assert all(not protocol.events for protocol in tls_server.protocols)
 
 
 @pytest.mark.parametrize("answer", [b"", b"HTTP/1.1 400 Bad Request\r\n\r\n"])
@@ -163,8 +163,8 @@ async def test_a_client_says_that_the_other_side_speaks_no_tls(answer: bytes) ->
         assert protocol.events == []
 
 
-async def test_a_changed_record_ends_the_connection_and_is_not_passed_on(door: Door) -> None:
-    reader, writer = await asyncio.open_connection(door.host, door.port)
+async def test_a_changed_record_ends_the_connection_and_is_not_passed_on(tls_server: TlsServer) -> None:
+    reader, writer = await asyncio.open_connection(tls_server.host, tls_server.port)
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     far = client_context().wrap_bio(incoming, outgoing)
     while True:
@@ -178,7 +178,7 @@ async def test_a_changed_record_ends_the_connection_and_is_not_passed_on(door: D
     far.write(b"on the way")
     sent = bytearray(outgoing.read())
     sent[-1] ^= 1
-    near = door.protocols[0]
+    near = tls_server.protocols[0]
     answers: list[None] = []
     near.reaction = lambda transport: answers.append(transport.write(b"nobody can encrypt this any more"))
     writer.write(sent)
@@ -211,10 +211,10 @@ async def test_nobody_is_served_with_an_older_tls() -> None:
     older = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     older.check_hostname, older.verify_mode = False, ssl.CERT_NONE
     older.maximum_version = ssl.TLSVersion.TLSv1_2
-    async with Door() as door:
+    async with TlsServer() as tls_server:
         with pytest.raises(ssl.SSLError, match="PROTOCOL_VERSION"):
-            await asyncio.open_connection(door.host, door.port, ssl=older)
-        assert all(not protocol.events for protocol in door.protocols)
+            await asyncio.open_connection(tls_server.host, tls_server.port, ssl=older)
+        assert all(not protocol.events for protocol in tls_server.protocols)
 
 
 async def test_a_protocol_may_pause_whenever_it_gets_data() -> None:
@@ -234,11 +234,11 @@ async def test_a_protocol_may_pause_whenever_it_gets_data() -> None:
             self.is_paused = False
             self.transport.resume_reading()
 
-    async with Door() as door:
-        _, slow = await LoopNetwork().connect(Slow, door.host, door.port, tls=True)
-        await until(lambda: bool(door.protocols[0].events))
-        door.protocols[0].transport.write(LARGE)
-        door.protocols[0].transport.close()
+    async with TlsServer() as tls_server:
+        _, slow = await LoopNetwork().connect(Slow, tls_server.host, tls_server.port, tls=True)
+        await until(lambda: bool(tls_server.protocols[0].events))
+        tls_server.protocols[0].transport.write(LARGE)
+        tls_server.protocols[0].transport.close()
         await until(lambda: "lost" in slow.events)
         assert (slow.data, slow.events) == (LARGE, ["made", "eof", "lost"])
 
@@ -247,7 +247,7 @@ ACCEPTING: Final = _build_contexts(b"", b"", b"")[0]
 DATA, HANDSHAKE = 23, 22  # TLS record types
 
 
-class Below(asyncio.Transport):
+class MemoryTransport(asyncio.Transport):
     """A plaintext transport whose bytes are delivered by the test."""
 
     def __init__(self) -> None:
@@ -270,7 +270,7 @@ class End:
     """A TLS transport, with its protocol and its underlying transport."""
 
     def __init__(self, above: Recorder, host: str | None = None) -> None:
-        self.above, self.below = above, Below()
+        self.above, self.below = above, MemoryTransport()
         self.transport = TlsTransport(above, ACCEPTING if host is None else client_context(), host)
         self.transport.connection_made(self.below)
 
@@ -286,7 +286,7 @@ class End:
         self.transport.connection_lost(None)
 
 
-def carry(sender: End, receiver: End, sizes: Callable[[], int] = lambda: 1 << 30) -> bool:
+def deliver(sender: End, receiver: End, sizes: Callable[[], int] = lambda: 1 << 30) -> bool:
     """Deliver the sender's output in chunks of these sizes. Return whether there was any."""
     data = bytes(sender.below.written)
     sender.below.written.clear()
@@ -372,7 +372,7 @@ def test_whatever_the_cuts_all_arrives_in_order_and_then_the_end(data: st.DataOb
         def cut() -> int:
             return sizes[next(turns) % len(sizes)]
 
-        while carry(far, near, cut) or carry(near, far, cut):
+        while deliver(far, near, cut) or deliver(near, far, cut):
             pass
         said = {near: b"", far: b""}
         for sender, other in data.draw(st.lists(st.sampled_from([(near, far), (far, near)]), max_size=5)):
@@ -380,13 +380,13 @@ def test_whatever_the_cuts_all_arrives_in_order_and_then_the_end(data: st.DataOb
             sender.transport.write(text)
             said[sender] += text
             if data.draw(st.booleans()):
-                carry(sender, other, cut)
+                deliver(sender, other, cut)
         first, second = data.draw(st.sampled_from([(near, far), (far, near)]))
-        carry(second, first, cut)
+        deliver(second, first, cut)
         first.transport.close()
         first.transport.write(b"too late")
         assert first.below.ending == "closed"
-        carry(first, second, cut)
+        deliver(first, second, cut)
         second.end()
         first.end()
         assert (near.above.data, far.above.data) == (said[far], said[near])
@@ -397,11 +397,11 @@ def test_whatever_the_cuts_all_arrives_in_order_and_then_the_end(data: st.DataOb
 
 async def test_a_huge_write_leaves_at_once_and_arrives() -> None:
     near, far = End(Recorder()), End(Recorder(), "replica")
-    while carry(far, near) or carry(near, far):
+    while deliver(far, near) or deliver(near, far):
         pass
     text = bytes(range(251)) * 100_000
     far.transport.write(text)
-    carry(far, near, lambda: 256_000)
+    deliver(far, near, lambda: 256_000)
     assert near.above.data == text
 
 
@@ -443,10 +443,10 @@ async def test_who_aborts_as_soon_as_the_connection_is_made_hears_no_data() -> N
             transport.abort()
 
     near, far = End(Hasty()), End(Recorder(), "replica")
-    carry(far, near)
-    carry(near, far)
+    deliver(far, near)
+    deliver(near, far)
     far.transport.write(b"right behind the handshake")
-    carry(far, near)
+    deliver(far, near)
     assert (near.above.data, near.above.events, near.below.ending) == (b"", ["made"], "aborted")
 
 
@@ -489,7 +489,7 @@ def test_before_the_handshake_ends_at_most_a_record_is_kept(
     async def scenario() -> None:
         near = End(Recorder())
         if begins_well:
-            carry(End(Recorder(), "replica"), near)
+            deliver(End(Recorder(), "replica"), near)
         for kind, size, begin in records:
             near.take(bytes([kind, 3, 3]) + size.to_bytes(2, "big") + begin.ljust(size, b"\0"))
             assert near.below.ending or near.transport._incoming.pending < 17_000

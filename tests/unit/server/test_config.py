@@ -105,7 +105,7 @@ def test_files_that_cannot_be_read(tmp_path: Path) -> None:
     assert "No such file" in refused("--config", str(tmp_path / "missing"))
     assert "directory" in refused("--config", str(tmp_path))
     (tmp_path / "binary").write_bytes(b"\x7fELF\x00")
-    assert "is not text in UTF-8" in refused("--config", str(tmp_path / "binary"))
+    assert "is not UTF-8 text" in refused("--config", str(tmp_path / "binary"))
     (tmp_path / "huge").write_bytes(b"#" * (1024 * 1024 + 1))
     assert "is larger than" in refused("--config", str(tmp_path / "huge"))
 
@@ -113,34 +113,34 @@ def test_files_that_cannot_be_read(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
-        (["--listen", "nowhere"], "listen: 'nowhere' is not an address; write host:port"),
-        (["--listen", ":7400"], "listen: ':7400' is not an address"),
-        (["--listen", "::1:7400"], "is not an address"),
-        (["--listen", "h:70000"], "listen: '70000' is not a port"),
-        (["--peer", "a=h:0"], "peers.a: '0' is not a port"),
-        (["--listen", "h:x"], "listen: 'x' is not a port"),
+        (["--listen", "nowhere"], "listen: invalid address 'nowhere': expected host:port"),
+        (["--listen", ":7400"], "listen: invalid address ':7400'"),
+        (["--listen", "::1:7400"], "invalid address"),
+        (["--listen", "h:70000"], "listen: invalid port '70000'"),
+        (["--peer", "a=h:0"], "peers.a: invalid port '0'"),
+        (["--listen", "h:x"], "listen: invalid port 'x'"),
         (["--listen", "0.0.0.0:7400"], "advertise: must be set"),
         (["--listen", "127.0.0.1:7401"], "listen and peer_listen are the same address"),
         (["--ops-listen", "127.0.0.1:7400"], "listen and ops_listen are the same address"),
-        (["--peer", "b=h:1"], "this replica, 'a', is missing; there are b"),
-        (["--peer", "b=h:1", "--join", "h:1"], "this replica, 'a', is missing; there are b"),
+        (["--peer", "b=h:1"], "this replica, 'a', is missing; the list has b"),
+        (["--peer", "b=h:1", "--join", "h:1"], "this replica, 'a', is missing; the list has b"),
         (["--peer", "a=h:1", "--peer", "b=h:1"], "'a' and 'b' have the same address h:1"),
         (["--peer", "a=h:1", "--peer", "a=h:2"], "--peer: 'a' occurs twice"),
         (["--peer", "10.0.0.1:1"], "--peer: '10.0.0.1:1' is not NAME=HOST:PORT"),
-        (["--peer", "h{1..2}.{1..3}:1"], "--peer: 'h{1..2}.{1..3}:1' has no useful range; write {1..3}"),
-        (["--peer", "h{3..1}:1"], "has no useful range"),
-        (["--peer", "h{1..999999999}:1"], "has no useful range"),
-        (["--join", "h{3..1}:1"], "--join: 'h{3..1}:1' has no useful range"),
-        (["--peer", "a=h"], "peers.a: 'h' is not an address"),
-        (["--name", "no spaces"], "name: 'no spaces' is not a name"),
-        (["--data-dir", ""], "--data-dir: is empty; give it a value, or leave it out"),
+        (["--peer", "h{1..2}.{1..3}:1"], "--peer: 'h{1..2}.{1..3}:1' has an invalid range; write {1..3}"),
+        (["--peer", "h{3..1}:1"], "has an invalid range"),
+        (["--peer", "h{1..999999999}:1"], "has an invalid range"),
+        (["--join", "h{3..1}:1"], "--join: 'h{3..1}:1' has an invalid range"),
+        (["--peer", "a=h"], "peers.a: invalid address 'h'"),
+        (["--name", "no spaces"], "name: 'no spaces' is not a valid name"),
+        (["--data-dir", ""], "--data-dir: is empty; give it a value or omit it"),
         (["--join", ""], "--join: is empty"),
         (["--join", " , "], "--join: is empty"),
         (["--join", "h:1", "--join", ""], "--join: is empty"),
         (["--secret", ""], "--secret: is empty"),
         (["--peer", ""], "--peer: '' is not NAME=HOST:PORT"),
         (["--election-timeout-ms", "299"], "election_timeout_ms: 299 is too short for heartbeat_ms 75"),
-        (["--heartbeat-ms", "fast"], "--heartbeat-ms: 'fast' is not a time"),
+        (["--heartbeat-ms", "fast"], "--heartbeat-ms: 'fast' is not a duration"),
         (
             ["--limits-session-ttl-ms-default", "5000", "--limits-session-ttl-ms-max", "4000"],
             "is not between",
@@ -168,7 +168,7 @@ def test_without_an_address_for_http_there_is_none() -> None:
 
 
 def test_environment_mistakes_name_the_variable() -> None:
-    assert refused(RAFTCOORD_HEARTBEAT_MS="x").startswith("RAFTCOORD_HEARTBEAT_MS: 'x' is not a time")
+    assert refused(RAFTCOORD_HEARTBEAT_MS="x").startswith("RAFTCOORD_HEARTBEAT_MS: 'x' is not a duration")
     assert refused(RAFTCOORD_PEERS="a").startswith("RAFTCOORD_PEERS: 'a' is not NAME=HOST:PORT")
 
 
@@ -181,8 +181,8 @@ def test_what_has_no_default_must_be_given(missing: str, flag: str) -> None:
 def test_warnings_for_what_is_allowed_but_odd() -> None:
     loaded = parse([*MINIMAL, "--peer", "a=10.0.0.1:1", "--peer", "b=10.0.0.2:1"], {"RAFTCOORD_TYPO": "1"})
     texts = " | ".join(loaded.warnings)
-    assert "RAFTCOORD_TYPO: is ignored, because there is no such setting" in texts
-    assert "2 members survive no more failures than 1 would" in texts
+    assert "RAFTCOORD_TYPO: ignored because there is no such setting" in texts
+    assert "2 members tolerate no more failures than 1 would" in texts
     assert "secret: is not set" in texts
 
 
@@ -265,7 +265,9 @@ def test_a_host_names_the_one_replica_on_it(tmp_path: Path, monkeypatch: pytest.
     assert load(SAME + named, tmp_path).config.name == "r2"
     assert load(SAME + named, tmp_path, "--name", "r3").config.name == "r3"
     for peers in ('peers = "h{3..5}:1"', '[peers]\na = "h2:1"\nb = "h2:2"'):
-        with pytest.raises(ConfigError, match=r"name: must be set.*; none of `peers` alone is on this.*'h2'"):
+        with pytest.raises(
+            ConfigError, match=r"name: must be set.*; hostname 'h2' does not match exactly one"
+        ):
             load(SAME + peers, tmp_path)
     for peers in ("peers = 5", "[peers]\na = 5"):
         with pytest.raises(ConfigError, match="name: must be set"):
@@ -284,7 +286,7 @@ def test_a_variable_may_name_a_file_with_the_value(tmp_path: Path) -> None:
     assert "RAFTCOORD_SECRET_FILE: cannot read '/no'" in refused(RAFTCOORD_SECRET_FILE="/no")
     (tmp_path / "secret").write_text("\n")
     loaded = parse(MINIMAL, {"RAFTCOORD_SECRET_FILE": str(tmp_path / "secret")})
-    assert loaded.warnings == ("RAFTCOORD_SECRET_FILE: is ignored, because it is empty",)
+    assert loaded.warnings == ("RAFTCOORD_SECRET_FILE: ignored because it is empty",)
 
 
 def test_members_to_join_may_be_given_one_by_one() -> None:
@@ -293,7 +295,7 @@ def test_members_to_join_may_be_given_one_by_one() -> None:
     (warning,) = parse([*flags, "--advertise", "h:7400"], {}).warnings
     assert "secret" in warning
     assert parse(MINIMAL, {"RAFTCOORD_JOIN": "h1:7401"}).config.engine_config().join == ("h1:7401",)
-    assert "join: 'h1' is not an address" in refused("--join", "h1")
+    assert "join: invalid address 'h1'" in refused("--join", "h1")
     assert "add --peer a=HOST:PORT" in refused("--join", "h1:7401", "--peer-listen", "0.0.0.0:7401")
 
 
@@ -379,45 +381,45 @@ def test_encodings_and_line_ends_do_not_matter(data: bytes, tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("data", "expected"),
     [
-        (TEXT.encode("latin-1"), "line 1 is not in UTF-8; save the file as UTF-8"),
-        (TEXT.encode("utf-16-le"), "line 1 is not in UTF-8; save the file as UTF-8"),
-        ("name".encode("utf-16-le"), "is not text in UTF-8; save the file as UTF-8"),
-        ("data_dir = \u201cx\u201d", 'line 1 has typographic quotes; write "'),
-        ("name\u00a0= 'r1'", "line 1 has a space that is not a plain one"),
+        (TEXT.encode("latin-1"), "line 1 is not valid UTF-8; save the file as UTF-8"),
+        (TEXT.encode("utf-16-le"), "line 1 is not valid UTF-8; save the file as UTF-8"),
+        ("name".encode("utf-16-le"), "is not UTF-8 text; save the file as UTF-8"),
+        ("data_dir = \u201cx\u201d", 'line 1 has typographic quotes; use "'),
+        ("name\u00a0= 'r1'", "line 1 has a non-breaking or zero-width space"),
         (
             'name = "r1"\ndata_dir = "d"\nname = "r2"\n',
-            "'name' is there twice, in lines 1 and 3; remove one of them",
+            "'name' is defined twice, in lines 1 and 3; remove one",
         ),
         (
             "[limits]\nin_flight_max = 1\n\n'in_flight_max' = 2",
-            "'limits.in_flight_max' is there twice, in lines 2 and 4; remove one of them",
+            "'limits.in_flight_max' is defined twice, in lines 2 and 4; remove one",
         ),
         (
             "[limits]\nin_flight_max = 1\n[peers]\na = 'h:1'\n[limits]\nconnections_max = 1\n",
-            "'limits' is there twice, in lines 1 and 5; remove one of them",
+            "'limits' is defined twice, in lines 1 and 5; remove one",
         ),
         (
             "limits.in_flight_max = 1\nlimits.in_flight_max = 2",
-            "'limits.in_flight_max' is there twice, in lines",
+            "'limits.in_flight_max' is defined twice, in lines",
         ),
         (
             "[limits]\nlog_level = 'info'",
-            "'log_level' stands below [limits]; it belongs above the first [table]",
+            "'log_level' is under [limits]; it belongs above the first [table]",
         ),
-        ("[peers]\nlisten = 'h:1'", "'listen' stands below [peers]; it belongs above the first [table]"),
-        ("[peers]\nin_flight_max = 1", "'in_flight_max' stands below [peers]; it belongs below [limits]"),
-        ("in_flight_max = 1", "'in_flight_max' stands above the tables; it belongs below [limits]"),
-        ("[server]\nname = 'r1'", "unknown key 'server'; settings stand above the first [table]"),
+        ("[peers]\nlisten = 'h:1'", "'listen' is under [peers]; it belongs above the first [table]"),
+        ("[peers]\nin_flight_max = 1", "'in_flight_max' is under [peers]; it belongs under [limits]"),
+        ("in_flight_max = 1", "'in_flight_max' is at the top level; it belongs under [limits]"),
+        ("[server]\nname = 'r1'", "unknown key 'server'; settings belong above the first [table]"),
         ("Data-Dir = 'x'", "unknown key 'Data-Dir'; did you mean 'data_dir'?"),
         ("name = 'r1'\ndata_dir = 'x'\nverify_every_s = nan", "verify_every_s: expected float >= 0"),
         ("name = 'r1'\ndata_dir = 'x'\npeers = ''", "peers: expected object, got str"),
         ("heart_beat_ms = 5", "unknown key 'heart_beat_ms'; did you mean 'heartbeat_ms'?"),
         ("[limits]\nnonsense = 5", "unknown key 'limits.nonsense'"),
-        ('heartbeat_ms = "fast"', "heartbeat_ms: 'fast' is not a time: write a number of milliseconds"),
+        ('heartbeat_ms = "fast"', "heartbeat_ms: 'fast' is not a duration: use a number of milliseconds"),
         ("limits = 5", "limits: expected object, got int"),
         ("peers = 5", "peers: expected object, got int"),
         ("[limits]\nconnections_max = 0", "limits.connections_max: expected int >= 1"),
-        ('log_level = "loud"', "log_level: 'loud' is unknown; write debug, info, warning or error"),
+        ('log_level = "loud"', "log_level: 'loud' is not valid; use debug, info, warning or error"),
         ("= 5", "is not valid TOML"),
     ],
 )
@@ -472,11 +474,11 @@ def test_a_tilde_is_the_home_folder_and_never_a_name(tmp_path: Path, monkeypatch
     monkeypatch.chdir(tmp_path)
     text = 'name = "r1"\ndata_dir = "~/data-r1"\n'
     assert load(text, tmp_path).config.data_dir == str(tmp_path / "home" / "data-r1")
-    assert "names no home folder" in refusal(text.replace("~", "~nobody-has-this-name"), tmp_path)
-    assert "begins with a variable" in refusal(text.replace("~", "$HOME"), tmp_path)
+    assert "cannot find the home directory" in refusal(text.replace("~", "~nobody-has-this-name"), tmp_path)
+    assert "starts with a variable" in refusal(text.replace("~", "$HOME"), tmp_path)
     (tmp_path / "~" / "data-r1").mkdir(parents=True)  # release 0.1.0 did not expand the tilde
     message = refusal(text, tmp_path)
-    assert f"has stored the data in {str(tmp_path / '~' / 'data-r1')!r}" in message
+    assert f"stored the data in {str(tmp_path / '~' / 'data-r1')!r}" in message
     assert load(text.replace("~", "./~"), tmp_path).config.data_dir == "./~/data-r1"
 
 
@@ -488,7 +490,7 @@ def test_port_0_is_any_free_port_of_a_listener(tmp_path: Path) -> None:
     assert config.client_address == config.listen
     with socket.create_server(addresses[0]):
         pass
-    with pytest.raises(ConfigError, match="peer_listen: '0' is not a port"):
+    with pytest.raises(ConfigError, match="peer_listen: invalid port '0'"):
         parse([*MINIMAL, "--peer", "a=127.0.0.1:1", "--peer-listen", "127.0.0.1:0"], {})
 
 
@@ -498,10 +500,10 @@ def test_the_example_of_a_manual_is_no_secret(secret: str) -> None:
     on_network = ServerConfig(
         name="a", data_dir="/d", listen="10.0.0.1:1", peer_listen="10.0.0.1:2", secret=secret
     )
-    with pytest.raises(ConfigError, match="example of the manual"):
+    with pytest.raises(ConfigError, match="example from the manual"):
         check_bootstrap_secret(on_network, is_new=True)
     check_bootstrap_secret(on_network, is_new=False)
-    assert any("example of the manual" in warning for warning in config_warnings(on_network))
+    assert any("example from the manual" in warning for warning in config_warnings(on_network))
 
 
 def test_no_page_shows_a_secret_that_works() -> None:
@@ -521,7 +523,7 @@ def test_a_cluster_that_began_on_loopback_needs_a_secret_before_a_network_reache
         {"peer_listen": "10.0.0.1:2"},
     ):
         served = replace(config, join="10.0.0.2:1", **change)
-        with pytest.raises(ConfigError, match="began on loopback needs one of at least 16"):
+        with pytest.raises(ConfigError, match="bootstrapped on loopback needs a secret of at least 16"):
             check_bootstrap_secret(served, is_new=False, has_bootstrapped=True)
         check_bootstrap_secret(served, is_new=False)  # bootstrapped by an older release
         check_bootstrap_secret(replace(served, secret="s" * 16), is_new=False, has_bootstrapped=True)

@@ -88,7 +88,7 @@ async def test_a_machine_is_added_listed_replaced_and_removed(
     await machines.start("r1")
     await machines.start("r2", join=machines.peer("r1"))
     code, text, warning = await command(machines, "add", "r2", "--peer", machines.peer("r2"))
-    assert (code, "r2 may join now" in text) == (0, True)
+    assert (code, "r2 can now join" in text) == (0, True)
     assert f'\njoin = "{machines.peer("r1")},{machines.peer("r2")}"\n' in text
     assert "warning: with two voters" in warning
     newcomer = machines.servers["r2"].engine_status().id
@@ -96,7 +96,7 @@ async def test_a_machine_is_added_listed_replaced_and_removed(
     assert await members(machines) == {"r1": "voter", newcomer: "voter"}
     _, table, _ = await command(machines, "list")
     assert "r1" in table
-    assert "voter, leads" in table
+    assert "voter, leader" in table
     assert f"r2 ({newcomer})" in table
     code, _, _ = await command(machines, "add", "r3", "--learner", "--peer", "127.0.0.1:1")
     assert (code, (await members(machines))[""]) == (0, "expected")
@@ -119,7 +119,7 @@ async def test_a_leader_is_removed_through_the_next_one(machines: Machines) -> N
     assert len(await asyncio.to_thread(admin.members)) == 2
     with pytest.raises(RequestImpossible, match="there is no member"):
         await asyncio.to_thread(admin.replace_member, "r9", "127.0.0.1:1")
-    with pytest.raises(ValueError, match="'r 4' is not a name: use 1 to 64 letters"):
+    with pytest.raises(ValueError, match="'r 4' is not a valid name: use 1 to 64 letters"):
         await asyncio.to_thread(admin.add_member, "r 4", "127.0.0.1:1")
 
 
@@ -155,7 +155,7 @@ async def test_members_are_told_also_by_a_follower(machines: Machines) -> None:
 
 
 @pytest.fixture
-def said(caplog: pytest.LogCaptureFixture) -> Iterator[list[str]]:
+def startup_messages(caplog: pytest.LogCaptureFixture) -> Iterator[list[str]]:
     """Yield the messages of the startup log, in the wording of `/readyz`."""
     texts: list[str] = []
 
@@ -172,39 +172,39 @@ def said(caplog: pytest.LogCaptureFixture) -> Iterator[list[str]]:
 
 
 async def test_what_is_missing_is_said_until_it_has_come(
-    machines: Machines, said: list[str], capsys: pytest.CaptureFixture[str]
+    machines: Machines, startup_messages: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     peers = {name: free_address() for name in ("r1", "r2")}
     first = await machines.start("r1", peers=peers)
     telling = asyncio.create_task(report_startup_progress(weak_getter(first, ReplicaServer.engine_status)))
-    await until(lambda: len(said) > 1)
-    assert said[0].startswith(f"waiting for r2 ({peers['r2']}): ")
-    assert "Connect" in said[0]
+    await until(lambda: len(startup_messages) > 1)
+    assert startup_messages[0].startswith(f"waiting for r2 ({peers['r2']}): ")
+    assert "Connect" in startup_messages[0]
     code = await asyncio.to_thread(run_command, ["--address", machines.address, "status"])
-    assert (code, f"r1 waits for r2 ({peers['r2']}): " in capsys.readouterr().out) == (1, True)
+    assert (code, f"r1 is waiting for r2 ({peers['r2']}): " in capsys.readouterr().out) == (1, True)
     second = await machines.start("r2", peers=peers)
-    await until(lambda: said[-1].startswith("bootstrapped a new, empty cluster: r1, r2. If "))
+    await until(lambda: startup_messages[-1].startswith("bootstrapped a new, empty cluster: r1, r2. If "))
     await until(lambda: first.engine_status().leader)
     await second.stop(graceful=False)
-    await until(lambda: said[-1].startswith("waiting for a quorum of voters; r2: "))
+    await until(lambda: startup_messages[-1].startswith("waiting for a quorum of voters; r2: "))
     reason = unready_reason(first.engine_status())
     assert reason.startswith("waiting for a quorum of voters; r2: ")
     _, *refusal = await (await RawClient.observer(first)).ask([-1, "verify"])
     assert str(RequestRefused(*refusal)) == "it does not know of a leader"
     await machines.start("r2", peers=peers, listen=second.config.listen)
-    await until(lambda: said[-1] == "connected to a quorum")
+    await until(lambda: startup_messages[-1] == "connected to a quorum")
     telling.cancel()
 
 
 async def test_who_begins_a_cluster_alone_says_so_before_and_after(
-    machines: Machines, said: list[str]
+    machines: Machines, startup_messages: list[str]
 ) -> None:
     first = await machines.start("r1", found=False)
     telling = asyncio.create_task(report_startup_progress(weak_getter(first, ReplicaServer.engine_status)))
-    await until(lambda: bool(said))
-    assert unready_reason(first.engine_status()) == said[0]
-    await until(lambda: len(said) > 1)
-    assert said == [
+    await until(lambda: bool(startup_messages))
+    assert unready_reason(first.engine_status()) == startup_messages[0]
+    await until(lambda: len(startup_messages) > 1)
+    assert startup_messages == [
         "waiting for members of an existing cluster; bootstrapping a new cluster in 1 s if none objects",
         "bootstrapped a new, empty cluster: r1. If these replicas had data before, stop them and "
         "restore their data directories",
@@ -234,7 +234,7 @@ async def test_what_is_no_address_never_gets_into_the_list_of_members(server: Re
             ["member_move", "r1", address],
         ):
             _, code, text = await operator.ask([-1, *request, "order"])
-            assert (code, "write" in text) == (Code.MALFORMED, True), request
+            assert (code, "expected" in text) == (Code.MALFORMED, True), request
     after = server.engine_status()
     assert (after.address, after.expected) == (before.address, ())
     assert (await operator.ask([-1, "member_add", "r2", "a:1", False, "order"]))[1] == Code.OK

@@ -107,14 +107,14 @@ async def test_a_certificate_that_ends_is_told_until_a_new_one_is_there(tmp_path
             return left_s / DAY_S
 
         certificate, authority = await warnings_of(server)
-        assert certificate.startswith(f"the certificate ends in 5 days (tls_cert = {files['tls_cert']})")
-        assert authority.startswith(f"the authority ends in 19 days (tls_ca = {tmp_path / 'ca'})")
+        assert certificate.startswith(f"the certificate expires in 5 days (tls_cert = {files['tls_cert']})")
+        assert authority.startswith(f"the CA certificate expires in 19 days (tls_ca = {tmp_path / 'ca'})")
         assert 5.4 < left_days("tls_cert") < 5.6
         assert 19.9 < left_days("tls_ca") <= 20
 
         sign("r1", -2.5, ca).write(tmp_path)
         await let_pass(2)
-        assert (await warnings_of(server))[0].startswith("the certificate ended 2 days ago")
+        assert (await warnings_of(server))[0].startswith("the certificate expired 2 days ago")
         assert left_days("tls_cert") < -2.4
 
         later = sign("ca", 300, key=ca.key)
@@ -160,9 +160,9 @@ async def test_the_log_has_each_warning_at_once_and_then_once_a_day(caplog: pyte
     await log_warnings(facts)
     texts = [record.getMessage() for record in caplog.records if "needs_care" in record.getMessage()]
     assert len(texts) == 30 + 3
-    assert "ends in 29 days" in texts[0]
-    assert "ends in 23 hours" in texts[29]
-    assert "ended" in texts[30]
+    assert "expires in 29 days" in texts[0]
+    assert "expires in 23 hours" in texts[29]
+    assert "expired" in texts[30]
 
 
 @pytest.fixture
@@ -185,7 +185,7 @@ async def test_a_cluster_without_backups_says_so(tmp_path: Path) -> None:
         assert await warnings_of(server) == []
         await let_pass(200)
         (old,) = await warnings_of(server)
-        assert old.startswith("the newest backup is 3 minutes old")
+        assert old.startswith("the latest backup is 3 minutes old")
 
 
 @pytest.mark.usefixtures("_backups_are_soon_old")

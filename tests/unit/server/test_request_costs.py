@@ -92,7 +92,7 @@ def test_a_large_request_that_is_refused_has_its_reason() -> None:
         ([7, [1, 2, 3], [9999, large]], Code.UNKNOWN_OPERATION, "unknown operation 9999: "),
         ([7, 0, ["set", large]], Code.UNKNOWN_OPERATION, "unknown operation NoneType: "),
         ([7, 0, large], Code.UNKNOWN_OPERATION, "unknown operation "),
-        ([-7, "look", [large, large]], Code.MALFORMED, "a request about a replica is not that large"),
+        ([-7, "look", [large, large]], Code.MALFORMED, "the control request is too large"),
     ]
     for message, code, text in cases:
         found = decode(msgspec.msgpack.encode(message))

@@ -98,7 +98,7 @@ async def test_a_file_is_closed_when_it_is_not_needed_any_more(server: ReplicaSe
     assert (await operator.ask([-1, "backup_end", KEY]))[1:] == [Code.OK, None]
     await until(lambda: is_at_rest(server))
     _, code, text = await operator.ask([-1, "backup_read", KEY, 0])
-    assert (code, text) == (Code.REFUSED, "this replica has closed the backup: begin a new one")
+    assert (code, text) == (Code.REFUSED, "this replica has closed the backup: start the backup again")
     await begin(operator)
     for _ in range(3):  # reading keeps it open
         await let_pass(0.9 * IDLE_TIMEOUT_S)
@@ -115,8 +115,8 @@ async def test_the_number_of_open_files_is_bounded(server: ReplicaServer) -> Non
     _, code, text = await operator.ask([-1, "backup_begin", KEY])
     assert (code, text) == (
         Code.REFUSED,
-        "another backup is being fetched from this replica: try again when that has ended, "
-        "or 10 s after it was given up",
+        "another backup is being downloaded from this replica: retry when it has finished, "
+        "or 10 s after it was abandoned",
     )
     await operator.ask([-1, "backup_end", key(0)])
     await begin(operator)

@@ -28,7 +28,7 @@ async def reading(servers: list[ReplicaServer]) -> tuple[ReplicaServer, ReplicaS
     return leader, follower, client.session, await RawClient.observer(follower)
 
 
-def count_questions(leader: ReplicaServer, monkeypatch: pytest.MonkeyPatch) -> list[m.Body]:
+def record_read_index_requests(leader: ReplicaServer, monkeypatch: pytest.MonkeyPatch) -> list[m.Body]:
     """Return a list that records the ReadIndex requests that the leader receives from now on."""
     asked: list[m.Body] = []
     handle = leader._engine._handlers[m.READ_INDEX]
@@ -60,7 +60,7 @@ async def test_many_reads_share_few_questions(
 ) -> None:
     leader, (follower, _) = await leader_and_followers(servers)
     client = await RawClient.with_session(leader)
-    asked = count_questions(leader, monkeypatch)
+    asked = record_read_index_requests(leader, monkeypatch)
     reader = await RawClient.observer(follower)
     for sequence in range(1, 501):
         reader.send([sequence, client.session, GET])

@@ -41,7 +41,7 @@ async def open_http(
     return reader, writer
 
 
-async def said(reader: asyncio.StreamReader) -> bytes:
+async def read_response(reader: asyncio.StreamReader) -> bytes:
     """Read until the replica closes the connection."""
     with contextlib.suppress(ConnectionError):
         return await reader.read()
@@ -52,7 +52,7 @@ async def ask(server: ReplicaServer, request: bytes, **options: Any) -> tuple[in
     """Send a raw request, and return the status and body of the response."""
     reader, writer = await open_http(server, **options)
     writer.write(request)
-    head, _, body = (await said(reader)).partition(b"\r\n\r\n")
+    head, _, body = (await read_response(reader)).partition(b"\r\n\r\n")
     return int(head.split()[1]), body.decode()
 
 
@@ -137,11 +137,11 @@ async def test_a_request_in_pieces_is_read_and_half_a_request_is_cut_off(server:
     for piece in (b"GET /heal", b"thz HTTP/1.1\r\n\r", b"\n"):
         writer.write(piece)
         await let_pass(1)
-    assert b"200 OK" in await said(reader)
+    assert b"200 OK" in await read_response(reader)
     reader, writer = await open_http(server)
     began = jumping_loop().time()
     writer.write(b"GET /heal")
-    assert await said(reader) == b""
+    assert await read_response(reader) == b""
     assert http_server.REQUEST_TIMEOUT_S <= jumping_loop().time() - began < http_server.REQUEST_TIMEOUT_S + 1
 
 
@@ -155,7 +155,7 @@ async def test_a_flood_of_half_requests_keeps_out_only_its_own_address(server: R
     await until(lambda: server._ops is not None and len(server._ops._open) == OPS_REQUESTS_MAX)
     assert (await get(server, "healthz"))[0] == 200
     patient.write(b"ET /healthz HTTP/1.1\r\n\r\n")
-    assert b"200 OK" in await said(patient_reader)
+    assert b"200 OK" in await read_response(patient_reader)
 
 
 async def test_silent_connections_keep_no_probe_waiting(server: ReplicaServer) -> None:
@@ -230,7 +230,7 @@ async def test_a_port_in_use_is_told_by_name_and_leaves_nothing_behind(setting: 
         ({}, None),
         ({"formed": False, "missing": ("b (h:2): refused",)}, "waiting for b (h:2): refused"),
         ({"leader": None}, "no leader is known"),
-        ({"behind": 2}, "it lacks 2 entries or more that its leader has"),
+        ({"behind": 2}, "this replica is at least 2 entries behind the leader"),
     ],
 )
 def test_why_a_replica_is_not_ready(changes: dict[str, Any], reason: str | None) -> None:
@@ -239,7 +239,7 @@ def test_why_a_replica_is_not_ready(changes: dict[str, Any], reason: str | None)
     assert is_ready(EngineStatus(**values)) is (reason is None)
     elected = EngineStatus(**{**values, "role": Role.LEADER})
     assert not is_ready(elected)
-    assert unready_reason(elected) == "this replica leads, but does not serve yet"
+    assert unready_reason(elected) == "this replica is the leader, but is not serving yet"
     assert found == reason if reason is None else found is not None and reason in found
 
 

@@ -33,7 +33,7 @@ TOKENS: Final = (
 KINDS: Final = ["session", "session", "observer", PROVE, "", None, []]
 
 
-class Stranger:
+class UnauthenticatedClient:
     """An unauthenticated client that has seen another client's proof, and knows all but the secrets."""
 
     def __init__(self, client: RawClient, rng: random.Random, overheard: bytes) -> None:
@@ -88,7 +88,7 @@ class Stranger:
         ]
 
 
-async def proven(server: ReplicaServer) -> tuple[bytes, Any]:
+async def authenticate(server: ReplicaServer) -> tuple[bytes, Any]:
     """Authenticate with a valid token. Return the proof and the response to the hello."""
     client = await RawClient.connect(server)
     certificate = peer_fingerprint(client.writer.get_extra_info("ssl_object"))
@@ -105,11 +105,11 @@ async def test_no_stranger_gets_in(seed: int, tmp_path: Path, monkeypatch: pytes
         command = Command(0, 0, 0, AddToken("worker", Permissions(("jobs/",)), seals))
         assert server.gateway.batcher.submit(lambda *answer: None, command)
         await until(lambda: server._machine.tokens.find("worker"))
-        overheard, (_, _, code, welcome) = await proven(server)
+        overheard, (_, _, code, welcome) = await authenticate(server)
         assert code == Code.OK
         rng = random.Random(seed)
         for number in range(ATTEMPTS):
-            stranger = Stranger(await RawClient.connect(server), rng, overheard)
+            stranger = UnauthenticatedClient(await RawClient.connect(server), rng, overheard)
             answer = await stranger.greet(number, welcome["session"])
             assert answer is None or answer[2] != Code.OK, answer
         assert server.counts()["sessions"] == 1

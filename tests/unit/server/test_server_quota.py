@@ -117,7 +117,7 @@ FULL, HAS_ROOM = (msgspec.msgpack.encode(Report(has_room=has_room)) for has_room
 
 
 @contextmanager
-def told(server: ReplicaServer) -> Iterator[Callable[[dict[str, bytes]], bool]]:
+def fake_disk_reports(server: ReplicaServer) -> Iterator[Callable[[dict[str, bytes]], bool]]:
     """Add two voters and two learners to a leader, and yield a function that reports their disk states.
 
     The function returns whether the leader then considers a quorum to have free space.
@@ -128,13 +128,13 @@ def told(server: ReplicaServer) -> Iterator[Callable[[dict[str, bytes]], bool]]:
     status = msgspec.structs.replace(engine.status(), peers=tuple(peers))
     engine.status = lambda: status
 
-    def tell(reports: dict[str, bytes]) -> bool:
+    def report_disks(reports: dict[str, bytes]) -> bool:
         engine.reports = lambda: {"r1": HAS_ROOM, **reports}
         capacity._check_disks()
         return capacity._disks_have_room
 
     try:
-        yield tell
+        yield report_disks
     finally:
         del engine.status, engine.reports
 
@@ -142,32 +142,32 @@ def told(server: ReplicaServer) -> Iterator[Callable[[dict[str, bytes]], bool]]:
 async def test_voters_that_stopped_without_room_still_count_and_learners_do_not(
     server: ReplicaServer,
 ) -> None:
-    with told(server) as tell:
-        assert tell({"r2": FULL, "l1": FULL, "l2": FULL})
-        assert not tell({"r2": FULL, "r3": FULL})
-        assert not tell({"r3": FULL})  # r2 has used up its reserve and stopped
-        assert tell({"r2": HAS_ROOM, "r3": FULL})
+    with fake_disk_reports(server) as report_disks:
+        assert report_disks({"r2": FULL, "l1": FULL, "l2": FULL})
+        assert not report_disks({"r2": FULL, "r3": FULL})
+        assert not report_disks({"r3": FULL})  # r2 has used up its reserve and stopped
+        assert report_disks({"r2": HAS_ROOM, "r3": FULL})
 
 
 async def test_a_new_leader_keeps_a_store_full_until_a_majority_has_reported_room(tmp_path: Path) -> None:
     async with serving(tmp_path, limits={"store_bytes_max": LIMIT_BYTES}) as server:
-        with told(server) as tell:
+        with fake_disk_reports(server) as report_disks:
             server.gateway.quota.promote()
-            assert tell({})  # missing reports do not change the previous state
+            assert report_disks({})  # missing reports do not change the previous state
             caller = Caller(await RawClient.with_session(server))
             while (await caller.call(variable.Set(b"%d" % caller.sequence, VALUE)))[0] == Code.OK:
                 pass
             server.gateway.quota.promote()
-            assert not tell({})
-            assert not tell({"r2": FULL})
-            assert tell({"r2": HAS_ROOM})  # r3 may be down
+            assert not report_disks({})
+            assert not report_disks({"r2": FULL})
+            assert report_disks({"r2": HAS_ROOM})  # r3 may be down
 
 
 async def test_the_smallest_limit_of_all_voters_counts_and_status_says_whose_it_is(tmp_path: Path) -> None:
     async with serving(tmp_path, limits={"store_bytes_max": 10 * LIMIT_BYTES}) as server:
         reports = {"r2": Report(store_bytes_max=LIMIT_BYTES), "r3": Report(), "l1": Report(store_bytes_max=1)}
-        with told(server) as tell:
-            tell({name: msgspec.msgpack.encode(report) for name, report in reports.items()})
+        with fake_disk_reports(server) as report_disks:
+            report_disks({name: msgspec.msgpack.encode(report) for name, report in reports.items()})
             capacity = server.gateway.quota
             capacity.promote()
             caller = Caller(await RawClient.with_session(server))
@@ -176,19 +176,19 @@ async def test_the_smallest_limit_of_all_voters_counts_and_status_says_whose_it_
             assert server.status()["store_bytes"] < 2 * LIMIT_BYTES
             assert server.status()["store_bytes_max"] == LIMIT_BYTES
             assert server.status()["store_limit_of"] == ["r2"]
-            tell({})  # r2 is down, but must hold the whole store when it returns
+            report_disks({})  # r2 is down, but must hold the whole store when it returns
             capacity._update_limit()
             assert server.status()["store_limit_of"] == ["r2"]
 
 
 async def test_the_next_leader_knows_the_limit_of_a_voter_that_is_down(tmp_path: Path) -> None:
     async with serving(tmp_path, limits={"store_bytes_max": 10 * LIMIT_BYTES}) as server:
-        with told(server) as tell:
-            tell({"r2": msgspec.msgpack.encode(Report(store_bytes_max=LIMIT_BYTES)), "r3": HAS_ROOM})
+        with fake_disk_reports(server) as report_disks:
+            report_disks({"r2": msgspec.msgpack.encode(Report(store_bytes_max=LIMIT_BYTES)), "r3": HAS_ROOM})
             await until(lambda: server._machine.store_limit == LIMIT_BYTES)
             capacity = server.gateway.quota
             capacity._voter_reports.clear()  # as after a leader change
-            tell({"r3": HAS_ROOM})
+            report_disks({"r3": HAS_ROOM})
             capacity._update_limit()
             assert server.status()["store_bytes_max"] == LIMIT_BYTES
 

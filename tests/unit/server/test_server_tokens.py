@@ -75,7 +75,7 @@ async def test_what_a_token_permits(server: ReplicaServer) -> None:
     assert await client.ask([3, 0, variable.Set(CONFIG, b"\x01")]) == [
         3,
         Code.DENIED,
-        "the token 'worker' may not write 'config/x'; an administrator permits it with "
+        "the token 'worker' may not write 'config/x'; an administrator can allow it with "
         "`raftcoord token grant worker --write config/x`",
     ]
     assert (await client.ask([4, 0, variable.Get(NAME, wait=False)]))[1] == Code.DENIED
@@ -175,8 +175,8 @@ async def test_a_loopback_cluster_is_open_until_it_has_a_token(server: ReplicaSe
     await asked(stranger, "snapshot")
     _, code, text = await stranger.ask([-2, "token_add", "mine", KEY, Permissions((), (), admin=True)])
     assert code == Code.DENIED
-    assert text.startswith("a token is needed to administer the cluster")
-    assert "`raftcoord token add NAME --admin --config FILE` makes the first one" in text
+    assert text.startswith("a token is required to administer the cluster")
+    assert "Create the first token with `raftcoord token add NAME --admin --config FILE`" in text
     assert len(text) <= 190  # clients truncate longer messages
     await asked(await administrator(server), "token_add", "worker", KEY, Permissions())
     assert (await client.receive())[1] == Code.SESSION_LOST

@@ -126,7 +126,7 @@ async def test_the_version_rises_once_all_releases_know_it(tmp_path: Path) -> No
         assert await ask(leader, "upgrade", True) == [Code.OK, {"before": THIS, "after": NEXT.max_version}]
         code, text = await leader.gateway.proposer.apply(Newer())
         assert code == Code.UPGRADE_NEEDED
-        assert f"needs version {NEXT.max_version} of the cluster, which has {THIS}" in text
+        assert f"needs cluster version {NEXT.max_version}, but the cluster is at version {THIS}" in text
         assert "`raftcoord upgrade`" in text
         client = await RawClient.connect(leader)
         assert (await client.hello("session", session_options()))[3]["version"] == THIS
@@ -163,7 +163,7 @@ async def test_an_old_release_holds_the_version_back(tmp_path: Path) -> None:
             code, text = await ask(leader_of(servers), "upgrade", check)
             assert code == Code.REFUSED
             assert (
-                f"r2 runs raftcoord {THIS_RELEASE.name}, which does not know version {NEXT.max_version}"
+                f"r2 runs raftcoord {THIS_RELEASE.name}, which does not support version {NEXT.max_version}"
                 in text
             )
         await until(lambda: {server._machine.version for server in servers} == {THIS})
@@ -175,7 +175,7 @@ async def test_a_replica_that_is_down_holds_the_version_back(tmp_path: Path) -> 
         await down.stop()
         code, text = await ask(leader_of(servers), "upgrade", False)
         assert code == Code.REFUSED
-        assert f"{down.config.name} did not report to the leader" in text
+        assert f"{down.config.name} did not report its release to the leader" in text
 
 
 # Corruption check.
@@ -223,10 +223,10 @@ async def test_a_replica_that_differs_stops_until_it_is_replaced(
     if not leads:
         assert (code, found["different"], found["majority"]) == (Code.OK, [name], True)
     text = str(await wrong.wait_fatal())
-    assert f"the state of {name} differs" in text
+    assert f"the state of {name} diverged" in text
     assert f"`raftcoord member replace {name} --peer {wrong.config.members[name]}`" in text
     await wrong.stop(graceful=False)
-    with pytest.raises(FatalError, match=f"the state of {name} differs"):
+    with pytest.raises(FatalError, match=f"the state of {name} diverged"):
         await ReplicaServer(wrong.config, Runtime()).start()
     others = [server for server in servers if server is not wrong]
     await until(lambda: any(server.gateway.is_serving for server in others))
@@ -322,7 +322,7 @@ def test_a_replica_that_differs_says_so_in_its_folder_also_if_the_disk_is_full(t
     Reserve(disk, f"{path}/journal.reserve").allocate(2**20)
     disk.capacity_bytes = 2**20
     record_divergence(disk, path, "r3", "h3:1", 7)
-    with pytest.raises(FatalError, match="the state of r3 differs"):
+    with pytest.raises(FatalError, match="the state of r3 diverged"):
         check_not_diverged(disk, path, "r3", "h3:1")
 
 
@@ -330,4 +330,4 @@ def test_a_replica_that_differs_stops_also_if_it_can_write_nothing(tmp_path: Pat
     disk = FaultyDisk()
     disk.make_directory(str(tmp_path))
     disk.fail_with(5, after=0)
-    assert "Do not start it again" in str(record_divergence(disk, str(tmp_path), "r3", "h3:1", 7))
+    assert "Do not restart it" in str(record_divergence(disk, str(tmp_path), "r3", "h3:1", 7))

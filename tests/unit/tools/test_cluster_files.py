@@ -188,5 +188,5 @@ def test_nobody_begins_with_the_secret_of_the_example(monkeypatch: pytest.Monkey
     add_arguments(parser)
     config = load_config(parser.parse_args(["--config", str(CLUSTER / "replica.example.toml")]), {}).config
     assert (config.name, config.client_address) == ("r2", "host2.example.org:7400")
-    with pytest.raises(ConfigError, match="secret: a new cluster on a network needs one"):
+    with pytest.raises(ConfigError, match="secret: a new cluster on a network needs a secret"):
         check_bootstrap_secret(config, is_new=True)
