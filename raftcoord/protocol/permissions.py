@@ -36,8 +36,8 @@ Pattern: TypeAlias = Annotated[str, Meta(min_length=1, max_length=NAME_BYTES_MAX
 Patterns: TypeAlias = Annotated[tuple[Pattern, ...], Meta(max_length=PATTERNS_MAX)]
 
 _FIRST_TOKEN_HINT: Final = (
-    ". Create the first token with `raftcoord token add NAME --admin --config FILE`, where FILE is "
-    "a replica's configuration file"
+    ". Create the first one with `raftcoord token add NAME --admin --config FILE` (a replica's "
+    "configuration file)"
 )
 
 

@@ -176,7 +176,7 @@ async def test_a_loopback_cluster_is_open_until_it_has_a_token(server: ReplicaSe
     _, code, text = await stranger.ask([-2, "token_add", "mine", KEY, Permissions((), (), admin=True)])
     assert code == Code.DENIED
     assert text.startswith("a token is required to administer the cluster")
-    assert "Create the first token with `raftcoord token add NAME --admin --config FILE`" in text
+    assert "Create the first one with `raftcoord token add NAME --admin --config FILE`" in text
     assert len(text) <= 190  # clients truncate longer messages
     await asked(await administrator(server), "token_add", "worker", KEY, Permissions())
     assert (await client.receive())[1] == Code.SESSION_LOST
