@@ -31,7 +31,7 @@ _FIRST_POLL_S: Final = 5.0
 _NAMES: Final = {
     "tls_cert": ("certificate", "Replace the file; no restart is needed"),
     "tls_ca": (
-        "authority",
+        "CA certificate",
         "Add the new CA certificate to the file, then reissue all replicas' certificates",
     ),
 }

@@ -127,7 +127,7 @@ async def test_a_certificate_that_ends_is_told_until_a_new_one_is_there(tmp_path
         (tmp_path / "key").write_bytes(b"half a k")
         await let_pass(2)
         (unused,) = await warnings_of(server)
-        assert "cannot be used" in unused
+        assert "cannot load tls_cert, tls_key and tls_ca" in unused
         assert left_days("tls_cert") > 89
 
 
