@@ -175,7 +175,7 @@ class Scrubber:
         return corruption if self._disk.exists(path) else None
 
     def _open(self, path: str, opened: contextlib.ExitStack) -> ReadableFile:
-        return opened.enter_context(contextlib.closing(BadSectorReader(self._disk.open_direct(path))))
+        return opened.enter_context(contextlib.closing(BadSectorReader(self._disk.open_direct(path), path)))
 
     async def _read_metadata_file(self, file: ReadableFile) -> None:
         await self._in_thread(partial(parse_fields, file))

@@ -33,10 +33,11 @@ class ReadableFile(Protocol):
 class BadSectorReader:
     """Wraps a file, and returns filler bytes for its unreadable pages. Closing it closes the file."""
 
-    __slots__ = ("_bad_pages", "_file", "close", "size")
+    __slots__ = ("_bad_pages", "_file", "_path", "close", "size")
 
-    def __init__(self, file: File) -> None:
+    def __init__(self, file: File, path: str) -> None:
         self._file = file
+        self._path = path
         self.close, self.size = file.close, file.size
         self._bad_pages: set[int] = set()  # offsets of the bad pages found so far
 
@@ -68,7 +69,7 @@ class BadSectorReader:
         data = self._read(at)
         if data is None:
             if at not in self._bad_pages:
-                logger.error("sector_unreadable file=%r offset=%d", self._file, at)
+                logger.error("sector_unreadable file=%s offset=%d", self._path, at)
             self._bad_pages.add(at)
             data = _FILLER * min(_PAGE_BYTES, self.size() - at)
         return data

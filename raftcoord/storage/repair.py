@@ -89,7 +89,7 @@ def find_durable_mark(disk: Disk, data_dir: str, intact_prefix: IntactPrefix) ->
 
 def _is_blank(disk: Disk, path: str) -> bool:
     """Whether a segment with a corrupt header holds only zeros, and so never had a batch."""
-    with contextlib.closing(BadSectorReader(disk.open(path))) as file:
+    with contextlib.closing(BadSectorReader(disk.open(path), path)) as file:
         size_bytes = file.size()
         pieces = range(HEADER_BYTES, size_bytes, _COPY_BYTES)
         return size_bytes > HEADER_BYTES and not any(any(file.pread(_COPY_BYTES, at)) for at in pieces)
@@ -135,7 +135,7 @@ def _copy_and_zero_tail(disk: Disk, path: str, copy: str, offset: int) -> None:
         contextlib.closing(disk.open(path)) as file,
         contextlib.closing(disk.open(copy, create=True)) as other,
     ):
-        size_bytes, reader = file.size(), BadSectorReader(file)
+        size_bytes, reader = file.size(), BadSectorReader(file, path)
         for at in range(0, size_bytes, _COPY_BYTES):
             other.pwrite(reader.pread(_COPY_BYTES, at), at)
         other.sync()

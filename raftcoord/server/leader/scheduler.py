@@ -32,6 +32,7 @@ from raftcoord.objects.schedule.operations import (
 )
 from raftcoord.protocol import cron
 from raftcoord.protocol.errors import Code
+from raftcoord.protocol.permissions import path_of
 from raftcoord.protocol.requests import Command
 from raftcoord.runtime import Clock
 from raftcoord.server.health.reports import Reports
@@ -309,7 +310,8 @@ class Scheduler:
                 return due_ms if due_ms == next_ms else _make_run(schedule, [], last_ms, due_ms)
             return self._plan_due_run(schedule, times, due_ms, now_ms)
         except ValueError as error:  # for example, a time zone that this host does not know
-            logger.error("schedule_unreadable name=%r error=%s", schedule.name, error)
+            name = path_of(schedule.name) or schedule.name.hex()
+            logger.error("schedule_unreadable name=%r error=%s", name, error)
             return now_ms + _DENIED_RETRY_MS
 
     def _plan_due_run(self, schedule: Any, times: Any, due_ms: int, now_ms: int) -> Turn | int:

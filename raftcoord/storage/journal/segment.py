@@ -168,7 +168,7 @@ class StoredSegment:
         self.number = number
         self._disk = disk
         self._file = disk.open(self.path)
-        self._reader = BadSectorReader(self._file)
+        self._reader = BadSectorReader(self._file, self.path)
         try:
             self.data = self._read_all()
             self._seed, self._layout = _verified_header(self.data, number)
@@ -234,7 +234,7 @@ class StoredSegment:
         Raises:
             OSError: the disk failed.
         """
-        with contextlib.closing(BadSectorReader(self._disk.open_direct(self.path))) as directly:
+        with contextlib.closing(BadSectorReader(self._disk.open_direct(self.path), self.path)) as directly:
             tail = directly.pread(len(self.data) - offset, offset)
         end = max(self.written_end(), offset + written_end(tail))
         if end > offset:

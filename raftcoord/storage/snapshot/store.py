@@ -136,7 +136,8 @@ class SnapshotStore:
         newest = max(cls(disk=disk, directory=directory, latest=None)._list_snapshots(), default=None)
         if newest is None:
             return 0, None
-        with contextlib.closing(BadSectorReader(disk.open(newest[2]))) as file:
+        path = newest[2]
+        with contextlib.closing(BadSectorReader(disk.open(path), path)) as file:
             return newest[0], repaired_header(file)
 
     @property
@@ -153,7 +154,7 @@ class SnapshotStore:
         """
         latest = self._require_latest()
         try:
-            with contextlib.closing(BadSectorReader(self._disk.open(latest.path))) as file:
+            with contextlib.closing(BadSectorReader(self._disk.open(latest.path), latest.path)) as file:
                 yield from _verified_chunks(file, latest.path)
         except OSError as error:
             raise snapshot_failed("reading", latest.path, error) from error
@@ -163,7 +164,9 @@ class SnapshotStore:
         latest = self._require_latest()
         try:
             # Not verified here: the receiver rejects a corrupt snapshot, and a new one is then written.
-            return SnapshotReader(self._disk, BadSectorReader(self._disk.open(latest.path)), latest)
+            return SnapshotReader(
+                self._disk, BadSectorReader(self._disk.open(latest.path), latest.path), latest
+            )
         except OSError as error:
             raise snapshot_failed("opening", latest.path, error) from error
 
@@ -359,7 +362,7 @@ def _discard(chunks: Iterable[bytes]) -> None:
 def _load_verified(
     disk: Disk, index: int, term: int, path: str, restore: Callable[[Iterable[bytes]], None]
 ) -> SnapshotMeta:
-    with contextlib.closing(BadSectorReader(disk.open(path))) as file:
+    with contextlib.closing(BadSectorReader(disk.open(path), path)) as file:
         try:
             header = _verify(file, path, index, term, restore)
         except SnapshotDamaged as error:

@@ -168,6 +168,7 @@ async def test_what_this_host_cannot_read_stops_no_other(caplog: pytest.LogCaptu
     await asyncio.sleep(2.5)
     assert replica.take() == [1, 2]
     assert "Nowhere/Land" in caplog.text
+    assert "schedule_unreadable name='bad' error=" in caplog.text
 
 
 async def test_each_step_has_some_schedules_only() -> None:

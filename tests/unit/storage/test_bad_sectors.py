@@ -75,13 +75,14 @@ async def test_a_disk_that_reads_nothing_has_failed() -> None:
         assert set(victim.disk.files) == before
 
 
-def test_what_can_be_read_stays_as_it_is() -> None:
+def test_what_can_be_read_stays_as_it_is(caplog: pytest.LogCaptureFixture) -> None:
     disk = FaultyDisk()
     data = bytes(range(256)) * (4 * PAGE_BYTES // 256) + b"end"
     disk.put({"/f": data})
     lose(disk, "/f", PAGE_BYTES)
-    left = BadSectorReader(disk.open("/f"))
+    left = BadSectorReader(disk.open("/f"), "/f")
     found = left.pread(len(data), 10)
+    assert f"sector_unreadable file=/f offset={PAGE_BYTES}" in caplog.messages
     assert len(found) == len(data) - 10
     assert [at for at, byte in enumerate(found, 10) if byte != data[at]] == [
         at for at in range(PAGE_BYTES, 2 * PAGE_BYTES) if data[at] != 0xFF
