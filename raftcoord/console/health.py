@@ -127,8 +127,13 @@ def _iter_problems(summary: dict[str, Any], commands: CommandFormatter) -> Itera
         )
     elif summary["store_bytes_max"] and summary["store_bytes"] > 0.8 * summary["store_bytes_max"]:
         yield Problem("The store is more than 80 % full", False, commands("ls"))
-    if summary["upgrade"] and "`" in summary["upgrade"]:
+    if summary["upgrade"] and _support_same_version(rows):
         yield Problem("All replicas run a new release. Finalize the upgrade", False, commands("upgrade"))
+
+
+def _support_same_version(rows: list[dict[str, Any]]) -> bool:
+    """Whether all replicas are reachable and support the same highest cluster version."""
+    return all(row["reachable"] for row in rows) and len({row["cluster_version_max"] for row in rows}) == 1
 
 
 def _unreachable_problems(

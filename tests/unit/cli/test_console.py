@@ -158,7 +158,11 @@ WELL: dict[str, Any] = {
         ({"replicas": [replica(lag=50_000)]}, "r1 is lagging by 50,000 log entries", "raftcoord member list"),
         ({"fullness": "full"}, "The store is full", "raftcoord ls"),
         ({"store_bytes": 90}, "more than 80 % full", "raftcoord ls"),
-        ({"upgrade": "`raftcoord upgrade` raises it to 2"}, "new release", "raftcoord upgrade"),
+        (
+            {"upgrade": "possible", "replicas": [replica(cluster_version_max=2)]},
+            "new release",
+            "raftcoord upgrade",
+        ),
         ({"problem": "two clusters", "clusters": [{**WELL, "leader": None}]}, "two clusters", ""),
     ],
 )
@@ -167,6 +171,12 @@ def test_each_fault_names_what_helps(changes: dict[str, Any], text: str, command
     found = find_problems({**WELL, **changes}, DEFAULT_FORMATTER)
     assert text in found[0].text
     assert command in found[0].command
+
+
+@pytest.mark.parametrize("other", [SILENT, replica(cluster_version_max=1)])
+def test_an_upgrade_is_not_suggested_while_a_replica_blocks_it(other: dict[str, Any]) -> None:
+    seen = {**WELL, "upgrade": "`blocked`", "replicas": [other, replica(cluster_version_max=2)]}
+    assert "raftcoord upgrade" not in [each.command for each in find_problems(seen, DEFAULT_FORMATTER)]
 
 
 def test_of_a_replica_that_does_not_run_it_is_known_how_to_replace_it() -> None:
