@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import signal
 import sys
 import time
@@ -226,9 +227,8 @@ def _print_next_steps(new_cluster: NewCluster) -> None:
             "Use --without-tokens to omit them"
         )
     _print_schedules(new_cluster)
-    echo(
-        f"start the new cluster: raftcoord serve --name {new_cluster.name} --data-dir {new_cluster.data_dir}"
-    )
+    data_dir = shlex.quote(new_cluster.data_dir)
+    echo(f"start the new cluster: raftcoord serve --name {new_cluster.name} --data-dir {data_dir}")
     echo('after other replicas join, add their peer addresses to its configuration: join = "HOST:PORT"')
 
 
@@ -280,7 +280,7 @@ def recover(folders: tuple[str, ...], yes: bool, to: str | None, name: str | Non
         _print_comparison(comparison)
         most_up_to_date = comparison.most_up_to_date
         if to is None:
-            options = " ".join(f"--data-dir {data_dir}" for data_dir in folders)
+            options = " ".join(f"--data-dir {shlex.quote(data_dir)}" for data_dir in folders)
             echo(
                 f"create a new cluster from {most_up_to_date.path}: raftcoord recover {options} "
                 "--yes --to NEW_DIR"

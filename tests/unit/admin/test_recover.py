@@ -15,6 +15,7 @@ from machine_harness import by_leader, entry, snapshot
 
 from raftcoord.backup.backup_file import BackupError
 from raftcoord.backup.recover import compare_data_directories, recover
+from raftcoord.cli.app import run as run_command
 from raftcoord.machine import Machine
 from raftcoord.members.membership import Member, Membership
 from raftcoord.members.membership_log import encode_membership_entry
@@ -233,3 +234,13 @@ def test_a_state_that_differed_is_the_last_resort(tmp_path: Path) -> None:
     with compare_data_directories([paths["r3"]]) as comparison:
         assert "diverged" in comparison.most_up_to_date.defects[0]
         assert not comparison.has_all_acknowledged_writes
+
+
+def test_suggested_commands_quote_their_directories(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    old, new = make_cluster(tmp_path / "old data", {"r1": [1, 1]})["r1"], str(tmp_path / "new data")
+    assert run_command(["recover", "--data-dir", old]) == 0
+    assert f"raftcoord recover --data-dir '{old}' --yes --to NEW_DIR\n" in capsys.readouterr().out
+    assert run_command(["recover", "--data-dir", old, "--yes", "--to", new]) == 0
+    assert f"raftcoord serve --name r1 --data-dir '{new}'\n" in capsys.readouterr().out
