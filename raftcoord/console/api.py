@@ -36,7 +36,7 @@ from raftcoord.console.texts import (
 from raftcoord.console.viewer import Cursor, Viewer
 from raftcoord.objects.queue.operations import Place as ItemPlace
 from raftcoord.objects.store.names_handle import KINDS
-from raftcoord.protocol.errors import AccessDenied, Conflict, RaftcoordError
+from raftcoord.protocol.errors import AccessDenied, Conflict, RaftcoordError, UnsupportedVersion
 from raftcoord.protocol.sanitize import escape_controls
 from raftcoord.protocol.values import Name, pack_value, unpack_value
 
@@ -394,7 +394,10 @@ async def set_variable(client: aio.Client, name: Name, revision: int, text: str)
 
 
 async def requeue(client: aio.Client, source: Name, target: Name) -> int:
-    """Move up to `REQUEUE_MAX` items, with their headers, to the tail of `target`. Return the number moved.
+    """Move up to `REQUEUE_MAX` items to the tail of `target`, and return the number moved.
+
+    Items keep their headers and, since cluster version 3, their priority. A claim does not report the
+    priority, so each item is listed just before it is claimed.
 
     The count is fixed at the start, because requeued items may fail again and return to `source` immediately.
 
@@ -402,17 +405,41 @@ async def requeue(client: aio.Client, source: Name, target: Name) -> int:
         CallTimeout: the target queue is full.
     """
     failed, queue = aio.Queue[Any](source, client=client), aio.Queue[Any](target, client=client)
-    count, moved = min(await failed.qsize(), REQUEUE_MAX), 0
-    if count:
+    attempts, moved = min(await failed.qsize(), REQUEUE_MAX), 0
+    if attempts:
+        head = await _peek(failed)
         async for claim in failed.claims(timeout=0):
             async with claim:
-                await client.transact(functools.partial(_move, claim, queue))
-            moved += 1
-            if moved >= count:
+                priority = 0 if head is None else _find_priority(claim, head)
+                if priority is None:  # the head changed after it was listed
+                    await claim.nack(delay=0)
+                else:
+                    await client.transact(functools.partial(_move, claim, queue, priority))
+                    moved += 1
+            attempts -= 1
+            if not attempts:
                 break
+            head = await _peek(failed)
     return moved
 
 
-def _move(claim: Any, queue: aio.Queue[Any], transaction: aio.Transaction) -> None:
+async def _peek(queue: aio.Queue[Any]) -> Sequence[aio.QueueItem[Any]] | None:
+    """List at most the first item of a queue. Return None if the cluster version cannot list items."""
+    try:
+        return (await queue._page(None, None, 1)).items
+    except UnsupportedVersion:
+        return None
+
+
+def _find_priority(claim: aio.Claim[Any], listed: Iterable[aio.QueueItem[Any]]) -> int | None:
+    """Return the priority of the claimed item, or None if it is not among the listed items."""
+    for item in listed:
+        # Compare the encodings: a value such as NaN is not equal to itself.
+        if item.headers == claim.headers and pack_value(item.value) == pack_value(claim.value):
+            return item.priority
+    return None
+
+
+def _move(claim: Any, queue: aio.Queue[Any], priority: int, transaction: aio.Transaction) -> None:
     transaction.ack(claim)
-    transaction.put(queue, claim.value, headers=claim.headers or None)
+    transaction.put(queue, claim.value, priority=priority, headers=claim.headers or None)
