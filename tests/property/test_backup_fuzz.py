@@ -1,4 +1,4 @@
-"""Backups whose checksums are right and whose contents are not: each is read, or refused in one line."""
+"""Backups with valid checksums and invalid contents are either read or rejected with a one-line error."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ JUNK = st.recursive(
 
 
 def some_snapshot() -> tuple[list[Any], bytes]:
-    """Return the first value of a snapshot, and the bytes of the others."""
+    """Return a snapshot's first value (decoded) and its remaining bytes."""
     client = Harness().open()
     client.send(Set(b"name", b"\x01"))
     client.send(queue.Put(b"jobs", [b"\x01", b"\x02"]))
@@ -56,7 +56,7 @@ SNAPSHOT = msgpack.packb(HEADER) + REST
 
 
 def write(path: Path, body: bytes, info: dict[str, Any]) -> None:
-    """Write a backup in which every checksum is right."""
+    """Write a backup with valid checksums."""
     chunks = ChunkWriter()
     data = body + zlib.crc32(body).to_bytes(4, "big")
     file = SnapshotHeader(70, 3).encode() + chunks.encode([data]) + chunks.footer()
@@ -65,7 +65,9 @@ def write(path: Path, body: bytes, info: dict[str, Any]) -> None:
 
 
 def check(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """The command reads it or names the damage, and nothing but a `BackupError` reaches a program."""
+    """Check that the command reads the backup or reports corruption, and the API raises only
+    `BackupError`.
+    """
     capsys.readouterr()
     code = run(["backup", "inspect", str(path)])
     out, error = capsys.readouterr()

@@ -1,4 +1,4 @@
-"""A replica compares packed values in a few steps, with the answers of many steps."""
+"""The fast comparison of packed values agrees with the slow, step-by-step comparison."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from value_strategies import BLOBS, VALUES, unhurried
 from raftcoord.objects.variable.packed import ValueComparator
 from raftcoord.protocol.values import pack_value
 
-BEFORE, SINCE = 2, 3  # versions of the cluster
+BEFORE, SINCE = 2, 3  # cluster versions
 HOUR = datetime.timezone(datetime.timedelta(hours=1))
 
 
 def compare(left: bytes, right: bytes) -> bool:
-    """Return what both versions answer, whatever is on which side."""
+    """Return the result, which must be the same for both versions and both argument orders."""
     answers = {
         ValueComparator(version).equal(*pair)
         for version in (BEFORE, SINCE)
@@ -30,7 +30,7 @@ def compare(left: bytes, right: bytes) -> bool:
 
 
 def alike(value: Any, data: st.DataObject) -> Any:
-    """Return a value that is about the same, and perhaps packed otherwise."""
+    """Return a similar value that may be packed differently."""
     if not data.draw(st.booleans()):
         return value
     if isinstance(value, dict):
@@ -66,20 +66,20 @@ def test_values_that_differ(left: Any, right: Any) -> None:
 
 @unhurried
 @given(BLOBS, BLOBS, st.binary(max_size=3))
-@example(b"\x91\xd4\x01\x90", b"\x91\xd4\x01\x90", b"")  # a tuple, and its end is missing
+@example(b"\x91\xd4\x01\x90", b"\x91\xd4\x01\x90", b"")  # a truncated tuple
 def test_bytes_that_no_client_packs(left: bytes, right: bytes, end: bytes) -> None:
-    """If two values are damaged in the same way, and differ elsewhere, they are not equal."""
+    """Two values that are malformed in the same way but differ elsewhere are not equal."""
     for one, other in (
         (left, right),
         (left + end, left),
         (b"\x92" + left + b"\x01", b"\x92" + left + b"\xc3"),
     ):
-        if b"\xff" not in one + other:  # times of msgpack itself, which raftcoord never packs
+        if b"\xff" not in one + other:  # msgpack timestamps, which raftcoord never packs
             compare(one, other)
 
 
 def nested(depth: int, number: float, *, in_tuples: bool) -> bytes:
-    """Return a number in so many lists or tuples."""
+    """Return a packed number nested in `depth` lists or tuples."""
     packed: bytes = msgpack.packb(number)
     for _ in range(depth):
         packed = b"\x91" + packed

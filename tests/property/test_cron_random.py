@@ -1,4 +1,4 @@
-"""Due times against cronsim, and against the rules of the manual on days on which clocks change."""
+"""Scheduled runs are checked against cronsim, and against the documented rules for clock changes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftcoord.protocol.cron import Cron
 
 DAYS = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
 MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
-# Where clocks change by half an hour, at midnight, at 23:00, in Ramadan, never, and by a whole day.
+# Zones whose clocks change by half an hour, at midnight, at 23:00, during Ramadan, never, or by a whole day.
 CHANGES = (
     ("Europe/Berlin", datetime(2026, 3, 29)),
     ("Europe/Berlin", datetime(2026, 10, 25)),
@@ -35,7 +35,7 @@ CHANGES = (
 def items(
     low: int, high: int, words: tuple[str, ...] = (), special: tuple[str, ...] = ()
 ) -> st.SearchStrategy[str]:
-    """Parts of a field, as people write them."""
+    """A strategy for the typical parts of a cron field."""
 
     def written(number: int, by_name: bool) -> str:
         return words[number - low] if by_name and number - low < len(words) else str(number)
@@ -63,7 +63,7 @@ MOMENTS = st.datetimes(datetime(1975, 1, 1), datetime(2095, 1, 1)).map(
 
 
 def times_of(cron: Cron, after: datetime) -> Iterator[datetime]:
-    """Yield the times that follow each other, until there are none."""
+    """Yield successive scheduled runs until there are no more."""
     at_ms = round(after.timestamp() * 1000)
     while True:
         at_ms = cron.next_ms(at_ms)
@@ -93,7 +93,7 @@ def test_when_clocks_change_the_rules_of_the_manual_count(
 ) -> None:
     zone, day = ZoneInfo(change[0]), change[1]
     text, begin = f"{minute} {hour} * * *", day - timedelta(days=3)
-    on_clocks = CronSim(text, begin)  # what the clocks show when it is due
+    on_clocks = CronSim(text, begin)  # in local wall-clock time
     is_steady = "*" in minute or "/" in minute or set(range(24)) == CronSim(f"0 {hour} * * *", begin).hours
     expected: set[datetime] = set()
     for shown in on_clocks:
@@ -103,7 +103,8 @@ def test_when_clocks_change_the_rules_of_the_manual_count(
         is_repeated = first.utcoffset() != second.utcoffset() and first.astimezone(UTC) < second.astimezone(
             UTC
         )
-        # The first offset is that before the change: so a skipped time comes later by what was skipped.
+        # The first UTC offset is from before the change, so a skipped time is delayed by the length of the
+        # gap.
         expected |= {first.astimezone(UTC)} | (
             {second.astimezone(UTC)} if is_repeated and is_steady else set()
         )

@@ -1,7 +1,7 @@
 """The linearizability checker on random histories.
 
-Something that is too simple to be wrong really runs the operations, so what it answers must be accepted. What
-is corrupted afterwards must be judged as a naive search judges it, which tries every order.
+A trivially correct object executes the operations, so the checker must accept its histories. For a history
+that is corrupted afterwards, the checker must agree with a brute-force search over all orders.
 """
 
 from __future__ import annotations
@@ -52,12 +52,12 @@ WAITS: Final = object()
 
 
 class Thing(Protocol):
-    """An object that is too simple to be wrong, and knows which operations make sense."""
+    """A trivially correct object that can also generate plausible operations."""
 
     def choose(self, rng: random.Random, number: int) -> Any: ...
 
     def answer(self, made: Any, is_lost: bool) -> Any:
-        """Do it; WAITS if it would wait or fail."""
+        """Execute the operation. Return WAITS if it would block or fail."""
 
 
 class Variable:
@@ -165,7 +165,7 @@ class Queue:
 
 
 class PlainQueueModel(QueueModel):
-    """The model without foresight, but for this: it knows whether a batch may wait."""
+    """The queue model without lookahead, except that it knows whether a batch may block."""
 
     def __init__(self, history: list[Operation], maxsize: int = 0) -> None:
         super().__init__(maxsize=maxsize)
@@ -174,7 +174,7 @@ class PlainQueueModel(QueueModel):
 
 @dataclass(frozen=True)
 class Kind:
-    """What makes histories, what judges them, and the model that a naive search takes."""
+    """A history generator, its checker, and the model for the brute-force search."""
 
     thing: Callable[[], Thing]
     judge: Callable[[list[Operation]], Result]
@@ -199,7 +199,7 @@ KINDS = {
 
 
 def random_history(rng: random.Random, thing: Thing, count: int, overlap: int) -> list[Operation]:
-    """Run operations at the times 0, 2, 4 ...; some are lost with their answer, and some before they ran."""
+    """Run operations at times 0, 2, 4 ... Some lose their response, and some are lost before they run."""
     history: list[Operation] = []
     for number in range(1, count + 1):
         made, fate, now = thing.choose(rng, number), rng.randrange(8), 2 * number
@@ -213,7 +213,7 @@ def random_history(rng: random.Random, thing: Thing, count: int, overlap: int) -
 
 
 def corrupted(rng: random.Random, history: list[Operation]) -> list[Operation]:
-    """Change one answer, and let two operations change places."""
+    """Change one result and swap two operations."""
     history = history.copy()
     answered = [number for number, operation in enumerate(history) if operation.output is not UNKNOWN]
     if answered:
@@ -240,7 +240,7 @@ def other_output(rng: random.Random, output: Any) -> Any:
 
 
 def agree(kind: Kind, history: list[Operation]) -> bool:
-    """Check that both searches come to one verdict, and return it."""
+    """Check that both searches reach the same verdict, and return it."""
     expected, result = naive(kind.plain(history), history), kind.judge(history)
     assert result.verdict is not Verdict.UNDECIDED
     is_linearizable = result.verdict is Verdict.LINEARIZABLE

@@ -1,7 +1,7 @@
-"""The table of locks against a model that knows nothing but all requests, in the order of the log.
+"""The lock table against a model that keeps only a list of all requests in log order.
 
-A request is granted once: as soon as enough of its names are neither held in conflict with it nor wanted by
-an older request that waits. After every step, all that clients can see is compared.
+A request is granted once, as soon as enough of its names are neither held in a conflicting mode nor wanted by
+an older waiting request. All client-visible state is compared after every step.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ Choose = Callable[[Sequence[Any]], Any]
 
 @dataclass(eq=False)
 class Request:
-    """One acquire; `held` is what it was granted."""
+    """An acquire request. `held` lists the names that it was granted."""
 
     client: Client
     sequence: int
@@ -38,7 +38,7 @@ class Request:
 
 
 class Model:
-    """All requests that hold or wait, in the order of the log."""
+    """All granted and waiting requests, in log order."""
 
     def __init__(self, holders_max: int) -> None:
         self.holders_max = holders_max
@@ -51,7 +51,7 @@ class Model:
         return [one for one in self.requests if not one.held and name in one.wanted.names]
 
     def free(self, request: Request) -> list[bytes]:
-        """Return the names that this request may have now."""
+        """Return the names that could be granted to this request now."""
         return [name for name in request.wanted.names if self._may_have(request, name)]
 
     def _may_have(self, request: Request, name: bytes) -> bool:
@@ -60,7 +60,7 @@ class Model:
         return self.line(name)[0] is request and (not holders or (shares and len(holders) < self.holders_max))
 
     def next_grant(self) -> Request | None:
-        """Grant the oldest request that can be; its fence is yet to be known."""
+        """Grant the oldest grantable request. Its fencing token is not known yet."""
         for request in self.requests:
             free = [] if request.held else self.free(request)
             if len(free) >= request.wanted.count:
@@ -70,7 +70,7 @@ class Model:
 
 
 class Comparison:
-    """A machine and the model, which are made to do the same."""
+    """Runs the same steps on a machine and the model."""
 
     def __init__(self, holders_max: int) -> None:
         self.harness = Harness()
@@ -79,7 +79,7 @@ class Comparison:
         self.last_fence = 0
 
     def step(self, choose: Choose) -> None:
-        """Do one of all the things that can be done, and compare."""
+        """Perform one random action and compare the states."""
         requests = self.model.requests
         held, waiting = [one for one in requests if one.held], [one for one in requests if not one.held]
         act = choose(["acquire"] * 9 + ["release"] * 7 + ["cancel"] * 2 + ["end", "restore"])
@@ -110,7 +110,7 @@ class Comparison:
         else:
             assert (code, payload) == (Code.HELD, None)
             self.model.requests.remove(request)
-        assert self.harness.take_completed() == [], "a new request serves no other"
+        assert self.harness.take_completed() == [], "a new request must not complete another request"
 
     def _release(self, request: Request) -> None:
         thief = next(client for client in self.clients if client is not request.client)
@@ -135,16 +135,16 @@ class Comparison:
     def _granted(self, request: Request, payload: Any) -> None:
         request.fence, names = payload
         assert names == request.held
-        assert request.fence > self.last_fence, "a fence that does not grow"
+        assert request.fence > self.last_fence, "the fencing token did not increase"
         self.last_fence = request.fence
 
     def _compare_grants(self) -> None:
         for session, sequence, code, payload in self.harness.take_completed():
             request = self.model.next_grant()
-            assert request is not None, "granted what is held, or wanted by an older request"
+            assert request is not None, "granted a lock that is held, or wanted by an older request"
             assert (session, sequence, code) == (request.client.session, request.sequence, Code.OK)
             self._granted(request, payload)
-        assert self.model.next_grant() is None, "could be granted, and waits"
+        assert self.model.next_grant() is None, "a grantable request is still waiting"
 
     def _compare_reads(self) -> None:
         for name in NAMES:
@@ -158,7 +158,7 @@ class Comparison:
         assert self.harness.machine.counts()["locks"] == len(held | wanted)
 
     def finish(self) -> None:
-        """Release whatever is granted: in the end nobody waits, and nothing is left."""
+        """Release every grant, and check that no waiters or locks remain."""
         while held := [one for one in self.model.requests if one.held]:
             self._release(held[-1])
         assert not self.model.requests
@@ -179,7 +179,7 @@ def play(choose: Choose, steps: int) -> None:
 @settings(max_examples=examples(100), deadline=None, print_blob=True)
 @given(data=st.data(), steps=st.integers(1, 40))
 def test_locks_are_granted_as_the_model_grants_them(data: st.DataObject, steps: int) -> None:
-    """Hypothesis finds short runs, and shortens what fails."""
+    """Hypothesis generates short runs and shrinks failures."""
     play(lambda options: data.draw(st.sampled_from(options)), steps)
 
 

@@ -1,4 +1,4 @@
-"""Entries of any content: a result for each command, or a `MachineError` that leaves everything as it was."""
+"""Any log entry yields either a result per command, or a `MachineError` that leaves the state unchanged."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from raftcoord.protocol.operation import Operation, WaitOperation, name_of
 JUNK = st.recursive(
     st.none()
     | st.booleans()
-    | st.integers(0, 140)  # most of them are tags
+    | st.integers(0, 140)  # the range of most tags
     | st.integers(-(2**63), 2**64 - 1)
     | st.floats()
     | st.text(max_size=5)
@@ -74,7 +74,7 @@ def test_an_entry_of_any_bytes_is_a_batch_or_a_machine_error(payload: bytes) -> 
 
 @pytest.mark.parametrize("place", range(len(FOCUSES)), ids=["-".join(focus) for focus in FOCUSES])
 def test_random_steps_get_everywhere(place: int) -> None:
-    """A fuzzer that only ever sees refusals proves nothing, and nobody would notice."""
+    """Guards against a fuzzer that only triggers rejections, and so silently tests nothing."""
     answered: dict[type[Operation[Any]], Counter[Code]] = {operation: Counter() for operation in LOGGED}
     for seed in range(place, 6 * len(FOCUSES), len(FOCUSES)):
         machine, player = Machine(KINDS), Player()

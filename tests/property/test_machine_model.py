@@ -1,15 +1,15 @@
-"""The machine against the model, and the promises that hold whatever is done to it.
+"""The state machine against its reference model.
 
-Promises, checked after every step:
-  1. Every answer and every effect is the model's, the effects of one object in the model's order.
-  2. Numbers (revisions, fences) only grow.
-  3. What can be read is what the model holds: values, sizes, holders, waiters, stored answers. Each read is
-     tried after every fourth step, and all of them at the end.
-  4. What was put and not confirmed, acknowledged, buried, dropped or closed is still there; the end of a
-     session leaves nothing of it.
-  5. What is due by time happens with the first batch of that time, and the machine tells when that will be.
-  6. The store knows to the byte how much it holds.
-  7. None of it depends on whether the machine was replaced by one restored from its snapshot.
+Invariants, checked after every step:
+  1. All results and effects match the model. Effects on one object occur in the model's order.
+  2. Revisions and fencing tokens only grow.
+  3. All readable state matches the model: values, sizes, holders, waiters and stored results. Each read runs
+     after every fourth step, and all reads run at the end.
+  4. An item that was put remains until it is confirmed, acknowledged, dead-lettered or dropped, or its queue
+     is closed. An ended session leaves nothing behind.
+  5. A deadline takes effect in the first batch that reaches it, and the machine reports its next deadline.
+  6. The store's size accounting is exact.
+  7. All of this also holds if the machine is replaced by one restored from its snapshot.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ from raftcoord.testing.simulation.kinds.queue_model import Queues
 from raftcoord.testing.simulation.model.store import Model, OperationResult, Session, Wait, compare
 
 QUEUE_NAMES = [b"a", b"b"]
-READ_EVERY = 4  # a step is followed by every fourth of all reads: these take most of the time
+READ_EVERY = 4  # reads dominate the run time, so only a quarter of them run after each step
 
 
 class Comparison:
-    """A machine and a model that are made to do the same."""
+    """Runs the same steps on a machine and the model."""
 
     def __init__(self) -> None:
         self.machine = Machine(KINDS)
@@ -62,7 +62,7 @@ class Comparison:
             self.step(Open(nonce))
 
     def step(self, step: Step | Restore | Fill) -> None:
-        """Do one step on both, and compare all there is."""
+        """Run one step on both, and compare their states."""
         if isinstance(step, Fill):
             self.machine.apply(0, [by_leader(SetFullness(step.fullness))])
             self.model.fullness = step.fullness
@@ -109,7 +109,7 @@ class Comparison:
             answer = self.model.apply(command.session, command.sequence, command.acked, operation)
             self._compare(answer, (code, payload))
 
-    # Comparing.
+    # Comparisons.
 
     def _compare_effects(self, effects: list[tuple[Wait, OperationResult]], completed: list[Any]) -> None:
         expected: dict[tuple[str, bytes], list[tuple[Wait, OperationResult]]] = {}
@@ -118,9 +118,9 @@ class Comparison:
             expected.setdefault(wait.object_key, []).append((wait, answer))
             place_of[wait.session, wait.sequence] = wait.object_key
         for session, sequence, code, payload in completed:
-            assert (session, sequence) in place_of, "completed a wait that the model leaves waiting"
+            assert (session, sequence) in place_of, "completed a wait that is still pending in the model"
             wait, answer = expected[place_of[session, sequence]].pop(0)
-            assert (wait.session, wait.sequence) == (session, sequence), "served out of line"
+            assert (wait.session, wait.sequence) == (session, sequence), "served out of order"
             self._compare(answer, (code, payload))
         assert not any(expected.values()), f"not completed: {expected}"
 
@@ -131,7 +131,7 @@ class Comparison:
         assert type(number) is int
         assert number > self.floor
         self.last_number = max(number, self.last_number)
-        if not self.is_transaction:  # whose changes serve waits between them
+        if not self.is_transaction:  # a transaction serves waiters between its changes
             self.floor = self.last_number
 
     def _reads_show_what_the_model_holds(self, asked: list[Template]) -> None:
@@ -140,7 +140,7 @@ class Comparison:
             self._compare(self.model.read(read), self.machine.query(read))
 
     def finish(self) -> None:
-        """End all sessions: nothing of them stays, and every item that was only taken is there again."""
+        """End all sessions. Check that they leave nothing behind and that unconfirmed items are requeued."""
         self._reads_show_what_the_model_holds(questions())
         queues = self.model.of(Queues)
         everyone = list(self.model.sessions)
@@ -169,7 +169,7 @@ class Comparison:
 
 
 def against_model(focus: Focus) -> type[RuleBasedStateMachine]:
-    """Return what lets Hypothesis choose the steps, and shorten what fails."""
+    """Return a state machine with which Hypothesis chooses the steps and shrinks failures."""
 
     class MachineAgainstModel(RuleBasedStateMachine):
         @initialize()
@@ -202,7 +202,7 @@ def test_machine_against_model(focus: Focus) -> None:
 
 @pytest.mark.parametrize("seed", range(examples(10) * len(FOCUSES)))
 def test_long_random_runs(seed: int) -> None:
-    """Hypothesis likes short and simple runs; what needs many sessions and much history is found here."""
+    """Hypothesis favors short, simple runs. This finds bugs that need many sessions and a long history."""
     rng = random.Random(seed)
     both = Comparison()
     for step in islice(steps_of_seed(seed), 400):
@@ -214,14 +214,14 @@ def test_long_random_runs(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(examples(10) * len(FOCUSES)))
 def test_what_a_full_store_accepts_leaves_nothing_behind(seed: int) -> None:
-    """When all sessions have ended, the store has grown by no value, item or message."""
+    """Once all sessions have ended, the store has not grown by any value, item or message."""
     both = Comparison()
-    is_over = (seed + seed // len(FOCUSES)) % 2  # in the next round, each focus has the other one
+    is_over = (seed + seed // len(FOCUSES)) % 2  # alternates for each focus
     fullness = QuotaState.OVERFULL if is_over else QuotaState.FULL
     machine, log = both.machine, steps_of_seed(seed)
 
     def work(count: int) -> int:
-        """Do some steps; return how many bytes of data are left when all sessions have ended."""
+        """Run `count` steps, and return the data size in bytes after all sessions have ended."""
         for step in islice(log, count):
             both.step(step)
         everyone = [session.id for session in machine.sessions()]

@@ -1,11 +1,11 @@
-"""Snapshots of a machine that goes on working, and replicas with different pasts that must stay identical.
+"""Snapshots taken while commands are applied, and determinism across replicas with different histories.
 
 Properties:
-  1. A snapshot with commands applied between its slices is the one taken at once where it began.
-  2. What was restored gives the same snapshot again, and goes on as the original does.
-  3. A replica that is restored at random points gives the results, effects, answers and snapshots of one that
-     is not.
-  4. Damage is a ValueError.
+  1. A snapshot with commands applied between its slices equals an atomic snapshot taken at its start.
+  2. A restored machine produces the same snapshot and behaves like the original.
+  3. A replica that is restored at random points produces the same results, effects, responses and snapshots
+     as a replica that is never restored.
+  4. Corruption raises ValueError.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ CODES = {int(code) for code in Code}
 
 @pytest.fixture(autouse=True, scope="module")
 def tiny_slices() -> Iterator[None]:
-    """Cut at every value, also inside objects, so that commands come between any two."""
+    """End a slice after every value, even within an object, so commands can run between any two values."""
     patch = pytest.MonkeyPatch()
     patch.setattr(snapshot, "_PARTS_PER_SLICE_MAX", 1)
     yield
@@ -69,7 +69,9 @@ def test_commands_between_the_slices_of_many_snapshots_do_not_show(seed: int) ->
 
 @pytest.mark.parametrize("seed", range(2 * len(FOCUSES)))
 def test_each_step_keeps_what_it_changes_for_the_snapshot_that_began_before_it(seed: int) -> None:
-    """After several steps, one may have kept an object in time that another changed too early."""
+    """Checks single steps: in a longer run, one step's copy-on-write could hide another step's missing
+    copy.
+    """
     machine, player = played([])
     for step in itertools.islice(steps_of_seed(seed), 80):
         expected = whole(machine)
@@ -102,7 +104,7 @@ def test_a_slice_is_cut_as_soon_as_it_is_long_enough(seed: int, monkeypatch: pyt
     machine, player = played([])
     for step in itertools.islice(steps_of_seed(seed), 300):
         player.play(machine, step)
-    parts = [len(part) for part in machine.begin_snapshot()]  # the slices of this module are of one part
+    parts = [len(part) for part in machine.begin_snapshot()]  # in this module, each slice has one part
     with monkeypatch.context() as patch:
         patch.setattr(snapshot, "_PARTS_PER_SLICE_MAX", 5)
         assert len(parts) // 6 < len(list(machine.begin_snapshot())) <= len(parts) // 5 + 1
@@ -167,7 +169,7 @@ def test_a_replica_that_is_restored_at_random_points_stays_identical(
         assert restless.apply_entry(payload) == applied
         assert len(applied.results) == len(msgpack.unpackb(payload)[1])
         assert {code for code, _ in applied.results} <= CODES
-        msgspec.msgpack.encode((applied.results, applied.completed))  # so that they can be sent
+        msgspec.msgpack.encode((applied.results, applied.completed))  # they must be encodable
         player.learn(applied)
         assert restless.next_deadline_ms() == steady.next_deadline_ms()
         if index < len(restores) and restores[index]:

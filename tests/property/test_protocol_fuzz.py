@@ -1,4 +1,4 @@
-"""Any bytes and any values: the wire layer answers with a value or with its own error, never otherwise."""
+"""For arbitrary bytes and values, the wire layer either returns a value or raises its own error type."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ NAMES: st.SearchStrategy[Any] = st.recursive(
 
 
 def described(value: Any) -> Any:
-    """A value together with all its types, in a form that == compares (1, 1.0 and True differ)."""
+    """Return a form of the value in which == also compares types, so that 1, 1.0 and True differ."""
     if isinstance(value, list | tuple):
         return type(value), [described(item) for item in value]
     if isinstance(value, dict):
@@ -64,7 +64,7 @@ def test_values_come_back_equal_and_of_the_same_types_and_have_one_blob(value: A
 
 
 def as_subclass(value: Any) -> Any:
-    """Return a value of a subclass, as other libraries have them, with all that the value has."""
+    """Return the same value as an instance of a subclass, like those that other libraries define."""
     kind = type(value)
     if value is None or kind is bool:
         return value

@@ -1,9 +1,9 @@
-"""Any state becomes that of a new cluster: nobody is left in it, and what outlives a session is unchanged.
+"""Resetting any state for a restored cluster ends all sessions and leaves other data unchanged.
 
 Properties:
-  1. No session, hold, wait or loan is left.
-  2. Everything else is as if the sessions had simply ended.
-  3. Every number that is given out later is above the one that was asked for.
+  1. No session, hold, wait or loan remains.
+  2. Everything else is as if the sessions had ended normally.
+  3. Every number issued afterwards is greater than the requested minimum.
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ NUMBER = 1_700_000_000_000_000
 
 
 def without_sessions(machine: Machine) -> Machine:
-    """End all sessions as the log does."""
+    """End all sessions through the log."""
     everyone = [view.id for view in machine.sessions()]
     machine.apply_entry(entry(machine.now_ms, by_leader(ExpireSessions(everyone))))
     return machine
 
 
 def objects_of(machine: Machine) -> dict[str, list[Any]]:
-    """Return all objects by kind, without the numbers that they got from the store."""
+    """Return all objects by kind, without the numbers that the store assigned to them."""
     header, *values = read_values([whole(machine)])
     objects: dict[str, list[Any]] = {}
     for kind, count in header[-1]:
         objects[kind], values = values[:count], values[count:]
     for fields in objects.get("queues", []) + objects.get("topics", []):
-        del fields[2], fields[8:]  # birth, or next offset; and where a topic has gaps
+        del fields[2], fields[8:]  # the creation number or next offset, and a topic's gaps
     return objects
 
 

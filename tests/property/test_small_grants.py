@@ -1,7 +1,7 @@
-"""Whoever has a small grant learns nothing of other objects, and changes none, whatever operations he sends.
+"""A client with narrow permissions cannot read or change other objects, whatever operations it sends.
 
-He knows all their names, and the numbers that the store gives out. What the judge permits is carried out, as
-a replica does it.
+The client knows all object names and the numbers that the store issues. Operations that pass authorization
+are applied as on a replica.
 """
 
 from __future__ import annotations
@@ -43,8 +43,9 @@ PREFIXES = ["", "jobs/", "config/", "hidden/", "h", "jobs/1", "\0", "../hidden/"
 
 
 def filled() -> Harness:
-    """Return a store in which somebody has, and holds, an object of each kind under each name that is not
-    to be changed."""
+    """Return a store in which another client owns and holds an object of each kind under each protected
+    name.
+    """
     harness = Harness()
     harness.apply(by_leader(RaiseVersion(2, "0.2.0")))
     hello = OpenSession(b"o" * 16, 10_000, "owner")
@@ -67,14 +68,14 @@ def filled() -> Harness:
 
 
 def state_of(harness: Harness) -> Any:
-    """Return all that there is to see of the objects of others."""
+    """Return all observable state of the protected objects."""
     reads = [event.IsSet, topic.Status, queue.Unfinished, lock.Status, barrier.Status]
     found = harness.ask(Find([*HIDDEN, *SHOWN]))
     return found, [harness.ask(read(name)) for read in reads for name in (*HIDDEN, *SHOWN)]
 
 
 def chosen(choose: Choose, known: list[int]) -> Operation[Any]:
-    """Return any operation about any of these objects."""
+    """Return a random operation on any of these objects."""
     template = any_operation(in_order(LOGGED | READS), choose)
     number = choose(known)
     names = {letter: choose(choose([OWN, OWN, SHOWN, HIDDEN])) for letter in (b"a", b"b", b"c", b"d")}
@@ -94,16 +95,16 @@ def chosen(choose: Choose, known: list[int]) -> Operation[Any]:
     if template.operation in (List, Changes):
         fields["prefix"] = choose(PREFIXES)
     if template.operation is Commit and choose([True, False]):
-        fields["conditions"] = []  # few hold by chance
+        fields["conditions"] = []  # random conditions rarely hold
     operation: Operation[Any] = template.operation(**fields)
     return operation
 
 
 def tried(seed: int, steps: int = 200, unjudged: type[Operation[Any]] | None = None) -> str | None:
-    """Send operations with a small grant; return which one has told or changed what it must not, if any.
+    """Send operations with narrow permissions. Describe the first leak or forbidden change, or return None.
 
     Args:
-        unjudged: the judge forgets this operation.
+        unjudged: an operation type that skips authorization.
     """
     choose = random.Random(seed).choice
     harness = filled()
@@ -113,16 +114,16 @@ def tried(seed: int, steps: int = 200, unjudged: type[Operation[Any]] | None = N
         try:
             operation = chosen(choose, known)
         except ValueError:
-            continue  # its fields do not go together
+            continue  # invalid combination of fields
         is_permitted = type(operation) is unjudged or SMALL.missing_permission(operation) is None
         if not is_permitted or type(operation) is CloseSession:
             continue
         answer = harness.ask(operation) if operation.is_read else None
         answers = [client.send(operation) if answer is None else answer, *harness.take_completed()]
         if MARK in msgspec.msgpack.encode(answers):
-            return f"{operation} told {answers}"
-    client.send(CloseSession())  # waits are seen while they last
-    return None if state_of(harness) == before else "something has changed"
+            return f"{operation} leaked {answers}"
+    client.send(CloseSession())  # pending waits are part of the observable state
+    return None if state_of(harness) == before else "a protected object changed"
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -150,7 +151,7 @@ NAMES: st.SearchStrategy[Any] = st.recursive(
     prefix=st.just("") | TEXTS,
     after=st.none() | NAMES.map(pack_name),
 )
-@example(["\0a/b"], pack_name(0), "a/", None)  # a text that looks like a folder in that namespace
+@example(["\0a/b"], pack_name(0), "a/", None)  # a string that looks like a key prefix in that namespace
 def test_a_list_and_a_watch_tell_only_what_their_grant_covers(
     names: list[Any], namespace: bytes | None, prefix: str, after: bytes | None
 ) -> None:

@@ -1,21 +1,21 @@
-"""The notation of the transcripts: lines of commands, below each what the machine made of it.
+"""Transcript notation: each command is on its own line, followed by the state machine's output.
 
-    s1 open                        a session; s1 is its label in this file
-    s1#2 queue get q 1 wait        session s1, sequence 2
-    s1#3 [1,2] confirm             with an `acked` field, an int or a list; 0 when left out
-    expire s1 s2                   the leader ends sessions
-    query variable get x           a read that does not go through the log
-    names s1 s2                    the names of clients, also a read
-    time +500                      time passes, and the leader proposes a batch of no commands
-    pause +500                     time passes until the next command
-    due                            when the leader has to let time pass next
-    restored                       the machine is replaced by one restored from its snapshot
-    upgrade                        the cluster gets version 3; it begins with version 1
-    counts                         what there is; zeros are left out
+    s1 open                        open a session, labeled s1 in this file
+    s1#2 queue get q 1 wait        session s1, sequence number 2
+    s1#3 [1,2] confirm             with an `acked` field (an int or a list; default 0)
+    expire s1 s2                   the leader expires sessions
+    query variable get x           a read that bypasses the log
+    names s1 s2                    read the client names
+    time +500                      advance the time; the leader proposes an empty batch
+    pause +500                     advance the time before the next command
+    due                            show the next deadline
+    restored                       replace the machine with one restored from its snapshot
+    upgrade                        raise the cluster version from 1 (the initial version) to 3
+    counts                         show all nonzero counts
 
-Indented lines are output: `OK 3` the result, `=> s2#1 OK 3` a wait that was completed by the command,
-`ended s1` a session that is gone, `OK: CANCELLED` what a cancel found of its target. Lines that begin with
-# are comments. Values are JSON, without blanks. Every command comes 1 ms after the one before it.
+Indented lines are output. `OK 3` is the result, `=> s2#1 OK 3` is a wait that the command completed, `ended
+s1` is a session that ended, and `OK: CANCELLED` is the state in which a cancel found its target. Lines that
+start with # are comments. Values are JSON without spaces. Commands are 1 ms apart.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ _QUEUE_OPTIONS = {
     "unused": "unused_ttl_ms",
 }
 
-Show = Callable[[Any], Any]  # of an answer, as the transcript has it
+Show = Callable[[Any], Any]  # formats a result for the transcript
 
 
 def _plain(payload: Any) -> Any:
@@ -66,8 +66,7 @@ def _plain(payload: Any) -> Any:
     return [_plain(item) for item in payload] if isinstance(payload, list | tuple) else payload
 
 
-# Locks, RWLocks and MultiLocks are one table of locks in the store. A transcript shows what each asks for and
-# reads of it.
+# Lock, RWLock and MultiLock share one lock table. Transcripts show the requests and reads of each class.
 
 
 def _lock_status(status: Any) -> Any:
@@ -99,7 +98,7 @@ def _release_one(_name: str, fence: str) -> lock.Release:
 
 
 def _queue_options(words: Sequence[str]) -> queue.Options | None:
-    """max=3 (items), retry=100, unused=100 (ms), deliveries=2, dead=NAME; yields, if others may differ."""
+    """Parse max=3 (items), retry=100, unused=100 (ms), deliveries=2, dead=NAME and yields (no conflicts)."""
     given = dict(word.partition("=")[::2] for word in words)
     if not given:
         return None
@@ -112,7 +111,7 @@ def _queue_options(words: Sequence[str]) -> queue.Options | None:
 
 
 def _put(name: str, values: str, *words: str) -> queue.Put:
-    """After the values: delay=100, key=NAME, labels, the options of the queue, wait or now.
+    """Parse a put. After the values come delay=100, key=NAME, labels, queue options, and wait or now.
 
     Labels are priority=9, once=100 and ttl=100 (milliseconds), and headers=TEXT.
     """
@@ -153,7 +152,7 @@ def _claim_many(names: str, count: str, wait: str) -> queue.ClaimMany:
 
 
 def _nack(name: str, fence: str, *delay: str) -> queue.Nack:
-    """At the end perhaps delay=100."""
+    """Parse a nack, optionally followed by delay=100."""
     return queue.Nack(pack_name(name), int(fence), *map(_number, delay))
 
 
@@ -162,13 +161,13 @@ def _configure(name: str, *options: str) -> queue.Configure:
 
 
 def _publish(name: str, keep: str, values: str) -> topic.Publish:
-    """What is kept is keep=100,1000 (messages, bytes) or keep=100,1000,500 (and so many milliseconds)."""
+    """Parse a publish. Retention is keep=100,1000 (messages, bytes) or keep=100,1000,500 (age in ms)."""
     count_max, bytes_max, *age_ms_max = (int(number) for number in keep.removeprefix("keep=").split(","))
     return topic.Publish(pack_name(name), count_max, bytes_max, sum(age_ms_max), _values(values))
 
 
 def _list(*words: str) -> store.List:
-    """At will: prefix=a/, after=NAME, kind=locks, max=3 (names), values."""
+    """Parse a list request. Options: prefix=a/, after=NAME, kind=locks, max=3 (names), values."""
     given = dict(word.partition("=")[::2] for word in words)
     after = given.get("after")
     return store.List(
@@ -182,7 +181,7 @@ def _list(*words: str) -> store.List:
 
 
 def _definition(name: str, every: str) -> schedule.Definition:
-    """A schedule that puts into the queue "due", each every=1000 (milliseconds)."""
+    """Return a schedule that puts into the queue "due" at an interval such as every=1000 (milliseconds)."""
     packed = pack_name(name)
     return schedule.Definition(pack_name("due"), every.replace("=", " "), schedule.ALL, packed, packed)
 
@@ -219,7 +218,7 @@ _OTHER_WORDS: dict[str, tuple[Callable[..., Operation[Any]], Show]] = {
 
 
 def _number(word: str) -> int:
-    """3, max=3, or all."""
+    """Parse 3, max=3 or all."""
     return -1 if word == "all" else int(word.rpartition("=")[2])
 
 
@@ -228,7 +227,7 @@ def _values(word: str) -> list[bytes]:
 
 
 def _field(word: str, kind: Any) -> Any:
-    """Return what a word stands for in a field of this type."""
+    """Parse a word as a field of the given type."""
     if kind is bool:
         return _FLAGS[word]
     if kind == Name:
@@ -243,7 +242,7 @@ def _field(word: str, kind: Any) -> Any:
 
 
 def _made(operation: type[Operation[Any]], words: Sequence[str]) -> Operation[Any]:
-    """Return an operation with a word for each field; the last ones, except `wait`, may be left out."""
+    """Build an operation from one word per field. Trailing fields other than `wait` are optional."""
     fields = msgspec.structs.fields(operation)
     hints = get_type_hints(operation, include_extras=True)
     if issubclass(operation, WaitOperation):
@@ -257,7 +256,7 @@ _BY_NAME = {name_of(operation): operation for operation in Machine(KINDS).reques
 
 
 def _operation(words: Sequence[str]) -> tuple[Operation[Any], Show]:
-    """Return the operation of a command's words, and how its answer is shown."""
+    """Return a command's operation and the formatter for its result."""
     for length in (2, 1):
         name = " ".join(words[:length])
         if name in _OTHER_WORDS:
@@ -278,7 +277,8 @@ class Player:
     """Plays one transcript on one machine.
 
     Args:
-        restore_always: restore the machine from its snapshot before every command; must not show.
+        restore_always: restore the machine from its snapshot before every command. The output must not
+            change.
     """
 
     def __init__(self, *, restore_always: bool) -> None:
@@ -286,10 +286,10 @@ class Player:
         self.restore_always = restore_always
         self.ids: dict[str, int] = {}
         self.now_ms = 0
-        self._shows: dict[tuple[int, int], Show] = {}  # by session and sequence
+        self._shows: dict[tuple[int, int], Show] = {}  # by session and sequence number
 
     def play(self, text: str) -> str:
-        """Return the transcript with the output that its commands have now."""
+        """Return the transcript with the actual output of its commands."""
         lines: list[str] = []
         for line in text.splitlines():
             if line.startswith(_INDENT):

@@ -1,4 +1,6 @@
-"""Every transcript still happens as written, also when each command meets a freshly restored machine."""
+"""Every transcript replays as written, even if the machine is restored from a snapshot before each
+command.
+"""
 
 from __future__ import annotations
 

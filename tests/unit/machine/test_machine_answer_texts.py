@@ -1,8 +1,8 @@
-"""Texts in the machine's answers are part of the replicated state: sessions store their answers.
+"""Error texts in state machine results are replicated state, because sessions store their results.
 
-The rule (`raftcoord/protocol/versions.py`): a text never changes. If one release words it differently, the
-states of its replicas differ from the others during a rolling upgrade, and replicas stop. Better words belong
-into the client, which knows the code; another text in the machine needs a new version of the cluster.
+A text must therefore never change (see `raftcoord/protocol/versions.py`). If one release reworded it,
+replicas would diverge during a rolling upgrade and stop. Improve the wording in the client, which knows the
+error code. Changing a text in the state machine requires a new cluster version.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import raftcoord
 
 PACKAGE = Path(raftcoord.__file__).parent
 
-# Add a line for a new text. Never change one.
+# Add a line for each new text. Never change an existing line.
 TEXTS = {
     "LIMIT: too many sessions",
     "LIMIT: too many unconfirmed sequences in this session",
@@ -36,7 +36,7 @@ TEXTS = {
 
 
 def texts_in(source: str) -> Iterator[str]:
-    """Yield the texts of answers, such as `int(Code.LIMIT), "too many"`."""
+    """Yield the result texts in the source, such as `int(Code.LIMIT), "too many"`."""
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Tuple) and len(node.elts) == 2:
             code, payload = map(ast.unparse, node.elts)

@@ -1,4 +1,4 @@
-"""Tables of the machine are bounded, and say so: objects, waiters, and what a session or an object holds."""
+"""State machine limits and their errors: objects, waiters, and holds per session and per object."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_names_of_locks_are_bounded(
     assert client.send(lock.Acquire([b"a", b"b", b"c"], 3))[0] is Code.WAITING
     assert client.send(lock.Acquire([b"d"]))[0] is Code.LIMIT
     assert harness.machine.counts()["locks"] == 3
-    for _ in range(2):  # names that are there can be shared
+    for _ in range(2):  # existing names can still be shared
         assert client.send(lock.Acquire([b"c"], shared=True))[0] is Code.WAITING
 
 
@@ -107,7 +107,7 @@ def test_waiters_of_an_object_are_bounded(
     assert client.repeat(client.sequence, wait(b"n"))[0] is Code.LIMIT
     assert harness.machine.counts()["waiters"] == 1
     other = [client.send(wait(b"other"))[0] for _ in range(2)]
-    assert Code.WAITING in other, "a long line at one object refuses waits for another one"
+    assert Code.WAITING in other, "a long wait queue on one object must not block waits on another"
     harness.restore()
 
 

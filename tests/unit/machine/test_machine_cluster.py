@@ -1,4 +1,4 @@
-"""The cluster's version in the log, in snapshots and for releases that do not know it."""
+"""The cluster version in the log and in snapshots, and releases that do not support it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def taking_part() -> Harness:
 
 
 def begin(harness: Harness, *runs: int) -> HashCheckStarted | HashCheckFinished | None:
-    """Begin a comparison; return how this machine takes part in it."""
+    """Start a corruption check and return this machine's part in it."""
     comparisons = harness.apply(by_leader(BeginComparison(list(runs)))).hash_checks
     return comparisons[0] if comparisons else None
 
@@ -47,7 +47,7 @@ def test_a_cluster_may_begin_to_count_anywhere_and_never_counts_back(harness: Ha
     harness.apply(by_leader(BeginCluster(0xC0FFEE, 10**15)))
     assert not harness.machine.is_new
     assert harness.open().session == 10**15 + 1
-    harness.apply(by_leader(BeginCluster(5, 7)))  # of a leader that did not know of the first one
+    harness.apply(by_leader(BeginCluster(5, 7)))  # from a leader that did not know of the first entry
     harness.restore()
     assert harness.machine.identity == "c0ffee"
     assert harness.open().session == 10**15 + 2
@@ -62,7 +62,7 @@ def test_an_older_release_stops_at_the_rise_and_says_what_it_needs() -> None:
 
 def test_an_older_release_refuses_the_snapshot_of_a_cluster_that_has_risen() -> None:
     newer = Machine(KINDS, NEXT)
-    assert restored(snapshot(newer)).version == 1  # until then it can go back
+    assert restored(snapshot(newer)).version == 1  # a downgrade is still possible
     newer.apply(0, [by_leader(RaiseVersion(NEXT.max_version, "7.0.0"))])
     with pytest.raises(ValueError, match=TOO_OLD):
         restored(snapshot(newer))

@@ -1,4 +1,4 @@
-"""Time: what is due goes at the start of a batch, in order, however often the machine was restored."""
+"""Expiry: due deadlines fire in order at the start of a batch, however often the machine was restored."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_an_add_does_not_save_what_is_due_and_not_gone_yet(
     for name in (b"a", b"b"):
         client.send(Set(name, V, ttl_ms=10))
     harness.now_ms = 10
-    assert client.send(Add(b"b", V))[0] is Code.OK  # this batch had room for the end of the other one only
+    assert client.send(Add(b"b", V))[0] is Code.OK  # this batch only had room to expire the other variable
     harness.let_pass(1)
     assert harness.ask(Get(b"b", wait=False)) == UNSET
 
@@ -114,7 +114,7 @@ def test_no_change_goes_through_all_deadlines(monkeypatch: pytest.MonkeyPatch) -
         heap.set(kind, b"short", 100, 1)
         heap.clear(kind, b"short")
         sizes.append(len(heap._old_heap))
-    assert max(sizes) > 1000, "there was no need to drop entries"
+    assert max(sizes) > 1000, "the test never forced stale entries to be dropped"
     assert min(sizes) == 0
     assert all(after > before - 5 for before, after in pairwise(sizes))
     assert heap.next_ms() == 5000

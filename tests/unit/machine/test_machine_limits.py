@@ -1,4 +1,4 @@
-"""Rate limits of programs of two releases, and what becomes of a limit when a cluster is upgraded."""
+"""Rate limits shared by clients of two releases, and across a cluster upgrade."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ def raise_to(harness: Harness, version: int) -> None:
 
 
 def take(client: Client, cost: int = 1, wait_ms_max: int = HOUR_MS) -> tuple[Code, object]:
-    """Take turns of a limit of 2 each second."""
+    """Take permits from a limit of 2 per second."""
     return client.send(Take(API, 2, 1000, cost, wait_ms_max, wait=wait_ms_max > 0))
 
 
 def reserve(client: Client, cost: int = 1, wait_ms_max: int = HOUR_MS) -> tuple[Code, object]:
-    """Take them as release 0.2.0 does."""
+    """Take permits as release 0.2.0 does."""
     return client.send(Reserve(API, 2, 1000, cost, wait_ms_max))
 
 
@@ -69,7 +69,7 @@ def test_an_old_program_that_always_comes_back_does_not_starve_a_new_one() -> No
         if not new.harness.machine.counts()["waiters"]:
             taken += take(new)[0] == Code.OK
     taken += len(harness.completed)
-    assert 8 <= taken <= 12  # of 20 within 10 s
+    assert 8 <= taken <= 12  # out of 20 in 10 s
 
 
 def test_what_was_taken_before_an_upgrade_stays_taken() -> None:

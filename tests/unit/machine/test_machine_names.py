@@ -1,4 +1,4 @@
-"""Names by prefix: the table that keeps them in order, and pages that follow each other."""
+"""Listing names by prefix: the sorted name table and pagination."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Queues: what is bounded or large, also in a full store. What else they do is in the transcripts."""
+"""Queue limits and large queues, also when the store is over quota. The transcripts cover other behavior."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ MIB = b"v" * VALUE_BYTES_MAX
 
 
 def fill(client: Client, *values: bytes) -> None:
-    """Put so many items that a request may not have all of them."""
+    """Put more items than fit in one request."""
     for value in values:
         client.send(Put(Q, [value], wait=False))
 
@@ -132,7 +132,7 @@ def test_many_items_that_are_due_together_join_the_line_in_order_and_in_several_
     taken: list[bytes] = []
     harness.now_ms += 1
     while taken[-1:] != values[-1:]:
-        items = client.send(Get(Q, ALL))[1]  # each batch first lets some of them join
+        items = client.send(Get(Q, ALL))[1]  # each batch first makes some of them available
         assert 0 < len(items) <= machine.EXPIRIES_PER_BATCH_MAX
         taken += items
     assert taken == values

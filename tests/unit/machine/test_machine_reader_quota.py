@@ -1,4 +1,4 @@
-"""Who may only read does not fill the store, whatever his calls leave there; see `machine/reader_quota.py`."""
+"""Read-only clients cannot fill the store with the state of their calls (`machine/reader_quota.py`)."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ A_LOT = 1000
 
 
 class Cluster(Harness):
-    """A harness with tokens, and a small limit on the store."""
+    """A harness with tokens and a small quota."""
 
     def __init__(self, version: int = 3) -> None:
         super().__init__()
@@ -45,7 +45,7 @@ class Cluster(Harness):
             self.lead(AddToken(name, rights, [bytes(SEAL_BYTES)]))
 
     def lead(self, operation: LeaderOperation[object]) -> tuple[int, object]:
-        """Apply an operation of the leader, and return its result."""
+        """Apply a leader operation and return its result."""
         return self.apply(by_leader(operation)).results[0]
 
     def open_as(self, token: str) -> Client:
@@ -57,7 +57,7 @@ class Cluster(Harness):
 
     @property
     def held_bytes(self) -> int:
-        """What readers hold, which is the same when it is counted anew."""
+        """Return the bytes held by read-only clients, after checking that a recount agrees."""
         context = self.machine._context
         anew = ReaderQuota(context.metadata)
         anew.recount(context.sessions.values(), self.machine._is_read_only)
@@ -72,7 +72,7 @@ def small_room(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def wait_for_many(client: Client) -> int:
-    """Wait for unset variables, until that is refused; return for how many."""
+    """Wait on unset variables until a wait is rejected. Return the number of accepted waits."""
     for count in range(A_LOT):
         code, text = client.send(variable.Get(b"%d/%d" % (client.session, count)))
         if code is not Code.WAITING:
@@ -89,8 +89,8 @@ def test_a_reader_waits_in_room_of_its_own_and_leaves_some_for_other_readers() -
     first, second = wait_for_many(viewer), wait_for_many(other)
     assert 30 < second < first < A_LOT
     assert cluster.held_bytes <= ROOM
-    assert cluster.machine.quota_used_bytes <= before, "the store fills by what readers do"
-    assert wait_for_many(cluster.open_as("worker")) == A_LOT, "who may write is bounded by the store alone"
+    assert cluster.machine.quota_used_bytes <= before, "read-only clients must not use up the store quota"
+    assert wait_for_many(cluster.open_as("worker")) == A_LOT, "writers are limited only by the store quota"
     assert worker.send(variable.Set(b"n", b"v"))[0] is Code.OK
 
 
@@ -177,7 +177,7 @@ def test_clusters_of_older_versions_and_without_a_limit_are_as_they_were() -> No
 
 @pytest.mark.parametrize("seed", range(20))
 def test_the_room_of_readers_is_known_exactly_whatever_happens(seed: int) -> None:
-    """Commands of any kind, as if grants had changed after they were judged."""
+    """Sends arbitrary commands, as if permissions had changed after authorization."""
     rng, cluster = random.Random(seed), Cluster()
     operations = weighted(LOGGED)
     clients = [cluster.open_as(token) for token in ("viewer", "other", "worker", "viewer")]

@@ -1,4 +1,4 @@
-"""The state of an old cluster becomes that of a new one: what was given out is void, the rest is there."""
+"""Resetting state for a restored cluster invalidates all grants and keeps the remaining data."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_a_reader_gets_what_it_had_not_read_and_is_told_of_the_gap(harness: Harn
     assert publish(harness.open(), b"\x04", b"\x05") == [NUMBER, NUMBER + 2]
     assert read(harness, first) == (Code.OK, [following, 0, [b"\x01", b"\x02", b"\x03"]])
     assert read(harness, following) == (Code.OK, [NUMBER + 2, NUMBER - following, [b"\x04", b"\x05"]])
-    # The old cluster went on: this reader saw two messages that the backup lacks.
+    # The old cluster kept running: this reader saw two messages that are not in the backup.
     assert read(harness, following + 2) == (Code.OK, [NUMBER + 2, NUMBER - following - 2, [b"\x04", b"\x05"]])
     assert read(harness, NUMBER + 1) == (Code.OK, [NUMBER + 2, 0, [b"\x05"]])
 
@@ -42,7 +42,7 @@ def test_a_reader_gets_what_it_had_not_read_and_is_told_of_the_gap(harness: Harn
 def test_topics_survive_several_restores_and_forget_the_gaps_with_the_messages(harness: Harness) -> None:
     first, _ = publish(harness.open(), b"\x01", b"\x02")
     harness.machine.reset_for_restore(NUMBER)
-    harness.machine.reset_for_restore(2 * NUMBER)  # nothing was published between them: one gap
+    harness.machine.reset_for_restore(2 * NUMBER)  # no publish between the resets, so only one gap
     publish(harness.open(), b"\x03")
     harness.machine.reset_for_restore(3 * NUMBER)
     publish(harness.open(), b"\x04")

@@ -1,4 +1,6 @@
-"""Schedules in the machine: what the leader logs counts once, and only if all is still so."""
+"""Schedules: a run that the leader logs takes effect once, and only if what the leader observed still
+holds.
+"""
 
 from __future__ import annotations
 
@@ -32,14 +34,14 @@ BEGIN = 1_790_000_000_000
 
 
 class Cluster(Harness):
-    """A cluster of version 3, whose leader logs what a test says."""
+    """A version 3 cluster in which the test decides what the leader logs."""
 
     def __init__(self) -> None:
         super().__init__()
         self.apply(by_leader(RaiseVersion(3, "0.3.0")))
 
     def take(self, *times_ms: int, seen_ms: int, last_ms: int = 0, now_ms: int = 0) -> Code:
-        """Log a turn with an item for each time."""
+        """Log a `Turn` with one item per scheduled time."""
         last_ms = last_ms or times_ms[-1]
         times = self.machine.schedules.table[NAME].definition.times
         turn = Turn(NAME, times, seen_ms, list(times_ms), last_ms, last_ms + 1000)
@@ -49,7 +51,7 @@ class Cluster(Harness):
         return Code(payload[0])
 
     def taken(self, client: Client) -> list[int]:
-        """Return the due times of all items, in milliseconds since the beginning."""
+        """Return the scheduled times of all items, in milliseconds since `BEGIN`."""
         _, blobs = client.send(Get(JOBS, -1))
         return [round(unpack_value(blob)["due"].timestamp() * 1000) - BEGIN for blob in blobs]
 
@@ -93,7 +95,7 @@ def test_a_turn_with_all_times_may_meet_a_schedule_that_wants_the_last(
 def test_a_due_time_has_one_item_however_often_it_is_logged(cluster: Cluster, client: Client) -> None:
     client.send(Keep(NAME, definition()))
     cluster.take(seen_ms=0, last_ms=BEGIN)
-    for _ in range(3):  # by leaders that followed each other
+    for _ in range(3):  # logged by successive leaders
         assert cluster.take(BEGIN + 1000, BEGIN + 2000, seen_ms=BEGIN) == Code.OK
     assert cluster.waiting == 2
     cluster.restore()
@@ -108,7 +110,7 @@ def test_a_turn_under_way_does_not_count_for_another_definition(cluster: Cluster
     turn = Turn(NAME, "every 1000", BEGIN, [BEGIN + 1000], BEGIN + 1000, BEGIN + 2000)
     cluster.apply(by_leader(TakeTurns([turn], BEGIN + 1000, 0)))
     assert cluster.waiting == 0
-    assert cluster.machine.query(Look(NAME))[1][2:4] == [0, 0]  # type: ignore[index]  # it begins anew
+    assert cluster.machine.query(Look(NAME))[1][2:4] == [0, 0]  # type: ignore[index]  # it restarts
 
 
 def test_a_full_store_or_queue_keeps_the_schedule_where_it_is(cluster: Cluster, client: Client) -> None:
@@ -135,14 +137,14 @@ def test_what_nobody_takes_waits_once_unless_all_times_count(cluster: Cluster, c
 
 
 def test_programs_of_the_last_release_share_the_due_times(cluster: Cluster, client: Client) -> None:
-    client.send(Set(NAME, pack_value(BEGIN)))  # where it was before the upgrade
+    client.send(Set(NAME, pack_value(BEGIN)))  # the position before the upgrade
     client.send(Run(NAME, definition()))
     assert cluster.take(BEGIN + 1000, seen_ms=BEGIN) == Code.OK
     code, answer = client.send(Read(NAME, wait=False))
     assert code == Code.OK
     value, revision = answer
     assert value == pack_value(BEGIN + 1000)
-    # One of them was faster with the next item.
+    # A legacy client commits the next run first.
     assert client.send(Commit([Is(NAME, revision)], [Set(NAME, pack_value(BEGIN + 2000))]))[0] == Code.OK
     assert cluster.take(BEGIN + 2000, BEGIN + 3000, seen_ms=BEGIN + 1000) == Code.OK
     assert cluster.taken(client) == [1000, 3000]

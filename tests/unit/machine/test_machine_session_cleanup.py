@@ -1,4 +1,4 @@
-"""What an ended session held is released in parts, and the state alone says what comes next."""
+"""An ended session's holds are released incrementally, in an order that depends only on the state."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NAMES = [b"%d" % number for number in range(5)]
 
 @pytest.fixture
 def harness(monkeypatch: pytest.MonkeyPatch) -> Harness:
-    """A cluster of version 2 that releases two objects with each batch."""
+    """A version 2 cluster that releases two objects per batch."""
     monkeypatch.setattr(session_cleanup, "RELEASED_PER_BATCH_MAX", 2)
     harness = Harness()
     harness.apply(by_leader(RaiseVersion(2, "0.2.0")))
@@ -33,12 +33,12 @@ def harness(monkeypatch: pytest.MonkeyPatch) -> Harness:
 
 
 def held(harness: Harness) -> list[bytes]:
-    """Return which of the locks are held."""
+    """Return the names of the held locks."""
     return [name for name in NAMES if harness.ask(lock.Status(name))[1] is not None]
 
 
 def finish(harness: Harness) -> int:
-    """Apply batches as the leader does, until no more is due; return how many."""
+    """Apply batches like a leader until none is due. Return the number of batches."""
     count = 0
     while harness.machine.next_deadline_ms() is not None:
         harness.apply()
@@ -94,7 +94,7 @@ def test_waits_end_with_this_batch_and_the_next_ones(harness: Harness) -> None:
     assert harness.machine.counts()["waiters"] == 3 + 5
     assert [view.id for view in harness.machine.sessions()] == [holder.session, other.session]
     assert client.send(lock.Acquire([b"more"]))[0] is Code.SESSION_LOST
-    assert not harness.expire(client).ended, "a session ends once"
+    assert not harness.expire(client).ended, "a session ends only once"
     harness.expire(holder)
     finish(harness)
     granted = {session for session, _, code, _ in harness.take_completed() if code == Code.OK}

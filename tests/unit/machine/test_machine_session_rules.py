@@ -1,4 +1,4 @@
-"""Sessions: opening and ending, bounds, what is stored for how long, time, and what the leader learns."""
+"""Sessions: opening and ending, limits, retention of results, time, and what is reported to the leader."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_unconfirmed_sequences_are_bounded_and_room_comes_back(
     refused = client.send(variable.Set(b"v", b"\x01"))
     assert refused[0] is Code.LIMIT
     assert harness.ask(variable.Get(b"v", wait=False)) == (Code.UNSET, None)
-    assert client.repeat(4, variable.Set(b"v", b"\x01"), acked=1)[0] is Code.OK  # was not stored
+    assert client.repeat(4, variable.Set(b"v", b"\x01"), acked=1)[0] is Code.OK  # the result was not stored
 
 
 def test_a_session_full_of_waits_can_cancel_and_release(
@@ -77,7 +77,8 @@ def test_a_session_full_of_waits_can_cancel_and_release(
     assert client.send(lock.Release(fence)) == (Code.OK, None)
     assert client.send(Cancel(2))[0] is Code.OK
     assert client.send(Confirm())[0] is Code.OK
-    assert client.send(Confirm())[0] is Code.LIMIT  # what is never confirmed is bounded all the same
+    # the limit also applies to commands that are never confirmed
+    assert client.send(Confirm())[0] is Code.LIMIT
     assert client.send(CloseSession()) == (Code.OK, None)
 
 
@@ -97,7 +98,7 @@ NO_BATCHES = [[], [1], [1, {}], [1, [], 2], [1.5, []], [-1, []], [2**63, []], [T
     [
         *(b"", b"\xc1", b"\x91" * 5000, b"\x92\x01\xdd\xff\xff\xff\xff", msgpack.packb([1, []]) + b"\x00"),
         *map(msgpack.packb, NO_BATCHES),
-        entry(1, HELLO).replace(b"\xa1c", b"\xa1\xff"),  # text that is not UTF-8
+        entry(1, HELLO).replace(b"\xa1c", b"\xa1\xff"),  # invalid UTF-8
     ],
     ids=repr,
 )
@@ -109,7 +110,7 @@ def test_an_entry_that_is_no_batch_raises_and_changes_nothing(harness: Harness, 
     assert snapshot(harness.machine) == before
 
 
-# What no release ever logged, or only a later one knows. Most differ from GOOD in one place.
+# Commands that are invalid, or known only to a later release. Most differ from GOOD in one field.
 GOOD: list[Any] = [1, 1, 0, [SET, b"v", b"\x01", 0, False]]
 UNKNOWN: list[Any] = [
     None,
@@ -127,13 +128,13 @@ UNKNOWN: list[Any] = [
     [1, 1, 0, None],
     [1, 1, 0, []],
     [1, 1, 0, [float(SET), b"v", b"\x01"]],
-    [1, 1, 0, [255, b"v", b"\x01"]],  # an operation of a later release
+    [1, 1, 0, [255, b"v", b"\x01"]],  # an operation from a later release
     [1, 1, 0, [SET, b"v"]],
-    [1, 1, 0, [*GOOD[3], None]],  # a field of a later release
+    [1, 1, 0, [*GOOD[3], None]],  # a field from a later release
     [1, 1, 0, [SET, b"", b"\x01"]],
     [1, 1, 0, [SET, b"v", b"\x01", -1]],
     [1, 1, 0, [SET, "v", b"\x01"]],
-    [1, 1, 0, [tag_of(queue.Size), b"q"]],  # a read is never logged
+    [1, 1, 0, [tag_of(queue.Size), b"q"]],  # reads are never logged
     [1, 1, 0, [tag_of(queue.Get), b"q", 0, 0, True]],
     [1, 1, 0, [tag_of(lock.Acquire), [b"a", b"a"], 1, False, True]],
     [1, 1, 0, [tag_of(lock.Acquire), [b"a", b"b"], 3, False, True]],
@@ -159,7 +160,7 @@ def test_a_command_that_this_release_does_not_know_raises_before_anything_is_app
 @pytest.mark.parametrize(
     "command",
     [
-        Command(1, 0, 0, variable.Set(b"v", b"\x01")),  # 0 is the sequence of the leader's own commands
+        Command(1, 0, 0, variable.Set(b"v", b"\x01")),  # sequence number 0 is reserved for the leader
         Command(1, 1, 0, ExpireSessions([1])),
         Command(1, 1, 0, OpenSession(NONCE, TTL_MS, "c")),
         Command(99, 0, 0, ExpireSessions([1])),

@@ -1,4 +1,4 @@
-"""Snapshots of this version are restored whichever build wrote them; those of another one are refused."""
+"""Snapshots in the current format are restored whichever build wrote them. Other formats are rejected."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.requests import tag_of
 
-# A variable with a watch, a queue with a loan of two items, two locks under one fence with a line of one, and
-# waits for what is not there yet. If this cannot be restored any more, the format needs a new number; then
-# write down what the same objects give under that.
+# A snapshot with a watched variable, a queue with a loan of two items, two locks with one fencing token and
+# one waiter, and waits on objects that do not exist yet. If it can no longer be restored, the format needs a
+# new version number. Then record the same objects in the new format.
 WRITTEN_BEFORE = base64.b64decode(
     """
 l7FyYWZ0Y29vcmQtbWFjaGluZQWlMC4xLjDNA+gGgJSSqHNlc3Npb25zApKpdmFyaWFibGVzApKmcXVldWVzApKlbG9ja3MC3QAAAAgBxBAAAA
@@ -58,7 +58,7 @@ def test_a_snapshot_tells_its_version() -> None:
 
 
 def encoded(values: list[Any]) -> list[bytes]:
-    """Return a snapshot of any values, with a good checksum."""
+    """Encode arbitrary values as a snapshot with a valid checksum."""
     stream = b"".join(map(msgpack.packb, values))
     return [stream + zlib.crc32(stream).to_bytes(4, "big")]
 
@@ -99,7 +99,7 @@ def test_a_wait_of_an_operation_that_does_not_wait_is_refused(harness: Harness, 
 
 
 def test_a_snapshot_with_any_damage_is_refused() -> None:
-    """Also where the damaged bytes would make another good state."""
+    """This holds even if the corrupt bytes would decode to another valid state."""
     data = WRITTEN_BEFORE
     cuts = [data[:length] for length in range(len(data))]
     flips = [data[:at] + bytes([data[at] ^ 1 << at % 8]) + data[at + 1 :] for at in range(len(data))]

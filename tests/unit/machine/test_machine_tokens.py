@@ -1,4 +1,4 @@
-"""Tokens in the log: whose sessions end, and at which point the locks of these are released."""
+"""Token changes in the log: which sessions they end, and when the locks of those sessions are released."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ def seal(number: int) -> bytes:
 
 
 class Cluster(Harness):
-    """A harness of version 2."""
+    """A harness at cluster version 2."""
 
     def __init__(self) -> None:
         super().__init__()
         self.lead(RaiseVersion(2, "0.2.0"))
 
     def lead(self, operation: LeaderOperation[Any]) -> tuple[Code, Any]:
-        """Apply an operation of the leader, and return its result."""
+        """Apply a leader operation and return its result."""
         self.applied = self.apply(by_leader(operation))
         code, payload = self.applied.results[0]
         machine = self.machine
@@ -80,7 +80,7 @@ def test_removing_a_token_ends_its_sessions_and_serves_the_next_in_line(cluster:
     cluster.add("other")
     one, two = cluster.open_as("worker"), cluster.open_as("worker")
     other = cluster.open_as("other")
-    for client in (one, two, other):  # the first one holds it, the others wait
+    for client in (one, two, other):  # the first client holds the lock, the others wait
         client.send(lock.Acquire([b"l"]))
     cluster.restore()
     assert cluster.lead(RemoveToken("worker")) == (Code.OK, True)
@@ -88,7 +88,7 @@ def test_removing_a_token_ends_its_sessions_and_serves_the_next_in_line(cluster:
     assert cluster.applied.invalidated_principals == ["worker"]
     assert [completed.session for completed in cluster.applied.completed] == [other.session]
     assert one.send(lock.Acquire([b"m"])) == (Code.SESSION_LOST, None)
-    late = OpenTokenSession(b"n" * 16, 10_000, "", "worker")  # was judged before the token was removed
+    late = OpenTokenSession(b"n" * 16, 10_000, "", "worker")  # authorized before the token was removed
     assert cluster.lead(late) == (Code.UNAUTHENTICATED, None)
     assert cluster.lead(RemoveToken("worker")) == (Code.OK, False)
 
@@ -102,14 +102,14 @@ def test_removing_a_token_ends_its_sessions_and_serves_the_next_in_line(cluster:
 def test_an_item_comes_again_if_its_session_ends_before_it_is_confirmed(
     cluster: Cluster, ending: Any, confirms: bool
 ) -> None:
-    """No replica knows whether the program has it already. Else it would be lost if it has not."""
+    """No replica knows whether the client received the item, so dropping it could lose it."""
     cluster.add("worker")
     producer, consumer = cluster.open(), cluster.open_as("worker")
     producer.send(queue.Put(b"q", [b"item"]))
     assert consumer.send(queue.Get(b"q", 1)) == (Code.OK, [b"item"])
     if confirms:
         consumer.send(Confirm(), acked=1)
-    if ending is None:  # also by `end-session`
+    if ending is None:  # `end-session` does the same
         cluster.expire(consumer)
     else:
         cluster.lead(ending)
@@ -123,7 +123,7 @@ def test_less_rights_end_sessions_and_more_do_not(cluster: Cluster) -> None:
     assert cluster.lead(RevokeRights("worker", Permissions(("jobs/",)))) == (
         Code.OK,
         False,
-    )  # not to read them
+    )  # it has no separate read permission to revoke
     assert not cluster.applied.ended
     assert cluster.lead(RevokeRights("worker", WRITE_JOBS)) == (Code.OK, True)
     assert cluster.applied.ended == [client.session]
@@ -139,7 +139,7 @@ def test_another_secret_keeps_sessions_and_the_old_one_for_a_while(cluster: Clus
         token = cluster.machine.tokens.find("worker")
         return [key.seals[0] for key in token.keys]
 
-    for _ in range(2):  # the answer to the first request was lost
+    for _ in range(2):  # the first response was lost
         assert cluster.lead(RotateToken("worker", [seal(2)], 1000)) == (Code.OK, None)
         assert not cluster.applied.invalidated_principals
     cluster.let_pass(400)
@@ -212,13 +212,13 @@ def test_a_closed_cluster_that_observes_closes_again_by_itself(cluster: Cluster,
     client = cluster.open()
     assert client.send(lock.Acquire([b"l"]))[0] is Code.OK
     cluster.let_pass(600)
-    cluster.lead(ObserveAccess(1000))  # again: it has its whole time anew
+    cluster.lead(ObserveAccess(1000))  # repeating it restarts the full period
     cluster.let_pass(600)
     assert (tokens.access, tokens.observe_mode.until_ms) == (
         Access.OBSERVED,
         cluster.machine.next_deadline_ms(),
     )
-    cluster.restore()  # a snapshot has it, too
+    cluster.restore()  # it survives a snapshot
     tokens = cluster.machine.tokens
     cluster.applied = cluster.let_pass(400)
     assert tokens.access is before
@@ -258,7 +258,7 @@ def test_a_session_is_reopened_by_its_own_token_only(cluster: Cluster) -> None:
 def test_what_cannot_be_done_has_its_code_and_changes_nothing(cluster: Cluster) -> None:
     cluster.add("worker")
     before = snapshot(cluster.machine)
-    assert cluster.lead(AddToken("worker", WRITE_JOBS, [seal(1)])) == (Code.OK, None)  # repeated
+    assert cluster.lead(AddToken("worker", WRITE_JOBS, [seal(1)])) == (Code.OK, None)  # a retry
     assert cluster.lead(AddToken("worker", WRITE_JOBS, [seal(2)])) == (Code.CONFLICT, None)
     assert cluster.lead(AddToken("worker", Permissions(), [seal(1)])) == (Code.CONFLICT, None)
     for operation in (

@@ -1,4 +1,4 @@
-"""Topics: what is kept and for how long, what is missed, and that no message is skipped silently."""
+"""Topics: retention, and reporting of missed messages. No message is ever skipped silently."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ KEEP_ALL: Keep = (1000, 10**9, 0)
 
 
 def publish(client: Client, *values: bytes, keep: Keep = KEEP_ALL) -> int:
-    """Publish, and return the offset of the first."""
+    """Publish values and return the offset of the first."""
     code, (first, following) = client.send(Publish(T, *keep, list(values)))
     assert code is Code.OK
     assert following == first + len(values)
@@ -38,7 +38,7 @@ def read(harness: Harness, offset: int, count_max: int = BATCH_ITEMS_MAX) -> Any
 
 
 def follow(harness: Harness, offset: int, count_max: int = 10) -> Result | None:
-    """Read as any replica answers it."""
+    """Read without going through the log, as any replica can."""
     return harness.machine.follower_query(Read(T, offset, count_max))
 
 
@@ -85,7 +85,7 @@ def test_a_reader_sees_every_message_in_order_or_is_told_how_many_it_missed(seed
         subscriber.send(Cancel(subscriber.sequence))
     while read(harness, offset)[0] is Code.OK:
         take(read(harness, offset)[1])
-    gone = status(harness)[1] - offset  # aged out behind the last one that was read
+    gone = status(harness)[1] - offset  # expired after the last message that was read
     assert [int(value) for value in seen] == sorted({int(value) for value in seen})
     assert len(seen) + missed_total + gone == published
 
@@ -101,7 +101,7 @@ def test_a_read_is_bounded_in_messages_and_bytes_but_never_empty(harness: Harnes
 
 
 class NotIndexed(deque[bytes]):
-    """Every access by index walks from an end, which makes a read in the middle quadratic."""
+    """A deque that forbids indexing, which is O(n) and would make reading from the middle quadratic."""
 
     def __getitem__(self, index: Any) -> Any:
         raise AssertionError
@@ -133,12 +133,12 @@ def test_an_older_state_says_that_it_does_not_know_an_offset_yet() -> None:
 @pytest.mark.parametrize("seed", range(30))
 def test_a_reader_between_states_of_any_age_sees_each_topic_in_order(seed: int) -> None:
     rng = random.Random(seed)
-    harnesses = [Harness(), Harness(), Harness()]  # the first one is never behind
+    harnesses = [Harness(), Harness(), Harness()]  # the first never lags
     publishers = [harness.open() for harness in harnesses]
-    script: list[list[bytes]] = []  # what to publish; nothing: delete
+    script: list[list[bytes]] = []  # values to publish; an empty list deletes the topic
     done = [0, 0, 0]
     log: dict[int, bytes] = {}
-    deleted_until = 0  # the last topic that was deleted had offsets up to this one
+    deleted_until = 0  # the last offset of the most recently deleted topic
     offset = seen = deletions_seen = 0
 
     def advance(place: int) -> None:

@@ -1,4 +1,4 @@
-"""Transactions: all of their changes or none, and nothing else than each would do alone."""
+"""Transactions are atomic, and each change has the same effect as it would have on its own."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_a_newer_value_in_a_part_counts() -> None:
 
 
 def _without_answers(harness: Harness, client: Client) -> list[Any]:
-    """Return the state without what the session knows of its calls."""
+    """Return the state without the session's stored results."""
     client.send(Confirm(), acked=client.sequence)
     client.send(Confirm(), acked=client.sequence)
     unpacked = msgspec.msgpack.Decoder()
@@ -104,7 +104,7 @@ def test_all_changes_are_made_or_none(
 
 
 def _any_change(rng: random.Random, fences: list[int]) -> Any:
-    """Return a change of one of two queues, a topic or an event, with options that differ."""
+    """Return a random change to one of two queues, a topic or an event, with varying options."""
     name, blobs = rng.choice((b"q", b"r")), [b"%d" % rng.randrange(99)] * rng.choice((1, 1, 2))
     options = rng.choice((None, None, queue.Options(rng.choice((2, 4)), yields=rng.random() < 0.7)))
     delay_ms, key = rng.choice((0, 0, 50)), rng.choice((None, None, b"k", b"l")) if len(blobs) == 1 else None
@@ -140,7 +140,7 @@ def test_each_change_does_what_it_would_do_after_the_others(
         fences = [*client.harness.machine._context.sessions[client.session].holds, claim[0] if claim else 0]
         changes = [_any_change(rng, fences) for _ in range(rng.randint(1, 5))]
 
-        before = _without_answers(harness, client)  # this confirms what was taken
+        before = _without_answers(harness, client)  # this confirms the items that were taken
         alone = Harness()
         alone.machine, alone.now_ms = restored(snapshot(harness.machine)), harness.now_ms
         other = Client(alone, client.session)

@@ -1,4 +1,4 @@
-"""Pages of the items that wait in a queue: in order, bounded, and whole while others put and take."""
+"""Listing a queue's waiting items: pages are ordered, bounded, and complete despite concurrent changes."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ def test_a_list_does_not_go_on_in_a_new_queue_of_the_same_name(newest: Harness) 
 
 
 class Traffic:
-    """Changes a queue at random, and knows which items have stayed where they were."""
+    """Changes a queue at random, and tracks which items have not moved."""
 
     def __init__(self, harness: Harness, seed: int) -> None:
         self.harness, self.rng = harness, random.Random(seed)
@@ -153,7 +153,7 @@ class Traffic:
             self.harness.restore()
 
     def moved(self) -> Any:
-        """Return where each item is, as the state of the machine has it."""
+        """Return the position of each item in the machine's state."""
         queue = self.harness.machine._context.kinds["queues"].table.get(Q)
         if queue is None:
             return {}
@@ -176,7 +176,7 @@ def test_an_item_that_stays_comes_once_and_in_order(
         found: list[bytes] = []
         for number, page in enumerate(pages(newest, traffic.rng.randint(1, 6))):
             found += [item.value for item in page]
-            for _ in range(traffic.rng.randint(0, 3) if number < 30 else 0):  # more would come than is listed
+            for _ in range(traffic.rng.randint(0, 3) if number < 30 else 0):  # or the listing would never end
                 traffic.step()
                 now = traffic.moved()
                 taken |= {value for value in stayed if now.get(value, "gone") != where[value]}

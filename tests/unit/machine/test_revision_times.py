@@ -1,4 +1,4 @@
-"""When the store gave out its numbers: cheap, and never too late."""
+"""Mapping revisions to the time at which they were issued: the table is small and never errs late."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_a_time_is_a_little_early_at_most_and_notes_stay_few() -> None:
         number += 1
         given[number] = now_ms
         now_ms += step_ms
-        step_ms = min(step_ms + step_ms // 200 + 1, 24 * 3_600_000)  # ever longer pauses
+        step_ms = min(step_ms + step_ms // 200 + 1, 24 * 3_600_000)  # increasingly long pauses
     assert len(moments) <= SAMPLES_MAX
     late = [moments.time_of_ms(one) for one in given]
     for found_ms, given_ms in zip(late, given.values(), strict=True):
@@ -51,7 +51,7 @@ def test_a_list_says_how_long_ago_an_object_changed_and_how_long_others_wait() -
     harness = Harness()
     client, other = harness.open(), harness.open()
     client.send(variable.Set(b"\xa1a", V))
-    assert entries(harness)["variables"].changed_ms_ago is None, "the cluster has version 1"
+    assert entries(harness)["variables"].changed_ms_ago is None, "not tracked at cluster version 1"
     harness.apply(by_leader(RaiseVersion(2, "0.2.0")))
     harness.let_pass(5000)
     client.send(variable.Set(b"\xa1a", V))
@@ -64,5 +64,5 @@ def test_a_list_says_how_long_ago_an_object_changed_and_how_long_others_wait() -
         assert 10_000 <= (found["variables"].changed_ms_ago or 0) <= 11_100
         assert (found["variables"].waits_for_ms, found["locks"].waits_for_ms) == (None, 3000)
         harness.restore()
-    harness.machine.clock = lambda: harness.machine.now_ms + 60_000  # nothing was written meanwhile
+    harness.machine.clock = lambda: harness.machine.now_ms + 60_000  # no writes in the meantime
     assert entries(harness)["locks"].waits_for_ms == 63_000

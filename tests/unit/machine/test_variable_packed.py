@@ -1,4 +1,4 @@
-"""What replicas see in packed values: equal as in Python, and the same on each replica."""
+"""Packed values compare as they do in Python, with the same result on every replica."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ID = uuid.UUID(int=1)
 
 
 def same_value(left: bytes, right: bytes) -> bool:
-    """Return what replicas answer, which is the same in clusters of all versions."""
+    """Return the result of the comparison, which must be the same at every cluster version."""
     before, since = (ValueComparator(version).equal(left, right) for version in (2, 3))
     assert before == since
     return since
@@ -50,7 +50,7 @@ def test_equal_values_are_the_same(left: Any, right: Any) -> None:
         *((1, 2), (1, "1"), ([1], (1,)), ({1}, frozenset({1})), ({1}, [1]), (ID, str(ID)), (Decimal(1), "1")),
         *((Decimal("NaN"), 1), ({1}, {2}), (datetime.date(2024, 1, 1), datetime.datetime(2024, 1, 1))),
         (datetime.time(1), datetime.time(1, tzinfo=UTC)),
-        ({1}, {1.0}),  # the one exception: sets are compared as they are packed
+        ({1}, {1.0}),  # the only exception: sets are compared in packed form
     ],
     ids=repr,
 )
@@ -82,7 +82,7 @@ def test_only_ints_and_floats_can_be_added() -> None:
 
 
 def test_no_value_makes_a_replica_compare_for_minutes() -> None:
-    """Numbers with one hash are cheap to find: a set or dict with them as keys is built in quadratic time."""
+    """Numbers with colliding hashes are easy to find, and building a set or dict of them is quadratic."""
     ids = [
         msgpack.packb(msgpack.ExtType(6, msgpack.packb([(n * (2**61 - 1)).to_bytes(16)])))
         for n in range(40_000)
@@ -98,7 +98,7 @@ def test_no_value_makes_a_replica_compare_for_minutes() -> None:
 
 @pytest.mark.parametrize("version", [1, 2])
 def test_a_sum_has_64_bits_and_its_sign_is_one_of_them(version: int) -> None:
-    top = 2**63 - 1 if version > 1 else 2**64 - 1  # what the first release did stays so in its clusters
+    top = 2**63 - 1 if version > 1 else 2**64 - 1  # version 1 keeps the first release's behavior
     assert add_blobs(pack_value(top - 1), b"\x01", version) == pack_value(top)
     assert add_blobs(pack_value(top), b"\x01", version) is Code.OVERFLOW
     assert add_blobs(pack_value(-(2**63)), pack_value(-1), version) is Code.OVERFLOW

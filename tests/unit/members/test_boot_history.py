@@ -1,4 +1,4 @@
-"""One folder, one life: older copies and second processes are refused, and nobody else is."""
+"""Rollback detection rejects stale copies and duplicate processes, without false positives."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 
 class Replica:
-    """A folder and its starts."""
+    """A data directory and its boot history."""
 
     def __init__(self, name: str) -> None:
         self.name, self.disk, self.count = name, FaultyDisk(), 0
@@ -34,7 +34,7 @@ class Replica:
         self.lives = BootHistory(self.disk, self.folder, rng)
 
     def meets(self, other: Replica) -> bool:
-        """Let another replica look at this one, and remember it if it is no older copy."""
+        """Let another replica check this one, and record its boot id unless it was rolled back."""
         holds = self.lives.contains_boot(other.lives.last_boot_of(self.name))
         if holds:
             other.lives.record_peer_boot(self.name, self.folder.identity, self.lives.boot_id)
@@ -43,7 +43,7 @@ class Replica:
 
 
 def test_a_folder_that_has_only_started_before_needs_a_majority_too() -> None:
-    """It may be a copy from before the cluster formed, whose original has voted since."""
+    """It may be a copy from before bootstrap, and the original may have voted since."""
     one, voters = Replica("r1"), ["r1", "r2", "r3", "r4", "r5"]
     assert one.lives.can_activate("r1", voters)
     one.start()
@@ -105,7 +105,7 @@ def test_another_identity_is_another_replica() -> None:
 
 def test_a_majority_must_know_the_start() -> None:
     a = Replica("a")
-    assert a.lives.can_activate("a", "abc"), "it has never taken part"
+    assert a.lives.can_activate("a", "abc"), "it has never been active"
     a.folder.record_members({"a": a.folder.identity, "b": "1", "c": "2"})
     a.start()
     assert not a.lives.can_activate("a", "abc")
@@ -130,7 +130,7 @@ async def test_the_leader_notices_a_log_that_lacks_what_was_acknowledged() -> No
     async with cluster(heal=False) as running:
         follower = (await running.followers())[0]
         await running.write(b"1")
-        copy = follower.disk.contents()  # of a folder in use, and no start in between
+        copy = follower.disk.contents()  # copied while in use, with no restart in between
         await running.write(b"2", b"3")
         await running.agree()
         await follower.engine.stop()
@@ -143,7 +143,7 @@ async def test_the_leader_notices_a_log_that_lacks_what_was_acknowledged() -> No
 
 @contextlib.asynccontextmanager
 async def _two_down_and_a_broken_link() -> AsyncIterator[tuple[Cluster, Member, Member, Member]]:
-    """Of five voters, three run. The last one has been down, and reaches only the first of the others."""
+    """Three of five voters are running. The third was down, and can reach only the first."""
     async with cluster("abcde") as five:
         await five.write(b"1")
         await five.agree()
@@ -159,7 +159,7 @@ async def test_who_reaches_only_one_of_a_majority_takes_part() -> None:
         await c.start()
         async with asyncio.timeout(20):
             await until(lambda: c.engine._elections.is_active)
-            await let_pass(5)  # the leader had lost the majority
+            await let_pass(5)  # the leader had lost its quorum
             await five.write(b"2")
         assert (
             b.engine._recovered.boot_history.last_boot_of("c")[1] == c.engine._recovered.boot_history.boot_id
@@ -168,7 +168,7 @@ async def test_who_reaches_only_one_of_a_majority_takes_part() -> None:
 
 
 async def test_an_older_copy_gets_no_witness_for_its_start() -> None:
-    """The member that it reaches has not met the later start. The other one has, and refuses this one."""
+    """The reachable member never saw the later boot. The other member did, and rejects this boot."""
     async with _two_down_and_a_broken_link() as (_five, a, b, c):
         copy = c.disk.contents()
         c.network.unreachable = {a.address}
@@ -188,7 +188,7 @@ async def test_an_older_copy_gets_no_witness_for_its_start() -> None:
 
 
 async def test_members_of_the_first_release_are_not_asked() -> None:
-    """They would close the connection at a message that they do not know."""
+    """They would close the connection on an unknown message type."""
     async with _two_down_and_a_broken_link() as (_five, a, _b, c):
         c.network.unreachable.add(a.address)
         await c.start()

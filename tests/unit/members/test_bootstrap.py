@@ -1,4 +1,4 @@
-"""New clusters: with an existing state, complete or refused by all; or alone, and never a second one."""
+"""Bootstrap from existing state is all-or-nothing, and bootstrapping alone never causes a split brain."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ async def test_replicas_with_empty_folders_do_not_take_part() -> None:
         leader = await cluster.leader()
         assert leader is cluster["a"]
         assert (await leader.user.outcome(b"new"), leader.values.applied) == (Fate.ACKED, [*OLD, b"new"])
-        for name in "bc":  # they want to form a cluster of their own
+        for name in "bc":  # they try to bootstrap their own cluster
             await until(partial(is_told_to_join, cluster[name]))
             assert not cluster[name].engine.status().formed
 
@@ -126,7 +126,7 @@ def test_an_incomplete_folder_is_refused_whenever_the_power_fails() -> None:
         except DataDirectoryError:
             refused += 1
             continue
-        if folder.members is None:  # nothing was there but what every replica removes
+        if folder.members is None:  # only leftovers that any replica removes at startup
             names = disk.list_directory(folder.journal_directory) + disk.list_directory(
                 folder.snapshot_directory
             )
@@ -151,7 +151,7 @@ def test_after_a_failure_of_the_disk_the_same_folder_can_be_made_again() -> None
             asyncio.run(found(disk))
         try:
             asyncio.run(found(disk))
-        except DataDirectoryError:  # its identity was written, but that may not be durable
+        except DataDirectoryError:  # the identity file was written, but may not be durable
             assert disk.exists(f"{PATH}/identity")
             refused += 1
         disk.kill()
@@ -159,12 +159,12 @@ def test_after_a_failure_of_the_disk_the_same_folder_can_be_made_again() -> None
     assert refused <= 1
 
 
-# A replica that founds a cluster alone.
+# A replica that bootstraps a cluster alone.
 
 
 @contextlib.asynccontextmanager
 async def grown() -> AsyncIterator[tuple[Cluster, Member, list[Member]]]:
-    """A cluster that a has founded alone, and b and c have joined."""
+    """A cluster that a bootstrapped alone, and that b and c then joined."""
     async with cluster("a") as running:
         await running.write(b"before")
         others = []
@@ -177,10 +177,10 @@ async def grown() -> AsyncIterator[tuple[Cluster, Member, list[Member]]]:
 
 
 async def lose_folder(member: Member) -> None:
-    """Lose the data, and start again with the same command line."""
+    """Wipe the data directory and restart with the same command line."""
     await member.kill()
     member.disk = FaultyDisk()
-    member.config = replace(member.config, found=False, heal=False)  # else it gets its place back
+    member.config = replace(member.config, found=False, heal=False)  # otherwise it would rejoin automatically
     await member.start()
 
 
@@ -195,7 +195,7 @@ def connect_again(others: list[Member]) -> None:
 
 
 async def test_a_stranger_stops_nobody() -> None:
-    """Who says that it is a member, and does not know the secret, is not believed."""
+    """A peer that claims to be a member but does not know the secret is ignored."""
     async with grown() as (_running, a, others):
         for other in others:
             await other.kill()
@@ -284,7 +284,7 @@ async def test_a_cluster_of_several_does_not_go_on_where_it_is_to_join_another()
             member.config = replace(member.config, join=(others["x"].address,))
             with pytest.raises(DataDirectoryError, match=r"is a cluster of its own, .* remove `join`"):
                 await member.start()
-        # Whoever has moved may know nobody but a member at its new address.
+        # A replica that has moved may know only another member's new address.
         (address,) = free_addresses(1)
         running["b"].move(address)
         for member, known in ((running["a"], address), (running["b"], running["a"].address)):

@@ -1,6 +1,6 @@
-"""A replica whose settings name it among the members of a cluster joins that once an operator has added it.
+"""A replica that is listed in `peers` with a cluster's members joins once an operator has added it.
 
-So all replicas can have the same settings, also after there are more of them.
+All replicas can therefore share one configuration, even after the cluster has grown.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raftcoord.members.membership import remove_member
 
 
 async def listed(running: Cluster, name: str, **options: object) -> Member:
-    """Start a replica whose settings name all members and itself, and nobody to join."""
+    """Start a replica whose `peers` lists all members and itself, without a `join` setting."""
     peers = {each.name: each.address for each in running.members.values()}
     newcomer = Member(name, {**peers, name: free_addresses(1)[0]}, **options)
     running.members[name] = newcomer
@@ -40,7 +40,7 @@ async def test_it_joins_once_it_was_added(running: Cluster, heal: bool) -> None:
     await all_see(running, 4)
     await running.agree()
     await newcomer.kill()
-    await newcomer.start()  # with the same settings
+    await newcomer.start()  # with the same configuration
     await votes(newcomer)
 
 
@@ -49,7 +49,7 @@ async def test_a_replica_that_was_not_added_stays_out(running: Cluster) -> None:
     await let_pass(30)
     assert not newcomer.user.failures
     assert not newcomer.engine.status().formed
-    await running.change(add("e", newcomer))  # the order is for another one
+    await running.change(add("e", newcomer))  # the request is for a different replica
     await let_pass(30)
     assert not newcomer.user.failures
     assert f"member add d --peer {newcomer.address}" in str(newcomer.engine.status().missing)
@@ -71,7 +71,9 @@ async def test_a_founder_that_was_removed_comes_back_with_an_empty_folder() -> N
 
 
 async def test_it_joins_members_who_came_after_those_that_it_knows(running: Cluster) -> None:
-    """All founders were replaced: nobody has the ids that the settings of a new replica tell."""
+    """All initial members were replaced, so no member has an id that the new replica's configuration
+    implies.
+    """
     await settled(running)
     for name in "abc":
         lost = running[name]

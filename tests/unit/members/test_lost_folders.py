@@ -1,4 +1,4 @@
-"""A replica that has lost its data folder gets its place back by itself, if nothing speaks against it."""
+"""A replica that has lost its data directory rejoins automatically when that is safe."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def test_a_new_member_takes_the_place_of_a_lost_folder(caplog: pytest.LogC
         await running.agree()
         assert lost.values.applied == [b"before"]
         assert lost.engine.status().id.startswith(f"{lost.name}~")
-        await lost.kill()  # its settings name no member to join, and need not
+        await lost.kill()  # it has no `join` setting, and needs none
         await lost.start()
         await (await running.leader()).kill()
         await running.write(b"after")
@@ -67,7 +67,7 @@ async def test_with_healing_off_it_waits_for_an_order_that_its_status_names(off_
 
 
 async def damage_starts(victim: Member) -> None:
-    """Damage the list of the replica's starts, while it does not run."""
+    """Corrupt the replica's boot history while it is stopped."""
     await victim.kill()
     for data in (victim.disk.files["/data/starts"].current, victim.disk.files["/data/starts"].durable):
         data[3] ^= 1
@@ -75,7 +75,7 @@ async def damage_starts(victim: Member) -> None:
 
 @pytest.mark.parametrize("what", ["the last write", "the starts"])
 async def test_damage_that_hides_a_promise_makes_a_new_member(running: Cluster, what: str) -> None:
-    """Without the starts, nobody knows whether the folder is an older copy. What it had read is forgotten."""
+    """Without the boot history, a rollback cannot be ruled out. The state loaded so far is discarded."""
     await settled(running)
     await running.write(b"first")
     await let_pass(0.5)
@@ -112,7 +112,7 @@ async def test_without_healing_a_damage_names_the_command(names: str, command: s
 
 
 async def test_giving_up_may_be_cut_short_anywhere(running: Cluster) -> None:
-    """After each operation of the disk in turn, the power fails; the next start goes on."""
+    """Power fails after each disk operation in turn, and the next start resumes the rejoin."""
     await settled(running)
     await running.write(b"first")
     victim = (await running.followers())[0]
@@ -154,7 +154,7 @@ async def test_an_order_that_comes_after_the_healing_is_refused_and_leaves_nothi
         await running.change(order)
     assert not (await running.leader()).engine.status().expected
     await lost.kill()
-    await running.change(order)  # now it is wanted
+    await running.change(order)  # now the request is valid
 
 
 async def test_a_cluster_of_two_waits_for_people() -> None:
@@ -168,7 +168,7 @@ async def test_a_cluster_of_two_waits_for_people() -> None:
 
 
 async def test_a_folder_that_is_not_where_it_was_is_not_lost(running: Cluster) -> None:
-    """Its mount is missing, and may come late."""
+    """Its volume is not mounted, and may be mounted later."""
     await settled(running)
     lost = (await running.followers())[0]
     await lost.kill()
@@ -190,7 +190,7 @@ async def test_a_folder_that_is_there_again_meanwhile_is_not_touched(running: Cl
     await lost.kill()
     contents, lost.disk = lost.disk.contents(), FaultyDisk()
     await lost.start()
-    for path, data in contents.items():  # as by a mount
+    for path, data in contents.items():  # simulates a mount
         lost.disk.open(path, create=True).pwrite(data, 0)
     await until(lambda: bool(lost.user.failures))
     assert isinstance(lost.user.failures[0], DataDirectoryError)
@@ -199,7 +199,7 @@ async def test_a_folder_that_is_there_again_meanwhile_is_not_touched(running: Cl
 
 
 def changes_by(log: SteadyLog, members: Membership, **parts: Any) -> MemberChanges:
-    """Return the changes that the leader, a, makes to its members; `parts` replace what it works with."""
+    """Return the `MemberChanges` of the leader, a. `parts` override its dependencies."""
     others = {
         "own": Contact("a", "a", "a:1", "a:2", "/data"),
         "membership_log": SimpleNamespace(index=0, newest=members),

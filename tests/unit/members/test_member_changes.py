@@ -1,4 +1,4 @@
-"""Members that change while whole engines run: they join, leave, move and take each other's place."""
+"""Membership changes with full engines: members join, leave, move and replace each other."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ async def test_a_newcomer_that_has_met_one_member_knows_the_others_before_there_
     await newcomer.start()
     await until(lambda: newcomer.engine.status().formed)
     status = newcomer.engine.status()
-    assert status.standing is None, "it is no member yet"
+    assert status.standing is None, "it is not a member yet"
     assert [peer.name for peer in status.peers] == ["a", "b", "c"]
     assert met.config.client_address in newcomer.engine.client_addresses()
 
@@ -106,7 +106,7 @@ async def test_a_learner_is_not_counted_and_reads_along() -> None:
 
 @pytest.mark.parametrize("starts", [1, 2])
 async def test_a_learner_that_is_down_keeps_no_newcomer_out(starts: int) -> None:
-    """A folder that has started before needs a majority: that of the voters, not of all members."""
+    """A data directory that has booted before needs a quorum of the voters, not of all members."""
     async with cluster("a") as running:
         learner = await running.member("b", running["a"].address)
         await running.change(add("b", learner, learner=True))
@@ -141,7 +141,7 @@ async def test_who_was_away_is_told_of_its_removal_when_it_comes_back(running: C
     await away.kill()
     await running.change(partial(remove_member, name=away.name))
     await running.write(b"1")
-    await running.agree()  # who learns of the removal now would tell it
+    await running.agree()  # a member that applied the removal later would notify it
     await let_pass(1)
     await away.start()
     await until(lambda: away.user.failures)
@@ -151,7 +151,7 @@ async def test_who_was_away_is_told_of_its_removal_when_it_comes_back(running: C
 async def test_who_is_removed_while_it_connects_is_told_afterwards(
     running: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The profiles may be from before the removal."""
+    """The peer hellos may predate the removal."""
     monkeypatch.setattr(Handshake, "reject_removed_peer", lambda handshake, profile: None)
     monkeypatch.setattr(Handshake, "apply_peer_claims", lambda handshake, profile: None)
     await test_who_was_away_is_told_of_its_removal_when_it_comes_back(running)
@@ -189,7 +189,7 @@ async def test_a_lost_replica_is_replaced_under_its_name_at_its_address(running:
     await running.write(b"2")
     await running.agree()
     await wiped.kill()
-    await lost.start()  # its old folder has come back from the repair
+    await lost.start()  # its old data directory is back after a repair
     await until(lambda: lost.user.failures)
     assert "removed from its cluster" in str(lost.user.failures[0])
     await lost.engine.stop()
@@ -209,7 +209,7 @@ async def test_who_has_just_failed_does_not_count_for_the_next_step_of_an_order(
         newcomer = await running.member(lost.name, leader.address)
         await running.change(partial(replace_member, name=lost.name, address=newcomer.address))
         await asyncio.sleep(DOWN_AFTER_TIMEOUTS * leader.config.election_timeout_ms / 1000)
-        frozen.append(other.engine)  # without it, the removal of the lost one would leave no majority
+        frozen.append(other.engine)  # without it, removing the lost member would leave no quorum
         await until(lambda: not leader.engine.is_ready_leader)
         await lost.start()
         await running.write(b"1")

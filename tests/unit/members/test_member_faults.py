@@ -1,4 +1,4 @@
-"""Members that were away, wiped or killed at the worst moment: the cluster goes on, and nothing is lost."""
+"""Members that are down, wiped or killed at the worst moment: the cluster keeps running and loses nothing."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 
 async def replaced(running: Cluster, old: Member) -> Member:
-    """Give the place of a member to a new one."""
+    """Replace a member with a new replica."""
     new = await running.member(old.name, (await running.leader()).address)
     await running.change(partial(replace_member, name=old.name, address=new.address))
     await until(lambda: old.user.failures)
@@ -53,7 +53,7 @@ async def test_a_member_may_return_after_all_others_were_replaced(running: Clust
 async def test_who_was_removed_hears_it_from_a_replica_in_the_place_of_one_that_it_knows(
     running: Cluster,
 ) -> None:
-    """It waits for ever otherwise: all that it knows have gone."""
+    """Otherwise it would wait indefinitely, because all the members that it knows are gone."""
     away = (await running.followers())[0]
     await away.kill()
     first, second = (member for member in running.members.values() if member is not away)
@@ -100,7 +100,7 @@ async def test_a_snapshot_from_before_the_cluster_formed_knows_no_members() -> N
         await away.kill()
         await running.change(partial(remove_member, name=away.name))
         await away.start()
-        await until(lambda: away.user.failures)  # it is told that it was removed
+        await until(lambda: away.user.failures)  # it learns that it was removed
 
 
 async def test_a_learner_without_a_leader_is_idle() -> None:
@@ -117,14 +117,14 @@ async def test_a_learner_without_a_leader_is_idle() -> None:
 
 
 async def restart_to_join(member: Member, address: str) -> None:
-    """Start a member again after somebody wrote a `join` into its settings."""
+    """Restart a member with `join` added to its configuration."""
     await member.kill()
     member.config = replace(member.config, join=(address,))
     await member.start()
 
 
 async def test_a_cluster_of_its_own_does_not_go_on_where_its_replica_is_to_join_another() -> None:
-    """Both clusters would give the same locks to their clients."""
+    """Both clusters would grant the same locks to their clients."""
     async with cluster("a") as running, cluster("b") as others:
         await running.write(b"1")
         for _ in range(2):
@@ -152,7 +152,7 @@ async def test_who_is_left_of_a_larger_cluster_starts_with_any_settings(gone: st
 
 
 def test_who_crashed_twice_with_entries_of_its_own_is_no_older_folder() -> None:
-    """A deposed leader catches up, and is killed when it has acknowledged a part."""
+    """A deposed leader is killed while catching up, after acknowledging some of the entries."""
     with world() as replicas:
         replicas.elect("C")
         replicas.settle(0.5)
@@ -181,7 +181,7 @@ def test_who_crashed_twice_with_entries_of_its_own_is_no_older_folder() -> None:
 
 
 async def test_a_cluster_forms_if_one_replica_reaches_all_others() -> None:
-    """The others hear of each other only from that one, over connections that are up already."""
+    """The others learn about each other only from that replica, over existing connections."""
     async with unstarted() as running:
         for name, other in ("ac", "ca"):
             running[name].network.unreachable.add(running[other].address)
@@ -193,7 +193,7 @@ async def test_a_cluster_forms_if_one_replica_reaches_all_others() -> None:
 
 
 async def test_a_member_that_has_moved_is_found_without_a_leader(running: Cluster) -> None:
-    """Two voters make the majority. Only a learner has heard where the second one is now."""
+    """The quorum needs both voters, and only a learner knows the second voter's new address."""
     learner = await running.member("l", running["a"].address)
     await running.change(add("l", learner, learner=True))
     await running.write(b"1")

@@ -1,4 +1,4 @@
-"""Members as a value: what operators may order, and what the leader does about it, step by step."""
+"""Membership as a value: which requests operators may make, and the steps that the leader takes for each."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def contact(name: str, identity: str = "new", address: str = "", folder: str = "
 
 
 class Cluster:
-    """Members, and what their leader sees; `run` makes every step that is due."""
+    """A membership and the leader's view of it. `run` takes all pending steps."""
 
     def __init__(self, membership: Membership) -> None:
         self.now = membership
@@ -55,13 +55,13 @@ class Cluster:
 
     def _follow(self, following: Membership) -> None:
         before, after = set(self.now.voters), set(following.voters)
-        assert len(before ^ after) <= 1, f"{before} and {after} have majorities without a common member"
-        assert after, "nobody is left"
+        assert len(before ^ after) <= 1, f"{before} and {after} have disjoint quorums"
+        assert after, "no voters are left"
         self.now = following
         self.history.append(following)
 
     def meet(self, member: str, identity: str = "new", **contents: str) -> None:
-        """Let a replica connect."""
+        """Simulate a replica connecting."""
         self.connected[member] = contact(member.partition("~")[0], identity, **contents)
         self.run()
 
@@ -79,14 +79,14 @@ class Cluster:
             if following is None or not has_quorum(following, up):
                 return
             self._follow(following)
-        pytest.fail("it never comes to an end")
+        pytest.fail("the membership changes do not terminate")
 
 
 def test_a_newcomer_copies_first_and_votes_once_it_keeps_up() -> None:
     cluster = Cluster(THREE)
     cluster.order(partial(add_member, name="r4", address="r4:1", learner=False))
     cluster.run()
-    assert cluster.now.members == THREE.members, "it has not come yet"
+    assert cluster.now.members == THREE.members, "the new replica has not connected yet"
     cluster.connected["r4~1"] = contact("r4")
     cluster.slow.add("r4~1")
     cluster.run()
@@ -132,7 +132,7 @@ def test_a_replacement_never_leaves_fewer_voters_than_it_must(is_down: bool) -> 
 
 
 def _of(count: int, *, learners: int = 0) -> Cluster:
-    """Return a cluster whose last member has lost its folder, and is down."""
+    """Return a cluster whose last member has lost its data directory and is down."""
     names = [f"r{number}" for number in range(1, count + learners + 1)]
     cluster = Cluster(initial_membership({name: f"identity of {name}" for name in names[:count]}))
     for name in names[count:]:
@@ -164,7 +164,7 @@ def test_a_folder_that_is_lost_again_on_the_way_heals_as_well(has_taken_over: bo
     cluster = _of(3)
     cluster.run()
     cluster.connected["r3~1"] = contact("r3", "first", folder="/data")
-    if has_taken_over:  # the old one was removed, and the new one has no vote yet
+    if has_taken_over:  # the old member was removed, and the new member is not a voter yet
         cluster.run()
         newcomer = cluster.now.find("r3~1")
         cluster.now = replace(
@@ -256,7 +256,7 @@ def test_an_order_that_nobody_follows_keeps_no_other_replica_from_healing(order:
     assert cluster.now.expected[-1].replaces == "r3"
     cluster.meet("r3~1", folder="/data")
     assert cluster.now.voters == ["r1", "r2", "r3~1"]
-    assert len(cluster.now.expected) == 1, "the order is still there"
+    assert len(cluster.now.expected) == 1, "the request is still pending"
 
 
 def test_an_order_is_carried_out_once_however_late_it_is_repeated() -> None:
@@ -308,7 +308,7 @@ def test_an_order_can_be_withdrawn() -> None:
 def test_who_is_removed_never_comes_back() -> None:
     gone = remove_member(THREE, name="r3")
     assert gone.voters == ["r1", "r2"]
-    assert remove_member(gone, name="r3") == gone, "the command may be repeated"
+    assert remove_member(gone, name="r3") == gone, "the command is idempotent"
     cluster = Cluster(gone)
     cluster.order(partial(add_member, name="r3", address="r3:1", learner=False))
     cluster.meet("r3~1", "identity of r3")
@@ -335,7 +335,7 @@ def test_what_is_impossible_says_what_to_do() -> None:
         text = refusal(partial(change, address="h4:1"), awaited)
         assert "h4:1 is the address of r4" in text
         assert "raftcoord member remove r4" in text
-    move_member(awaited, name="r1", address="h4:1")  # two machines may change places
+    move_member(awaited, name="r1", address="h4:1")  # two machines may swap addresses
     assert "there is no member 'r9'; the members are r1, r2, r3" in refusal(partial(remove_member, name="r9"))
     assert "only voter" in refusal(partial(remove_member, name="a"), initial_membership({"a": "1"}))
     cluster = Cluster(THREE)
@@ -346,7 +346,9 @@ def test_what_is_impossible_says_what_to_do() -> None:
     again = partial(replace_member, name="r3", address="h5:1")
     assert "raftcoord member remove r3~1" in refusal(again, cluster.now)
     assert remove_member(cluster.now, name="r3~1").voters == THREE.voters
-    assert remove_member(cluster.now, name="r3").find("r3~1") is not None, "a founder's id is its name"
+    assert remove_member(cluster.now, name="r3").find("r3~1") is not None, (
+        "an initial member's id is its name"
+    )
 
 
 def test_there_are_bounds() -> None:
@@ -373,7 +375,7 @@ def test_addresses_follow_what_members_say_of_themselves() -> None:
     cluster.connected |= {name: contact(name) for name in ("r1", "r2", "r3")}
     cluster.run()
     assert [member.peer_address for member in cluster.now.members] == ["r1:1", "r2:1", "r3:1"]
-    assert len(cluster.history) == 2, "one entry for all that is known"
+    assert len(cluster.history) == 2, "one entry records everything that is known"
     cluster.connected["r2"] = contact("r2", address="new:1")
     cluster.run()
     assert cluster.now.find_by_name("r2").peer_address == "new:1"

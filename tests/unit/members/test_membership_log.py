@@ -1,4 +1,4 @@
-"""Who the members are by the log: when entries are added, cut off, compacted, and read again."""
+"""The membership derived from the log as entries are appended, truncated, compacted and recovered."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def members(names: str) -> Membership:
 
 
 class Log:
-    """A journal on a disk, with members in it."""
+    """A journal on a disk, with membership entries."""
 
     def __init__(self) -> None:
         self.disk = FaultyDisk()
@@ -128,12 +128,12 @@ def test_members_of_a_later_release_stop_the_replica() -> None:
 
 
 class Model:
-    """A log, and next to it every change of its members, in a list that is never compacted."""
+    """A log, plus a reference list of all its membership changes that is never compacted."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
         self.log = Log()
-        self.founders = initial_membership({"a": "", "b": "", "c": ""})  # not all have met yet
+        self.founders = initial_membership({"a": "", "b": "", "c": ""})  # some identities are still unknown
         self.log.open(self.founders)
         self.log.add(b"\x01")
         self.changes: list[tuple[int, Membership]] = []
@@ -178,7 +178,7 @@ class Model:
         journal.compact_to(self.random.randint(journal.first_index, index))
 
     def install_snapshot(self) -> None:
-        """Take the log of a leader which has only that in common what this one has in its snapshot."""
+        """Adopt the log of a leader that shares only the entries in this replica's snapshot."""
         index = self.log.journal.last_index + 1
         self.changes = [change for change in self.changes if change[0] <= self.snapshot_index]
         if self.random.random() < 0.5:

@@ -1,4 +1,4 @@
-"""A cluster was taken for lost, and one began with its data: of the two, one serves, whoever comes back."""
+"""After disaster recovery, only one of the old and new clusters serves, whichever old replicas return."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LONG_S = 20.0
 
 
 async def recover(member: Member) -> FaultyDisk:
-    """Begin a new cluster with the data of a member that is down; return the disk with its old folder."""
+    """Start a new cluster from a stopped member's data. Return the disk with its old data directory."""
     old, member.disk = member.disk, FaultyDisk()
     with open_offline_replica(old, PATH) as survivor:
         term, index = survivor.last
@@ -40,7 +40,7 @@ async def recover(member: Member) -> FaultyDisk:
 
 
 async def lose_all(running: Cluster) -> None:
-    """Write something, and have the power fail everywhere."""
+    """Write a value, then cut the power to all replicas."""
     await running.write(b"before")
     await running.agree()
     for member in running.members.values():
@@ -104,7 +104,7 @@ async def test_it_never_begins_if_a_majority_of_the_older_one_runs() -> None:
             await running["b"].start()
         assert "make it anew" in str(refused.value)
         await running["a"].kill()
-        with pytest.raises(Excluded, match="still runs"):  # else it would begin in an upgrade
+        with pytest.raises(Excluded, match="still runs"):  # or it could start during an upgrade
             await running["b"].start()
         running["b"].disk = old
         await running["b"].start()
@@ -138,7 +138,7 @@ async def test_a_copy_elsewhere_stops_nobody_and_nobody_stops_it() -> None:
         try:
             await until(lambda: tested.engine.is_ready_leader)
             others = [running["a"], running["c"]]
-            for member in running.members.values():  # they are told to look for b there
+            for member in running.members.values():  # they are given that address for b
                 await member.kill()
                 member.move(member.address, b=address)
             for member in others:

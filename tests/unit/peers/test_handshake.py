@@ -1,4 +1,4 @@
-"""Who may become a peer, and where it is found; nothing can be replayed."""
+"""The peer handshake: admission, address discovery and replay protection."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ NAMES = ["a", "b", "c"]
 
 
 class Side:
-    """One replica's part in handshakes, on a data folder of its own."""
+    """One replica's side of a handshake, with its own data directory."""
 
     def __init__(
         self,
@@ -67,7 +67,7 @@ class Side:
 
 
 def greet(dialer: Side, acceptor: Side) -> None:
-    """Run a whole handshake; raises what one of the sides raises."""
+    """Run a complete handshake. Exceptions from either side propagate."""
     first, _ = dialer.handshake.make_hello(acceptor.name)
     acceptor.handshake.check_hello(parse_hello(first))
     second, _ = acceptor.handshake.make_hello(dialer.name)
@@ -94,7 +94,7 @@ def test_a_cluster_forms_when_all_have_met() -> None:
     assert a.bootstrap.missing_members == ["c"]
     greet(b, c)
     assert [side.bootstrap.is_bootstrapped for side in (a, b, c)] == [False, True, False]
-    greet(a, b)  # b tells whom it has met
+    greet(a, b)  # b reports the peers that it has met
     assert [side.bootstrap.is_bootstrapped for side in (a, b, c)] == [True, True, False]
     assert a.folder.members == b.folder.members
 
@@ -105,7 +105,7 @@ def test_who_knows_fewer_names_stores_all_with_whom_its_cluster_began() -> None:
         greet(dialer, acceptor)
     assert b.bootstrap.is_bootstrapped
     assert not c.bootstrap.is_bootstrapped
-    # All moved before c knew that the cluster has formed. In its new settings, it knows where b is.
+    # All replicas moved before c learned that bootstrap was complete. Its new configuration has b's address.
     c.disk.kill()
     c = Side("c", disk=c.disk, names=["b", "c"], seed="after the move")
     greet(b, c)
@@ -283,7 +283,7 @@ def test_who_was_removed_is_told_so_after_a_proof_only() -> None:
 
 @pytest.mark.parametrize("own_log", ["has it as a member", "has its removal"])
 def test_who_came_later_and_was_removed_is_told_so_and_not_that_it_may_join(own_log: str) -> None:
-    """It waits for ever otherwise, and its operator orders a member that there was."""
+    """Otherwise it would wait indefinitely, and its operator would re-add a former member."""
     member, gone = cluster()["b"], Side("d", joins=True)
     gone.bootstrap.learn_identity("b", member.folder.identity, member.bootstrap.stored_identities)
     if own_log == "has it as a member":
@@ -298,7 +298,7 @@ def test_who_came_later_and_was_removed_is_told_so_and_not_that_it_may_join(own_
         gone.handshake.apply_peer_claims(answer)
 
 
-# Where replicas may be found.
+# The address book.
 
 
 SEED = 20_240_601
@@ -329,7 +329,7 @@ def profile_of(sender: str, *, move: int, addresses: dict[str, str]) -> PeerHell
 
 
 def test_what_a_replica_said_last_of_itself_is_what_counts() -> None:
-    """However many others are known, and whatever these say of it, then and later."""
+    """This holds however many other peers are known, and whatever they report about it, now or later."""
     rng, contacts = random.Random(SEED), AddressBook("own:1")
     for move in range(300):
         others = {each: f"{each}.{rng.randrange(move + 1)}:1" for each in rng.sample(REPLICAS, NAMES_MAX)}
@@ -340,7 +340,7 @@ def test_what_a_replica_said_last_of_itself_is_what_counts() -> None:
         assert contacts.voter_views[profile.sender] == {
             profile.sender,
             *[*others][1:],
-        }  # the first one still joins
+        }  # the first is still joining
         assert len(contacts.peer_contacts) <= REPLICAS_MAX
 
 

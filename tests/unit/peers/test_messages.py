@@ -1,4 +1,4 @@
-"""The check of messages between replicas accepts what replicas send, and is total on everything else."""
+"""Peer message validation accepts what replicas send, and rejects everything else without raising."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Connections between replicas are encrypted, and nobody in between can change that or listen."""
+"""Peer connections are encrypted, and a man in the middle can neither downgrade nor read them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from raftcoord.runtime.tls import NO_FILES, Certificate, TlsFiles, _generate_sel
 
 @pytest.fixture(autouse=True)
 def _as_on_a_network(monkeypatch: pytest.MonkeyPatch) -> None:
-    """These replicas are on loopback, where they would speak plain text."""
+    """Force TLS: on loopback, these replicas would otherwise use plaintext."""
     monkeypatch.setattr(dialling, "is_loopback", lambda host: False)
 
 
@@ -37,7 +37,7 @@ async def test_replicas_that_are_not_on_one_machine_speak_tls(addresses: dict[st
 
 @pytest.mark.parametrize("tls", [True, False])
 async def test_a_relay_is_noticed(tls: bool) -> None:
-    """With a certificate of its own, or one that speaks plain text as if the other side knew nothing else."""
+    """The relay either presents its own certificate, or uses plaintext as if the peer did not support TLS."""
     own, of_relay, nowhere = free_address(), free_address(), free_address()
     a, b = Node("a", {"a": nowhere, "b": of_relay}), Node("b", {"a": free_address(), "b": own})
     certificate = Certificate(NO_FILES, MonotonicClock()) if tls else None
@@ -51,7 +51,7 @@ async def test_a_relay_is_noticed(tls: bool) -> None:
 
 
 def as_first_release(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have a replica say and ask what release 0.1.0 does."""
+    """Make a replica handshake like release 0.1.0."""
     make = node.handshake.make_hello
 
     def make_profile(*arguments: Any, **options: Any) -> tuple[bytes, int]:
@@ -67,7 +67,7 @@ def as_first_release(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class PlainNetwork(LoopNetwork):
-    """The network of release 0.1.0."""
+    """The network layer of release 0.1.0."""
 
     async def listen(self, factory: Any, host: str, port: int, *options: Any) -> Any:
         return await super().listen(factory, host, port)
@@ -116,7 +116,7 @@ async def test_with_an_authority_others_are_not_met(
 
 
 async def test_authorities_change_while_a_replica_runs(addresses: dict[str, str], tmp_path: Path) -> None:
-    """The new ones count for new connections; open ones stay."""
+    """The new CAs apply to new connections. Existing connections stay open."""
     authorities = tmp_path / "ca"
     a, b = (Node(name, addresses) for name in "ab")
     of_a, of_b = (own_files(tmp_path / name) for name in "ab")

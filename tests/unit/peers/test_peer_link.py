@@ -1,4 +1,4 @@
-"""Connections between replicas over real loopback sockets: who gets in, and what ends a connection."""
+"""Peer connections over real loopback sockets: which peers are admitted, and what closes a connection."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def test_a_failed_dial_leaves_no_connection_behind(
 
     monkeypatch.setattr(LoopNetwork, "connect", fail_late)
     transport = Node("a", addresses).transport
-    transport._peer_by_address[addresses["b"]] = "b"  # by an earlier dial to anyone at this address
+    transport._peer_by_address[addresses["b"]] = "b"  # learned from an earlier dial to ANY_PEER
     assert (await transport._connect(ANY_PEER, [addresses["b"]]), transport._handshaking) == (None, {})
 
 
@@ -82,7 +82,7 @@ async def test_another_secret_never_comes_up_and_says_why(
     await until(lambda: a.transport.refused_count + b.transport.refused_count > 20)
     refusals = [record.getMessage() for record in caplog.records if "peer_refused" in record.getMessage()]
     assert refusals
-    assert max(Counter(refusals).values()) <= 2, "each replica logs the same once"
+    assert max(Counter(refusals).values()) <= 2, "each replica logs a given refusal only once"
 
 
 HANDSHAKE_JUNK = {
@@ -158,7 +158,7 @@ async def test_half_a_handshake_and_silence_is_closed(
     monkeypatch.setattr(transport_module, "IDLE_TIMEOUT_S", 0.2)
     monkeypatch.setattr(transport_module, "PING_PERIOD_S", 0.05)
     b = await Node("b", addresses).start()
-    for _ in range(2):  # and later ones as well
+    for _ in range(2):  # later connections too
         peer = RawPeer(Node("a", addresses))
         if part == "a profile and no proof":
             await peer.greet(addresses["b"])
@@ -220,7 +220,7 @@ async def test_a_refusal_is_told_to_who_dialled(addresses: dict[str, str]) -> No
     await Node("b", addresses).start()
     reader, writer = await open_to(addresses["b"])
     fields = msgpack.unpackb(Node("a", addresses).handshake.make_hello("b")[0])
-    del fields["proves_first"]  # as release 0.2.0
+    del fields["proves_first"]  # as in release 0.2.0
     writer.write(encode_frame([msgpack.packb({**fields, "names": ["a", "b", "z"]})]))
     answer = await asyncio.wait_for(reader.read(), 5)
     ((kind, reason),) = FrameDecoder(1 << 20).feed(answer)
@@ -273,7 +273,7 @@ async def test_who_is_to_be_dialled_waits_about_a_second_before_it_dials_itself(
     b = await Node("b", addresses).start()
     peer = RawPeer(Node("a", addresses))
     async with await loop.create_server(taken, *parse_address(addresses["a"])):
-        for connected_s in (1.1, 1.5, 1.9):  # it may be lost at any time between two checks
+        for connected_s in (1.1, 1.5, 1.9):  # the connection can drop at any time between two checks
             await peer.connect(addresses["b"])
             await until(lambda: b.up)
             await let_pass(connected_s)

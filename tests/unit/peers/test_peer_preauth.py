@@ -1,4 +1,4 @@
-"""What the port for replicas tells those who have proved nothing, and what it believes of them."""
+"""What the peer port reveals to unauthenticated peers, and what it accepts from them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _IDENTITY = "ab" * 16
 
 
 def profile(**changes: Any) -> bytes:
-    """Return the profile of a stranger, as release 0.2.0 would make it."""
+    """Return an unauthenticated peer's hello in the format of release 0.2.0."""
     fields = {
         "magic": "raftcoord-peer",
         "version": 3,
@@ -50,7 +50,7 @@ def profile(**changes: Any) -> bytes:
 
 
 async def answers(address: str, *frames: Any) -> bytes:
-    """Return all that a replica says to these frames until it closes the connection."""
+    """Send frames to a replica, and return everything that it sends before closing the connection."""
     reader, writer = await open_to(address)
     writer.write(b"".join(map(encode_frame, frames)))
     heard = b""
@@ -133,7 +133,7 @@ async def test_replicas_meet_whoever_knows_the_version_yet(
     for node, is_guarded in zip(nodes, guarded, strict=True):
         if is_guarded:
             node.guard()
-    for node in nodes:  # whoever notices first dials
+    for node in nodes:  # the first to notice redials
         node.transport.close_links("test")
         await until(lambda: all(node.up for node in nodes))
     assert not any(node.transport.refused_count for node in nodes)
@@ -153,7 +153,7 @@ async def test_an_old_release_is_let_in_until_the_version_rises_and_then_told_wh
 async def test_a_guarded_replica_still_finds_one_of_an_old_release_that_proves_itself(
     addresses: dict[str, str],
 ) -> None:
-    """It may have begun a second cluster by mistake, and must be told."""
+    """It may have bootstrapped a second cluster by mistake, and must be told."""
     a, b = Node("a", addresses), Node("b", addresses).as_second_release()
     for node in (a, b):
         await node.start()
@@ -173,7 +173,7 @@ async def test_it_stays_guarded_when_it_starts_again(addresses: dict[str, str]) 
 
 
 async def test_strangers_do_not_keep_replicas_out(addresses: dict[str, str]) -> None:
-    """A handshake takes several times the way between two replicas, which may be long."""
+    """A handshake takes several round trips, and the latency between replicas may be high."""
     b = await Node("b", addresses).start()
     host, port = parse_address(addresses["b"])
     reader, writer = await asyncio.open_connection(host, port, local_addr=("127.0.0.3", 0))

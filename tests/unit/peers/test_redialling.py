@@ -1,4 +1,4 @@
-"""How soon a replica is connected again that was away."""
+"""How quickly a replica is reconnected after downtime."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ CONNECTING_S = 0.05
 
 @pytest.mark.parametrize("away_s", [0.1, 0.2, 0.3, 0.4])
 async def test_whoever_comes_back_is_found_after_a_part_of_the_time(away_s: float) -> None:
-    """All replicas that were killed read their data, and are ready one after the other."""
+    """After all replicas were killed, each loads its data and becomes ready at a different time."""
     async with cluster("ab") as two:
         await two.write(b"value")
         dialling, dialled = two["a"], two["b"]

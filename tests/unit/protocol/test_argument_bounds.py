@@ -1,4 +1,4 @@
-"""Bounds of arguments are inclusive, and hold on both sides, whichever argument it is."""
+"""The bounds of every argument are inclusive and enforced at both ends."""
 
 from __future__ import annotations
 
@@ -26,9 +26,10 @@ from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 
 class Argument(NamedTuple):
-    """An argument that is a number, or has a length.
+    """An argument with a bounded value or length.
 
-    `use` gives it one, and raises if that is refused. `lowest` is None where nothing can be below the bound.
+    `use` passes a value or length, and raises if it is rejected. `lowest` is None if no value can be below
+    the lower bound.
     """
 
     use: Callable[[int], object]
@@ -52,7 +53,7 @@ def members(count: int) -> dict[str, str]:
 def journal(segment_bytes: int = SEGMENT_BYTES_MIN, salt: bytes = b"") -> None:
     disk = FaultyDisk()
     disk.make_directory("/data")
-    disk.capacity_bytes = 0  # the size is refused before anything is written
+    disk.capacity_bytes = 0  # the size is rejected before anything is written
     with contextlib.suppress(JournalFailed):
         Journal.open(
             disk=disk, directory="/data", segment_bytes=segment_bytes, snapshot=None, salt=salt

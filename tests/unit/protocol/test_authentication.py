@@ -1,4 +1,4 @@
-"""Who proves what to whom, before a client says hello."""
+"""Mutual challenge-response authentication, which precedes the client's hello."""
 
 from __future__ import annotations
 

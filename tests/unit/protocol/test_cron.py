@@ -1,4 +1,4 @@
-"""When something is due, also on the days on which clocks are changed."""
+"""Scheduled runs of cron expressions, including days with clock changes."""
 
 from __future__ import annotations
 
@@ -64,13 +64,13 @@ def test_in_autumn_what_is_due_every_few_minutes_keeps_its_pace(text: str, expec
             "0 * * * *",
             "2026-10-03T14:40Z",
             "10-03 15:30",
-        ),  # 2:00 is skipped, and 2:30 follows
+        ),  # the clock jumps from 2:00 to 2:30
         (
             "America/Nuuk",
             "30 23 * * *",
             "2026-03-29T01:10Z",
             "03-29 01:30",
-        ),  # 23:30 is skipped: now it is 0:10
+        ),  # 23:30 was skipped, and it is now 0:10
         ("America/Nuuk", "30 23,0 * * *", "2026-03-28T23:00Z", "03-29 01:30"),
         ("Pacific/Apia", "0 9 30 12 *", "2011-12-30T00:00Z", "12-30 19:00"),  # the whole day was skipped
     ],

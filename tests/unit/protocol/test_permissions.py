@@ -1,4 +1,4 @@
-"""What tokens permit: every operation against every sort of grant."""
+"""Token permissions: every operation against every kind of permission."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_the_table_has_every_operation_of_clients() -> None:
 def test_every_operation_against_every_grant(operation: Operation[Any], needed: str, rights: str) -> None:
     lack = RIGHTS[rights].missing_permission(operation)
     assert (lack is None) == (rights in PERMITTED[needed])
-    if lack is not None:  # what the refusal names is what is missing
+    if lack is not None:  # the error names the permission that is actually missing
         grant = (lack.pattern,)
         more = Permissions(grant, ()) if lack.needs is Needs.READ else Permissions((), grant)
         assert RIGHTS[rights].union(more).missing_permission(operation) != lack
@@ -72,14 +72,14 @@ def test_an_operation_that_does_not_state_what_it_needs_cannot_be_defined() -> N
 
 
 class Condition(Struct, array_like=True):
-    """A part that only reads."""
+    """A read-only part of an operation."""
 
     needs: ClassVar[Needs] = Needs.READ
     name: Name
 
 
 class Change(WriteOperation[None], tag=9101):
-    """Several operations in one."""
+    """A compound operation."""
 
     needs: ClassVar[Needs] = Needs.OWN_SESSION
     conditions: list[Condition]
@@ -87,7 +87,7 @@ class Change(WriteOperation[None], tag=9101):
 
 
 class Listing(WriteOperation[None], tag=9102):
-    """Is about all names that begin so."""
+    """An operation on all names with a prefix."""
 
     needs: ClassVar[Needs] = Needs.READ
     namespace: Key | None
@@ -144,7 +144,7 @@ def test_names_are_judged_as_people_write_them(name: Any, path: str) -> None:
 @pytest.mark.parametrize(
     "packed",
     [
-        b"\xd9\x06jobs/1",  # a text with a longer header than it needs: another object than "jobs/1"
+        b"\xd9\x06jobs/1",  # a non-minimal string header, so a different object from "jobs/1"
         pack_name("jobs/1") + b"\x00",
         b"\xc0",
         b"\xc3",
@@ -165,7 +165,7 @@ def test_names_that_no_client_packs_so_are_covered_by_everything_alone(packed: b
 
 @given(st.binary(min_size=1, max_size=64))
 def test_no_name_gets_past_the_grants(packed: bytes) -> None:
-    """Whatever a client sends as a name: a grant for others does not cover it, and nothing crashes."""
+    """No bytes sent as a name can cause a crash, or match a permission for other names."""
     operation = variable.Set(packed, b"v")
     lack = Permissions(writes=("secret/",)).missing_permission(operation)
     path = path_of(packed)

@@ -1,4 +1,4 @@
-"""Addresses: one reading of them for servers, peers and clients."""
+"""Address parsing, which servers, peers and clients share."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tables of codes: complete, unique, each error with the exception that tells callers what to do."""
+"""Status code tables are complete and unique, and map each error to the right exception."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NOT_ERRORS = {Code.OK, Code.WAITING, Code.READ_AGAIN}
 
 
 def test_codes_are_unique_and_small() -> None:
-    assert len(Code.__members__) == len(set(Code))  # an alias would be a second name for one number
+    assert len(Code.__members__) == len(set(Code))  # no aliases
     assert all(0 <= number < 256 for number in Code)
 
 

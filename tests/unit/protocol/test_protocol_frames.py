@@ -1,4 +1,4 @@
-"""Frames: cutting a stream at any point, bounds before allocation, and what is no frame."""
+"""Framing: streams split at any point, size limits checked before allocation, and malformed frames."""
 
 from __future__ import annotations
 

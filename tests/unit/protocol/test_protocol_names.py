@@ -1,4 +1,4 @@
-"""Names of objects as keys, and the folders that they are in."""
+"""Object names as keys, and their key prefixes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Operations on the wire: what each field may be, refusals that name it, and tags that keep their meaning."""
+"""Operations on the wire: field validation, errors that name the field, and stable tags."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ from raftcoord.protocol.requests import (
 )
 from raftcoord.protocol.values import NAME_BYTES_MAX, VALUE_BYTES_MAX, VERSION_MARKER
 
-# The operations of releases. A tag keeps its meaning for ever, and its fields their places: logs and clients
-# of old releases use them. A release adds what is new: an operation, or a field with a default at the end.
-# What is here never changes, and the tag of an operation that is gone is not used again.
+# Released operations. Existing logs and older clients rely on these tags and field positions, so the entries
+# never change and a retired tag is never reused. A release may add an operation, or append a field with a
+# default.
 TAGS = {
     1: "session_expire_sessions sessions",
     2: "session_open_session nonce ttl_ms client_name",
@@ -87,7 +87,7 @@ convert = operation_converter(REQUESTS)
 
 
 def defined(base: type[Operation[Any]] = Operation) -> Iterator[type[Operation[Any]]]:
-    """Yield every operation of the project that has a tag."""
+    """Yield every tagged operation that the `raftcoord` package defines."""
     for operation in base.__subclasses__():
         if operation.__struct_config__.tag is not None and operation.__module__.startswith("raftcoord."):
             yield operation
@@ -110,7 +110,7 @@ def test_clients_may_ask_for_every_operation_but_those_of_the_leader() -> None:
     assert {operation for operation in defined() if not issubclass(operation, LeaderOperation)} == REQUESTS
 
 
-# What the types that operations are made of allow, by the constants that the documentation names.
+# Valid and invalid values for each field type, in terms of the documented limits.
 GOOD_AND_BAD: list[tuple[Any, list[Any], list[Any]]] = [
     (
         operation_types.Name,
@@ -156,7 +156,7 @@ def test_types_of_fields_allow_what_they_should(kind: Any, good: list[Any], bad:
 
 
 def edges(kind: inspect.Type) -> tuple[list[Any], list[Any]]:
-    """Return the smallest and largest values of a type, and values just outside or of another type."""
+    """Return a type's boundary values, and values that are just out of range or of the wrong type."""
     match kind:
         case inspect.BoolType():
             return [True, False], [0, 1, None, "true"]
@@ -175,14 +175,14 @@ def edges(kind: inspect.Type) -> tuple[list[Any], list[Any]]:
             too_short = [[good] * (low - 1)] if low else []
             return [[good] * low], [*too_short, [good] * (high + 1), *([one] for one in bad), None, b"n"]
         case inspect.UnionType(types=types):
-            # What is bad for one may be good for another; only what none of them takes is bad.
+            # A value is invalid for a union only if every member type rejects it.
             return [good for one in types for good in edges(one)[0]], [1.5, "n", {}]
         case inspect.StructType(fields=fields):
             smallest, largest = ([edges(field.type)[0][place] for field in fields] for place in (0, -1))
             return [smallest, largest], [None, 1, [1.5], [*smallest, None]]
         case inspect.NoneType():
             return [None], [0]
-    raise AssertionError(f"no bounds, or a type that is new: {kind}")
+    raise AssertionError(f"unbounded or unknown type: {kind}")
 
 
 def fields_of(operation: type[Operation[Any]]) -> tuple[inspect.Field, ...]:
@@ -191,7 +191,7 @@ def fields_of(operation: type[Operation[Any]]) -> tuple[inspect.Field, ...]:
 
 
 def with_field(operation: type[Operation[Any]], name: str | None, value: Any) -> list[Any]:
-    """Return the operation as plain values that are good, but for this field."""
+    """Return the operation as a list of plain values, all valid except for the given field."""
     values = [value if field.name == name else edges(field.type)[0][0] for field in fields_of(operation)]
     return [tag_of(operation), *values]
 
@@ -213,7 +213,7 @@ def test_each_field_is_checked_in_its_place_and_named(
     for value in good:
         plain = with_field(operation, field.name, value)
         refusal = validate_operation(plain, ALL_OF_THEM)
-        # A rule about several fields may still refuse it; that is not about this field alone.
+        # A cross-field rule may still reject the value, but must not blame this field alone.
         assert refusal is None or not refusal.text.startswith(f"{name_of(operation)}: {field.name}:"), refusal
     for value in bad:
         refusal = validate_operation(with_field(operation, field.name, value), ALL_OF_THEM)
@@ -302,12 +302,12 @@ def test_deep_nesting_in_place_of_anything_has_a_short_reason() -> None:
         refusal = validate_operation(plain, REQUESTS)
         assert len(refusal.text) < 120
     del places, plain
-    while deep:  # taken apart level by level, so that nothing recurses when it goes
+    while deep:  # unwrap level by level, so that deallocation does not recurse
         deep = deep.pop()
 
 
 def test_a_refusal_costs_little() -> None:
-    """A client that sends nothing but nonsense must not keep a replica from its heartbeats."""
+    """A client that sends only invalid requests must not delay a replica's heartbeats."""
     plain = [tag_of(lock.Acquire), [b"a", b"a"], 1, False, True]
     validate_operation(plain, REQUESTS)
     calls = 0
@@ -324,11 +324,11 @@ def test_a_refusal_costs_little() -> None:
     assert calls < 100
 
 
-# What clients derive from the definition of an operation.
+# What clients derive from an operation's definition.
 
 
 def value_of(kind: inspect.Type) -> Any:
-    """Return a value of this type, as a program gives it."""
+    """Return a value of this type, as an application would pass it."""
     value = edges(kind)[0][0]
     return msgspec.convert(value, kind.cls) if isinstance(kind, inspect.StructType) else value
 
@@ -345,7 +345,7 @@ def test_traits_agree_with_each_other(operation: type[Operation[Any]]) -> None:
 
 
 def sample(kind: inspect.Type) -> Any:
-    """Return an answer of this type."""
+    """Return a result of this type."""
     match kind:
         case inspect.TupleType(item_types=items):
             return [sample(item) for item in items]
@@ -357,7 +357,7 @@ def sample(kind: inspect.Type) -> Any:
             return b"v"
         case inspect.UnionType(types=types):
             return sample(types[0])
-    raise AssertionError(f"a type that is new: {kind}")
+    raise AssertionError(f"unknown type: {kind}")
 
 
 @pytest.mark.parametrize("operation", [one for one in ALL if one.grants], ids=name_of)
@@ -368,7 +368,7 @@ def test_what_was_granted_is_undone_by_an_operation_that_gives_back(operation: t
     undo = one.undo(5, sample(inspect.type_info(answer)))
     assert type(undo) in REQUESTS
     assert undo.gives_back
-    assert getattr(undo, "fence", 7) == 7, "that of the answer"
+    assert getattr(undo, "fence", 7) == 7, "undo must use the fencing token from the result"
     assert validate_operation(msgspec.msgpack.decode(msgspec.msgpack.encode(undo)), REQUESTS) is None
 
 
@@ -393,7 +393,7 @@ NEW = bytes((VERSION_MARKER, 3, 0x01))
         (variable.Set(b"n", NEW), 3),
         *((variable.CompareAndSet(b"n", NEW, b"v"), 3), (variable.CompareAndSet(b"n", None, NEW), 3)),
         *((queue.Put(b"n", [b"v", NEW]), 3), (queue.Put(b"n", [b"v"]), 1)),
-        (variable.Set(NEW, b"v" + NEW), 1),  # a name, and what is only somewhere inside a value
+        (variable.Set(NEW, b"v" + NEW), 1),  # the marker is in a name, or in the middle of a value
     ],
     ids=repr,
 )
@@ -407,4 +407,4 @@ def test_a_request_is_kept_as_it_came_with_the_shortest_head(head: bytes) -> Non
     parts = msgspec.msgpack.encode((7, 6, variable.Set(b"name", b"\x01")))[1:]
     request = decode(head + parts)
     assert (request.sequence, request.acked, request.packed) == (7, 6, b"\x93" + parts)
-    assert type(decode(b"\x94" + parts + b"\xc4\x01x")) is list  # whose last part would be taken for `packed`
+    assert type(decode(b"\x94" + parts + b"\xc4\x01x")) is list  # the extra element must not become `packed`

@@ -1,4 +1,4 @@
-"""Values: what is put in comes back equal and of the same type, or is refused in plain words."""
+"""A value either round-trips with the same value and type, or is rejected with a clear error."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ PLUS_ODD = datetime.timezone(datetime.timedelta(hours=5, minutes=30, seconds=15,
 
 
 def same(left: Any, right: Any) -> bool:
-    """Equal, of the same types all the way down, and in the same order; NaN is the same as NaN."""
+    """Compare values, types and order recursively. NaN equals NaN."""
     if type(left) is not type(right):
         return False
     if isinstance(left, list | tuple):
@@ -54,7 +54,7 @@ def same(left: Any, right: Any) -> bool:
         return False
     if isinstance(left, decimal.Decimal):
         return bool(left.as_tuple() == right.as_tuple())
-    if isinstance(left, set | frozenset):  # NaN is in no order, and equals nothing
+    if isinstance(left, set | frozenset):  # NaN is unordered and equals nothing
         return len(left) == len(right) and all(any(same(one, other) for other in right) for one in left)
     if isinstance(left, float) and math.copysign(1, left) != math.copysign(1, right):
         return False
@@ -124,7 +124,7 @@ class Shape(enum.Enum):
 
 
 class Summer(datetime.tzinfo):
-    """As zoneinfo's zones: an offset that depends on the moment."""
+    """A zone whose offset depends on the date, like those of `zoneinfo`."""
 
     def utcoffset(self, moment: datetime.datetime | None) -> datetime.timedelta:
         return datetime.timedelta(hours=1) + self.dst(moment)
@@ -147,7 +147,7 @@ class Plain:
 
 
 class BaseModel:
-    """Looks like that of pydantic, whose iterator returns pairs."""
+    """Mimics pydantic's `BaseModel`, whose iterator yields pairs."""
 
     __module__ = "pydantic.main"
 
@@ -188,7 +188,7 @@ class Order(BaseModel):
 def test_what_cannot_be_stored_is_refused_by_the_name_of_its_type(
     value: Any, name: str | None, hint: str
 ) -> None:
-    """What an error advises for other types is tried in `test_value_hints.py`."""
+    """`test_value_hints.py` runs the hints for other types."""
     for wrapped in (value, [value], (1, value), {"key": value}, [({"a": (value,)},)]):
         with pytest.raises(TypeError) as refusal:
             pack_value(wrapped)
@@ -247,7 +247,7 @@ def extension(code: int, data: Any) -> bytes:
 
 
 def in_tuples(levels: int, between: int = 0) -> bytes:
-    """A blob of tuples inside tuples, with lists in between, as no client of ours would make it."""
+    """Return a blob of nested tuples with lists in between, which our client would never produce."""
     blob = b"\x90"
     for _ in range(levels):
         blob = b"\x91" * (between + 1) + extension(1, blob)
@@ -274,14 +274,14 @@ NO_ELEMENTS: list[Any] = [[[1]], [{}], [1, 1], [1, True], 5, {1: 2}, b""]
             extension(9, data)
             for data in ([], ["25:00", 0], ["12", 0], ["12:00:00", 2], ["24:00:00", 0], [1, 0])
         ),
-        extension(2, ["2024-01-01T24:00:00", 0]),  # Python 3.14 reads it, older ones do not
+        extension(2, ["2024-01-01T24:00:00", 0]),  # Python 3.14 accepts this, older versions do not
         extension(2, ["2024-W01-1", 0]),
         *(extension(1, data) for data in (b"", b"\xc1", "ab", {1: 2}, 5, None)),
         *(extension(2, data) for data in ([], ["x", 0], ["2024-01-01", 2], [1, 0], ["2024-01-01"], "ab", 1)),
         *(extension(3, data) for data in ([], [10**10, 0, 0], ["a", 0, 0], [1, 2], [math.nan, 0, 0])),
         msgpack.packb(msgpack.Timestamp(1)),
         msgpack.packb([{"a": msgpack.Timestamp(1)}]),
-        b"\x81" + extension(1, [1]) + b"\x01",  # a tuple as dict key: hashable, but nothing packs it
+        b"\x81" + extension(1, [1]) + b"\x01",  # a tuple as dict key: hashable, but never packed
         b"\x91" * (DEPTH_MAX + 1) + b"\x01",
         b"\x91" * 1000 + b"\x01",
         b"\x91" * 100_000 + b"\x01",
@@ -297,7 +297,7 @@ def test_a_hostile_blob_is_a_bad_request(blob: bytes) -> None:
 
 
 def with_equal_hashes(count: int) -> list[uuid.UUID]:
-    """UUIDs with one hash. Each one that joins a set of them is compared with all that are in it."""
+    """Return UUIDs with colliding hashes. Adding one to a set compares it with all the others."""
     return [uuid.UUID(int=number * (2**61 - 1)) for number in range(count)]
 
 
@@ -329,7 +329,7 @@ def test_equal_sets_have_one_blob(items: Any) -> None:
 
 
 def test_the_order_in_which_a_set_iterates_does_not_matter() -> None:
-    one, other = {0, 8}, {8, 0}  # both belong into the first place of a small set
+    one, other = {0, 8}, {8, 0}  # both hash to the first slot of a small set
     assert list(one) != list(other)
     assert pack_value(one) == pack_value(other)
     assert pack_value({(0,), *one}) == pack_value({*other, (0,)})
@@ -372,7 +372,7 @@ def test_a_small_stack_is_enough_for_any_nesting() -> None:
     assert len(refusals) == 3
 
 
-# Up to `DEPTH_MAX` levels come back, and take no more of the stack than flat values.
+# Values up to `DEPTH_MAX` levels deep round-trip, and use no more stack than flat values.
 
 
 def nested(wrap: Callable[[Any], Any], levels: int) -> Any:
@@ -428,7 +428,7 @@ def test_a_list_that_contains_itself_is_refused() -> None:
 
 
 def test_nothing_is_decoded_inside_of_a_decoder(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each one would take some 50 KB of the stack, which differs from one platform to the next."""
+    """Each nested decoder would use about 50 KB of stack, and the stack size varies by platform."""
     active, unpackb = [0], msgpack.unpackb
 
     def counted(*args: Any, **options: Any) -> Any:
@@ -448,7 +448,7 @@ def test_nothing_is_decoded_inside_of_a_decoder(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_a_replica_that_lacks_room_does_not_take_a_value_for_damaged(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It stops. If it continued, its state would differ from that of the other replicas."""
+    """The replica must stop. If it continued, it would diverge from the other replicas."""
     for lack in (RecursionError, MemoryError):
 
         def fail(*args: Any, lack: type[Exception] = lack, **options: Any) -> Any:

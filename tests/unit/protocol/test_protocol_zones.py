@@ -1,4 +1,4 @@
-"""Times with a `ZoneInfo` come back with it. Replicas know no zones; readers without them lose nothing."""
+"""Times keep their `ZoneInfo`. Replicas need no zone data, and readers that lack it lose nothing."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from raftcoord.protocol.errors import BadRequest, WrongType
 from raftcoord.protocol.values import pack_value, unpack_for_replica, unpack_value, version_of
 
 BERLIN = zoneinfo.ZoneInfo("Europe/Berlin")
-RARE = "Pacific/Chatham"  # for the tests that hide all zones: Python remembers those that it has read
+RARE = "Pacific/Chatham"  # for tests that hide all zones, since Python caches the zones it has loaded
 NOON = datetime.datetime(2024, 7, 1, 12, tzinfo=BERLIN)
 
 
@@ -36,7 +36,7 @@ def hide_zones(key: str) -> None:
 
 @contextlib.contextmanager
 def without_zones(key: str) -> Iterator[None]:
-    """Hide all zones, also one that Python has read before."""
+    """Hide all time zones, including a zone that Python has cached."""
     package = ("tzdata", "tzdata.zoneinfo", "tzdata.zoneinfo.Pacific", "tzdata.zoneinfo.Etc")
     with mock.patch.dict(sys.modules, dict.fromkeys(package)):
         hide_zones(key)
@@ -49,7 +49,7 @@ def without_zones(key: str) -> Iterator[None]:
 
 @pytest.fixture
 def packed_elsewhere() -> Iterator[list[bytes]]:
-    """Values from a machine that knows their zone, on one that has no time zones."""
+    """Values packed on a machine that knows their zone, for reading on a machine without zone data."""
     blobs = [pack_value(value) for value in in_zone(zoneinfo.ZoneInfo(RARE))]
     with without_zones(RARE):
         yield blobs
@@ -93,7 +93,7 @@ def test_utc_needs_no_files(key: str) -> None:
     with without_zones(key):
         found = unpack_value(blob)
         assert (found, found.tzinfo.key, found.tzname()) == (noon, key, "UTC")
-        assert pack_value(found) == blob  # so that `compare_and_set` finds what was read
+        assert pack_value(found) == blob  # so that `compare_and_set` matches the value that was read
 
 
 def test_a_zone_that_others_could_not_find_is_refused() -> None:

@@ -1,4 +1,4 @@
-"""Text of others, as errors, logs and terminals show it."""
+"""Sanitizing untrusted text for errors, logs and terminals."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ROOT = Path(__file__).resolve().parents[3]
 HOSTILE = ["\x1b]0;obeyed\x07", "\x9b31m", "\u202ered", "\x7f\b", "\ud800", "a\rb"]
 TOKEN = Token("worker", bytes(range(32))).text
 SECRET = TOKEN.rpartition("_")[2]
-# What people have around a token, or make of it.
+# Ways in which users embed or mistype a token.
 TYPED = [
     *(
         f"{TOKEN}_",
@@ -79,8 +79,8 @@ def test_handlers_of_a_program_get_visible_text(caplog: pytest.LogCaptureFixture
 
 
 def test_commands_print_through_one_function() -> None:
-    """Whatever prints otherwise would have to think of this itself."""
-    allowed = {"__init__.py", "output.py", "completion_command.py"}  # the latter prints its own source
+    """Any other code that prints would have to sanitize its own output."""
+    allowed = {"__init__.py", "output.py", "completion_command.py"}  # the last prints a fixed script
     for path in (ROOT / "raftcoord/cli").glob("*.py"):
         calls = [node for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.Call)]
         prints = [call.lineno for call in calls if getattr(call.func, "id", "") == "print"]

@@ -1,4 +1,4 @@
-"""Tokens as text, and sealed for the log."""
+"""The text format of tokens, and sealing them for the log."""
 
 from __future__ import annotations
 

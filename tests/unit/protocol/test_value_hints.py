@@ -1,4 +1,4 @@
-"""What an error tells to store instead can be typed, can be stored, and comes back with the same content."""
+"""The expression that an error suggests storing instead is valid, storable, and preserves the content."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SECOND = datetime.timedelta(seconds=1)
 
 
 def advised(value: Any) -> Any:
-    """Return what the error about a value tells to store, after it was stored."""
+    """Evaluate the hint in the error for a value, and return the result after a round trip."""
     with pytest.raises(TypeError) as refusal:
         pack_value([value])
     found = re.search(r": (?:store|use) (.*?)(?:, or .*)?$", str(refusal.value))
@@ -33,14 +33,14 @@ def advised(value: Any) -> Any:
     names: dict[str, Any] = {"value": value, "datetime": datetime.datetime, "date": datetime.date}
     if "datetime.UTC" in expression:
         names["datetime"] = datetime
-    return unpack_value(pack_value(eval(expression, names)))  # as its reader does
+    return unpack_value(pack_value(eval(expression, names)))  # as a user would
 
 
 NO_HANDLE: Any = None
 
 
 class Zone(datetime.tzinfo):
-    """As those of libraries that are older than `zoneinfo`."""
+    """A zone like those of libraries that predate `zoneinfo`."""
 
     def utcoffset(self, moment: datetime.datetime | None) -> datetime.timedelta:
         return datetime.timedelta(0)
@@ -122,7 +122,7 @@ class Level(enum.IntEnum):
     HIGH = 3
 
 
-class Old(str, enum.Enum):  # noqa: UP042  # many programs have these
+class Old(str, enum.Enum):  # noqa: UP042  # common in applications
     RED = "red"
 
 
@@ -130,7 +130,7 @@ Point = collections.namedtuple("Point", "x y")
 
 
 class Insensitive(str):
-    """Texts that are equal although their characters differ, as some libraries have."""
+    """Strings that are equal although their characters differ, as in some libraries."""
 
     __slots__ = ()
 
@@ -142,7 +142,7 @@ class Insensitive(str):
 
 
 class Exact(str):
-    """Texts that are different although their characters are equal."""
+    """Strings that are unequal although their characters match."""
 
     __slots__ = ()
     __eq__ = object.__eq__
@@ -177,7 +177,7 @@ def moved_to_end() -> collections.OrderedDict[str, int]:
 def test_a_value_of_a_subclass_is_stored_as_what_it_is_a_kind_of(value: Any, plain: Any) -> None:
     found = unpack_value(pack_value(value))
     assert (found, type(found)) == (plain, type(plain))
-    assert repr(found) == repr(plain) or type(plain) is set  # all the way down, and in order
+    assert repr(found) == repr(plain) or type(plain) is set  # compares nested types and order
     assert pack_value(value) == pack_value(plain)
 
 

@@ -1,4 +1,4 @@
-"""Followers that come back late, a leader that brings them up to date, and the log that it keeps."""
+"""Catching up lagging followers, and how much log the leader retains for them."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from raftcoord.raft.replication import ProgressState
 
 
 def entries_on_the_way(running: World, sender: str, receiver: str) -> list[int]:
-    """Return how many entries each append has that was sent and has not arrived."""
+    """Return the number of entries in each in-flight append."""
     sent = [body_of(each) for each in running.links[sender, receiver] if kind_of(each) == m.APPEND]
     return [len(body["entries"]) for body in sent if body["entries"]]
 
 
 def test_an_append_has_no_more_entries_than_a_message_may_have() -> None:
-    """A cluster with nothing but a time to live adds a tiny entry every few seconds, for weeks."""
+    """An idle cluster with just one TTL appends a tiny entry every few seconds, possibly for weeks."""
     assert replication.APPEND_ENTRIES <= m.ENTRIES_MAX
     with mock.patch.object(replication, "APPEND_ENTRIES", 10), world() as running:
         running.elect("A")
@@ -45,7 +45,7 @@ def test_an_append_has_no_more_entries_than_a_message_may_have() -> None:
 
 
 class Small(manual_replica.Values):
-    """A store of 40,000 bytes, however much is written."""
+    """A store whose size stays at 40,000 bytes, however much is written."""
 
     restores = 0
 
@@ -58,14 +58,14 @@ class Small(manual_replica.Values):
 
 @contextmanager
 def small_stores(**options: Any) -> Iterator[World]:
-    """Replicas with such stores, which often write snapshots and keep little of the log behind them."""
+    """Replicas with `Small` stores that snapshot often and retain little log."""
     often = {"snapshot_log_bytes": 20_000, "trailing_log_bytes": 2_000, "snapshot_chunk_bytes": 1000}
     with mock.patch.object(manual_replica, "Values", Small), world(**{**often, **options}) as running:
         yield running
 
 
 def write(running: World, value: bytes = b"w" * 3000, *, times: int = 1, pause_s: float = 0.02) -> None:
-    """Have A write, and C follow it."""
+    """Write on A and replicate to C."""
     for _ in range(times):
         running.write("A", value)
         running.advance(pause_s)
@@ -74,7 +74,7 @@ def write(running: World, value: bytes = b"w" * 3000, *, times: int = 1, pause_s
 
 
 def test_what_is_on_the_way_fits_into_the_buffer_of_a_connection() -> None:
-    """Else the leader would close the connection again and again, and the follower would never catch up."""
+    """Otherwise the leader would keep closing the connection, and the follower would never catch up."""
     with (
         mock.patch.object(replication, "APPEND_BYTES", 8000),
         mock.patch.object(replication, "WINDOW_BYTES_MAX", 16_000),
@@ -90,7 +90,7 @@ def test_what_is_on_the_way_fits_into_the_buffer_of_a_connection() -> None:
         running.join("AB")
         running["A"].engine._replication._progress[
             "B"
-        ].next_index = 20  # what was sent before was lost with the connection
+        ].next_index = 20  # earlier appends were lost with the connection
         most_bytes = 0
         for _ in range(60):
             running.advance(0.01)
@@ -105,7 +105,7 @@ def test_what_is_on_the_way_fits_into_the_buffer_of_a_connection() -> None:
 
 
 def leave_behind(running: World) -> None:
-    """Let A lead, and write more than its log keeps while B is away."""
+    """Elect A and, while B is disconnected, write more than the log retains."""
     running.elect("A")
     running.cut("AB", "BC")
     for number in range(5):
@@ -122,7 +122,7 @@ HOPELESS = "much more is written, and its connection ends whenever it installs"
 
 
 def test_a_follower_that_installs_for_long_does_not_begin_again() -> None:
-    """The leader keeps the log behind a large snapshot for longer."""
+    """The leader retains the log after a large snapshot for longer."""
     with (
         mock.patch.object(replication, "RECONNECT_GRACE_S", 1.0),
         mock.patch.object(replication, "INSTALLED_BYTES_PER_S", 4000),
@@ -154,8 +154,10 @@ def test_a_follower_that_installs_for_long_does_not_begin_again() -> None:
 
 @pytest.mark.parametrize("meanwhile", ["", INSTALLING, OFTEN, ALMOST_THERE, OVERLOADED, HOPELESS])
 def test_a_follower_catches_up_from_a_snapshot_while_others_write(meanwhile: str) -> None:
-    """The leader writes newer snapshots meanwhile, and must keep the log behind the one that it sends."""
-    gaps = {INSTALLING: 10, OFTEN: 5, HOPELESS: 15}  # entries that are written while it is away
+    """The leader takes newer snapshots meanwhile, and must retain the log after the snapshot that it
+    sends.
+    """
+    gaps = {INSTALLING: 10, OFTEN: 5, HOPELESS: 15}  # entries written while it is disconnected
     window = 1 if meanwhile == OFTEN else replication.WINDOW
     with (
         mock.patch.object(replication, "WINDOW", window),
@@ -192,19 +194,19 @@ def test_a_follower_catches_up_from_a_snapshot_while_others_write(meanwhile: str
         assert 1 <= restores <= (20 if meanwhile == HOPELESS else 2)
         assert leader.journal.last_index - follower.journal.applied_index <= 5
         running.settle(1)
-        assert leader.engine._compaction.is_at_rest  # then the log is as short again as it was before
+        assert leader.engine._compaction.is_at_rest  # the log is back to its usual length
         assert leader.engine._replication.snapshot_in_use() is None
 
 
 def no_reserve(kind: str, path: str) -> None:
-    """Refuse to hold room for later, as a disk does that others have almost filled."""
+    """Fail to allocate the space reserve, like a disk that other processes have almost filled."""
     if kind == "resize":
         raise OSError(errno.ENOSPC, "no room", path)
 
 
 @pytest.mark.parametrize("disk_has_room", [True, False])
 def test_the_log_stays_short_though_a_follower_never_finishes_its_snapshot(disk_has_room: bool) -> None:
-    """It is connected and answers, but gets on so slowly that others would write without end meanwhile."""
+    """The follower responds, but progresses so slowly that the log would grow without bound."""
     with small_stores() as running:
         running.elect("A")
         running.cut("AB", "BC")
@@ -252,7 +254,7 @@ def test_a_log_that_was_kept_for_a_follower_becomes_short_without_further_writes
 
 
 def test_chunks_that_arrive_during_an_install_begin_no_other_one() -> None:
-    """Else the leader would send the whole snapshot again, and it would be installed under a newer log."""
+    """Otherwise the leader would resend the whole snapshot, and it would be installed under a newer log."""
     with small_stores(snapshot_chunk_bytes=10_000) as running:
         leave_behind(running)
         follower = running["B"]
@@ -269,7 +271,7 @@ def test_chunks_that_arrive_during_an_install_begin_no_other_one() -> None:
                         break
                 running["B"].receive("A", message)
         running.links["B", "A"].clear()
-        for message in (arrived[-1], *arrived, *arrived):  # in one turn, so that the install is under way
+        for message in (arrived[-1], *arrived, *arrived):  # in one turn, so the install is in progress
             running.loop.call_soon(follower.engine.peer_message, "A", message)
         running.drain()
         assert m.SNAPSHOT_REPLY not in map(kind_of, running.links["B", "A"])
@@ -279,7 +281,7 @@ def test_chunks_that_arrive_during_an_install_begin_no_other_one() -> None:
 
 
 def follower_with_a_tail_of_its_own(running: World) -> None:
-    """Restart B, which led before: its log ends with entries that were never committed."""
+    """Restart B, a former leader whose log ends with uncommitted entries."""
     running.elect("B")
     running.settle(0.3)
     for number in range(6):
@@ -298,7 +300,7 @@ def follower_with_a_tail_of_its_own(running: World) -> None:
 
 
 def test_a_log_that_may_differ_is_sent_in_one_piece_until_it_fits() -> None:
-    """Else a window of entries would be on its way that the follower cannot use."""
+    """Otherwise a whole window of entries that the follower cannot use would be in flight."""
     with world() as running:
         follower_with_a_tail_of_its_own(running)
         progress = running["A"].engine._replication._progress["B"]
@@ -320,7 +322,7 @@ def test_a_log_that_may_differ_is_sent_in_one_piece_until_it_fits() -> None:
 def test_a_restarted_follower_with_a_tail_of_an_earlier_leader_is_no_older_copy(breaks: int) -> None:
     with world() as running:
         follower_with_a_tail_of_its_own(running)
-        for _ in range(8):  # until the leader sends a part of the log
+        for _ in range(8):  # until the leader sends entries
             running.advance(0.11)
             running.run("A")
             sent = [entry for each in running.links["A", "B"] for entry in body_of(each).get("entries", ())]
@@ -330,7 +332,7 @@ def test_a_restarted_follower_with_a_tail_of_an_earlier_leader_is_no_older_copy(
             running.run("B")
             running.deliver("B", "A")
         appends = [bool(body_of(each).get("entries")) for each in running.links["A", "B"]]
-        running.deliver("A", "B", appends.index(True) + 1)  # only the first of them arrives
+        running.deliver("A", "B", appends.index(True) + 1)  # only the first append arrives
         running.run("B")
         running.deliver("B", "A")
         running.run("A")
@@ -351,7 +353,7 @@ def test_a_restarted_follower_with_a_tail_of_an_earlier_leader_is_no_older_copy(
 
 
 def answer_over_the_next_connection(running: World) -> None:
-    """B reads what A sent, and its connection is replaced before the answer leaves."""
+    """B receives A's messages, and its connection is replaced before it replies."""
     running.advance(0.08)
     running.run("A")
     follower, leader = running["B"], running["A"]
@@ -375,13 +377,13 @@ def test_what_was_agreed_while_the_leader_was_silent_is_void_later() -> None:
         running["B"].set_election_deadline(running.clock.time_s - 0.01)
         running["B"].run()
         assert running.deliver("B", "C")
-        running.run("C")  # agrees to an election, and the answer is on its way
+        running.run("C")  # grants the pre-vote; the reply is in flight
         running.join("AB")
         running.run("A")
         running.advance(0.08)
         running.run("A")
         running.deliver("A", "B")
-        running.run("B")  # hears its leader first
+        running.run("B")  # hears from its leader first
         running.deliver("C", "B")
         running.run("B")
         running.join("AC")
@@ -389,14 +391,14 @@ def test_what_was_agreed_while_the_leader_was_silent_is_void_later() -> None:
         running.cut("AB")
         running["B"].set_election_deadline(running.clock.time_s - 0.01)
         running["B"].run()
-        assert running["B"].term == term, "it campaigns on a promise of long ago"
+        assert running["B"].term == term, "it campaigned on a stale pre-vote"
         running.join("AB")
         running.settle(1)
         assert running.leaders() == ["A"]
 
 
 def test_an_old_request_to_take_over_is_forgotten() -> None:
-    """A stalled follower reads at once that it shall lead, and that another one leads since."""
+    """A stalled follower receives TimeoutNow together with a message from a newer leader."""
     with world() as running:
         running.elect("A")
         running.write("A", b"x")
@@ -436,7 +438,7 @@ def test_an_old_request_to_take_over_is_forgotten() -> None:
         assert follower.engine._elections.pre_votes_started <= asked + 1
 
 
-# How much of its log a replica keeps.
+# Log retention.
 
 
 @pytest.mark.parametrize("value_bytes", [1, 50, 1000])
@@ -451,7 +453,7 @@ def test_what_is_kept_of_the_log_takes_as_much_memory_as_configured(value_bytes:
 
 
 def test_the_log_behind_a_snapshot_is_let_go_while_others_go_on_writing() -> None:
-    """The follower has caught up, though there is always one more entry on its way."""
+    """The follower counts as caught up even though one more entry is always in flight."""
     with world(snapshot_chunk_bytes=10_000) as running:
         running.elect("A")
         running.cut("AB", "BC")
@@ -463,7 +465,7 @@ def test_the_log_behind_a_snapshot_is_let_go_while_others_go_on_writing() -> Non
         assert replication.snapshot_in_use() is not None
         for number in range(30):
             running.write("A", b"more %d" % number)
-            running.deliver("B", "A")  # what it answers to the entries before this one
+            running.deliver("B", "A")  # its replies to the earlier entries
             running.deliver("A", "B")
             running.advance(0.02)
             running.run("B")

@@ -1,4 +1,4 @@
-"""When a replica campaigns, whom it lets campaign, and how leadership moves on purpose."""
+"""Leader election: when a replica campaigns, pre-votes, and leadership transfer."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_1_a_term_rises_only_after_a_majority_said_that_it_would_vote(three: Wor
     expire(three, "A")
     assert three["A"].term == 0
     three.deliver("A", "B")
-    assert three["B"].term == 0, "a pre-vote changes nothing at who is asked"
+    assert three["B"].term == 0, "a pre-vote must not change the receiver's term"
     three.deliver("B", "A")
     expire(three, "A")
     assert three["A"].term == 1
@@ -114,7 +114,7 @@ def test_a_broken_connection_to_the_leader_starts_an_election_at_once(three: Wor
         three.advance(0.005)
         three.run()
         three.deliver_all()
-        assert three.clock.time_s - began < 0.4, "no sooner than by the election timeout"
+        assert three.clock.time_s - began < 0.4, "no faster than waiting for the election timeout"
     assert three["B"].applied == [b"value"]
 
 
@@ -125,7 +125,7 @@ def test_who_notices_later_that_the_leader_is_gone_still_answers_the_first_quest
     three.cut("AB")
     three.advance(0.001)
     three.run()
-    three.deliver_all()  # B has asked, and C hears the leader
+    three.deliver_all()  # B has requested pre-votes, and C hears from the leader
     assert three.leaders() == ["A"]
     three.crash("A")
     for _ in range(6):
@@ -233,7 +233,7 @@ def test_only_a_leader_hands_over_and_only_to_a_member(three: World) -> None:
 
 
 def test_a_stranger_to_the_leader_cannot_make_a_follower_campaign(three: World) -> None:
-    """Only who leads may hand over; C claims to."""
+    """Only the leader may transfer leadership, and C merely claims to be the leader."""
     three.elect("A")
     term = three["B"].term
     body = {"type": m.TIMEOUT_NOW, "term": term}
@@ -265,7 +265,7 @@ def test_who_alone_reaches_a_majority_is_elected_whatever_its_name(centre: str) 
 
 
 def test_a_commit_takes_no_longer_if_many_entries_of_earlier_leaders_are_not_committed(three: World) -> None:
-    """Else a leader would take its followers for silent, and step down again and again."""
+    """Otherwise the leader would repeatedly consider its followers unresponsive and step down."""
     three.elect("A")
     three.settle(0.3)
     engine = three["A"].engine
@@ -304,7 +304,7 @@ def test_a_commit_takes_no_longer_if_many_entries_of_earlier_leaders_are_not_com
     ],
 )
 def test_a_replica_refuses_others_while_it_asks(what_happened: str, is_granted: bool) -> None:
-    """Else nobody is elected until it asks again, which may be never."""
+    """Otherwise no leader is elected until it requests pre-votes again, which may never happen."""
     clock = SimClock()
     asked: list[str] = []
 
@@ -366,14 +366,16 @@ def test_other_voters_void_votes_and_end_no_leadership(three: World, role: Role,
         ("XY", {"X": "AXY"}, True),
         ("X", {"X": "AXY"}, True),
         ("X", {"X": "AXYZ"}, False),
-        ("XY", {"X": "XY"}, False),  # by what X says, A is no member
+        ("XY", {"X": "XY"}, False),  # according to X, A is not a member
         ("B", {"X": "AXYZ"}, True),
     ],
 )
 def test_after_a_restart_a_majority_by_the_own_log_or_by_that_of_a_member_is_enough(
     three: World, knowing: str, views: dict[str, str], takes_part: bool
 ) -> None:
-    """All others may have been replaced while A was down: then nobody whom it knows ever answers."""
+    """All other members may have been replaced while A was down, so no peer that it knows would ever
+    reply.
+    """
     three.crash("A")
     three.restart("A")
     engine = three["A"].engine

@@ -1,4 +1,4 @@
-"""Whole engines: one order everywhere, nothing acknowledged is lost, and clear ends."""
+"""Full engines: one order on all replicas, no acknowledged write lost, and well-defined shutdown."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def test_all_replicas_apply_the_same_in_the_same_order() -> None:
 
 
 def test_the_same_on_uvloop() -> None:
-    """Its time is real, so that nobody may be taken for silent because this process has to wait."""
+    """uvloop runs in real time, so a stall of this process must not make a peer look unresponsive."""
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(all_apply_the_same(heartbeat_ms=5000, election_timeout_ms=20_000))
 
@@ -132,7 +132,7 @@ async def test_a_leader_whose_disk_fails_stops_and_another_one_leads(
 
 
 async def test_a_replica_stops_though_a_snapshot_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(applier, "SLICE_S", -1)  # one entry in each turn
+    monkeypatch.setattr(applier, "SLICE_S", -1)  # one entry per turn
     async with cluster("a") as one:
         leader = await one.leader()
         fates = [asyncio.ensure_future(leader.user.outcome(value)) for value in values("v", 50)]
@@ -145,7 +145,7 @@ async def test_a_replica_stops_though_a_snapshot_waits(monkeypatch: pytest.Monke
         assert leader.engine.status().applied_index < leader.engine.status().commit_index
         stopped, _ = await asyncio.wait([asyncio.ensure_future(leader.engine.stop())], timeout=10)
         for task in leader.engine._background.tasks:
-            task.cancel()  # else this test would never end
+            task.cancel()  # otherwise this test would hang
         assert stopped
         with pytest.raises(FatalError, match="no snapshot was written"):
             await snapshot
@@ -168,11 +168,11 @@ async def test_a_port_in_use_is_an_error_and_leaves_the_folder_free(running: Clu
     assert not twin.disk.locks
 
 
-# The library that the engine is made from.
+# PySyncObj, on which the engine is built.
 
 
 class Stopped:
-    """A clock that always shows the same time."""
+    """A frozen clock."""
 
     def __init__(self, now_s: float) -> None:
         self._now_s = now_s
@@ -189,7 +189,7 @@ def test_importing_the_library_leaves_the_functions_of_sockets_alone() -> None:
 
 
 def test_only_the_tested_source_is_used() -> None:
-    """The engine relies on private names of the library."""
+    """The engine relies on PySyncObj's private names."""
     tested = Path(syncobj.__file__).read_bytes()
     pysyncobj_adapter.check_source(tested)
     for other in (b"", tested + b"\n", tested[:-1], tested.replace(b"Timeout", b"timeout", 1)):

@@ -1,4 +1,4 @@
-"""What an engine says of itself is what happened."""
+"""The engine's status and counters reflect what actually happened."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_counters_count_what_happened() -> None:
             assert 0 < grown["sync_seconds"] < 10
             assert 0 < grown["snapshot_seconds"] < 10
 
-    asyncio.run(work())  # on a clock that runs while the disk works
+    asyncio.run(work())  # on a real clock, which advances during disk I/O
 
 
 async def test_counters_begin_at_zero_with_each_start(one: Cluster) -> None:
@@ -65,7 +65,7 @@ async def test_counters_begin_at_zero_with_each_start(one: Cluster) -> None:
     await member.kill()
     engine = RaftEngine(member.config, Runtime(clock=LoopClock(), disk=member.disk), SlowValues())
     assert not any(engine.status().counters.values())
-    await engine.start(lambda: None)  # it gets no turn
+    await engine.start(lambda: None)  # no turn runs
     try:
         assert not any(engine.status().counters.values())
         assert "syncs" in engine.status().counters
@@ -74,7 +74,7 @@ async def test_counters_begin_at_zero_with_each_start(one: Cluster) -> None:
 
 
 async def test_indexes_are_in_order_while_a_replica_catches_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(applier, "SLICE_S", -1)  # one entry in each turn
+    monkeypatch.setattr(applier, "SLICE_S", -1)  # one entry per turn
     async with cluster("a") as one:
         member = await one.leader()
         writing = asyncio.ensure_future(one.write(*(b"%d" % number for number in range(50))))
@@ -91,7 +91,7 @@ async def test_indexes_are_in_order_while_a_replica_catches_up(monkeypatch: pyte
 async def test_an_engine_comes_to_rest_whatever_was_written() -> None:
     async with cluster("a", snapshot_log_entries=7, trailing_log_bytes=0) as one:
         member = await one.leader()
-        for number in range(30):  # through more than one file of the log
+        for number in range(30):  # spans several journal segments
             await one.write(b"%d" % number * 3000)
             await until(lambda: not member.engine.at_work())
 
@@ -135,7 +135,7 @@ async def test_a_replica_is_behind_until_it_has_what_its_leader_has(options: dic
         await away.kill()
         await running.write(*(b"%d" % number * 1000 for number in range(100)))
         if options:
-            await leader.engine.snapshot()  # the newcomer has to install that
+            await leader.engine.snapshot()  # the new member has to install this snapshot
         committed = leader.engine.status().commit_index
         await away.start()
         seen: list[EngineStatus] = []

@@ -1,4 +1,4 @@
-"""On simulated time: how long nobody leads after a crash, and that a value expires when it is due."""
+"""Failover time after a crash, and timely TTL expiry, in simulated time."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Scenario
 
 TIMEOUT_S = 3.0
 SEEDS = examples(8)
-STEPS_PER_S_MAX = 60  # of a replica that mostly waits
+STEPS_PER_S_MAX = 60  # for a mostly idle replica
 
 
 def _leader(world: CheckedWorld) -> CheckedHost | None:
@@ -31,7 +31,9 @@ def _time_to_a_leader_s(world: CheckedWorld) -> float:
 
 
 def _failovers(seed: int, *, power: bool, latency_ms: float) -> list[float]:
-    """Start a cluster and end its leader twice; return how long each time nobody led, at first as well."""
+    """Start a cluster and kill its leader twice. Return each leaderless period, including the first
+    election.
+    """
     settings: dict[str, Any] = {
         "replicas": 5,
         "election_timeout_ms": 3000,
@@ -85,7 +87,7 @@ NAME = "w1"
 
 @pytest.mark.parametrize("beyond_ms", [-3000, -300, -1, 0, 1, 40, 400, 900, 1100, 5000, 5050])
 def test_a_value_expires_when_it_is_due(beyond_ms: int) -> None:
-    """Also if the leader has told the time shortly before."""
+    """This holds even if the leader logged a timestamp shortly before."""
     ttl_ms = round(STAMP_EVERY_S * 1000) + beyond_ms
     setting = Step(kind="set_for_a_while", name=NAME, think_ms=500, hold_ms=ttl_ms)
     seeing = [Step(kind=kind, name=NAME, timeout_ms=20_000) for kind in ("get_mortal", "watch_mortal")]

@@ -1,4 +1,4 @@
-"""When a replica writes its first snapshot after a start."""
+"""When a replica takes its first snapshot after startup."""
 
 from __future__ import annotations
 
@@ -11,21 +11,19 @@ from engine_cluster import Member, cluster
 
 from raftcoord.raft import compaction
 
-ENTRIES = 30  # in a log that is long enough for a snapshot
+ENTRIES = 30  # enough to trigger a snapshot
 
 
 @asynccontextmanager
 async def restarted(monkeypatch: pytest.MonkeyPatch, **options: int) -> AsyncIterator[Member]:
-    """Yield a member alone, just started, with 20 entries behind its snapshot."""
+    """Yield a freshly started single member with 20 entries after its snapshot."""
     async with cluster("a", snapshot_log_entries=ENTRIES, **options) as one:
         member = one["a"]
         await one.write(*(b"%d" % number + b"." * 1000 for number in range(20)))
         await member.engine.snapshot()
         await one.write(*(b"%d" % number for number in range(20)))
         await member.kill()
-        monkeypatch.setattr(
-            compaction, "STARTUP_DELAY_BYTES_PER_S", 2000
-        )  # so the 20 kB of the snapshot take 10 s
+        monkeypatch.setattr(compaction, "STARTUP_DELAY_BYTES_PER_S", 2000)  # so the 20 kB snapshot takes 10 s
         await member.start()
         await one.leader()
         yield member
@@ -46,7 +44,7 @@ async def test_after_a_start_clients_come_before_the_next_snapshot(monkeypatch: 
 
 
 async def is_written_soon(member: Member, count: int, size_bytes: int = 1) -> bool:
-    """Write entries, and return whether the next snapshot comes before those 10 s are over."""
+    """Write entries, and return whether the next snapshot is taken within those 10 s."""
     before, began = member.engine.status().snapshot_index, jumping_loop().time()
     await write(member, count, size_bytes)
     await until(lambda: member.engine.status().snapshot_index > before)
@@ -59,9 +57,9 @@ async def test_a_log_that_grows_fast_does_not_wait(monkeypatch: pytest.MonkeyPat
 
 
 async def test_a_disk_without_room_does_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The old files of the log can go only after a snapshot."""
+    """Old journal segments can be deleted only after a snapshot."""
     async with restarted(monkeypatch) as member:
         reserves = member.engine._recovered.reserves
-        await until(lambda: reserves.is_at_rest)  # else they may be made after that: then there is room
+        await until(lambda: reserves.is_at_rest)  # a later allocation would clear the full state
         reserves.on_disk_full(OSError("no room"))
         assert await is_written_soon(member, 2, member.config.segment_bytes // 4)

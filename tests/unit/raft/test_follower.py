@@ -1,4 +1,4 @@
-"""What a follower makes of what it is told; the numbers are those of the invariants of `raft/follower.py`."""
+"""How a follower handles messages. Numbers in test names refer to the invariants in `raft/follower.py`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ APPEND = {
 
 
 class Follower:
-    """Replica B of three, and what A, as leader of term 5, says to it."""
+    """Replica B of three, receiving messages from A, the leader of term 5."""
 
     def __init__(self, running: World) -> None:
         self.world = running
@@ -43,13 +43,13 @@ class Follower:
         self.tell({**APPEND, **place, "commit_index": commit, "entries": entries})
 
     def ask_vote(self, *, transfer: bool = False) -> None:
-        """Have C ask for its vote, in the next term."""
+        """Send a vote request from C for the next term."""
         request = {"type": m.VOTE_REQUEST, "term": TERM + 1, "last_log_index": 2, "last_log_term": TERM}
         envelope = {"term": TERM + 1, "epoch": 0, "number": 1, "echo": None}
         self.replica.receive("C", {**envelope, "body": {**request, "transfer": transfer}})
 
     def answers(self, kind: str = m.APPEND_REPLY) -> list[dict[str, Any]]:
-        """Take what it sent to A since the last call."""
+        """Return the messages sent to A since the last call."""
         queue = self.world.links["B", "A"]
         taken = [body_of(message) for message in queue if kind_of(message) == kind]
         queue.clear()
@@ -81,7 +81,7 @@ def test_1_a_conflicting_tail_is_replaced(follower: Follower) -> None:
 def test_1_what_is_committed_is_never_replaced_not_even_for_a_leader(follower: Follower) -> None:
     follower.append(1, [4, 4], commit=3)
     assert follower.replica.commit_index == 3
-    follower.append(1, [5, 5])  # at or below the commit index: taken for matching
+    follower.append(1, [5, 5])  # at or below the commit index, so assumed to match
     assert follower.terms == [0, 4, 4]
     follower.append(2, [4, 5], previous_term=4)
     assert follower.terms == [0, 4, 4, 5]
@@ -105,7 +105,7 @@ def test_a_half_received_snapshot_goes_when_its_leader_continues_from_the_log(fo
     chunk = {"index": 50, "index_term": TERM, "size_bytes": 30, "offset": 0, "data": b"x" * 10}
     follower.tell({"type": m.SNAPSHOT_CHUNK, "term": TERM, **chunk})
     installer = follower.replica.engine._follower
-    follower.append(40, [5])  # a heartbeat in the middle of the transfer, which this follower cannot take
+    follower.append(40, [5])  # a heartbeat during the transfer, which this follower cannot accept
     assert not installer.is_at_rest
     follower.append(1, [5])
     assert installer.is_at_rest
@@ -113,7 +113,7 @@ def test_a_half_received_snapshot_goes_when_its_leader_continues_from_the_log(fo
 
 def test_while_a_snapshot_replaces_its_log_it_takes_nothing(follower: Follower) -> None:
     chunk = {"index": 50, "index_term": TERM, "size_bytes": 10, "offset": 0, "data": b"x" * 10}
-    follower.replica.engine._follower._spawn = lambda work: work.close()  # it takes long
+    follower.replica.engine._follower._spawn = lambda work: work.close()  # the work never finishes
     follower.tell({"type": m.SNAPSHOT_CHUNK, "term": TERM, **chunk})
     follower.append(1, [5])
     assert follower.answers() == [reply(2, success=False)]
@@ -146,7 +146,7 @@ def test_votes_of_strangers_and_before_forming_count_for_nothing() -> None:
 
 
 def test_a_report_counts_also_before_forming() -> None:
-    """It is sent once to a leader, which may have been restarted and lead again."""
+    """A report is sent only once to a leader, which may have restarted and may be elected again."""
     with world(joined=False) as running:
         running.join("AB")
         Follower(running).tell({"type": m.REPORT, "data": b"there is room"})
@@ -174,7 +174,7 @@ def test_a_vote_is_given_when_the_leader_is_silent(follower: Follower) -> None:
 
 
 def test_a_leader_with_another_history_stops_this_replica(follower: Follower) -> None:
-    """The check of messages lets no such entries through; the guard does not rely on that."""
+    """Message validation rejects such entries, but the guard does not rely on that."""
     follower.append(1, [4, 4], commit=3)
     body = {**APPEND, "entries": [[b"\x00w", 10, 5]]}
     envelope = {"term": TERM, "epoch": 0, "number": 99, "echo": None, "body": body}

@@ -1,4 +1,4 @@
-"""Disks that are full: replicas wait for room, lose nothing, and go on."""
+"""Full disks: replicas wait for free space, lose nothing, and resume."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _T = TypeVar("_T")
 
 
 class Bag(Values):
-    """Values that can all be deleted; `begun` has how many there were when a snapshot began."""
+    """Values that can be cleared. `begun` records their count at the start of each snapshot."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -47,7 +47,7 @@ class Bag(Values):
 
 
 async def restarted(member: Member, bag: Bag) -> RaftEngine:
-    """Start a member again, with snapshots that are due soon."""
+    """Restart a member with a low snapshot threshold."""
     await member.engine.stop()
     member.config = replace(member.config, snapshot_log_bytes=5000, trailing_log_bytes=0)
     member.engine = RaftEngine(member.config, Runtime(disk=member.disk), bag)
@@ -57,7 +57,7 @@ async def restarted(member: Member, bag: Bag) -> RaftEngine:
 
 
 async def test_a_restart_on_a_full_disk_snapshots_no_deleted_data(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else each start would end in the middle of the replay, where the disk has no room for the state."""
+    """Otherwise every start would fail during replay, at a point where the state does not fit on the disk."""
     monkeypatch.setattr(applier, "SLICE_S", -1)
     async with cluster("a") as one:
         member = one["a"]
@@ -87,7 +87,7 @@ async def test_there_is_always_room_held_for_the_next_snapshot_however_large_the
 
 
 class StallingDisk(FaultyDisk):
-    """A disk on which the next work in a thread takes until `goes_on` is set, if `stalls`."""
+    """A disk whose next threaded operation blocks until `goes_on` is set, if `stalls` is true."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -101,11 +101,11 @@ class StallingDisk(FaultyDisk):
 
 
 class Process:
-    """What `raftcoord serve` does, on a disk that can be full.
+    """Runs the equivalent of `raftcoord serve` on a disk that can fill up.
 
     Attributes:
-        made: the replicas that it began to start, one after the other.
-        started: those that have started.
+        made: the replicas that it tried to start, in order.
+        started: the replicas that started successfully.
     """
 
     def __init__(self, folder: Path, capacity_bytes: int | None = None) -> None:
@@ -122,7 +122,7 @@ class Process:
         return self.made[-1]
 
     async def serves(self, count: int) -> ReplicaServer:
-        """Wait until so many replicas have started, and the last one serves clients."""
+        """Wait until `count` replicas have started and the last is serving clients."""
         await until(lambda: len(self.started) == count and self.started[-1].gateway.is_serving)
         return self.started[-1]
 
@@ -135,7 +135,7 @@ class Process:
         assert await asyncio.wait_for(self._running, 2 * STOP_TIMEOUT_S) is None
 
     async def ends(self) -> BaseException | None:
-        """Wait until it ends by itself; return the error."""
+        """Wait until the process exits on its own, and return its error."""
         return await asyncio.wait_for(self._running, 60)
 
 
@@ -149,7 +149,7 @@ async def test_a_replica_waits_for_room_and_loses_nothing(tmp_path: Path) -> Non
     client.send([2, 1, variable.Set(b"other", b"unknown")])
     assert await client.rest() == [[0, Code.NOT_LEADER, None]]
     await let_pass(20)
-    tries = len(made)  # its reserve may be good for one more start
+    tries = len(made)  # its reserve may allow one more start
     await let_pass(60)
     assert len(made) == tries <= 2
 
@@ -171,7 +171,7 @@ async def test_a_full_and_slow_disk_is_left_before_a_new_start(tmp_path: Path, s
     process = Process(tmp_path)
     disk, made = process.disk, process.made
     client = await RawClient.with_session(await process.serves(1))
-    await let_pass(5)  # its reserves are made
+    await let_pass(5)  # its reserves are allocated
     disk.stalls = True
     snapshot = asyncio.ensure_future(made[0]._engine.snapshot())
     await until(lambda: not disk.stalls)

@@ -1,4 +1,4 @@
-"""Replicas whose disks are damaged go on, keep what they promised, and lose nothing for the cluster."""
+"""Replicas with corrupt disks heal and honor their acknowledgments, and the cluster loses no data."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ PROMISE = "/data/promise"
 
 
 def flip(member: Member, value: bytes, *, among: str = JOURNAL) -> None:
-    """Flip a bit of a value in a replica's journal, or in another folder."""
+    """Flip a bit of a value in a replica's journal, or in another directory."""
     for path, inode in member.disk.files.items():
         at = inode.current.rfind(value)
         if path.startswith(among) and at >= 0:
@@ -39,10 +39,12 @@ def flip(member: Member, value: bytes, *, among: str = JOURNAL) -> None:
 
 
 async def acknowledged_by_two(members: Cluster, *, idle_s: float = 0) -> tuple[Member, Member, Member]:
-    """Have a value acknowledged while one replica is down, and kill the others; return that one last."""
+    """Get a write acknowledged while one replica is down, then kill the others. That replica is returned
+    last.
+    """
     await members.write(b"first")
     await members.agree()
-    await let_pass(0.5)  # the journals change to files of the second format
+    await let_pass(0.5)  # the journals switch to segment format 2
     leader = await members.leader()
     other, absent = await members.followers()
     await members.write(b"second")
@@ -63,7 +65,7 @@ async def test_a_flipped_bit_in_the_last_write_loses_nothing(running: Cluster) -
     assert not any(member.engine.is_ready_leader for member in running.running)
     assert PROMISE in damaged.disk.files
     await damaged.kill()
-    await damaged.start()  # damage stays damage
+    await damaged.start()  # a restart does not hide the corruption
     await let_pass(5)
     assert not any(member.engine.is_ready_leader for member in running.running)
     await first.start()
@@ -71,12 +73,12 @@ async def test_a_flipped_bit_in_the_last_write_loses_nothing(running: Cluster) -
     assert b"acknowledged" in absent.values.applied
     await until(lambda: PROMISE not in damaged.disk.files)
     assert any(path.startswith("/data/damaged/") for path in damaged.disk.files)
-    await first.kill()  # from now on the others can do without it
+    await first.kill()  # the others no longer need it
     await running.write(b"later")
 
 
 def lose_end(member: Member) -> None:
-    """Have the disk forget the sectors of the last write."""
+    """Make the disk lose the sectors of the last write."""
     path, start, end = _journal_ranges(member.disk)[-1]
     for data in (member.disk.files[path].current, member.disk.files[path].durable):
         data[start:end] = bytes(end - start)
@@ -136,7 +138,7 @@ async def test_without_enough_others_nothing_is_changed(what: str) -> None:
 
 
 async def test_a_leader_of_before_may_complain_late(running: Cluster) -> None:
-    """It says that the folder is an older copy, and this replica has caught up with the next leader."""
+    """The old leader reports a rollback after this replica has caught up with the next leader."""
     _, damaged, absent = await acknowledged_by_two(running)
     flip(damaged, b"acknowledged")
     for member in running.members.values():
@@ -151,7 +153,7 @@ async def test_a_leader_of_before_may_complain_late(running: Cluster) -> None:
 
 
 async def test_what_a_damaged_replica_still_lacks_is_a_flaw_of_its_folder(running: Cluster) -> None:
-    """Else `raftcoord recover` would say that every acknowledged write is there."""
+    """Otherwise `raftcoord recover` would claim that every acknowledged write is present."""
     _, damaged, _ = await acknowledged_by_two(running)
     assert read_data_directory(damaged.disk, "/data").defects == ()
     last = read_data_directory(damaged.disk, "/data").last[1]
@@ -163,7 +165,7 @@ async def test_what_a_damaged_replica_still_lacks_is_a_flaw_of_its_folder(runnin
 
 
 async def test_a_founder_may_be_told_to_join_the_others(one: Cluster) -> None:
-    """The setting is for the day on which its folder is lost. By the log that is left, it is alone."""
+    """`join` is set in case its data directory is lost. The remaining log shows it as the only member."""
     await one.write(b"alone")
     await let_pass(0.5)
     founder = one["a"]
@@ -182,7 +184,7 @@ async def test_a_founder_may_be_told_to_join_the_others(one: Cluster) -> None:
 
 @pytest.mark.parametrize("what", ["journal", "snapshot"])
 async def test_files_of_a_newer_release_are_no_damage(running: Cluster, what: str) -> None:
-    """Else replicas that go back to an older release would set all that they have aside."""
+    """Otherwise a downgrade would make replicas treat all their data as corrupt and set it aside."""
     await running.write(b"first")
     await running.agree()
     await let_pass(0.5)
@@ -194,7 +196,7 @@ async def test_files_of_a_newer_release_are_no_damage(running: Cluster, what: st
     for path, inode in victim.disk.files.items():
         if path.endswith(suffix):
             for data in (inode.current, inode.durable):
-                data[8] = 99  # the number of the format
+                data[8] = 99  # the format version
                 crc = zlib.crc32(data[:checked_bytes])
                 data[checked_bytes : checked_bytes + 4] = crc.to_bytes(4, "little")
     before = victim.disk.contents()
@@ -215,9 +217,9 @@ async def test_healing_that_is_turned_off_changes_nothing() -> None:
 
 @pytest.mark.parametrize("what", ["last write", "old write", "snapshot"])
 async def test_healing_may_be_cut_short_anywhere(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After each operation of the disk in turn, the power fails; the next start goes on."""
+    """Power fails after each disk operation in turn, and the next start resumes healing."""
     monkeypatch.setattr(SlowValues, "version", 1)
-    # Where a disk fails that is to be healed, a new member may take its place: see test_lost_folders.py.
+    # If the disk fails during repair, the replica may rejoin as a new member: see test_lost_folders.py.
     monkeypatch.setattr(eligibility_actions, "has_same_location", lambda *_: False)
     async with cluster() as members:
         await members.write(b"old")
@@ -245,7 +247,7 @@ async def test_healing_may_be_cut_short_anywhere(what: str, monkeypatch: pytest.
             damaged.disk.fail_with(5, after=operations)
             try:
                 await damaged.start()
-                break  # it needs no more operations than that
+                break  # healing finished within this many operations
             except FatalError:
                 damaged.disk.lose_power(random.Random(operations))
             await damaged.start()
@@ -263,7 +265,7 @@ async def test_healing_may_be_cut_short_anywhere(what: str, monkeypatch: pytest.
 
 @pytest.mark.parametrize("what", ["journal", "snapshot"])
 async def test_the_only_member_that_is_left_is_not_healed(what: str) -> None:
-    """The cluster had three voters once, and there may be no other copy of what came since."""
+    """The cluster once had three voters, but later entries may have no other copy."""
     async with cluster(trailing_log_bytes=0) as members:
         await members.write(b"first")
         await members.agree()
@@ -287,7 +289,7 @@ async def test_the_only_member_that_is_left_is_not_healed(what: str) -> None:
 
 
 async def test_a_disk_without_room_for_healing_is_no_reason_to_end(running: Cluster) -> None:
-    """The process waits for room, and starts the replica again: with its folder, and with its promise."""
+    """The process waits for free space, then restarts the replica with the same directory and vote floor."""
     _, damaged, _ = await acknowledged_by_two(running)
     flip(damaged, b"acknowledged")
     for path in [path for path in damaged.disk.files if path.endswith(".reserve")]:
@@ -302,7 +304,7 @@ async def test_a_disk_without_room_for_healing_is_no_reason_to_end(running: Clus
 
 
 async def test_before_its_cluster_has_formed_a_replica_does_not_heal() -> None:
-    """An operator can empty its folder, and nobody knows yet who would have a copy."""
+    """An operator can wipe its data directory, and it is not yet known which replicas would have a copy."""
     async with unstarted("abc") as members:
         await members["a"].start()
         await let_pass(2)
@@ -315,7 +317,7 @@ async def test_before_its_cluster_has_formed_a_replica_does_not_heal() -> None:
 
 
 async def test_no_folder_is_given_up_if_only_the_copy_of_the_damage_has_no_room(running: Cluster) -> None:
-    await settled(running)  # so that it could take its own place as a new member
+    await settled(running)  # so that it could rejoin as a new member
     _, damaged, _ = await acknowledged_by_two(running)
     flip(damaged, b"acknowledged")
 

@@ -1,45 +1,45 @@
-"""What stock PySyncObj does wrong, and what shows that raftcoord does not.
+"""Defects of stock PySyncObj, and the tests that show that raftcoord does not have them.
 
-Names in brackets are other files of this folder, or broken variants that the simulation must catch. The tests
-of all other lines are below.
+Names in brackets are other unit test modules, or broken variants that the simulation must catch. The
+remaining defects are tested below.
 
 Votes and logs
-    doubled votes and those of strangers count
-    a deposed leader campaigns at its next tick
-    an answer from an earlier leadership commits with two of five copies
-    a follower that lost its tail stays counted for it
-    a deposed leader with a conflicting tail never catches up               [test_following]
-    after an old request to start again, a follower is sent nothing more    [test_replication]
-Members
-    two changes at once make two majorities that do not meet                [test_membership]
-    added members are forgotten at a restart                                [test_members_in_force]
-    a removed replica campaigns for ever                                    [test_member_changes]
-    a snapshot holds a change that was never committed
+    duplicate votes and votes from non-members are counted
+    a deposed leader campaigns on its next tick
+    a reply from an earlier term commits an entry on two of five replicas
+    a follower that lost its tail still counts as storing it
+    a deposed leader with a conflicting tail never catches up               [test_follower]
+    after a stale request to resend, a follower is sent nothing more        [test_replication]
+Membership
+    two concurrent changes create disjoint quorums                          [test_membership]
+    added members are forgotten on restart                                  [test_membership_log]
+    a removed replica campaigns indefinitely                                [test_member_changes]
+    a snapshot contains an uncommitted change
     applying an older change overrides a newer one                          [changes_count_from_their_commit]
 Disks and snapshots
-    a kill during a compaction loses nearly all of the log                  [test_journal_crashes]
-    a kill behind a snapshot makes the restart clear the log                [log_compacted_before_snapshot]
+    a crash during compaction loses nearly all of the log                   [test_journal_crashes]
+    a crash after a snapshot makes the restart clear the log                [log_compacted_before_snapshot]
     a log is accepted without its snapshot                                  [test_journal_damage]
-    a commit index from beyond a lost tail lets a leader acknowledge alone  (raftcoord stores none)
-    a torn transfer is installed, and success is answered                   [test_snapshot_store]
-    offsets have 32 bits, and a full disk is SIGBUS
-    a snapshot that fails is not reported, and the log grows
-    large entries are cut into pieces wrongly; a lost piece raises
-Applying
-    an exception in apply repeats its effects at every tick
+    a commit index beyond a lost tail lets a leader acknowledge alone       (raftcoord does not store it)
+    a torn transfer is installed and reported as successful                 [test_snapshot_store]
+    offsets have 32 bits, and a full disk causes SIGBUS
+    a failed snapshot is not reported, and the log keeps growing
+    large entries are chunked incorrectly, and a lost chunk raises
+Applying entries
+    an exception in apply repeats its effects on every tick
     an entry of an unknown kind shifts the applied index
     the whole log is replayed in the first tick
     after a step-down, callbacks never fire, or report a commit as failed   [test_engine]
     an exception in a callback applies the entry twice                      [test_turns]
-Costs and clocks
-    a write waits for the next period: 102 ms
+Performance and clocks
+    a write waits for the next period (102 ms)
     sending a batch copies the whole backlog
     a follower is flooded with empty messages
-    entries in flight are sent again at each answer                         [test_replication]
-    clocks of hosts and clients decide about compaction and locks
-Strangers
-    pickles of anybody are executed, and frames buffered without a bound    [test_peer_link]
-    any connection may claim any name, change the members or read the log   [test_handshake, test_peer_guard]
+    in-flight entries are resent on every reply                             [test_replication]
+    compaction and locks depend on host and client clocks
+Unauthenticated peers
+    untrusted pickles are loaded, and frames are buffered without limit     [test_peer_link]
+    any connection can claim any name, change members or read the log     [test_handshake, test_peer_preauth]
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def values(count: int, size_bytes: int = 60) -> list[bytes]:
 
 
 def without_time(running: World, name: str, rounds: int) -> None:
-    """Let one replica run and all messages arrive, while no time passes."""
+    """Run one replica and deliver all messages without advancing the time."""
     for _ in range(rounds):
         running.run(name)
         running.deliver_all()
@@ -80,7 +80,7 @@ def test_a_vote_counts_once_and_only_that_of_a_member() -> None:
         vote = next(message for message in running.links["B", "A"] if kind_of(message) == "response_vote")
         for voter in "BBZ":
             running["A"].receive(voter, vote)
-        assert not running["A"].is_leader, "two of five votes made a leader"
+        assert not running["A"].is_leader, "elected with two of five votes"
         running.deliver("A", "C")
         running.deliver("C", "A")
         assert running["A"].is_leader
@@ -92,7 +92,7 @@ def test_a_deposed_leader_does_not_campaign_at_once(how: str) -> None:
         running.elect("A")
         running.settle(2)
         replica = running["A"]
-        replica.set_election_deadline(running.clock.time_s - 10)  # leaders never draw a new one
+        replica.set_election_deadline(running.clock.time_s - 10)  # leaders never reset the deadline
         term = replica.term + 1
         request = {"type": "request_vote", "term": term, "last_log_index": 1, "last_log_term": 0}
         body = {"type": "stale"} if how == "stale" else {**request, "transfer": True}
@@ -103,7 +103,7 @@ def test_a_deposed_leader_does_not_campaign_at_once(how: str) -> None:
 
 
 def test_an_answer_counts_only_in_its_own_leadership() -> None:
-    """B's answers to A's first leadership arrive in A's next one, when B no longer matches."""
+    """B's replies from A's first term as leader arrive in A's next term, when B's log no longer matches."""
     with world("ABCDE") as running:
         running.elect("A")
         running.cut("AC", "AD", "AE", noticed=False)
@@ -122,7 +122,7 @@ def test_an_answer_counts_only_in_its_own_leadership() -> None:
             running["A"].receive("B", message)
         (write,) = running.write("A", b"new")
         running.settle(0.3, "AD")
-        assert not write.is_acked, "two of five have it"
+        assert not write.is_acked, "only two of five replicas have the entry"
 
 
 def test_a_follower_that_comes_back_with_less_is_counted_for_less() -> None:
@@ -160,7 +160,8 @@ def test_a_snapshot_has_the_members_as_of_its_end() -> None:
         running.settle(1)
         running.isolate("A", noticed=False)
         leader = running["A"]
-        with mock.patch.object(Replication, "last_response_at", return_value=float("inf")):  # just before
+        # a very recent reply
+        with mock.patch.object(Replication, "last_response_at", return_value=float("inf")):
             change = running.loop.create_task(leader.engine.change_members(partial(remove_member, name="C")))
             change.add_done_callback(lambda task: task.cancelled() or task.exception())
             without_time(running, "A", 2)
@@ -210,7 +211,7 @@ def test_large_entries_arrive_whole_though_a_message_is_lost() -> None:
 def test_an_entry_that_cannot_be_applied_stops_the_replica() -> None:
     with world() as running:
         running.elect("A")
-        running["A"].state_machine.poison = b"poison"  # it raises half way through its effects
+        running["A"].state_machine.poison = b"poison"  # raises halfway through its effects
         (write,) = running.write("A", b"poison")
         running.settle(1)
         assert running["A"].applied == [b"partial"]
@@ -258,7 +259,7 @@ def test_a_write_waits_for_messages_only() -> None:
 
 @pytest.mark.parametrize("from_snapshot", [False, True])
 def test_catching_up_waits_for_no_heartbeat(from_snapshot: bool) -> None:
-    """A backlog of several windows goes out in round trips."""
+    """A backlog of several windows is sent as fast as replies arrive."""
     with world(snapshot_chunk_bytes=1000) as running:
         running.elect("A")
         running.cut("AB", "BC")

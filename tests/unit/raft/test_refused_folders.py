@@ -1,4 +1,4 @@
-"""If a folder is refused in part, the state machine keeps nothing of its snapshot."""
+"""If part of a data directory is rejected, the state machine keeps nothing from its snapshot."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SNAPSHOTS = "/data/snapshots"
 
 
 class OneByOne(SlowValues):
-    """Takes each slice as it comes, as the real machine does."""
+    """Restores slice by slice, like the real state machine."""
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         self.applied = []
@@ -24,7 +24,7 @@ class OneByOne(SlowValues):
 
 
 def damage(member: Member, folder: str, value: bytes) -> None:
-    """Flip a bit of a value in a file of this folder."""
+    """Flip a bit of a value in a file in the given directory."""
     (inode,) = (
         inode
         for path, inode in member.disk.files.items()

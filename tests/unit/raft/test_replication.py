@@ -1,4 +1,4 @@
-"""What a leader sends to each follower, and what the answers may change."""
+"""Log replication: what the leader sends to each follower, and how it handles replies."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_1_one_append_carries_a_bounded_number_of_bytes(led_by_a: World) -> None
 
 
 def test_2_after_a_restart_older_answers_are_not_obeyed(led_by_a: World) -> None:
-    """One lost append makes B ask to start again for each that follows; only the first is obeyed."""
+    """After one lost append, B rejects every later append. Only the first rejection triggers a resend."""
     for number in range(6):
         led_by_a.write("A", b"%d" % number)
     del led_by_a.links["A", "B"][0]
@@ -92,7 +92,7 @@ def test_an_answer_beyond_the_log_is_ignored(led_by_a: World) -> None:
 
 @pytest.mark.parametrize("next_index", [0, 1])
 def test_an_answer_to_a_snapshot_that_nobody_sends_is_ignored(led_by_a: World, next_index: int) -> None:
-    """It comes late, or twice: the transfer has ended, or a newer snapshot has taken its place."""
+    """The reply is late or duplicated: the transfer has ended, or a newer snapshot has replaced it."""
     replication = led_by_a["A"].engine._replication
     before = replication._progress["B"].next_index
     replication.on_snapshot_reply("B", 1, {"index": 1, "next_index": next_index, "offset": 0})
@@ -136,7 +136,7 @@ def test_a_snapshot_is_sent_a_few_chunks_ahead_and_goes_back_when_told() -> None
     sender.on_ack(10)
     sender.on_ack(20)
     assert offsets(sender) == [40, 50]
-    sender.on_ack(0)  # the follower has lost what it had
+    sender.on_ack(0)  # the follower has lost its progress
     assert offsets(sender) == [0, 10, 20, 30]
     sender.on_ack(1000)  # more than was ever sent
     assert offsets(sender) == [40, 50, 60, 70]
@@ -145,7 +145,7 @@ def test_a_snapshot_is_sent_a_few_chunks_ahead_and_goes_back_when_told() -> None
 
 
 def write_a_snapshot(running: World) -> None:
-    """Let the leader have a snapshot of much that B lacks."""
+    """Make the leader take a snapshot of many entries that B lacks."""
     running.write("A", *(bytes([number]) * 300 for number in range(30)))
     running.settle(0.3, "AC")
     running["A"].snapshot()
@@ -153,7 +153,7 @@ def write_a_snapshot(running: World) -> None:
 
 @pytest.fixture
 def far_behind() -> Iterator[World]:
-    """B is connected again, and begins to get a snapshot."""
+    """B has reconnected and is starting to receive a snapshot."""
     with world(snapshot_chunk_bytes=500) as running:
         running.elect("A")
         running.cut("AB", "BC")
@@ -180,7 +180,7 @@ def test_a_snapshot_that_was_replaced_meanwhile_is_followed_by_the_newer_one(far
     assert far_behind["B"].applied == far_behind["A"].applied
 
 
-# What a replica reports reaches its leader, whichever that is, and again after a broken connection.
+# A replica's report reaches the current leader, and is resent after a reconnect.
 
 
 class Outbox:

@@ -1,4 +1,4 @@
-"""Damage on the disk of a replica that runs is found, and written anew from memory."""
+"""The scrubber finds corruption on a running replica's disk and rewrites the data from memory."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def rot_of(member: Member, what: str, seed: int) -> BitFlip:
 
 
 async def rounds(member: Member, count: int) -> None:
-    """Wait for so many more rounds."""
+    """Wait for `count` more scrub rounds."""
     scrubber = member.engine._scrubber
     wanted = scrubber.rounds + count
     await until(lambda: scrubber.rounds >= wanted and not scrubber._is_scrubbing)
@@ -55,7 +55,7 @@ async def test_damage_is_found_and_written_anew(what: str, names: str) -> None:
             assert leader.engine._scrubber.corruptions == damages + 1
             assert rot.path not in leader.disk.files or not rot.is_present(leader.disk)
             await members.write(b"later %d" % seed)
-            await leader.kill()  # what is on its disk is whole, and has everything
+            await leader.kill()  # its disk is now intact and complete
             await leader.start()
             await members.agree()
 
@@ -105,7 +105,7 @@ async def test_nothing_is_changed_where_nothing_is_damaged() -> None:
 
 
 async def test_a_refused_snapshot_is_written_anew() -> None:
-    """A newcomer gets the data, although the leader's snapshot is damaged."""
+    """A new member receives the data even though the leader's snapshot is corrupt."""
     async with cluster("a", trailing_log_bytes=0) as members:
         await members.write(*(b"value %d" % number for number in range(20)))
         await members["a"].engine.snapshot()
@@ -129,7 +129,7 @@ async def test_a_refused_snapshot_is_written_anew_once() -> None:
 
 
 async def test_a_snapshot_that_is_due_meanwhile_waits() -> None:
-    """Two at the same time would end each other, and with that the replica."""
+    """Two concurrent snapshots would abort each other and stop the replica."""
     async with cluster("a") as members:
         await members.write(*(b"value %d" % number for number in range(20)))
         engine = members["a"].engine

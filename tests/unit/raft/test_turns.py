@@ -1,4 +1,4 @@
-"""Turns: one at a time, however many ask, and none is lost."""
+"""Turn scheduling: turns run one at a time however often they are requested, and no request is lost."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftcoord.raft.turns import Turns
 
 
 class Steps:
-    """An engine that notes the steps of its turns; `during` has what happens in the next one of a name."""
+    """A fake engine that records its steps. `during` maps a step name to an action for its next call."""
 
     def __init__(self) -> None:
         self.seen: list[str] = []
@@ -32,7 +32,7 @@ class Steps:
 
 
 def run(steps: Steps) -> tuple[list[str], list[BaseException]]:
-    """Ask for a turn twice; return what was seen, and what was raised into the event loop."""
+    """Request a turn twice. Return the recorded steps and the exceptions that reached the event loop."""
     raised: list[BaseException] = []
 
     async def work() -> None:
@@ -40,7 +40,7 @@ def run(steps: Steps) -> tuple[list[str], list[BaseException]]:
         loop.set_exception_handler(lambda _, context: raised.append(context["exception"]))
         steps.turns.request_turn()
         steps.turns.request_turn()
-        assert not steps.seen, "a turn begins in an iteration of its own"
+        assert not steps.seen, "a turn starts in its own event loop iteration"
         for _ in range(5):
             await asyncio.sleep(0)
 

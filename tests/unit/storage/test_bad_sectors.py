@@ -1,4 +1,4 @@
-"""A disk that cannot read some sectors says so: that is damage like any other, and heals like it."""
+"""Unreadable sectors are treated like any other corruption, and heal in the same way."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PROMISE = "/data/promise"
 
 
 def lose(disk: FaultyDisk, path: str, at: int) -> None:
-    """Make a sector unreadable until somebody writes to it."""
+    """Make a sector unreadable until it is overwritten."""
     disk.files[path].lost.add(at // SECTOR_BYTES)
 
 
@@ -32,7 +32,7 @@ def place_of(member: Member, value: bytes, among: str) -> tuple[str, int]:
 async def test_a_replica_heals_that_cannot_read_a_sector(
     among: str, version: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(journals, "STAMPED_SINCE", 2 if version == 2 else 99)  # the format of its files
+    monkeypatch.setattr(journals, "STAMPED_SINCE", 2 if version == 2 else 99)  # the segment format
     async with cluster() as members:
         await members.write(*(b"%d" % number + b"." * PAGE_BYTES for number in range(4)))
         await members.agree()
@@ -61,7 +61,7 @@ async def test_a_bad_sector_where_nothing_was_written_is_no_damage() -> None:
 
 
 async def test_a_disk_that_reads_nothing_has_failed() -> None:
-    """It may be away for a moment: no data may be given up for that."""
+    """The disk may be only temporarily unavailable, so no data may be discarded."""
     async with cluster() as members:
         await members.write(b"value")
         victim, _ = await members.followers()

@@ -1,4 +1,4 @@
-"""The data folder: one owner, one identity, members written once."""
+"""The data directory has one owner and one identity, and its initial members are written once."""
 
 from __future__ import annotations
 
@@ -59,10 +59,10 @@ def test_the_names_of_folders_are_made_durable_if_an_earlier_start_was_killed_be
 
 @pytest.mark.parametrize("lacks", ["nothing", "journal", "snapshots"])
 def test_the_folders_for_data_are_durable_before_anything_is_written_to_them(lacks: str) -> None:
-    """Else a power failure would remove them with all that was synced there."""
+    """Otherwise a power failure could remove them, along with everything synced inside them."""
     disk = FaultyDisk()
     folder = open_folder(disk)
-    if lacks != "nothing":  # somebody has deleted it, or did not copy it, because it was empty
+    if lacks != "nothing":  # deleted or not copied, because it was empty
         disk.kill()
         disk.directories.remove(f"{PATH}/{lacks}")
         disk.operations.clear()
@@ -79,7 +79,7 @@ def test_the_name_of_a_folder_that_was_moved_is_made_durable() -> None:
     open_folder(disk)
     synced = [path for kind, path in disk.operations if kind == "sync_directory"]
     assert synced[0] == "/var/lib"
-    assert "/var" not in synced  # that may be on another disk, which is of no concern any more
+    assert "/var" not in synced  # it may be on another disk, and no longer matters
 
 
 @pytest.mark.parametrize("number", [errno.EACCES, errno.EINVAL, errno.EROFS])
@@ -115,7 +115,7 @@ def test_a_folder_is_used_by_one_process() -> None:
     assert isinstance(raised.value, FatalError)
     folder.close()
     again = open_folder(disk)
-    disk.kill()  # the lock goes with the process
+    disk.kill()  # the lock is released when the process dies
     assert open_folder(disk).identity == again.identity
 
 
@@ -190,7 +190,7 @@ def test_data_without_an_identity_is_refused(left: str) -> None:
 @pytest.mark.parametrize("left", [None, "lost+found"])
 @pytest.mark.parametrize("name", ["journal", "snapshots"])
 def test_a_folder_that_was_made_for_a_new_replica_is_not_taken_for_data(name: str, left: str | None) -> None:
-    """An operator may put the journal on a disk of its own."""
+    """An operator may put the journal on a separate disk."""
     disk = FaultyDisk()
     for path in (PATH, f"{PATH}/{name}"):
         disk.make_directory(path)
@@ -264,21 +264,21 @@ def test_a_folder_that_cannot_be_written_is_refused_at_once(number: int) -> None
                 open_folder(disk, seed=2)
             except DataDirectoryError as error:
                 if errno.errorcode[number] not in str(error) or PATH not in str(error):
-                    pytest.fail(f"unclear: {error}")
+                    pytest.fail(f"unclear error message: {error}")
             else:
                 if after < len(disk.operations) and disk.operations[after] == ("sync_directory", "/var/lib"):
-                    continue  # others may have made what is there
+                    continue  # the parent directory may belong to another user
                 assert after > 5
                 break
             disk.heal()
             found = open_folder(disk, seed=3).identity
             assert identity in (None, found)
         else:
-            pytest.fail("the disk was never left alone")
+            pytest.fail("no run completed without an injected fault")
 
 
 def test_power_failures_at_every_moment() -> None:
-    """An identity that was told stays; members that were recorded stay."""
+    """An identity that was returned is durable, and so are recorded members."""
     for seed in range(examples(200)):
         rng = random.Random(seed)
         disk = FaultyDisk()
@@ -305,7 +305,7 @@ def test_a_replica_that_joins_has_an_id_of_its_own() -> None:
     disk = FaultyDisk()
     folder = DataDirectory.open(disk=disk, rng=SeededRng("x"), path=PATH, name="a", joins=True)
     assert folder.id == f"a~{folder.identity[:8]}"
-    folder.record_members({"b": "2" * 32})  # it is not among those with whom the cluster began
+    folder.record_members({"b": "2" * 32})  # it is not an initial member
     disk.kill()
     assert open_folder(disk).id == folder.id
     assert open_folder(FaultyDisk()).id == "a"
@@ -317,7 +317,7 @@ def test_a_replica_without_data_may_begin_in_the_other_way() -> None:
         first = DataDirectory.open(disk=disk, rng=rng, path=PATH, name="a", joins=joins)
         disk.kill()
         second = DataDirectory.open(disk=disk, rng=rng, path=PATH, name="a", joins=not joins)
-        assert second.identity != first.identity  # others may know it as that of the first
+        assert second.identity != first.identity  # peers may already know the first identity
         assert (second.id == "a") == joins
         disk.kill()
         assert DataDirectory.open(disk=disk, rng=rng, path=PATH, name="a", joins=not joins).id == second.id

@@ -1,4 +1,4 @@
-"""The rule for a data folder has an answer to everything, and never lets an old promise be broken."""
+"""The recovery policy has an action for every diagnosis, and never lets a replica break an acknowledgment."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def steps(facts: Condition) -> list[Action]:
 
 
 def all_of(trouble: Condition) -> list[Condition]:
-    """Return each set of facts with this trouble."""
+    """Return every combination of conditions that includes this problem."""
     sets = (chosen for size in range(len(OTHERS) + 1) for chosen in combinations(OTHERS, size))
     return [Condition(sum(fact.value for fact in (trouble, *chosen))) for chosen in sets]
 

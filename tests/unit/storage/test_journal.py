@@ -1,4 +1,4 @@
-"""What the journal does, what it refuses, and what it says if the disk fails."""
+"""The journal: normal operation, invalid calls, and error reporting when the disk fails."""
 
 from __future__ import annotations
 
@@ -200,7 +200,7 @@ def test_the_library_may_clear_and_start_anywhere() -> None:
 
 
 class TestAlignment:
-    """The log and the newest snapshot when the replica starts."""
+    """Aligning the log with the newest snapshot at startup."""
 
     def test_a_log_that_holds_the_snapshots_entry_is_kept_whole(self) -> None:
         disk = new_disk()
@@ -253,7 +253,7 @@ class TestAlignment:
 
 
 class TestPreparation:
-    """The next file, made while the one in use fills."""
+    """Preparing the next segment while the active segment fills."""
 
     def test_a_prepared_file_makes_a_roll_over_free(self) -> None:
         disk = new_disk()
@@ -305,7 +305,7 @@ class TestPreparation:
         disk.on_operation = on_operation
         preparation.start()
         assert reached.wait(10)
-        add(journal, 4, 4, size=50)  # fits the file in use, so it does not wait
+        add(journal, 4, 4, size=50)  # fits in the active segment, so it does not wait
         threading.Timer(0.005, go_on.set).start()
         add(journal, 5, 12, size=900)
         preparation.join()
@@ -346,15 +346,15 @@ def test_what_was_written_ends_behind_the_last_byte_but_zeros(length: int, zeros
     assert written_end(data + bytes(zeros)) == length
 
 
-# Whatever the disk fails at.
+# Failures of each disk operation.
 
 
-HEAD_BYTES = 24  # of a batch
+HEAD_BYTES = 24  # size of a batch header
 DOINGS = {"recovering from", "writing to", "preparing a file in", "removing a file from"}
 
 
 def _work(journal: Journal) -> tuple[int, int]:
-    """Have the journal do all that it does with a disk; return the snapshot that it needs from then on."""
+    """Exercise all of the journal's disk operations. Return the snapshot that it needs afterwards."""
     journal.set_hard_state(1, "a")
     for _ in range(3):
         first = journal.last_index + 1
@@ -367,9 +367,9 @@ def _work(journal: Journal) -> tuple[int, int]:
 
 
 def _fail_at(disk: FaultyDisk, operation: int, snapshot: tuple[int, int] | None) -> str | None:
-    """Open and use a journal on a disk whose n-th operation fails; return the error, if there was one.
+    """Open and use a journal on a disk whose n-th operation fails. Return the error message, or None.
 
-    What was synced before is there after a loss of power.
+    Checks that everything synced before the failure survives a power loss.
     """
     disk.fail_with(5, after=operation)
     journal = None
@@ -410,7 +410,7 @@ def test_whatever_the_disk_fails_at_is_told_and_leaves_nothing_open(is_new: bool
 
 
 def test_what_a_disk_failed_to_cut_is_cut_at_the_next_start() -> None:
-    """After the failed sync, the system's cache has zeros where the disk still has the torn write."""
+    """After the failed sync, the page cache has zeros where the disk still has the torn write."""
     path, found = f"{FOLDER}/{segment_name(1)}", 0
     for seed in range(40):
         disk = new_disk()

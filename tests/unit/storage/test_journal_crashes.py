@@ -1,7 +1,8 @@
-"""Random work on the journal, cut short by power failures and kills at any disk operation.
+"""Random journal workloads, interrupted by power failures and kills at any disk operation.
 
-After every restart the log must be exactly what the last sync covered, or, if the end came during a sync,
-what that one covers: never a part, never more, never a hole. What was recovered once must stay.
+After every restart, the log must be exactly what the last completed sync covered, or exactly what an
+interrupted sync would have covered: never part of a sync, never more, and never with a gap. Data that was
+recovered once must survive later crashes.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ STEPS = 60
 
 @dataclass(frozen=True)
 class State:
-    """What a journal holds. `entries` are contiguous."""
+    """The contents of a journal. `entries` are contiguous."""
 
     entries: tuple[tuple[bytes, int, int], ...] = ()
     term: int = 0
@@ -33,7 +34,7 @@ class State:
         return self.entries[-1][1] if self.entries else 0
 
     def aligned(self, snapshot: tuple[int, int] | None) -> State:
-        """What the journal must make of this at its start, given the newest snapshot."""
+        """Return the expected state after startup with the given newest snapshot."""
         if snapshot is None:
             return self
         index, term = snapshot
@@ -46,10 +47,10 @@ class State:
 
 
 class Run:
-    """One journal, its disk, and what it must hold.
+    """A journal, its disk, and its expected contents.
 
-    `synced` is what the last sync covered, `state` what was asked for since, `maybe` what a sync under way
-    may or may not have made durable. `snapshot` stands for a snapshot that is durable elsewhere.
+    `synced` is what the last sync covered, `state` includes the changes since then, and `maybe` is what an
+    in-progress sync may have made durable. `snapshot` represents a snapshot that is durable elsewhere.
     """
 
     def __init__(self, seed: int) -> None:
@@ -109,7 +110,7 @@ class Run:
         self.synced, self.maybe = self.state, None
 
     def do_compact(self) -> None:
-        """A snapshot of some committed, hence synced, entry became durable."""
+        """Simulate a durable snapshot at a committed, and therefore synced, entry."""
         first = self.snapshot[0] if self.snapshot else 1
         common = [entry for entry in self.synced.entries if entry in self.state.entries and entry[1] > first]
         if not common:
@@ -119,7 +120,7 @@ class Run:
         self.journal.compact_to(self.rng.randint(self.journal.first_index, index))
 
     def do_reset(self) -> None:
-        """A snapshot from the leader, beyond this log, became durable."""
+        """Simulate a durable snapshot from the leader, beyond the end of this log."""
         if self.rng.random() < 0.6:
             return
         self.snapshot = (self.state.last + self.rng.randint(1, 40), self.state.term)
@@ -133,7 +134,7 @@ class Run:
         self.journal.collect_garbage()
 
     def restart(self) -> None:
-        """End it by power failure or kill, perhaps again while it recovers, then compare."""
+        """Crash by power failure or kill, possibly again during recovery, then compare the contents."""
         self.restarts += 1
         self.steps.append("restart")
         while True:
@@ -161,7 +162,7 @@ class Run:
         indexes = [index for _, index, _ in found.entries]
         assert indexes == list(range(journal.first_index, journal.first_index + len(indexes)))
         assert journal.log_bytes == sum(len(command) for command, _, _ in found.entries)
-        # Compaction is not logged, so entries from before it may be back; all of it is durable now.
+        # Compaction is not logged, so compacted entries may reappear. Everything recovered is now durable.
         self.synced = self.state = found
         self.maybe = None
 
@@ -193,7 +194,7 @@ def test_what_was_synced_survives(first_seed: int) -> None:
 
 
 def test_the_disk_does_lose_what_was_not_synced() -> None:
-    """The tests above prove nothing on a disk that keeps everything."""
+    """The tests above would prove nothing on a disk that keeps unsynced data."""
     fates = set()
     for seed in range(200):
         disk = FaultyDisk()

@@ -1,6 +1,6 @@
-"""A torn tail is cut; every other damage stops the replica, and leaves the files as they are.
+"""A torn tail is truncated. Any other corruption stops the replica and leaves the files untouched.
 
-The journal under test has three files: two full ones and the last, each with several batches.
+The journal under test has two full segments and an active segment, each with several batches.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def state(journal: Journal) -> tuple[list[tuple[bytes, int, int]], int, str | No
 
 
 class Scene:
-    """A journal with `ends[number]`: where the batches of each file end, in order."""
+    """A journal in which `ends[number]` lists the end offsets of each segment's batches."""
 
     def __init__(self) -> None:
         self.disk = FaultyDisk()
@@ -84,7 +84,7 @@ def assert_damaged(disk: FaultyDisk, what: str, snapshot: tuple[int, int] | None
 
 
 def assert_usable(disk: FaultyDisk, expected: object) -> None:
-    """Open with this state, append where the tail was cut, and find only that after a power failure."""
+    """Check the recovered state, append after the truncation, and check the result after a power failure."""
     journal = open_journal(disk)
     assert state(journal) == expected
     journal.add(b"new", journal.last_index + 1, 3)
@@ -129,7 +129,9 @@ def test_a_file_that_a_torn_batch_began_to_fill_is_blank_again(scene: Scene) -> 
 
 
 def test_a_flipped_bit_in_what_was_synced_is_damage(scene: Scene) -> None:
-    """In all headers and all batches but the last one: in each byte of the last file, if thorough."""
+    """Covers all headers and all batches but the last. A thorough run covers every byte of the last
+    segment.
+    """
     rng = random.Random(SEED)
     for number, ends in scene.ends.items():
         data = scene.contents[path_of(number)]
@@ -163,7 +165,7 @@ def test_a_lost_page_at_the_end_of_a_full_file_is_damage_there(scene: Scene) -> 
 
 
 def test_a_lost_write_under_later_ones_is_damage() -> None:
-    """A disk that dropped one write, so that an older batch, whole in itself, shows in its place."""
+    """The disk dropped one write, so an older batch with a valid checksum appears in its place."""
     histories = []
     for sizes in ((100, 100, 10), (224 + RECORD_BYTES, 10)):
         disk = new_disk()
@@ -189,7 +191,7 @@ def test_bytes_behind_the_last_batch_are_cut(scene: Scene) -> None:
 
 
 def test_the_last_two_batches_lost_together_look_like_one_torn_write(scene: Scene) -> None:
-    """The limit of what one replica can know: nothing behind the loss proves that there was a sync."""
+    """A single replica cannot detect this: nothing after the lost data shows that it was synced."""
     start, end = scene.ends[3][-3], scene.ends[3][-1]
     disk = scene.changed(path_of(3), dict.fromkeys(range(start, end), 0))
     assert_usable(disk, scene.states[-3])
@@ -232,7 +234,7 @@ def test_a_newer_format_is_refused(scene: Scene) -> None:
 
 
 def test_damage_before_a_log_that_was_written_anew_does_not_matter() -> None:
-    """The power may fail before the damaged files are removed."""
+    """Power may fail before the corrupt files are removed."""
     disk = new_disk()
     journal = open_journal(disk)
     for index in range(1, 9):
@@ -254,7 +256,7 @@ def test_damage_before_a_log_that_was_written_anew_does_not_matter() -> None:
 
 
 def test_a_batch_inside_a_value_is_not_taken_for_one() -> None:
-    """A value that is a copy of the journal's own bytes, in a batch that is torn behind it."""
+    """The value is a copy of the journal's own bytes, and its batch is torn after the value."""
     disk = new_disk()
     journal = open_journal(disk)
     for index in range(1, 4):
@@ -271,7 +273,7 @@ def test_a_batch_inside_a_value_is_not_taken_for_one() -> None:
 
 
 def test_leftovers_of_a_torn_batch_never_come_back() -> None:
-    """Cut, append a shorter batch in its place, tear that one too: the first one's end must not show."""
+    """Truncate, append a shorter batch, and tear that too. The end of the first batch must not reappear."""
     disk = new_disk()
     journal = open_journal(disk)
     journal.add(b"kept", 1, 1)
@@ -297,7 +299,7 @@ def test_unfinished_and_foreign_names_do_no_harm(scene: Scene) -> None:
 
 
 def test_what_a_failed_sync_left_readable_is_durable_once_it_was_recovered() -> None:
-    """After a failed sync the system takes its pages for clean: they can be read, and are not on disk."""
+    """After a failed sync, the kernel marks the pages clean: they are readable but not on disk."""
     disk = new_disk()
     journal = open_journal(disk)
     journal.add(b"kept", 1, 1)

@@ -1,4 +1,4 @@
-"""The second format of journal files: a write that never arrived whole is cut, and damage is never cut."""
+"""Segment format 2 tells torn writes from corruption: only torn writes are truncated."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SECTOR = 512
 
 
 def stamped_journal(disk: FaultyDisk) -> Journal:
-    """Begin a journal whose first file has the second format."""
+    """Create a journal whose first segment has format 2."""
     disk.make_directory(FOLDER)
     create_segment(
         disk=disk, directory=FOLDER, number=1, size_bytes=16384, salt=b"salt", format_=STAMPED
@@ -41,17 +41,17 @@ def reopened(disk: FaultyDisk) -> Journal:
 
 
 def with_last_batch(size: int) -> tuple[FaultyDisk, int, int]:
-    """Return a disk, and where the last batch of its journal begins and ends."""
+    """Return a disk, and the start and end offsets of its journal's last batch."""
     disk = FaultyDisk()
     journal = stamped_journal(disk)
     start = journal._files._active.offset
-    journal.add(bytes(size), 4, 3)  # zeros: a missing part looks like a value
+    journal.add(bytes(size), 4, 3)  # zeros, so that a missing sector looks like data
     journal.sync()
     return disk, start, journal._files._active.offset
 
 
 def active_file(journal: Journal) -> tuple[int, int]:
-    """Return format and number of the file that is written to."""
+    """Return the format and number of the active segment."""
     return journal._files._active.format, journal._files._active.number
 
 
@@ -147,7 +147,7 @@ def test_files_change_their_format_when_the_version_rises() -> None:
     journal.set_cluster_version(2)
     assert (needed_before, journal.needs_segment) == (False, True)
     journal.add(b"two", 2, 1)
-    journal.sync()  # the next file is not there yet
+    journal.sync()  # the next segment does not exist yet
     assert active_file(journal) == (1, 1)
     journal.prepare_segment()
     journal.add(b"three", 3, 1)

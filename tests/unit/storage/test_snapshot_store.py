@@ -1,4 +1,4 @@
-"""Snapshots: written, read, sent and received whole, or not at all."""
+"""Snapshots are written, read, sent and received completely or not at all."""
 
 from __future__ import annotations
 
@@ -154,7 +154,7 @@ def test_a_cancelled_write_leaves_the_old_snapshot(disk: FaultyDisk, store: Snap
         assert not disk.open_files, f"after {turns} turns"
         if store.latest == latest:
             assert list(disk.files) == [latest.path], f"after {turns} turns"
-        else:  # too late: it is stored, and only the older one may still be there
+        else:  # too late: it is stored, and only the older snapshot may also remain
             assert {store.latest.path} <= set(disk.files) <= {latest.path, store.latest.path}
             assert len(list(store.read())) == 9
             store = open_store(disk)
@@ -164,7 +164,7 @@ def test_a_cancelled_write_leaves_the_old_snapshot(disk: FaultyDisk, store: Snap
 
 
 class ThreadDisk(FaultyDisk):
-    """Runs disk work in a thread, as the real disk does."""
+    """Runs disk I/O in a thread, like the real disk."""
 
     async def run(self, function: Callable[[], _T]) -> _T:
         return await asyncio.get_running_loop().run_in_executor(None, function)
@@ -221,7 +221,7 @@ def test_a_disk_that_refuses_anything_leaves_a_good_snapshot(number: int) -> Non
                     install(store, receiver)
             except SnapshotFailed as error:
                 if errno.errorcode[number] not in str(error):
-                    pytest.fail(f"unclear: {error}")
+                    pytest.fail(f"unclear error message: {error}")
             else:
                 assert store.latest.index == 9
             disk.heal()
@@ -244,7 +244,7 @@ def test_a_full_disk_is_named(disk: FaultyDisk, store: SnapshotStore) -> None:
 
 
 def test_power_failures_at_every_moment() -> None:
-    """A snapshot that was reported stays; another one may be found only if it was being written."""
+    """A snapshot reported as written is durable. Recovery may find another only if it was being written."""
     for seed in range(examples(150)):
         rng = random.Random(seed)
         disk = new_disk()
@@ -273,7 +273,7 @@ def test_power_failures_at_every_moment() -> None:
 
 
 class TestReceiving:
-    """From one store to another, piece by piece."""
+    """Chunked transfer from one store to another."""
 
     def test_a_snapshot_arrives_as_it_is(self, disk: FaultyDisk) -> None:
         source, target = open_store(new_disk()), open_store(disk)
@@ -376,7 +376,7 @@ def test_a_transfer_goes_on_when_a_newer_snapshot_comes(disk: FaultyDisk) -> Non
 
 
 def test_an_install_while_a_snapshot_is_being_written_wins() -> None:
-    """Whichever moment of the write it hits, the newer one is the latest, and the only one kept."""
+    """Whenever the install interrupts the write, the newer snapshot is the latest and the only one kept."""
     source = open_store(new_disk())
     write(source, 50, 2, small(50))
 
@@ -397,7 +397,7 @@ def test_an_install_while_a_snapshot_is_being_written_wins() -> None:
         if asyncio.run(main(turns)):
             assert turns > 10
             return
-    pytest.fail("the write never ended")
+    pytest.fail("the write never finished")
 
 
 def test_a_disk_that_takes_no_file_from_the_leader_is_named(disk: FaultyDisk, store: SnapshotStore) -> None:

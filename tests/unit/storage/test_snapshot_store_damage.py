@@ -1,4 +1,4 @@
-"""A stored snapshot that does not verify stops the replica: nothing of it is used, nor an older one."""
+"""A corrupt stored snapshot stops the replica. Neither part of it nor an older snapshot is used."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftcoord.testing.world.faulty_disk import FaultyDisk, FaultyFile
 
 @pytest.fixture(scope="module")
 def stored() -> tuple[str, bytes]:
-    """Return the path of a good snapshot, and what is in its file."""
+    """Return the path and file contents of a valid snapshot."""
     disk = new_disk()
     meta = write(open_store(disk), 7, 2, small(7))
     return meta.path, disk.contents()[meta.path]
@@ -92,11 +92,11 @@ def test_other_kinds_and_versions_are_refused(
     struct.pack_into("<I", data, HEADER_BYTES - 4, zlib.crc32(data[: HEADER_BYTES - 4]))
     with pytest.raises(FatalError, match=complaint) as refused:
         open_store(damaged_disk({path: bytes(data)}))
-    assert isinstance(refused.value, SnapshotDamaged) == (offset == 0)  # a newer format is no damage
+    assert isinstance(refused.value, SnapshotDamaged) == (offset == 0)  # a newer format is not corruption
 
 
 def test_a_file_of_the_first_version_is_read(stored: tuple[str, bytes]) -> None:
-    """It has no part about members. A cluster may still have one when its replicas get a newer release."""
+    """Format 1 has no membership section. Such a snapshot may still exist after an upgrade."""
     path, data = stored
     head = struct.pack("<8sIQQ", b"raftsnap", 1, 7, 2)
     old = damaged_disk({path: head + struct.pack("<I", zlib.crc32(head)) + data[HEADER_BYTES:]})
@@ -104,7 +104,7 @@ def test_a_file_of_the_first_version_is_read(stored: tuple[str, bytes]) -> None:
     assert (store.latest.index, store.latest.term, store.latest.members) == (7, 2, b"")
     assert b"".join(store.read()) == b"".join(small(7))
     newer = write(store, 8, 2, small(8))
-    assert list(old.files) == [newer.path], "from then on it has the newer format"
+    assert list(old.files) == [newer.path], "later snapshots use the newer format"
     assert b"".join(open_store(old).read()) == b"".join(small(8))
 
 

@@ -1,4 +1,4 @@
-"""The room that a replica holds on its disk: given up when it is needed, and made anew."""
+"""The disk space reserve is released when the space is needed, and allocated again afterwards."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def reserves(disk: FaultyDisk) -> Reserves:
 
 
 def full_disk(held_bytes: int) -> tuple[FaultyDisk, Reserve]:
-    """Return a disk with no room but that of a reserve."""
+    """Return a disk that is full apart from the space held by a reserve."""
     disk = FaultyDisk()
     disk.make_directory("/data")
     held = Reserve(disk, "/data/reserve")
@@ -155,7 +155,7 @@ def test_the_cause_of_a_failure_tells_whether_room_is_missing() -> None:
 def test_a_file_system_that_only_pretends_to_reserve_gets_bytes_that_take_their_place(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, left_bytes: int
 ) -> None:
-    """As ZFS does. It would also store zeros as nothing. Release 0.1.0 left such files."""
+    """ZFS behaves like this, and also compresses zeros away. Release 0.1.0 left such files."""
     monkeypatch.setattr(
         os, "posix_fallocate", lambda file, offset, length: os.truncate(file, offset + length)
     )
@@ -169,7 +169,7 @@ def test_a_file_system_that_only_pretends_to_reserve_gets_bytes_that_take_their_
     contents = path.read_bytes()
     assert len(zlib.compress(contents)) > 990_000
     held.allocate(1_500_000)
-    assert path.read_bytes()[:1_000_000] == contents  # what takes its place is not written again
+    assert path.read_bytes()[:1_000_000] == contents  # data that already occupies space is not rewritten
     assert path.stat().st_blocks * 512 >= 1_500_000
 
 
@@ -190,6 +190,6 @@ def test_a_real_file_has_its_room_and_gives_it_back(tmp_path: Path) -> None:
     assert (tmp_path / "reserve").stat().st_blocks * 512 >= 1_000_000
     assert held.release(300_000)
     assert (tmp_path / "reserve").stat().st_size == 700_000
-    with pytest.raises(OSError):  # the text depends on the file system
+    with pytest.raises(OSError):  # the message depends on the file system
         held.allocate(2**62)
     assert (tmp_path / "reserve").stat().st_size == 700_000
