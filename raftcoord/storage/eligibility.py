@@ -84,16 +84,18 @@ _AWAITING_REJOIN: Final = (
     "admission to the cluster of {others}, which knows {name!r} by a different data directory; if "
     "this persists, put that directory back, or run: " + _REPLACE
 )
-# `Action.EXCLUDE` stores the next two messages in the identity file (`Owner.second`).
+# `Action.EXCLUDE` stores the next two messages in the identity file (`Owner.second`), to show them again at
+# later starts. They are never parsed.
 _SPLIT_BRAIN: Final = (
-    "replica {name!r} belongs to the cluster of {others} ({join}), with another data folder; with this one "
-    "({path}) it would be a second cluster. Bring the other folder back, or use: " + _REPLACE + ", and start "
-    "with an empty folder and --join {join}"
+    "replica {name!r} belongs to the cluster of {others} ({join}), which knows it by a different data "
+    "directory; running it with {path} would cause a split brain. Put the original directory back, or run `"
+    + _REPLACE
+    + "` and start it with an empty data directory and --join {join}"
 )
 _PREDECESSOR_RUNNING: Final = (
-    "the cluster from which the data in {path} comes still runs: {others}. A second one would give the "
-    "same locks to its clients. Go on with that cluster; or stop its replicas, delete this folder, and make "
-    "it anew"
+    "the cluster from which the data in {path} was restored is still running: {others}. A second cluster "
+    "would grant the same locks to its clients (split brain). Keep using that cluster, or stop its replicas, "
+    "delete this data directory, and restore or recover again"
 )
 _WRONG_CLUSTER: Final = (
     "data directory {path} belongs to its own cluster, but `join` (--join) names another. To keep "

@@ -66,7 +66,7 @@ async def test_whoever_comes_back_is_sent_away_for_good(back: str) -> None:
         assert running["b"].values.applied == [b"before", b"after"]
         for member in others:
             await member.engine.stop()
-            with pytest.raises(Excluded, match="start it with an empty folder and --join"):
+            with pytest.raises(Excluded, match="start it with an empty data directory and --join"):
                 await member.start()
 
 
@@ -100,11 +100,11 @@ async def test_it_never_begins_if_a_majority_of_the_older_one_runs() -> None:
         await running["c"].start()
         await running.leader()
         await running.write(b"meanwhile")
-        with pytest.raises(Excluded, match=r"still runs: a \(.*\), c \(.*\)\. A") as refused:
+        with pytest.raises(Excluded, match=r"is still running: a \(.*\), c \(.*\)\. A") as refused:
             await running["b"].start()
-        assert "make it anew" in str(refused.value)
+        assert "restore or recover again" in str(refused.value)
         await running["a"].kill()
-        with pytest.raises(Excluded, match="still runs"):  # or it could start during an upgrade
+        with pytest.raises(Excluded, match="is still running"):  # or it could start during an upgrade
             await running["b"].start()
         running["b"].disk = old
         await running["b"].start()
@@ -119,7 +119,7 @@ async def test_it_waits_for_those_who_may_just_restart() -> None:
         starting = asyncio.ensure_future(running["b"].start())
         await let_pass(2.0)
         await running["c"].start()
-        with pytest.raises(Excluded, match="still runs"):
+        with pytest.raises(Excluded, match="is still running"):
             await starting
 
 
@@ -160,5 +160,5 @@ async def test_without_a_secret_nobody_is_sent_away_for_good(caplog: pytest.LogC
         await running["a"].start()
         await let_pass(LONG_S)
         assert running["a"].engine._failure is None
-        assert "belongs to the cluster from which this one was restored: stop it" in caplog.text
+        assert "belongs to the cluster from which this cluster was restored: stop it" in caplog.text
         assert await running.leader() is running["b"]
