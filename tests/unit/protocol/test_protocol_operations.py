@@ -37,6 +37,7 @@ from raftcoord.protocol.requests import (
     version_needed,
 )
 from raftcoord.protocol.values import NAME_BYTES_MAX, VALUE_BYTES_MAX, VERSION_MARKER
+from raftcoord.testing.simulation.faults.mixed_versions import Mark
 
 # Released operations. Existing logs and older clients rely on these tags and field positions, so the entries
 # never change and a retired tag is never reused. A release may add an operation, or append a field with a
@@ -102,6 +103,7 @@ def test_every_tag_has_one_meaning_for_ever() -> None:
 
 
 def test_every_operation_states_a_label_of_its_own() -> None:
+    assert Mark in defined()  # imported here, so that the result does not depend on which other tests run
     labels = [vars(operation)["label"] for operation in defined()]
     assert len(set(labels)) == len(labels)
 
@@ -254,20 +256,23 @@ def test_a_request_comes_back_as_it_was(operation: Operation[Any]) -> None:
 
 def test_what_fields_must_be_together_is_checked_where_an_operation_is_made_and_where_it_is_read() -> None:
     for plain, text in (
-        ([tag_of(lock.Acquire), [b"a", b"a"], 1, False, True], "a name occurs twice"),
+        ([tag_of(lock.Acquire), [b"a", b"a"], 1, False, True], "names must not contain duplicates"),
         ([tag_of(lock.Acquire), [b"a", b"b"], 3, False, True], "count is larger than the number of names"),
-        ([tag_of(queue.Get), b"q", 0, None, True], "count is above 0, or -1 for all"),
-        ([tag_of(queue.Put), b"q", [b"v", b"v"], None, 0, b"key", True], "a key is for a single item"),
+        ([tag_of(queue.Get), b"q", 0, None, True], "count must be positive, or -1 for all items"),
+        (
+            [tag_of(queue.Put), b"q", [b"v", b"v"], None, 0, b"key", True],
+            "a put with a deduplication key must have exactly one item",
+        ),
     ):
         refusal = validate_operation(plain, REQUESTS)
         assert refusal.text.endswith(f": {text}")
         with pytest.raises(msgspec.ValidationError, match=text):
             convert(plain)
-    with pytest.raises(ValueError, match="a name occurs twice"):
+    with pytest.raises(ValueError, match="names must not contain duplicates"):
         lock.Acquire([b"a", b"a"])
     with pytest.raises(ValueError, match="count is larger than the number of names"):
         lock.Acquire([b"a", b"b"], 3)
-    with pytest.raises(ValueError, match="count is above 0"):
+    with pytest.raises(ValueError, match="count must be positive"):
         queue.Get(b"q", 0)
 
 

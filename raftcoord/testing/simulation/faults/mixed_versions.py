@@ -50,6 +50,7 @@ _UNKNOWN_TO_FIRST: Final = frozenset({m.LOG_REPAIRED, m.SNAPSHOT_REFUSED}) | _NE
 class Mark(LeaderOperation[int], tag=9000):
     """Increment the mark counter and return its new value."""
 
+    label: ClassVar[str] = "simulation_mark"
     since: ClassVar[int] = NEXT_RELEASE.max_version
 
 
