@@ -72,7 +72,7 @@ def check(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     code = run(["backup", "inspect", str(path)])
     out, error = capsys.readouterr()
     assert (code, error.count("\n")) in ((0, 0), (1, 1)), (out, error)
-    assert code == 0 or "use another one" in error
+    assert code == 0 or "use another backup" in error
     try:
         with open_backup(str(path)) as backup:
             Machine(KINDS).restore(backup.slices())

@@ -78,7 +78,7 @@ def test_in_utc_they_are_those_of_cronsim(text: str, after: datetime) -> None:
     if expected:
         assert list(islice(times_of(Cron(text, "UTC"), after), 3)) == expected
     else:
-        with pytest.raises(ValueError, match="is never due"):
+        with pytest.raises(ValueError, match="never matches"):
             Cron(text, "UTC")
 
 

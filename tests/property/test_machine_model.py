@@ -157,7 +157,7 @@ class Comparison:
         self.model.end(everyone)
         counts = self.machine.counts()
         assert counts == self.model.counts()
-        assert not any(counts[what] for what in self.model.gone_at_the_end())
+        assert not any(counts[what] for what in self.model.transient_counts())
         self._play(Open(0))
         (session,) = self.machine.sessions()
         drained: Counter[bytes] = Counter()

@@ -110,7 +110,7 @@ def test_a_comparison_is_skipped_while_a_snapshot_is_written_and_ends_when_one_b
     assert len(b"".join(writing)) > 100
     frozen = begin(harness, RUN)
     written = snapshot(harness.machine)
-    with pytest.raises(RuntimeError, match="another snapshot"):
+    with pytest.raises(RuntimeError, match="a newer snapshot"):
         list(frozen.slices)
     assert snapshot(harness.machine) == written
     assert harness.machine._context.cow.is_at_rest

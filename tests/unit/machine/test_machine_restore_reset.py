@@ -82,10 +82,10 @@ def test_a_topic_that_is_made_again_begins_above_all_old_offsets(harness: Harnes
 
 def test_numbers_never_go_back(harness: Harness, client: Client) -> None:
     _, following = publish(client, *[b"\x02"] * 50)
-    with pytest.raises(ValueError, match=f"reached offset {following}, which is not below {following}"):
+    with pytest.raises(ValueError, match=f"to offset {following}: it is already at {following}"):
         restored(snapshot(harness.machine)).reset_for_restore(following)
     _, revision = client.send(variable.Set(b"v", b"\x01"))
-    with pytest.raises(ValueError, match=f"counted up to {revision}, which is not below {revision}"):
+    with pytest.raises(ValueError, match=f"counter to {revision}: it is already at {revision}"):
         harness.machine.reset_for_restore(revision)
 
 

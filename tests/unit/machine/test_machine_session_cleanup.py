@@ -244,7 +244,7 @@ def test_a_snapshot_with_a_hold_of_nobody_is_refused_in_version_1(monkeypatch: p
     monkeypatch.setattr(type(harness.machine), "sessions", lambda self: iter(()))
     del harness.machine._context.sessions[client.session]
     data = snapshot(harness.machine)
-    with pytest.raises(ValueError, match="a session that is not there"):
+    with pytest.raises(ValueError, match="a session that does not exist"):
         Harness().machine.restore([data])
 
 

@@ -149,9 +149,7 @@ def test_a_command_that_this_release_does_not_know_raises_before_anything_is_app
     assert harness.open().session == 1
     before = snapshot(harness.machine)
     for commands in ([GOOD, command], [command, GOOD]):
-        with pytest.raises(
-            MachineError, match=r"cannot read an entry of the log .*: install the release that the"
-        ):
+        with pytest.raises(MachineError, match=r"cannot decode a log entry .*: install the release that the"):
             harness.machine.apply_entry(entry(10_000, *commands))
     assert snapshot(harness.machine) == before
     assert harness.machine.apply_entry(entry(10_000, GOOD)).results == [(int(Code.OK), 2)]

@@ -94,7 +94,7 @@ def test_a_wait_of_an_operation_that_does_not_wait_is_refused(harness: Harness, 
     values = list(read_values([snapshot(harness.machine)]))
     assert values[-1][-1][0] == tag_of(lock.Acquire)
     values[-1][-1] = [tag_of(lock.Release), 2]
-    with pytest.raises(ValueError, match="not a request for locks"):
+    with pytest.raises(ValueError, match="not a lock request"):
         Machine(KINDS).restore(encoded(values))
 
 

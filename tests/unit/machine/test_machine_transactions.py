@@ -37,9 +37,9 @@ def test_a_condition_that_is_not_met_is_named(client: Client) -> None:
 
 
 def test_what_makes_no_sense_is_refused() -> None:
-    with pytest.raises(ValueError, match="would wait"):
+    with pytest.raises(ValueError, match="cannot wait"):
         Commit([], [queue.Put(b"q", [ONE])])
-    with pytest.raises(ValueError, match="several changes"):
+    with pytest.raises(ValueError, match="more than one change"):
         Commit([], [variable.Set(b"v", ONE), variable.Delete(b"v")])
     Commit([], [variable.Set(b"v", ONE), event.Set(b"v")])
 

@@ -106,7 +106,7 @@ def test_a_folder_that_holds_data_is_refused_and_unchanged() -> None:
     asyncio.run(found(disk))
     disk.kill()
     before = disk.contents()
-    with pytest.raises(DataDirectoryError, match="already holds the data of a replica: name a new folder"):
+    with pytest.raises(DataDirectoryError, match="already holds a replica's data: choose a new directory"):
         asyncio.run(found(disk))
     assert disk.contents() == before
 
@@ -282,7 +282,7 @@ async def test_a_cluster_of_several_does_not_go_on_where_it_is_to_join_another()
             await member.kill()
         for member in running.members.values():
             member.config = replace(member.config, join=(others["x"].address,))
-            with pytest.raises(DataDirectoryError, match=r"is a cluster of its own, .* remove `join`"):
+            with pytest.raises(DataDirectoryError, match=r"belongs to its own cluster, .* remove `join`"):
                 await member.start()
         # A replica that has moved may know only another member's new address.
         (address,) = free_addresses(1)

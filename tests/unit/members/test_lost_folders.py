@@ -150,7 +150,7 @@ async def test_an_order_that_comes_after_the_healing_is_refused_and_leaves_nothi
     await begins_again(lost)
     await votes(lost)
     await settled(running)
-    with pytest.raises(RequestImpossible, match=f"{lost.name} runs at {lost.address}, and has its pl"):
+    with pytest.raises(RequestImpossible, match=f"{lost.name} is still running at {lost.address}; stop it"):
         await running.change(order)
     assert not (await running.leader()).engine.status().expected
     await lost.kill()
@@ -194,7 +194,7 @@ async def test_a_folder_that_is_there_again_meanwhile_is_not_touched(running: Cl
         lost.disk.open(path, create=True).pwrite(data, 0)
     await until(lambda: bool(lost.user.failures))
     assert isinstance(lost.user.failures[0], DataDirectoryError)
-    assert "was replaced while it was in use" in str(lost.user.failures[0])
+    assert "was replaced while in use" in str(lost.user.failures[0])
     assert lost.disk.contents()["/data/identity"] == contents["/data/identity"]
 
 

@@ -92,7 +92,7 @@ async def test_a_learner_is_not_counted_and_reads_along() -> None:
         await running.agree()
         assert learner.engine.status().standing == "learner"
         assert learner.engine.has_leader_contact
-        with pytest.raises(ValueError, match="another member with a vote"):
+        with pytest.raises(ValueError, match="not one of the other voters"):
             await running["a"].engine.transfer_leadership("b")
         await learner.kill()
         await running.write(b"2")
@@ -128,7 +128,7 @@ async def test_who_is_removed_stops_says_so_and_stays_out(running: Cluster) -> N
     await until(lambda: leader.user.failures)
     assert "removed from its cluster" in str(leader.user.failures[0])
     await leader.engine.stop()
-    with pytest.raises(FatalError, match="start it with an empty folder and --join"):
+    with pytest.raises(FatalError, match="start it with an empty data directory and --join"):
         await leader.start()
     await running.write(b"2")
     away = (await running.followers())[0]
@@ -230,7 +230,7 @@ async def test_what_would_stop_the_cluster_is_refused(running: Cluster) -> None:
     first, second = await running.followers()
     await first.kill()
     await running.write(b"1")
-    with pytest.raises(RequestImpossible, match=f"{first.name} does not"):
+    with pytest.raises(RequestImpossible, match=f"no response from {first.name}"):
         await running.change(partial(remove_member, name=second.name))
     await running.change(partial(remove_member, name=first.name))
     with pytest.raises(NotLeaderError):

@@ -128,7 +128,7 @@ async def test_a_cluster_of_its_own_does_not_go_on_where_its_replica_is_to_join_
     async with cluster("a") as running, cluster("b") as others:
         await running.write(b"1")
         for _ in range(2):
-            with pytest.raises(DataDirectoryError, match=r"is a cluster of its own, .* remove `join`"):
+            with pytest.raises(DataDirectoryError, match=r"belongs to its own cluster, .* remove `join`"):
                 await restart_to_join(running["a"], others["b"].address)
         running["a"].config = replace(running["a"].config, join=())
         await running["a"].start()

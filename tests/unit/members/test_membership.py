@@ -333,7 +333,7 @@ def test_what_is_impossible_says_what_to_do() -> None:
         partial(add_member, name="r5", learner=True),
     ):
         text = refusal(partial(change, address="h4:1"), awaited)
-        assert "h4:1 is the address of r4" in text
+        assert "h4:1 is already used by r4" in text
         assert "raftcoord member remove r4" in text
     move_member(awaited, name="r1", address="h4:1")  # two machines may swap addresses
     assert "there is no member 'r9'; the members are r1, r2, r3" in refusal(partial(remove_member, name="r9"))
@@ -353,7 +353,9 @@ def test_what_is_impossible_says_what_to_do() -> None:
 
 def test_there_are_bounds() -> None:
     full = initial_membership({f"r{number}": str(number) for number in range(VOTERS_MAX)})
-    assert "9 voters already" in refusal(partial(add_member, name="x", address="x:1", learner=False), full)
+    assert "already has the maximum of 9 voters" in refusal(
+        partial(add_member, name="x", address="x:1", learner=False), full
+    )
     add_member(full, name="x", address="x:1", learner=True)
     replace_member(full, name="r1", address="x:1")
     learners = tuple(

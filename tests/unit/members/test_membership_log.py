@@ -123,7 +123,7 @@ def test_a_snapshot_of_the_first_format_leaves_the_founders() -> None:
 
 def test_members_of_a_later_release_stop_the_replica() -> None:
     log = Log()
-    with pytest.raises(FatalError, match="start the release that the other replicas run"):
+    with pytest.raises(FatalError, match="install the release that the other replicas run"):
         log.add(b"\x01", bytes([MEMBERS]) + b"\x81\xa4more\x01")
 
 

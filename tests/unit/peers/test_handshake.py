@@ -247,8 +247,8 @@ def objection(speaker: Side, listener: Side) -> str:
 
 def test_a_newcomer_needs_a_cluster_and_an_order() -> None:
     newcomer, founder = Side("d", joins=True), Side("a")
-    assert "no cluster yet" in objection(newcomer, founder)
-    assert "no cluster yet" in objection(founder, newcomer)
+    assert "no cluster to join yet" in objection(newcomer, founder)
+    assert "no cluster to join yet" in objection(founder, newcomer)
     member = cluster()["a"]
     assert "may join after: raftcoord member add d" in objection(newcomer, member)
     twin = Side("b", joins=True, seed="another")
@@ -260,7 +260,7 @@ def test_a_newcomer_needs_a_cluster_and_an_order() -> None:
 def test_who_wants_to_form_a_cluster_does_not_get_into_another_one() -> None:
     member = cluster()["a"]
     late = Side("d", names=["a", "d"])
-    assert "this one exists: start it with --join" in objection(late, member)
+    assert "a cluster that already exists: start it with --join" in objection(late, member)
     assert "began without 'd'" in objection(member, late)
     other = {name: Side(name, names=["x", "y"]) for name in "xy"}
     greet(other["x"], other["y"])

@@ -44,7 +44,7 @@ async def test_a_relay_is_noticed(tls: bool) -> None:
     relay = await listen(of_relay, lambda: Relay(own, tls=tls), certificate)
     await b.start()
     await a.start()
-    await until(lambda: "somebody in between" in (a.transport.last_error("b") or ""))
+    await until(lambda: "a man in the middle" in (a.transport.last_error("b") or ""))
     await let_pass(5)
     assert a.events == b.events == []
     relay.close()

@@ -181,7 +181,7 @@ async def test_a_peer_that_falls_silent_is_closed(
     peer.writer.write(struct.pack(">I", 1000) + b"\x85")  # half a frame, then nothing
     await peer.closed()
     assert b.events == ["up a", "down a"]
-    assert b.transport.last_error("a") == "silent for too long"
+    assert b.transport.last_error("a") == "idle timeout: no message received"
 
 
 async def test_a_connection_that_broke_before_it_was_used_is_forgotten(
@@ -375,7 +375,7 @@ async def test_a_twin_that_dials_is_forgotten_if_the_first_process_is_back_befor
     await until(lambda: a.up and b.up)
     twin.writer.write(encode_frame(proof))
     kind, reason = await twin.frame()
-    assert (kind, "already runs at" in reason) == ("refused", True)
+    assert (kind, "is already running at" in reason) == ("refused", True)
     assert a.handshake.boot_history.last_boot_of("b") == known
     assert a.up == ["b"]
 

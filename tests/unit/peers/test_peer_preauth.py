@@ -121,7 +121,7 @@ async def test_reasons_of_somebody_in_place_of_a_replica_do_not_count(addresses:
 
     async with await asyncio.start_server(refuse, *parse_address(addresses["b"])):
         a = await Node("a", addresses).start()
-        await until(lambda: "has not proved" in (a.transport.last_error("b") or ""))
+        await until(lambda: "has not authenticated" in (a.transport.last_error("b") or ""))
         assert "evil" not in (a.transport.last_error("b") or "")
 
 

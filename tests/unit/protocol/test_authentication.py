@@ -39,9 +39,9 @@ def test_both_prove_that_they_know_one_of_the_keys(keys: tuple[bytes, ...]) -> N
 
 def test_a_client_goes_on_only_after_the_right_proof() -> None:
     for changes, leads, code, text in (
-        ({"key": OTHER_KEY}, True, Code.UNAUTHENTICATED, "'worker' is another one there"),
-        ({"key": OTHER_KEY}, False, Code.BUSY, "may lag behind"),
-        ({"seen": ANOTHER}, True, None, "somebody in between"),
+        ({"key": OTHER_KEY}, True, Code.UNAUTHENTICATED, "'worker' does not match the cluster's"),
+        ({"key": OTHER_KEY}, False, Code.BUSY, "may be lagging"),
+        ({"seen": ANOTHER}, True, None, "man-in-the-middle"),
     ):
         client, replica = sides(**changes)
         with pytest.raises(ReplicaNotAuthenticated, match=text) as caught:
@@ -101,5 +101,5 @@ def test_a_refusal_keeps_its_code() -> None:
 def test_a_key_is_in_no_repr_and_no_pickle() -> None:
     client, replica = sides()
     assert "kkk" not in f"{client!r}{replica!r}"
-    with pytest.raises(TypeError, match="not pickled"):
+    with pytest.raises(TypeError, match="cannot pickle"):
         pickle.dumps(client)

@@ -65,7 +65,7 @@ def test_every_operation_against_every_grant(operation: Operation[Any], needed: 
 
 
 def test_an_operation_that_does_not_state_what_it_needs_cannot_be_defined() -> None:
-    with pytest.raises(TypeError, match="Forgotten does not state what it `needs`"):
+    with pytest.raises(TypeError, match="Forgotten must declare its required permission: set `needs`"):
 
         class Forgotten(WriteOperation[None], tag=9100):
             name: Name
@@ -179,12 +179,12 @@ def test_a_refusal_names_the_grant_and_the_command() -> None:
     lack = Permissions().missing_permission(variable.Set(pack_name("web 1/x"), b"v"))
     assert lack is not None
     assert lack.message("worker") == (
-        "the token 'worker' may not write 'web 1/x'; an administrator permits it with "
+        "the token 'worker' may not write 'web 1/x'; an administrator can allow it with "
         "`raftcoord token grant worker --write 'web 1/x'`"
     )
-    assert lack.message("") == "a token is needed to write 'web 1/x': set RAFTCOORD_TOKEN, or pass token="
+    assert lack.message("") == "a token is required to write 'web 1/x': set RAFTCOORD_TOKEN or pass token="
     assert MissingPermission(Needs.ADMIN).message("ops") == (
-        "the token 'ops' may not administer the cluster; an administrator permits it with "
+        "the token 'ops' may not administer the cluster; an administrator can allow it with "
         "`raftcoord token grant ops --admin`"
     )
     assert len(MissingPermission(Needs.WRITE, "n" * 500).message("ops")) < 200
@@ -194,10 +194,10 @@ def test_texts_that_are_no_grants_are_refused() -> None:
     for good in ("jobs/", "jobs/1", "*", "a b", "/"):
         assert check_pattern(good) == good
     for bad, hint in (
-        ("jobs/*", "write 'jobs/'"),
-        ("**", "stands alone"),
-        ("a*b", "stands alone"),
-        ("", "write a"),
+        ("jobs/*", "use 'jobs/'"),
+        ("**", "only valid on its own"),
+        ("a*b", "only valid on its own"),
+        ("", "use a prefix"),
     ):
         with pytest.raises(ValueError, match=hint):
             check_pattern(bad)

@@ -23,7 +23,7 @@ def test_addresses(text: str, expected: tuple[str, int]) -> None:
 @pytest.mark.parametrize("host", ["h", "[::1]"])
 def test_a_port_may_be_missing_where_there_is_a_default(host: str) -> None:
     assert parse_address(host, 9) == (host.strip("[]"), 9)
-    with pytest.raises(ValueError, match="is not an address; write host:port"):
+    with pytest.raises(ValueError, match="invalid address .*: expected host:port"):
         parse_address(host)
 
 
@@ -32,7 +32,7 @@ def test_a_port_may_be_missing_where_there_is_a_default(host: str) -> None:
 )
 def test_what_is_no_address_is_refused(text: str) -> None:
     for port_default in (None, 9):
-        with pytest.raises(ValueError, match="is not an address"):
+        with pytest.raises(ValueError, match="invalid address"):
             parse_address(text, port_default)
 
 
@@ -40,13 +40,13 @@ def test_what_is_no_address_is_refused(text: str) -> None:
     "host", ["$(id)", "a;b", "a|b", "`b`", "a&b", "a>b", "'a'", "a\\", "a\x1b[2J", "a\u202e", "a\xa0b"]
 )
 def test_no_host_is_a_part_of_a_shell_command(host: str) -> None:
-    with pytest.raises(ValueError, match="is not an address"):
+    with pytest.raises(ValueError, match="invalid address"):
         parse_address(f"{host}:7400")
 
 
 @pytest.mark.parametrize("port", ["", "0", "65536", "-1", "x", "²", "1 "])
 def test_what_is_no_port_is_refused(port: str) -> None:
-    with pytest.raises(ValueError, match="is not a port"):
+    with pytest.raises(ValueError, match="invalid port"):
         parse_address(f"h:{port}", 9)
 
 

@@ -55,7 +55,7 @@ def test_a_frame_is_given_out_with_its_last_byte_and_not_before() -> None:
 @pytest.mark.parametrize("length", [101, 2**31, 2**32 - 1])
 def test_an_oversized_frame_is_refused_on_its_header_alone(length: int) -> None:
     decoder = FrameDecoder(frame_bytes_max=100)
-    with pytest.raises(FrameError, match=f"frame of {length} bytes is over the limit of 100"):
+    with pytest.raises(FrameError, match=f"frame of {length} bytes exceeds the limit of 100"):
         decoder.feed(length.to_bytes(HEADER_BYTES, "big"))
 
 
@@ -66,7 +66,7 @@ def test_a_frame_of_exactly_the_bound_is_taken() -> None:
 
 
 def test_an_oversized_frame_behind_a_good_one_is_refused() -> None:
-    with pytest.raises(FrameError, match="over the limit"):
+    with pytest.raises(FrameError, match="exceeds the limit"):
         FrameDecoder(frame_bytes_max=100).feed(encode_frame([1]) + (101).to_bytes(HEADER_BYTES, "big"))
 
 

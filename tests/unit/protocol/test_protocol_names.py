@@ -20,7 +20,7 @@ def test_names_of_different_types_never_share_a_key() -> None:
 
 @pytest.mark.parametrize("name", [None, True, 1.0, [1], {}, ("a", None), (1, [2]), (True,)])
 def test_a_name_of_another_type_is_refused(name: Any) -> None:
-    with pytest.raises(TypeError, match="a name is a str, int, bytes or tuple, not "):
+    with pytest.raises(TypeError, match="a name must be a str, int, bytes or tuple, not "):
         pack_name(name)
 
 
@@ -32,9 +32,9 @@ def test_an_empty_name_is_refused(name: Any) -> None:
 
 def test_names_that_are_too_long_too_deep_or_out_of_range_are_refused() -> None:
     assert len(pack_name("x" * (NAME_BYTES_MAX - 3))) == NAME_BYTES_MAX
-    with pytest.raises(ValueTooLarge, match=f"name of {NAME_BYTES_MAX + 1} bytes is over the limit"):
+    with pytest.raises(ValueTooLarge, match=f"name of {NAME_BYTES_MAX + 1} bytes exceeds the limit"):
         pack_name("x" * (NAME_BYTES_MAX - 2))
-    with pytest.raises(ValueError, match="nested too deep"):
+    with pytest.raises(ValueError, match="nested deeper than 8 levels"):
         pack_name(((((((((((1,),),),),),),),),),))
     with pytest.raises(ValueError, match="64 bits"):
         pack_name(2**64)

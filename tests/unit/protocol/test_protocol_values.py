@@ -163,7 +163,7 @@ class Order(BaseModel):
     ("value", "name", "hint"),
     [
         (object(), "builtins.object", "store the parts that you need, for example as a dict"),
-        (Plain(), f"{__name__}.Plain", "store vars(value), or make the type a dataclass and name it"),
+        (Plain(), f"{__name__}.Plain", "store vars(value), or make the type a dataclass and pass it"),
         (ValueError("a"), "builtins.ValueError", "store repr(value)"),
         (ipaddress.ip_network("10.0.0.0/8"), "ipaddress.IPv4Network", "store str(value)"),
         (collections.UserDict(a=1), "collections.UserDict", "store dict(value)"),
@@ -173,13 +173,13 @@ class Order(BaseModel):
         (os.environ, "os._Environ", "store dict(value)"),
         (Order(), f"{__name__}.Order", "store value.model_dump()"),
         (int, "builtins.type", "store its name"),
-        (len, "builtins.builtin_function_or_method", "store its name and its arguments"),
-        (nested_function := lambda: 1, "builtins.function", "store its name and its arguments"),
-        (nested_function.__get__(1), "builtins.method", "store its name and its arguments"),
+        (len, "builtins.builtin_function_or_method", "store its name and arguments"),
+        (nested_function := lambda: 1, "builtins.function", "store its name and arguments"),
+        (nested_function.__get__(1), "builtins.method", "store its name and arguments"),
         (sys.__stdout__, "_io.TextIOWrapper", "store its path, or its content"),
         (msgpack.Timestamp(1), "msgpack.ext.Timestamp", "store the parts that you need"),
-        (Shape.ROUND, f"{__name__}.Shape", "such as Queue(name, type=Shape)"),
-        (Point(1), f"{__name__}.Point", "such as Queue(name, type=Point)"),
+        (Shape.ROUND, f"{__name__}.Shape", "as in Queue(name, type=Shape)"),
+        (Point(1), f"{__name__}.Point", "as in Queue(name, type=Point)"),
         (numpy.bool_(True), None, "store value.item()"),
         (numpy.zeros(2), "numpy.ndarray", "store value.tolist()"),
     ],
@@ -215,14 +215,14 @@ def test_a_time_in_a_zone_that_would_not_come_back_is_refused(zone: datetime.tzi
     value = datetime.datetime(2024, 1, 1, tzinfo=zone)
     with pytest.raises(TypeError, match=f"a datetime with {what}: use .astimezone"):
         pack_value(value)
-    with pytest.raises(TypeError, match=f"a time with {what}: store its name"):
+    with pytest.raises(TypeError, match=f"a time with {what}: store the zone's name"):
         pack_value(value.timetz())
 
 
 @pytest.mark.parametrize("number", [2**64, -(2**63) - 1, 10**400])
 def test_an_int_over_64_bits_is_refused(number: int) -> None:
     for wrapped in (number, [number], (number,), {"a": number}, {number: "a"}):
-        with pytest.raises(ValueError, match="an int must fit into 64 bits"):
+        with pytest.raises(ValueError, match="an int must fit in 64 bits"):
             pack_value(wrapped)
 
 
@@ -236,9 +236,9 @@ def test_text_with_lone_surrogates_is_refused(text: str) -> None:
 def test_the_size_limit_is_exact() -> None:
     overhead = len(pack_value(b"x" * 70_000)) - 70_000
     assert len(pack_value(b"x" * (VALUE_BYTES_MAX - overhead))) == VALUE_BYTES_MAX
-    with pytest.raises(ValueTooLarge, match=rf"value of {VALUE_BYTES_MAX + 1} bytes is over the limit of"):
+    with pytest.raises(ValueTooLarge, match=rf"value of {VALUE_BYTES_MAX + 1} bytes exceeds the limit of"):
         pack_value(b"x" * (VALUE_BYTES_MAX - overhead + 1))
-    with pytest.raises(ValueTooLarge, match="over the limit of 3"):
+    with pytest.raises(ValueTooLarge, match="exceeds the limit of 3"):
         pack_value("abc", bytes_max=3)
 
 
@@ -292,7 +292,7 @@ NO_ELEMENTS: list[Any] = [[[1]], [{}], [1, 1], [1, True], 5, {1: 2}, b""]
     ids=lambda blob: blob[:12].hex() + f"-{len(blob)}",
 )
 def test_a_hostile_blob_is_a_bad_request(blob: bytes) -> None:
-    with pytest.raises(BadRequest, match="damaged value"):
+    with pytest.raises(BadRequest, match="corrupt value"):
         unpack_value(blob)
 
 

@@ -50,7 +50,7 @@ def test_a_terminal_obeys_no_error_table_or_line(text: str, capsys: pytest.Captu
     assert shown.isprintable()
     for code in EXCEPTION_BY_CODE:
         assert str(exception_for(code, f"it says {text}")) == f"it says {shown}"
-    assert str(RequestRefused(Code.REFUSED, text)) == f"answered REFUSED: {shown}"
+    assert str(RequestRefused(Code.REFUSED, text)) == f"responded with REFUSED: {shown}"
     assert str(ObserveError(f"host: {text}")) == f"host: {shown}"
     report_error(CommandError(f"no {text}!"))
     report_error(OSError(f"no {text}!"))

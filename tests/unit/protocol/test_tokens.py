@@ -32,7 +32,7 @@ def test_each_typing_error_is_told_without_the_token() -> None:
         other = "c" if text[place] != "c" else "d"
         wrong.append(text[:place] + other + text[place + 1 :])
     for each in wrong:
-        with pytest.raises(ValueError, match=r"^(this is not a token|the token has a typing)") as caught:
+        with pytest.raises(ValueError, match=r"^invalid token: it (must start with|is mistyped)") as caught:
             Token.parse(each)
         assert text[-56:-20] not in str(caught.value)
 
@@ -40,15 +40,15 @@ def test_each_typing_error_is_told_without_the_token() -> None:
 def test_a_token_leaks_neither_by_repr_nor_by_pickle() -> None:
     assert repr(TOKEN) == str(TOKEN) == "Token(name='web_1.front-end')"
     for leak in (pickle.dumps, copy.deepcopy):
-        with pytest.raises(TypeError, match="not pickled"):
+        with pytest.raises(TypeError, match="cannot pickle"):
             leak(TOKEN)
-        with pytest.raises(TypeError, match="not pickled"):
+        with pytest.raises(TypeError, match="cannot pickle"):
             leak(Sealer([b"secret"]))
 
 
 @pytest.mark.parametrize("name", ["", "a" * 65, "a b", "_a", "ä", "a/b", "a\n", SECRET_PRINCIPAL])
 def test_names_that_no_token_can_have(name: str) -> None:
-    with pytest.raises(ValueError, match="cannot be the name of a token"):
+    with pytest.raises(ValueError, match="invalid token name"):
         check_token_name(name)
 
 
@@ -86,6 +86,6 @@ def test_a_token_that_nobody_can_open_does_not_keep_the_others_from_being_sealed
     sealed: list[Command[Any]] = []
     machine: Any = SimpleNamespace(tokens=SimpleNamespace(table=table))
     batcher: Any = SimpleNamespace(submit=lambda answer, command, bounded: sealed.append(command))
-    Keyring(machine, batcher, both).lead()
+    Keyring(machine, batcher, both).promote()
     assert {command.operation.name for command in sealed} >= {"second"}
     assert "first" not in {command.operation.name for command in sealed}

@@ -184,7 +184,7 @@ def test_a_value_of_a_subclass_is_stored_as_what_it_is_a_kind_of(value: Any, pla
 def test_nothing_is_lost_where_a_subclass_tells_texts_apart() -> None:
     for values in ({Exact("a"): 1, Exact("a"): 2}, {Exact("a"), Exact("a")}):
         assert len(values) == 2
-        with pytest.raises(ValueError, match="are equal once they are stored as what they are a kind of"):
+        with pytest.raises(ValueError, match="would be duplicates after conversion to their base types"):
             pack_value(values)
 
 

@@ -155,7 +155,7 @@ async def test_a_replica_stops_though_a_snapshot_waits(monkeypatch: pytest.Monke
 async def test_an_entry_that_is_too_large_is_an_error_of_the_caller() -> None:
     async with cluster("a", entry_bytes_max=1000) as one:
         await one.leader()
-        with pytest.raises(ValueError, match="over 1000"):
+        with pytest.raises(ValueError, match="exceeds the limit of 1000"):
             one["a"].engine.propose([bytes(1001)], None)
         await one.write(bytes(1000))
 

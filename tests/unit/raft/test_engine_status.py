@@ -112,7 +112,9 @@ async def test_a_snapshot_that_the_machine_refuses_ends_the_start_and_is_named()
         member = one["a"]
         await member.engine.snapshot()
         await member.engine.stop()
-        with pytest.raises(FatalError, match=r"/data/snapshots?/\S+ cannot be restored: not one of mine"):
+        with pytest.raises(
+            FatalError, match=r"cannot restore snapshot /data/snapshots?/\S+: not one of mine"
+        ):
             await member.start(Choosy())
         assert not member.disk.open_files
 

@@ -200,7 +200,7 @@ async def test_files_of_a_newer_release_are_no_damage(running: Cluster, what: st
                 crc = zlib.crc32(data[:checked_bytes])
                 data[checked_bytes : checked_bytes + 4] = crc.to_bytes(4, "little")
     before = victim.disk.contents()
-    with pytest.raises(FatalError, match="release that used this folder last"):
+    with pytest.raises(FatalError, match="release that last used this data directory"):
         await victim.start()
     changed = {path for path, data in victim.disk.contents().items() if before.get(path) != data}
     assert changed <= {"/data/starts", "/data/lock"}
@@ -312,7 +312,7 @@ async def test_before_its_cluster_has_formed_a_replica_does_not_heal() -> None:
         for journal in [path for path in members["a"].disk.files if path.endswith(".log")]:
             for data in (members["a"].disk.files[journal].current, members["a"].disk.files[journal].durable):
                 data[HEADER_BYTES:] = bytes(len(data) - HEADER_BYTES)
-        with pytest.raises(JournalDamaged, match="had been synced"):
+        with pytest.raises(JournalDamaged, match="was synced but is missing"):
             await members["a"].start()
 
 

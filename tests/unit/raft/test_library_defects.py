@@ -228,7 +228,7 @@ def test_an_entry_of_an_unknown_kind_is_never_skipped() -> None:
         running.write("A", b"second")
         running.settle(2)
         [failure] = running["A"].user.failures
-        assert "of kind 127, which this release does not know: install the release" in str(failure)
+        assert "of kind 127, which this release does not support: install the release" in str(failure)
         assert running["C"].applied == [b"first"]
 
 

@@ -186,5 +186,5 @@ def test_a_file_with_many_batches_is_checked_in_short_steps() -> None:
     assert max(steps) < 2 * CHECKED_BYTES
     damaged = bytearray(data)
     damaged[(end or 0) - 20] ^= 1
-    with pytest.raises(ValueError, match="does not verify"):
+    with pytest.raises(ValueError, match="corrupt batch"):
         list(check_segment(bytes(damaged), number, end))

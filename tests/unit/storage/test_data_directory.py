@@ -122,7 +122,7 @@ def test_a_folder_is_used_by_one_process() -> None:
 def test_a_folder_that_was_refused_is_not_left_locked() -> None:
     disk = FaultyDisk()
     open_folder(disk, "a").close()
-    with pytest.raises(DataDirectoryError, match="belongs to replica 'a', not to 'b'"):
+    with pytest.raises(DataDirectoryError, match="belongs to replica 'a', not 'b'"):
         open_folder(disk, "b")
     open_folder(disk, "a")
 
@@ -140,12 +140,12 @@ def test_members_are_recorded_once() -> None:
     folder.record_members(members)
     folder.record_members(dict(reversed(members.items())))
     assert folder.members == members
-    with pytest.raises(DataDirectoryError, match="contradict"):
+    with pytest.raises(DataDirectoryError, match="which conflict with"):
         folder.record_members({**members, "b": "4" * 32})
     disk.lose_power(random.Random(SEED))
     again = open_folder(disk)
     assert (again.members, again.identity) == (members, folder.identity)
-    with pytest.raises(DataDirectoryError, match="contradict"):
+    with pytest.raises(DataDirectoryError, match="which conflict with"):
         again.record_members({"a": folder.identity})
     assert again.members == members
 
@@ -153,9 +153,9 @@ def test_members_are_recorded_once() -> None:
 def test_members_must_hold_their_owner() -> None:
     folder = open_folder(FaultyDisk())
     for members in ({}, {"b": folder.identity}, {"a": "0" * 32}):
-        with pytest.raises(ValueError, match="does not hold"):
+        with pytest.raises(ValueError, match="do not include"):
             folder.record_members(members)
-    with pytest.raises(ValueError, match="members; at most"):
+    with pytest.raises(ValueError, match="too many members"):
         folder.record_members({"a": folder.identity} | {f"m{i}": "1" * 32 for i in range(1000)})
     assert folder.members is None
 
@@ -182,7 +182,7 @@ def test_data_without_an_identity_is_refused(left: str) -> None:
         disk.open(f"{folder.snapshot_directory}/snapshot-{1:020d}-{1:010d}.snap", create=True)
     folder.close()
     disk.remove(FILE)
-    with pytest.raises(DataDirectoryError, match="damaged or mixed"):
+    with pytest.raises(DataDirectoryError, match="corrupt or mixed"):
         open_folder(disk)
     assert FILE not in disk.files
 
@@ -222,12 +222,12 @@ def test_every_flipped_bit_and_every_other_length_is_found() -> None:
 @pytest.mark.parametrize(
     ("fields", "complaint"),
     [
-        ({"format": 1}, "start the release that last used it"),
+        ({"format": 1}, "run the release that last used it"),
         ({"format": "1"}, "no format version"),
-        ({"identity": 5}, "make no sense"),
-        ({"name": None}, "make no sense"),
-        ({"members": ["a"]}, "make no sense"),
-        ({"members": {"a": 1}}, "make no sense"),
+        ({"identity": 5}, "invalid fields"),
+        ({"name": None}, "invalid fields"),
+        ({"members": ["a"]}, "invalid fields"),
+        ({"members": {"a": 1}}, "invalid fields"),
     ],
 )
 def test_files_of_other_shapes_are_refused(fields: dict[str, object], complaint: str) -> None:
@@ -331,7 +331,7 @@ def test_a_folder_of_which_nobody_knows_how_it_began_is_not_begun_in_two_ways() 
         fields = read_fields(disk, FILE)
         del fields["fresh"]  # release 0.1.0 does not store it
         write_fields(disk, FILE, fields)
-        with pytest.raises(DataDirectoryError, match="was made"):
+        with pytest.raises(DataDirectoryError, match="was created"):
             DataDirectory.open(disk=disk, rng=SeededRng("x"), path=PATH, name="a", joins=not joins)
 
 

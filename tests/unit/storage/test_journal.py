@@ -81,7 +81,7 @@ def test_an_entry_must_follow_the_last_one() -> None:
 
 def test_what_the_format_cannot_hold_is_refused() -> None:
     journal = open_journal(new_disk())
-    with pytest.raises(ValueError, match="can be stored"):
+    with pytest.raises(ValueError, match="entry is too large"):
         journal.add(bytes(COMMAND_BYTES_MAX + 1), 1, 1)
     with pytest.raises(ValueError, match="vote"):
         journal.set_hard_state(1, "x" * 2000)
@@ -138,7 +138,7 @@ def test_compaction_removes_whole_segments_and_keeps_the_index() -> None:
 def test_compaction_never_forgets_the_last_entry() -> None:
     journal = open_journal(new_disk())
     add(journal, 1, 3)
-    with pytest.raises(ValueError, match="cannot forget"):
+    with pytest.raises(ValueError, match="cannot discard"):
         journal.compact_to(4)
     journal.compact_to(3)
     assert indexes(journal) == [3]
@@ -350,7 +350,7 @@ def test_what_was_written_ends_behind_the_last_byte_but_zeros(length: int, zeros
 
 
 HEAD_BYTES = 24  # size of a batch header
-DOINGS = {"recovering from", "writing to", "preparing a file in", "removing a file from"}
+DOINGS = {"recovering from", "writing to", "preallocating a segment in", "deleting a segment from"}
 
 
 def _work(journal: Journal) -> tuple[int, int]:
@@ -406,7 +406,7 @@ def test_whatever_the_disk_fails_at_is_told_and_leaves_nothing_open(is_new: bool
         assert told, error
         doings.add(told[1])
     assert operation > 30
-    assert doings == DOINGS | ({"creating a file in"} if is_new else set())
+    assert doings == DOINGS | ({"creating a segment in"} if is_new else set())
 
 
 def test_what_a_disk_failed_to_cut_is_cut_at_the_next_start() -> None:
@@ -479,7 +479,10 @@ def test_a_damaged_batch_is_named(number: int) -> None:
     disk.files[journal._files.active_path].current[starts[number - 1] + HEAD_BYTES] ^= 1
     with pytest.raises(JournalDamaged) as damage:
         open_journal(disk)
-    assert f"at byte {starts[number - 1]}: batch {number} does not verify, but batch" in str(damage.value)
+    assert (
+        f"at byte {starts[number - 1]}: batch {number} is corrupt, not torn: it had been synced, because batch"
+        in str(damage.value)
+    )
     assert "None" not in str(damage.value)
 
 

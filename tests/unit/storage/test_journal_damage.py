@@ -161,7 +161,7 @@ def test_a_flipped_bit_in_the_last_batch_cuts_it(scene: Scene) -> None:
 def test_a_lost_page_at_the_end_of_a_full_file_is_damage_there(scene: Scene) -> None:
     start, end = scene.ends[1][-2:]
     disk = scene.changed(path_of(1), dict.fromkeys(range(start, end), 0))
-    assert_damaged(disk, rf"{path_of(1)} at byte {start}: batch \d+ does not verify")
+    assert_damaged(disk, rf"{path_of(1)} at byte {start}: batch \d+ is corrupt")
 
 
 def test_a_lost_write_under_later_ones_is_damage() -> None:
@@ -177,11 +177,11 @@ def test_a_lost_write_under_later_ones_is_damage() -> None:
     start = HEADER_BYTES + 2 * (24 + RECORD_BYTES + 100) + RECORD_BYTES
     assert histories[0][start : start + 4] == histories[1][start : start + 4] != b"\0\0\0\0"
     disk.put({path_of(1): histories[0][:start] + histories[1][start:]})
-    assert_damaged(disk, "batch 3 does not verify, but batch 2")
+    assert_damaged(disk, "batch 3 is corrupt, not torn: it had been synced, because batch 2")
 
 
 def test_bytes_behind_the_batches_of_a_full_file_are_damage(scene: Scene) -> None:
-    assert_damaged(scene.changed(path_of(2), {8191: 1}), "belong to no batch")
+    assert_damaged(scene.changed(path_of(2), {8191: 1}), "stray bytes after the last batch")
 
 
 def test_bytes_behind_the_last_batch_are_cut(scene: Scene) -> None:
@@ -198,7 +198,7 @@ def test_the_last_two_batches_lost_together_look_like_one_torn_write(scene: Scen
 
 
 @pytest.mark.parametrize(
-    ("missing", "what"), [([2], "file is missing"), ([1], "log begins at"), ([1, 2], "log begins at")]
+    ("missing", "what"), [([2], "file is missing"), ([1], "log starts at"), ([1, 2], "log starts at")]
 )
 def test_a_missing_file_is_damage(scene: Scene, missing: list[int], what: str) -> None:
     gone = [path_of(number) for number in missing]
@@ -215,13 +215,13 @@ def test_a_file_of_another_length_is_damage(scene: Scene) -> None:
 
 def test_a_file_under_another_number_is_damage(scene: Scene) -> None:
     swapped = {**scene.contents, path_of(1): scene.contents[path_of(2)]}
-    assert_damaged(scene.with_files(swapped), "says that this is file 2")
+    assert_damaged(scene.with_files(swapped), "header belongs to segment 2")
 
 
 def test_a_file_of_blanks_where_older_ones_were_removed_is_damage(scene: Scene) -> None:
     third = scene.contents[path_of(3)]
     blank = third[:HEADER_BYTES].ljust(len(third), b"\0")
-    assert_damaged(scene.with_files({path_of(3): blank}), "no batch verifies", (8, 2))
+    assert_damaged(scene.with_files({path_of(3): blank}), "no valid batch", (8, 2))
 
 
 def test_a_newer_format_is_refused(scene: Scene) -> None:
@@ -252,7 +252,7 @@ def test_damage_before_a_log_that_was_written_anew_does_not_matter() -> None:
     disk.put({**damaged, newest: before[newest]})
     assert_usable(disk, expected)
     disk.put(damaged)
-    assert_damaged(disk, "does not verify")
+    assert_damaged(disk, r"batch \d+ is corrupt")
 
 
 def test_a_batch_inside_a_value_is_not_taken_for_one() -> None:
@@ -325,7 +325,7 @@ def test_a_full_disk_leaves_no_unfinished_file_behind() -> None:
             journal.add(b"v" * 900, index, 1)
             journal.sync()
 
-    with pytest.raises(JournalFailed, match=r"No space left on device \(ENOSPC\); free space"):
+    with pytest.raises(JournalFailed, match=r"No space left on device \(ENOSPC\); free up space"):
         fill()
     last_index = journal.last_index - 1
     assert disk.list_directory(FOLDER) == [f"{number:020d}.log" for number in (1, 2, 3)]

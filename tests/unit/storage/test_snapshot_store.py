@@ -237,7 +237,7 @@ def test_a_disk_that_refuses_anything_leaves_a_good_snapshot(number: int) -> Non
 
 def test_a_full_disk_is_named(disk: FaultyDisk, store: SnapshotStore) -> None:
     disk.capacity_bytes = 200_000
-    with pytest.raises(SnapshotFailed, match=r"ENOSPC\); free space") as raised:
+    with pytest.raises(SnapshotFailed, match=r"ENOSPC\); free up space") as raised:
         write(store, 4)
     assert isinstance(raised.value, FatalError)
     assert disk.files == {}
@@ -293,7 +293,7 @@ class TestReceiving:
         del disk.files[meta.path].current[1000:]
         assert len(reader.read(0, 1000)) == 1000
         for offset in (900, 1000):
-            with pytest.raises(SnapshotFailed, match="ends at byte 1000"):
+            with pytest.raises(SnapshotFailed, match="truncated to 1000 of"):
                 reader.read(offset, 500)
 
     def test_a_damaged_one_never_replaces_the_good_one(self) -> None:
@@ -322,7 +322,7 @@ class TestReceiving:
         for index, term in ((31, 4), (30, 5)):
             receiver = target.receive(index=index, term=term, size_bytes=reader.size_bytes)
             receiver.add(0, reader.read(0, reader.size_bytes))
-            with pytest.raises(SnapshotDamaged, match="header says"):
+            with pytest.raises(SnapshotDamaged, match="header has index"):
                 install(target, receiver)
         assert target.latest is None
 
@@ -336,7 +336,7 @@ class TestReceiving:
         twice = transfer(source, target)
         install(target, twice)
         for receiver in (half, discarded, twice):
-            with pytest.raises(SnapshotDamaged, match="not complete"):
+            with pytest.raises(SnapshotDamaged, match="is incomplete"):
                 install(target, receiver)
         assert len(disk.files) == 1
 

@@ -75,7 +75,7 @@ def test_a_length_is_bounded_before_it_is_used(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(FaultyFile, "pread", recording)
     for length in (50_000_000, 0xFFFFFFFF):
         struct.pack_into("<I", data, HEADER_BYTES, length)
-        with pytest.raises(SnapshotDamaged, match="does not fit"):
+        with pytest.raises(SnapshotDamaged, match="invalid chunk length"):
             open_store(damaged_disk({meta.path: bytes(data)}))
     assert max(lengths) < 1_000_000
 
@@ -123,7 +123,7 @@ def test_an_older_one_is_no_substitute() -> None:
 
 def test_a_file_under_another_ones_name_is_found(stored: tuple[str, bytes]) -> None:
     path, good = stored
-    with pytest.raises(SnapshotDamaged, match="header says"):
+    with pytest.raises(SnapshotDamaged, match="header has index"):
         open_store(damaged_disk({path.replace("7-", "8-"): good}))
 
 
