@@ -37,7 +37,7 @@ from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import ExpireSessions, OpenSession
 
 TTL_MS: Final = 1000
-NOBODY: Final = 999_999  # a session id that never exists
+UNKNOWN_SESSION: Final = 999_999  # a session id that never exists
 
 
 @dataclass(frozen=True)
@@ -209,7 +209,7 @@ class Player:
                 self._numbers.append((part, session, operation))
 
     def _session(self, client: int) -> int:
-        return self.clients[client] if client < len(self.clients) else NOBODY
+        return self.clients[client] if client < len(self.clients) else UNKNOWN_SESSION
 
     def _command(self, step: Act) -> Command[Any]:
         self.now_ms += step.after_ms
@@ -224,7 +224,9 @@ class Player:
         listed = [max(0, len(sent) - back) for back in step.acked.listed]
         return Command(session, sequence, [acked, *listed] if listed else acked, sent[sequence - 1])
 
-    def resolved(self, template: Template, session: int = NOBODY, sequence: int = 1) -> Operation[Any]:
+    def resolved(
+        self, template: Template, session: int = UNKNOWN_SESSION, sequence: int = 1
+    ) -> Operation[Any]:
         """Return the template's operation, filled in with numbers that the store has issued so far."""
         fields = dict(template.fields)
         for name, value in template.fields:

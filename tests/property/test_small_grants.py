@@ -100,11 +100,11 @@ def chosen(choose: Choose, known: list[int]) -> Operation[Any]:
     return operation
 
 
-def tried(seed: int, steps: int = 200, unjudged: type[Operation[Any]] | None = None) -> str | None:
+def find_violation(seed: int, steps: int = 200, unchecked: type[Operation[Any]] | None = None) -> str | None:
     """Send operations with narrow permissions. Describe the first leak or forbidden change, or return None.
 
     Args:
-        unjudged: an operation type that skips authorization.
+        unchecked: an operation type that skips authorization.
     """
     choose = random.Random(seed).choice
     harness = filled()
@@ -115,7 +115,7 @@ def tried(seed: int, steps: int = 200, unjudged: type[Operation[Any]] | None = N
             operation = chosen(choose, known)
         except ValueError:
             continue  # invalid combination of fields
-        is_permitted = type(operation) is unjudged or SMALL.missing_permission(operation) is None
+        is_permitted = type(operation) is unchecked or SMALL.missing_permission(operation) is None
         if not is_permitted or type(operation) is CloseSession:
             continue
         answer = harness.ask(operation) if operation.is_read else None
@@ -128,12 +128,12 @@ def tried(seed: int, steps: int = 200, unjudged: type[Operation[Any]] | None = N
 
 @pytest.mark.parametrize("seed", range(20))
 def test_a_small_grant_tells_nothing_of_others_and_changes_nothing(seed: int) -> None:
-    assert tried(seed) is None
+    assert find_violation(seed) is None
 
 
-@pytest.mark.parametrize("unjudged", [Commit, variable.CompareAndSet, queue.Get, List, Changes, Find])
-def test_an_operation_that_is_not_judged_is_noticed(unjudged: type[Operation[Any]]) -> None:
-    assert any(tried(seed, unjudged=unjudged) for seed in range(100))
+@pytest.mark.parametrize("unchecked", [Commit, variable.CompareAndSet, queue.Get, List, Changes, Find])
+def test_an_operation_that_is_not_judged_is_noticed(unchecked: type[Operation[Any]]) -> None:
+    assert any(find_violation(seed, unchecked=unchecked) for seed in range(100))
 
 
 TEXTS = st.sampled_from(["a", "a/", "a/b", "\0a/", "a/" * 20])

@@ -21,7 +21,7 @@ TOO_OLD = (
 RUN = 5
 
 
-def taking_part() -> Harness:
+def checking_harness() -> Harness:
     harness = Harness()
     harness.machine.run_id = RUN
     return harness
@@ -80,14 +80,14 @@ def test_releases_with_other_kinds_of_objects_write_the_same_bytes() -> None:
 
 
 def test_only_those_that_are_named_take_part_and_all_count() -> None:
-    harness = taking_part()
+    harness = checking_harness()
     assert begin(harness, 1, 2) is None
     frozen = begin(harness, RUN, 2)
     assert frozen.number == harness.machine.comparisons == 2
 
 
 def test_a_comparison_sees_the_state_at_its_point_also_in_the_middle_of_a_batch() -> None:
-    harness = taking_part()
+    harness = checking_harness()
     client = harness.open()
     client.send(variable.Set(b"v", b"\x01"))
     client.send(variable.Set(b"w", b"\x01"))
@@ -102,7 +102,7 @@ def test_a_comparison_sees_the_state_at_its_point_also_in_the_middle_of_a_batch(
 
 
 def test_a_comparison_is_skipped_while_a_snapshot_is_written_and_ends_when_one_begins() -> None:
-    harness = taking_part()
+    harness = checking_harness()
     for number in range(3):
         harness.open().send(variable.Set(bytes([number + 1]), b"\x01"))
     writing = harness.machine.begin_snapshot()

@@ -40,17 +40,17 @@ class Cluster(Harness):
     def __init__(self, version: int = 3) -> None:
         super().__init__()
         for operation in (RaiseVersion(version, "0.3.0"), SetStoreLimit(LIMIT, counts_detected=True)):
-            self.lead(operation)
+            self.apply_as_leader(operation)
         for name, rights in {"viewer": READ, "other": READ, "worker": WRITE}.items():
-            self.lead(AddToken(name, rights, [bytes(SEAL_BYTES)]))
+            self.apply_as_leader(AddToken(name, rights, [bytes(SEAL_BYTES)]))
 
-    def lead(self, operation: LeaderOperation[object]) -> tuple[int, object]:
+    def apply_as_leader(self, operation: LeaderOperation[object]) -> tuple[int, object]:
         """Apply a leader operation and return its result."""
         return self.apply(by_leader(operation)).results[0]
 
     def open_as(self, token: str) -> Client:
         self.opened += 1
-        code, session = self.lead(OpenTokenSession(self.opened.to_bytes(16), 10_000, "", token))
+        code, session = self.apply_as_leader(OpenTokenSession(self.opened.to_bytes(16), 10_000, "", token))
         assert code == Code.OK
         assert type(session) is int
         return Client(self, session)
@@ -67,7 +67,7 @@ class Cluster(Harness):
 
 
 @pytest.fixture(autouse=True)
-def small_room(monkeypatch: pytest.MonkeyPatch) -> None:
+def small_quota(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reader_quota, "ROOM_BYTES_MIN", 0)
 
 
@@ -138,7 +138,9 @@ def test_a_value_for_which_many_wait_is_not_stored_for_each_of_them() -> None:
 def test_sessions_of_readers_are_bounded_like_their_waits() -> None:
     cluster = Cluster()
     codes = [
-        cluster.lead(OpenTokenSession(bytes(8) + number.to_bytes(8, "little"), 10_000, "", "viewer"))[0]
+        cluster.apply_as_leader(
+            OpenTokenSession(bytes(8) + number.to_bytes(8, "little"), 10_000, "", "viewer")
+        )[0]
         for number in range(A_LOT)
     ]
     assert codes[0] == Code.OK
@@ -151,15 +153,15 @@ def test_what_a_token_permits_decides_whatever_it_permitted_before() -> None:
     cluster = Cluster()
     viewer = cluster.open_as("viewer")
     wait_for_many(viewer)
-    cluster.lead(GrantRights("viewer", Permissions(writes=("mine/",))))
+    cluster.apply_as_leader(GrantRights("viewer", Permissions(writes=("mine/",))))
     assert cluster.held_bytes == 0
     assert viewer.send(event.Wait(b"e"))[0] is Code.WAITING
     cluster.restore()
     assert cluster.held_bytes == 0
-    cluster.lead(RevokeRights("viewer", Permissions(writes=("mine/",))))
+    cluster.apply_as_leader(RevokeRights("viewer", Permissions(writes=("mine/",))))
     assert cluster.open_as("viewer").send(event.Wait(b"e"))[0] is Code.WAITING
     assert cluster.held_bytes
-    cluster.lead(RemoveToken("viewer"))
+    cluster.apply_as_leader(RemoveToken("viewer"))
     assert cluster.held_bytes == 0
 
 
@@ -167,11 +169,11 @@ def test_clusters_of_older_versions_and_without_a_limit_are_as_they_were() -> No
     before = Cluster(version=2)
     assert wait_for_many(before.open_as("viewer")) == A_LOT
     assert before.machine.quota_used_bytes == before.machine.store_bytes
-    before.lead(RaiseVersion(3, "0.3.0"))
+    before.apply_as_leader(RaiseVersion(3, "0.3.0"))
     assert before.held_bytes > ROOM
     assert wait_for_many(before.open_as("other")) < 5
     unlimited = Cluster()
-    unlimited.lead(SetStoreLimit(0, counts_detected=True))
+    unlimited.apply_as_leader(SetStoreLimit(0, counts_detected=True))
     assert wait_for_many(unlimited.open_as("viewer")) == A_LOT
 
 

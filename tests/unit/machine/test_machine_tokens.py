@@ -44,9 +44,9 @@ class Cluster(Harness):
 
     def __init__(self) -> None:
         super().__init__()
-        self.lead(RaiseVersion(2, "0.2.0"))
+        self.apply_as_leader(RaiseVersion(2, "0.2.0"))
 
-    def lead(self, operation: LeaderOperation[Any]) -> tuple[Code, Any]:
+    def apply_as_leader(self, operation: LeaderOperation[Any]) -> tuple[Code, Any]:
         """Apply a leader operation and return its result."""
         self.applied = self.apply(by_leader(operation))
         code, payload = self.applied.results[0]
@@ -60,12 +60,12 @@ class Cluster(Harness):
         return Code(code), payload
 
     def add(self, name: str, rights: Permissions = WRITE_JOBS) -> None:
-        assert self.lead(AddToken(name, rights, [seal(1)])) == (Code.OK, None)
+        assert self.apply_as_leader(AddToken(name, rights, [seal(1)])) == (Code.OK, None)
 
     def open_as(self, token: str) -> Client:
         self.opened += 1
         hello = OpenTokenSession(self.opened.to_bytes(16, "big"), 10_000, "", token)
-        code, session = self.lead(hello)
+        code, session = self.apply_as_leader(hello)
         assert code is Code.OK, code
         return Client(self, session)
 
@@ -83,14 +83,14 @@ def test_removing_a_token_ends_its_sessions_and_serves_the_next_in_line(cluster:
     for client in (one, two, other):  # the first client holds the lock, the others wait
         client.send(lock.Acquire([b"l"]))
     cluster.restore()
-    assert cluster.lead(RemoveToken("worker")) == (Code.OK, True)
+    assert cluster.apply_as_leader(RemoveToken("worker")) == (Code.OK, True)
     assert cluster.applied.ended == [one.session, two.session]
     assert cluster.applied.invalidated_principals == ["worker"]
     assert [completed.session for completed in cluster.applied.completed] == [other.session]
     assert one.send(lock.Acquire([b"m"])) == (Code.SESSION_LOST, None)
     late = OpenTokenSession(b"n" * 16, 10_000, "", "worker")  # authorized before the token was removed
-    assert cluster.lead(late) == (Code.UNAUTHENTICATED, None)
-    assert cluster.lead(RemoveToken("worker")) == (Code.OK, False)
+    assert cluster.apply_as_leader(late) == (Code.UNAUTHENTICATED, None)
+    assert cluster.apply_as_leader(RemoveToken("worker")) == (Code.OK, False)
 
 
 @pytest.mark.parametrize(
@@ -112,20 +112,20 @@ def test_an_item_comes_again_if_its_session_ends_before_it_is_confirmed(
     if ending is None:  # `end-session` does the same
         cluster.expire(consumer)
     else:
-        cluster.lead(ending)
+        cluster.apply_as_leader(ending)
     assert cluster.ask(queue.Size(b"q")) == (Code.OK, 0 if confirms else 1)
 
 
 def test_less_rights_end_sessions_and_more_do_not(cluster: Cluster) -> None:
     cluster.add("worker")
     client = cluster.open_as("worker")
-    assert cluster.lead(GrantRights("worker", Permissions(("config/",)))) == (Code.OK, None)
-    assert cluster.lead(RevokeRights("worker", Permissions(("jobs/",)))) == (
+    assert cluster.apply_as_leader(GrantRights("worker", Permissions(("config/",)))) == (Code.OK, None)
+    assert cluster.apply_as_leader(RevokeRights("worker", Permissions(("jobs/",)))) == (
         Code.OK,
         False,
     )  # it has no separate read permission to revoke
     assert not cluster.applied.ended
-    assert cluster.lead(RevokeRights("worker", WRITE_JOBS)) == (Code.OK, True)
+    assert cluster.apply_as_leader(RevokeRights("worker", WRITE_JOBS)) == (Code.OK, True)
     assert cluster.applied.ended == [client.session]
     token = cluster.machine.tokens.find("worker")
     assert token.rights == Permissions(("config/",))
@@ -140,10 +140,10 @@ def test_another_secret_keeps_sessions_and_the_old_one_for_a_while(cluster: Clus
         return [key.seals[0] for key in token.keys]
 
     for _ in range(2):  # the first response was lost
-        assert cluster.lead(RotateToken("worker", [seal(2)], 1000)) == (Code.OK, None)
+        assert cluster.apply_as_leader(RotateToken("worker", [seal(2)], 1000)) == (Code.OK, None)
         assert not cluster.applied.invalidated_principals
     cluster.let_pass(400)
-    cluster.lead(RotateToken("worker", [seal(3)], 1000))
+    cluster.apply_as_leader(RotateToken("worker", [seal(3)], 1000))
     cluster.restore()
     assert keys() == [seal(3), seal(2), seal(1)]
     assert cluster.let_pass(599).invalidated_principals == []
@@ -152,7 +152,7 @@ def test_another_secret_keeps_sessions_and_the_old_one_for_a_while(cluster: Clus
     cluster.let_pass(400)
     assert keys() == [seal(3)]
     assert cluster.machine.next_deadline_ms() is None
-    cluster.lead(RotateToken("worker", [seal(4)], 0))
+    cluster.apply_as_leader(RotateToken("worker", [seal(4)], 0))
     assert keys() == [seal(4)]
     assert cluster.applied.invalidated_principals == ["worker"]
     assert cluster.machine.counts()["sessions"] == 1
@@ -160,22 +160,22 @@ def test_another_secret_keeps_sessions_and_the_old_one_for_a_while(cluster: Clus
 
 def test_a_removed_token_has_no_secret_that_could_end(cluster: Cluster) -> None:
     cluster.add("worker")
-    cluster.lead(RotateToken("worker", [seal(2)], 1000))
-    assert cluster.lead(RemoveToken("worker")) == (Code.OK, True)
+    cluster.apply_as_leader(RotateToken("worker", [seal(2)], 1000))
+    assert cluster.apply_as_leader(RemoveToken("worker")) == (Code.OK, True)
     assert cluster.machine.next_deadline_ms() is None
     assert cluster.let_pass(1000).invalidated_principals == []
 
 
 def test_seals_are_replaced_one_secret_at_a_time(cluster: Cluster) -> None:
     cluster.add("worker")
-    cluster.lead(RotateToken("worker", [seal(2)], 1000))
-    assert cluster.lead(SealToken("worker", seal(1), [seal(5), seal(1)])) == (Code.OK, None)
+    cluster.apply_as_leader(RotateToken("worker", [seal(2)], 1000))
+    assert cluster.apply_as_leader(SealToken("worker", seal(1), [seal(5), seal(1)])) == (Code.OK, None)
     token = cluster.machine.tokens.find("worker")
     assert [key.seals for key in token.keys] == [(seal(2),), (seal(5), seal(1))]
 
 
 def test_the_first_token_closes_a_new_cluster_and_ends_the_sessions_of_nobody(cluster: Cluster) -> None:
-    cluster.lead(SetAccess(Access.CLOSED_BEYOND_LOOPBACK))
+    cluster.apply_as_leader(SetAccess(Access.CLOSED_BEYOND_LOOPBACK))
     tokens = cluster.machine.tokens
     assert tokens.needs_token(is_local=False)
     assert not tokens.needs_token(is_local=True)
@@ -183,8 +183,8 @@ def test_the_first_token_closes_a_new_cluster_and_ends_the_sessions_of_nobody(cl
     cluster.add("worker")
     assert cluster.applied.ended == [client.session]
     assert cluster.applied.invalidated_principals == [""]
-    assert cluster.lead(OpenSession(b"n" * 16, 10_000, "")) == (Code.UNAUTHENTICATED, None)
-    assert cluster.lead(RemoveToken("worker")) == (Code.OK, True)
+    assert cluster.apply_as_leader(OpenSession(b"n" * 16, 10_000, "")) == (Code.UNAUTHENTICATED, None)
+    assert cluster.apply_as_leader(RemoveToken("worker")) == (Code.OK, True)
     assert not cluster.machine.tokens.needs_token(is_local=True)
     cluster.open()
     assert administrator.send(lock.Acquire([b"l"]))[0] is Code.OK
@@ -195,24 +195,24 @@ def test_a_cluster_that_began_with_an_old_release_stays_open_until_it_is_told(cl
     cluster.add("worker")
     with_token = cluster.open_as("worker")
     for access in (Access.OBSERVED, Access.OPEN, Access.OBSERVED):
-        cluster.lead(SetAccess(access))
+        cluster.apply_as_leader(SetAccess(access))
         assert not cluster.applied.ended
         assert not cluster.machine.tokens.needs_token(is_local=False)
-    cluster.lead(SetAccess(Access.CLOSED))
+    cluster.apply_as_leader(SetAccess(Access.CLOSED))
     assert cluster.applied.ended == [client.session]
     assert with_token.send(lock.Acquire([b"l"]))[0] is Code.OK
 
 
 @pytest.mark.parametrize("before", [Access.CLOSED, Access.CLOSED_BEYOND_LOOPBACK])
 def test_a_closed_cluster_that_observes_closes_again_by_itself(cluster: Cluster, before: Access) -> None:
-    cluster.lead(SetAccess(before))
+    cluster.apply_as_leader(SetAccess(before))
     cluster.add("worker")
     tokens = cluster.machine.tokens
-    cluster.lead(ObserveAccess(1000))
+    cluster.apply_as_leader(ObserveAccess(1000))
     client = cluster.open()
     assert client.send(lock.Acquire([b"l"]))[0] is Code.OK
     cluster.let_pass(600)
-    cluster.lead(ObserveAccess(1000))  # repeating it restarts the full period
+    cluster.apply_as_leader(ObserveAccess(1000))  # repeating it restarts the full period
     cluster.let_pass(600)
     assert (tokens.access, tokens.observe_mode.until_ms) == (
         Access.OBSERVED,
@@ -223,23 +223,23 @@ def test_a_closed_cluster_that_observes_closes_again_by_itself(cluster: Cluster,
     cluster.applied = cluster.let_pass(400)
     assert tokens.access is before
     assert cluster.applied.ended == [client.session]
-    assert cluster.lead(OpenSession(b"n" * 16, 10_000, "")) == (Code.UNAUTHENTICATED, None)
+    assert cluster.apply_as_leader(OpenSession(b"n" * 16, 10_000, "")) == (Code.UNAUTHENTICATED, None)
     assert tokens.observe_mode.until_ms is None
     assert cluster.machine.is_at_rest
 
 
 @pytest.mark.parametrize("access", [Access.CLOSED, Access.OPEN, Access.OBSERVED])
 def test_who_says_who_needs_a_token_ends_the_observing(cluster: Cluster, access: Access) -> None:
-    cluster.lead(SetAccess(Access.CLOSED))
-    cluster.lead(ObserveAccess(1000))
-    cluster.lead(SetAccess(access))
+    cluster.apply_as_leader(SetAccess(Access.CLOSED))
+    cluster.apply_as_leader(ObserveAccess(1000))
+    cluster.apply_as_leader(SetAccess(access))
     cluster.let_pass(2000)
     assert cluster.machine.tokens.access is access
 
 
 def test_a_cluster_that_was_never_closed_observes_for_as_long_as_it_takes(cluster: Cluster) -> None:
-    cluster.lead(ObserveAccess(1000))
-    cluster.lead(ObserveAccess(1000))
+    cluster.apply_as_leader(ObserveAccess(1000))
+    cluster.apply_as_leader(ObserveAccess(1000))
     cluster.let_pass(10**9)
     assert cluster.machine.tokens.access is Access.OBSERVED
     assert cluster.machine.next_deadline_ms() is None
@@ -250,28 +250,31 @@ def test_a_session_is_reopened_by_its_own_token_only(cluster: Cluster) -> None:
     cluster.add("thief")
     session = cluster.open_as("worker").session
     nonce = cluster.opened.to_bytes(16, "big")
-    assert cluster.lead(OpenTokenSession(nonce, 10_000, "", "worker")) == (Code.OK, session)
-    assert cluster.lead(OpenTokenSession(nonce, 10_000, "", "thief")) == (Code.UNAUTHENTICATED, None)
-    assert cluster.lead(OpenSession(nonce, 10_000, "")) == (Code.UNAUTHENTICATED, None)
+    assert cluster.apply_as_leader(OpenTokenSession(nonce, 10_000, "", "worker")) == (Code.OK, session)
+    assert cluster.apply_as_leader(OpenTokenSession(nonce, 10_000, "", "thief")) == (
+        Code.UNAUTHENTICATED,
+        None,
+    )
+    assert cluster.apply_as_leader(OpenSession(nonce, 10_000, "")) == (Code.UNAUTHENTICATED, None)
 
 
 def test_what_cannot_be_done_has_its_code_and_changes_nothing(cluster: Cluster) -> None:
     cluster.add("worker")
     before = snapshot(cluster.machine)
-    assert cluster.lead(AddToken("worker", WRITE_JOBS, [seal(1)])) == (Code.OK, None)  # a retry
-    assert cluster.lead(AddToken("worker", WRITE_JOBS, [seal(2)])) == (Code.CONFLICT, None)
-    assert cluster.lead(AddToken("worker", Permissions(), [seal(1)])) == (Code.CONFLICT, None)
+    assert cluster.apply_as_leader(AddToken("worker", WRITE_JOBS, [seal(1)])) == (Code.OK, None)  # a retry
+    assert cluster.apply_as_leader(AddToken("worker", WRITE_JOBS, [seal(2)])) == (Code.CONFLICT, None)
+    assert cluster.apply_as_leader(AddToken("worker", Permissions(), [seal(1)])) == (Code.CONFLICT, None)
     for operation in (
         GrantRights("x", WRITE_JOBS),
         RevokeRights("x", WRITE_JOBS),
         RotateToken("x", [seal(1)], 0),
         SealToken("x", seal(1), [seal(1)]),
     ):
-        assert cluster.lead(operation) == (Code.UNSET, None)
+        assert cluster.apply_as_leader(operation) == (Code.UNSET, None)
     many = Permissions(tuple(f"{number}" for number in range(PATTERNS_MAX)))
-    assert cluster.lead(GrantRights("worker", many)) == (Code.OK, None)
-    assert cluster.lead(GrantRights("worker", Permissions(("another",)))) == (Code.LIMIT, None)
-    cluster.lead(RevokeRights("worker", many))
+    assert cluster.apply_as_leader(GrantRights("worker", many)) == (Code.OK, None)
+    assert cluster.apply_as_leader(GrantRights("worker", Permissions(("another",)))) == (Code.LIMIT, None)
+    cluster.apply_as_leader(RevokeRights("worker", many))
     assert snapshot(cluster.machine) == before
 
 
@@ -280,7 +283,7 @@ def test_there_are_only_so_many_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcoord.machine.tokens.TOKENS_MAX", 1)
     cluster = Cluster()
     cluster.add("one")
-    assert cluster.lead(AddToken("two", WRITE_JOBS, [seal(1)])) == (Code.LIMIT, None)
+    assert cluster.apply_as_leader(AddToken("two", WRITE_JOBS, [seal(1)])) == (Code.LIMIT, None)
 
 
 def test_a_snapshot_has_all_of_it_and_none_of_it_before_version_2(cluster: Cluster) -> None:
@@ -300,9 +303,9 @@ def test_a_snapshot_has_all_of_it_and_none_of_it_before_version_2(cluster: Clust
 def test_a_new_cluster_from_old_data_has_its_tokens_unless_it_is_to_have_none(
     cluster: Cluster, without_tokens: bool
 ) -> None:
-    cluster.lead(SetAccess(Access.CLOSED))
+    cluster.apply_as_leader(SetAccess(Access.CLOSED))
     cluster.add("worker")
-    cluster.lead(RotateToken("worker", [seal(2)], 1000))
+    cluster.apply_as_leader(RotateToken("worker", [seal(2)], 1000))
     cluster.open_as("worker").send(lock.Acquire([b"l"]))
     cluster.machine.reset_for_restore(10**6, without_tokens=without_tokens)
     cluster.restore()

@@ -31,27 +31,27 @@ class Replica:
         self.disk.kill()
         rng = SeededRng(f"{self.name} {self.count}")
         self.folder = DataDirectory.open(disk=self.disk, rng=rng, path="/data", name=self.name)
-        self.lives = BootHistory(self.disk, self.folder, rng)
+        self.boot_history = BootHistory(self.disk, self.folder, rng)
 
     def meets(self, other: Replica) -> bool:
         """Let another replica check this one, and record its boot id unless it was rolled back."""
-        holds = self.lives.contains_boot(other.lives.last_boot_of(self.name))
+        holds = self.boot_history.contains_boot(other.boot_history.last_boot_of(self.name))
         if holds:
-            other.lives.record_peer_boot(self.name, self.folder.identity, self.lives.boot_id)
-            self.lives.record_confirmation(other.name)
+            other.boot_history.record_peer_boot(self.name, self.folder.identity, self.boot_history.boot_id)
+            self.boot_history.record_confirmation(other.name)
         return holds
 
 
 def test_a_folder_that_has_only_started_before_needs_a_majority_too() -> None:
     """It may be a copy from before bootstrap, and the original may have voted since."""
     one, voters = Replica("r1"), ["r1", "r2", "r3", "r4", "r5"]
-    assert one.lives.can_activate("r1", voters)
+    assert one.boot_history.can_activate("r1", voters)
     one.start()
-    assert one.lives.can_activate("r1", [])
+    assert one.boot_history.can_activate("r1", [])
     assert one.meets(Replica("r2"))
-    assert not one.lives.can_activate("r1", voters)
+    assert not one.boot_history.can_activate("r1", voters)
     assert one.meets(Replica("r3"))
-    assert one.lives.can_activate("r1", voters)
+    assert one.boot_history.can_activate("r1", voters)
 
 
 def test_an_older_copy_is_noticed_however_often_it_starts() -> None:
@@ -78,43 +78,43 @@ def test_what_was_stored_outlives_a_loss_of_power() -> None:
         for replica in (a, b):
             replica.disk.lose_power(random.Random(replica.count))
             replica.start()
-        assert b.lives.last_boot_of("a")[1] in a.lives._boot_ids
+        assert b.boot_history.last_boot_of("a")[1] in a.boot_history._boot_ids
 
 
 def test_a_crash_loop_forgets_nothing_that_others_remember() -> None:
     a, b = Replica("a"), Replica("b")
     assert a.meets(b)
-    known = a.lives.boot_id
-    a.lives._boot_ids = [str(number) for number in range(BOOT_IDS_MAX)]
-    a.lives.rewrite()
+    known = a.boot_history.boot_id
+    a.boot_history._boot_ids = [str(number) for number in range(BOOT_IDS_MAX)]
+    a.boot_history.rewrite()
     a.start()
-    assert known not in a.lives._boot_ids
-    assert len(a.lives._boot_ids) == BOOT_IDS_MAX
+    assert known not in a.boot_history._boot_ids
+    assert len(a.boot_history._boot_ids) == BOOT_IDS_MAX
     assert a.meets(b)
     for number in range(REPLICAS_MAX + 5):
-        a.lives.record_peer_boot(str(number), "identity", "start")
-    assert len(a.lives._peer_boots) == REPLICAS_MAX
+        a.boot_history.record_peer_boot(str(number), "identity", "start")
+    assert len(a.boot_history._peer_boots) == REPLICAS_MAX
 
 
 def test_another_identity_is_another_replica() -> None:
     a = Replica("a")
-    assert a.lives.contains_boot([])
-    assert a.lives.contains_boot(["another identity", "its start"])
-    assert not a.lives.contains_boot([a.folder.identity, "a start that is not in the list"])
+    assert a.boot_history.contains_boot([])
+    assert a.boot_history.contains_boot(["another identity", "its start"])
+    assert not a.boot_history.contains_boot([a.folder.identity, "a start that is not in the list"])
 
 
 def test_a_majority_must_know_the_start() -> None:
     a = Replica("a")
-    assert a.lives.can_activate("a", "abc"), "it has never been active"
+    assert a.boot_history.can_activate("a", "abc"), "it has never been active"
     a.folder.record_members({"a": a.folder.identity, "b": "1", "c": "2"})
     a.start()
-    assert not a.lives.can_activate("a", "abc")
-    a.lives.record_confirmation("x")
-    assert not a.lives.can_activate("a", "abc")
-    a.lives.record_confirmation("c")
-    assert a.lives.can_activate("a", "abc")
-    assert not a.lives.can_activate("a", "abcde")
-    assert a.lives.can_activate("a", "a")
+    assert not a.boot_history.can_activate("a", "abc")
+    a.boot_history.record_confirmation("x")
+    assert not a.boot_history.can_activate("a", "abc")
+    a.boot_history.record_confirmation("c")
+    assert a.boot_history.can_activate("a", "abc")
+    assert not a.boot_history.can_activate("a", "abcde")
+    assert a.boot_history.can_activate("a", "a")
 
 
 def test_a_damaged_file_is_refused_with_advice() -> None:

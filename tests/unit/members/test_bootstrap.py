@@ -176,7 +176,7 @@ async def grown() -> AsyncIterator[tuple[Cluster, Member, list[Member]]]:
         yield running, running["a"], others
 
 
-async def lose_folder(member: Member) -> None:
+async def wipe_and_restart(member: Member) -> None:
     """Wipe the data directory and restart with the same command line."""
     await member.kill()
     member.disk = FaultyDisk()
@@ -199,7 +199,7 @@ async def test_a_stranger_stops_nobody() -> None:
     async with grown() as (_running, a, others):
         for other in others:
             await other.kill()
-        await lose_folder(a)
+        await wipe_and_restart(a)
         await until(lambda: a.engine.is_ready_leader)
         for other in others:
             other.config = replace(other.config, secret="another")
@@ -212,7 +212,7 @@ async def test_a_stranger_stops_nobody() -> None:
 async def test_a_cluster_that_has_grown_stops_for_nobody() -> None:
     async with grown() as (running, a, others):
         cut_off(a, others)
-        await lose_folder(a)
+        await wipe_and_restart(a)
         await until(lambda: a.engine.is_ready_leader)
         newcomer = await running.member("d", a.address)
         await a.engine.change_members(add("d", newcomer))
@@ -240,7 +240,7 @@ async def test_who_was_removed_from_the_other_cluster_may_found_its_own() -> Non
     async with grown() as (running, a, others):
         await running.change(partial(remove_member, name="a"))
         await until(lambda: bool(a.user.failures))
-        await lose_folder(a)
+        await wipe_and_restart(a)
         await until(lambda: a.engine.is_ready_leader)
         await let_pass(20)
         assert not a.user.failures

@@ -66,7 +66,7 @@ async def test_with_healing_off_it_waits_for_an_order_that_its_status_names(off_
         await votes(lost)
 
 
-async def damage_starts(victim: Member) -> None:
+async def corrupt_boot_history(victim: Member) -> None:
     """Corrupt the replica's boot history while it is stopped."""
     await victim.kill()
     for data in (victim.disk.files["/data/starts"].current, victim.disk.files["/data/starts"].durable):
@@ -84,7 +84,7 @@ async def test_damage_that_hides_a_promise_makes_a_new_member(running: Cluster, 
     await running.write(b"last")
     await running.agree()
     if what == "the starts":
-        await damage_starts(victim)
+        await corrupt_boot_history(victim)
     else:
         await victim.kill()
         path, start, end = _journal_ranges(victim.disk)[-1]
@@ -105,7 +105,7 @@ async def test_without_healing_a_damage_names_the_command(names: str, command: s
     async with cluster(names, heal=False) as running:
         await running.write(b"first")
         victim = running["a"]
-        await damage_starts(victim)
+        await corrupt_boot_history(victim)
         with pytest.raises(DataDirectoryDamaged) as raised:
             await victim.start()
         assert str(raised.value).endswith(command.format(victim.name, victim.address))

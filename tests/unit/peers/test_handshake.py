@@ -47,7 +47,7 @@ class Side:
         self.bootstrap = Bootstrap(self.folder, name, names)
         self.membership_log = empty_membership_log(self.bootstrap)
         self.admission = Admission(self.folder, self.bootstrap, self.membership_log)
-        self.lives = BootHistory(self.disk, self.folder, SeededRng(f"{name} lives{seed}"))
+        self.boot_history = BootHistory(self.disk, self.folder, SeededRng(f"{name} lives{seed}"))
         self.handshake = Handshake(
             name=name,
             identity=self.folder.identity,
@@ -56,13 +56,13 @@ class Side:
             bootstrap=self.bootstrap,
             admission=self.admission,
             membership_log=self.membership_log,
-            boot_history=self.lives,
+            boot_history=self.boot_history,
             rng=SeededRng(f"{name} nonce{seed}"),
             address_book=AddressBook(),
             certificate=Certificate(NO_FILES, MonotonicClock()),
         )
 
-    def profile(self, receiver: str) -> PeerHello:
+    def hello(self, receiver: str) -> PeerHello:
         return parse_hello(self.handshake.make_hello(receiver)[0])
 
 
@@ -147,9 +147,9 @@ def test_a_wiped_folder_is_a_stranger_under_its_old_name() -> None:
         with pytest.raises(PeerRejected, match="wiped or replaced"):
             greet(wiped, sides[other])
         with pytest.raises(PeerRejected, match="wiped or replaced"):
-            sides[other].handshake.check_hello(wiped.profile(other))
+            sides[other].handshake.check_hello(wiped.hello(other))
         with pytest.raises(PeerRejected, match="wiped or replaced"):
-            wiped.handshake.check_hello(sides[other].profile("b"))
+            wiped.handshake.check_hello(sides[other].hello("b"))
     assert not wiped.bootstrap.is_bootstrapped
 
 
@@ -158,7 +158,7 @@ def test_two_clusters_do_not_mix() -> None:
     other = {name: Side(name, seed="2") for name in NAMES}
     greet(other["a"], other["b"])
     with pytest.raises(PeerRejected, match="wiped or replaced"):
-        one["c"].handshake.check_hello(other["a"].profile("c"))
+        one["c"].handshake.check_hello(other["a"].hello("c"))
 
 
 @pytest.mark.parametrize(
@@ -174,10 +174,10 @@ def test_two_clusters_do_not_mix() -> None:
 )
 def test_a_profile_that_does_not_fit_is_refused(change: dict[str, object], reason: str) -> None:
     a, b = Side("a"), Side("b")
-    profile = a.profile("b")
-    b.handshake.check_hello(profile)
+    hello = a.hello("b")
+    b.handshake.check_hello(hello)
     with pytest.raises(PeerRejected, match=reason):
-        b.handshake.check_hello(replace(profile, **change))  # type: ignore[arg-type]
+        b.handshake.check_hello(replace(hello, **change))  # type: ignore[arg-type]
 
 
 def test_another_version_is_refused_with_a_reason() -> None:
@@ -233,50 +233,50 @@ def test_junk_is_no_profile(packed: bytes) -> None:
 
 def test_every_profile_has_a_fresh_nonce_and_epoch() -> None:
     a = Side("a")
-    first, second = a.profile("b"), a.profile("b")
+    first, second = a.hello("b"), a.hello("b")
     assert first.nonce != second.nonce
     assert second.epoch == first.epoch + 1
     assert second.start == first.start
 
 
-def objection(speaker: Side, listener: Side) -> str:
+def rejection_reason(speaker: Side, listener: Side) -> str:
     with pytest.raises(PeerRejected) as caught:
-        listener.handshake.check_hello(speaker.profile(listener.handshake.id))
+        listener.handshake.check_hello(speaker.hello(listener.handshake.id))
     return str(caught.value)
 
 
 def test_a_newcomer_needs_a_cluster_and_an_order() -> None:
     newcomer, founder = Side("d", joins=True), Side("a")
-    assert "no cluster to join yet" in objection(newcomer, founder)
-    assert "no cluster to join yet" in objection(founder, newcomer)
+    assert "no cluster to join yet" in rejection_reason(newcomer, founder)
+    assert "no cluster to join yet" in rejection_reason(founder, newcomer)
     member = cluster()["a"]
-    assert "may join after: raftcoord member add d" in objection(newcomer, member)
+    assert "may join after: raftcoord member add d" in rejection_reason(newcomer, member)
     twin = Side("b", joins=True, seed="another")
-    assert "the name 'b' belongs to another replica" in objection(twin, member)
-    assert "raftcoord member replace b" in objection(twin, member)
-    newcomer.handshake.check_hello(member.profile(newcomer.handshake.id))
+    assert "the name 'b' belongs to another replica" in rejection_reason(twin, member)
+    assert "raftcoord member replace b" in rejection_reason(twin, member)
+    newcomer.handshake.check_hello(member.hello(newcomer.handshake.id))
 
 
 def test_who_wants_to_form_a_cluster_does_not_get_into_another_one() -> None:
     member = cluster()["a"]
     late = Side("d", names=["a", "d"])
-    assert "a cluster that already exists: start it with --join" in objection(late, member)
-    assert "began without 'd'" in objection(member, late)
+    assert "a cluster that already exists: start it with --join" in rejection_reason(late, member)
+    assert "began without 'd'" in rejection_reason(member, late)
     other = {name: Side(name, names=["x", "y"]) for name in "xy"}
     greet(other["x"], other["y"])
-    assert "another cluster" in objection(other["x"], member)
+    assert "another cluster" in rejection_reason(other["x"], member)
 
 
 def test_who_was_removed_is_told_so_after_a_proof_only() -> None:
     sides = cluster()
     gone, member = sides["a"], sides["b"]
     member.membership_log.removed = frozenset([gone.folder.identity])
-    profile = gone.profile("b")
-    member.handshake.check_hello(profile)
-    answer = parse_hello(member.handshake.make_hello("a", profile)[0])
+    hello = gone.hello("b")
+    member.handshake.check_hello(hello)
+    answer = parse_hello(member.handshake.make_hello("a", hello)[0])
     gone.handshake.check_hello(answer)
     with pytest.raises(PeerRejected, match="was removed"):
-        member.handshake.reject_removed_peer(profile)
+        member.handshake.reject_removed_peer(hello)
     with pytest.raises(FatalError, match="removed from its cluster"):
         gone.handshake.apply_peer_claims(answer)
 
@@ -288,11 +288,11 @@ def test_who_came_later_and_was_removed_is_told_so_and_not_that_it_may_join(own_
     gone.bootstrap.learn_identity("b", member.folder.identity, member.bootstrap.stored_identities)
     if own_log == "has it as a member":
         gone.membership_log.latest = initial_membership({gone.handshake.id: gone.folder.identity})
-    profile = gone.profile("b")
-    assert profile.is_member == (own_log == "has it as a member")
+    hello = gone.hello("b")
+    assert hello.is_member == (own_log == "has it as a member")
     member.membership_log.removed = frozenset([gone.folder.identity])
-    member.handshake.check_hello(profile)
-    answer = parse_hello(member.handshake.make_hello(gone.handshake.id, profile)[0])
+    member.handshake.check_hello(hello)
+    answer = parse_hello(member.handshake.make_hello(gone.handshake.id, hello)[0])
     gone.handshake.check_hello(answer)
     with pytest.raises(FatalError, match="removed from its cluster"):
         gone.handshake.apply_peer_claims(answer)
@@ -305,7 +305,7 @@ SEED = 20_240_601
 REPLICAS = [f"r{number}" for number in range(REPLICAS_MAX + 100)]
 
 
-def profile_of(sender: str, *, move: int, addresses: dict[str, str]) -> PeerHello:
+def hello_of(sender: str, *, move: int, addresses: dict[str, str]) -> PeerHello:
     return PeerHello(
         version=PEER_VERSION,
         sender=sender,
@@ -333,12 +333,12 @@ def test_what_a_replica_said_last_of_itself_is_what_counts() -> None:
     rng, contacts = random.Random(SEED), AddressBook("own:1")
     for move in range(300):
         others = {each: f"{each}.{rng.randrange(move + 1)}:1" for each in rng.sample(REPLICAS, NAMES_MAX)}
-        profile = profile_of(rng.choice(REPLICAS), move=move, addresses=others)
-        contacts.record_hello(profile)
-        assert contacts.addresses_of(profile.sender, "")[0] == profile.peer_address
-        assert contacts.client_address_of(profile.sender, "logged:2") == profile.client_address
-        assert contacts.voter_views[profile.sender] == {
-            profile.sender,
+        hello = hello_of(rng.choice(REPLICAS), move=move, addresses=others)
+        contacts.record_hello(hello)
+        assert contacts.addresses_of(hello.sender, "")[0] == hello.peer_address
+        assert contacts.client_address_of(hello.sender, "logged:2") == hello.client_address
+        assert contacts.voter_views[hello.sender] == {
+            hello.sender,
             *[*others][1:],
         }  # the first is still joining
         assert len(contacts.peer_contacts) <= REPLICAS_MAX
@@ -346,7 +346,7 @@ def test_what_a_replica_said_last_of_itself_is_what_counts() -> None:
 
 def test_of_whom_has_not_connected_only_the_log_is_known() -> None:
     contacts = AddressBook("own:1")
-    contacts.record_hello(profile_of("a", move=0, addresses={"b": "b:1"}))
+    contacts.record_hello(hello_of("a", move=0, addresses={"b": "b:1"}))
     assert contacts.client_address_of("b", "b:2") == "b:2"
     assert contacts.client_address_of("b") == ""
     assert contacts.addresses_of("b", "", "b:3") == ("b:1", "b:3")

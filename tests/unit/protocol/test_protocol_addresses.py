@@ -23,7 +23,7 @@ def test_addresses(text: str, expected: tuple[str, int]) -> None:
 @pytest.mark.parametrize("host", ["h", "[::1]"])
 def test_a_port_may_be_missing_where_there_is_a_default(host: str) -> None:
     assert parse_address(host, 9) == (host.strip("[]"), 9)
-    with pytest.raises(ValueError, match="invalid address .*: expected host:port"):
+    with pytest.raises(ValueError, match=r"invalid address .*: expected host:port"):
         parse_address(host)
 
 

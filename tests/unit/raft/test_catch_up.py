@@ -19,7 +19,7 @@ from raftcoord.raft.compaction import ENTRY_OVERHEAD_BYTES
 from raftcoord.raft.replication import ProgressState
 
 
-def entries_on_the_way(running: World, sender: str, receiver: str) -> list[int]:
+def entries_in_flight(running: World, sender: str, receiver: str) -> list[int]:
     """Return the number of entries in each in-flight append."""
     sent = [body_of(each) for each in running.links[sender, receiver] if kind_of(each) == m.APPEND]
     return [len(body["entries"]) for body in sent if body["entries"]]
@@ -38,7 +38,7 @@ def test_an_append_has_no_more_entries_than_a_message_may_have() -> None:
         for _ in range(20):
             running.advance(0.08)
             running.run("A")
-            sent += entries_on_the_way(running, "A", "B")
+            sent += entries_in_flight(running, "A", "B")
             running.deliver_all("AB")
         assert running["B"].applied == running["A"].applied
         assert max(sent) == 10
@@ -309,7 +309,7 @@ def test_a_log_that_may_differ_is_sent_in_one_piece_until_it_fits() -> None:
             running.advance(0.11)
             running.run("A")
             if progress.state is ProgressState.PROBE:
-                assert len(entries_on_the_way(running, "A", "B")) <= 1
+                assert len(entries_in_flight(running, "A", "B")) <= 1
             seen.add(progress.state)
             running.deliver("A", "B")
             running.run("B")

@@ -87,16 +87,16 @@ async def test_there_is_always_room_held_for_the_next_snapshot_however_large_the
 
 
 class StallingDisk(FaultyDisk):
-    """A disk whose next threaded operation blocks until `goes_on` is set, if `stalls` is true."""
+    """A disk whose next threaded operation blocks until `resume` is set, if `stalls` is true."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.stalls, self.goes_on = False, asyncio.Event()
+        self.stalls, self.resume = False, asyncio.Event()
 
     async def run(self, function: Callable[[], _T]) -> _T:
         if self.stalls:
             self.stalls = False
-            await self.goes_on.wait()
+            await self.resume.wait()
         return await super().run(function)
 
 
@@ -181,10 +181,10 @@ async def test_a_full_and_slow_disk_is_left_before_a_new_start(tmp_path: Path, s
     await let_pass(10 * STOP_TIMEOUT_S)
     assert (len(made), process.is_running) == (1, True)
     if not stops:
-        disk.goes_on.set()
+        disk.resume.set()
         await process.serves(2)
     await process.stop()
-    disk.goes_on.set()
+    disk.resume.set()
     with pytest.raises(FatalError, match="no snapshot was written"):
         await snapshot
 

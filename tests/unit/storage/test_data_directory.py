@@ -24,13 +24,13 @@ FILE = f"{PATH}/identity"
 SEED = 20_240_601
 
 
-def open_folder(disk: FaultyDisk, name: str = "a", *, seed: int = SEED, path: str = PATH) -> DataDirectory:
+def open_directory(disk: FaultyDisk, name: str = "a", *, seed: int = SEED, path: str = PATH) -> DataDirectory:
     return DataDirectory.open(disk=disk, rng=SeededRng(str(seed)), path=path, name=name)
 
 
 def test_a_new_folder_gets_an_identity_that_it_keeps() -> None:
     disk = FaultyDisk()
-    folder = open_folder(disk)
+    folder = open_directory(disk)
     assert len(folder.identity) == 32
     assert int(folder.identity, 16)
     assert (folder.name, folder.path, folder.members) == ("a", PATH, None)
@@ -38,21 +38,21 @@ def test_a_new_folder_gets_an_identity_that_it_keeps() -> None:
     assert disk.exists(folder.snapshot_directory)
     assert folder.journal_directory != folder.snapshot_directory
     disk.lose_power(random.Random(SEED))
-    again = open_folder(disk, seed=1)
+    again = open_directory(disk, seed=1)
     assert (again.identity, again.members) == (folder.identity, None)
 
 
 def test_the_names_of_folders_are_made_durable_if_an_earlier_start_was_killed_before_that() -> None:
     disk = FaultyDisk()
-    open_folder(disk)
+    open_directory(disk)
     makes = [kind for kind, _ in disk.operations].index("lock")
     for after in range(makes + 1):
         disk = FaultyDisk()
         disk.fail(PowerFailure(), after=after)
         with contextlib.suppress(PowerFailure):
-            open_folder(disk)
+            open_directory(disk)
         disk.kill()
-        open_folder(disk)
+        open_directory(disk)
         synced = {path for kind, path in disk.operations if kind == "sync_directory"}
         assert {"/", "/var", "/var/lib", PATH} <= synced, f"killed after {after} operations"
 
@@ -61,12 +61,12 @@ def test_the_names_of_folders_are_made_durable_if_an_earlier_start_was_killed_be
 def test_the_folders_for_data_are_durable_before_anything_is_written_to_them(lacks: str) -> None:
     """Otherwise a power failure could remove them, along with everything synced inside them."""
     disk = FaultyDisk()
-    folder = open_folder(disk)
+    folder = open_directory(disk)
     if lacks != "nothing":  # deleted or not copied, because it was empty
         disk.kill()
         disk.directories.remove(f"{PATH}/{lacks}")
         disk.operations.clear()
-        folder = open_folder(disk)
+        folder = open_directory(disk)
     for path in (folder.journal_directory, folder.snapshot_directory):
         made = disk.operations.index(("make_directory", path))
         assert ("sync_directory", PATH) in disk.operations[made:], path
@@ -74,9 +74,9 @@ def test_the_folders_for_data_are_durable_before_anything_is_written_to_them(lac
 
 def test_the_name_of_a_folder_that_was_moved_is_made_durable() -> None:
     disk = FaultyDisk()
-    open_folder(disk).close()
+    open_directory(disk).close()
     disk.operations.clear()
-    open_folder(disk)
+    open_directory(disk)
     synced = [path for kind, path in disk.operations if kind == "sync_directory"]
     assert synced[0] == "/var/lib"
     assert "/var" not in synced  # it may be on another disk, and no longer matters
@@ -92,50 +92,50 @@ def test_a_folder_may_be_in_one_that_cannot_be_synced_if_others_made_it(number: 
 
     disk = Mounts()
     with pytest.raises(DataDirectoryError, match=errno.errorcode[number]):
-        open_folder(disk)
+        open_directory(disk)
     disk = Mounts()
     disk.make_directory(PATH)
-    open_folder(disk).close()
-    open_folder(disk)
+    open_directory(disk).close()
+    open_directory(disk)
 
 
 def test_a_slash_at_the_end_names_the_same_folder() -> None:
     disk = FaultyDisk()
-    folder = open_folder(disk, path=PATH + "/")
+    folder = open_directory(disk, path=PATH + "/")
     assert folder.path == PATH
     disk.kill()
-    assert open_folder(disk).identity == folder.identity
+    assert open_directory(disk).identity == folder.identity
 
 
 def test_a_folder_is_used_by_one_process() -> None:
     disk = FaultyDisk()
-    folder = open_folder(disk)
+    folder = open_directory(disk)
     with pytest.raises(DataDirectoryError, match="in use by another process") as raised:
-        open_folder(disk)
+        open_directory(disk)
     assert isinstance(raised.value, FatalError)
     folder.close()
-    again = open_folder(disk)
+    again = open_directory(disk)
     disk.kill()  # the lock is released when the process dies
-    assert open_folder(disk).identity == again.identity
+    assert open_directory(disk).identity == again.identity
 
 
 def test_a_folder_that_was_refused_is_not_left_locked() -> None:
     disk = FaultyDisk()
-    open_folder(disk, "a").close()
+    open_directory(disk, "a").close()
     with pytest.raises(DataDirectoryError, match="belongs to replica 'a', not 'b'"):
-        open_folder(disk, "b")
-    open_folder(disk, "a")
+        open_directory(disk, "b")
+    open_directory(disk, "a")
 
 
 @pytest.mark.parametrize("name", ["", "x" * 256, "é" * 128])
 def test_names_are_bounded(name: str) -> None:
     with pytest.raises(ValueError, match="name"):
-        open_folder(FaultyDisk(), name)
+        open_directory(FaultyDisk(), name)
 
 
 def test_members_are_recorded_once() -> None:
     disk = FaultyDisk()
-    folder = open_folder(disk)
+    folder = open_directory(disk)
     members = {"b": "2" * 32, "a": folder.identity, "ç": "3" * 32}
     folder.record_members(members)
     folder.record_members(dict(reversed(members.items())))
@@ -143,7 +143,7 @@ def test_members_are_recorded_once() -> None:
     with pytest.raises(DataDirectoryError, match="which conflict with"):
         folder.record_members({**members, "b": "4" * 32})
     disk.lose_power(random.Random(SEED))
-    again = open_folder(disk)
+    again = open_directory(disk)
     assert (again.members, again.identity) == (members, folder.identity)
     with pytest.raises(DataDirectoryError, match="which conflict with"):
         again.record_members({"a": folder.identity})
@@ -151,7 +151,7 @@ def test_members_are_recorded_once() -> None:
 
 
 def test_members_must_hold_their_owner() -> None:
-    folder = open_folder(FaultyDisk())
+    folder = open_directory(FaultyDisk())
     for members in ({}, {"b": folder.identity}, {"a": "0" * 32}):
         with pytest.raises(ValueError, match="do not include"):
             folder.record_members(members)
@@ -161,7 +161,7 @@ def test_members_must_hold_their_owner() -> None:
 
 
 def test_members_cannot_be_changed_from_outside() -> None:
-    folder = open_folder(FaultyDisk())
+    folder = open_directory(FaultyDisk())
     given = {"a": folder.identity}
     folder.record_members(given)
     given["b"] = "?"
@@ -175,7 +175,7 @@ def test_members_cannot_be_changed_from_outside() -> None:
 @pytest.mark.parametrize("left", ["journal", "snapshots"])
 def test_data_without_an_identity_is_refused(left: str) -> None:
     disk = FaultyDisk()
-    folder = open_folder(disk)
+    folder = open_directory(disk)
     if left == "journal":
         Journal.open(disk=disk, directory=folder.journal_directory, segment_bytes=8192, snapshot=None).close()
     else:
@@ -183,7 +183,7 @@ def test_data_without_an_identity_is_refused(left: str) -> None:
     folder.close()
     disk.remove(FILE)
     with pytest.raises(DataDirectoryError, match="corrupt or mixed"):
-        open_folder(disk)
+        open_directory(disk)
     assert FILE not in disk.files
 
 
@@ -196,13 +196,13 @@ def test_a_folder_that_was_made_for_a_new_replica_is_not_taken_for_data(name: st
         disk.make_directory(path)
     if left is not None:
         disk.open(f"{PATH}/{name}/{left}", create=True).close()
-    open_folder(disk).close()
+    open_directory(disk).close()
     assert FILE in disk.files
 
 
 def test_every_flipped_bit_and_every_other_length_is_found() -> None:
     disk = FaultyDisk()
-    folder = open_folder(disk)
+    folder = open_directory(disk)
     folder.record_members({"a": folder.identity, "b": "2" * 32})
     contents = disk.contents()
     good = contents[FILE]
@@ -215,7 +215,7 @@ def test_every_flipped_bit_and_every_other_length_is_found() -> None:
     for data in broken:
         disk.put({**contents, FILE: data})
         with pytest.raises(DataDirectoryError, match=FILE):
-            open_folder(disk)
+            open_directory(disk)
         assert disk.contents()[FILE] == data, f"seed {SEED}"
 
 
@@ -232,21 +232,21 @@ def test_every_flipped_bit_and_every_other_length_is_found() -> None:
 )
 def test_files_of_other_shapes_are_refused(fields: dict[str, object], complaint: str) -> None:
     disk = FaultyDisk()
-    open_folder(disk)
+    open_directory(disk)
     contents = disk.contents()
     text = json.dumps({**json.loads(contents[FILE].split(b"\n")[0]), **fields}).encode()
     disk.put({**contents, FILE: b"%s\n%08x\n" % (text, zlib.crc32(text))})
     with pytest.raises(DataDirectoryError, match=complaint):
-        open_folder(disk)
+        open_directory(disk)
 
 
 def test_json_that_is_no_object_is_refused() -> None:
     disk = FaultyDisk()
-    open_folder(disk)
+    open_directory(disk)
     for text in (b"[]", b"null", b"{", b"\xff"):
         disk.put({FILE: b"%s\n%08x\n" % (text, zlib.crc32(text))})
         with pytest.raises(DataDirectoryError, match=FILE):
-            open_folder(disk)
+            open_directory(disk)
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EROFS, errno.EACCES, errno.EIO])
@@ -256,12 +256,12 @@ def test_a_folder_that_cannot_be_written_is_refused_at_once(number: int) -> None
             disk = FaultyDisk()
             identity = None
             if not new:
-                identity = open_folder(disk).identity
+                identity = open_directory(disk).identity
                 disk.kill()
             disk.operations.clear()
             disk.fail_with(number, after=after)
             try:
-                open_folder(disk, seed=2)
+                open_directory(disk, seed=2)
             except DataDirectoryError as error:
                 if errno.errorcode[number] not in str(error) or PATH not in str(error):
                     pytest.fail(f"unclear error message: {error}")
@@ -271,7 +271,7 @@ def test_a_folder_that_cannot_be_written_is_refused_at_once(number: int) -> None
                 assert after > 5
                 break
             disk.heal()
-            found = open_folder(disk, seed=3).identity
+            found = open_directory(disk, seed=3).identity
             assert identity in (None, found)
         else:
             pytest.fail("no run completed without an injected fault")
@@ -286,7 +286,7 @@ def test_power_failures_at_every_moment() -> None:
         for attempt in range(8):
             disk.fail(PowerFailure(), after=rng.randint(0, 18))
             try:
-                folder = open_folder(disk, seed=seed * 100 + attempt)
+                folder = open_directory(disk, seed=seed * 100 + attempt)
                 assert identity in (None, folder.identity), f"seed {seed}"
                 assert members is None or folder.members == members, f"seed {seed}"
                 identity = folder.identity
@@ -298,7 +298,7 @@ def test_power_failures_at_every_moment() -> None:
                 disk.lose_power(rng)
             else:
                 disk.kill()
-        assert identity in (None, open_folder(disk).identity), f"seed {seed}"
+        assert identity in (None, open_directory(disk).identity), f"seed {seed}"
 
 
 def test_a_replica_that_joins_has_an_id_of_its_own() -> None:
@@ -307,8 +307,8 @@ def test_a_replica_that_joins_has_an_id_of_its_own() -> None:
     assert folder.id == f"a~{folder.identity[:8]}"
     folder.record_members({"b": "2" * 32})  # it is not an initial member
     disk.kill()
-    assert open_folder(disk).id == folder.id
-    assert open_folder(FaultyDisk()).id == "a"
+    assert open_directory(disk).id == folder.id
+    assert open_directory(FaultyDisk()).id == "a"
 
 
 def test_a_replica_without_data_may_begin_in_the_other_way() -> None:
@@ -337,19 +337,19 @@ def test_a_folder_of_which_nobody_knows_how_it_began_is_not_begun_in_two_ways() 
 
 def test_who_was_removed_stays_out() -> None:
     disk = FaultyDisk()
-    folder = open_folder(disk)
+    folder = open_directory(disk)
     folder.record_exclusion("")
     disk.lose_power(random.Random(SEED))
     with pytest.raises(DataDirectoryError, match="removed from its cluster"):
-        open_folder(disk)
+        open_directory(disk)
 
 
 def test_a_folder_of_the_format_before_is_read() -> None:
     disk = FaultyDisk()
-    identity = open_folder(disk).identity
+    identity = open_directory(disk).identity
     contents = disk.contents()
     fields = json.loads(contents[FILE].split(b"\n")[0])
     text = json.dumps({key: fields[key] for key in ("identity", "members", "name")} | {"format": 2}).encode()
     disk.put({**contents, FILE: b"%s\n%08x\n" % (text, zlib.crc32(text))})
-    folder = open_folder(disk)
+    folder = open_directory(disk)
     assert (folder.identity, folder.id) == (identity, "a")

@@ -350,7 +350,7 @@ def test_what_was_written_ends_behind_the_last_byte_but_zeros(length: int, zeros
 
 
 HEAD_BYTES = 24  # size of a batch header
-DOINGS = {"recovering from", "writing to", "preallocating a segment in", "deleting a segment from"}
+ACTIONS = {"recovering from", "writing to", "preallocating a segment in", "deleting a segment from"}
 
 
 def _work(journal: Journal) -> tuple[int, int]:
@@ -394,7 +394,7 @@ def _fail_at(disk: FaultyDisk, operation: int, snapshot: tuple[int, int] | None)
 
 @pytest.mark.parametrize("is_new", [True, False])
 def test_whatever_the_disk_fails_at_is_told_and_leaves_nothing_open(is_new: bool) -> None:
-    doings = set()
+    actions = set()
     for operation in count():
         disk = new_disk()
         snapshot = None if is_new else _work(open_journal(disk))
@@ -404,9 +404,9 @@ def test_whatever_the_disk_fails_at_is_told_and_leaves_nothing_open(is_new: bool
             break
         told = re.match(rf"journal failed: ([a-z ]+) {FOLDER}(/\d+\.log)?: .* \(EIO\); ", error)
         assert told, error
-        doings.add(told[1])
+        actions.add(told[1])
     assert operation > 30
-    assert doings == DOINGS | ({"creating a segment in"} if is_new else set())
+    assert actions == ACTIONS | ({"creating a segment in"} if is_new else set())
 
 
 def test_what_a_disk_failed_to_cut_is_cut_at_the_next_start() -> None:
@@ -480,8 +480,8 @@ def test_a_damaged_batch_is_named(number: int) -> None:
     with pytest.raises(JournalDamaged) as damage:
         open_journal(disk)
     assert (
-        f"at byte {starts[number - 1]}: batch {number} is corrupt, not torn: it had been synced, because batch"
-        in str(damage.value)
+        f"at byte {starts[number - 1]}: batch {number} is corrupt, not torn: "
+        "it had been synced, because batch" in str(damage.value)
     )
     assert "None" not in str(damage.value)
 
