@@ -250,7 +250,7 @@ def test_a_newcomer_needs_a_cluster_and_an_order() -> None:
     assert "no cluster to join yet" in rejection_reason(newcomer, founder)
     assert "no cluster to join yet" in rejection_reason(founder, newcomer)
     member = cluster()["a"]
-    assert "may join after: raftcoord member add d" in rejection_reason(newcomer, member)
+    assert "join, run: raftcoord member add d" in rejection_reason(newcomer, member)
     twin = Side("b", joins=True, seed="another")
     assert "the name 'b' belongs to another replica" in rejection_reason(twin, member)
     assert "raftcoord member replace b" in rejection_reason(twin, member)
@@ -261,7 +261,7 @@ def test_who_wants_to_form_a_cluster_does_not_get_into_another_one() -> None:
     member = cluster()["a"]
     late = Side("d", names=["a", "d"])
     assert "a cluster that already exists: start it with --join" in rejection_reason(late, member)
-    assert "began without 'd'" in rejection_reason(member, late)
+    assert "was bootstrapped without 'd'" in rejection_reason(member, late)
     other = {name: Side(name, names=["x", "y"]) for name in "xy"}
     greet(other["x"], other["y"])
     assert "another cluster" in rejection_reason(other["x"], member)

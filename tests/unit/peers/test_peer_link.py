@@ -300,7 +300,7 @@ async def test_a_replica_is_looked_for_where_it_is_said_to_be_now() -> None:
     [
         ("a member that knows it", ""),
         ("a member that does not know it", "this is replica 'c', not 'b'"),
-        ("a stranger", "the secrets of the replicas differ"),
+        ("a stranger", "the replicas' secrets differ"),
         ("another cluster", "knows 'a' by another identity"),
     ],
 )

@@ -106,7 +106,7 @@ def test_no_error_has_a_token(typed: str, capsys: pytest.CaptureFixture[str]) ->
 
 @pytest.mark.parametrize(
     "text",
-    ["a token begins with 'raftcoord_'", "/etc/raftcoord_worker/token.txt", "raftcoord_nightly_job is set"],
+    ["it must start with 'raftcoord_'", "/etc/raftcoord_worker/token.txt", "raftcoord_nightly_job is set"],
 )
 def test_other_names_stay(text: str) -> None:
     assert redact_tokens(text) == text
