@@ -1,7 +1,7 @@
-"""A search for a fault begins at the seed that is known to show it, and ends without its story.
+"""Speeds up these tests: each search starts at a seed known to fail, and skips the failure report.
 
-Stories take longer than searches, and `test_failures.py` has some. With `--raftcoord-seed` or
-`--raftcoord-seeds`, these tests run as those of users do.
+Building a report takes longer than the search, and `test_failures.py` covers reports. With `--raftcoord-seed`
+or `--raftcoord-seeds`, these tests run as a user's tests would.
 """
 
 from __future__ import annotations
@@ -35,5 +35,5 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     if search.failed is not None:
         seed, outcome = search.failed
         assert outcome.kind.endswith("NotEnded") or outcome.kind.lower().startswith("assert"), outcome.failure
-        pytest.fail(f"seed {seed} shows the fault")
+        pytest.fail(f"seed {seed} exposes the bug")
     return True

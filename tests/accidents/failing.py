@@ -1,4 +1,4 @@
-"""Tests that fail, for `test_failures.py`."""
+"""Deliberately failing tests, run by `test_failures.py`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftcoord import Client, Queue, Variable
 if "raftcoord.testing.accidents.one_test" in sys.modules:
     from raftcoord.testing.accidents import one_run
 
-    one_run.IDLE_TIMEOUT_S = 30.0  # only in the interpreter that runs a test: minutes cost seconds
+    one_run.IDLE_TIMEOUT_S = 30.0  # affects only this subprocess; simulated minutes cost real seconds
 
 
 def worker() -> None:

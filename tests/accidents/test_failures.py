@@ -1,4 +1,4 @@
-"""What pytest says of a test that fails under a seed: see the programs in `failing.py`."""
+"""The pytest report for a test that fails under a seed. The failing tests are in `failing.py`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ FAILING = Path(__file__).with_name("failing.py")
 
 
 def fail(test: str, *options: str) -> str:
-    """Run one of those tests in a pytest of its own, and return what it prints."""
+    """Run one of the failing tests in a pytest subprocess, and return its output."""
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", f"{FAILING}::{test}", *options],
         capture_output=True,

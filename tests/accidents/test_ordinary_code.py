@@ -1,4 +1,4 @@
-"""What programs take from the standard library is simulated, and what cannot be is refused."""
+"""Standard library calls are simulated, and those that cannot be simulated are rejected."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def test_asyncio(raftcoord_accidents: Any) -> None:
                 async with asyncio.timeout(1):
                     await asyncio.sleep(LONG_S)
             assert await asyncio.to_thread(Variable("n").add, 1) == 6
-            time.sleep(0.1)  # noqa: ASYNC251  # as some programs do
+            time.sleep(0.1)  # noqa: ASYNC251  # as some applications do
 
     raftcoord_accidents.run(program, lambda: asyncio.run(asyncio.sleep(1)), kinds=())
 

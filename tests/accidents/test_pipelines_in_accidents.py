@@ -1,4 +1,4 @@
-"""Whatever befalls a pipeline: its first writes take effect, once and in order, and `done` tells no lie."""
+"""Under any fault, a prefix of a pipeline's writes takes effect once and in order, and `done` is right."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from raftcoord import Client, Queue, Variable, aio
 
 STEPS: Final = 60
-known: Final[dict[str, int]] = {}  # by attempt: how many writes were said to have taken effect
+known: Final[dict[str, int]] = {}  # by attempt: the number of writes reported as applied
 
 
 def with_threads() -> None:
@@ -42,7 +42,7 @@ async def with_asyncio() -> None:
 @pytest.mark.raftcoord_seeds(10)
 def test_writes_take_effect_once_and_without_a_gap(raftcoord_accidents: Any) -> None:
     raftcoord_accidents.run(with_threads, with_asyncio)
-    time.sleep(30)  # what killed programs have sent has arrived
+    time.sleep(30)  # let the writes of killed processes arrive
     assert list(known.values()).count(3 * STEPS) >= 2
     for name, done in known.items():
         items = Queue(name).get(batch=True)

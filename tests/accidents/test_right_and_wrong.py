@@ -1,6 +1,6 @@
-"""Faults that programs have in practice are found, and the right version of each program passes.
+"""Fault injection finds realistic application bugs, and the fixed version of each program passes.
 
-A test with `finds` must fail under one of its seeds; then pytest reports it as an expected failure.
+A test marked with `finds` must fail under one of its seeds. pytest reports it as an expected failure.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ TTL: Final = "2s"
 
 
 def finds(test: Any) -> Any:
-    """Mark a test of a wrong program."""
+    """Mark a test of a buggy program."""
     return pytest.mark.raftcoord_seeds(200)(pytest.mark.xfail(raises=pytest.fail.Exception)(test))
 
 
@@ -45,7 +45,7 @@ def update() -> None:
     Variable("n").update(lambda n: n + 1, default=0)
 
 
-# A holder of the lock that stands still sets the variable too late: one more reason for `update`.
+# A lock holder that pauses sets the variable too late, which is another reason to use `update`.
 @finds
 @pytest.mark.parametrize("change", [get_and_set, get_and_set_with_a_lock])
 def test_a_counter_that_is_read_and_written(raftcoord_accidents: Any, change: Any) -> None:
@@ -62,7 +62,7 @@ def test_a_counter_that_is_updated(raftcoord_accidents: Any) -> None:
 
 
 def put_orders() -> None:
-    """Put each order at least once, whoever is killed meanwhile."""
+    """Put each order at least once, even if processes are killed meanwhile."""
     with Client(session_ttl=TTL), Lock("shop"):
         for order in range(Variable("put").get(default=0), ORDERS):
             Queue("todo").put(order)
@@ -106,11 +106,11 @@ def test_orders_that_are_claimed(raftcoord_accidents: Any, worker: Any) -> None:
     raftcoord_accidents.run(put_orders, worker, worker, until=lambda: not missing())
 
 
-# A holder of a lock, or a leader, that writes to a database.
+# A lock holder or leader that writes to a database.
 
 
 def sell(table: Any, lock: Any, is_fenced: bool) -> None:
-    """Count up in the database, as often as each of the programs has to."""
+    """Increment the database counter the required number of times for one process."""
     with Client(session_ttl=TTL):
         for _ in range(STEPS):
             with lock() as held:
@@ -121,7 +121,7 @@ def sell(table: Any, lock: Any, is_fenced: bool) -> None:
 
 
 def sell_one(table: Any, fence: int) -> None:
-    """Let the table refuse all who held the lock before, and write only if nobody has held it since."""
+    """Fence off earlier lock holders, then write only if no later holder has done the same."""
     sold, _ = table.change("sold", lambda row: ((row or (0, 0))[0], max(fence, (row or (0, 0))[1])))
 
     def write(row: tuple[int, int]) -> tuple[int, int]:
@@ -147,7 +147,7 @@ def test_a_holder_with_a_fence(raftcoord_accidents: Any, lock: Any) -> None:
     assert table["sold"][0] >= 3 * STEPS
 
 
-# Messages of a topic.
+# Topic messages.
 
 
 def publish() -> None:

@@ -1,4 +1,4 @@
-"""Which changes are made of a function, and that each of them is what runs afterwards."""
+"""Mutation operators: which mutants a function yields, and that an applied mutant is what runs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whose order matters, as far as the text of two statements tells."""
+"""Static analysis of whether the order of two statements matters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The whole tool on a project of one module."""
+"""End-to-end test of the mutation tool on a one-module project."""
 
 from __future__ import annotations
 
@@ -84,12 +84,12 @@ def test_mutants_are_caught_or_listed_and_leave_nothing(tmp_path: Path) -> None:
     (tmp_path / "equivalent.toml").write_text(EQUAL)
     ended = mutate(tmp_path)
     assert ended.returncode == 1, ended.stdout + ended.stderr
-    assert "- return used >= size\n+ return used > size\n" in ended.stdout, "no test asks at the boundary"
+    assert "- return used >= size\n+ return used > size\n" in ended.stdout, "no test covers the boundary"
     assert "- return 1\n+ return 2\n" in ended.stdout, "no test reaches it"
-    assert "return size >= used" not in ended.stdout, "a test fails"
-    assert "return number - number" not in ended.stdout, "a process answers wrongly"
-    assert "while number <= 0" not in ended.stdout, "it is marked"
-    assert "- number += 1\n+ pass" not in ended.stdout, "a test does not come to its end"
+    assert "return size >= used" not in ended.stdout, "killed by a failing test"
+    assert "return number - number" not in ended.stdout, "killed by a subprocess's wrong output"
+    assert "while number <= 0" not in ended.stdout, "marked as equivalent"
+    assert "- number += 1\n+ pass" not in ended.stdout, "killed by a timeout"
     assert "stale mark" in ended.stderr
     assert "- gone" in ended.stderr
     assert (tmp_path / "small_module.py").read_text() == MODULE

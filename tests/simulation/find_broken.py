@@ -1,4 +1,4 @@
-"""Run the broken variants until each is caught, and print by what and how soon."""
+"""Run each broken variant until it is caught, and print the invariant and the number of seeds needed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LIVENESS = frozenset({"liveness", "progress"})
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """How a variant fared; `invariant` is None when no seed showed it."""
+    """The search result for one variant. `invariant` is None if no seed caught it."""
 
     variant: Variant
     seeds: int
@@ -29,20 +29,20 @@ class Found:
 
 
 def find(variant: Variant, first_seed: int, seeds: int, make: Callable[[int], Scenario] = generate) -> Found:
-    """Run a variant on one seed after the other until it is caught."""
+    """Run a variant on consecutive seeds until it is caught."""
     began = time.perf_counter()
     for seed in range(first_seed, first_seed + seeds):
         try:
             with variant.apply():
                 violation = simulate(make(seed)).violation
-        except Exception as error:  # of a check that stumbled over what it saw, which is no verdict
+        except Exception as error:  # a crashed checker does not count as a catch
             name, text = "(the simulator failed)", repr(error)
         else:
             if violation is None:
                 continue
             name, text = violation.invariant, violation.text
             if simulate(make(seed)).violation is not None:
-                name = "(the code itself does not hold)"
+                name = "(fails without the variant too)"
         took_s = time.perf_counter() - began
         return Found(variant, seed - first_seed + 1, seed, name, text, took_s)
     return Found(variant, seeds, 0, None, "", time.perf_counter() - began)
@@ -57,14 +57,14 @@ def _line(found: Found) -> str:
 
 
 def main() -> int:
-    """Return how many variants were not caught."""
+    """Return the number of variants that were not caught."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("names", nargs="*", metavar="name", help="variants to run; all when none is named")
-    parser.add_argument("--seeds", type=int, default=300, help="how many to try at most (%(default)s)")
+    parser.add_argument("names", nargs="*", metavar="name", help="variants to run (default: all)")
+    parser.add_argument("--seeds", type=int, default=300, help="maximum seeds to try (%(default)s)")
     parser.add_argument("--first-seed", type=int, default=1)
-    parser.add_argument("--profile", choices=PROFILES, default="all", help="what every seed is to have")
-    parser.add_argument("--list", action="store_true", help="only say what there is")
-    parser.add_argument("--texts", action="store_true", help="print what the violations say")
+    parser.add_argument("--profile", choices=PROFILES, default="all", help="scenario profile for every seed")
+    parser.add_argument("--list", action="store_true", help="list the variants and exit")
+    parser.add_argument("--texts", action="store_true", help="print the violation messages")
     options = parser.parse_args()
     unknown = [name for name in options.names if name not in VARIANTS]
     if unknown:

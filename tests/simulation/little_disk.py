@@ -1,4 +1,4 @@
-"""A host with a disk, and the real journal and snapshot store on it."""
+"""A simulated host that runs the real journal and snapshot store on its disk."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _T = TypeVar("_T")
 
 
 class Host:
-    """One host; `disk` is its disk as its present process sees it."""
+    """A single host. `disk` is the current process's view of its disk."""
 
     def __init__(self, seed: int = 1, *, sync_s: float = 0.01) -> None:
         self.scheduler = Scheduler()
@@ -30,12 +30,12 @@ class Host:
         self.start()
 
     def start(self) -> None:
-        """Put a new process on the host."""
+        """Start a new process on the host."""
         self.process = new_process(self.scheduler)
         self.disk = ProcessDisk(self.host_disk, self.process)
 
     def restart(self, *, power: bool = False) -> None:
-        """Kill the process, or take the power from the host, and start it again."""
+        """Kill the process, or cut the host's power, and start a new process."""
         self.process.kill()
         if power:
             self.store.lose_power(self.rng)
@@ -44,7 +44,7 @@ class Host:
         self.start()
 
     def run(self, function: Callable[[], _T]) -> _T:
-        """Call something inside the process."""
+        """Call a function inside the process."""
 
         async def work() -> _T:
             return function()
@@ -52,7 +52,7 @@ class Host:
         return finish(self.process, work())
 
     def took(self, function: Callable[[], object]) -> float:
-        """Return how many seconds something blocks the process, in the world's time."""
+        """Return how long a function blocks the process, in simulated seconds."""
 
         async def work() -> float:
             before_s = self.process.now
@@ -77,7 +77,7 @@ class Host:
 
 
 def fill(journal: Journal, first: int, last: int, *, size: int = 700) -> None:
-    """Add entries of term 1 and sync each of them."""
+    """Append entries of term 1, syncing after each."""
     for index in range(first, last + 1):
         journal.add(bytes([index % 256]) * size, index, 1)
         journal.sync()

@@ -1,4 +1,4 @@
-"""A history in few words: calls as their callers saw them, and what is left in the end."""
+"""A builder for histories: calls as their callers saw them, plus the final state."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ OPEN = float("inf")
 
 
 class History:
-    """Calls, one after the other unless their times say otherwise, and what is left in the end."""
+    """A history whose calls are sequential unless they are given explicit times."""
 
     def __init__(self) -> None:
         self.records: list[Record] = []
@@ -36,7 +36,7 @@ class History:
         outcome: Outcome = Outcome.OK,
         name: str = "x",
     ) -> History:
-        """Add a call; without times it comes after all others."""
+        """Add a call. Without explicit times it follows all earlier calls."""
         if at is None:
             began = max((record.call_at for record in self.records), default=0)
             ended = max((r.return_at for r in self.records if r.return_at < OPEN), default=0)
@@ -48,18 +48,18 @@ class History:
         return self
 
     def left(self, *values: str, name: str = "x") -> History:
-        """Say what is left in a queue."""
+        """Set the final contents of a queue."""
         items = [Item(pack_value(value)) for value in values]
         self.model.of(Queues).table[pack_name(name)] = Queue(items=items)
         return self
 
     def given_back(self, *values: str) -> History:
-        """Say what came back from those who took it."""
+        """Set the items that consumers returned to the queue."""
         self.model.of(Queues).given_back += [pack_value(value) for value in values]
         return self
 
     def published(self, name: str, *values: str, start: int = 100, gone: int = 0) -> History:
-        """Say what the log has of a topic, from an offset on, and how many of that are not kept."""
+        """Set a topic's logged messages from offset `start`. The first `gone` are no longer retained."""
         newest = Publish(pack_name(name), 1000, 1000, 0, [pack_value(value) for value in values])
         topic = Topic(newest, messages=[(value, 0) for value in newest.values], trimmed=gone)
         topic.start.value = start

@@ -1,4 +1,4 @@
-"""A log in few words: commands in, what a real machine makes of them out, falsified if the test wants it."""
+"""A builder for logs: applies commands to a real state machine, and can falsify the results."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def entry(*commands: Command[Any], now_ms: int = 0) -> bytes:
-    """Return the payload of an entry."""
+    """Return the payload of a log entry."""
     return _encode((now_ms, commands))
 
 
@@ -38,7 +38,7 @@ def opening(number: int) -> Command[Any]:
 
 
 class Log:
-    """One machine, and the oracle that is told of all that it does."""
+    """A state machine and the oracle that observes it."""
 
     def __init__(self, sessions: int = 2) -> None:
         self.machine = Machine(KINDS)
@@ -51,7 +51,7 @@ class Log:
     def add(
         self, *commands: Command[Any], falsify: Falsify = lambda applied: None, now_ms: int = 0
     ) -> Applied:
-        """Add an entry. Raises Violation."""
+        """Apply an entry. Raises Violation if the oracle rejects the result."""
         self.index += 1
         payload = entry(*commands, now_ms=now_ms)
         applied = self.machine.apply_entry(payload)
@@ -60,7 +60,7 @@ class Log:
         return applied
 
     def command(self, session: int, operation: Operation[Any], acked: Any = 0) -> Command[Any]:
-        """Return a new command of the first, second, … session."""
+        """Return a new command for the nth session."""
         self.sequence += 1
         return Command(self.sessions[session], self.sequence, acked, operation)
 
@@ -71,10 +71,10 @@ class Log:
         acked: Any = 0,
         falsify: Falsify = lambda applied: None,
     ) -> Answer:
-        """Add an entry with one new command, and return its result."""
+        """Apply an entry with one new command, and return its result."""
         return self.add(self.command(session, operation, acked), falsify=falsify).results[0]
 
     @property
     def key(self) -> tuple[int, int]:
-        """Session and sequence of the first session's newest command."""
+        """The session id and sequence number of the first session's latest command."""
         return self.sessions[0], self.sequence

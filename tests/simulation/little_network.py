@@ -1,4 +1,4 @@
-"""Two hosts and a network between them, and a protocol that writes down all that happens to it."""
+"""Two hosts on a simulated network, and a protocol that records its callbacks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ FORTH, BACK = ("a", "b"), ("b", "a")
 
 
 class Recorder(asyncio.Protocol):
-    """Writes down what it is told, and that it is told so in order and inside its own process."""
+    """Records its callbacks, and checks that they run in order and inside its own process."""
 
     def __init__(self, process: Process, greeting: tuple[bytes, ...] = ()) -> None:
         self.process = process
@@ -35,8 +35,8 @@ class Recorder(asyncio.Protocol):
         running: Any = asyncio.get_running_loop()
         assert running is self.process.loop
         assert self.process.is_alive
-        assert "lost" not in self.events, "told something after the end"
-        assert (event == "made") == (not self.events), "made comes first and once"
+        assert "lost" not in self.events, "callback after connection_lost"
+        assert (event == "made") == (not self.events), "connection_made must come first, and once"
         self.events.append(event)
 
     @property
@@ -97,7 +97,7 @@ class Pair:
             self.listen()
 
     def listen(self) -> SimListener:
-        """Let the process on "b" listen."""
+        """Start listening on "b"."""
 
         def accept() -> Recorder:
             self.accepted.append(Recorder(self.processes["b"], self.greeting))
@@ -106,7 +106,7 @@ class Pair:
         return self.network.listen(self.processes["b"], accept, "b", PORT)
 
     def dial(self) -> asyncio.Task[Recorder]:
-        """Begin to connect from "a"."""
+        """Start connecting from "a"."""
         process = self.processes["a"]
 
         def factory() -> Recorder:
@@ -120,22 +120,22 @@ class Pair:
             return recorder
 
         task = process.spawn(connect())
-        task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())  # the test looks later
+        task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())  # checked by the test
         return task
 
     def connected(self) -> tuple[Recorder, Recorder]:
-        """Return both ends of a new connection: of "a" and of "b"."""
+        """Return the "a" and "b" ends of a new connection."""
         task = self.dial()
         self.scheduler.run(self.scheduler.now + 5, task.done)
         self.pass_time(0.1)
         return task.result(), self.accepted[-1]
 
     def pass_time(self, for_s: float) -> None:
-        """Let so many seconds pass."""
+        """Advance simulated time."""
         pass_time(self.scheduler, for_s)
 
     def do(self, name: str, function: Callable[..., object], *arguments: Any) -> None:
-        """Have the process on a host call something, now."""
+        """Call a function in a host's process, without advancing time."""
         self.processes[name].loop.call_soon(function, *arguments)
 
     def end_process(self, name: str) -> None:
@@ -144,12 +144,12 @@ class Pair:
         self.network.process_died(name)
 
     def lose_power(self, name: str) -> None:
-        """Take the power from a host."""
+        """Cut a host's power."""
         self.processes[name].kill()
         self.network.power_lost(name)
 
     def restart(self, name: str) -> Process:
-        """Put a new process on a host; it has power again if it had not."""
+        """Start a new process on a host, restoring its power if necessary."""
         if name in self.network.down_hosts:
             self.network.power_restored(name)
         process = self.processes[name] = new_process(self.scheduler, name, seed=2)

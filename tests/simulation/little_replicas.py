@@ -1,4 +1,4 @@
-"""Replicas of which nothing is real but what the checks of consensus are told of them."""
+"""Fake replicas that consist only of the events reported to the Raft checkers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftcoord.testing.world.violation import Violation
 
 @dataclass
 class View:
-    """A `ReplicaView` that is what the test says."""
+    """A `ReplicaView` whose fields the test sets."""
 
     name: str
     incarnation: int = 1
@@ -45,7 +45,7 @@ class View:
 
 
 class Cluster:
-    """Replicas "a", "b" and "c" with one entry each, and what is told of them."""
+    """Replicas "a", "b" and "c" with one entry each, and the checker that observes them."""
 
     def __init__(self) -> None:
         self.checks = RaftChecks(3)
@@ -56,7 +56,7 @@ class Cluster:
             view.term = 1
 
     def write(self, names: str, *entries: tuple[int, int], sync: bool = True, command: bytes = b"") -> None:
-        """Let replicas append entries (index, term)."""
+        """Append (index, term) entries on the given replicas."""
         for name in names:
             view, durable = self.views[name], self.checks.durable[name]
             for index, term in entries:
@@ -68,7 +68,7 @@ class Cluster:
                 durable.on_synced()
 
     def truncate(self, name: str, index: int, *, sync: bool = True) -> None:
-        """Let a replica drop its entries from an index on."""
+        """Truncate a replica's log from an index."""
         view, durable = self.views[name], self.checks.durable[name]
         view.entries = [entry for entry in view.entries if entry[1] < index]
         durable.pending.append(("truncate", index))
@@ -76,32 +76,32 @@ class Cluster:
             durable.on_synced()
 
     def vote(self, name: str, term: int, choice: str | None, *, sync: bool = True) -> None:
-        """Let a replica write down term and vote."""
+        """Store a replica's hard state."""
         self.views[name].term = term
         self.checks.durable[name].pending.append(("vote", (term, choice)))
         if sync:
             self.checks.durable[name].on_synced()
 
     def look(self, name: str, **now: Any) -> None:
-        """Look at a replica, in which something has changed."""
+        """Update a replica's view and run the checks on it."""
         for what, value in now.items():
             setattr(self.views[name], what, value)
         self.checks.check_replica(self.views[name])
 
     def lead(self, name: str, term: int, voters: str = "abc") -> None:
-        """Let a replica be seen as the leader of a term; these voted for it, or else for another."""
+        """Make a replica the leader of a term. `voters` voted for it, and the rest for another candidate."""
         for voter in voters:
             self.checks._votes.setdefault((voter, term), name)
         self.look(name, is_leader=True, term=term)
 
     def say(self, name: str, kind: str, peer: str = "b", **body: Any) -> None:
-        """Let a replica send a message."""
+        """Send a message from a replica."""
         view = self.views[name]
         envelope = {"term": view.term, "number": 1, "echo": None, "body": {"type": kind, **body}}
         self.checks.on_send(view, peer, envelope)
 
     def restart(self, name: str, entries: list[Entry] | None = None, **now: Any) -> None:
-        """Let a replica start again with what was durable, or with what the test says."""
+        """Restart a replica with its durable state, or with the given state."""
         view, durable = self.views[name], self.checks.durable[name]
         term, vote = now.pop("term", durable.term), now.pop("vote", durable.vote)
         kept = [e for e in view.entries if durable.terms.get(e[1]) == e[2]]

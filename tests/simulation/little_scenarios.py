@@ -1,4 +1,4 @@
-"""Scenarios that are small enough to be run in a test by the dozen."""
+"""Scenarios small enough to run dozens of them in a test."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ OTHER_CALLS = (
 
 
 def calling(*calls: tuple[str, str], clients: int = 1, **settings: Any) -> Scenario:
-    """Return a run without faults in which clients make these calls, one after the other."""
+    """Return a fault-free scenario in which each client makes the given calls in order."""
     plan = ClientPlan(ttl_ms=1000, timeout_ms=4000, threads=(steps(*calls),))
     return Scenario(
         seed=1,
@@ -69,7 +69,7 @@ def calling(*calls: tuple[str, str], clients: int = 1, **settings: Any) -> Scena
 
 
 def steps(*calls: tuple[str, str], think_ms: int = 20) -> tuple[Step, ...]:
-    """Return calls (kind, name) of one thread."""
+    """Return one thread's steps for the given (kind, name) calls."""
     return tuple(
         Step(kind=kind, name=name, think_ms=think_ms, timeout_ms=500, count=2, hold_ms=10)
         for kind, name in calls
@@ -79,7 +79,7 @@ def steps(*calls: tuple[str, str], think_ms: int = 20) -> tuple[Step, ...]:
 def scenario(
     *faults: Fault, seed: int = 1, clients: int = 2, rounds: int = 1, heal_ms: int = 1000, **settings: Any
 ) -> Scenario:
-    """Return a run of some clients that all make the same calls, a few times over."""
+    """Return a scenario in which all clients repeat the same calls a few times."""
     plan = ClientPlan(ttl_ms=1000, timeout_ms=4000, threads=(steps(*CALLS * rounds), steps(*CALLS)))
     return Scenario(
         seed=seed,
@@ -93,13 +93,13 @@ def scenario(
 def fault(
     kind: str, target: str = "leader", *, at_ms: int = 300, last_ms: int = 300, **options: Any
 ) -> Fault:
-    """Return a fault in the middle of such a run."""
+    """Return a fault that occurs midway through such a scenario."""
     return Fault(at_ms=at_ms, kind=kind, target=target, last_ms=last_ms, options=options)
 
 
 @contextmanager
 def a_world(one: Scenario, tell: Callable[[float, str, Any], None] | None = None) -> Iterator[CheckedWorld]:
-    """Make a world of which nothing is left afterwards: what is freed later may complain of its end."""
+    """Yield a world and clean it up completely, since late finalizers could warn in another test."""
     with _without_gc_and_logging():
         world = CheckedWorld(one, tell)
         try:
@@ -112,7 +112,7 @@ def a_world(one: Scenario, tell: Callable[[float, str, Any], None] | None = None
 def after_run(
     one: Scenario, look: Callable[[CheckedWorld], _T], tell: Callable[[float, str, Any], None] | None = None
 ) -> _T:
-    """Run a scenario to its end, and return what somebody sees who looks at the world then."""
+    """Run a scenario to completion, then return the result of inspecting its world."""
     with a_world(one, tell) as world:
         world.run()
         return look(world)

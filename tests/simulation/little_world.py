@@ -1,4 +1,4 @@
-"""A few processes on simulated time, for tests of single parts of the simulator."""
+"""Processes on simulated time, for testing parts of the simulator in isolation."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from raftcoord.testing.world.process import Process, SimClock
 from raftcoord.testing.world.scheduler import Scheduler, seeded_rng
 
-START_S = 100.0  # what a process's clock shows when it is made
+START_S = 100.0  # a new process's clock reading
 
 _T = TypeVar("_T")
 
@@ -21,7 +21,7 @@ def new_process(
     seed: int = 1,
     after_iteration: Callable[[], None] | None = None,
 ) -> Process:
-    """Return a process that has nothing to do yet."""
+    """Return an idle process."""
     return Process(
         scheduler,
         name=name,
@@ -33,12 +33,12 @@ def new_process(
 
 
 def pass_time(scheduler: Scheduler, for_s: float) -> None:
-    """Let so many seconds pass. Raises Violation."""
+    """Advance simulated time. Raises Violation if an invariant fails meanwhile."""
     scheduler.run(scheduler.now + for_s)
 
 
 def finish(process: Process, work: Coroutine[Any, Any, _T], within_s: float = 60.0) -> _T:
-    """Run a coroutine in a process to its end, and return or raise what comes of it."""
+    """Run a coroutine to completion in a process, and return its result or raise its exception."""
     task = process.spawn(work)
     process.scheduler.run(process.scheduler.now + within_s, task.done)
     assert task.done(), f"not done after {within_s} s"

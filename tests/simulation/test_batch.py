@@ -1,4 +1,4 @@
-"""Many seeds: patches are found and put over every run, and results come until somebody stops."""
+"""Batches of seeds: patches are loaded and applied to every run, and results stream until stopped."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def patch_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def stand_in(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, object]]:
-    """Take the place of `simulate`; seeds above 5 fail."""
+    """Replace `simulate` with a stub that fails for seeds above 5."""
     ran: list[tuple[int, object]] = []
 
     def simulate(seed: int) -> Result:

@@ -1,4 +1,4 @@
-"""Bits that flip where a promise covers it: the real stores must refuse what they are in."""
+"""Bit rot in data that a guarantee covers: the real stores must reject the affected files."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ def test_it_outlives_a_loss_of_power() -> None:
 
 @pytest.mark.parametrize("what", ["journal", "snapshot"])
 def test_what_is_written_in_its_place_has_no_rot(what: str) -> None:
-    """Also if it has the same byte there: a replica may write a file anew, or blank a part of it."""
+    """This holds even if the new byte equals the corrupt one: a replica may rewrite or zero a file."""
     host = _host()
     rot = _rot(host, what, 1)
     rot.inject(host.store)

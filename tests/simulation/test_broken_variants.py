@@ -1,8 +1,9 @@
-"""Variants of the code that are broken on purpose: the simulation must see it.
+"""The simulation must catch deliberately broken variants of the code.
 
-Here are those that few seeds show, each with a seed that soon does; `find_broken.py` runs all of them, which
-takes a while. After a change of the code, a seed may run otherwise, and the search goes on from there. Then
-`pytest tests/simulation/test_broken_variants.py --rewrite` writes down the seeds that it finds.
+This module runs the variants that are caught within a few seeds, each starting at a seed known to catch it.
+`find_broken.py` runs all variants, which is slow. A code change can alter what a seed does, and the search
+then continues from that seed. To record the new seeds, run `pytest tests/simulation/test_broken_variants.py
+--rewrite`.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from raftcoord.testing.simulation.scenarios.generate import PROFILES
 from raftcoord.testing.simulation.simulation import simulate
 
 SEEDS_MAX = 150
-SOON = {  # by what the seeds have; with the first one that showed each of them
+SOON = {  # by profile: the first seed that catches each variant
     "all": {
         "acknowledge_before_fsync": 1,
         "own_vote_counted_twice": 1,
@@ -33,13 +34,13 @@ SOON = {  # by what the seeds have; with the first one that showed each of them
         "update_without_condition": 6,
         "lock_released_twice": 3,
     },
-    "changes": {  # of members, or of folders
+    "changes": {  # membership changes and copied data directories
         "starts_not_synced": 1,
         "learners_counted_for_votes": 3,
         "second_cluster_stays": 19,
     },
     "recoveries": {"older_clusters_stay": 3},
-    "tokens": {  # that are taken away and given back
+    "tokens": {  # revoked and reissued tokens
         "removed_token_keeps_sessions": 4,
         "tokens_not_in_snapshots": 3,
         "sessions_of_nobody": 3,
@@ -158,7 +159,7 @@ SOON = {  # by what the seeds have; with the first one that showed each of them
     "interrupted_threads": {"interrupted_thread_keeps_its_grant": 1, "slow_thread_loses_its_grant": 1},
     "cancelled_tasks": {"cancelled_client_stays_away": 3},
 }
-PROVES = {  # the checks of these promises have no other test that they can fail
+PROVES = {  # no other test shows that the checkers of these invariants can fail
     "acknowledge_before_fsync": "nothing is said that is not durable",
     "changes_foreseen_alone": "machine",
     "chunk_commits_unverified": "committed is for ever",
@@ -192,7 +193,7 @@ def test_a_broken_variant_is_caught(name: str, first_seed: int, profile: str, re
         with VARIANTS[name].apply():
             violation = simulate(PROFILES[profile](seed)).violation
         if violation is not None and violation.invariant == PROVES.get(name, violation.invariant):
-            assert is_good(seed, profile), "it is the variant that is caught, not the code"
+            assert is_good(seed, profile), "the seed also fails without the variant"
             if rewrite:
                 text = Path(__file__).read_text("utf-8")
                 Path(__file__).write_text(re.sub(rf'"{name}": \d+', f'"{name}": {seed}', text), "utf-8")

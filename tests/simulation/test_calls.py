@@ -1,4 +1,4 @@
-"""The calls of simulated clients on all kinds of objects, and what is checked while they are made."""
+"""Calls of simulated clients on every object kind, and the checks that run during them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from raftcoord.testing.simulation.records import Outcome
 from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Step
 from raftcoord.testing.simulation.simulation import simulate
 
-SLOW: dict[str, int] = {"election_timeout_ms": 3000, "heartbeat_ms": 500}  # so that waiting costs little
+SLOW: dict[str, int] = {"election_timeout_ms": 3000, "heartbeat_ms": 500}  # makes waiting cheap
 
 HELD = (
     ("lock", "l1", "lock 'l1'"),
@@ -108,7 +108,7 @@ def test_who_believes_too_long_is_seen(
         assert "believes in session" in _broken(one, "known when it ends")
         monkeypatch.setattr(
             CheckedWorld, "_on_expired", lambda world, session: None
-        )  # and what it holds is seen as well
+        )  # its holds are checked too
         assert f"takes itself for a holder of {what}" in _broken(one, "one holder")
 
 

@@ -1,4 +1,4 @@
-"""Replicas that compare their states: the one that differs stops, and no other does."""
+"""The corruption check stops the replica that diverged, and no other."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftcoord.testing.simulation.simulation import simulate
 
 
 def test_a_replica_whose_state_drifts_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
-    # The simulation itself must not see it first.
+    # Keep the simulation's own state check from noticing first.
     monkeypatch.setattr(StateChecks, "_compare_state", lambda *_: None)
     one = calling(*[("set", "v1")] * 10, clients=2, verify_every_ms=100)
     stopped = set()

@@ -1,4 +1,4 @@
-"""Some seeds reach each of the rare constellations that there are extras for."""
+"""Every rare case that has a scenario extra is reached by some seed."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ REACHED_BY = {
     coverage_marks.STALE_RESPONSE: ("comebacks", rare_cases.LEADERSHIP_ROUND_TRIPS_SHARE),
     coverage_marks.TIME_ONLY_ENTRY: ("idle", rare_cases.IDLE_SHARE),
 }
-FIRST_SEEDS = {  # with these the search is short
+FIRST_SEEDS = {  # starting points that keep the search short
     coverage_marks.APPLIED_DURING_SNAPSHOT: 98,
     coverage_marks.ROLLOVER_DURING_SNAPSHOT: 72,
     coverage_marks.STALE_RESPONSE: 334,
     coverage_marks.TIME_ONLY_ENTRY: 292,
 }
-SEEDS_MAX = 12  # of those that have the extra
+SEEDS_MAX = 12  # counts only seeds that have the extra
 
 
 def test_every_corner_has_seeds_that_are_made_for_it() -> None:

@@ -1,4 +1,4 @@
-"""A seed gives the same run in every interpreter, whatever the order of its sets and hashes of texts."""
+"""A seed gives the same run in every interpreter, regardless of set order and string hashing."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 import subprocess
 import sys
 
-SEEDS = (87, 107)  # two of the quickest
+SEEDS = (87, 107)  # two of the fastest
 PROGRAM = f"""
 from raftcoord.testing.simulation.simulation import simulate
 

@@ -1,4 +1,4 @@
-"""A host's disk: what its operations take, at which moments processes die, and what they leave behind."""
+"""The simulated disk: latency, crash points, and what a crash leaves behind."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SEEDS = range(40)
 
 
 class TestTime:
-    """Operations take time, in which the process that waits for them does nothing else."""
+    """Disk operations take time and block the calling process."""
 
     def test_a_sync_blocks_its_process(self) -> None:
         host = Host(sync_s=0.01)
@@ -31,7 +31,7 @@ class TestTime:
         times = [host.took(file.sync) for _ in range(1000)]
         assert write_s == pytest.approx(OPERATION_S)
         assert 0.006 <= min(times) < sorted(times)[900] <= 0.014
-        assert max(times) > 0.1  # rarely much longer
+        assert max(times) > 0.1  # occasional latency spikes
         assert 0.006 <= host.took(lambda: host.disk.sync_directory("/data")) <= 0.28
 
     def test_a_slow_disk_is_slow(self) -> None:
@@ -148,7 +148,7 @@ WORK: dict[str, tuple[Callable[[Host], None], set[str]]] = {
 
 
 class TestMoments:
-    """The nemesis strikes at moments, which must exist."""
+    """The crash points at which the nemesis injects faults must exist."""
 
     @pytest.mark.parametrize("what", WORK)
     def test_the_moments_of_real_work_occur_and_no_others(self, what: str) -> None:
@@ -227,7 +227,7 @@ FILE_OPERATIONS: dict[str, Callable[[Any], object]] = {
 
 
 class TestDeath:
-    """A dead process changes nothing, and what it had done is as it was."""
+    """A dead process changes nothing, and its earlier writes stay as they were."""
 
     @pytest.mark.parametrize("name", [*DISK_OPERATIONS, *FILE_OPERATIONS])
     def test_the_dead_are_refused_and_change_nothing(self, name: str) -> None:
@@ -299,7 +299,7 @@ class TestDeath:
             written = data.count(b"x")
             assert data == (bytes(offset) + b"x" * written).ljust(1000, b"\0")
             parts.add((written > 0) + (written == size))
-        assert parts == {0, 1, 2}  # nothing, a part, all
+        assert parts == {0, 1, 2}  # nothing, part of the write, all of it
 
     def test_names_are_durable_when_their_folder_was_synced(self) -> None:
         found = set()

@@ -1,4 +1,4 @@
-"""The checks of what callers saw that no broken variant sets off: what each of them must reject."""
+"""Histories that the checkers must reject, for the checks that no broken variant triggers."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class TestQueues:
 
 
 class TestMortalVariables:
-    """Variables that are unset by time, or with a session."""
+    """Variables with a TTL, and ephemeral variables."""
 
     def test_an_update_adds(self) -> None:
         History().add("update", 2, 2).add("update", 1, 3).add("get", None, (3, 9)).check()
@@ -63,14 +63,14 @@ class TestRefusals:
 
 
 def _held(history: History, kind: str, fence: Any, *, name: str, begin: float, end: float) -> History:
-    """Add a grant that was told at a time, and given back later."""
+    """Add a grant that is reported at `begin` and released at `end`."""
     release = "release_lease" if kind == "acquire_lease" else "release"
     history.add(kind, None, fence, at=(begin - 0.5, begin), name=name)
     return history.add(release, fence, None, at=(end, end + 0.5), name=name)
 
 
 class TestHolds:
-    """What may be held at the same time, and what not."""
+    """Which holds may overlap."""
 
     @pytest.mark.parametrize(
         ("name", "kinds"),
@@ -181,5 +181,5 @@ def test_a_rate_limit_gives_no_more_turns_than_its_time_allows() -> None:
         return history.add("take_turn", 3, True, at=(0.002, time_s), name="turns")
 
     twice_within(0.3).check(fair_clocks=True)
-    twice_within(0.1).check()  # the clock of the leader may have jumped
+    twice_within(0.1).check()  # the leader's clock may have jumped
     twice_within(0.1).rejected("never above the rate", "6 turns within 0.100 s", fair_clocks=True)

@@ -1,4 +1,4 @@
-"""The nemesis: whom faults hit, and that nothing is wrong any more when all is healed."""
+"""The nemesis: which targets faults hit, and that healing undoes every fault."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftcoord.testing.simulation.checked_world import CheckedWorld
 
 @pytest.fixture
 def world() -> Iterator[CheckedWorld]:
-    """Five replicas that have had time to elect a leader, and two clients at work."""
+    """Five replicas that have had time to elect a leader, and two active clients."""
     with a_world(scenario(replicas=5, rounds=9, election_timeout_ms=200, heartbeat_ms=60)) as made:
         _begin(made)
         yield made
@@ -20,7 +20,7 @@ def world() -> Iterator[CheckedWorld]:
 
 @pytest.fixture
 def idle() -> Iterator[CheckedWorld]:
-    """Five hosts and two clients of which nothing runs, for faults of links."""
+    """Five hosts and two clients, none of them running, for link faults."""
     with a_world(scenario(replicas=5)) as made:
         yield made
 
@@ -207,7 +207,7 @@ def test_nothing_is_wrong_any_more_when_all_is_healed(world: CheckedWorld) -> No
     world.nemesis.heal()
     assert (rules.blocked(), rules._slow) == ([], {})
     _pass(world, 10)
-    assert (rules.blocked(), rules._slow) == ([], {}), "a part of a fault that was to come did come"
+    assert (rules.blocked(), rules._slow) == ([], {}), "a pending part of a fault fired after healing"
     assert world.network.down_hosts == {}
     for host in world.replicas.values():
         assert host.is_serving

@@ -1,4 +1,4 @@
-"""Simulated connections: what gets through, in which order, and what ends them."""
+"""Simulated connections: delivery, ordering and failure."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SEEDS = range(20)
 
 
 class TestConnecting:
-    """From the call of connect to its result."""
+    """Connection setup."""
 
     def test_both_sides_are_told_and_can_talk(self) -> None:
         pair = Pair(greeting=(b"hello",))
@@ -142,7 +142,7 @@ class TestConnecting:
 
 
 class TestGivingUp:
-    """A connect whose caller does not wait for it."""
+    """Cancelled connection attempts."""
 
     @pytest.mark.parametrize("after", [number / 4 for number in range(16)])
     def test_it_leaves_nothing_open(self, after: float) -> None:
@@ -187,7 +187,7 @@ class TestGivingUp:
 
 
 class TestOrder:
-    """Every direction of a connection is a FIFO of bytes."""
+    """Each direction of a connection is a FIFO byte stream."""
 
     @pytest.mark.parametrize("seed", SEEDS)
     def test_bytes_arrive_in_order_and_all_of_them(self, seed: int) -> None:
@@ -242,7 +242,7 @@ class TestOrder:
 
 
 class TestBlocks:
-    """A direction in which nothing gets through."""
+    """Links that are blocked in one direction."""
 
     @pytest.mark.parametrize("seed", SEEDS)
     def test_it_delays_and_loses_nothing(self, seed: int) -> None:

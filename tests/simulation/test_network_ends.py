@@ -1,4 +1,4 @@
-"""Simulated connections: how they end, and what a slow reader does to the one who writes."""
+"""Simulated connections: teardown and backpressure."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ CHUNK = bytes(8192)
 
 
 class TestClose:
-    """An end that one side chooses."""
+    """One side closes the connection."""
 
     @pytest.mark.parametrize("how", ["close", "abort"])
     def test_what_was_sent_before_is_delivered(self, how: str) -> None:
@@ -43,7 +43,7 @@ class TestClose:
         pair.do("a", near.transport.close)
         pair.scheduler.after(LATENCY_S, pair.do, "b", far.transport.write, b"more")
         pair.pass_time(1)
-        assert near.events[-1] == "lost"  # and nothing after it, which the recorder sees to
+        assert near.events[-1] == "lost"  # the recorder checks that nothing follows
         assert far.is_lost
 
     def test_what_is_waiting_to_be_read_is_not_read_after_close(self) -> None:
@@ -83,7 +83,7 @@ class TestClose:
 
 
 class TestProcessEnds:
-    """The system closes the sockets of a process that ended."""
+    """The OS closes the sockets of a process that has exited."""
 
     @pytest.mark.parametrize("seed", SEEDS)
     def test_the_other_side_gets_what_was_sent_and_then_the_end(self, seed: int) -> None:
@@ -141,7 +141,7 @@ class TestProcessEnds:
 
 
 class TestPowerLoss:
-    """A host that is gone without a word."""
+    """A host disappears without notifying its peers."""
 
     @pytest.mark.parametrize("seed", SEEDS)
     def test_silence_until_it_is_back_and_then_a_reset(self, seed: int) -> None:
@@ -198,7 +198,7 @@ class TestPowerLoss:
 
 
 class TestReset:
-    """A connection that breaks."""
+    """Connection resets."""
 
     def test_both_ends_learn_of_it_and_all_of_them_break(self) -> None:
         pair = Pair()
@@ -234,10 +234,10 @@ class TestReset:
 
 
 class TestBackPressure:
-    """A reader who does not keep up."""
+    """A slow reader."""
 
     def _fill(self, pair: Pair, writer: Recorder) -> int:
-        """Write until told to pause; return how much was taken."""
+        """Write until the transport pauses the writer, and return the amount written."""
         count = 0
         while "pause" not in writer.events and count < 1000:
             pair.do(writer.process.name, writer.transport.write, CHUNK)

@@ -1,6 +1,6 @@
-"""Clients of the simulation send every operation that a client can send.
+"""Simulated clients send every operation that a real client can send.
 
-If this fails, a call is missing in `raftcoord/testing/simulation/kinds/`.
+If this test fails, add the missing call to `raftcoord/testing/simulation/kinds/`.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Step
 from raftcoord.testing.simulation.simulation import simulate
 
 NOT_HERE = {
-    Claim,  # only clusters of version 1 get it
-    TimeOfDay,  # only of programs that run a schedule in an older cluster, or beside a newer one
-    ClientNames,  # only if somebody holds an object, or waits for it, just when a list shows it
+    Claim,  # sent only to clusters of version 1
+    TimeOfDay,  # sent only by clients that run a schedule in an older cluster, or beside a newer client
+    ClientNames,  # sent only if an object has a holder or waiter at the moment it is listed
 }
 
 
@@ -43,10 +43,10 @@ def _step(name: str, call: Call, gives_up: bool) -> Step:
 
 
 def _plan(theme: Theme) -> ClientPlan:
-    """Return a client that makes all calls of a theme to the end, and giving up.
+    """Return a client that makes every call of a theme, both to completion and with cancellation.
 
-    To the end it makes them in two threads: every other thread has its subscriptions at followers. The last
-    thread is alone: nobody comes to its barrier.
+    Two threads run the calls to completion, because every second thread subscribes at followers. The last
+    thread runs alone, so no other party reaches its barrier.
     """
     calls, first, last = theme.calls * 2, theme.names[0], theme.names[-1]
     threads = ((first, False), (first, False), (first, True), (last, True))

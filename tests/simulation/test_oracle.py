@@ -1,4 +1,4 @@
-"""The checks of the oracle and of states that no broken variant sets off: what each of them must reject."""
+"""What the oracle and the state checks must reject, for the checks that no broken variant triggers."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def _rejected(log: Log, invariant: str, session: int, operation: Operation[Any],
 
 
 class TestResults:
-    """Every result is the model's."""
+    """Every result matches the model."""
 
     def test_a_result_too_few(self) -> None:
         log = Log()
@@ -66,7 +66,7 @@ def test_what_is_over_a_bound_shows(
 
 
 class TestSessions:
-    """Sessions begin once and end once."""
+    """A session is opened once and ends once."""
 
     def test_an_opening_that_is_repeated_is_the_same_session(self) -> None:
         log = Log()
@@ -85,7 +85,7 @@ def _effect(**changes: Any) -> Falsify:
 
 
 class TestEffects:
-    """Who waits is served in turn, with what is due, and not otherwise."""
+    """Waiters are served in order, with the correct result, and only when they should be."""
 
     def _waiting(self) -> Log:
         log = Log(3)
@@ -112,7 +112,7 @@ class TestEffects:
 
 
 class TestFences:
-    """Revisions, fences and sessions are numbers that grow."""
+    """Revisions, fencing tokens and session ids only increase."""
 
     def test_a_session_whose_number_does_not_grow(self) -> None:
         log = Log()
@@ -132,7 +132,7 @@ def _accepts(log: Log, operation: Operation[Any], code: int, payload: Any, sent:
 
 
 class TestWrites:
-    """An answer is the one that the log gave."""
+    """A response matches the result in the log."""
 
     def test_an_answer_that_is_not_in_the_log(self) -> None:
         log = Log()
@@ -147,7 +147,7 @@ class TestWrites:
 
 
 class TestRealTime:
-    """What was sent after something was answered comes behind it."""
+    """A request sent after another one's response is ordered after it."""
 
     def test_it_took_effect_before_it_was_sent(self) -> None:
         log = Log()
@@ -161,19 +161,19 @@ ENTRIES = 3 * DIGEST_EVERY
 
 
 def _payload(number: int) -> bytes:
-    """Return the entry that is the `number`th one of the log: the first opens session 1, all others set."""
+    """Return the nth log entry. The first opens session 1, and the others set a variable."""
     if number == 0:
         return entry(opening(1))
     return entry(Command(1, number, number - 1, variable.Set(V, ONE)), now_ms=number)
 
 
 def _index(number: int) -> int:
-    """Return the index of an entry: there are no-ops between them."""
+    """Return the log index of the nth entry, allowing for the no-ops between entries."""
     return 2 + number + number // 5
 
 
 class Replicas:
-    """Machines "a" and "b", and the checks that are told of them."""
+    """State machines "a" and "b", and the checker that observes them."""
 
     def __init__(self) -> None:
         self.checks = StateChecks(Oracle())
@@ -205,7 +205,7 @@ class Replicas:
             self.apply(name, number)
 
     def restore(self, name: str, number: int, *, change: Callable[[Machine], object] | None = None) -> None:
-        """Give a replica a snapshot of what there is after so many entries."""
+        """Restore a replica from a snapshot taken after `number` entries."""
         other = Machine(KINDS)
         for earlier in range(number):
             other.apply_entry(_payload(earlier))
@@ -221,7 +221,7 @@ def _change(machine: Machine) -> None:
 
 
 class TestOrder:
-    """Every entry once and in order."""
+    """Every entry is applied once and in order."""
 
     def test_whoever_is_first_is_believed_only_if_it_goes_on(self) -> None:
         for index in (_index(4), _index(2)):
@@ -240,7 +240,7 @@ class TestOrder:
 
 
 class TestState:
-    """State is the same after the same entry, however it came about."""
+    """The state after a given entry is the same, however it was reached."""
 
     def test_a_snapshot_of_another_state(self) -> None:
         replicas = Replicas()
@@ -258,7 +258,7 @@ class TestState:
 
 
 class TestModel:
-    """In the end every replica answers as the model does."""
+    """At the end of a run, every replica answers queries as the model does."""
 
     MADE: tuple[Operation[Any], ...] = (
         variable.Set(b"\xa1v", ONE),
@@ -270,7 +270,7 @@ class TestModel:
         lock.Acquire([b"r"], shared=True),
         topic.Publish(b"t", 9, 99, 0, [ONE, TWO]),
     )
-    # What else a replica may have done, without a change to how many of everything there are.
+    # Divergences that leave all object counts unchanged.
     CHANGES: tuple[Operation[Any], ...] = (
         variable.Set(b"\xa1v", TWO),
         queue.Put(b"q", [TWO]),

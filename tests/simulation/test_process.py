@@ -1,4 +1,4 @@
-"""Simulated processes: iterations, clocks, what asyncio needs of the loop, and the ways of ending."""
+"""Simulated processes: loop iterations, clocks, asyncio compatibility and termination."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftcoord.testing.world.violation import Violation
 
 
 class TestIterations:
-    """What runs when, and in which order."""
+    """When callbacks run, and in which order."""
 
     def test_what_is_ready_runs_in_order_and_what_it_adds_in_the_next_iteration(self) -> None:
         scheduler = Scheduler()
@@ -79,7 +79,7 @@ class TestIterations:
             process.loop.call_at(due_s, look, due_s)
         pass_time(scheduler, 20)
         assert early == []
-        assert scheduler.steps <= 200  # and none was woken for nothing
+        assert scheduler.steps <= 200  # no spurious wakeups
 
     def test_an_earlier_wake_replaces_a_later_one(self) -> None:
         scheduler = Scheduler()
@@ -138,7 +138,7 @@ class TestIterations:
 
 
 class TestClock:
-    """One host's time against the world's."""
+    """A host's clock relative to simulated time."""
 
     def test_a_clock_has_a_rate(self) -> None:
         scheduler = Scheduler()
@@ -284,7 +284,7 @@ def test_asyncio_works_on_simulated_time(work: Callable[[], Any], result: Any) -
 
 
 class TestPause:
-    """As SIGSTOP and SIGCONT."""
+    """Pausing behaves like SIGSTOP and SIGCONT."""
 
     def test_a_paused_process_runs_nothing_until_it_is_resumed(self) -> None:
         scheduler = Scheduler()
@@ -321,7 +321,7 @@ class TestPause:
 
 
 class TestKill:
-    """As SIGKILL: of what is killed nothing runs any more."""
+    """Killing behaves like SIGKILL: none of the process's code runs afterwards."""
 
     def test_nothing_runs_any_more_not_even_what_cleans_up(self) -> None:
         scheduler = Scheduler()
@@ -395,7 +395,7 @@ class TestKill:
 
 
 class TestUnhandled:
-    """What nobody handles is a bug in what is simulated."""
+    """An unhandled exception is a bug in the simulated code."""
 
     def test_in_a_callback(self) -> None:
         scheduler = Scheduler()

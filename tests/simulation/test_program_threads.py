@@ -1,4 +1,4 @@
-"""Programs with threads, and commands: what they leave behind."""
+"""Threaded clients and CLI commands, and the state they leave behind."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftcoord.testing.simulation.scenarios.directed_clients import QUICK
 from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Step
 from raftcoord.testing.simulation.simulation import simulate
 
-EXPIRED_S = 10  # the sessions of commands
+EXPIRED_S = 10  # time for the sessions of commands to expire
 
 
 @pytest.mark.parametrize("line", ["top", "ls", "variable set v1 1"])

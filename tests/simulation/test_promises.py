@@ -1,4 +1,4 @@
-"""Every promise that a check names is explained, and every explained one is checked."""
+"""Every invariant that a checker names is documented, and every documented invariant is checked."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ FAILURES = ("Violation", "caller.fail", "self.fail")
 
 
 def named(source: str) -> Iterator[str]:
-    """Yield the promises that a source says are broken: as in `Violation("…", …)`."""
+    """Yield the invariants that source code reports as violated, as in `Violation("…", …)`."""
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Call) and ast.unparse(node.func) in FAILURES:
             match node.args[0]:

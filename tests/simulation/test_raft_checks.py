@@ -1,4 +1,4 @@
-"""The checks of consensus that no broken variant sets off: what each of them must reject."""
+"""What the Raft checkers must reject, for the checks that no broken variant triggers."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Scenarios that broke a promise once, cut down to what is needed for it: none does any more.
+"""Regression tests: minimized scenarios that once violated an invariant.
 
-`tests/simulation/seeds.txt` has the seeds; a scenario stays what it was when `generate.py` changes.
+The seeds are in `tests/simulation/seeds.txt`. Unlike a seed, a stored scenario does not change when
+`generate.py` does.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`--same-as`: a change that nobody can see from outside leaves the runs as they were; others are named."""
+"""`--same-as` accepts a change with no observable effect, and reports the seeds that others alter."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ import pytest
 
 import raftcoord
 
-SEED = 87  # one of the quickest
+SEED = 87  # one of the fastest
 
 
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
-    """Return a repository with the present code as its only commit."""
+    """Return a repository whose only commit is the current code."""
     package = Path(raftcoord.__file__).parent
-    shutil.copytree(package, tmp_path / "raftcoord")  # with what Python has compiled
+    shutil.copytree(package, tmp_path / "raftcoord")  # including the bytecode caches
     author = ("-c", "user.name=a test", "-c", "user.email=test@localhost")
     for command in (("init", "-q"), ("add", "raftcoord/**.py"), (*author, "commit", "-qm", "The code")):
         subprocess.run(("git", "-C", str(tmp_path), *command), check=True)
@@ -49,7 +49,7 @@ def _compare(checkout: Path, revision: str = "HEAD") -> tuple[int, str]:
 
 
 def _replace(checkout: Path, old: str, new: str) -> None:
-    """Replace a text in the one file that has it, wherever that is."""
+    """Replace a string in the one file that contains it."""
     (file,) = (file for file in checkout.glob("raftcoord/**/*.py") if old in file.read_text())
     file.write_text(file.read_text().replace(old, new))
 
@@ -59,7 +59,7 @@ def test_texts_of_logs_do_not_count_and_a_changed_byte_is_seen(checkout: Path) -
     status, text = _compare(checkout)
     assert "every run is the same as at " in text
     assert status == 0
-    _replace(checkout, "xb7RcB", "xb7RcC")  # on the disk
+    _replace(checkout, "xb7RcB", "xb7RcC")  # changes the disk format
     status, text = _compare(checkout)
     assert "1 of 1 seeds differ from " in text
     assert f": [{SEED}]" in text

@@ -1,4 +1,4 @@
-"""Scenarios as data: JSON and back, and what a seed becomes."""
+"""Scenarios: JSON round trips, and generation from a seed."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ONLY_DIRECTED = {
     "cancel_tasks",
     "lose_names",
     "strangers",
-}  # faults that seeds have in a directed scenario alone
+}  # faults that occur only in directed scenarios
 
 
 @pytest.fixture(scope="module")
@@ -43,7 +43,7 @@ def test_json_and_back(scenarios: list[Scenario]) -> None:
     for one in (*scenarios[:50], scenario(fault("crash_at", moment="journal_sync", nth=2, power=True))):
         text = encode(one)
         assert decode(text) == decode(text.decode()) == one
-        assert b"\n  " in text  # for reading
+        assert b"\n  " in text  # indented for readability
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,7 @@ def test_settings_are_in_range(scenarios: list[Scenario]) -> None:
         assert all(0.5 <= rate <= 1.5 for rate in settings.replica_rates)
         assert settings.heartbeat_ms * 3 < settings.election_timeout_ms
         for name in replica_names(settings):
-            config_of(name, settings).engine_config()  # which refuse what makes no sense
+            config_of(name, settings).engine_config()  # raises on invalid settings
 
 
 def test_fair_clocks_are_fair(scenarios: list[Scenario]) -> None:
@@ -103,11 +103,11 @@ def test_clients_are_in_range(scenarios: list[Scenario]) -> None:
             assert plan.ttl_ms >= 500
             assert 1 <= len(plan.threads) <= 3
             for step in itertools.chain(*plan.threads):
-                others = COUNTERS if step.kind == "get" else ()  # counters are read as well
+                others = COUNTERS if step.kind == "get" else ()  # counters are also read
                 assert step.name in (*names[step.kind], *others)
                 assert step.think_ms >= 0
                 assert step.count >= 1
-                # What waits for others must end, or its caller must give up.
+                # A blocking call must either complete or be cancelled.
                 ends = step.timeout_ms is not None or step.cancel_ms is not None or step.is_patient
                 assert ends or not CALLS[step.kind].waits
 
@@ -215,7 +215,7 @@ def test_the_tables_know_the_same_kinds() -> None:
     )
     assert len(THEMES) == len({theme.name for theme in THEMES})
     assert set(CALLS) >= {call for theme in THEMES for call in (*theme.changes, *theme.reads)}
-    # Which some seeds have besides:
+    # Extras that only some seeds have:
     besides = {
         "members",
         "older_folder",

@@ -1,4 +1,4 @@
-"""Virtual time: the order of events, what ends a run, and the hash of it."""
+"""Virtual time: event order, the end of a run, and the run's hash."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_the_first_failure_ends_the_run() -> None:
 
     def event() -> None:
         scheduler.check(check, "first")
-        seen.append(1)  # the code in whose middle the check is called goes on
+        seen.append(1)  # the code that called the check continues
         scheduler.check(check, "second")
 
     scheduler.at(1, event)

@@ -1,4 +1,4 @@
-"""Shrinking: to the smallest scenario that still fails, in a bounded number of runs."""
+"""Shrinking finds the smallest failing scenario in a bounded number of runs."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def _size(one: Scenario) -> int:
 
 
 class StandIn:
-    """Takes the place of `simulate`: says at once whether a scenario fails."""
+    """A stub for `simulate` that decides immediately whether a scenario fails."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, fails: Fails) -> None:
         self.fails = fails

@@ -1,4 +1,4 @@
-"""The command: what it prints, what it returns, and that a failure can be found again from what it says."""
+"""`raftcoord-sim`: its output, its exit codes, and replaying a failure from its report."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftcoord.testing.simulation.command import run
 from raftcoord.testing.simulation.scenarios.scenario import Scenario, decode, encode
 from raftcoord.testing.simulation.simulation import simulate
 
-SEED = 87  # one of the quickest
+SEED = 87  # one of the fastest
 SEEDS = (106, 107)
 PATCHES = """
 from contextlib import contextmanager
@@ -45,7 +45,7 @@ def close_with_a_word():
 
 @pytest.fixture
 def patches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Write the file of patches; the folder is in `sys.path` no longer than the test."""
+    """Write the patch file. Its directory is removed from `sys.path` after the test."""
     monkeypatch.syspath_prepend(tmp_path)
     file = tmp_path / "patches_of_this_test.py"
     file.write_text(PATCHES)
@@ -59,12 +59,12 @@ def _stored(tmp_path: Path, one: Scenario) -> str:
 
 
 def _words(text: str) -> str:
-    """Return a text in one line: what is printed may be wrapped."""
+    """Join possibly wrapped output into one line."""
     return " ".join(text.split())
 
 
 class TestUsage:
-    """What cannot be right is refused in one line."""
+    """Invalid usage is rejected with a one-line error."""
 
     @pytest.mark.parametrize(
         ("arguments", "text"),
@@ -113,7 +113,7 @@ class TestUsage:
 
 
 class TestPromisesHeld:
-    """Runs in which nothing is broken."""
+    """Runs without a violation."""
 
     def test_one_seed(self, capsys: pytest.CaptureFixture[str]) -> None:
         assert run(["--seed", str(SEED)]) == Exit.OK
@@ -155,7 +155,7 @@ class TestPromisesHeld:
 
 
 class TestPromisesBroken:
-    """Runs of code that a patch has broken."""
+    """Runs of code with a planted bug."""
 
     def _check_report(self, text: str, option: str, patch: str) -> None:
         assert "broken: machine\n" in text

@@ -1,4 +1,4 @@
-"""Whole runs: that they end well, that they are the same every time, and that every fault is survived."""
+"""Complete runs pass, are deterministic, and survive every kind of fault."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ COMPACTING: dict[str, Any] = {
 
 
 def _held(one: Scenario) -> Result:
-    """Run a scenario in which no promise may be broken."""
+    """Run a scenario and assert that no invariant is violated."""
     result = simulate(one)
     if result.violation is not None:
         raise result.violation
@@ -39,7 +39,7 @@ def _held(one: Scenario) -> Result:
 
 
 class TestQuiet:
-    """Nothing goes wrong."""
+    """Runs without faults."""
 
     @pytest.mark.parametrize("replicas", [1, 2, 3, 5])
     def test_all_replicas_end_at_one_point(self, replicas: int) -> None:
@@ -47,19 +47,19 @@ class TestQuiet:
             views = [host.view for host in world.replicas.values() if host.view is not None]
             assert len(views) == replicas
             assert len({(view.term, view.commit_index, view.applied_index) for view in views}) == 1
-            no_ops = 1  # after the last command: all replicas were started again
+            no_ops = 1  # all replicas are restarted after the last command
             assert views[0].commit_index == world.raft_checks.commit_index == world.oracle.index + no_ops
             assert [view.is_leader for view in views].count(True) == 1
             assert world.oracle.model.sessions == {}
-            assert len(world.records) == 2 * (11 + 11)  # a held lock is two calls
+            assert len(world.records) == 2 * (11 + 11)  # holding a lock takes two calls
             assert {record.outcome for record in world.records} <= {Outcome.OK, Outcome.FAILED}
             assert all(client.is_done for client in world.clients.values())
 
-        after_run(scenario(replicas=replicas, heal_ms=2000), look)  # five may need some elections
+        after_run(scenario(replicas=replicas, heal_ms=2000), look)  # five may need several elections
 
     def test_nothing_happens_without_clients(self) -> None:
         result = _held(scenario(clients=0))
-        assert (result.calls, result.terms) == (0, 2)  # all replicas were started again in the end
+        assert (result.calls, result.terms) == (0, 2)  # all replicas are restarted at the end
 
     def test_results_carry_counts(self) -> None:
         result = _held(scenario(fault("crash"), fault("crash", at_ms=900), seed=7))
@@ -79,7 +79,7 @@ class TestQuiet:
 
 
 class TestRepetition:
-    """A scenario decides everything."""
+    """A scenario fully determines its run."""
 
     FAULTS = (fault("crash", power=True), fault("partition", at_ms=700, shape="isolate"))
 
@@ -164,13 +164,13 @@ ONE_FAULT: dict[str, Fault] = {
     "mark": fault("mark"),
     "token": fault("token", "", action="begin"),
 }
-# What two processes with one folder do is only known while nothing else is wrong. And a newcomer has this
-# release, not the next one.
+# Two processes on one data directory have defined behaviour only when there is no other fault. A new member
+# runs the current release, not the next one.
 ALONE = {"begin_again", "twin", "install"}
 
 
 class TestFaults:
-    """Each of them alone breaks no promise."""
+    """No single fault violates an invariant."""
 
     def test_all_kinds_are_tried(self) -> None:
         assert set(ONE_FAULT) == set(FAULTS)
@@ -242,7 +242,8 @@ def test_a_deposed_leader_that_clients_still_reach_answers_no_stale_read() -> No
         ),
         faults=(
             fault("partition", at_ms=800, last_ms=3000, shape="isolate"),
-            *(fault("kill_client", "c2", at_ms=at_ms) for at_ms in (1500, 2000, 2500)),  # it goes elsewhere
+            # it reconnects elsewhere
+            *(fault("kill_client", "c2", at_ms=at_ms) for at_ms in (1500, 2000, 2500)),
         ),
         heal_ms=5000,
     )

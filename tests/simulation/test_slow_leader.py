@@ -1,4 +1,4 @@
-"""The leadership goes to a faster disk, and stays there; on whole clusters whose time is simulated."""
+"""In a simulated cluster, leadership moves to a replica with a faster disk and stays there."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from raftcoord.server.leader import slow_disk_transfer
 from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Settings
 
 RUN_MS = 50_000
-FACTOR = 500  # a sync takes some 150 ms
+FACTOR = 500  # an fsync takes about 150 ms
 NAMES = {"r1", "r2", "r3"}
 
 
@@ -19,7 +19,7 @@ def _leaders_are_soon_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def leaders(*faults: Fault) -> list[str]:
-    """Return who led a cluster with these faults, one after the other, while a client wrote."""
+    """Return the successive leaders of a cluster that suffers these faults while a client writes."""
     writes = steps(*(("set", "v1"),) * (RUN_MS // 250), think_ms=200)
     one = Scenario(
         seed=1,
@@ -29,7 +29,7 @@ def leaders(*faults: Fault) -> list[str]:
         heal_ms=RUN_MS,
     )
     found = after_run(one, lambda world: dict(world.raft_checks._leaders))
-    return [found[term][0] for term in sorted(found)][:-1]  # in the end, all replicas were restarted
+    return [found[term][0] for term in sorted(found)][:-1]  # all replicas are restarted at the end
 
 
 def slow(target: str, begin_s: int = 1, end_s: int = 49) -> Fault:
@@ -38,7 +38,7 @@ def slow(target: str, begin_s: int = 1, end_s: int = 49) -> Fault:
 
 @pytest.fixture(scope="module")
 def usual() -> str:
-    """Who leads if nothing happens."""
+    """The leader of a fault-free run."""
     (name,) = leaders()
     return name
 

@@ -1,4 +1,4 @@
-"""Every bound of the product is drawn so small that it is reached, or there is a reason why not."""
+"""Every limit is either randomized low enough for runs to reach it, or exempted with a reason."""
 
 from __future__ import annotations
 
@@ -17,23 +17,19 @@ from raftcoord.testing.simulation.scenarios.knobs import BOUNDS, REPLICA_LIMITS,
 
 PACKAGES = ("storage", "members", "peers", "raft", "machine", "objects", "server", "client")
 
-_ARGUMENT = (
-    "bounds an argument; whoever gives it is refused at once: tests/unit/protocol/test_argument_bounds.py"
-)
-_FORMAT = "a reader takes what is over it for damage or nonsense; no writer comes near it"
-_PEERS = (
-    "bounds what a stranger may send; all peers of a run are replicas: tests/unit/peers/test_peer_link.py"
-)
-_WIRE = "an operation that is over it does not decode: tests/unit/protocol/test_protocol_operations.py"
+_ARGUMENT = "limits an argument, which is rejected immediately: tests/unit/protocol/test_argument_bounds.py"
+_FORMAT = "readers treat larger values as corrupt or invalid; no writer comes close"
+_PEERS = "limits unauthenticated peers; all peers in a run are replicas: tests/unit/peers/test_peer_link.py"
+_WIRE = "a larger operation fails to decode: tests/unit/protocol/test_protocol_operations.py"
 
-# With the reason why no seed draws them.
+# Limits that are not randomized, each with the reason.
 NOT_DRAWN = {
     "raftcoord.client.addresses.ADDRESSES_MAX": _ARGUMENT,
-    "raftcoord.objects.queue.handle._JOIN_PAUSE_S_MAX": "the longest pause between two looks",
+    "raftcoord.objects.queue.handle._JOIN_PAUSE_S_MAX": "the longest polling interval",
     "raftcoord.objects.schedule.operations.ITEMS_MAX": "no run misses that many items",
     "raftcoord.objects.schedule.operations.TIMES_LENGTH_MAX": _WIRE,
     "raftcoord.objects.schedule.operations.TURNS_MAX": "no run has that many schedules",
-    "raftcoord.objects.schedule.operations.AHEAD_MS_MAX": "between clocks: tests/unit/server/test_scheduler_service.py",
+    "raftcoord.objects.schedule.operations.AHEAD_MS_MAX": "limits clock skew: tests/unit/server/test_scheduler_service.py",
     "raftcoord.objects.schedule.state.QUEUED_MAX": "no run puts that many items",
     "raftcoord.server.leader.scheduler._TURN_BYTES_MAX": "no run has that many schedules",
     **{
@@ -41,29 +37,29 @@ NOT_DRAWN = {
         for bound in ("WRITES", "BYTES", "REQUEST_WRITES", "REQUEST_BYTES")
     },
     "raftcoord.objects.variable.operations.LIMIT_MAX": _WIRE,
-    "raftcoord.objects.variable.packed.PARTS_MAX": "the model looks at all parts",
-    "raftcoord.objects.variable.packed._SIZE_RATIO_MAX": "the model looks at all parts",
-    "raftcoord.machine.wait_queue.WAIT_QUEUE_LENGTH_MAX": "as WAITERS_PER_OBJECT_MAX",
-    "raftcoord.machine.wait_queue.BROADCAST_WAITERS_MAX": "no line of a run is so long: tests/unit/server/test_request_costs.py",
-    "raftcoord.objects.topic.state._CACHED_MESSAGES_MAX": "follows from LARGE_ANSWER_BYTES",
+    "raftcoord.objects.variable.packed.PARTS_MAX": "the model checks all parts",
+    "raftcoord.objects.variable.packed._SIZE_RATIO_MAX": "the model checks all parts",
+    "raftcoord.machine.wait_queue.WAIT_QUEUE_LENGTH_MAX": "same as WAITERS_PER_OBJECT_MAX",
+    "raftcoord.machine.wait_queue.BROADCAST_WAITERS_MAX": "no run has that many waiters: tests/unit/server/test_request_costs.py",
+    "raftcoord.objects.topic.state._CACHED_MESSAGES_MAX": "derived from LARGE_ANSWER_BYTES",
     "raftcoord.machine.revision_times.SAMPLES_MAX": "no run lasts that long: tests/unit/machine/test_revision_times.py",
-    "raftcoord.objects.queue.listing.PAGE_BYTES_MAX": "no item is so large: tests/unit/machine/test_queue_listing.py",
+    "raftcoord.objects.queue.listing.PAGE_BYTES_MAX": "no item is that large: tests/unit/machine/test_queue_listing.py",
     "raftcoord.objects.queue.operations.HEADERS_BYTES_MAX": _WIRE,
     "raftcoord.objects.queue.operations.PAGE_ITEMS_MAX": _WIRE,
     "raftcoord.objects.queue.operations.PRIORITY_MAX": _WIRE,
     "raftcoord.objects.queue.operations.GROUP_QUEUES_MAX": _WIRE,
     "raftcoord.objects.queue.operations.CLAIMED_MAX": _WIRE,
     "raftcoord.objects.queue.operations.CLEARED_MAX": _WIRE,
-    "raftcoord.raft.member_changes.REJOINS_PER_DAY_MAX": "no run has so many folders lost",
-    "raftcoord.client.session.leader_discovery._LISTED_MAX": "bounds what is shown to people",
+    "raftcoord.raft.member_changes.REJOINS_PER_DAY_MAX": "no run loses that many data directories",
+    "raftcoord.client.session.leader_discovery._LISTED_MAX": "only limits displayed output",
     "raftcoord.client.net.standby.ENDPOINTS_MAX": "no run has that many replicas",
     "raftcoord.client.net.standby.STANDBY_MAX": "no run has that many replicas",
-    "raftcoord.objects.limit.handle._GRACE_S_MAX": "how long a call waits for a promised answer",
+    "raftcoord.objects.limit.handle._GRACE_S_MAX": "how long a call waits for a response that is due",
     "raftcoord.client.token_source._TOKEN_BYTES_MAX": _ARGUMENT,
-    "raftcoord.machine.object_kind.HOLDERS_SHOWN_MAX": "bounds what is shown to people",
-    "raftcoord.machine.table.SORTED_AT_ONCE_MAX": "the model knows no list that must be asked for again",
+    "raftcoord.machine.object_kind.HOLDERS_SHOWN_MAX": "only limits displayed output",
+    "raftcoord.machine.table.SORTED_AT_ONCE_MAX": "the model has no listings that must be retried",
     "raftcoord.machine.tokens.TOKENS_MAX": "no run has that many tokens",
-    "raftcoord.objects.queue.admission._NO_DELIVERIES_MAX": "an answer, not a bound",
+    "raftcoord.objects.queue.admission._NO_DELIVERIES_MAX": "a response value, not a limit",
     "raftcoord.objects.store.operations.PAGE_NAMES_MAX": _WIRE,
     "raftcoord.objects.store.operations.PARTS_MAX": _WIRE,
     "raftcoord.objects.store.state._PAGE_BYTES_MAX": "no run has that many names",
@@ -75,33 +71,33 @@ NOT_DRAWN = {
     "raftcoord.server.auth.audit_file.FILE_BYTES_MAX": "there is no audit log in a run",
     "raftcoord.server.auth.audit_file.ADMIN_FILE_BYTES_MAX": "there is no audit log in a run",
     "raftcoord.server.auth.audit_file.OLD_FILES_MAX": "there is no audit log in a run",
-    "raftcoord.server.auth.audit.RECENT_DENIALS_MAX": "bounds what is shown to people",
-    "raftcoord.client.session.dispatcher.HINTS_MAX": "bounds what is logged for people",
-    "raftcoord.server.proposals.batcher._COPIED_BYTES_MAX": "decides between a copy and a view, which are the same",
+    "raftcoord.server.auth.audit.RECENT_DENIALS_MAX": "only limits displayed output",
+    "raftcoord.client.session.dispatcher.HINTS_MAX": "only limits log output",
+    "raftcoord.server.proposals.batcher._COPIED_BYTES_MAX": "chooses between a copy and a view, which are equivalent",
     "raftcoord.server.config.peers.RANGE_MAX": _ARGUMENT,
     "raftcoord.server.api.read_barrier.OTHERS_PENDING_MAX": "tests/unit/server/test_read_barrier.py",
-    "raftcoord.server.api.reads.CONNECTIONS_MAX": "bounds what is shown to people",
-    "raftcoord.server.api.reads.READERS_MAX": "bounds what is shown to people",
-    "raftcoord.server.admin.tokens.DEAD_LETTER_DENIALS_MAX": "bounds what is shown to people",
-    "raftcoord.server.api.reads.TOPICS_MAX": "bounds what is shown to people",
+    "raftcoord.server.api.reads.CONNECTIONS_MAX": "only limits displayed output",
+    "raftcoord.server.api.reads.READERS_MAX": "only limits displayed output",
+    "raftcoord.server.admin.tokens.DEAD_LETTER_DENIALS_MAX": "only limits displayed output",
+    "raftcoord.server.api.reads.TOPICS_MAX": "only limits displayed output",
     "raftcoord.server.config.sources._VALUE_BYTES_MAX": _ARGUMENT,
-    "raftcoord.client.net.resolver.HOSTS_MAX": "a run has fewer hosts, and what is over it is looked up again",
-    "raftcoord.client.net.resolver.ENDPOINTS_MAX": "a host of a run has one address",
+    "raftcoord.client.net.resolver.HOSTS_MAX": "a run has fewer hosts, and any excess is resolved again",
+    "raftcoord.client.net.resolver.ENDPOINTS_MAX": "a simulated host has one address",
     "raftcoord.storage.journal.batch_format._HEAD_BYTES_MAX": _FORMAT,
-    "raftcoord.raft.compaction.RETRY_S_MAX": "the longest pause between two tries",
+    "raftcoord.raft.compaction.RETRY_S_MAX": "the longest retry delay",
     "raftcoord.members.address_book.REPLICAS_MAX": _PEERS,
     "raftcoord.members.peer_hello.NAMES_MAX": _PEERS,
     "raftcoord.storage.data_directory.MEMBERS_MAX": _FORMAT,
     "raftcoord.storage.data_directory.NAME_BYTES_MAX": _FORMAT,
     "raftcoord.peers.split_brain_guard._HELLO_BYTES_MAX": _PEERS,
     "raftcoord.storage.journal.journal.COMMAND_BYTES_MAX": "no entry is that large: tests/unit/storage/test_journal.py",
-    "raftcoord.storage.journal.journal.REWRITTEN_BYTES_MAX": "no log of a run is that large",
+    "raftcoord.storage.journal.journal.REWRITTEN_BYTES_MAX": "no run has a log that large",
     "raftcoord.storage.journal.memory_log.VOTE_BYTES_MAX": _FORMAT,
     "raftcoord.storage.boot_history.REPLICAS_MAX": _PEERS,
-    "raftcoord.storage.boot_history.BOOT_IDS_MAX": "no replica of a run starts that often",
-    "raftcoord.raft.member_changes.REQUESTS_MAX": "one operator asks for one change at a time",
+    "raftcoord.storage.boot_history.BOOT_IDS_MAX": "no run restarts a replica that often",
+    "raftcoord.raft.member_changes.REQUESTS_MAX": "the operator requests one change at a time",
     "raftcoord.members.membership.MEMBERS_MAX": _ARGUMENT,
-    "raftcoord.members.membership.REQUEST_IDS_MAX": "no run gives that many orders while one is repeated",
+    "raftcoord.members.membership.REQUEST_IDS_MAX": "no run makes that many membership requests while one is retried",
     "raftcoord.members.membership.REMOVED_MAX": "no run has that many members",
     "raftcoord.members.membership.VOTERS_MAX": _ARGUMENT,
     "raftcoord.peers.messages.ENTRIES_MAX": _PEERS,
@@ -122,31 +118,31 @@ NOT_DRAWN = {
     "raftcoord.objects.queue.operations.DELIVERIES_MAX": _WIRE,
     "raftcoord.objects.topic.operations.MESSAGES_MAX": _WIRE,
     "raftcoord.objects.topic.operations.BYTES_MAX": _WIRE,
-    "raftcoord.objects.variable.packed._INT_MAX": "the largest number, not a bound on what is held",
-    "raftcoord.objects.variable.packed._UNSIGNED_MAX": "the same in the first version",
-    "raftcoord.server.admin.backup.BACKUPS_MAX": "one operator takes one backup at a time",
+    "raftcoord.objects.variable.packed._INT_MAX": "the largest integer, not a resource limit",
+    "raftcoord.objects.variable.packed._UNSIGNED_MAX": "the largest integer in version 1",
+    "raftcoord.server.admin.backup.BACKUPS_MAX": "the operator takes one backup at a time",
     "raftcoord.server.config.settings.NAME_LENGTH_MAX": _ARGUMENT,
     "raftcoord.server.config.settings.MEMBERS_MAX": _ARGUMENT,
     "raftcoord.server.config.toml_file.CONFIG_FILE_BYTES_MAX": _ARGUMENT,
-    "raftcoord.server.net.connection.HELLO_BYTES_MAX": "all hellos are about equally long",
+    "raftcoord.server.net.connection.HELLO_BYTES_MAX": "all hellos are about the same size",
     "raftcoord.server.net.connection.BUFFERED_BYTES_MAX": "one frame must fit: tests/unit/server/test_server_fuzz.py",
     "raftcoord.server.net.connection.UNREAD_BYTES_MAX": "a read must fit: tests/unit/server/test_server_bounds.py",
-    "raftcoord.server.net.connection_table.REJECTIONS_LOGGED_MAX": "bounds what is logged for people",
-    "raftcoord.server.api.control.ADMIN_TASKS_MAX": "clients of a run transfer and snapshot nothing; its faults do",
+    "raftcoord.server.net.connection_table.REJECTIONS_LOGGED_MAX": "only limits log output",
+    "raftcoord.server.api.control.ADMIN_TASKS_MAX": "only faults, not clients, request transfers and snapshots",
     "raftcoord.server.api.handshake._TTL_MS_SANE_MAX": _ARGUMENT,
-    "raftcoord.server.ops.http_server.REQUEST_BYTES_MAX": "all requests are about equally long",
-    "raftcoord.server.host.fd_limit.OPS_REQUESTS_MAX": "an operator of a run asks for one page at a time",
-    "raftcoord.server.runner.PAUSE_S_MAX": "the longest pause between two starts",
+    "raftcoord.server.ops.http_server.REQUEST_BYTES_MAX": "all requests are about the same size",
+    "raftcoord.server.host.fd_limit.OPS_REQUESTS_MAX": "the operator requests one page at a time",
+    "raftcoord.server.runner.PAUSE_S_MAX": "the longest restart delay",
 }
 LIMITS_NOT_DRAWN = {
-    "session_ttl_ms_default": "clients ask for a time to live",
-    "frame_bytes_max": "a value of the largest size must fit",
-    "store_bytes_max": "drawn as a setting of the run",
+    "session_ttl_ms_default": "clients request their own TTL",
+    "frame_bytes_max": "the largest value must fit",
+    "store_bytes_max": "randomized as a scenario setting",
 }
 
 
 def _defined() -> dict[str, ModuleType]:
-    """Return all constants whose names end with MAX, with the modules that define them."""
+    """Map each constant whose name ends in MAX to the module that defines it."""
     root, found = Path(raftcoord.__file__).parent, {}
     for package in PACKAGES:
         for path in sorted((root / package).rglob("*.py")):

@@ -1,4 +1,4 @@
-"""What a whole run is judged by: broken on purpose, each promise is missed under its own name."""
+"""Whole-run checks: each deliberately violated invariant is reported under its own name."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from raftcoord.testing.simulation.simulation import simulate
 from raftcoord.testing.world.faulty_disk import FaultyDisk, Inode
 from raftcoord.testing.world.violation import Violation
 
-SLOW: dict[str, int] = {"election_timeout_ms": 3000, "heartbeat_ms": 500}  # so that waiting costs little
+SLOW: dict[str, int] = {"election_timeout_ms": 3000, "heartbeat_ms": 500}  # makes waiting cheap
 
 
 def _broken(one: Scenario, invariant: str) -> str:
@@ -88,7 +88,7 @@ def test_damage_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_damage_in_a_file_that_is_not_needed_any_more_is_none() -> None:
-    """A replica that runs has written its log anew, and crashes before it removes the damaged file."""
+    """A running replica rewrites its log, and crashes before it deletes the corrupt segment."""
     rot = fault("rot", "r2", at_ms=100, last_ms=3000, live=True, what="journal")
     crash = fault("crash_at", "r2", at_ms=150, last_ms=50, moment="segment_remove")
     result = simulate(scenario(rot, crash, seed=2, rounds=3, heal_ms=5000, scrub_every_ms=200))
@@ -229,9 +229,9 @@ def test_only_the_bound_of_the_client_itself_must_suffice(monkeypatch: pytest.Mo
     far = {"latency_ms": 70, "election_timeout_ms": 1500, "heartbeat_ms": 300}
     calls = [(kind, name) for kind, name in (("update", "n1"), ("set", "v1")) for _ in range(8)]
     one = calling(*calls, **far)
-    patient = msgspec.structs.replace(one.clients[0], ttl_ms=5000)  # a shorter session would end on the way
+    patient = msgspec.structs.replace(one.clients[0], ttl_ms=5000)  # a shorter TTL would expire mid-run
     one = msgspec.structs.replace(one, clients=(patient,))
-    assert simulate(one).violation is None  # the updates have half a second, which is too short
+    assert simulate(one).violation is None  # the updates get only half a second, which is too short
     plan = msgspec.structs.replace(patient, timeout_ms=150)
     text = _broken(msgspec.structs.replace(one, clients=(plan,)), "liveness")
     assert "gives <Call variable_" in text

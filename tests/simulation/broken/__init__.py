@@ -1,37 +1,39 @@
-"""Deliberately broken variants of the production code: the simulator must catch each of them.
+"""Deliberately broken variants of the production code, each of which the simulator must catch.
 
-Each is one small patch of a method, applied as a context manager, so that what the checks are worth can be
-measured: `find_broken.py` says how many seeds each one takes, and by which invariant it is caught.
+A variant is a small patch, applied as a context manager. Variants measure how effective the checkers are:
+`find_broken.py` reports how many seeds each one needs and which invariant catches it.
 
-    durability          what is on the disk when it is said to be
-    healing             damage, and what is promised after it
-    replication         logs, answers and the commit index
+    durability          fsync and crash recovery
+    healing             corruption, repair and the vote floor
+    replication         appends, acknowledgements and the commit index
+    pipeline            several batches in flight
     elections           votes and leadership
-    snapshots           writing, sending and installing them, and what is in them
-    cluster_variants    releases side by side, and replicas that compare their states
-    members             who counts, and whose folder may be used
-    encryption          who is believed if somebody is in between
-    machine_variants    sessions, waits, queues, variables
-    lock_variants       locks of all classes
-    queue_variants      claims, retries, delays, keys and options of queues
-    object_variants     the other kinds of objects, and what goes by time
-    gateway             what clients are told by a replica: reads, keep-alives, expiry
-    client              what a client makes of it
-    handles             subscriptions, re-entrant locks, updates
-    readers             lists, watched folders, and looks at any replica
-    commands            the command line, and the tools of operators
-    dask_variants       the objects of Dask
-    threads             synchronous objects, and threads that are interrupted
+    snapshots           writing, transfer, installation and contents
+    cluster_variants    mixed releases and the corruption check
+    members             quorums, membership changes and rollback detection
+    encryption          protection against a man in the middle
+    token_variants      token revocation and session ownership
+    machine_variants    sessions, waits, queues and variables
+    lock_variants       all lock classes
+    queue_variants      claims, retries, delays, deduplication keys and options
+    object_variants     the other object kinds, and expiry
+    gateway             the server side of reads, keep-alives and session expiry
+    client              the client side of retries, grants and sessions
+    handles             subscriptions, reentrant locks and updates
+    readers             listings, prefix watches and stale reads
+    commands            the CLI and the admin tools
+    dask_variants       the Dask objects
+    threads             the synchronous API and interrupted threads
     recipes             elections, schedules and services
     limits              rate limits
-    schedules           what is due
-    together            transactions, and lists of items
-    late                what clients are told too late
-    backups             backups, and the clusters that begin with them
-    leftovers           what is still there when all work is done
-    room                a full store, and full disks
+    schedules           scheduled runs
+    transactions        transactions and queue listings
+    liveness            late notifications
+    backups             backup and restore
+    leaks               resources still held when the cluster is idle
+    quota               a full store and full disks
 
-A variant that breaks nothing that anybody could observe is worth nothing, and is not here.
+Variants without an observable effect do not belong here.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Broken variants of backups, and of the clusters that begin with them."""
+"""Planted bugs in backup and restore."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftcoord.storage.errors import FatalError
 
 @variant
 def restored_counter_goes_on() -> Iterator[None]:
-    """A cluster from a backup counts on from where the backup ends, as if the old one had stopped there."""
+    """A restored cluster continues the backup's counter, as if the old cluster had stopped at the backup."""
 
     def broken(machine: Any, number: int, **options: Any) -> None:
         machine._by_nonce.clear()
@@ -28,14 +28,14 @@ def restored_counter_goes_on() -> Iterator[None]:
 
 @variant
 def restored_offsets_go_on() -> Iterator[None]:
-    """In a cluster from a backup, topics go on with the offsets that follow the last message in it."""
+    """In a restored cluster, topic offsets continue right after the last message in the backup."""
     with patched(Topics, advance_counters=lambda self, number: None):
         yield
 
 
 @variant
 def restored_sessions_live_on() -> Iterator[None]:
-    """A cluster from a backup has the sessions of the old one, with all that they held."""
+    """A restored cluster keeps the old cluster's sessions and everything they held."""
 
     def broken(machine: Any, number: int, **options: Any) -> None:
         with patched(Machine, _end_sessions=lambda self, sessions: None):
@@ -48,7 +48,7 @@ def restored_sessions_live_on() -> Iterator[None]:
 
 @variant
 def backup_of_any_snapshot() -> Iterator[None]:
-    """A backup is the newest snapshot that there is, however old."""
+    """A backup uses the latest existing snapshot, however old it is."""
 
     async def broken(engine: Any, proposer: Any) -> Any:
         try:
@@ -63,7 +63,7 @@ def backup_of_any_snapshot() -> Iterator[None]:
 
 @variant
 def backup_without_quorum() -> Iterator[None]:
-    """A leader that was deposed without knowing it sends a backup without what its successor acknowledged."""
+    """A leader that does not know it was deposed serves a backup that lacks its successor's writes."""
 
     async def broken(engine: Any, proposer: Any) -> Any:
         if not engine.is_ready_leader:
@@ -78,7 +78,7 @@ def backup_without_quorum() -> Iterator[None]:
 
 @variant
 def backup_of_a_snapshot_under_way() -> Iterator[None]:
-    """A backup is the snapshot that was being written when an operator asked for one."""
+    """A backup uses the snapshot that was already in progress when the backup was requested."""
 
     async def broken(engine: Any, proposer: Any) -> Any:
         await proposer.apply(ExpireSessions([]))
@@ -91,7 +91,7 @@ def backup_of_a_snapshot_under_way() -> Iterator[None]:
 
 @variant
 def restored_twice_with_other_offsets() -> Iterator[None]:
-    """In a cluster that is restored before anything has happened in it, old messages get new offsets."""
+    """Restoring a restored cluster again before any new publish changes the offsets of old messages."""
     skip_to = Topic.skip_to
 
     def broken(topic: Any, offset: int) -> None:

@@ -1,4 +1,4 @@
-"""Broken variants of the client: repeating, confirming, giving back, and believing in its session."""
+"""Planted bugs in the client: retries, acknowledgements, undoing grants and session lifetime."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from raftcoord.client.session.state import ClientSession, SessionState
 from raftcoord.objects.queue.operations import Claim, Get
 from raftcoord.protocol.errors import CallTimeout
 
-# Repeating and confirming.
+# Retries and acknowledgements.
 
 
 @variant
 def repeated_under_new_sequence() -> Iterator[None]:
-    """On a new connection a request is repeated as if it were another one."""
+    """After a reconnect, a request is resent under a new sequence number."""
     repeatable = SessionState.calls_to_resend
 
     def broken(state: Any) -> Any:
@@ -38,14 +38,14 @@ def repeated_under_new_sequence() -> Iterator[None]:
 
 @variant
 def not_repeated_on_new_connection() -> Iterator[None]:
-    """What was sent and not answered is not repeated on a new connection."""
+    """Unanswered requests are not resent after a reconnect."""
     with patched(SessionState, calls_to_resend=lambda state: []):
         yield
 
 
 @variant
 def registered_waits_not_repeated() -> Iterator[None]:
-    """On a new connection the client asks again for what has no answer, but not for what it waits for."""
+    """After a reconnect, the client resends unanswered requests but not registered waits."""
 
     def broken(state: Any) -> Any:
         return [call for call in state.blocking.values() if call.state is calls.State.SENT]
@@ -56,35 +56,37 @@ def registered_waits_not_repeated() -> Iterator[None]:
 
 @variant
 def quiet_client_confirms_nothing() -> Iterator[None]:
-    """An item that came just before the connection broke is confirmed only with the next call."""
+    """An item that arrived just before a disconnect is not acknowledged until the next call."""
     with patched(Dispatcher, attach=lambda self, connection: self.send_queue.attach(connection)):
         yield
 
 
 @variant
 def waits_end_with_their_session() -> Iterator[None]:
-    """If a session ends, the calls that wait for a lock in it fail."""
+    """Calls that wait for a lock fail when their session ends."""
     with patched(Dispatcher, should_retry=lambda self, operation, ended: False):
         yield
 
 
 @variant
 def lost_lock_replaced_by_the_next() -> Iterator[None]:
-    """Who holds a lock, and waits for a second one, gets that in the next session, without the first one."""
+    """A client that holds one lock and waits for another gets the second in a new session, without the
+    first.
+    """
     with patched(Dispatcher, _has_lost_since=lambda self, ended: False):
         yield
 
 
 @variant
 def floor_raised_early() -> Iterator[None]:
-    """The client confirms everything that it has sent, answered or not."""
+    """The client acknowledges every request it has sent, even those without a response."""
     with patched(SessionState, floor=property(lambda state: state.last_sequence)):
         yield
 
 
 @variant
 def items_confirmed_before_taken() -> Iterator[None]:
-    """Items are confirmed when they arrive, and not when their caller has them."""
+    """Items are acknowledged on arrival, before the caller has taken them."""
     deliver = Dispatcher._deliver
 
     def broken(self: Any, call: Any, code: int, payload: Any) -> None:
@@ -97,12 +99,12 @@ def items_confirmed_before_taken() -> Iterator[None]:
         yield
 
 
-# Giving back.
+# Undoing grants.
 
 
 @variant
 def items_of_cancelled_get_kept() -> Iterator[None]:
-    """Items that were handed to a caller who gave up are not returned."""
+    """Items delivered to a cancelled call are not returned to the queue."""
     undo = Dispatcher._undo
 
     def broken(self: Any, call: Any, payload: Any) -> None:
@@ -117,7 +119,7 @@ def items_of_cancelled_get_kept() -> Iterator[None]:
 
 @variant
 def lock_of_cancelled_acquire_kept() -> Iterator[None]:
-    """A lock that was granted to a caller who gave up is not released."""
+    """A lock granted to a cancelled call is not released."""
     undo = Dispatcher._undo
 
     def broken(self: Any, call: Any, payload: Any) -> None:
@@ -132,7 +134,7 @@ def lock_of_cancelled_acquire_kept() -> Iterator[None]:
 
 @variant
 def taken_items_returned() -> Iterator[None]:
-    """Items go back to the queue although their caller has them."""
+    """Items are returned to the queue although the caller has taken them."""
     take = Dispatcher._accept_grant
 
     def broken(self: Any, call: Any) -> None:
@@ -147,7 +149,7 @@ def taken_items_returned() -> Iterator[None]:
 
 @variant
 def released_under_wrong_fence() -> Iterator[None]:
-    """A lock is released under the fence of an earlier grant."""
+    """A lock is released with the fencing token of an earlier grant."""
     take = Holdings.remove
 
     def broken(holdings: Any, hold: Any = None) -> Any:
@@ -160,17 +162,17 @@ def released_under_wrong_fence() -> Iterator[None]:
 
 @variant
 def unknown_told_as_not_done() -> Iterator[None]:
-    """A call that was sent and not answered in time is told to have had no effect."""
+    """A call that was sent and then timed out is reported as having had no effect."""
     with patched(calls, OutcomeUnknown=CallTimeout):
         yield
 
 
-# Its session.
+# Session lifetime.
 
 
 @variant
 def ttl_counted_from_answer() -> Iterator[None]:
-    """The client counts its time to live from the answer to a keep-alive, and not from its request."""
+    """The client measures its TTL from the keep-alive response instead of the request."""
     renew = ClientSession.renew
     with patched(ClientSession, renew=lambda session, sent_at, now: renew(session, now, now)):
         yield
@@ -178,7 +180,7 @@ def ttl_counted_from_answer() -> Iterator[None]:
 
 @variant
 def session_believed_beyond_ttl() -> Iterator[None]:
-    """The client believes in its session for longer than its time to live."""
+    """The client considers its session alive for longer than the TTL."""
     renew = ClientSession.renew
 
     def broken(session: Any, sent_at: float, now: float) -> None:
@@ -190,14 +192,14 @@ def session_believed_beyond_ttl() -> Iterator[None]:
 
 @variant
 def session_believed_until_told() -> Iterator[None]:
-    """The client believes in its session until a timer or a replica says otherwise."""
+    """The client considers its session alive until a timer or a replica reports otherwise."""
     with patched(ClientSession, is_alive=lambda session, now: session.id != 0 and not session.lost):
         yield
 
 
 @variant
 def second_refusal_ignored() -> Iterator[None]:
-    """When a busy replica refuses the same call twice on one connection, it is not repeated any more."""
+    """A call that a busy replica rejects twice on one connection is never retried."""
 
     def broken(outbox: Any, call: Any, connection: Any) -> None:
         if connection is outbox.connection:
@@ -210,7 +212,7 @@ def second_refusal_ignored() -> Iterator[None]:
 
 @variant
 def late_grant_without_its_payload() -> Iterator[None]:
-    """If the answer to a cancellation says that the call was granted, the client drops what it got."""
+    """When the response to a cancellation reports a grant, the client drops the grant's payload."""
     take = Dispatcher._on_target_response
 
     def broken(exchange: Any, call: Any, target: Any, code: int, payload: Any) -> None:
@@ -222,7 +224,7 @@ def late_grant_without_its_payload() -> Iterator[None]:
 
 @variant
 def heard_once_is_never_silent() -> Iterator[None]:
-    """A replica that has answered once counts as alive for as long as its connection is open."""
+    """A replica that has responded once is considered alive as long as the connection stays open."""
     tick = Heartbeat._tick
 
     def broken(heartbeat: Any) -> None:

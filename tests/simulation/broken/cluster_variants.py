@@ -1,4 +1,4 @@
-"""Broken variants: releases side by side, and replicas that compare their states."""
+"""Planted bugs in mixed-release clusters and in the corruption check."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raftcoord.testing.simulation.faults.mixed_versions import Mark
 
 @variant
 def unknown_entry_skipped() -> Iterator[None]:
-    """A replica skips an entry of the log that its release does not know."""
+    """A replica skips a log entry that its release does not understand."""
     apply_entry = Machine.apply_entry
 
     def broken(machine: Any, payload: bytes) -> Applied:
@@ -34,7 +34,7 @@ def unknown_entry_skipped() -> Iterator[None]:
 
 @variant
 def version_checked_by_each_replica() -> Iterator[None]:
-    """Each replica refuses operations that its own release does not know; the leader logs all."""
+    """The leader logs every operation, and each replica rejects those that its own release does not know."""
     apply_entry = Machine.apply_entry
 
     def broken(machine: Any, payload: bytes) -> Applied:
@@ -49,7 +49,7 @@ def version_checked_by_each_replica() -> Iterator[None]:
 
 @variant
 def version_raised_without_asking() -> Iterator[None]:
-    """The version rises to the newest one that the leader knows, whatever the other replicas run."""
+    """The cluster version is raised to the newest that any replica supports, regardless of the others."""
 
     def broken(version: int, members: Any, reports: Any) -> int:
         known: list[int] = [report.version for report in reports.values()]
@@ -61,14 +61,14 @@ def version_raised_without_asking() -> Iterator[None]:
 
 @variant
 def journal_format_changed_at_once() -> Iterator[None]:
-    """New files of the journal have the newest format, also while replicas may go back to release 0.1.0."""
+    """New journal segments use the newest format while a rollback to release 0.1.0 is still allowed."""
     with patched(journal, STAMPED_SINCE=1):
         yield
 
 
 @variant
 def compared_a_little_later() -> Iterator[None]:
-    """A replica compares its state as it is when it begins to read it, and not as it was at the entry."""
+    """A replica hashes its state as of the start of hashing, instead of as of the check's log entry."""
     make = ClusterOperations.__init__
 
     def broken(self: Any, context: Any, release: Release, *, run: Any, freeze: Any) -> None:
@@ -86,7 +86,7 @@ def compared_a_little_later() -> Iterator[None]:
 
 @variant
 def state_drifts() -> Iterator[None]:
-    """In some replicas the values of variables change by themselves."""
+    """Variable values change spontaneously on some replicas."""
     apply = Machine.apply
 
     def broken(machine: Any, now_ms: int, commands: Any) -> Applied:

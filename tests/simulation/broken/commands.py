@@ -1,4 +1,4 @@
-"""Broken variants of the command line and of the tools of operators."""
+"""Planted bugs in the CLI and the admin tools."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from raftcoord.cli.exits import Exit
 
 @variant
 def failed_command_says_nothing() -> Iterator[None]:
-    """A command that fails has an exit code, and no text."""
+    """A failed command sets its exit code but prints no error."""
     with patched(app, report_error=lambda error: Exit.NO):
         yield
 
 
 @variant
 def request_of_operator_not_repeated() -> Iterator[None]:
-    """If the leader has changed, a request of an operator fails instead of going to the next one."""
+    """After a leader change, an admin request fails instead of being retried on the new leader."""
     with patched(discovery, _RETRYABLE_CODES=frozenset()):
         yield
 
 
 @variant
 def operators_wait_for_a_leader_that_was_cut_off() -> Iterator[None]:
-    """Whoever has asked a leader waits for its answer, also if another one leads by now."""
+    """An admin request keeps waiting for the old leader after a new one has been elected."""
     with patched(observer, LEADER_RECHECK_S=1000):
         yield

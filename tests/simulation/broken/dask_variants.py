@@ -1,4 +1,4 @@
-"""Broken variants of the objects of `raftcoord.dask`."""
+"""Planted bugs in `raftcoord.dask`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftcoord.dask.pub import StoredSub
 
 @variant
 def grant_of_cancelled_task_stays() -> Iterator[None]:
-    """A lock that was granted to a task of Dask after its cancellation stays held."""
+    """A lock granted to a Dask task after its cancellation stays held."""
 
     async def broken(function: Any, undo: Any) -> Any:
         return await bridge.call_async(function())
@@ -23,7 +23,7 @@ def grant_of_cancelled_task_stays() -> Iterator[None]:
 
 @variant
 def last_message_read_twice() -> Iterator[None]:
-    """A subscription fetches the last message again that it got."""
+    """A subscription fetches its last message a second time."""
     fill = StoredSub.fill
 
     async def broken(sub: Any, timeout_s: float | None) -> None:

@@ -1,4 +1,4 @@
-"""A leader that goes back further than ours, which makes some mistakes of followers show."""
+"""Correct leaders that backtrack further than ours, which exposes some follower bugs."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from raftcoord.raft.replication import Replication
 
 @contextmanager
 def cautious_leader() -> Iterator[None]:
-    """A leader that first asks how far a follower's log matches, from what it last confirmed on.
+    """Make the leader probe a follower's log first, starting at the last acknowledged entry.
 
-    That is right too, and what many implementations do. Ours sends on from where it was, over connections
-    that keep the order, so that a follower is never asked for less than it holds: mistakes that it could make
-    then show only with another leader.
+    This is also correct, and many implementations do it. Our leader continues from its last position over
+    ordered connections, so an append never ends before the follower's log does. Follower bugs in that case
+    only show with a different leader.
     """
     send_to = Replication._send_to
 
@@ -30,7 +30,7 @@ def cautious_leader() -> Iterator[None]:
 
 @contextmanager
 def leader_that_sends_again() -> Iterator[None]:
-    """A leader that sends to a follower which connects anew all that it did not confirm; right, too."""
+    """Make the leader resend all unacknowledged entries when a follower reconnects, which is also correct."""
     peer_up = RaftEngine.peer_up
 
     def begin_at_match(engine: Any, peer: str, start: str) -> None:

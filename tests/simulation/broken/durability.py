@@ -1,4 +1,4 @@
-"""Broken variants: what is on the disk when it is said to be, and what is read back after a restart."""
+"""Planted bugs in durability and crash recovery."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raftcoord.storage.journal.segment import Segment, StoredSegment, create_seg
 
 @variant
 def acknowledge_before_fsync() -> Iterator[None]:
-    """Answers and votes leave before what they say is synced."""
+    """Acknowledgements and votes are sent before the state they report is synced."""
     begin_turn = RaftEngine.begin_turn
 
     def broken(engine: Any) -> TurnEvents:
@@ -32,7 +32,7 @@ def acknowledge_before_fsync() -> Iterator[None]:
 
 @variant
 def count_own_copy_before_fsync() -> Iterator[None]:
-    """A leader counts its own copy of an entry long before it syncs it: at every 16th turn."""
+    """The leader counts its own copy of an entry at once, but syncs only on every 16th turn."""
     begin_turn, sync, turns = RaftEngine.begin_turn, RaftEngine._sync, itertools.count()
 
     def broken(engine: Any) -> TurnEvents:
@@ -49,7 +49,7 @@ def count_own_copy_before_fsync() -> Iterator[None]:
 
 @variant
 def fsync_skipped() -> Iterator[None]:
-    """Batches are written to the journal and never synced."""
+    """Journal batches are written but never synced."""
     make = Segment.__init__
 
     def broken(self: Any, *, file: Any, **rest: Any) -> None:
@@ -61,7 +61,7 @@ def fsync_skipped() -> Iterator[None]:
 
 @variant
 def failed_fsync_tried_again() -> Iterator[None]:
-    """A sync that failed is tried again, and its success is believed."""
+    """A failed fsync is retried, and a successful retry is trusted."""
 
     class Retrying:
         def __init__(self, inner: Any) -> None:
@@ -87,7 +87,7 @@ def failed_fsync_tried_again() -> Iterator[None]:
 
 @variant
 def segment_name_not_synced() -> Iterator[None]:
-    """A new file of the journal is used before its name is durable."""
+    """A new journal segment is used before its directory entry is durable."""
 
     def broken(*, disk: Any, **rest: Any) -> Segment:
         return create_segment(disk=Unsynced(disk), **rest)
@@ -110,7 +110,7 @@ def _reopened(stored: Any, offset: int) -> Segment:
 
 @variant
 def torn_tail_not_cut() -> Iterator[None]:
-    """Recovery leaves what a torn write left behind the last batch."""
+    """Recovery leaves the remains of a torn write after the last batch."""
 
     def broken(stored: Any, *, offset: int, rewrite_from: int) -> Segment:
         stored._file.pwrite(stored.data[rewrite_from:offset], rewrite_from)
@@ -123,7 +123,7 @@ def torn_tail_not_cut() -> Iterator[None]:
 
 @variant
 def recovered_tail_not_synced() -> Iterator[None]:
-    """Recovery takes the last batch for durable because it can be read."""
+    """Recovery treats the last batch as durable because it is readable."""
 
     def broken(stored: Any, *, offset: int, rewrite_from: int) -> Segment:
         end = stored.written_end()
@@ -137,10 +137,10 @@ def recovered_tail_not_synced() -> Iterator[None]:
 
 @variant
 def checksum_of_batches_not_checked() -> Iterator[None]:
-    """Recovery believes a batch whose head verifies, whatever its body is."""
+    """Recovery accepts any batch with a valid header, without verifying the body."""
 
     class Anything(int):
-        """A checksum that is equal to any other."""
+        """A checksum that compares equal to any other."""
 
         __hash__ = int.__hash__
 
@@ -175,7 +175,7 @@ def vote_not_stored() -> Iterator[None]:
 
 @variant
 def vote_forgotten_at_restart() -> Iterator[None]:
-    """A restarted replica knows its term and not whom it voted for."""
+    """A restarted replica remembers its term but not its vote."""
     make = RaftCore.__init__
 
     def broken(core: Any, *parts: Any) -> None:
@@ -188,7 +188,7 @@ def vote_forgotten_at_restart() -> Iterator[None]:
 
 @variant
 def batch_in_the_cache_not_written_again() -> Iterator[None]:
-    """After a failed sync, a replica takes what it can read of its last batch for durable."""
+    """After a failed fsync, recovery trusts the last batch in the page cache instead of rewriting it."""
     reopen = StoredSegment.reopen
 
     def broken(stored: Any, *, offset: int, rewrite_from: int) -> Any:
@@ -200,6 +200,6 @@ def batch_in_the_cache_not_written_again() -> Iterator[None]:
 
 @variant
 def resting_journal_has_no_mark() -> Iterator[None]:
-    """Nothing notes how far a journal is synced while nothing is written to it."""
+    """An idle journal does not record its synced mark."""
     with patched(Compaction, _mark_when_idle=lambda self: None):
         yield

@@ -1,4 +1,4 @@
-"""Broken variants: who votes for whom, and who takes itself for the leader."""
+"""Planted bugs in voting and leader election."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftcoord.raft.pysyncobj_adapter import RaftCore
 
 @variant
 def vote_twice() -> Iterator[None]:
-    """A replica votes for everybody who asks in a term."""
+    """A replica votes for every candidate in a term."""
     vote = RaftCore.handle_vote_request
 
     def broken(core: Any, candidate: str, request: Any) -> Any:
@@ -28,7 +28,7 @@ def vote_twice() -> Iterator[None]:
 
 @variant
 def logs_not_compared_in_votes() -> Iterator[None]:
-    """A replica votes for candidates that lack entries which it holds."""
+    """A replica votes for candidates whose logs are less up to date than its own."""
     on_request, grants = Elections._on_vote_request, Elections.grants_pre_vote
     newest = {"last_log_term": 2**60, "last_log_index": 2**60}
 
@@ -44,7 +44,7 @@ def logs_not_compared_in_votes() -> Iterator[None]:
 
 @variant
 def elections_without_agreement() -> Iterator[None]:
-    """A replica begins an election before a majority agreed that there is no leader."""
+    """A replica starts an election without winning the pre-vote."""
     may_campaign = Elections.may_campaign
 
     def broken(self: Any) -> bool:
@@ -56,7 +56,7 @@ def elections_without_agreement() -> Iterator[None]:
 
 @variant
 def late_votes_counted() -> Iterator[None]:
-    """A candidate counts votes that were given to it in an earlier term."""
+    """A candidate counts votes from an earlier term."""
     on_reply = Elections._on_vote_reply
 
     def broken(self: Any, peer: str, envelope: Any, body: Any) -> None:
@@ -68,7 +68,7 @@ def late_votes_counted() -> Iterator[None]:
 
 @variant
 def own_vote_counted_twice() -> Iterator[None]:
-    """A candidate begins with two votes."""
+    """A candidate starts with two votes."""
     become_candidate = RaftCore.become_candidate
 
     def broken(core: Any) -> Any:
@@ -85,6 +85,6 @@ def own_vote_counted_twice() -> Iterator[None]:
 
 @variant
 def serve_before_own_entry() -> Iterator[None]:
-    """A new leader serves before it has applied an entry of its own term."""
+    """A new leader serves requests before it has applied an entry of its own term."""
     with patched(Leadership, has_applied_own_term=lambda leadership: True):
         yield

@@ -1,4 +1,4 @@
-"""Broken variants: who is believed on a connection that somebody in between decrypts, prevents or answers."""
+"""Planted bugs that let a man in the middle decrypt, downgrade or answer a connection."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftcoord.protocol.authentication import ClientAuthExchange
 
 @variant
 def clients_believe_anybody() -> Iterator[None]:
-    """A client goes on whatever the replica has proved."""
+    """The client does not verify the replica's proof."""
 
     def broken(self: Any, message: Any) -> bytes:
         parts = (self.credential.name.encode(), self.nonce, message[3]["nonce"], self.certificate)
@@ -25,14 +25,14 @@ def clients_believe_anybody() -> Iterator[None]:
 
 @variant
 def strangers_are_told_all() -> Iterator[None]:
-    """A replica says who it is, and where others are, before anybody has proved the secret."""
+    """A replica reveals its identity and its peers' addresses before the peer has authenticated."""
     with patched(Handshake, requires_preauth=property(lambda self: False)):
         yield
 
 
 @variant
 def proofs_without_certificate() -> Iterator[None]:
-    """The proofs of clients and replicas do not cover the certificate that the client saw."""
+    """Authentication proofs are not bound to the certificate that the client saw."""
     prove = authentication.compute_proof
 
     def broken(key: bytes, label: bytes, parts: Any) -> bytes:
@@ -45,7 +45,7 @@ def proofs_without_certificate() -> Iterator[None]:
 
 @variant
 def replicas_ignore_certificates() -> Iterator[None]:
-    """Replicas do not compare the certificates that they have seen and shown."""
+    """Replicas do not compare the certificate that one presented with the certificate that the other saw."""
     check = Handshake.check_certificate
 
     def broken(self: Any, hello: Any, certificate: bytes, *, wants_tls: bool) -> None:
@@ -58,7 +58,7 @@ def replicas_ignore_certificates() -> Iterator[None]:
 
 @variant
 def replicas_go_back_to_plain_text() -> Iterator[None]:
-    """If TLS fails, two replicas that know it go on in plain text."""
+    """Two replicas that support TLS fall back to plaintext when TLS fails."""
     check = Handshake.check_certificate
 
     def broken(self: Any, hello: Any, certificate: bytes, *, wants_tls: bool) -> None:

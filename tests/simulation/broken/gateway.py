@@ -1,4 +1,4 @@
-"""Broken variants: what a replica tells clients, and when it takes one for dead."""
+"""Planted bugs in a replica's responses to clients and in session expiry."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from raftcoord.server.net.connection import Connection
 from raftcoord.server.proposals.batcher import Batcher
 from raftcoord.server.replica import ReplicaServer
 
-# Time to live.
+# Session TTL.
 
 
 @variant
 def session_counted_from_its_connection() -> Iterator[None]:
-    """When its connection breaks, a session counts as silent since that connection was made."""
+    """After a disconnect, a session counts as idle since the connection was opened."""
 
     def broken(clock: Any, connection: Any) -> None:
         entry = clock.entries.get(connection.session)
@@ -34,7 +34,7 @@ def session_counted_from_its_connection() -> Iterator[None]:
 
 @variant
 def older_connection_ends_the_newer_one() -> Iterator[None]:
-    """When the broken connection of a client ends at last, its session counts as having none."""
+    """When a client's old connection finally closes, its session is detached from the new one."""
 
     def broken(clock: Any, connection: Any) -> None:
         entry = clock.entries.get(connection.session)
@@ -51,7 +51,7 @@ def older_connection_ends_the_newer_one() -> Iterator[None]:
 
 @variant
 def incomplete_frames_not_counted() -> Iterator[None]:
-    """What clients have sent of frames that are not complete does not count towards the bound on memory."""
+    """Incomplete frames from clients do not count towards the memory limit."""
     with patched(Connection, _account_buffer=lambda connection: None):
         yield
 
@@ -61,7 +61,7 @@ def incomplete_frames_not_counted() -> Iterator[None]:
 
 @variant
 def reads_without_quorum_round() -> Iterator[None]:
-    """A replica that takes itself for the leader answers reads without asking anybody."""
+    """A replica that believes it is the leader serves reads without confirming that with a quorum."""
 
     def broken(engine: Any, token: object) -> bool:
         engine._events.reads.append(token)
@@ -74,7 +74,7 @@ def reads_without_quorum_round() -> Iterator[None]:
 
 @variant
 def reads_join_round_under_way() -> Iterator[None]:
-    """A read is confirmed by a round that began before it arrived."""
+    """A read is confirmed by a heartbeat round that started before the read arrived."""
     begin = ReadRounds._open_round
 
     def broken(self: Any, number: int, index: int | None) -> None:
@@ -86,7 +86,7 @@ def reads_join_round_under_way() -> Iterator[None]:
 
 @variant
 def reads_join_question_under_way() -> Iterator[None]:
-    """At a follower, the answer to a question confirms the reads of later ones, too."""
+    """On a follower, a ReadIndex response also confirms the reads of later requests."""
 
     def broken(self: Any, peer: str, envelope: Any, body: Any) -> None:
         if self.in_flight and self.in_flight[0].number <= body["number"]:
@@ -99,14 +99,14 @@ def reads_join_question_under_way() -> Iterator[None]:
 
 @variant
 def read_index_without_quorum_round() -> Iterator[None]:
-    """A leader tells a voter its commit index without asking anybody, also if there are five voters."""
+    """The leader answers a voter's ReadIndex request without a quorum round, even with five voters."""
     with patched(Replication, forms_quorum_with=lambda self, peer: peer in self._voters):
         yield
 
 
 @variant
 def question_of_a_learner_counts() -> Iterator[None]:
-    """Among three voters, a leader tells a learner its commit index without asking anybody."""
+    """With three voters, the leader answers a learner's ReadIndex request without a quorum round."""
 
     def broken(self: Any, peer: str) -> bool:
         return peer in self._peers and len(self._voters) <= 2
@@ -117,14 +117,14 @@ def question_of_a_learner_counts() -> Iterator[None]:
 
 @variant
 def follower_reads_before_it_has_applied() -> Iterator[None]:
-    """A follower answers reads as soon as it knows up to where it must apply the log."""
+    """A follower serves reads as soon as it knows the read index, without applying up to it."""
     with patched(FollowerReadRounds, _is_confirmed=lambda self, oldest: bool(oldest.index)):
         yield
 
 
 @variant
 def stale_answers_counted() -> Iterator[None]:
-    """A follower that once answered this leader confirms all its reads from then on."""
+    """One response from a follower confirms all of the leader's later reads."""
     note, forget = Replication._record_response, Replication.reset_progress
 
     def broken_note(self: Any, progress: Any, number: int) -> None:
@@ -145,7 +145,7 @@ def stale_answers_counted() -> Iterator[None]:
 
 @variant
 def keep_alive_without_barrier() -> Iterator[None]:
-    """A keep-alive is answered at once, also by a leader that was deposed and does not know it."""
+    """A keep-alive is answered immediately, even by a leader that does not know it was deposed."""
 
     with patched(Control, _handle_keep_alive=Control._finish_keep_alive):
         yield
@@ -153,7 +153,7 @@ def keep_alive_without_barrier() -> Iterator[None]:
 
 @variant
 def attached_without_barrier() -> Iterator[None]:
-    """A session is attached at once, also by a leader that was deposed and does not know it."""
+    """A session is attached immediately, even by a leader that does not know it was deposed."""
 
     def broken(self: Any, connection: Any, options: Any) -> bool:
         self._attach(connection, (options.session, options.nonce))
@@ -165,7 +165,7 @@ def attached_without_barrier() -> Iterator[None]:
 
 @variant
 def ttl_not_restarted_by_new_leader() -> Iterator[None]:
-    """A new leader takes sessions for silent since before it led."""
+    """A new leader counts time from before its election against session TTLs."""
 
     def broken(self: Any) -> None:
         self.demote()
@@ -181,7 +181,7 @@ def ttl_not_restarted_by_new_leader() -> Iterator[None]:
 
 @variant
 def keep_alives_do_not_renew() -> Iterator[None]:
-    """What a client sends does not put off the expiry of its session."""
+    """Traffic from a client does not renew its session."""
     data_received = Connection.data_received
 
     def broken(connection: Any, data: bytes) -> None:
@@ -196,14 +196,14 @@ def keep_alives_do_not_renew() -> Iterator[None]:
 
 @variant
 def dead_sessions_never_expire() -> Iterator[None]:
-    """The expiry of a session is never proposed."""
+    """Session expiry is never proposed."""
     with patched(SessionExpirer, _expire=lambda self, due: None):
         yield
 
 
 @variant
 def read_from_at_the_bound() -> Iterator[None]:
-    """A replica goes on reading from a client that has as many unanswered requests as it may have."""
+    """A replica keeps reading from a client that has reached its limit of requests in flight."""
 
     def broken(self: Any, sequence: int) -> bool:
         if len(self.in_flight) >= self._shared.limits.in_flight_max:
@@ -217,7 +217,7 @@ def read_from_at_the_bound() -> Iterator[None]:
 
 @variant
 def older_answers_confirm_reads() -> Iterator[None]:
-    """A follower takes the late answer to a question that it gave up for that to the next one."""
+    """A follower matches the late response to an abandoned ReadIndex request with the next request."""
 
     def broken(reads: Any, peer: str, envelope: Any, body: Any) -> None:
         for each in reads.in_flight:
@@ -231,7 +231,7 @@ def older_answers_confirm_reads() -> Iterator[None]:
 
 @variant
 def time_since_the_machine_started() -> Iterator[None]:
-    """A new leader adds all the time that its machine has run to the time of the cluster."""
+    """A new leader adds its host's uptime to cluster time."""
     promote = Batcher.promote
 
     def broken(batcher: Any) -> None:
@@ -244,7 +244,7 @@ def time_since_the_machine_started() -> Iterator[None]:
 
 @variant
 def unread_bytes_add_up() -> Iterator[None]:
-    """What a client has read late still counts as unread."""
+    """Bytes that a client reads late stay counted as unread."""
     look = Connection._account_unread
 
     def broken(connection: Any) -> None:
@@ -257,6 +257,6 @@ def unread_bytes_add_up() -> Iterator[None]:
 
 @variant
 def ready_before_anybody_is_served() -> Iterator[None]:
-    """The first leader of a cluster says that it is ready while it still waits for news of the founders."""
+    """A cluster's first leader reports ready while it is still waiting to hear from the initial members."""
     with patched(ReplicaServer, engine_status=lambda server: server._engine.status()):
         yield

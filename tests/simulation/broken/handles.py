@@ -1,4 +1,4 @@
-"""Broken variants of the client's handles: what they remember, and where they go on."""
+"""Planted bugs in client handles: their cached state and their read positions."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftcoord.objects.variable.operations import Delete
 
 @variant
 def subscription_skips_one_after_a_session() -> Iterator[None]:
-    """A subscription whose session was lost goes on one message too far."""
+    """A subscription skips one message after losing its session."""
     fetch = Sub._fetch
 
     async def broken(self: Any, timeout: Any) -> None:
@@ -31,7 +31,7 @@ def subscription_skips_one_after_a_session() -> Iterator[None]:
 
 @variant
 def deletions_not_told() -> Iterator[None]:
-    """Who watches a folder learns of no variable that it is gone."""
+    """A prefix watch never reports deletions."""
     learn = Watch._apply_change
 
     def broken(self: Any, packed: bytes, blob: bytes | None, number: int) -> Any:
@@ -43,14 +43,14 @@ def deletions_not_told() -> Iterator[None]:
 
 @variant
 def missed_messages_not_told() -> Iterator[None]:
-    """A subscription does not say how many messages were dropped before it came to read them."""
+    """A subscription does not report how many messages were dropped before it read them."""
     with patched(Sub, _report_missed=lambda self, count: None):
         yield
 
 
 @variant
 def answer_from_an_earlier_place_taken() -> Iterator[None]:
-    """A subscription takes what a follower answered to a read from where it stood before."""
+    """A subscription accepts a follower's response to a read from an earlier offset."""
     follow = Sub._read_from_follower
 
     async def broken(self: Any, offset: int, deadline: Deadline) -> Any:
@@ -63,7 +63,7 @@ def answer_from_an_earlier_place_taken() -> Iterator[None]:
 
 @variant
 def offset_moves_before_the_message() -> Iterator[None]:
-    """A subscription moves on when it asks, and not when it has a message."""
+    """A subscription advances its offset when it asks for a message instead of when it gets one."""
     get = Sub.get
 
     async def broken(self: Any, timeout: Any = None) -> Any:
@@ -81,7 +81,7 @@ def offset_moves_before_the_message() -> Iterator[None]:
 
 @variant
 def rlock_given_up_by_inner_release() -> Iterator[None]:
-    """A re-entrant lock is free after the first release."""
+    """A reentrant lock is freed by its first release."""
     release = RLock._release
 
     async def broken(self: Any, hold: Any, timeout: Any) -> None:
@@ -99,7 +99,7 @@ def rlock_given_up_by_inner_release() -> Iterator[None]:
 
 @variant
 def update_without_condition() -> Iterator[None]:
-    """An update sets its value whatever the variable has become meanwhile."""
+    """An update writes its value even if the variable has changed since it was read."""
 
     async def broken(
         variable: Any, present: Any, value: Any, default: Any, ttl_ms: int, timeout: Any
@@ -112,6 +112,6 @@ def update_without_condition() -> Iterator[None]:
 
 @variant
 def update_deletes_without_condition() -> Iterator[None]:
-    """An update that deletes a variable does so whatever it has become meanwhile."""
+    """An update deletes the variable even if it has changed since it was read."""
     with patched(aio_variable, Delete=lambda name, revision=0: Delete(name)):
         yield

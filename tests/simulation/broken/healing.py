@@ -1,4 +1,4 @@
-"""Broken variants: how damage is told from a torn write, and what a damaged replica still promises."""
+"""Planted bugs in corruption handling: telling it from a torn write, repair and the vote floor."""
 
 from __future__ import annotations
 
@@ -18,35 +18,35 @@ from raftcoord.testing.raft_checks.probe import WatchedMachine
 
 @variant
 def damage_taken_for_a_torn_write() -> Iterator[None]:
-    """Recovery cuts the last batch whenever it does not verify."""
+    """Recovery truncates the last batch whenever it fails verification."""
     with patched(StoredSegment, is_torn=lambda stored, offset: True):
         yield
 
 
 @variant
 def unreadable_sectors_are_zeros() -> Iterator[None]:
-    """What a disk cannot read looks like a write that never arrived."""
+    """Unreadable sectors look like a write that never reached the disk."""
     with patched(bad_sectors, _FILLER=b"\0"):
         yield
 
 
 @variant
 def given_up_state_stays() -> Iterator[None]:
-    """A replica that begins anew applies the log to what it had read from the folder that it gave up."""
+    """A rejoining replica applies the log on top of the state from its abandoned data directory."""
     with patched(WatchedMachine, clear=lambda self: None):
         yield
 
 
 @variant
 def promise_forgotten_after_damage() -> Iterator[None]:
-    """A replica whose disk was damaged votes and campaigns as if it had never had more than it can read."""
+    """After corruption, a replica votes and campaigns as if its log had never been longer."""
     with patched(VoteFloor, last_entry=(0, 0)):
         yield
 
 
 @variant
 def second_vote_after_damage() -> Iterator[None]:
-    """A replica that has lost its vote to a damage votes again in the same term."""
+    """A replica that lost its vote to corruption votes again in the same term."""
 
     def broken(promise: Any, journal: Any) -> None:
         if promise.durable_mark is not None and promise.is_repairing:
@@ -58,21 +58,21 @@ def second_vote_after_damage() -> Iterator[None]:
 
 @variant
 def torn_write_taken_for_damage() -> Iterator[None]:
-    """A write that never arrived as a whole counts as damage: its replica waits for what nobody has."""
+    """A torn write is treated as corruption, so the replica waits for entries that no peer has."""
     with patched(StoredSegment, is_torn=lambda stored, offset: False):
         yield
 
 
 @variant
 def synced_mark_ignored() -> Iterator[None]:
-    """A replica does not notice that its journal ends before what was synced."""
+    """A replica does not notice that its journal ends before the synced mark."""
     with patched(recovery._WalReplay, check_tail_not_lost=lambda walk, synced: None):
         yield
 
 
 @variant
 def promise_not_stored() -> Iterator[None]:
-    """What a damaged replica had promised is forgotten with its next restart."""
+    """The vote floor is lost at the next restart."""
 
     def broken(promise: Any, *, is_moving: bool) -> None:
         promise.is_repairing = is_moving
@@ -83,14 +83,14 @@ def promise_not_stored() -> Iterator[None]:
 
 @variant
 def damaged_replica_campaigns() -> Iterator[None]:
-    """A damaged replica wants to lead, and asks for votes with the log that it has left."""
+    """A corrupt replica campaigns with what remains of its log."""
     with patched(Elections, _is_promotable=property(lambda elections: elections.is_voter)):
         yield
 
 
 @variant
 def old_identity_moves_first() -> Iterator[None]:
-    """A replica that gives up its folder moves the identity before the rest."""
+    """A replica that archives its data directory moves the identity file before the other files."""
 
     def broken(disk: Any, path: str) -> Any:
         target = f"{path}/{rejoin.ARCHIVE_DIRECTORY}"
@@ -105,14 +105,14 @@ def old_identity_moves_first() -> Iterator[None]:
 
 @variant
 def refused_snapshot_sent_again() -> Iterator[None]:
-    """A leader does not care that its snapshot was refused, and sends it again and again."""
+    """The leader keeps resending a snapshot that the follower has rejected."""
     with patched(Replication, take_refused_snapshot_index=lambda replication: 0):
         yield
 
 
 @variant
 def second_damage_lowers_the_promise() -> Iterator[None]:
-    """A replica that is damaged again before it has caught up promises only what it has had since."""
+    """A second corruption before the replica has caught up lowers its vote floor."""
     make = VoteFloor.raise_to
 
     def broken(promise: Any, reached: Any) -> None:
@@ -125,14 +125,14 @@ def second_damage_lowers_the_promise() -> Iterator[None]:
 
 @variant
 def damaged_headers_taken_for_blank_files() -> Iterator[None]:
-    """A file whose first page is damaged counts as one that never had a batch."""
+    """A segment with a corrupt first page is treated as one that never held a batch."""
     with patched(repair, _is_blank=lambda disk, path: True):
         yield
 
 
 @variant
 def lost_entries_demanded() -> Iterator[None]:
-    """A leader goes on to ask a damaged replica for the entries that it acknowledged, and has lost."""
+    """The leader assumes that a repaired replica still has the acknowledged entries that it lost."""
     make = Replication.__init__
 
     def broken(self: Any, *arguments: Any, **options: Any) -> None:

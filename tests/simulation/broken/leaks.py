@@ -1,4 +1,4 @@
-"""Broken variants: what is left over when all work is done, and would stop a cluster after days."""
+"""Planted resource leaks, which show once the cluster is idle and would stop it after days."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from raftcoord.storage.snapshot.transfer import SnapshotReceiver
 
 @variant
 def commands_of_the_deposed_stay_counted() -> Iterator[None]:
-    """A leader that is deposed goes on counting the bytes that were on their way: one day it refuses all."""
+    """A deposed leader keeps counting the bytes that were in flight, and eventually rejects all writes."""
     demote = Batcher.demote
 
     def broken(self: Any) -> None:
@@ -39,7 +39,7 @@ def commands_of_the_deposed_stay_counted() -> Iterator[None]:
 
 @variant
 def reads_of_the_deposed_stay_counted() -> Iterator[None]:
-    """A leader that is deposed goes on counting the reads that waited: one day it refuses all."""
+    """A deposed leader keeps counting the reads that were pending, and eventually rejects all reads."""
 
     def broken(self: Any) -> None:
         self.queued = []
@@ -50,7 +50,7 @@ def reads_of_the_deposed_stay_counted() -> Iterator[None]:
 
 @variant
 def one_snapshot_for_each_start() -> Iterator[None]:
-    """A replica writes one snapshot after it has started, and its log is never compacted again."""
+    """A replica writes one snapshot after it starts, and never compacts its log again."""
     begin = Compaction.start_snapshot
 
     def broken(self: Any) -> Any:
@@ -62,21 +62,21 @@ def one_snapshot_for_each_start() -> Iterator[None]:
 
 @variant
 def journal_files_stay() -> Iterator[None]:
-    """The log is compacted in memory, and its files are not removed."""
+    """The log is compacted in memory, but its segments are not deleted."""
     with patched(Journal, _retire=lambda self: setattr(self, "_compacted", False)):
         yield
 
 
 @variant
 def sent_snapshot_stays_open() -> Iterator[None]:
-    """A leader does not close the snapshot that it has sent."""
+    """The leader does not close a snapshot after sending it."""
     with patched(SnapshotSender, close=lambda self: None):
         yield
 
 
 @variant
 def half_received_snapshots_stay() -> Iterator[None]:
-    """A follower that gives up a snapshot which was cut off leaves what it had of it on its disk."""
+    """A follower leaves the partial file of an interrupted snapshot transfer on disk."""
 
     def broken(self: Any) -> None:
         file, self._file = self._file, None
@@ -89,21 +89,21 @@ def half_received_snapshots_stay() -> Iterator[None]:
 
 @variant
 def cut_off_snapshots_stay_open() -> Iterator[None]:
-    """A follower that receives another snapshot forgets the file of the one that was cut off."""
+    """A follower leaks the open file of an interrupted snapshot transfer when the next one starts."""
     with patched(Follower, abort_snapshot_receive=lambda self: setattr(self, "_receiver", None)):
         yield
 
 
 @variant
 def half_written_snapshots_stay() -> Iterator[None]:
-    """A replica that fails to write a snapshot, as its disk is full, leaves half of it there."""
+    """A replica leaves a partial snapshot on disk when the write fails for lack of space."""
     with patched(SnapshotStore, _remove_quietly=lambda self, path: None):
         yield
 
 
 @variant
 def names_of_ended_sessions_stay() -> Iterator[None]:
-    """A replica remembers the nonces of sessions that have ended."""
+    """A replica keeps the nonces of ended sessions."""
     end = Machine._end_sessions
 
     def broken(self: Any, sessions: Any) -> None:
@@ -120,21 +120,21 @@ def names_of_ended_sessions_stay() -> Iterator[None]:
 
 @variant
 def released_locks_are_remembered() -> Iterator[None]:
-    """A client keeps a note of each lock that it ever held in a session, to tell of its loss."""
+    """The client keeps the loss callback of every lock that it has held in a session."""
     with patched(Core, forget=lambda self, key: None):
         yield
 
 
 @variant
 def silence_watched_for_ever() -> Iterator[None]:
-    """A client goes on watching connections that have ended."""
+    """The client keeps monitoring closed connections."""
     with patched(Heartbeat, stop=lambda self: self._keep_alive_timer.cancel()):
         yield
 
 
 @variant
 def answers_of_waits_kept() -> Iterator[None]:
-    """A client does not confirm the answers of waits that lend nothing: the replicas keep them."""
+    """The client does not acknowledge wait results that carry no loan, so the replicas keep them."""
     acknowledge = SessionState.acknowledge
 
     def broken(self: Any, call: Any, *, took: bool = False) -> None:
@@ -148,7 +148,7 @@ def answers_of_waits_kept() -> Iterator[None]:
 
 @variant
 def confirmations_go_with_cancelled_calls() -> Iterator[None]:
-    """What a call was to confirm is forgotten if the call is cancelled, and never reached the log."""
+    """Acknowledgements piggybacked on a call are lost if it is cancelled before it reaches the log."""
 
     def broken(self: Any, call: Any) -> None:
         call.piggybacked = {}
@@ -161,14 +161,18 @@ def confirmations_go_with_cancelled_calls() -> Iterator[None]:
 
 @variant
 def waits_of_broken_connections_unconfirmed() -> Iterator[None]:
-    """If the connection breaks before a client hears that its call waits, it never confirms the answer."""
+    """If the connection breaks before the client learns that a call waits, the result stays
+    unacknowledged.
+    """
     with patched(Call, miss_waiting=lambda call: None):
         yield
 
 
 @variant
 def log_is_held_for_who_has_caught_up() -> Iterator[None]:
-    """A leader keeps its log from a follower's snapshot on, also after that follower has caught up."""
+    """The leader keeps retaining its log from a follower's snapshot index after the follower has caught
+    up.
+    """
     on_append_reply = Replication.on_append_reply
 
     def broken(replication: Any, peer: str, number: int, body: Any) -> None:

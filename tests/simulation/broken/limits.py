@@ -1,4 +1,4 @@
-"""Broken variants: rate limits."""
+"""Planted bugs in rate limits."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftcoord.objects.limit.state import RateLimit, RateLimits
 
 @variant
 def waiting_calls_take_nothing() -> Iterator[None]:
-    """Only calls that need not wait take something of a limit."""
+    """Calls that have to wait consume no permits."""
     take = RateLimit.take
 
     def broken(limit: Any, cost: int, from_us: int) -> int:
@@ -25,21 +25,21 @@ def waiting_calls_take_nothing() -> Iterator[None]:
 
 @variant
 def calls_that_give_up_keep_their_turn() -> Iterator[None]:
-    """A call that is cancelled still counts for the line."""
+    """A cancelled call still counts towards the wait of the calls behind it."""
     with patched(RateLimits, remove_waiter=ObjectKind.remove_waiter):
         yield
 
 
 @variant
 def unused_turns_are_lost() -> Iterator[None]:
-    """What the client of a caller that has gone gives back stays taken."""
+    """Permits that the client returns for a cancelled call stay consumed."""
     with patched(RateLimits, _give_back=lambda *_: DONE):
         yield
 
 
 @variant
 def released_programs_push_back_the_line() -> Iterator[None]:
-    """What a program of release 0.2.0 reserves is taken at once, ahead of the calls in line."""
+    """A reservation by a 0.2.0 client takes its permits immediately, ahead of the wait queue."""
     reserve = RateLimits._reserve
 
     def broken(limits: Any, session: Any, sequence: int, operation: Any) -> Any:

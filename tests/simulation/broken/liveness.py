@@ -1,4 +1,4 @@
-"""Broken variants: what clients are told too late, or only because they ask."""
+"""Planted bugs that notify clients too late, or only when they ask."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ from raftcoord.server.leader.object_expiry import ObjectExpirer
 
 @variant
 def loss_told_with_next_call() -> Iterator[None]:
-    """No timer ends a session on the side of its client, which learns of that end from the replicas."""
+    """The client has no session timer, and learns of the session's end only from the replicas."""
     with patched(Core, _watch_session=lambda self: None):
         yield
 
 
 @variant
 def guarded_block_not_cancelled() -> Iterator[None]:
-    """A guarded block goes on to its end when its lock is lost."""
+    """A guarded block runs to completion after its lock is lost."""
     with patched(Guard, _on_lost=lambda self: None):
         yield
 
 
 @variant
 def waits_not_repeated_on_new_connection() -> Iterator[None]:
-    """A registered wait is not repeated on a new connection: its answer may have gone with the old one."""
+    """A registered wait is not resent after a reconnect, although its response may have been lost."""
 
     def broken(state: Any) -> Any:
         return [call for call in repeatable(state) if call.sequence not in state.registered]
@@ -50,21 +50,21 @@ def waits_not_repeated_on_new_connection() -> Iterator[None]:
 
 @variant
 def new_messages_not_told() -> Iterator[None]:
-    """A subscriber that waits hears of new messages only when it asks again."""
+    """A waiting subscriber sees new messages only when it asks again."""
     with patched(Subscribers, on_changed=lambda self, names: None):
         yield
 
 
 @variant
 def expired_with_next_command() -> Iterator[None]:
-    """While no commands arrive, nothing expires."""
+    """Nothing expires while no commands arrive."""
     with patched(ObjectExpirer, _on_timer=lambda self: self._arm_timer(1000)):
         yield
 
 
 @variant
 def answers_shared_between_topics() -> Iterator[None]:
-    """Subscribers of several topics that wait for the same offset get the messages of one of them."""
+    """Subscribers that wait at the same offset of different topics all get one topic's messages."""
 
     def broken(self: Any, names: Any) -> None:
         answers: dict[Any, Any] = {}
@@ -82,14 +82,14 @@ def answers_shared_between_topics() -> Iterator[None]:
 
 @variant
 def silent_connections_kept() -> Iterator[None]:
-    """A replica keeps a connection on which it hears nothing any more."""
+    """A replica keeps a silent connection open."""
     with patched(transport, IDLE_TIMEOUT_S=1e6):
         yield
 
 
 @variant
 def losses_told_again() -> Iterator[None]:
-    """A client whose session is lost tells programs once more what they lost with an earlier one."""
+    """When a session is lost, the client reports the losses of earlier sessions again."""
     end = Core._end_session
 
     def broken(self: Any, error: Any) -> None:
@@ -103,7 +103,7 @@ def losses_told_again() -> Iterator[None]:
 
 @variant
 def idle_log_has_no_time() -> Iterator[None]:
-    """While nothing expires, the log does not learn how late it is."""
+    """Cluster time is not written to the log while nothing expires."""
     with patched(
         ObjectExpirer, _remaining_ms=lambda clock, deadline_ms: deadline_ms - clock._batcher.now_ms()
     ):

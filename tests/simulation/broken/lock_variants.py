@@ -1,4 +1,4 @@
-"""Broken variants of the table of locks, which `Lock`, `RLock`, `RWLock` and `MultiLock` share."""
+"""Planted bugs in the lock table that `Lock`, `RLock`, `RWLock` and `MultiLock` share."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from raftcoord.machine.outcome import OK, Result
 from raftcoord.objects.lock.operations import Acquire, Release
 from raftcoord.objects.lock.state import Lock, Locks
 
-# What is granted at once.
+# Immediate grants.
 
 
 @variant
 def reader_beside_writer() -> Iterator[None]:
-    """A reader is let in beside a Lock, a writer or a MultiLock."""
+    """A reader is admitted while a Lock, a writer or a MultiLock holds the name."""
     is_free_for = Lock.is_free_for
 
     def broken(lock: Lock, shared: bool) -> bool:
@@ -30,7 +30,7 @@ def reader_beside_writer() -> Iterator[None]:
 
 @variant
 def readers_overtake_writers() -> Iterator[None]:
-    """A reader does not stand in line behind a request to have the lock alone, while others read."""
+    """While other readers hold the lock, a new reader overtakes a waiting exclusive request."""
     acquire = Locks._acquire
 
     def broken(self: Any, session: Any, sequence: int, operation: Acquire) -> Result:
@@ -45,7 +45,7 @@ def readers_overtake_writers() -> Iterator[None]:
 
 @variant
 def multilock_ignores_readers() -> Iterator[None]:
-    """A MultiLock is granted names that others read."""
+    """A MultiLock is granted names that readers hold."""
     acquire = Locks._acquire
 
     def broken(self: Any, session: Any, sequence: int, operation: Acquire) -> Result:
@@ -61,7 +61,7 @@ def multilock_ignores_readers() -> Iterator[None]:
 
 @variant
 def multilock_granted_in_part() -> Iterator[None]:
-    """A MultiLock that does not wait is granted those of its names that are free, and not all or none."""
+    """A non-blocking MultiLock is granted its free names instead of all or none."""
     acquire = Locks._acquire
 
     def broken(self: Any, session: Any, sequence: int, operation: Acquire) -> Result:
@@ -76,7 +76,7 @@ def multilock_granted_in_part() -> Iterator[None]:
 
 @variant
 def fences_come_again() -> Iterator[None]:
-    """A fence is the next number after those of the locks that are held, so that it comes again."""
+    """The next fencing token is derived from the locks currently held, so tokens repeat."""
     grant = Locks._grant
 
     def broken(self: Any, session: Any, names: list[bytes], shared: bool) -> list[Any]:
@@ -90,12 +90,12 @@ def fences_come_again() -> Iterator[None]:
         yield
 
 
-# What is passed on.
+# Handoff to waiters.
 
 
 @variant
 def lock_released_twice() -> Iterator[None]:
-    """A release passes the lock on twice: while the next request holds it, the one after that gets it too."""
+    """A release hands the lock to the next two waiters at once."""
     release = Locks._release
 
     def broken(self: Any, session: Any, sequence: int, operation: Release) -> Result:
@@ -115,7 +115,7 @@ def lock_released_twice() -> Iterator[None]:
 
 @variant
 def released_lock_not_offered() -> Iterator[None]:
-    """A lock that becomes free is not offered to the next request in its line."""
+    """A released lock is not offered to the next waiter."""
     free, offer = Locks._free, Locks._offer
 
     def offer_to_nobody(self: Any, name: bytes, lock: Lock) -> None:
@@ -132,7 +132,7 @@ def released_lock_not_offered() -> Iterator[None]:
 
 @variant
 def multilock_freed_in_part() -> Iterator[None]:
-    """Of locks that were granted together, only the first one is free afterwards."""
+    """Releasing locks that were granted together frees only the first."""
     free = Locks._free
 
     def broken(self: Any, fence: int) -> None:
@@ -146,14 +146,14 @@ def multilock_freed_in_part() -> Iterator[None]:
 
 @variant
 def locks_of_the_dead_kept() -> Iterator[None]:
-    """The locks of a session stay held when it ends."""
+    """A session's locks stay held after it ends."""
     with patched(Locks, release=lambda self, sessions, holds: ()):
         yield
 
 
 @variant
 def youngest_waiter_gets_lock() -> Iterator[None]:
-    """A lock is offered to the request that began to wait last."""
+    """A lock is offered to the most recent waiter."""
     offer = Locks._offer
 
     def broken(self: Any, name: bytes, lock: Lock) -> None:
@@ -167,7 +167,7 @@ def youngest_waiter_gets_lock() -> Iterator[None]:
 
 @variant
 def ended_request_holds_up_the_next() -> Iterator[None]:
-    """If the first request that could be served has ended meanwhile, the next ones are not looked at."""
+    """If the first ready request has ended in the meantime, the requests behind it are not served."""
     serve = Locks.serve
 
     def broken(self: Any, name: bytes) -> None:

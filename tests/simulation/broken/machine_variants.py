@@ -1,4 +1,4 @@
-"""Broken variants of the state machine: sessions, waits, queues and their loans, variables."""
+"""Planted bugs in the state machine: sessions, waits, queues, loans and variables."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from raftcoord.protocol.sessions import OpenSession
 
 @variant
 def no_dedupe() -> Iterator[None]:
-    """A repeated request is applied again."""
+    """A retried request is applied again."""
 
     apply_command = Machine._apply_command
 
@@ -43,7 +43,7 @@ def no_dedupe() -> Iterator[None]:
 
 @variant
 def session_opened_twice() -> Iterator[None]:
-    """A repeated hello opens another session."""
+    """A retried hello opens a second session."""
     open_session = Machine._open_session
 
     def broken(machine: Any, operation: OpenSession) -> Result:
@@ -56,7 +56,7 @@ def session_opened_twice() -> Iterator[None]:
 
 @variant
 def expiry_by_local_clock() -> Iterator[None]:
-    """Each replica ends, by its own clock, the sessions whose commands it has not seen for long."""
+    """Each replica expires idle sessions by its own clock."""
     apply = Machine.apply
 
     def broken(machine: Any, now_ms: int, commands: list[Any]) -> Applied:
@@ -76,7 +76,7 @@ def expiry_by_local_clock() -> Iterator[None]:
 
 @variant
 def stamped_by_local_clock() -> Iterator[None]:
-    """Each replica takes the time of a batch from its own clock."""
+    """Each replica takes a batch's timestamp from its own clock."""
     apply = Machine.apply
 
     def broken(machine: Any, now_ms: int, commands: list[Any]) -> Applied:
@@ -88,7 +88,7 @@ def stamped_by_local_clock() -> Iterator[None]:
 
 @variant
 def floor_drops_answered_waits() -> Iterator[None]:
-    """The floor drops the answers of waits as well, which their client may not have got."""
+    """The acknowledgement floor also drops wait results, which the client may not have received."""
     confirm = Session.confirm
 
     def broken(session: Any, acked: Any) -> Any:
@@ -101,7 +101,7 @@ def floor_drops_answered_waits() -> Iterator[None]:
 
 @variant
 def cancel_forgets_grant() -> Iterator[None]:
-    """A CANCEL that comes after the grant is told that nothing was granted."""
+    """A CANCEL that arrives after the grant reports that nothing was granted."""
     cancel = Context.cancel
 
     def broken(context: Context, session: Any, sequence: int, target: int) -> Result:
@@ -115,7 +115,7 @@ def cancel_forgets_grant() -> Iterator[None]:
 
 @variant
 def cancelled_wait_stays_in_line() -> Iterator[None]:
-    """A wait that was cancelled is served nevertheless."""
+    """A cancelled wait is served anyway."""
     cancel = Context.cancel
 
     def broken(context: Context, session: Any, sequence: int, target: int) -> Result:
@@ -129,7 +129,7 @@ def cancelled_wait_stays_in_line() -> Iterator[None]:
 
 @variant
 def waits_of_the_dead_served() -> Iterator[None]:
-    """The waits of a session stay in line when it ends."""
+    """A session's waits stay queued after it ends."""
     end = Machine._end_sessions
 
     def broken(machine: Any, sessions: list[Any]) -> None:
@@ -146,7 +146,7 @@ def waits_of_the_dead_served() -> Iterator[None]:
 
 @variant
 def later_parts_stay_held() -> Iterator[None]:
-    """Only the first part of what an ended session had ends with it."""
+    """Cleanup of an ended session stops after the first batch."""
 
     def broken(endings: Any) -> None:
         endings._hold_budget = endings._wait_budget = endings_module.RELEASED_PER_BATCH_MAX
@@ -157,7 +157,7 @@ def later_parts_stay_held() -> Iterator[None]:
 
 @variant
 def older_endings_take_the_room() -> Iterator[None]:
-    """What is left of sessions that ended before leaves no room in its batch for those that end now."""
+    """Cleanup of earlier sessions uses up the batch's budget for the sessions that end in it."""
     begin, go_on = SessionCleanup.begin_batch, SessionCleanup._cancel_waits
     left: list[tuple[int, int]] = []
 
@@ -180,14 +180,14 @@ def older_endings_take_the_room() -> Iterator[None]:
 
 @variant
 def items_of_the_dead_lost() -> Iterator[None]:
-    """Items that a session was handed and did not confirm are gone when it ends."""
+    """Unacknowledged items are lost when their session ends."""
     with patched(Queues, release=lambda self, sessions, holds: ()):
         yield
 
 
 @variant
 def items_return_to_tail() -> Iterator[None]:
-    """Items that come back go behind those that were put later."""
+    """Returned items go behind items that were put later."""
     release = Queues.release
 
     def append(self: Any, queue: Any, items: Any, *place: Any) -> None:
@@ -203,7 +203,7 @@ def items_return_to_tail() -> Iterator[None]:
 
 @variant
 def getters_overtake() -> Iterator[None]:
-    """A getter that finds enough items does not stand in line behind those who wait for more."""
+    """A getter that finds enough items overtakes getters that wait for more."""
     get = Queues._get_from
 
     def broken(self: Any, queue: Any, session: Any, sequence: int, operation: Get) -> Result:
@@ -220,7 +220,7 @@ def getters_overtake() -> Iterator[None]:
 
 @variant
 def watchers_not_told_of_deletion() -> Iterator[None]:
-    """Deleting a variable serves nobody who waits for it to change."""
+    """Deleting a variable does not wake its watchers."""
     delete = Variables._delete
 
     def broken(self: Any, session: Any, sequence: int, operation: Delete) -> Result:
@@ -233,7 +233,7 @@ def watchers_not_told_of_deletion() -> Iterator[None]:
 
 @variant
 def line_one_longer_than_its_bound() -> Iterator[None]:
-    """An object lets one wait more stand in line than there may be."""
+    """A wait queue accepts one waiter more than its limit."""
     may_join = Context.can_enqueue
     with patched(Context, can_enqueue=lambda self, line: may_join(self, range(len(line) - 1))):
         yield
@@ -241,7 +241,7 @@ def line_one_longer_than_its_bound() -> Iterator[None]:
 
 @variant
 def refused_before_the_bound() -> Iterator[None]:
-    """A kind of objects refuses the last one that there may be."""
+    """An object kind accepts one object fewer than its limit."""
     has_room_for = ObjectKind.has_room_for
     with patched(ObjectKind, has_room_for=lambda self, count: has_room_for(self, count + 1)):
         yield

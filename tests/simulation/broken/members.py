@@ -1,7 +1,7 @@
-"""Broken variants: who counts, who may change that, and whose folder may be used.
+"""Planted bugs in quorums, membership changes, rollback detection and split-brain protection.
 
-All but the last six are about members that change, which an eighth of the seeds have. With
-`find_broken.py --profile changes`, all seeds have them, and copies of folders, too.
+All but the last six need membership changes, which one seed in eight has. With `find_broken.py --profile
+changes`, every seed has them, as well as copied data directories.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from raftcoord.storage.snapshot.store import SnapshotStore
 
 @variant
 def learners_counted_for_commits() -> Iterator[None]:
-    """A leader counts the copies of learners as if they were those of voters."""
+    """The leader counts learners towards the commit quorum."""
     commit = Replication.advance_commit_index
 
     def broken(self: Any) -> None:
@@ -45,14 +45,14 @@ def learners_counted_for_commits() -> Iterator[None]:
 
 @variant
 def older_clusters_stay() -> Iterator[None]:
-    """A restored cluster tells those of the older one nothing if they come back."""
+    """A restored cluster does not evict members of its predecessor when they come back."""
     with patched(Handshake, should_evict=lambda self, profile: False):
         yield
 
 
 @variant
 def learners_counted_for_votes() -> Iterator[None]:
-    """A candidate asks learners as well, and counts their votes."""
+    """A candidate also asks learners, and counts their votes."""
     follow = Configuration.apply_configuration
 
     def broken(self: Any) -> None:
@@ -66,7 +66,7 @@ def learners_counted_for_votes() -> Iterator[None]:
 
 @variant
 def learners_counted_for_reads() -> Iterator[None]:
-    """The answers of learners confirm a leader's reads."""
+    """Responses from learners confirm the leader's reads."""
 
     def broken(self: Any, number: int) -> bool:
         count = 1 + sum(progress.acked_number >= number for progress in self._progress.values())
@@ -78,7 +78,7 @@ def learners_counted_for_reads() -> Iterator[None]:
 
 @variant
 def learners_refuse_their_vote() -> Iterator[None]:
-    """A replica that is no voter by its own log answers no candidate, whose log may say otherwise."""
+    """A replica that is not a voter in its own log ignores candidates, whose logs may say it is."""
     receive = RaftEngine._receive
 
     def broken(engine: Any, peer: str, envelope: Any) -> None:
@@ -92,7 +92,7 @@ def learners_refuse_their_vote() -> Iterator[None]:
 
 @variant
 def unknown_candidates_ignored() -> Iterator[None]:
-    """A replica answers only those whom its own log knows."""
+    """A replica ignores peers that are not members in its own log."""
     receive = RaftEngine._receive
 
     def broken(engine: Any, peer: str, envelope: Any) -> None:
@@ -105,7 +105,7 @@ def unknown_candidates_ignored() -> Iterator[None]:
 
 @variant
 def change_before_own_entry() -> Iterator[None]:
-    """A leader changes the members before it has committed an entry of its own term."""
+    """The leader changes the membership before it has committed an entry of its own term."""
     proceed = Leadership.replicate
 
     def broken(leadership: Any) -> bool:
@@ -124,7 +124,7 @@ def change_before_own_entry() -> Iterator[None]:
 
 @variant
 def changes_count_from_their_commit() -> Iterator[None]:
-    """A replica goes by the newest members that are committed, and not by the newest in its log."""
+    """A replica uses the committed configuration instead of the latest one in its log."""
     follow, tick = Configuration.apply_configuration, RaftEngine._tick
 
     def broken(self: Any) -> None:
@@ -143,7 +143,7 @@ def changes_count_from_their_commit() -> Iterator[None]:
 
 @variant
 def cut_off_changes_stay() -> Iterator[None]:
-    """Members of an entry that a later leader has cut off the log still count."""
+    """A configuration stays in effect after a later leader has truncated its entry."""
     refresh = MembershipLog.refresh
 
     def broken(self: Any) -> bool:
@@ -159,7 +159,7 @@ def cut_off_changes_stay() -> Iterator[None]:
 
 @variant
 def members_of_the_leader_not_stored() -> Iterator[None]:
-    """A replica that learned the members from a leader's snapshot leaves them out of its own."""
+    """A replica that learned the membership from the leader's snapshot omits it from its own snapshots."""
     install = MembershipLog.on_snapshot_installed
 
     def broken(self: Any, index: int, stored: bytes) -> None:
@@ -173,7 +173,7 @@ def members_of_the_leader_not_stored() -> Iterator[None]:
 
 @variant
 def snapshots_without_members() -> Iterator[None]:
-    """A snapshot has the state of the machine, and not who the members were."""
+    """Snapshots hold the state machine but not the membership."""
     write = SnapshotStore.write
 
     async def broken(store: Any, index: int, term: int, slices: Any, members: bytes = b"") -> Any:
@@ -185,7 +185,7 @@ def snapshots_without_members() -> Iterator[None]:
 
 @variant
 def replaced_by_one_entry() -> Iterator[None]:
-    """The old member goes and the new one comes with the same entry."""
+    """A single entry removes the old member and promotes its replacement."""
     promote = membership._promote_joiner
 
     def broken(now: Membership, sight: Any) -> Membership | None:
@@ -202,7 +202,7 @@ def replaced_by_one_entry() -> Iterator[None]:
 
 @variant
 def lost_folder_keeps_its_vote() -> Iterator[None]:
-    """A replica that has lost its folder goes on as the member that it was, and counts for majorities."""
+    """A replica that lost its data directory keeps its membership and counts towards quorums."""
 
     def learn(bootstrap: Any, name: str, identity: str, recorded: Any) -> None:
         own = {bootstrap._directory.name: bootstrap._directory.identity}
@@ -218,7 +218,7 @@ def lost_folder_keeps_its_vote() -> Iterator[None]:
 
 @variant
 def removal_told_early() -> Iterator[None]:
-    """A replica is told that it is removed as soon as that is in the log."""
+    """A replica is told of its removal as soon as the entry is appended, before it commits."""
     tell = Configuration.notify_removed
     follow = Configuration.apply_configuration
 
@@ -236,11 +236,11 @@ def removal_told_early() -> Iterator[None]:
         yield
 
 
-# Folders.
+# Data directories.
 
 
 class _UnsyncedDisk(Unsynced):
-    """A disk on which no file is synced either."""
+    """A disk that syncs neither directories nor files."""
 
     def open(self, path: str, *, create: bool = False) -> Any:
         return Unsynced(self._inner.open(path, create=create))
@@ -248,7 +248,7 @@ class _UnsyncedDisk(Unsynced):
 
 @variant
 def starts_not_synced() -> Iterator[None]:
-    """The number of a start is told to others before it is durable."""
+    """A boot id is sent to peers before it is durable."""
     make = BootHistory.__init__
 
     def broken(lives: Any, disk: Any, folder: Any, rng: Any) -> None:
@@ -260,7 +260,7 @@ def starts_not_synced() -> Iterator[None]:
 
 @variant
 def starts_passed_on_and_not_stored() -> Iterator[None]:
-    """A member that learns of a start from another one says that it has stored it, and has not."""
+    """A member acknowledges a relayed boot id without storing it."""
     stores = BootIdRelay._store_boot_id
 
     def broken(witnesses: Any, subject: str, identity: str, starts: list[str]) -> bool:
@@ -273,7 +273,9 @@ def starts_passed_on_and_not_stored() -> Iterator[None]:
 
 @variant
 def starts_counted() -> Iterator[None]:
-    """Starts have consecutive numbers, not random ones: an older copy overtakes what others remember."""
+    """Boot ids are sequential instead of random, so an old copy can catch up with the id that peers
+    stored.
+    """
     make = BootHistory.__init__
 
     class Counter:
@@ -294,7 +296,7 @@ def starts_counted() -> Iterator[None]:
 
 
 class _Reader:
-    """What `BootHistory._read` needs of itself."""
+    """The minimal `self` that `BootHistory._read` needs."""
 
     def __init__(self, disk: Any, folder: Any) -> None:
         self._disk, self._directory, self.file_path = disk, folder, f"{folder.path}/starts"
@@ -304,21 +306,21 @@ class _Reader:
 
 @variant
 def second_cluster_stays() -> Iterator[None]:
-    """Nobody stops a replica that has lost its folder, and founds a second cluster."""
+    """Nothing stops a replica that lost its data directory and bootstraps a second cluster."""
     with patched(Admission, identity_known_to=lambda admission, profile: None):
         yield
 
 
 @variant
 def second_cluster_founded_at_once() -> Iterator[None]:
-    """A replica that founds a cluster alone gives the members of an older one no time to object."""
+    """A replica that bootstraps alone gives the members of an older cluster no time to object."""
     with patched(Bootstrap, objection_remaining_s=0.0):
         yield
 
 
 @variant
 def second_cluster_returns() -> Iterator[None]:
-    """A replica that was stopped because it founded a second cluster goes on with it at its next start."""
+    """A replica that was stopped for bootstrapping a second cluster resumes it at the next start."""
     record = DataDirectory.record_exclusion
     with patched(DataDirectory, record_exclusion=lambda folder, why: None if why else record(folder, why)):
         yield
@@ -326,14 +328,14 @@ def second_cluster_returns() -> Iterator[None]:
 
 @variant
 def newer_twins_take_over() -> Iterator[None]:
-    """A second process of a replica takes its connections over while the first one answers."""
+    """A duplicate process takes over a replica's connections while the original still responds."""
     with patched(PeerTransport, _duplicate_process_reason=lambda transport, profile: None):
         yield
 
 
 @variant
 def witnesses_believe_older_folders() -> Iterator[None]:
-    """A member that is told of a start of another one stores it, whatever it remembers of that one."""
+    """A member stores a relayed boot id without checking it against the id that it already has."""
 
     def broken(witnesses: Any, subject: str, identity: str, starts: list[str]) -> bool:
         witnesses._boot_history.record_peer_boot(subject, identity, starts[-1])

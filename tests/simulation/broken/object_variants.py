@@ -1,4 +1,4 @@
-"""Broken variants of the state machine: events, semaphores, topics, and time."""
+"""Planted bugs in the state machine: events, semaphores, topics and time."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from raftcoord.protocol.values import pack_value
 
 @variant
 def event_wakes_newest_first() -> Iterator[None]:
-    """Those who wait for an event are served in the opposite order."""
+    """An event's waiters are woken in reverse order."""
     set_event = Events._set
 
     def broken(self: Any, session: Any, sequence: int, operation: Set) -> Result:
@@ -48,7 +48,7 @@ def event_wakes_newest_first() -> Iterator[None]:
 
 @variant
 def event_wakes_one() -> Iterator[None]:
-    """Only the first of those who wait for an event is served."""
+    """An event wakes only its first waiter."""
     set_event = Events._set
 
     def broken(self: Any, session: Any, sequence: int, operation: Set) -> Result:
@@ -70,7 +70,7 @@ def event_wakes_one() -> Iterator[None]:
 
 @variant
 def semaphore_overbooked() -> Iterator[None]:
-    """A semaphore has one more lease for those who do not wait."""
+    """A semaphore grants one extra lease to non-blocking callers."""
     acquire = Semaphores._acquire
 
     def broken(self: Any, session: Any, sequence: int, operation: Acquire) -> Result:
@@ -87,14 +87,14 @@ def semaphore_overbooked() -> Iterator[None]:
 
 @variant
 def leases_of_the_dead_kept() -> Iterator[None]:
-    """The leases of a session stay taken when it ends."""
+    """A session's leases stay held after it ends."""
     with patched(Semaphores, release=lambda self, sessions, holds: ()):
         yield
 
 
 @variant
 def anonymous_semaphores_stay() -> Iterator[None]:
-    """A semaphore whose name a handle made up stays when nobody has or wants a lease any more."""
+    """An anonymous semaphore is kept after its last holder and waiter are gone."""
     acquire = Semaphores._acquire
 
     def broken(self: Any, session: Any, sequence: int, operation: Acquire) -> Result:
@@ -113,7 +113,7 @@ def _local_ms() -> int:
 
 @variant
 def topic_age_by_local_clock() -> Iterator[None]:
-    """Each replica takes the age of a topic's messages from its own clock."""
+    """Each replica takes the age of topic messages from its own clock."""
     publish = Topics._publish
 
     def broken(self: Any, *arguments: Any) -> Result:
@@ -130,7 +130,7 @@ def topic_age_by_local_clock() -> Iterator[None]:
 
 @variant
 def ttl_by_local_clock() -> Iterator[None]:
-    """Each replica counts the time that a variable has left from its own clock."""
+    """Each replica measures a variable's TTL with its own clock."""
     set_variable = Variables._set
 
     def broken(self: Any, *arguments: Any) -> Result:
@@ -147,7 +147,7 @@ def ttl_by_local_clock() -> Iterator[None]:
 
 @variant
 def expired_by_local_clock() -> Iterator[None]:
-    """What is due is expired a little early, by the clock of the replica that applies."""
+    """Deadlines expire slightly early, depending on the clock of the replica that applies the entry."""
     take_due = Deadlines.pop_due
     with patched(Deadlines, pop_due=lambda self, now_ms: take_due(self, now_ms + _local_ms() % 50)):
         yield
@@ -155,7 +155,7 @@ def expired_by_local_clock() -> Iterator[None]:
 
 @variant
 def ttl_outlives_its_value() -> Iterator[None]:
-    """The time to live of a value goes on counting for the value that replaces it."""
+    """A value's TTL carries over to the value that replaces it."""
 
     def broken(self: Any, variable: Any) -> None:
         if variable.owner:
@@ -168,7 +168,7 @@ def ttl_outlives_its_value() -> Iterator[None]:
 
 @variant
 def ephemeral_kept() -> Iterator[None]:
-    """An ephemeral variable stays set when the session that set it ends."""
+    """An ephemeral variable stays set after its session ends."""
     with patched(Variables, release=lambda self, sessions, holds: ()):
         yield
 
@@ -178,7 +178,7 @@ def ephemeral_kept() -> Iterator[None]:
 
 @variant
 def latch_forgotten_when_open() -> Iterator[None]:
-    """A latch whose count is 0 is dropped, so that later calls wait for ever."""
+    """A latch is dropped when its count reaches 0, so later calls wait indefinitely."""
     count_down = Latches._count_down
 
     def broken(self: Any, session: Any, sequence: int, operation: CountDown) -> Result:
@@ -193,7 +193,7 @@ def latch_forgotten_when_open() -> Iterator[None]:
 
 @variant
 def barrier_whole_without_a_party() -> Iterator[None]:
-    """A party that gives up does not break the barrier: the others wait for one more."""
+    """A party that gives up does not break the barrier, so the others wait for one more."""
 
     def broken(self: Any, waiter: Any) -> None:
         barrier = self.table[waiter.name]
@@ -211,7 +211,7 @@ def barrier_whole_without_a_party() -> Iterator[None]:
 
 @variant
 def page_begins_too_late() -> Iterator[None]:
-    """Every page of names but the first leaves out its first name."""
+    """Every page of names after the first omits its first name."""
     in_order = store_state.names_in_order
 
     def broken(runs: Any, namespace: Any, prefix: bytes, after: bytes) -> Any:
@@ -224,7 +224,7 @@ def page_begins_too_late() -> Iterator[None]:
 
 @variant
 def deleted_names_listed() -> Iterator[None]:
-    """A deleted variable for which somebody waits is listed as if it had a value."""
+    """A deleted variable that has waiters is listed as if it had a value."""
     view = Variables.view
 
     def broken(self: Any, name: bytes) -> ObjectView | None:
@@ -239,21 +239,21 @@ def deleted_names_listed() -> Iterator[None]:
 
 @variant
 def transaction_half_applied() -> Iterator[None]:
-    """A transaction makes its changes one by one, up to the first that is refused."""
+    """A transaction applies its changes one by one, up to the first that is rejected."""
     with patched(store_state.Store, _precheck_changes=lambda self, session, changes: None):
         yield
 
 
 @variant
 def transaction_overwrites() -> Iterator[None]:
-    """A transaction makes its changes though what it has read has changed."""
+    """A transaction commits although a value that it read has changed."""
     with patched(store_state.Store, _is_met=lambda self, session, condition: True):
         yield
 
 
 @variant
 def older_deadlines_forgotten() -> Iterator[None]:
-    """When a new heap of deadlines begins, what is only in the old one never comes."""
+    """When the deadline heap is rebuilt, deadlines that are only in the old heap never fire."""
     set_deadline = Deadlines.set
 
     def broken(self: Any, kind: Any, name: bytes, deadline_ms: int, number: int) -> None:
@@ -266,7 +266,7 @@ def older_deadlines_forgotten() -> Iterator[None]:
 
 @variant
 def late_party_breaks_nothing() -> Iterator[None]:
-    """A party that gives up before its arrival has come leaves a barrier whole, at which others wait."""
+    """A party that gives up before its arrival is applied does not break a barrier that has waiters."""
 
     def broken(self: Any, session: Any, sequence: int, operation: Any) -> Result:
         return self.context.cancel(session, sequence, operation.target)
@@ -277,7 +277,7 @@ def late_party_breaks_nothing() -> Iterator[None]:
 
 @variant
 def changes_behind_a_page_skipped() -> Iterator[None]:
-    """Who watches a folder gets the first part of many changes, and is told that this was all."""
+    """A prefix watch gets the first page of many changes and is told that there are no more."""
     changes = store_state.Store._changes
 
     def broken(self: Any, operation: Any) -> Result:
@@ -290,7 +290,7 @@ def changes_behind_a_page_skipped() -> Iterator[None]:
 
 @variant
 def emptied_blocks_keep_their_first_name() -> Iterator[None]:
-    """When all names of one part of a table are gone, the table takes others for them."""
+    """When a block of a sorted table empties, its first name stays in the index and misdirects lookups."""
     discard = SortedList.discard
 
     def broken(names: Any, name: bytes) -> None:
@@ -305,6 +305,6 @@ def emptied_blocks_keep_their_first_name() -> Iterator[None]:
 
 @variant
 def changes_before_a_snapshot_known() -> Iterator[None]:
-    """A replica that has restored its state takes the changes since then for all that there were."""
+    """After a snapshot restore, a replica treats its recent changes as the complete history."""
     with patched(RecentChanges, reset=lambda recent, number: None):
         yield

@@ -1,4 +1,4 @@
-"""Broken variants: mistakes that show only while several batches are in flight."""
+"""Planted bugs that show only while several batches are in flight."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftcoord.server.proposals.batcher import Batcher
 
 @variant
 def own_copy_of_later_batches_counted() -> Iterator[None]:
-    """A leader counts its own copy of a batch without a sync, if another batch was in flight before it."""
+    """The leader counts its own copy of a batch without syncing it if an earlier batch is in flight."""
     propose, sync = RaftEngine.propose, RaftEngine._sync
 
     def broken_propose(engine: Any, parts: Any, token: object) -> bool:
@@ -29,7 +29,7 @@ def own_copy_of_later_batches_counted() -> Iterator[None]:
 
 @variant
 def results_go_to_the_newest_batch() -> Iterator[None]:
-    """Of two batches in flight with as many commands, the later one gets the results of the earlier one."""
+    """Of two in-flight batches with equally many commands, the later gets the results of the earlier."""
     answer = Batcher.deliver_results
 
     def broken(batcher: Any, batch: Any, results: Any) -> None:
@@ -44,7 +44,7 @@ def results_go_to_the_newest_batch() -> Iterator[None]:
 
 @variant
 def later_batches_overtake() -> Iterator[None]:
-    """If there is room in flight, the newest batch takes it."""
+    """The newest batch takes the next free slot in the in-flight window."""
     propose = Batcher.propose
 
     def broken(batcher: Any) -> None:
@@ -58,7 +58,7 @@ def later_batches_overtake() -> Iterator[None]:
 
 @variant
 def lost_batches_keep_their_room() -> Iterator[None]:
-    """The batches that were in flight when a leadership ended still count in the next one."""
+    """Batches that were in flight at step-down still occupy the window in the next leadership."""
     demote = Batcher.demote
 
     def broken(batcher: Any) -> None:
@@ -72,7 +72,7 @@ def lost_batches_keep_their_room() -> Iterator[None]:
 
 @variant
 def bytes_of_one_batch_freed() -> Iterator[None]:
-    """The bytes of a batch stay counted if it ends while another one is in flight."""
+    """A batch's bytes stay counted if it completes while another batch is in flight."""
     answer = Batcher.deliver_results
 
     def broken(batcher: Any, batch: Any, results: Any) -> None:

@@ -1,4 +1,4 @@
-"""Broken variants of queues: claims, retries, delays, keys and options."""
+"""Planted bugs in queues: claims, retries, delays, deduplication keys and options."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from raftcoord.objects.queue.state import Queues
 
 @variant
 def claims_of_the_dead_lost() -> Iterator[None]:
-    """Items that a session had claimed are gone when it ends."""
+    """Claimed items are lost when their session ends."""
     end_claims = Queues._end_claims
 
     def broken(self: Any, holds: Any) -> Any:
@@ -40,7 +40,7 @@ def claims_of_the_dead_lost() -> Iterator[None]:
 
 @variant
 def claims_return_in_opposite_order() -> Iterator[None]:
-    """Claims that end together go back in such an order that the last one taken is at the head."""
+    """Claims that end together are requeued in reverse order."""
     end_claims = Queues._end_claims
 
     def broken(self: Any, holds: Any) -> Any:
@@ -55,7 +55,7 @@ def claims_return_in_opposite_order() -> Iterator[None]:
 
 @variant
 def cancelled_claim_counts_as_delivery() -> Iterator[None]:
-    """An item that was claimed for somebody who had given up counts as delivered once more."""
+    """A claim granted to a cancelled call counts as a delivery."""
     item = Claim.item
     with patched(Claim, item=lambda claim, deliveries: item(claim, claim.deliveries)):
         yield
@@ -63,7 +63,7 @@ def cancelled_claim_counts_as_delivery() -> Iterator[None]:
 
 @variant
 def dead_letter_one_delivery_early() -> Iterator[None]:
-    """An item becomes a dead letter after one delivery less than it may have."""
+    """An item is dead-lettered one delivery too early."""
     is_last = Options.is_last_delivery
     with patched(Options, is_last_delivery=lambda options, deliveries: is_last(options, deliveries + 1)):
         yield
@@ -71,7 +71,7 @@ def dead_letter_one_delivery_early() -> Iterator[None]:
 
 @variant
 def deliveries_not_in_snapshots() -> Iterator[None]:
-    """A snapshot does not hold how often an item was delivered."""
+    """Snapshots omit the delivery counts of items."""
 
     def broken(items: Any) -> list[Item]:
         return [value_of(item) for item in items]
@@ -85,7 +85,7 @@ def deliveries_not_in_snapshots() -> Iterator[None]:
 
 @variant
 def retries_go_to_the_tail() -> Iterator[None]:
-    """An item whose delivery failed goes behind the others when it returns."""
+    """An item is requeued at the tail after a failed delivery."""
     delay = Queues.delay
 
     def broken(self: Any, one: Queue, items: Any, delay_ms: int, *, is_redelivery: bool) -> None:
@@ -97,7 +97,7 @@ def retries_go_to_the_tail() -> Iterator[None]:
 
 @variant
 def retries_come_too_early() -> Iterator[None]:
-    """The delay of an item does not grow with its deliveries."""
+    """The retry delay does not grow with the delivery count."""
     retry_delay_after = Options.retry_delay_after
     with patched(Options, retry_delay_after=lambda options, deliveries: retry_delay_after(options, 1)):
         yield
@@ -105,14 +105,14 @@ def retries_come_too_early() -> Iterator[None]:
 
 @variant
 def delayed_items_not_counted() -> Iterator[None]:
-    """An item that waits for its time takes no room in its queue."""
+    """Delayed items do not count towards the queue's size."""
     with patched(Queue, size=property(lambda one: len(one.items))):
         yield
 
 
 @variant
 def restored_queues_have_no_deadline() -> Iterator[None]:
-    """A replica that restores a snapshot does not know when delayed items are due."""
+    """After a snapshot restore, a replica has no deadlines for delayed items."""
     decode = Queues.decode
 
     def broken(self: Any, fields: Any) -> Any:
@@ -123,12 +123,12 @@ def restored_queues_have_no_deadline() -> Iterator[None]:
         yield
 
 
-# Keys and options.
+# Deduplication keys and options.
 
 
 @variant
 def keys_not_in_snapshots() -> Iterator[None]:
-    """After a restore, nobody knows which keys wait."""
+    """The keys of queued items are lost in a snapshot restore."""
     decode = Queues.decode
 
     def broken(self: Any, fields: Any) -> Any:
@@ -142,7 +142,7 @@ def keys_not_in_snapshots() -> Iterator[None]:
 
 @variant
 def claimed_keys_still_count() -> Iterator[None]:
-    """A key stays taken while its item is claimed, or gone."""
+    """A key stays in use after its item is claimed or removed."""
     count_keys = Queue.count_keys
 
     def broken(self: Queue, items: Any, more: int) -> None:
@@ -155,14 +155,14 @@ def claimed_keys_still_count() -> Iterator[None]:
 
 @variant
 def options_not_in_snapshots() -> Iterator[None]:
-    """A restored queue has no maxsize, no retry delay and no limit of deliveries."""
+    """A restored queue has no maxsize, retry delay or delivery limit."""
     with patched(Options, stored=property(lambda options: [])):
         yield
 
 
 @variant
 def last_option_wins() -> Iterator[None]:
-    """An operation that names another value changes the option for all, instead of being refused."""
+    """An operation with a conflicting option changes it for all clients instead of being rejected."""
     completed = Options.with_defaults
     with patched(
         Options,
@@ -172,12 +172,12 @@ def last_option_wins() -> Iterator[None]:
         yield
 
 
-# Priorities, headers, and keys that are taken once.
+# Priorities, headers and deduplication windows.
 
 
 @variant
 def labels_not_in_snapshots() -> Iterator[None]:
-    """After a restore, items have neither priorities nor headers."""
+    """Items lose their priorities and headers in a snapshot restore."""
 
     def broken(parts: Any) -> TrackedItem:
         value, deliveries, key, *_ = parts
@@ -189,38 +189,38 @@ def labels_not_in_snapshots() -> Iterator[None]:
 
 @variant
 def items_return_without_priority() -> Iterator[None]:
-    """An item whose delivery failed is one of many when it returns."""
+    """An item loses its priority when it is requeued after a failed delivery."""
     with patched(Claim, item=lambda one, deliveries: item_of(one.content.value, deliveries, one.content.key)):
         yield
 
 
 @variant
 def taken_keys_not_in_snapshots() -> Iterator[None]:
-    """After a restore, nobody knows which keys are taken."""
+    """The keys in the deduplication window are lost in a snapshot restore."""
     with patched(DedupKeys, fields=lambda keys: []):
         yield
 
 
 @variant
 def done_keys_free_at_once() -> Iterator[None]:
-    """A key is forgotten as soon as its item is done."""
+    """A deduplication key is forgotten as soon as its item is acknowledged."""
     with patched(DedupKeys, finish=lambda keys, key, until_ms: keys.discard(key)):
         yield
 
 
-# Several queues, the order of what returns, and what expires.
+# Queue groups, requeue order and expiry.
 
 
 @variant
 def groups_ignore_priorities() -> Iterator[None]:
-    """A claim of several queues takes from the one that is named first, whatever the others have."""
+    """A claim on several queues takes from the first one, ignoring priorities in the others."""
     with patched(ReadyItems, priority=0):
         yield
 
 
 @variant
 def group_waits_only_in_its_first_queue() -> Iterator[None]:
-    """An item in another queue of a group than its first does not end the wait."""
+    """A wait on a queue group is woken only by items in its first queue."""
     can_serve = Queues.can_serve_getter
 
     def broken(self: Any, one: Queue) -> bool:
@@ -232,7 +232,7 @@ def group_waits_only_in_its_first_queue() -> Iterator[None]:
 
 @variant
 def places_in_other_lines_not_restored() -> Iterator[None]:
-    """After a restore, a wait for several queues is in the line of the first one only."""
+    """After a snapshot restore, a wait on several queues is queued only on the first."""
 
     def broken(self: Any) -> None:
         for getters, key in self._to_restore:
@@ -244,7 +244,7 @@ def places_in_other_lines_not_restored() -> Iterator[None]:
 
 @variant
 def last_to_return_is_first() -> Iterator[None]:
-    """An item that is put back stands before those that came first, and were put back before it."""
+    """A requeued item goes ahead of older items that were requeued before it."""
     put_back = Queues.requeue
 
     def broken(self: Any, one: Queue, items: Any, number: int, position: int | None = None) -> None:
@@ -261,7 +261,7 @@ def last_to_return_is_first() -> Iterator[None]:
 
 @variant
 def claimed_items_lose_their_ttl() -> Iterator[None]:
-    """An item that returns from a claim stays for ever."""
+    """An item loses its TTL when it is requeued after a claim."""
     item = Claim.item
 
     def broken(claim: Claim, deliveries: int) -> Item:
@@ -274,7 +274,7 @@ def claimed_items_lose_their_ttl() -> Iterator[None]:
 
 @variant
 def puts_count_as_use() -> Iterator[None]:
-    """A queue that nobody reads stays for as long as somebody puts items into it."""
+    """A `put` resets the idle timer of a queue that has no consumers."""
     put = Queues.put
 
     def broken(self: Any, session: Any, sequence: int, operation: Any, *items: Any) -> Any:

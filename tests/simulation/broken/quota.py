@@ -1,4 +1,4 @@
-"""Broken variants: a store that is full, and disks that are."""
+"""Planted bugs in the handling of a full store and of full disks."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from raftcoord.storage.space_reserve import Reserves
 
 @variant
 def store_full_before_the_log() -> Iterator[None]:
-    """The leader refuses data while the store is full, also of a repeated command that has taken effect."""
+    """The leader rejects writes to a full store before the log, even retries that already took effect."""
     log = Requests._propose
 
     def broken(self: Any, connection: Any, request: Any) -> None:
@@ -36,7 +36,7 @@ def store_full_before_the_log() -> Iterator[None]:
 
 @variant
 def full_for_ever() -> Iterator[None]:
-    """A store that was full once stays so, whatever is deleted."""
+    """A store stays full, no matter how much is deleted."""
     fullness = Quota._fullness
 
     def broken(self: Any) -> QuotaState:
@@ -49,7 +49,7 @@ def full_for_ever() -> Iterator[None]:
 
 @variant
 def deleted_objects_stay_counted() -> Iterator[None]:
-    """When an object is removed, its bytes count for ever."""
+    """The bytes of a deleted object stay counted."""
 
     def broken(self: Any, name: bytes) -> None:
         del self.table[name]
@@ -60,14 +60,14 @@ def deleted_objects_stay_counted() -> Iterator[None]:
 
 @variant
 def full_disk_ends_the_process() -> Iterator[None]:
-    """A replica whose disk is full does not wait for room."""
+    """A replica exits when its disk is full instead of waiting for space."""
     with patched(runner, is_out_of_space=lambda error: False):
         yield
 
 
 @variant
 def reserves_made_once() -> Iterator[None]:
-    """A reserve that was given up is not made anew."""
+    """A space reserve is not recreated after it has been released."""
     needs_work = Reserves.needs_resize
 
     def broken(self: Any, snapshot_bytes: int) -> bool:
@@ -80,7 +80,7 @@ def reserves_made_once() -> Iterator[None]:
 
 @variant
 def snapshot_in_the_middle_of_a_replay() -> Iterator[None]:
-    """After a restart, a replica writes its state of long ago while it applies the log again."""
+    """After a restart, a replica snapshots old state while it is still replaying the log."""
 
     async def broken(self: Any) -> None:
         return
@@ -91,7 +91,7 @@ def snapshot_in_the_middle_of_a_replay() -> Iterator[None]:
 
 @variant
 def lost_order_awaited() -> Iterator[None]:
-    """A leader that was deposed while it logged how full the store is waits for that when it leads again."""
+    """A leader deposed while proposing the quota state still waits for that proposal when reelected."""
     demote = Quota.demote
 
     def broken(self: Any) -> None:
@@ -105,14 +105,14 @@ def lost_order_awaited() -> Iterator[None]:
 
 @variant
 def failed_snapshot_not_told() -> Iterator[None]:
-    """An operator who asks for a snapshot is told of an older one if the disk has no room."""
+    """A snapshot request that fails on a full disk reports an older snapshot as its result."""
     with patched(Compaction, written_index=lambda self: self.snapshot_index):
         yield
 
 
 @variant
 def no_room_for_ever() -> Iterator[None]:
-    """If a snapshot had no room once, whoever asks for one later is told the same, although there is room."""
+    """After one snapshot fails on a full disk, later requests report that error although there is space."""
     run = Compaction.take_snapshot
 
     async def broken(self: Any, *, anew: bool = False) -> None:
@@ -126,7 +126,7 @@ def no_room_for_ever() -> Iterator[None]:
 
 @variant
 def refused_snapshot_forgets_its_log() -> Iterator[None]:
-    """After a snapshot had no room, only later entries count towards the next one: the log grows on."""
+    """After a snapshot fails on a full disk, only later entries count towards the next, so the log grows."""
     run = Compaction.take_snapshot
 
     async def broken(self: Any, *, anew: bool = False) -> None:
@@ -141,21 +141,21 @@ def refused_snapshot_forgets_its_log() -> Iterator[None]:
 
 @variant
 def replica_that_waits_for_room_is_unhealthy() -> Iterator[None]:
-    """Kubernetes is told to start a replica anew that only waits for room on its disk."""
+    """A replica that is only waiting for disk space reports unhealthy, so Kubernetes restarts it."""
     with patched(Observation, is_waiting_for_space=False):
         yield
 
 
 @variant
 def readers_fill_the_store() -> Iterator[None]:
-    """What those hold who may only read counts as stored data."""
+    """State held by read-only clients counts towards the store's quota."""
     with patched(Machine, quota_used_bytes=property(lambda self: self.store_bytes)):
         yield
 
 
 @variant
 def readers_forgotten_in_snapshots() -> Iterator[None]:
-    """A replica that was restored gives readers as much room as they want."""
+    """After a snapshot restore, a replica does not enforce the quota of read-only clients."""
     restore = Machine._restore_values
 
     def broken(self: Any, values: Any) -> None:
@@ -168,7 +168,7 @@ def readers_forgotten_in_snapshots() -> Iterator[None]:
 
 @variant
 def nonsense_ends_replicas() -> Iterator[None]:
-    """A replica has no answer to a large message that is no request."""
+    """A large message that is not a valid request crashes the replica."""
     handle = Requests._handle_other
 
     def broken(self: Any, connection: Any, message: Any) -> None:

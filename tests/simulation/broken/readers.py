@@ -1,4 +1,4 @@
-"""Broken variants of who reads lists and follows folders, and of a client whose tasks are cancelled."""
+"""Planted bugs in listings, prefix watches, and a client whose tasks are cancelled."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftcoord.objects.store.watch_handle import Watch
 
 @variant
 def unknown_age_is_new() -> Iterator[None]:
-    """If a replica cannot say how old its state is, whoever looks there takes it for the present one."""
+    """A stale read of unknown age is reported as current."""
     look = names_handle.stale_read
 
     async def broken(*arguments: Any) -> StaleRead:
@@ -28,7 +28,7 @@ def unknown_age_is_new() -> Iterator[None]:
 
 @variant
 def changes_behind_the_last_page_only() -> Iterator[None]:
-    """A watch asks for changes since the last page of its list: it misses those of earlier pages."""
+    """A watch asks for changes since the last page of its listing, and misses changes to earlier pages."""
     next_page = NameListing.next_page
 
     async def broken(names: Any) -> Any:
@@ -42,7 +42,7 @@ def changes_behind_the_last_page_only() -> Iterator[None]:
 
 @variant
 def list_of_an_impatient_caller_is_lost() -> Iterator[None]:
-    """A list that ends after its caller has given up is shown to nobody."""
+    """A listing that completes after its caller has given up is discarded."""
     next_changes = Watch._next_changes
 
     async def broken(watch: Any) -> Any:
@@ -56,6 +56,6 @@ def list_of_an_impatient_caller_is_lost() -> Iterator[None]:
 
 @variant
 def cancelled_client_stays_away() -> Iterator[None]:
-    """After a program has cancelled all tasks of its loop, its client does not connect any more."""
+    """The client never reconnects after the application has cancelled all tasks of its loop."""
     with patched(Core, _on_connection_task_done=lambda core, link: None):
         yield

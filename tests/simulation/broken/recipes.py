@@ -1,4 +1,4 @@
-"""Broken variants: what clients make of several operations."""
+"""Planted bugs in client recipes, which combine several operations."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from raftcoord.objects.variable.state import Variables
 
 @variant
 def leader_replaces_the_variable() -> Iterator[None]:
-    """Whoever leads sets the variable, whatever others keep there."""
+    """An election's leader overwrites the variable, even if it holds other data."""
     with patched(announcement_handle, Commit=lambda conditions, changes: Commit(conditions[:1], changes)):
         yield
 
 
 @variant
 def leader_is_whoever_is_in_the_variable() -> Iterator[None]:
-    """Whoever asks for the leader gets what the variable has."""
+    """Asking for the leader returns whatever the variable holds."""
 
     async def broken(election: Any, timeout: Any = None) -> Any:
         return await aio.Variable(election.name, election.client).get(timeout, default=None)
@@ -35,7 +35,7 @@ def leader_is_whoever_is_in_the_variable() -> Iterator[None]:
 
 @variant
 def leader_that_was_refused_stays_unknown() -> Iterator[None]:
-    """If the store is full, or somebody else's name is still there, the leader never says that it leads."""
+    """A leader never announces itself if the store is full or another leader's name is still set."""
 
     async def broken(announcement: Any, refusals: Any) -> None:
         announcement._task.cancel()
@@ -47,7 +47,7 @@ def leader_that_was_refused_stays_unknown() -> Iterator[None]:
 
 @variant
 def leader_that_resigns_stays_in_the_variable() -> Iterator[None]:
-    """A program that leads no more, and lives on, is still named as the leader."""
+    """A process that resigns but keeps running is still named as the leader."""
 
     async def broken(announcement: Any) -> None:
         announcement._task.cancel()
@@ -58,7 +58,7 @@ def leader_that_resigns_stays_in_the_variable() -> Iterator[None]:
 
 @variant
 def times_of_schedules_end_with_an_election() -> Iterator[None]:
-    """When a leader resigns that has taken over the variable of a schedule, released programs begin anew."""
+    """When a leader that took over a schedule's variable resigns, legacy clients restart the schedule."""
     serve = Variables.serve
 
     def broken(variables: Any, name: bytes) -> None:
@@ -71,7 +71,7 @@ def times_of_schedules_end_with_an_election() -> Iterator[None]:
 
 @variant
 def services_outlive_their_programs() -> Iterator[None]:
-    """The address of a service stays when its program has crashed."""
+    """A service's address stays registered after its process has crashed."""
 
     class Lasting(service_handle.Variable[Any]):
         async def set(self, value: Any, timeout: Any = None, **options: Any) -> None:
@@ -83,7 +83,7 @@ def services_outlive_their_programs() -> Iterator[None]:
 
 @variant
 def services_looked_up_once() -> Iterator[None]:
-    """Who keeps the object of a service never hears of a change."""
+    """A service handle never refreshes its cache."""
     newest = service_handle.Service._refresh
 
     async def broken(service: Any, deadline: Any) -> Any:
@@ -95,7 +95,7 @@ def services_looked_up_once() -> Iterator[None]:
 
 @variant
 def first_change_of_a_service_hides_the_next() -> Iterator[None]:
-    """What changed while a service was read is taken for known."""
+    """A change made while a service is being read is treated as already seen."""
     newest = service_handle.Service._refresh
 
     async def broken(service: Any, deadline: Any) -> Any:
@@ -109,6 +109,6 @@ def first_change_of_a_service_hides_the_next() -> Iterator[None]:
 
 @variant
 def services_not_renewed() -> Iterator[None]:
-    """A program that has lost its session is never found again."""
+    """A process does not register its service again after losing its session."""
     with patched(service_handle.Service, _on_state=lambda service, state: None):
         yield

@@ -1,4 +1,4 @@
-"""The table of broken variants, and how one is written."""
+"""The registry of broken variants, and helpers for writing them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from unittest import mock
 
 @dataclass(frozen=True, slots=True)
 class Variant:
-    """One deliberate mistake. `apply` makes it for as long as its block runs; `what` says what is wrong."""
+    """A planted bug. `what` describes it, and the context manager `apply` activates it."""
 
     name: str
     what: str
@@ -22,22 +22,22 @@ VARIANTS: Final[dict[str, Variant]] = {}
 
 
 def variant(make: Callable[[], Iterator[None]]) -> Variant:
-    """Enter a generator function: its name and docstring are the variant's; it yields while it is broken."""
+    """Register a generator that yields while its bug is active, under its name and docstring."""
     name = make.__name__
     if name in VARIANTS:
-        raise ValueError(f"two variants are named {name}")
+        raise ValueError(f"duplicate variant name: {name}")
     made = VARIANTS[name] = Variant(name, (make.__doc__ or "").strip(), contextmanager(make))
     return made
 
 
 def patched(owner: Any, **new: Any) -> AbstractContextManager[Any]:
-    """Replace attributes of a class or module while a block runs; they must exist."""
+    """Patch existing attributes of a class or module for the duration of a block."""
     patcher: AbstractContextManager[Any] = mock.patch.multiple(owner, **new)
     return patcher
 
 
 class Unsynced:
-    """A file or a disk whose syncs do nothing."""
+    """Wraps a file or disk and turns its syncs into no-ops."""
 
     def __init__(self, inner: Any) -> None:
         self._inner = inner

@@ -1,4 +1,4 @@
-"""Broken variants: what a follower takes in and answers, what a leader makes of it, and what is applied."""
+"""Planted bugs in log replication, commitment and applying entries."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftcoord.raft.replication import Replication
 
 @variant
 def truncate_on_match() -> Iterator[None]:
-    """A follower cuts its log behind the previous entry of every append, also when what follows matches."""
+    """A follower truncates its log after the previous entry of every append, even if the rest matches."""
 
     def broken(journal: Any, leader: str, body: Any) -> Any:
         first, last, previous = journal.first_index, journal.last_index, body["prevLogIdx"]
@@ -33,7 +33,7 @@ def truncate_on_match() -> Iterator[None]:
 
 @variant
 def previous_entry_not_compared() -> Iterator[None]:
-    """A follower takes entries behind a previous one of another term."""
+    """A follower accepts an append although the term of the previous entry differs."""
 
     def broken(journal: Any, leader: str, body: Any) -> Any:
         if journal.first_index <= body["prevLogIdx"] <= journal.last_index:
@@ -46,7 +46,7 @@ def previous_entry_not_compared() -> Iterator[None]:
 
 @variant
 def success_beyond_verified() -> Iterator[None]:
-    """A follower answers that its whole log matches, of which only a part was compared."""
+    """A follower reports that its whole log matches, although only a prefix was compared."""
 
     def broken(journal: Any, leader: str, body: Any) -> Any:
         reply = append_entries(journal, leader, body)
@@ -58,7 +58,7 @@ def success_beyond_verified() -> Iterator[None]:
 
 @variant
 def commit_past_match() -> Iterator[None]:
-    """A follower commits as far as the leader did, also where its own log was not compared."""
+    """A follower adopts the leader's commit index, even beyond the verified prefix of its log."""
 
     def broken(journal: Any, leader: str, body: Any) -> Any:
         reply = append_entries(journal, leader, body)
@@ -72,7 +72,7 @@ def commit_past_match() -> Iterator[None]:
 
 @variant
 def term_check_skipped() -> Iterator[None]:
-    """A follower takes the appends of a leader of an earlier term as if they were of its own."""
+    """A follower accepts appends from the leader of an earlier term."""
     on_append = Follower._on_append
 
     def broken(self: Any, peer: str, envelope: Any, body: Any) -> None:
@@ -84,7 +84,7 @@ def term_check_skipped() -> Iterator[None]:
 
 @variant
 def refusals_counted() -> Iterator[None]:
-    """A leader takes a follower's refusal for the confirmation of all before the named entry."""
+    """The leader treats a rejected append as acknowledging all entries before the index that it names."""
     on_reply = Replication.on_append_reply
 
     def broken(self: Any, peer: str, number: int, body: Any) -> None:
@@ -95,13 +95,13 @@ def refusals_counted() -> Iterator[None]:
 
 
 def _matches(self: Any) -> list[int]:
-    """How far everybody's log matches, the leader's own first, in falling order."""
+    """Return the match indexes of all voters, including the leader, in descending order."""
     return sorted([self._journal.last_index, *map(self.match_index, self._voters)], reverse=True)
 
 
 @variant
 def commit_earlier_term_by_counting() -> Iterator[None]:
-    """A leader commits entries of earlier terms because a majority holds them; one entry to an append."""
+    """The leader commits entries of earlier terms by counting replicas. Each append carries one entry."""
 
     def broken(self: Any) -> None:
         matches = _matches(self)
@@ -113,7 +113,7 @@ def commit_earlier_term_by_counting() -> Iterator[None]:
 
 @variant
 def commit_by_half() -> Iterator[None]:
-    """A leader commits what one replica less than a majority holds."""
+    """The leader commits with one replica fewer than a quorum."""
     commit = Replication.advance_commit_index
 
     def broken(self: Any) -> None:
@@ -130,7 +130,7 @@ def commit_by_half() -> Iterator[None]:
 
 @variant
 def applied_twice_at_slice_end() -> Iterator[None]:
-    """Where a slice of applying ends, the next one begins with the same entry; slices are of one entry."""
+    """Each apply slice starts with the last entry of the previous slice. Each slice has one entry."""
     apply_slice = Applier.apply_slice
 
     def broken(self: Any) -> list[tuple[Any, Any]]:
@@ -148,7 +148,7 @@ def applied_twice_at_slice_end() -> Iterator[None]:
 
 @variant
 def outcome_by_index_only() -> Iterator[None]:
-    """A leader that lost the lead takes whatever is applied at an index for its proposal, and serves on."""
+    """A deposed leader keeps serving, and takes whatever is applied at an index for its own proposal."""
 
     propose = RaftEngine.propose
 

@@ -1,4 +1,4 @@
-"""Broken variants: schedules, in the machine and in programs of release 0.2.0."""
+"""Planted bugs in schedules, in the state machine and in 0.2.0 clients."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from raftcoord.objects.variable.state import Variables
 
 @variant
 def released_schedule_without_condition() -> Iterator[None]:
-    """A program of release 0.2.0 puts the item that is due also if another one was faster."""
+    """A 0.2.0 client enqueues a scheduled run even if another client already has."""
     with patched(compat_handle, Commit=lambda conditions, changes: Commit([], changes)):
         yield
 
 
 @variant
 def turns_of_older_leaders_count() -> Iterator[None]:
-    """What a leader logs is put whatever has been put before."""
+    """Every scheduled run that a leader proposes is enqueued, even if it already was."""
     take_turn = Schedules._take_turn
 
     def broken(schedules: Any, turn: Any, now_ms: int) -> Any:
@@ -39,6 +39,6 @@ def turns_of_older_leaders_count() -> Iterator[None]:
 
 @variant
 def released_programs_not_told() -> Iterator[None]:
-    """The cluster does not tell programs of release 0.2.0 until when it has put the items."""
+    """The cluster does not tell 0.2.0 clients which scheduled runs it has enqueued."""
     with patched(Variables, set_schedule_marker=lambda *_, **__: None):
         yield

@@ -1,4 +1,4 @@
-"""Broken variants: how snapshots are written, sent and installed, and what they hold."""
+"""Planted bugs in the writing, transfer, installation and contents of snapshots."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from raftcoord.storage.snapshot import store
 from raftcoord.storage.snapshot.store import SnapshotStore
 from raftcoord.storage.snapshot.transfer import SnapshotMeta, SnapshotReceiver
 
-# On the disk.
+# Storage.
 
 
 @variant
 def snapshot_named_before_synced() -> Iterator[None]:
-    """A snapshot gets its name before its contents are synced."""
+    """A snapshot is renamed into place before its contents are synced."""
     make = store._SnapshotWriter.__init__
 
     def broken(self: Any, file: Any, header: Any) -> None:
@@ -38,7 +38,7 @@ def snapshot_named_before_synced() -> Iterator[None]:
 
 @variant
 def snapshot_name_not_synced() -> Iterator[None]:
-    """A snapshot counts, and older ones are removed, before its name is durable."""
+    """A snapshot is used, and older ones are deleted, before its rename is durable."""
 
     def broken(store: Any, temporary_path: str, meta: SnapshotMeta) -> None:
         store._disk.rename(temporary_path, meta.path)
@@ -49,7 +49,7 @@ def snapshot_name_not_synced() -> Iterator[None]:
 
 @variant
 def log_compacted_before_snapshot() -> Iterator[None]:
-    """The log is cut, and its files removed, before the snapshot that covers it is durable."""
+    """The log is compacted, and its segments deleted, before the covering snapshot is durable."""
     run = Compaction.take_snapshot
 
     async def broken(self: Any) -> None:
@@ -65,17 +65,17 @@ def log_compacted_before_snapshot() -> Iterator[None]:
 
 @variant
 def journal_not_aligned() -> Iterator[None]:
-    """A restarted replica goes on with its log as it is, also where the snapshot replaced it."""
+    """A restarted replica keeps its log even where the snapshot has replaced it."""
     with patched(Journal, _align_to_snapshot=lambda self, snapshot: None):
         yield
 
 
-# On their way.
+# Transfer.
 
 
 @variant
 def older_snapshot_installed() -> Iterator[None]:
-    """A snapshot that a leader sends is installed, however old it is."""
+    """A follower installs any snapshot from the leader, however old it is."""
 
     async def install(self: Any, peer: str, receiver: SnapshotReceiver) -> None:
         try:
@@ -102,7 +102,7 @@ def older_snapshot_installed() -> Iterator[None]:
 
 @variant
 def received_snapshot_not_synced() -> Iterator[None]:
-    """A snapshot that was received is installed before its contents are synced."""
+    """A received snapshot is installed before its contents are synced."""
     check = SnapshotStore._check_received
 
     def broken(store: Any, receiver: Any) -> SnapshotMeta:
@@ -115,7 +115,7 @@ def received_snapshot_not_synced() -> Iterator[None]:
 
 @variant
 def chunk_commits_unverified() -> Iterator[None]:
-    """A chunk of a snapshot commits the log up to its index, also where the log is another one."""
+    """A snapshot chunk commits the log up to its index, even if the log has diverged."""
 
     def broken(self: Any, index: int, term: int) -> int:
         journal = self._journal
@@ -132,7 +132,7 @@ def chunk_commits_unverified() -> Iterator[None]:
 
 @variant
 def applied_not_moved_by_install() -> Iterator[None]:
-    """After an install a replica applies what the snapshot holds already."""
+    """After installing a snapshot, a replica reapplies entries that the snapshot covers."""
     install = Follower._install
 
     async def broken(self: Any, peer: str, receiver: SnapshotReceiver) -> None:
@@ -144,19 +144,19 @@ def applied_not_moved_by_install() -> Iterator[None]:
         yield
 
 
-# What they hold.
+# Contents.
 
 
 @variant
 def snapshot_not_frozen() -> Iterator[None]:
-    """What is applied while a snapshot is written gets into it."""
+    """Entries applied while a snapshot is being written leak into it."""
     with patched(CopyOnWrite, touch=lambda self, item: None):
         yield
 
 
 @variant
 def dedupe_forgotten_in_snapshots() -> Iterator[None]:
-    """A snapshot does not hold the stored answers."""
+    """Snapshots omit the cached results that deduplicate requests."""
     fields = Session.fields
 
     def broken(session: Any) -> list[Any]:
@@ -170,7 +170,7 @@ def dedupe_forgotten_in_snapshots() -> Iterator[None]:
 
 @variant
 def counter_not_in_snapshots() -> Iterator[None]:
-    """After a restore fences and revisions start again behind the newest session."""
+    """After a snapshot restore, fencing tokens and revisions restart from the newest session id."""
     restore = Machine._restore_values
 
     def broken(machine: Any, values: Iterator[Any]) -> None:
@@ -183,7 +183,7 @@ def counter_not_in_snapshots() -> Iterator[None]:
 
 @variant
 def waiters_sorted_in_snapshots() -> Iterator[None]:
-    """A snapshot holds the waiters of an object by session and not in the order in which they came."""
+    """Snapshots store an object's waiters by session instead of in arrival order."""
 
     def broken(waiters: Waiters) -> list[Any]:
         return sorted(encode_waiters(waiters), key=lambda fields: (fields[0], fields[1]))
@@ -194,6 +194,6 @@ def waiters_sorted_in_snapshots() -> Iterator[None]:
 
 @variant
 def ended_comparison_ends_the_snapshot() -> Iterator[None]:
-    """The end of an older snapshot throws away what a newer one has kept of objects that change."""
+    """Ending an older snapshot discards the copy-on-write state of a newer one."""
     with patched(CopyOnWrite, end=lambda copies, generation: setattr(copies, "_saved", None)):
         yield

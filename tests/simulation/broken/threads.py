@@ -1,4 +1,4 @@
-"""Broken variants of the synchronous objects: calls that threads make, and that are interrupted."""
+"""Planted bugs in the synchronous API: calls from threads, and their interruption."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftcoord.sync.calls import Call, CallLoop
 
 @variant
 def interrupted_thread_keeps_its_grant() -> Iterator[None]:
-    """What was granted to a thread in the moment in which it was interrupted stays with it."""
+    """A grant that arrives just as its thread is interrupted is not undone."""
     cancel = Call.cancel
 
     def broken(call: Any) -> None:
@@ -25,7 +25,7 @@ def interrupted_thread_keeps_its_grant() -> Iterator[None]:
 
 @variant
 def slow_thread_loses_its_grant() -> Iterator[None]:
-    """What a call brought is undone if its thread has not accepted it when the call ends."""
+    """A grant is undone if its thread has not yet accepted it when the call completes."""
 
     def broken(loop: Any, receipt: Any) -> None:
         receipt.is_accepted = False
@@ -37,7 +37,7 @@ def slow_thread_loses_its_grant() -> Iterator[None]:
 
 @variant
 def block_ends_without_a_release() -> Iterator[None]:
-    """The end of a `with` block of a thread does not release the lock."""
+    """Leaving a synchronous `with` block does not release the lock."""
 
     def broken(block: Any, kept: Any, *arguments: Any) -> None:
         kept.clear()

@@ -1,4 +1,4 @@
-"""Broken variants of tokens: what ends with a right, and who may have a session."""
+"""Planted bugs in access tokens: revocation and session ownership."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftcoord.server.proposals.batcher import Batcher
 
 @variant
 def removed_token_keeps_sessions() -> Iterator[None]:
-    """A token is removed, and its sessions go on with their locks."""
+    """The sessions of a removed token keep running and keep their locks."""
 
     def broken(tokens: Any, bearer: str) -> None:
         tokens._context.applied.invalidated_principals.append(bearer)
@@ -26,14 +26,14 @@ def removed_token_keeps_sessions() -> Iterator[None]:
 
 @variant
 def tokens_not_in_snapshots() -> Iterator[None]:
-    """A replica that installs a snapshot, or restarts with one, knows no tokens any more."""
+    """A replica loses all tokens when it installs a snapshot or restarts from one."""
     with patched(Tokens, snapshot_objects=lambda tokens: []):
         yield
 
 
 @variant
 def sessions_of_nobody() -> Iterator[None]:
-    """A session does not belong to the token that was proved: it outlives that."""
+    """A session is not bound to the token that authenticated it, and outlives that token."""
     begin_open, begin_attach = HelloHandler._begin_open, HelloHandler._begin_attach
 
     def broken(begin: Any) -> Any:
@@ -49,7 +49,7 @@ def sessions_of_nobody() -> Iterator[None]:
 
 @variant
 def removed_tokens_have_deadlines() -> Iterator[None]:
-    """The older secret of a token still has its time to live when the token is removed."""
+    """Removing a token leaves the expiry deadline of its previous secret behind."""
     clear = Deadlines.clear
 
     def broken(deadlines: Any, kind: Any, name: bytes) -> None:
@@ -62,12 +62,12 @@ def removed_tokens_have_deadlines() -> Iterator[None]:
 
 @variant
 def bytes_of_tokens_add_up() -> Iterator[None]:
-    """What a token had under way when its replica lost the leadership counts for ever."""
+    """A token's in-flight bytes stay counted after the leader steps down."""
     make = Batcher.__init__
 
     class Kept(dict[str, int]):
         def clear(self) -> None:
-            """Forget nothing."""
+            """Keep all entries."""
 
     def broken(self: Any, *arguments: Any, **options: Any) -> None:
         make(self, *arguments, **options)

@@ -1,4 +1,4 @@
-"""Broken variants of what sees many things at one moment: transactions, and lists of items."""
+"""Planted bugs in operations that need a consistent view: transactions and queue listings."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from raftcoord.protocol.operation import SEQUENCE_MAX
 
 @variant
 def places_move_when_items_are_taken() -> Iterator[None]:
-    """A list of items goes on so many items after the head, though some of those were taken meanwhile."""
+    """A queue listing resumes at a distance from the head, although items were taken in the meantime."""
     with patched(ReadyItems, head=lambda *_: 0):
         yield
 
 
 @variant
 def reads_of_different_moments() -> Iterator[None]:
-    """A transaction that only reads takes whatever it finds, one variable after the other."""
+    """A read-only transaction reads its variables one by one, without a consistent snapshot."""
     read = Transaction._read
 
     async def broken(self: Any, variable: Any) -> Any:
@@ -36,7 +36,7 @@ def reads_of_different_moments() -> Iterator[None]:
 
 @variant
 def changes_foreseen_alone() -> Iterator[None]:
-    """A transaction checks each of its puts as if the others were not made before."""
+    """A transaction prechecks each put in isolation, ignoring its earlier puts."""
     precheck = admission.precheck_puts
     with patched(admission, precheck_puts=lambda kind, puts: precheck(kind, puts[-1:])):
         yield
@@ -44,7 +44,7 @@ def changes_foreseen_alone() -> Iterator[None]:
 
 @variant
 def waits_served_amid_a_transaction() -> Iterator[None]:
-    """A worker gets the first of two items that a transaction puts, though the second one is more urgent."""
+    """A waiter gets the first of a transaction's two items, although the second has a higher priority."""
     serve = Queues._serve_and_drop
 
     def broken(self: Any, one: Queue) -> None:
