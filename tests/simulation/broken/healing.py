@@ -74,8 +74,8 @@ def synced_mark_ignored() -> Iterator[None]:
 def promise_not_stored() -> Iterator[None]:
     """The vote floor is lost at the next restart."""
 
-    def broken(promise: Any, *, is_moving: bool) -> None:
-        promise.is_repairing = is_moving
+    def broken(promise: Any, *, is_repairing: bool) -> None:
+        promise.is_repairing = is_repairing
 
     with patched(VoteFloor, _store=broken):
         yield

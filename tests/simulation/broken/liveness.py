@@ -92,9 +92,9 @@ def losses_told_again() -> Iterator[None]:
     """When a session is lost, the client reports the losses of earlier sessions again."""
     end = Core._end_session
 
-    def broken(self: Any, error: Any) -> None:
+    def broken(self: Any, reason: str, error: Any) -> None:
         told = dict(self._on_lost)
-        end(self, error)
+        end(self, reason, error)
         self._on_lost = told | self._on_lost
 
     with patched(Core, _end_session=broken):

@@ -46,9 +46,9 @@ def session_opened_twice() -> Iterator[None]:
     """A retried hello opens a second session."""
     open_session = Machine._open_session
 
-    def broken(machine: Any, operation: OpenSession) -> Result:
+    def broken(machine: Any, operation: OpenSession, *token: str) -> Result:
         machine._by_nonce.pop(operation.nonce, None)
-        return open_session(machine, operation)
+        return open_session(machine, operation, *token)
 
     with patched(Machine, _open_session=broken):
         yield

@@ -176,8 +176,10 @@ def snapshots_without_members() -> Iterator[None]:
     """Snapshots hold the state machine but not the membership."""
     write = SnapshotStore.write
 
-    async def broken(store: Any, index: int, term: int, slices: Any, members: bytes = b"") -> Any:
-        return await write(store, index, term, slices)
+    async def broken(
+        store: Any, index: int, term: int, slices: Any, members: bytes = b"", **options: Any
+    ) -> Any:
+        return await write(store, index, term, slices, **options)
 
     with patched(SnapshotStore, write=broken):
         yield

@@ -247,7 +247,7 @@ def transaction_half_applied() -> Iterator[None]:
 @variant
 def transaction_overwrites() -> Iterator[None]:
     """A transaction commits although a value that it read has changed."""
-    with patched(store_state.Store, _is_met=lambda self, session, condition: True):
+    with patched(store_state.Store, _is_met=lambda *_: True):
         yield
 
 

@@ -115,9 +115,9 @@ def no_room_for_ever() -> Iterator[None]:
     """After one snapshot fails on a full disk, later requests report that error although there is space."""
     run = Compaction.take_snapshot
 
-    async def broken(self: Any, *, anew: bool = False) -> None:
+    async def broken(self: Any, *, overwrite: bool = False) -> None:
         before = self.last_error
-        await run(self, overwrite=anew)
+        await run(self, overwrite=overwrite)
         self.last_error = self.last_error or before
 
     with patched(Compaction, take_snapshot=broken):
@@ -129,9 +129,9 @@ def refused_snapshot_forgets_its_log() -> Iterator[None]:
     """After a snapshot fails on a full disk, only later entries count towards the next, so the log grows."""
     run = Compaction.take_snapshot
 
-    async def broken(self: Any, *, anew: bool = False) -> None:
+    async def broken(self: Any, *, overwrite: bool = False) -> None:
         tried_at = self._retry_at
-        await run(self, overwrite=anew)
+        await run(self, overwrite=overwrite)
         if self._retry_at != tried_at:
             self.bytes_since_snapshot = 0
 

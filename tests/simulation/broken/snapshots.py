@@ -52,12 +52,12 @@ def log_compacted_before_snapshot() -> Iterator[None]:
     """The log is compacted, and its segments deleted, before the covering snapshot is durable."""
     run = Compaction.take_snapshot
 
-    async def broken(self: Any) -> None:
+    async def broken(self: Any, *, overwrite: bool = False) -> None:
         index = self._journal.applied_index
         if index > self.snapshot_index and index >= self._journal.first_index:
             self._journal.compact_to(self._first_index_to_keep(index))
             await self._disk.run(self._journal.collect_garbage)
-        await run(self)
+        await run(self, overwrite=overwrite)
 
     with patched(Compaction, take_snapshot=broken):
         yield
