@@ -28,33 +28,33 @@ def test_a_story_has_only_the_accidents_that_are_needed_and_repeats() -> None:
     first = fail("test_an_order_is_lost")
     seed = re.search(r"^Seed (\d+) fails\.$", first, re.MULTILINE)
     assert seed is not None
-    assert re.search(r"^With 1 of its \d accidents, this happens:$", first, re.MULTILINE)
+    assert re.search(r"^Trace, reproduced with 1 of \d faults:$", first, re.MULTILINE)
     assert re.search(r"^ +[\d.]+ s  worker +queue 'orders': get → 7$", first, re.MULTILINE)
-    assert f'Repeat it with: pytest "{FAILING.relative_to(Path.cwd())}::test_an_order_is_lost" ' in first
-    assert "did not do the same again" not in first
+    assert f'Reproduce with: pytest "{FAILING.relative_to(Path.cwd())}::test_an_order_is_lost" ' in first
+    assert "is not deterministic" not in first
     again = fail("test_an_order_is_lost", "--raftcoord-seed", seed[1])
-    assert story_of(again) == story_of(first)
+    assert trace_of(again) == trace_of(first)
 
 
-def story_of(output: str) -> list[str]:
+def trace_of(output: str) -> list[str]:
     return re.findall(r"^ +[\d.]+ s  .*$", output, re.MULTILINE)
 
 
 def test_a_program_that_depends_on_more_than_the_seed_is_told() -> None:
     output = fail("test_something_real_decides")
-    assert "The same seed did not do the same again" in output
-    assert re.search(r"The runs differ here:\n.* set \d+\n.* set \d+$", output, re.MULTILINE)
+    assert "The test is not deterministic: replaying the seed gave a different run" in output
+    assert re.search(r"The first difference:\n.* set \d+\n.* set \d+$", output, re.MULTILINE)
 
 
 def test_a_broken_promise_of_raftcoord_is_told() -> None:
     output = fail("test_a_replica_stops")
-    assert re.search(r"Under seed 1, raftcoord \S+ itself has broken a promise", output)
-    assert "no fault of your program" in output
+    assert re.search(r"With seed 1, raftcoord \S+ itself violated a guarantee", output)
+    assert "not a bug in your code" in output
 
 
 def test_a_test_that_waits_for_ever_is_told_where() -> None:
     output = fail("test_nobody_puts_an_order")
-    assert re.search(r'Queue\("orders"\).get\(\)\n+The test waits here, and nothing has happened', output)
+    assert re.search(r'Queue\("orders"\).get\(\)\n+The test is blocked here: nothing has happened', output)
 
 
 @pytest.mark.raftcoord_seeds(1)

@@ -109,7 +109,7 @@ def test_asyncio(raftcoord_accidents: Any) -> None:
     ("refused", "instead"),
     [
         (lambda: socket.create_connection(("127.0.0.1", 9)), "table"),
-        (lambda: subprocess.run(["true"], check=True), "replace it in the test"),
+        (lambda: subprocess.run(["true"], check=True), "stub it in the test"),
         (lambda: os.fork(), "pass the function to `run`"),
     ],
 )
@@ -119,7 +119,7 @@ def test_what_is_refused(raftcoord_accidents: Any, refused: Callable[[], object]
 
 
 def test_a_program_that_does_not_end(raftcoord_accidents: Any) -> None:
-    with pytest.raises(AssertionError, match="sleeper had not ended 5 s after the last accident"):
+    with pytest.raises(AssertionError, match="sleeper did not finish within 5 s of the last fault"):
         raftcoord_accidents.run(sleeper, kinds=(), timeout=5)
     raftcoord_accidents.run(sleeper, until=lambda: True)
 
@@ -152,5 +152,5 @@ def test_accidents_that_a_test_causes(raftcoord_accidents: Any) -> None:
     raftcoord_accidents.run(program, kinds=())
     assert len(starts) == 3
     assert Variable("n").get() == 3
-    with pytest.raises(ValueError, match="there is no accident 'flood'; there are 'kill', "):
+    with pytest.raises(ValueError, match="unknown fault kind 'flood': choose from 'kill', "):
         raftcoord_accidents.cause("flood")

@@ -23,7 +23,7 @@ def example(name: str) -> dict[str, Any]:
     return runpy.run_path(str(ROOT / "examples" / f"{name}.py"))
 
 
-def of_tutorial(page: str, file: str, folder: Path, *arguments: str) -> Callable[[], object]:
+def tutorial_script(page: str, file: str, folder: Path, *arguments: str) -> Callable[[], object]:
     """Return a callable that runs the first version of a tutorial's script."""
     text = (ROOT / "docs" / "getting-started" / page).read_text("utf-8")
     found = re.search(rf'^```python title="{file}"\n(.*?)^```$', text, re.MULTILINE | re.DOTALL)
@@ -38,7 +38,7 @@ def test_the_worker_pool_loses_nothing(
 ) -> None:
     jobs = ["cat.jpg", "large.jpg", "dog.jpg"]
     Queue("thumbnails").put_many(jobs)
-    worker = of_tutorial("tutorial-worker-pool.md", "worker.py", tmp_path)
+    worker = tutorial_script("tutorial-worker-pool.md", "worker.py", tmp_path)
     printed: list[str] = []
 
     def all_done() -> bool:
@@ -49,7 +49,7 @@ def test_the_worker_pool_loses_nothing(
 
 
 def test_a_standby_always_takes_over(raftcoord_accidents: Any, tmp_path: Path) -> None:
-    importer = of_tutorial("tutorial-leader-election.md", "importer.py", tmp_path, "anna")
+    importer = tutorial_script("tutorial-leader-election.md", "importer.py", tmp_path, "anna")
     imports = []
 
     def look() -> bool:

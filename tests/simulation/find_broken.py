@@ -17,7 +17,7 @@ LIVENESS = frozenset({"liveness", "progress"})
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class SearchResult:
     """The search result for one variant. `invariant` is None if no seed caught it."""
 
     variant: Variant
@@ -28,7 +28,9 @@ class Found:
     seconds: float
 
 
-def find(variant: Variant, first_seed: int, seeds: int, make: Callable[[int], Scenario] = generate) -> Found:
+def find(
+    variant: Variant, first_seed: int, seeds: int, make: Callable[[int], Scenario] = generate
+) -> SearchResult:
     """Run a variant on consecutive seeds until it is caught."""
     began = time.perf_counter()
     for seed in range(first_seed, first_seed + seeds):
@@ -44,11 +46,11 @@ def find(variant: Variant, first_seed: int, seeds: int, make: Callable[[int], Sc
             if simulate(make(seed)).violation is not None:
                 name = "(fails without the variant too)"
         took_s = time.perf_counter() - began
-        return Found(variant, seed - first_seed + 1, seed, name, text, took_s)
-    return Found(variant, seeds, 0, None, "", time.perf_counter() - began)
+        return SearchResult(variant, seed - first_seed + 1, seed, name, text, took_s)
+    return SearchResult(variant, seeds, 0, None, "", time.perf_counter() - began)
 
 
-def _line(found: Found) -> str:
+def _line(found: SearchResult) -> str:
     needed = str(found.seeds) if found.invariant else f">{found.seeds}"
     verdict = found.invariant or "NOT CAUGHT"
     if verdict in LIVENESS:
@@ -76,7 +78,7 @@ def main() -> int:
         return 0
     print(f"{'variant':36} {'seeds':>5} {'seed':>5}  {'invariant':38} {'seconds':>7}", flush=True)
     make = PROFILES[options.profile]
-    all_found: list[Found] = []
+    all_found: list[SearchResult] = []
     for variant in variants:
         found = find(variant, options.first_seed, options.seeds, make)
         all_found.append(found)

@@ -82,7 +82,7 @@ class Cluster:
         if sync:
             self.checks.durable[name].on_synced()
 
-    def look(self, name: str, **now: Any) -> None:
+    def observe(self, name: str, **now: Any) -> None:
         """Update a replica's view and run the checks on it."""
         for what, value in now.items():
             setattr(self.views[name], what, value)
@@ -92,9 +92,9 @@ class Cluster:
         """Make a replica the leader of a term. `voters` voted for it, and the rest for another candidate."""
         for voter in voters:
             self.checks._votes.setdefault((voter, term), name)
-        self.look(name, is_leader=True, term=term)
+        self.observe(name, is_leader=True, term=term)
 
-    def say(self, name: str, kind: str, peer: str = "b", **body: Any) -> None:
+    def send(self, name: str, kind: str, peer: str = "b", **body: Any) -> None:
         """Send a message from a replica."""
         view = self.views[name]
         envelope = {"term": view.term, "number": 1, "echo": None, "body": {"type": kind, **body}}

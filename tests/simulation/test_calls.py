@@ -105,11 +105,11 @@ def test_who_believes_too_long_is_seen(
     )
     assert simulate(one).violation is None
     with VARIANTS[variant].apply():
-        assert "believes in session" in _broken(one, "known when it ends")
+        assert "considers expired session" in _broken(one, "known when it ends")
         monkeypatch.setattr(
             CheckedWorld, "_on_expired", lambda world, session: None
         )  # its holds are checked too
-        assert f"takes itself for a holder of {what}" in _broken(one, "one holder")
+        assert f"believes it holds {what}" in _broken(one, "one holder")
 
 
 @pytest.mark.parametrize("kind", ["lock", "semaphore", "multilock", "read_lock", "write_lock", "claim_ack"])
@@ -189,4 +189,4 @@ def test_replicas_end_as_the_model_does(monkeypatch: pytest.MonkeyPatch) -> None
     one = calling(("semaphore", "s2"), **SLOW)
     assert simulate(one).violation is None
     monkeypatch.setattr(Machine, "query", broken)
-    assert "in the end" in _broken(one, "machine")
+    assert "final read" in _broken(one, "machine")

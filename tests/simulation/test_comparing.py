@@ -21,10 +21,7 @@ def test_a_replica_whose_state_drifts_is_stopped(monkeypatch: pytest.MonkeyPatch
             violation = simulate(msgspec.structs.replace(one, seed=seed)).violation
         if violation is not None:
             stopped.add(violation.invariant)
-            assert (
-                "differs from that of a majority of the replicas, so it has stopped for good"
-                in violation.text
-            )
+            assert "diverged from the quorum, so the replica has stopped permanently" in violation.text
     assert stopped == {"replicas run on"}
 
 

@@ -20,7 +20,7 @@ class TestVariables:
 class TestLocks:
     def test_a_fence_that_does_not_grow(self) -> None:
         history = History().add("acquire", True, 5).add("release", 5).add("acquire", True, 5)
-        history.rejected("fences grow", "fence 5")
+        history.rejected("fences grow", "fencing token 5")
 
     def test_a_free_lock_that_is_refused(self) -> None:
         history = History().add("acquire", False, False)
@@ -34,7 +34,7 @@ class TestQueues:
 
     def test_an_item_that_nobody_put(self) -> None:
         history = History().add("put", ["a"]).add("take", 1, "b").left("a")
-        history.rejected("items are conserved", "'b' was taken and never put")
+        history.rejected("items are conserved", "'b' was taken but never put")
 
     def test_a_take_of_unknown_outcome_leaves_the_order_open(self) -> None:
         history = History().add("put", ["a"]).add("put", ["b"]).add("take", 1, outcome=Outcome.UNKNOWN)
@@ -98,7 +98,7 @@ class TestClaims:
     def test_an_item_that_is_acknowledged_twice(self) -> None:
         history = History().add("put", ["a"]).add("ack", "a", None).add("ack", "a", None)
         history.rejected("items are conserved")
-        history.given_back("a").rejected("items are conserved", "both .* worked")
+        history.given_back("a").rejected("items are conserved", "both .* succeeded")
 
     def test_an_item_that_is_seen_after_it_was_acknowledged(self) -> None:
         for kind, result in (("claim", ("a", 2)), ("take", "a")):
@@ -108,7 +108,7 @@ class TestClaims:
     def test_an_item_that_is_left_after_it_was_acknowledged(self) -> None:
         history = History().add("put", ["a"]).add("claim", None, ("a", 1)).add("ack", "a", None).left("a")
         history.rejected("items are conserved")
-        history.given_back("a").rejected("items are conserved", "is left after")
+        history.given_back("a").rejected("items are conserved", "remains after")
 
     @pytest.mark.parametrize("numbers", [(1, 1), (2, 1)])
     def test_deliveries_that_do_not_grow(self, numbers: tuple[int, int]) -> None:
@@ -119,7 +119,9 @@ class TestClaims:
 
     def test_deliveries_over_the_bound(self) -> None:
         history = History().add("put", ["a"], name="work2").left("a", name="work2")
-        history.add("claim", None, ("a", 3), name="work2").rejected("deliveries are counted", "bound")
+        history.add("claim", None, ("a", 3), name="work2").rejected(
+            "deliveries are counted", "exceeds deliveries_max"
+        )
 
 
 class TestTopics:
@@ -149,18 +151,18 @@ class TestTopics:
     def test_a_reader_that_does_not_go_on(self, second: tuple[int, int, str]) -> None:
         history = History().published("x", "a", "b", "c", "d", start=5, gone=4)
         history.add("read_topic", None, (5, 0, "a")).add("read_topic", 6, second)
-        history.rejected("topics", "should have begun at 6")
+        history.rejected("topics", "should have resumed at 6")
 
     def test_what_is_kept_is_not_missed(self) -> None:
         history = History().published("x", "a", "b", "c", start=5, gone=1)
         history.add("read_topic", None, (5, 0, "a")).add("read_topic", 6, (7, 1, "c"))
-        history.rejected("topics", "missed what is kept")
+        history.rejected("topics", "missed messages that are still retained")
 
     def test_what_was_never_deleted_is_not_said_to_be(self) -> None:
         history = History().published("x", "a", start=5).published("x", "b", start=9)
         history.add("delete_topic", None, True).add("read_topic", None, (9, 0, "b"))
         history.add("read_topic", 10, TopicDeleted("x"))
-        history.rejected("topics", "a deletion that never was")
+        history.rejected("topics", "a deletion that never happened")
 
     def test_what_is_kept_for_a_time_is_not_missed_before(self) -> None:
         def missed_at(until: float) -> History:
@@ -172,7 +174,7 @@ class TestTopics:
 
         missed_at(2.5).check(fair_clocks=True)
         missed_at(2.3).check()
-        missed_at(2.3).rejected("topics", "which was not 0.4 s old", fair_clocks=True)
+        missed_at(2.3).rejected("topics", "before it was 0.4 s old", fair_clocks=True)
 
 
 def test_a_rate_limit_gives_no_more_turns_than_its_time_allows() -> None:
@@ -182,4 +184,4 @@ def test_a_rate_limit_gives_no_more_turns_than_its_time_allows() -> None:
 
     twice_within(0.3).check(fair_clocks=True)
     twice_within(0.1).check()  # the leader's clock may have jumped
-    twice_within(0.1).rejected("never above the rate", "6 turns within 0.100 s", fair_clocks=True)
+    twice_within(0.1).rejected("never above the rate", "6 permits in 0.100 s", fair_clocks=True)

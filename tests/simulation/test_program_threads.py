@@ -46,7 +46,7 @@ def test_an_operator_who_is_refused_hears_that_at_once_also_if_the_leader_change
     )
     assert result.violation is None
     calls = [each for each in told if isinstance(each, Record)]
-    assert any("a token is needed" in call.result.errors for call in calls)
+    assert any("a token is required" in call.result.errors for call in calls)
     assert max(call.return_at - call.call_at for call in calls) < LEADER_RECHECK_S
 
 

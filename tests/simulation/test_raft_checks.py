@@ -23,7 +23,7 @@ class TestLeaders:
         cluster = Cluster()
         cluster.lead("a", 1)
         cluster.write("ab", (2, 1), (3, 1))
-        cluster.look("a", commit_index=3)
+        cluster.observe("a", commit_index=3)
         cluster.write("c", (2, 2), (3, 2), (4, 2))
         rejects("leader completeness", cluster.lead, "c", 3)
 
@@ -39,10 +39,10 @@ class TestCommittedIsForEver:
     def test_no_index_is_left_out(self) -> None:
         cluster = Cluster()
         cluster.write("abc", (2, 1))
-        cluster.look("a", commit_index=2)
+        cluster.observe("a", commit_index=2)
         cluster.write("abc", (3, 1), (4, 1))
         cluster.views["b"].entries = cluster.views["b"].entries[-1:]
-        rejects("committed is for ever", cluster.look, "b", commit_index=4)
+        rejects("committed is for ever", cluster.observe, "b", commit_index=4)
 
 
 class TestDurableMajority:
@@ -50,12 +50,12 @@ class TestDurableMajority:
         cluster = Cluster()
         cluster.write("a", (2, 1))
         cluster.write("bc", (2, 1), sync=False)
-        rejects("durable majority", cluster.look, "a", commit_index=2)
+        rejects("durable majority", cluster.observe, "a", commit_index=2)
 
     def test_nothing_is_committed_that_is_not_in_the_log(self) -> None:
         cluster = Cluster()
         cluster.write("abc", (2, 1))
-        rejects("durable majority", cluster.look, "a", commit_index=3)
+        rejects("durable majority", cluster.observe, "a", commit_index=3)
 
 
 class TestNothingIsSaidThatIsNotDurable:
@@ -66,13 +66,13 @@ class TestNothingIsSaidThatIsNotDurable:
         cluster = Cluster()
         cluster.vote("a", 2, None)
         cluster.vote("a", 2, "b" if kind == m.VOTE_REPLY else "a", sync=False)
-        rejects(self.NAME, cluster.say, "a", kind, peer, term=2)
+        rejects(self.NAME, cluster.send, "a", kind, peer, term=2)
 
     def test_an_entry_that_is_not_there(self) -> None:
         cluster = Cluster()
         cluster.vote("a", 1, None)
         body = {"next_node_idx": 3, "success": True, "reset": False}
-        rejects(self.NAME, cluster.say, "a", m.APPEND_REPLY, **body)
+        rejects(self.NAME, cluster.send, "a", m.APPEND_REPLY, **body)
 
 
 class TestNobodyDisturbsALeader:
@@ -80,11 +80,11 @@ class TestNobodyDisturbsALeader:
 
     def _agree(self, cluster: Cluster, name: str, *, term: int = 2, granted: bool = True) -> None:
         cluster.vote(name, 1, None)
-        cluster.say(name, m.PRE_VOTE_REPLY, "a", term=term, granted=granted)
+        cluster.send(name, m.PRE_VOTE_REPLY, "a", term=term, granted=granted)
 
     def _begin(self, cluster: Cluster, *, transfer: bool = False) -> None:
         cluster.vote("a", 2, "a")
-        cluster.say("a", m.VOTE_REQUEST, term=2, transfer=transfer)
+        cluster.send("a", m.VOTE_REQUEST, term=2, transfer=transfer)
 
     @pytest.mark.parametrize("answer", [{"term": 1}, {"term": 3}, {"granted": False}], ids=str)
     def test_an_election_without_agreement(self, answer: dict[str, Any]) -> None:
@@ -100,8 +100,8 @@ class TestNothingGoesBack:
     def test_of_a_running_replica(self, what: dict[str, int]) -> None:
         cluster = Cluster()
         cluster.write("abc", (2, 1))
-        cluster.look("a", commit_index=2, term=2)
-        rejects(self.NAME, cluster.look, "a", **what)
+        cluster.observe("a", commit_index=2, term=2)
+        rejects(self.NAME, cluster.observe, "a", **what)
 
     def test_of_a_vote(self) -> None:
         cluster = Cluster()
@@ -112,7 +112,7 @@ class TestNothingGoesBack:
     def test_a_snapshot(self) -> None:
         cluster = Cluster()
         cluster.write("abc", (2, 1), (3, 1))
-        cluster.look("a", snapshot_index=2, commit_index=2)
+        cluster.observe("a", snapshot_index=2, commit_index=2)
         cluster.restart("a", [(b"\x01", 2, 1), (b"3 of 1", 3, 1)], snapshot_index=2, snapshot_term=1)
         cluster.restart("a", [(b"\x01", 3, 1)], snapshot_index=3, snapshot_term=1)
         rejects(

@@ -68,5 +68,5 @@ def test_texts_of_logs_do_not_count_and_a_changed_byte_is_seen(checkout: Path) -
 
 def test_an_unknown_revision(checkout: Path) -> None:
     status, text = _compare(checkout, "nonsense")
-    assert "'nonsense' is no revision of " in text
+    assert "'nonsense' is not a revision of " in text
     assert status == 2

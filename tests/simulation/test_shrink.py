@@ -29,7 +29,7 @@ def _size(one: Scenario) -> int:
     return len(_kinds(one)) + len(one.clients) + sum(len(plan.threads) for plan in one.clients)
 
 
-class StandIn:
+class SimulateStub:
     """A stub for `simulate` that decides immediately whether a scenario fails."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, fails: Fails) -> None:
@@ -45,7 +45,7 @@ class StandIn:
 
 def test_what_is_not_needed_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     needed = {"crash", "rot", "add", "lock"}
-    StandIn(monkeypatch, lambda one: needed <= set(_kinds(one)))
+    SimulateStub(monkeypatch, lambda one: needed <= set(_kinds(one)))
     faults = [fault(kind) for kind in ("crash", "stop", "pause", "rot", "reset", "stall", "crash")]
     smallest = Shrinker(scenario(*faults, clients=3, rounds=3), runs_max=2000).run()
     assert sorted(_kinds(smallest)) == ["add", "crash", "lock", "rot"]
@@ -54,7 +54,7 @@ def test_what_is_not_needed_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_nothing_at_all_may_be_enough(monkeypatch: pytest.MonkeyPatch) -> None:
-    StandIn(monkeypatch, lambda one: True)
+    SimulateStub(monkeypatch, lambda one: True)
     smallest = Shrinker(generate(3)).run()
     assert (smallest.faults, smallest.clients) == ((), ())
 
@@ -64,7 +64,7 @@ def test_the_result_cannot_be_cut_down_further(monkeypatch: pytest.MonkeyPatch) 
         kinds = _kinds(one)
         return kinds.count("set") >= 3 or (kinds.count("put") >= 2 and "take" in kinds)
 
-    stand_in = StandIn(monkeypatch, fails)
+    stand_in = SimulateStub(monkeypatch, fails)
     smallest = Shrinker(scenario(fault("crash"), clients=3, rounds=2), runs_max=5000).run()
     assert sorted(_kinds(smallest)) in (["set"] * 3, ["put", "put", "take"])
     stand_in.tried.clear()
@@ -73,7 +73,7 @@ def test_the_result_cannot_be_cut_down_further(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_every_smaller_one_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    stand_in = StandIn(monkeypatch, lambda one: "add" in _kinds(one))
+    stand_in = SimulateStub(monkeypatch, lambda one: "add" in _kinds(one))
     told: list[Scenario] = []
     first = scenario(fault("crash"), rounds=2)
     shrinker = Shrinker(first, on_shrunk=lambda one, result: told.append(one))
@@ -88,14 +88,14 @@ def test_every_smaller_one_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("runs_max", [0, 1, 7, 50])
 def test_runs_are_bounded(runs_max: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    stand_in = StandIn(monkeypatch, lambda one: _kinds(one).count("add") >= 4)
+    stand_in = SimulateStub(monkeypatch, lambda one: _kinds(one).count("add") >= 4)
     smallest = Shrinker(scenario(clients=3, rounds=5), runs_max=runs_max).run()
     assert len(stand_in.tried) == runs_max
     assert _kinds(smallest).count("add") >= 4
 
 
 def test_a_scenario_that_does_not_fail_stays_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
-    stand_in = StandIn(monkeypatch, lambda one: False)
+    stand_in = SimulateStub(monkeypatch, lambda one: False)
     one = scenario(fault("crash"))
     assert Shrinker(one).run() == one
     assert stand_in.tried

@@ -69,9 +69,9 @@ class TestUsage:
     @pytest.mark.parametrize(
         ("arguments", "text"),
         [
-            ([], "choose one of"),
-            (["--seed", "1", "--seeds", "2"], "choose one of"),
-            (["--seed", "1", "--scenario", __file__], "choose one of"),
+            ([], "pass exactly one of"),
+            (["--seed", "1", "--seeds", "2"], "pass exactly one of"),
+            (["--seed", "1", "--scenario", __file__], "pass exactly one of"),
             (["--seeds", "0"], "--seeds"),
             (["--seed", "one"], "--seed"),
             (["--seeds", "1", "--jobs", "0"], "--jobs"),
@@ -121,7 +121,7 @@ class TestPromisesHeld:
         assert lines[0].startswith(f"seed {SEED}: ")
         assert lines[0].endswith(" s")
         assert lines[1].startswith(f"hash {simulate(SEED).hash}, ")
-        assert lines[-1] == "no promise broken"
+        assert lines[-1] == "no violations"
 
     def test_a_scenario(self, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
         one = scenario(fault("crash"), clients=1)
@@ -144,21 +144,21 @@ class TestPromisesHeld:
         assert run(["--seeds", "2", "--first-seed", str(SEEDS[0]), "--jobs", "1"]) == Exit.OK
         text = _words(capsys.readouterr().out)
         assert f"seeds {SEEDS[0]} … {SEEDS[1]}" in text
-        assert "2 seeds, no promise broken: " in text
+        assert "2 seeds, no violations: " in text
 
     def test_further_seeds(self, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
         file = tmp_path / "seeds.txt"
         file.write_text(f"# found before\n\n{SEED}  a comment\n  # none\n")
         arguments = ["--seeds", "1", "--first-seed", str(SEED), "--also", str(file), "--jobs", "1"]
         assert run(arguments) == Exit.OK
-        assert "2 seeds, no promise broken" in _words(capsys.readouterr().out)
+        assert "2 seeds, no violations" in _words(capsys.readouterr().out)
 
 
 class TestPromisesBroken:
     """Runs of code with a planted bug."""
 
     def _check_report(self, text: str, option: str, patch: str) -> None:
-        assert "broken: machine\n" in text
+        assert "violated: machine\n" in text
         assert re.search(r"^at step \d+, \d+\.\d{6} s; seed \d+: ", text, re.MULTILINE)
         replay = re.search(r"^replay: raftcoord-sim (.*)", text, re.MULTILINE)
         assert replay is not None

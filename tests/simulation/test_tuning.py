@@ -29,21 +29,31 @@ NOT_DRAWN = {
     "raftcoord.objects.schedule.operations.ITEMS_MAX": "no run misses that many items",
     "raftcoord.objects.schedule.operations.TIMES_LENGTH_MAX": _WIRE,
     "raftcoord.objects.schedule.operations.TURNS_MAX": "no run has that many schedules",
-    "raftcoord.objects.schedule.operations.AHEAD_MS_MAX": "limits clock skew: tests/unit/server/test_scheduler_service.py",
+    "raftcoord.objects.schedule.operations.AHEAD_MS_MAX": (
+        "limits clock skew: tests/unit/server/test_scheduler_service.py"
+    ),
     "raftcoord.objects.schedule.state.QUEUED_MAX": "no run puts that many items",
     "raftcoord.server.leader.scheduler._TURN_BYTES_MAX": "no run has that many schedules",
     **{
-        f"raftcoord.objects.store.pipeline_sender_handle.{bound}_MAX": "pipelines have seeds in tests/accidents"
+        f"raftcoord.objects.store.pipeline_sender_handle.{bound}_MAX": (
+            "pipelines have seeds in tests/accidents"
+        )
         for bound in ("WRITES", "BYTES", "REQUEST_WRITES", "REQUEST_BYTES")
     },
     "raftcoord.objects.variable.operations.LIMIT_MAX": _WIRE,
     "raftcoord.objects.variable.packed.PARTS_MAX": "the model checks all parts",
     "raftcoord.objects.variable.packed._SIZE_RATIO_MAX": "the model checks all parts",
     "raftcoord.machine.wait_queue.WAIT_QUEUE_LENGTH_MAX": "same as WAITERS_PER_OBJECT_MAX",
-    "raftcoord.machine.wait_queue.BROADCAST_WAITERS_MAX": "no run has that many waiters: tests/unit/server/test_request_costs.py",
+    "raftcoord.machine.wait_queue.BROADCAST_WAITERS_MAX": (
+        "no run has that many waiters: tests/unit/server/test_request_costs.py"
+    ),
     "raftcoord.objects.topic.state._CACHED_MESSAGES_MAX": "derived from LARGE_ANSWER_BYTES",
-    "raftcoord.machine.revision_times.SAMPLES_MAX": "no run lasts that long: tests/unit/machine/test_revision_times.py",
-    "raftcoord.objects.queue.listing.PAGE_BYTES_MAX": "no item is that large: tests/unit/machine/test_queue_listing.py",
+    "raftcoord.machine.revision_times.SAMPLES_MAX": (
+        "no run lasts that long: tests/unit/machine/test_revision_times.py"
+    ),
+    "raftcoord.objects.queue.listing.PAGE_BYTES_MAX": (
+        "no item is that large: tests/unit/machine/test_queue_listing.py"
+    ),
     "raftcoord.objects.queue.operations.HEADERS_BYTES_MAX": _WIRE,
     "raftcoord.objects.queue.operations.PAGE_ITEMS_MAX": _WIRE,
     "raftcoord.objects.queue.operations.PRIORITY_MAX": _WIRE,
@@ -73,7 +83,9 @@ NOT_DRAWN = {
     "raftcoord.server.auth.audit_file.OLD_FILES_MAX": "there is no audit log in a run",
     "raftcoord.server.auth.audit.RECENT_DENIALS_MAX": "only limits displayed output",
     "raftcoord.client.session.dispatcher.HINTS_MAX": "only limits log output",
-    "raftcoord.server.proposals.batcher._COPIED_BYTES_MAX": "chooses between a copy and a view, which are equivalent",
+    "raftcoord.server.proposals.batcher._COPIED_BYTES_MAX": (
+        "chooses between a copy and a view, which are equivalent"
+    ),
     "raftcoord.server.config.peers.RANGE_MAX": _ARGUMENT,
     "raftcoord.server.api.read_barrier.OTHERS_PENDING_MAX": "tests/unit/server/test_read_barrier.py",
     "raftcoord.server.api.reads.CONNECTIONS_MAX": "only limits displayed output",
@@ -90,14 +102,18 @@ NOT_DRAWN = {
     "raftcoord.storage.data_directory.MEMBERS_MAX": _FORMAT,
     "raftcoord.storage.data_directory.NAME_BYTES_MAX": _FORMAT,
     "raftcoord.peers.split_brain_guard._HELLO_BYTES_MAX": _PEERS,
-    "raftcoord.storage.journal.journal.COMMAND_BYTES_MAX": "no entry is that large: tests/unit/storage/test_journal.py",
+    "raftcoord.storage.journal.journal.COMMAND_BYTES_MAX": (
+        "no entry is that large: tests/unit/storage/test_journal.py"
+    ),
     "raftcoord.storage.journal.journal.REWRITTEN_BYTES_MAX": "no run has a log that large",
     "raftcoord.storage.journal.memory_log.VOTE_BYTES_MAX": _FORMAT,
     "raftcoord.storage.boot_history.REPLICAS_MAX": _PEERS,
     "raftcoord.storage.boot_history.BOOT_IDS_MAX": "no run restarts a replica that often",
     "raftcoord.raft.member_changes.REQUESTS_MAX": "the operator requests one change at a time",
     "raftcoord.members.membership.MEMBERS_MAX": _ARGUMENT,
-    "raftcoord.members.membership.REQUEST_IDS_MAX": "no run makes that many membership requests while one is retried",
+    "raftcoord.members.membership.REQUEST_IDS_MAX": (
+        "no run makes that many membership requests while one is retried"
+    ),
     "raftcoord.members.membership.REMOVED_MAX": "no run has that many members",
     "raftcoord.members.membership.VOTERS_MAX": _ARGUMENT,
     "raftcoord.peers.messages.ENTRIES_MAX": _PEERS,
@@ -125,10 +141,18 @@ NOT_DRAWN = {
     "raftcoord.server.config.settings.MEMBERS_MAX": _ARGUMENT,
     "raftcoord.server.config.toml_file.CONFIG_FILE_BYTES_MAX": _ARGUMENT,
     "raftcoord.server.net.connection.HELLO_BYTES_MAX": "all hellos are about the same size",
-    "raftcoord.server.net.connection.BUFFERED_BYTES_MAX": "one frame must fit: tests/unit/server/test_server_fuzz.py",
-    "raftcoord.server.net.connection.UNREAD_BYTES_MAX": "a read must fit: tests/unit/server/test_server_bounds.py",
+    "raftcoord.server.net.connection.BUFFERED_BYTES_MAX": (
+        "one frame must fit: tests/unit/server/test_server_fuzz.py"
+    ),
+    "raftcoord.server.net.connection.UNREAD_BYTES_MAX": (
+        "a read must fit: tests/unit/server/test_server_bounds.py"
+    ),
     "raftcoord.server.net.connection_table.REJECTIONS_LOGGED_MAX": "only limits log output",
-    "raftcoord.server.api.control.ADMIN_TASKS_MAX": "only faults, not clients, request transfers and snapshots",
+    "raftcoord.server.config.help_format._OPTION_WIDTH_MAX": "only limits displayed output",
+    "raftcoord.server.api.control._LOGGED_ARGUMENTS_LENGTH_MAX": "only limits log output",
+    "raftcoord.server.api.control.ADMIN_TASKS_MAX": (
+        "only faults, not clients, request transfers and snapshots"
+    ),
     "raftcoord.server.api.handshake._TTL_MS_SANE_MAX": _ARGUMENT,
     "raftcoord.server.ops.http_server.REQUEST_BYTES_MAX": "all requests are about the same size",
     "raftcoord.server.host.fd_limit.OPS_REQUESTS_MAX": "the operator requests one page at a time",

@@ -84,7 +84,7 @@ def test_damage_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
 
     assert simulate(scenario(fault("rot"))).violation is None
     monkeypatch.setattr(nemesis, "find_bit_flip", find_rot)
-    assert "serves from" in _broken(scenario(fault("rot", last_ms=900)), "damage is refused")
+    assert "is serving despite" in _broken(scenario(fault("rot", last_ms=900)), "damage is refused")
 
 
 def test_damage_in_a_file_that_is_not_needed_any_more_is_none() -> None:
@@ -98,7 +98,7 @@ def test_damage_in_a_file_that_is_not_needed_any_more_is_none() -> None:
 
 def test_one_holder(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ClientHost, "believed_grants", lambda client: [BelievedGrant("lock 'l1'", 1)])
-    assert "takes itself for a holder of lock 'l1' with fence=1" in _broken(scenario(), "one holder")
+    assert "believes it holds lock 'l1' with fence=1" in _broken(scenario(), "one holder")
     assert simulate(scenario(fair_clocks=False)).violation is None
 
 
@@ -106,7 +106,7 @@ def test_a_keep_alive_waits_for_a_majority(monkeypatch: pytest.MonkeyPatch) -> N
     one = scenario(fault("partition", shape="isolate"), rounds=3, heal_ms=3000)
     assert simulate(one).violation is None
     monkeypatch.setattr(Control, "_handle_keep_alive", Control._finish_keep_alive)
-    assert "answers request -" in _broken(one, "confirmed since it was asked")
+    assert "responds to request -" in _broken(one, "confirmed since it was asked")
 
 
 def test_what_is_held_of_an_incomplete_frame_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -234,4 +234,4 @@ def test_only_the_bound_of_the_client_itself_must_suffice(monkeypatch: pytest.Mo
     assert simulate(one).violation is None  # the updates get only half a second, which is too short
     plan = msgspec.structs.replace(patient, timeout_ms=150)
     text = _broken(msgspec.structs.replace(one, clients=(plan,)), "liveness")
-    assert "gives <Call variable_" in text
+    assert "timed out on <Call variable_" in text

@@ -39,9 +39,9 @@ def restored_sessions_live_on() -> Iterator[None]:
 
     def broken(machine: Any, number: int, **options: Any) -> None:
         with patched(Machine, _end_sessions=lambda self, sessions: None):
-            begin_anew(machine, number, **options)
+            reset_for_restore(machine, number, **options)
 
-    begin_anew = Machine.reset_for_restore
+    reset_for_restore = Machine.reset_for_restore
     with patched(Machine, reset_for_restore=broken):
         yield
 

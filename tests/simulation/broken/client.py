@@ -23,14 +23,14 @@ from raftcoord.protocol.errors import CallTimeout
 @variant
 def repeated_under_new_sequence() -> Iterator[None]:
     """After a reconnect, a request is resent under a new sequence number."""
-    repeatable = SessionState.calls_to_resend
+    calls_to_resend = SessionState.calls_to_resend
 
     def broken(state: Any) -> Any:
-        for call in repeatable(state):
+        for call in calls_to_resend(state):
             if state.blocking.pop(call.sequence, None) is not None:
                 call.state = calls.State.UNSENT
                 state.assign(call)
-        return repeatable(state)
+        return calls_to_resend(state)
 
     with patched(SessionState, calls_to_resend=broken):
         yield
@@ -201,10 +201,10 @@ def session_believed_until_told() -> Iterator[None]:
 def second_refusal_ignored() -> Iterator[None]:
     """A call that a busy replica rejects twice on one connection is never retried."""
 
-    def broken(outbox: Any, call: Any, connection: Any) -> None:
-        if connection is outbox.connection:
-            outbox.retries.append(call)
-            outbox.pump()
+    def broken(send_queue: Any, call: Any, connection: Any) -> None:
+        if connection is send_queue.connection:
+            send_queue.retries.append(call)
+            send_queue.pump()
 
     with patched(SendQueue, _retry=broken):
         yield
@@ -215,8 +215,8 @@ def late_grant_without_its_payload() -> Iterator[None]:
     """When the response to a cancellation reports a grant, the client drops the grant's payload."""
     take = Dispatcher._on_target_response
 
-    def broken(exchange: Any, call: Any, target: Any, code: int, payload: Any) -> None:
-        take(exchange, call, target, code, [payload[0], None] if isinstance(payload, list) else payload)
+    def broken(dispatcher: Any, call: Any, target: Any, code: int, payload: Any) -> None:
+        take(dispatcher, call, target, code, [payload[0], None] if isinstance(payload, list) else payload)
 
     with patched(Dispatcher, _on_target_response=broken):
         yield

@@ -23,8 +23,8 @@ from raftcoord.server.replica import ReplicaServer
 def session_counted_from_its_connection() -> Iterator[None]:
     """After a disconnect, a session counts as idle since the connection was opened."""
 
-    def broken(clock: Any, connection: Any) -> None:
-        entry = clock.entries.get(connection.session)
+    def broken(expirer: Any, connection: Any) -> None:
+        entry = expirer.entries.get(connection.session)
         if entry is not None and entry.connection is connection:
             entry.connection = None
 
@@ -36,8 +36,8 @@ def session_counted_from_its_connection() -> Iterator[None]:
 def older_connection_ends_the_newer_one() -> Iterator[None]:
     """When a client's old connection finally closes, its session is detached from the new one."""
 
-    def broken(clock: Any, connection: Any) -> None:
-        entry = clock.entries.get(connection.session)
+    def broken(expirer: Any, connection: Any) -> None:
+        entry = expirer.entries.get(connection.session)
         if entry is not None:
             entry.connection = None
             entry.renewed_at = max(entry.renewed_at, connection.last_received_at)
@@ -185,10 +185,10 @@ def keep_alives_do_not_renew() -> Iterator[None]:
     data_received = Connection.data_received
 
     def broken(connection: Any, data: bytes) -> None:
-        has_session, heard_at = connection.session != 0, connection.last_received_at
+        has_session, received_at = connection.session != 0, connection.last_received_at
         data_received(connection, data)
         if has_session:
-            connection.last_received_at = heard_at
+            connection.last_received_at = received_at
 
     with patched(Connection, data_received=broken):
         yield
@@ -245,10 +245,10 @@ def time_since_the_machine_started() -> Iterator[None]:
 @variant
 def unread_bytes_add_up() -> Iterator[None]:
     """Bytes that a client reads late stay counted as unread."""
-    look = Connection._account_unread
+    account_unread = Connection._account_unread
 
     def broken(connection: Any) -> None:
-        look(connection)
+        account_unread(connection)
         connection._unread_bytes = 0
 
     with patched(Connection, _account_unread=broken):

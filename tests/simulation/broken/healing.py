@@ -48,9 +48,9 @@ def promise_forgotten_after_damage() -> Iterator[None]:
 def second_vote_after_damage() -> Iterator[None]:
     """A replica that lost its vote to corruption votes again in the same term."""
 
-    def broken(promise: Any, journal: Any) -> None:
-        if promise.durable_mark is not None and promise.is_repairing:
-            promise._store(is_repairing=False)
+    def broken(vote_floor: Any, journal: Any) -> None:
+        if vote_floor.durable_mark is not None and vote_floor.is_repairing:
+            vote_floor._store(is_repairing=False)
 
     with patched(VoteFloor, finish_repair=broken):
         yield
@@ -66,7 +66,7 @@ def torn_write_taken_for_damage() -> Iterator[None]:
 @variant
 def synced_mark_ignored() -> Iterator[None]:
     """A replica does not notice that its journal ends before the synced mark."""
-    with patched(recovery._WalReplay, check_tail_not_lost=lambda walk, synced: None):
+    with patched(recovery._WalReplay, check_tail_not_lost=lambda replay, synced: None):
         yield
 
 
@@ -74,8 +74,8 @@ def synced_mark_ignored() -> Iterator[None]:
 def promise_not_stored() -> Iterator[None]:
     """The vote floor is lost at the next restart."""
 
-    def broken(promise: Any, *, is_repairing: bool) -> None:
-        promise.is_repairing = is_repairing
+    def broken(vote_floor: Any, *, is_repairing: bool) -> None:
+        vote_floor.is_repairing = is_repairing
 
     with patched(VoteFloor, _store=broken):
         yield
@@ -115,9 +115,9 @@ def second_damage_lowers_the_promise() -> Iterator[None]:
     """A second corruption before the replica has caught up lowers its vote floor."""
     make = VoteFloor.raise_to
 
-    def broken(promise: Any, reached: Any) -> None:
-        promise.durable_mark = None
-        make(promise, reached)
+    def broken(vote_floor: Any, durable_mark: Any) -> None:
+        vote_floor.durable_mark = None
+        make(vote_floor, durable_mark)
 
     with patched(VoteFloor, raise_to=broken):
         yield

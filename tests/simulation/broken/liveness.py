@@ -38,9 +38,9 @@ def waits_not_repeated_on_new_connection() -> Iterator[None]:
     """A registered wait is not resent after a reconnect, although its response may have been lost."""
 
     def broken(state: Any) -> Any:
-        return [call for call in repeatable(state) if call.sequence not in state.registered]
+        return [call for call in calls_to_resend(state) if call.sequence not in state.registered]
 
-    repeatable = SessionState.calls_to_resend
+    calls_to_resend = SessionState.calls_to_resend
     with patched(SessionState, calls_to_resend=broken):
         yield
 
@@ -105,6 +105,6 @@ def losses_told_again() -> Iterator[None]:
 def idle_log_has_no_time() -> Iterator[None]:
     """Cluster time is not written to the log while nothing expires."""
     with patched(
-        ObjectExpirer, _remaining_ms=lambda clock, deadline_ms: deadline_ms - clock._batcher.now_ms()
+        ObjectExpirer, _remaining_ms=lambda expirer, deadline_ms: deadline_ms - expirer._batcher.now_ms()
     ):
         yield

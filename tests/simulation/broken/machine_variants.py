@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from broken.registry import patched, variant
-from raftcoord.machine import session_cleanup as endings_module
+from raftcoord.machine import session_cleanup
 from raftcoord.machine.context import Context
 from raftcoord.machine.machine import Machine
 from raftcoord.machine.object_kind import ObjectKind
@@ -148,8 +148,8 @@ def waits_of_the_dead_served() -> Iterator[None]:
 def later_parts_stay_held() -> Iterator[None]:
     """Cleanup of an ended session stops after the first batch."""
 
-    def broken(endings: Any) -> None:
-        endings._hold_budget = endings._wait_budget = endings_module.RELEASED_PER_BATCH_MAX
+    def broken(cleanup: Any) -> None:
+        cleanup._hold_budget = cleanup._wait_budget = session_cleanup.RELEASED_PER_BATCH_MAX
 
     with patched(SessionCleanup, begin_batch=broken):
         yield
@@ -158,18 +158,18 @@ def later_parts_stay_held() -> Iterator[None]:
 @variant
 def older_endings_take_the_room() -> Iterator[None]:
     """Cleanup of earlier sessions uses up the batch's budget for the sessions that end in it."""
-    begin, go_on = SessionCleanup.begin_batch, SessionCleanup._cancel_waits
+    begin, cancel_waits = SessionCleanup.begin_batch, SessionCleanup._cancel_waits
     left: list[tuple[int, int]] = []
 
-    def noting(endings: Any, sessions: Any) -> None:
-        go_on(endings, sessions)
-        left.append((endings._hold_budget, endings._wait_budget))
+    def noting(cleanup: Any, sessions: Any) -> None:
+        cancel_waits(cleanup, sessions)
+        left.append((cleanup._hold_budget, cleanup._wait_budget))
 
-    def broken(endings: Any) -> None:
+    def broken(cleanup: Any) -> None:
         left.clear()
-        begin(endings)
+        begin(cleanup)
         if left:
-            endings._hold_budget, endings._wait_budget = left[0]
+            cleanup._hold_budget, cleanup._wait_budget = left[0]
 
     with patched(SessionCleanup, begin_batch=broken, _cancel_waits=noting):
         yield
@@ -234,8 +234,8 @@ def watchers_not_told_of_deletion() -> Iterator[None]:
 @variant
 def line_one_longer_than_its_bound() -> Iterator[None]:
     """A wait queue accepts one waiter more than its limit."""
-    may_join = Context.can_enqueue
-    with patched(Context, can_enqueue=lambda self, line: may_join(self, range(len(line) - 1))):
+    can_enqueue = Context.can_enqueue
+    with patched(Context, can_enqueue=lambda self, wait_queue: can_enqueue(self, range(len(wait_queue) - 1))):
         yield
 
 

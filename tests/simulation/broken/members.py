@@ -46,17 +46,17 @@ def learners_counted_for_commits() -> Iterator[None]:
 @variant
 def older_clusters_stay() -> Iterator[None]:
     """A restored cluster does not evict members of its predecessor when they come back."""
-    with patched(Handshake, should_evict=lambda self, profile: False):
+    with patched(Handshake, should_evict=lambda self, hello: False):
         yield
 
 
 @variant
 def learners_counted_for_votes() -> Iterator[None]:
     """A candidate also asks learners, and counts their votes."""
-    follow = Configuration.apply_configuration
+    apply_configuration = Configuration.apply_configuration
 
     def broken(self: Any) -> None:
-        follow(self)
+        apply_configuration(self)
         if self._elections.is_voter:
             self._elections.set_voters([member.id for member in self._membership_log.latest.members])
 
@@ -125,13 +125,13 @@ def change_before_own_entry() -> Iterator[None]:
 @variant
 def changes_count_from_their_commit() -> Iterator[None]:
     """A replica uses the committed configuration instead of the latest one in its log."""
-    follow, tick = Configuration.apply_configuration, RaftEngine._tick
+    apply_configuration, tick = Configuration.apply_configuration, RaftEngine._tick
 
     def broken(self: Any) -> None:
-        in_force, newest = self._membership_log, self._membership_log.newest
-        in_force.newest = in_force.at(max(self._journal.commit_index, in_force._base_index))
-        follow(self)
-        in_force.newest = newest
+        membership_log, newest = self._membership_log, self._membership_log.newest
+        membership_log.newest = membership_log.at(max(self._journal.commit_index, membership_log._base_index))
+        apply_configuration(self)
+        membership_log.newest = newest
 
     def broken_tick(engine: Any) -> None:
         tick(engine)
@@ -163,9 +163,9 @@ def members_of_the_leader_not_stored() -> Iterator[None]:
     install = MembershipLog.on_snapshot_installed
 
     def broken(self: Any, index: int, stored: bytes) -> None:
-        was_founding = self._is_initial
+        was_initial = self._is_initial
         install(self, index, stored)
-        self._is_initial = was_founding
+        self._is_initial = was_initial
 
     with patched(MembershipLog, on_snapshot_installed=broken):
         yield
@@ -190,8 +190,8 @@ def replaced_by_one_entry() -> Iterator[None]:
     """A single entry removes the old member and promotes its replacement."""
     promote = membership._promote_joiner
 
-    def broken(now: Membership, sight: Any) -> Membership | None:
-        following = promote(now, sight)
+    def broken(now: Membership, peer_view: Any) -> Membership | None:
+        following = promote(now, peer_view)
         for member in () if following is None else following.members:
             old = following.find(member.replaces) if following is not None else None
             if following is not None and old is not None and member.standing == "voter":
@@ -222,7 +222,7 @@ def lost_folder_keeps_its_vote() -> Iterator[None]:
 def removal_told_early() -> Iterator[None]:
     """A replica is told of its removal as soon as the entry is appended, before it commits."""
     tell = Configuration.notify_removed
-    follow = Configuration.apply_configuration
+    apply_configuration = Configuration.apply_configuration
 
     def broken(self: Any) -> None:
         journal = self._journal
@@ -231,7 +231,7 @@ def removal_told_early() -> Iterator[None]:
         journal.commit_index = commit
 
     def followed(self: Any) -> None:
-        follow(self)
+        apply_configuration(self)
         broken(self)
 
     with patched(Configuration, notify_removed=broken, apply_configuration=followed):
@@ -253,8 +253,8 @@ def starts_not_synced() -> Iterator[None]:
     """A boot id is sent to peers before it is durable."""
     make = BootHistory.__init__
 
-    def broken(lives: Any, disk: Any, folder: Any, rng: Any) -> None:
-        make(lives, _UnsyncedDisk(disk), folder, rng)
+    def broken(boot_history: Any, disk: Any, folder: Any, rng: Any) -> None:
+        make(boot_history, _UnsyncedDisk(disk), folder, rng)
 
     with patched(BootHistory, __init__=broken):
         yield
@@ -265,9 +265,9 @@ def starts_passed_on_and_not_stored() -> Iterator[None]:
     """A member acknowledges a relayed boot id without storing it."""
     stores = BootIdRelay._store_boot_id
 
-    def broken(witnesses: Any, subject: str, identity: str, starts: list[str]) -> bool:
+    def broken(relay: Any, subject: str, identity: str, boot_ids: list[str]) -> bool:
         with patched(BootHistory, record_peer_boot=lambda *_: None):
-            return stores(witnesses, subject, identity, starts)
+            return stores(relay, subject, identity, boot_ids)
 
     with patched(BootIdRelay, _store_boot_id=broken):
         yield
@@ -290,8 +290,8 @@ def starts_counted() -> Iterator[None]:
         def token(self, size_bytes: int) -> bytes:
             return self._number.to_bytes(size_bytes, "big")
 
-    def broken(lives: Any, disk: Any, folder: Any, rng: Any) -> None:
-        make(lives, disk, folder, Counter(disk, folder))
+    def broken(boot_history: Any, disk: Any, folder: Any, rng: Any) -> None:
+        make(boot_history, disk, folder, Counter(disk, folder))
 
     with patched(BootHistory, __init__=broken):
         yield
@@ -309,7 +309,7 @@ class _Reader:
 @variant
 def second_cluster_stays() -> Iterator[None]:
     """Nothing stops a replica that lost its data directory and bootstraps a second cluster."""
-    with patched(Admission, identity_known_to=lambda admission, profile: None):
+    with patched(Admission, identity_known_to=lambda admission, hello: None):
         yield
 
 
@@ -331,7 +331,7 @@ def second_cluster_returns() -> Iterator[None]:
 @variant
 def newer_twins_take_over() -> Iterator[None]:
     """A duplicate process takes over a replica's connections while the original still responds."""
-    with patched(PeerTransport, _duplicate_process_reason=lambda transport, profile: None):
+    with patched(PeerTransport, _duplicate_process_reason=lambda transport, hello: None):
         yield
 
 
@@ -339,8 +339,8 @@ def newer_twins_take_over() -> Iterator[None]:
 def witnesses_believe_older_folders() -> Iterator[None]:
     """A member stores a relayed boot id without checking it against the id that it already has."""
 
-    def broken(witnesses: Any, subject: str, identity: str, starts: list[str]) -> bool:
-        witnesses._boot_history.record_peer_boot(subject, identity, starts[-1])
+    def broken(relay: Any, subject: str, identity: str, boot_ids: list[str]) -> bool:
+        relay._boot_history.record_peer_boot(subject, identity, boot_ids[-1])
         return True
 
     with patched(BootIdRelay, _store_boot_id=broken):

@@ -95,9 +95,9 @@ def lost_order_awaited() -> Iterator[None]:
     demote = Quota.demote
 
     def broken(self: Any) -> None:
-        is_under_way = self._is_in_flight
+        is_in_flight = self._is_in_flight
         demote(self)
-        self._is_in_flight = is_under_way
+        self._is_in_flight = is_in_flight
 
     with patched(Quota, demote=broken):
         yield

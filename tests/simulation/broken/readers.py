@@ -16,11 +16,11 @@ from raftcoord.objects.store.watch_handle import Watch
 @variant
 def unknown_age_is_new() -> Iterator[None]:
     """A stale read of unknown age is reported as current."""
-    look = names_handle.stale_read
+    stale_read = names_handle.stale_read
 
     async def broken(*arguments: Any) -> StaleRead:
-        looked = await look(*arguments)
-        return looked._replace(age_s=looked.age_s or 0.0)
+        result = await stale_read(*arguments)
+        return result._replace(age_s=result.age_s or 0.0)
 
     with patched(names_handle, stale_read=broken):
         yield

@@ -17,8 +17,8 @@ from raftcoord.server.proposals.batcher import Batcher
 def removed_token_keeps_sessions() -> Iterator[None]:
     """The sessions of a removed token keep running and keep their locks."""
 
-    def broken(tokens: Any, bearer: str) -> None:
-        tokens._context.applied.invalidated_principals.append(bearer)
+    def broken(tokens: Any, principal: str) -> None:
+        tokens._context.applied.invalidated_principals.append(principal)
 
     with patched(Tokens, _invalidate=broken):
         yield
@@ -37,11 +37,11 @@ def sessions_of_nobody() -> Iterator[None]:
     begin_open, begin_attach = HelloHandler._begin_open, HelloHandler._begin_attach
 
     def broken(begin: Any) -> Any:
-        def begin_for_nobody(hello: Any, connection: Any, options: Any) -> bool:
+        def begin_anonymously(hello: Any, connection: Any, options: Any) -> bool:
             connection.principal = ANONYMOUS
             return bool(begin(hello, connection, options))
 
-        return begin_for_nobody
+        return begin_anonymously
 
     with patched(HelloHandler, _begin_open=broken(begin_open), _begin_attach=broken(begin_attach)):
         yield
