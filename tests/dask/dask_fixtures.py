@@ -1,7 +1,7 @@
-"""Real clusters for the tests of `raftcoord.dask`: Dask worker processes, and three raftcoord replicas.
+"""Fixtures for the `raftcoord.dask` tests: real Dask worker processes and three raftcoord replicas.
 
-A plugin that test modules name in `pytest_plugins`. It is no conftest.py: another folder has one, and two
-modules of one name are one too many for mypy.
+Test modules load this plugin through `pytest_plugins`. It is not a conftest.py, because mypy rejects a second
+module of that name.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ SESSION_TTL = "5s"
 
 @pytest.fixture(scope="session")
 def dask_cluster(raftcoord_cluster: LocalCluster) -> Iterator[DaskCluster]:
-    """Two Dask worker processes, connected with the replicas, for the whole test run."""
+    """Two Dask worker processes that are connected to the replicas, shared by the whole test run."""
     with start_dask(processes=True) as cluster:
         with Client(cluster) as client:
             client.register_plugin(RaftcoordPlugin(raftcoord_cluster.address, session_ttl=SESSION_TTL))
@@ -32,8 +32,8 @@ def dask_cluster(raftcoord_cluster: LocalCluster) -> Iterator[DaskCluster]:
 
 @pytest.fixture
 def client(dask_cluster: DaskCluster, raftcoord_cluster: LocalCluster) -> Iterator[Client]:
-    """A Dask client of its own for each test, with two workers."""
-    # Another test may have made a plugin with other addresses in this process.
+    """A new Dask client for each test, with two workers running."""
+    # Another test may have created a plugin with different addresses in this process.
     with dask.config.set({"raftcoord.addresses": raftcoord_cluster.address}), Client(dask_cluster) as client:
         client.wait_for_workers(2, timeout=120)
         yield client
@@ -41,5 +41,5 @@ def client(dask_cluster: DaskCluster, raftcoord_cluster: LocalCluster) -> Iterat
 
 @pytest.fixture
 def name() -> str:
-    """A name that no other test uses."""
+    """A unique object name."""
     return f"test-{uuid.uuid4().hex[:12]}"

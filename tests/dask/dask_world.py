@@ -1,4 +1,4 @@
-"""What the tests of `raftcoord.dask` do with real Dask clusters: start them, kill workers, wait."""
+"""Helpers that start real Dask clusters, run asynchronous clients and kill workers."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ NO_WORKERS_TIMEOUT: Final = "2m"
 
 
 def start_dask(workers: int = 2, **options: Any) -> DaskCluster:
-    """Start a Dask cluster, on any free ports.
+    """Start a Dask cluster on free ports.
 
-    A task that only one worker may run fails if that worker is lost: by default, Dask waits for it for ever.
+    A task that is pinned to a lost worker fails after a timeout. By default, Dask would wait indefinitely.
     """
     with dask.config.set({"distributed.scheduler.no-workers-timeout": NO_WORKERS_TIMEOUT}):
         return DaskCluster(n_workers=workers, threads_per_worker=4, dashboard_address=":0", **options)
@@ -38,15 +38,15 @@ def in_async_client(
 
 
 def worker_pids(client: Client) -> dict[str, int]:
-    """Return the process of each worker by its address."""
+    """Return each worker's process id, keyed by its address."""
     pids: dict[str, int] = client.run(os.getpid)
     return pids
 
 
 def kill_worker(client: Client, address: str) -> None:
-    """End a worker process without giving it a chance to say so; its nanny starts another one.
+    """Kill a worker process with SIGKILL; its nanny starts a replacement.
 
-    Returns when the scheduler has noticed, so that nobody gives the worker any more tasks.
+    Waits until the scheduler has noticed, so that no further tasks are assigned to the dead worker.
     """
     os.kill(worker_pids(client)[address], signal.SIGKILL)
     assert eventually(lambda: address not in client.scheduler_info()["workers"])

@@ -1,9 +1,9 @@
-"""Run the code cells of a notebook and print, as JSON, the text that each one shows.
+"""Run the code cells of a notebook and print their outputs as JSON.
 
     python run_notebook.py NOTEBOOK
 
-As in Jupyter, a cell shows what it prints, and the value of its last line. Here Dask's workers are threads,
-which start sooner: `test_tutorial.py` has the same programs on processes.
+As in Jupyter, a cell's output is what it prints, followed by the value of its last expression. Dask workers
+run as threads here, which start faster; `test_tutorial.py` runs the same examples on processes.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ def code_cells(notebook: Path) -> list[dict[str, Any]]:
 
 
 def saved_text(cell: dict[str, Any]) -> str:
-    """Return what a cell showed when the notebook was saved."""
+    """Return the output that was saved with a cell."""
     texts = [output.get("text") or output["data"]["text/plain"] for output in cell["outputs"]]
     return "".join("".join(text) for text in texts)
 
 
 def run(source: str, names: dict[str, Any]) -> str:
-    """Run one cell and return what it shows."""
+    """Run one cell and return its output."""
     *statements, last = ast.parse(source).body
     shown = io.StringIO()
     with contextlib.redirect_stdout(shown):

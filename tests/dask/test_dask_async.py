@@ -1,4 +1,4 @@
-"""The objects under asynchronous Dask clients: awaitables, `async with`, and callers who give up."""
+"""`raftcoord.dask` objects with asynchronous Dask clients: awaitables, `async with` and cancellation."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_locks(dask_cluster: DaskCluster, name: str) -> None:
         async with other as held:
             assert held is other
         with pytest.raises(RuntimeError):
-            other.release()  # at once, as in Dask
+            other.release()  # raises synchronously, as in Dask
         with pytest.raises(RuntimeError, match="async with"), lock:
             pass
         both = MultiLock([name, "other"])
@@ -74,7 +74,7 @@ def test_topics(dask_cluster: DaskCluster, name: str) -> None:
     async def body(client: Client) -> None:
         pub, first, second = Pub(name), Sub(name), Sub(name)
         for number in range(10):
-            pub.put(number)  # not awaited: Dask's returns None as well
+            pub.put(number)  # not awaited: it returns None, like Dask's Pub.put
         assert [await first.get() for _ in range(10)] == list(range(10))
         found = []
         async for message in second:
@@ -139,7 +139,7 @@ def test_an_acquirer_that_gives_up_holds_nothing(
             await asyncio.wait([acquiring])
             if not acquiring.cancelled():
                 await lock.release()
-            assert await other.acquire(timeout=60), "the one that was cancelled holds it"
+            assert await other.acquire(timeout=60), "the cancelled acquirer holds the lock"
             await other.release()
 
     in_async_client(dask_cluster, body)
@@ -150,7 +150,7 @@ def test_a_lease_belongs_to_the_task_that_asked_for_it(dask_cluster: DaskCluster
         lock, seats, both_have_one = Lock(name), Semaphore(2, name), asyncio.Barrier(2)
 
         async def work() -> None:
-            # wait_for and gather may await what they are given in tasks of their own.
+            # wait_for and gather may run their arguments in separate tasks.
             assert await asyncio.wait_for(seats.acquire(), 5)
             await both_have_one.wait()
             (released,) = await asyncio.gather(seats.release())
@@ -161,7 +161,7 @@ def test_a_lease_belongs_to_the_task_that_asked_for_it(dask_cluster: DaskCluster
 
         async def hold(acquiring: Awaitable[Any]) -> None:
             await acquiring
-            assert await asyncio.create_task(release(lock)), "a clean-up in a task of its own"
+            assert await asyncio.create_task(release(lock)), "another task could not release the lock"
 
         await hold(lock.acquire())
         await hold(lock.__aenter__())

@@ -1,4 +1,4 @@
-"""Futures in Variable and Queue: how long their results live, and what a reader gets."""
+"""Dask Futures stored in a Variable or Queue: the lifetime of their results, and what readers receive."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ def known_to_scheduler(client: Client, key: Any) -> bool:
     return found
 
 
-def is_let_go(client: Client, key: Any) -> bool:
-    """Tell whether the scheduler forgets a key within a bound."""
+def is_released(client: Client, key: Any) -> bool:
+    """Return whether the scheduler forgets `key` before a timeout."""
     return eventually(lambda: not known_to_scheduler(client, key))
 
 
 def holders(client: Client) -> list[str]:
-    """Return the names under which the scheduler holds results for raftcoord."""
+    """Return the client names under which the scheduler pins results for raftcoord."""
     found: list[str] = client.run_on_scheduler(
         lambda dask_scheduler: [name for name in dask_scheduler.clients if "raftcoord" in name]
     )
@@ -46,8 +46,8 @@ def _nothing_is_left_behind(dask_cluster: DaskCluster) -> Iterator[None]:
         assert eventually(lambda: not holders(client)), holders(client)
 
 
-# The scheduler, which runs in this process, warns when a client is told of a key that is gone.
-GONE_IS_FINE = pytest.mark.filterwarnings("ignore:Client .* but key is unknown:UserWarning")
+# The scheduler runs in this process, and warns when a client asks for a key that no longer exists.
+IGNORE_UNKNOWN_KEY = pytest.mark.filterwarnings("ignore:Client .* but key is unknown:UserWarning")
 
 
 def submit_one(client: Client, name: str, number: int = 1) -> Any:
@@ -66,7 +66,7 @@ def test_a_variable_hands_out_live_futures_and_keeps_its_own(client: Client, nam
     assert variable.get().result() == 2
     assert known_to_scheduler(client, key)
     variable.set("something else")
-    assert is_let_go(client, key)
+    assert is_released(client, key)
     assert not holders(client)
 
 
@@ -81,11 +81,11 @@ def test_a_result_is_let_go_when_the_variable_does_not_hold_it(client: Client, n
         Variable(name).delete()
     else:
         Variable(name).set(Variable((name, "other")).get())
-    assert is_let_go(client, (name, 1))
+    assert is_released(client, (name, 1))
     Variable(name).delete()
     assert Variable((name, "other")).get().result() == 6
     Variable((name, "other")).delete()
-    assert is_let_go(client, (name, 5))
+    assert is_released(client, (name, 5))
     assert not holders(client)
 
 
@@ -98,8 +98,8 @@ def test_a_result_outlives_the_client_that_made_it(
     assert Variable(name).get().result() == 2
     assert Queue(name).get().result() == 6
     Variable(name).delete()
-    assert is_let_go(client, (name, 1))
-    assert is_let_go(client, (name, 5))
+    assert is_released(client, (name, 1))
+    assert is_released(client, (name, 5))
 
 
 def test_a_result_stays_if_its_record_may_have_been_stored(client: Client, name: str) -> None:
@@ -126,7 +126,7 @@ def test_a_handle_outlives_its_dask_client(client: Client, dask_cluster: DaskClu
     assert variable.get().result() == 2
     variable.set("plain")
     assert variable.get() == "plain"
-    assert is_let_go(client, (name, 1))
+    assert is_released(client, (name, 1))
 
 
 def test_a_future_stays_in_a_queue_whose_dask_client_was_closed(dask_cluster: DaskCluster, name: str) -> None:
@@ -154,7 +154,7 @@ def test_a_queue_holds_a_result_until_it_is_handed_out(client: Client, name: str
     second, plain = queue.get(batch=2)
     assert (second.result(), plain) == (2, "plain")
     del second
-    assert is_let_go(client, (name, 1))
+    assert is_released(client, (name, 1))
     assert not holders(client)
 
 
@@ -164,7 +164,7 @@ def test_closing_a_queue_lets_go_of_the_results_in_it(client: Client, name: str)
     queue.put("plain")
     assert known_to_scheduler(client, (name, 1))
     queue.close()
-    assert is_let_go(client, (name, 1))
+    assert is_released(client, (name, 1))
 
 
 def test_an_error_comes_with_the_future(client: Client, name: str) -> None:
@@ -191,21 +191,21 @@ def test_a_future_that_is_not_done_yet_can_be_read(client: Client, name: str) ->
     Variable(name).delete()
 
 
-def raises_at_once(future: Any) -> bool:
-    """Tell whether a Future is cancelled, and says so instead of waiting."""
+def is_cancelled(future: Any) -> bool:
+    """Assert that `result()` raises instead of blocking, and return whether the Future is cancelled."""
     with pytest.raises(CancelledError):
         future.result(timeout=60)
     return bool(future.status == "cancelled")
 
 
-@GONE_IS_FINE
+@IGNORE_UNKNOWN_KEY
 def test_a_cancelled_future_says_so(client: Client, name: str) -> None:
     future = client.submit(Event(name).wait, key=(name, 1))
     Variable(name).set(future)
     Queue(name).put(future)
     client.cancel([future], force=True)
-    assert raises_at_once(Variable(name).get())
-    assert raises_at_once(Queue(name).get())
+    assert is_cancelled(Variable(name).get())
+    assert is_cancelled(Queue(name).get())
     with pytest.raises((TimeoutError, CancelledError)):
         Variable(name).set(future, timeout="1s")
     Event(name).set()
@@ -220,14 +220,14 @@ def test_a_lost_future_says_so(raftcoord_cluster: LocalCluster, name: str) -> No
         Queue(name).put(submit_one(client, name))
         Variable((name, "plain")).set([1])
     with start_dask(**options) as cluster, Client(cluster):
-        assert raises_at_once(Variable(name).get())
-        assert raises_at_once(Queue(name).get())
+        assert is_cancelled(Variable(name).get())
+        assert is_cancelled(Queue(name).get())
         assert Variable((name, "plain")).get() == [1]
         Variable(name).set("new")
         assert Variable(name).get() == "new"
 
 
-@GONE_IS_FINE
+@IGNORE_UNKNOWN_KEY
 def test_a_restart_of_the_workers_loses_results_and_says_so(
     raftcoord_cluster: LocalCluster, name: str
 ) -> None:
@@ -237,7 +237,7 @@ def test_a_restart_of_the_workers_loses_results_and_says_so(
         wait(future)
         Variable(name).set(future)
         client.restart()
-        assert raises_at_once(Variable(name).get())
+        assert is_cancelled(Variable(name).get())
 
 
 def read_in_a_task(variable: Variable, queue: Queue) -> list[Any]:
@@ -265,7 +265,7 @@ def test_a_result_is_let_go_by_one_who_saw_the_variable_without_it(client: Clien
     client.submit(replace_in_a_task, name).result()
     assert known_to_scheduler(client, (name, 1))
     Variable(name).set("plain again")
-    assert is_let_go(client, (name, 1))
+    assert is_released(client, (name, 1))
 
 
 def test_futures_in_async_clients(
@@ -326,8 +326,8 @@ def test_a_future_needs_a_dask_client_and_stays_where_there_is_none(
     Variable(name).set(submit_one(client, name))
     Queue(name).put(submit_one(client, name))
     command = [sys.executable, "-c", WITHOUT_DASK, name, raftcoord_cluster.address]
-    said = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    assert said.split() == ["RuntimeError", "RuntimeError", "1"]
+    output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    assert output.split() == ["RuntimeError", "RuntimeError", "1"]
     assert Queue(name).get(timeout=60).result() == 2
     Variable(name).delete()
 

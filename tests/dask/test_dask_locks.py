@@ -1,4 +1,4 @@
-"""Lock, Semaphore and MultiLock as Dask documents them, and what becomes of them when a worker dies."""
+"""Lock, Semaphore and MultiLock: compatibility with Dask's API, and behavior when a worker dies."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ def test_a_semaphore_is_never_overbooked_by_tasks(client: Client, name: str) -> 
     assert client.gather(tasks) == [True] * 16
 
 
-def hold_for_ever(name: str) -> None:
+def hold_forever(name: str) -> None:
     locks: list[Any] = [Lock(name), Semaphore(1, name), MultiLock([name, "other"])]
     for lock in locks:
         assert lock.acquire()
@@ -128,7 +128,7 @@ def hold_for_ever(name: str) -> None:
 
 def test_a_worker_that_dies_frees_what_its_tasks_held(client: Client, name: str) -> None:
     address = next(iter(client.scheduler_info()["workers"]))
-    future = client.submit(hold_for_ever, name, workers=[address], allow_other_workers=False)
+    future = client.submit(hold_forever, name, workers=[address], allow_other_workers=False)
     assert Event((name, "held")).wait(timeout=60)
     assert Lock(name).acquire(timeout=0) is False
     kill_worker(client, address)

@@ -1,4 +1,4 @@
-"""Nothing is lost or delivered twice if a call fails, a session is lost, or a process forks or ends."""
+"""No item is lost or duplicated when a call fails, a session is lost, or a process forks or exits."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytest_plugins = ["dask_fixtures"]
 
 @pytest.fixture
 def store(raftcoord_cluster: LocalCluster) -> Iterator[raftcoord.Client]:
-    """The client that the objects of a test share."""
+    """The raftcoord client that a test's objects share."""
     with raftcoord.Client(raftcoord_cluster.address, session_ttl="5s") as store:
         yield store
 
@@ -77,14 +77,14 @@ def test_a_future_that_cannot_be_received_ends_a_batch_and_stays(
     future = encode(Record("key", "holder"))
     store.run(store.aio.request(Put(queue._object._key, [future]), None))
     assert get(queue) == list(range(BATCH_ITEMS_MAX))
-    with pytest.raises(RuntimeError, match="has a Future next"):
+    with pytest.raises(RuntimeError, match=r"the next item of .* is a Future"):
         get(queue)
     assert eventually(lambda: bool(queue.qsize() == 1))
 
 
 @pytest.fixture
 def unreadable(store: raftcoord.Client, name: str) -> Queue:
-    """A queue with an item between two others that this release cannot read, and with a Future."""
+    """A queue that holds a plain value, an item that this release cannot decode, and a Future."""
     queue = Queue(name, address=store.address)
     items = [encode("first"), b"\xd4\x63\x00", encode(Record("key", "holder"))]
     store.run(store.aio.request(Put(queue._object._key, items), None))
@@ -96,7 +96,7 @@ def test_items_that_cannot_be_read_stay(
     unreadable: Queue, get: Callable[[Queue], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Queue, "_can_receive", lambda self: True)
-    with pytest.raises(BadRequest, match="damaged value"):
+    with pytest.raises(BadRequest, match="corrupt value"):
         get(unreadable)
     assert eventually(lambda: bool(unreadable.qsize() == 3))
     assert unreadable.get() == "first"
@@ -119,7 +119,7 @@ def test_an_item_that_went_back_before_a_blocked_loop_saw_it_is_delivered_once(
     async def body() -> None:
         getting = asyncio.ensure_future(Queue(name, address=store.address).get(timeout=60))
         await asyncio.sleep(0)
-        # From here on, the loop is blocked.
+        # The event loop is blocked from here on.
         assert eventually(lambda: any(call.state == "granted" for call in core.session.state.open_calls()))
         core.loop.call_soon_threadsafe(core.on_session_lost, core.session, "the test wants it")
         assert eventually(lambda: seen_by_others.qsize() == 1)
@@ -165,7 +165,7 @@ for number in range(3000):
 
 
 def test_objects_find_the_cluster_of_raftcoord_up(store: raftcoord.Client, name: str) -> None:
-    """Also if there is a token in the environment, which is for another cluster."""
+    """A token in the environment, which belongs to another cluster, does not interfere."""
     program = """
 import os, sys
 os.environ.pop("RAFTCOORD_ADDRESS", None)

@@ -1,4 +1,4 @@
-"""Variable, Queue, Event and topics as Dask documents them: from clients, tasks, threads and without Dask."""
+"""Variable, Queue, Event and topics match Dask's API: in clients, tasks and threads, and without Dask."""
 
 from __future__ import annotations
 
@@ -126,18 +126,18 @@ def test_a_set_is_one_call_once_the_process_has_seen_the_variable(
     calls: list[type[Operation[Any]]] = []
     request = aio.Client.request
 
-    async def noted(
+    async def recording_request(
         self: aio.Client, operation: Operation[Any], *args: Any, **options: Any
     ) -> tuple[int, Any]:
         calls.append(type(operation))
         return await request(self, operation, *args, **options)
 
-    monkeypatch.setattr(aio.Client, "request", noted)
+    monkeypatch.setattr(aio.Client, "request", recording_request)
     Variable(name).set(0)
     assert calls == [variables.Get, variables.CompareAndSet]
     calls.clear()
     for value in range(3):
-        Variable(name).set(value)  # as tasks do, which make a handle each
+        Variable(name).set(value)  # a new handle each time, as in Dask tasks
     assert calls == [variables.CompareAndSet] * 3
     Variable(name).delete()
     calls.clear()
@@ -194,7 +194,7 @@ def test_closing_a_queue_removes_it(client: Client, name: str) -> None:
 
 
 def close_until(queue: Queue, waiting: Any) -> bool:
-    """Close until the getter, which may not wait yet, was told."""
+    """Close the queue and return whether the getter has finished; it may not be waiting yet."""
     queue.close()
     return bool(waiting.done())
 
@@ -236,7 +236,7 @@ def test_a_pickled_subscription_goes_on_where_it_stands(client: Client, name: st
     pub.put(1)
     pub.put(2)
     assert sub.get() == 1
-    assert pickle.loads(pickle.dumps(sub)).get(timeout=60) == 2  # noqa: S301  # ours
+    assert pickle.loads(pickle.dumps(sub)).get(timeout=60) == 2  # noqa: S301  # trusted data
 
 
 def in_a_task(variable: Variable, queue: Queue, lock: Lock, event: Event, number: int) -> int:
@@ -259,7 +259,7 @@ def test_handles_work_in_tasks(client: Client, name: str) -> None:
 
 def subscribe_in_a_task(name: str, read_from_followers: bool) -> list[int]:
     sub = Sub(name, read_from_followers=read_from_followers)
-    sub = pickle.loads(pickle.dumps(sub))  # noqa: S301  # ours
+    sub = pickle.loads(pickle.dumps(sub))  # noqa: S301  # trusted data
     Queue(name).put("subscribed")
     return [sub.get(timeout=60) for _ in range(10)]
 
@@ -298,7 +298,7 @@ def test_handles_work_with_a_worker_client(client: Client, name: str) -> None:
 def test_handles_work_with_nothing_but_an_address(raftcoord_cluster: LocalCluster, name: str) -> None:
     queue = Queue(name, address=raftcoord_cluster.address)
     queue.put(1)
-    assert pickle.loads(pickle.dumps(queue)).get() == 1  # noqa: S301  # ours
+    assert pickle.loads(pickle.dumps(queue)).get() == 1  # noqa: S301  # trusted data
     assert queue.client is None
 
 

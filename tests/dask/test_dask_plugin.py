@@ -1,4 +1,4 @@
-"""Where addresses come from, one connection per process, and what is left when workers stop."""
+"""The Dask plugin: address configuration, one connection per process, and cleanup when workers stop."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytest_plugins = ["dask_fixtures"]
 
 
 def connections_of(pid: int, cluster: LocalCluster) -> int:
-    """Count the connections of a process to the replicas."""
+    """Count a process's established connections to the replicas."""
     ports = {int(address.rpartition(":")[2]) for address in cluster.addresses}
     found = psutil.Process(pid).net_connections(kind="tcp")
     return sum(1 for one in found if one.raddr and one.raddr.port in ports and one.status == "ESTABLISHED")
@@ -50,7 +50,7 @@ def test_a_process_has_one_connection_for_all_its_objects(
         tasks = [client.submit(use_many, many, workers=[address], pure=False) for _ in range(4)]
         threads = [count for _, count in client.gather(tasks)]
         assert connections_of(pid, raftcoord_cluster) == 1
-        assert max(threads) <= threads_before + 3  # the worker's own pool of four fills up
+        assert max(threads) <= threads_before + 3  # the worker's thread pool grows to four
     assert all(connections_of(pid, raftcoord_cluster) == 1 for pid in worker_pids(client).values())
 
 
@@ -78,14 +78,14 @@ def test_waking_up_handles_opens_nothing(name: str, nobody: str) -> None:
         "print(len(handles), threading.active_count(), handles[-5].max_leases, handles[-3].maxsize)\n"
     )
     environment = {**os.environ, "DASK_RAFTCOORD__ADDRESSES": nobody}
-    said = subprocess.run(
+    output = subprocess.run(
         [sys.executable, "-c", script],
         input=pickle.dumps(handles),
         capture_output=True,
         check=True,
         env=environment,
     ).stdout
-    assert said.split() == [b"5005", b"1", b"2", b"3"]
+    assert output.split() == [b"5005", b"1", b"2", b"3"]
 
 
 def test_the_environment_of_dask_is_enough(raftcoord_cluster: LocalCluster, name: str) -> None:
@@ -101,8 +101,8 @@ def test_objects_carry_what_their_client_has_learned_of_the_replicas() -> None:
     client.aio.replicas.cluster = "P"
     text = pickle.dumps(Variable("x", address=client.addresses))
     client.close()
-    passed_on = pickle.dumps(pickle.loads(text))  # noqa: S301 - our own
-    other = pickle.loads(passed_on)._object.client  # noqa: S301 - our own
+    passed_on = pickle.dumps(pickle.loads(text))  # noqa: S301 - trusted data
+    other = pickle.loads(passed_on)._object.client  # noqa: S301 - trusted data
     assert other.address == "127.0.0.1:1,127.0.0.1:2"
     assert other.replicas.cluster == "P"
     client_for_address("127.0.0.1:1").close()  # other tests unpickle handles with this address
@@ -114,7 +114,7 @@ def test_the_configuration_of_dask_is_used(raftcoord_cluster: LocalCluster, name
         variable = Variable(name)
         variable.set(1)
     with dask.config.set({"raftcoord.addresses": nobody}):
-        assert variable.get() == 1, "a handle in use stays where it is"
+        assert variable.get() == 1, "a handle that is in use must keep its cluster"
         with pytest.raises(TimeoutError):
             Variable(name).get(timeout="200ms")
 
@@ -133,8 +133,8 @@ def test_without_an_address_the_error_says_what_to_do(name: str) -> None:
     )
     environment = {key: value for key, value in os.environ.items() if "RAFTCOORD" not in key}
     command = [sys.executable, "-c", script]
-    said = subprocess.run(command, capture_output=True, check=True, env=environment, text=True)
-    assert "DASK_RAFTCOORD__ADDRESSES" in said.stdout
+    output = subprocess.run(command, capture_output=True, check=True, env=environment, text=True)
+    assert "DASK_RAFTCOORD__ADDRESSES" in output.stdout
 
 
 def test_nothing_else_of_raftcoord_imports_dask() -> None:
@@ -142,8 +142,8 @@ def test_nothing_else_of_raftcoord_imports_dask() -> None:
         "import sys, raftcoord, raftcoord.aio, raftcoord.cli.app, raftcoord.testing\n"
         "print(*{'dask', 'distributed'} & sys.modules.keys())\n"
     )
-    said = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True).stdout
-    assert said.split() == []
+    output = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True).stdout
+    assert output.split() == []
 
 
 def hold(name: str) -> None:

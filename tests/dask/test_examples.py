@@ -17,7 +17,7 @@ PROGRAMS = sorted(
 
 
 def run_here(program: str, monkeypatch: pytest.MonkeyPatch, *arguments: str) -> object:
-    """Run an example that only prints something, and return its exit code."""
+    """Run an example in this process until it exits, and return its exit code."""
     monkeypatch.setattr(sys, "argv", [program, *arguments])
     with pytest.raises(SystemExit) as end:
         runpy.run_path(str(EXAMPLES / program), run_name="__main__")

@@ -1,4 +1,4 @@
-"""The code behind the published figures runs, and handles cost no connection and no thread."""
+"""The Dask benchmarks run, and additional handles need no extra connections or threads."""
 
 from __future__ import annotations
 

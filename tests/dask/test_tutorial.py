@@ -1,4 +1,4 @@
-"""The whole coordination tutorial on Dask workers, with the leader of raftcoord killed in the middle."""
+"""The coordination tutorial on Dask workers, with the raftcoord leader killed during each example."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ POWERS_OF_FIVE = [1, 32, 243, 1024, 3125, 7776, 16807, 32768, 59049, 100000]
 
 @dataclass(slots=True)
 class Killer:
-    """Kills the leader when called, and knows that it did."""
+    """A callback that kills the leader and records its index."""
 
     replicas: LocalCluster
     killed: list[int] = field(default_factory=list)
@@ -37,7 +37,7 @@ class Killer:
 
 @pytest.fixture
 def killer(raftcoord_cluster: LocalCluster) -> Iterator[Killer]:
-    """The leader must have been killed once, and another one have taken over."""
+    """A `Killer`. Teardown checks that the leader was killed exactly once and was replaced."""
     raftcoord_cluster.heal()
     killer = Killer(raftcoord_cluster)
     yield killer
@@ -47,7 +47,7 @@ def killer(raftcoord_cluster: LocalCluster) -> Iterator[Killer]:
 
 
 def meet(number: int) -> None:
-    """Let the first two tasks read before either of them writes."""
+    """Make the first two tasks read before either of them writes."""
     if number in (0, 1):
         Event(f"read {number}").set()
         assert Event(f"read {1 - number}").wait(60)
@@ -89,7 +89,7 @@ def test_a_queue_hands_out_each_item_once(
 ) -> None:
     shares = drained(client, killer)
     assert sorted(item for share in shares for item in share) == [*range(drained_queue.ITEMS)]
-    assert all(share == sorted(share) for share in shares), "nobody may get a later item first"
+    assert all(share == sorted(share) for share in shares), "a consumer received items out of order"
 
 
 def test_both_subscribers_get_all_messages_in_order(client: Client, killer: Killer) -> None:

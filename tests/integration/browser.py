@@ -1,4 +1,4 @@
-"""Drives a headless Chromium over a pipe, without any library."""
+"""A minimal driver for headless Chromium, which speaks the DevTools protocol over a pipe."""
 
 from __future__ import annotations
 
@@ -12,35 +12,35 @@ from pathlib import Path
 from typing import Any
 
 CHROMIUM = shutil.which("chromium") or shutil.which("google-chrome")
-ANSWER_LIMIT_S = 60.0
+WAIT_TIMEOUT_S = 60.0
 _CODES = {"Enter": 13, "Escape": 27}
 _OPTIONS = [
     "--headless=new",
     "--disable-gpu",
     "--hide-scrollbars",
     "--no-first-run",
-    # It looks for no hosts of its maker.
+    # Keep the browser from contacting its vendor's servers.
     "--disable-background-networking",
     "--disable-component-update",
     "--disable-quic",
     "--disable-sync",
 ]
 if hasattr(os, "geteuid") and os.geteuid() == 0:
-    _OPTIONS.append("--no-sandbox")  # else it does not start as root
+    _OPTIONS.append("--no-sandbox")  # required to run as root
 
 
 class Browser:
-    """One window; see https://chromedevtools.github.io/devtools-protocol for the commands.
+    """A browser window. See https://chromedevtools.github.io/devtools-protocol for the commands.
 
     Args:
-        profile: an empty folder.
+        profile: an empty directory for the browser profile.
     """
 
     def __init__(self, profile: Path, *, width: int = 1200, height: int = 900, dark: bool = False) -> None:
         assert CHROMIUM is not None
         to_browser, self._out = os.pipe()
         self._in, from_browser = os.pipe()
-        # The browser has its ends of the pipes as 3 and 4.
+        # Chromium expects the pipes on file descriptors 3 and 4.
         script = 'exec 3<&"$1" 4>&"$2"; shift 2; exec "$@"'
         options = [*_OPTIONS, "--remote-debugging-pipe", f"--user-data-dir={profile}", "about:blank"]
         self._process = subprocess.Popen(
@@ -77,7 +77,7 @@ class Browser:
         os.close(self._out)
 
     def __call__(self, method: str, **parameters: Any) -> Any:
-        """Carry out a command, and return its answer."""
+        """Send a DevTools command and return its result."""
         self._number += 1
         message = {"id": self._number, "method": method, "params": parameters}
         if self._session is not None:
@@ -91,7 +91,7 @@ class Browser:
     def _receive(self) -> Any:
         while b"\0" not in self._read:
             data = os.read(self._in, 1 << 20)
-            assert data, "the browser has ended"
+            assert data, "the browser has exited"
             self._read += data
         message, _, self._read = self._read.partition(b"\0")
         return json.loads(message)
@@ -101,14 +101,14 @@ class Browser:
         self.until(f"location.href === {json.dumps(url)} && document.readyState === 'complete'")
 
     def run(self, script: str) -> Any:
-        """Return the value of a script in the page."""
+        """Evaluate JavaScript in the page and return its value."""
         answer = self("Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True)
         assert "exceptionDetails" not in answer, answer["exceptionDetails"]
         return answer["result"].get("value")
 
     def until(self, script: str) -> None:
-        """Return as soon as an expression is true."""
-        end = time.monotonic() + ANSWER_LIMIT_S
+        """Wait until a JavaScript expression is truthy."""
+        end = time.monotonic() + WAIT_TIMEOUT_S
         while not self.run(f"Boolean({script})"):
             assert time.monotonic() < end, (script, self.run("document.body.innerText"))
             time.sleep(0.05)
@@ -118,7 +118,7 @@ class Browser:
         for kind, typed in (("keyDown", text), ("keyUp", "")):
             self("Input.dispatchKeyEvent", type=kind, key=key, text=typed, windowsVirtualKeyCode=code)
 
-    def photo(self, path: Path, *, whole: bool = False) -> None:
-        """Write a PNG file of the window, or of the whole page."""
+    def screenshot(self, path: Path, *, whole: bool = False) -> None:
+        """Save a PNG screenshot of the viewport, or of the whole page."""
         picture = self("Page.captureScreenshot", captureBeyondViewport=whole)
         path.write_bytes(base64.b64decode(picture["data"]))

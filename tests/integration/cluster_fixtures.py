@@ -1,4 +1,4 @@
-"""The cluster, the client and the command line that most of these tests share."""
+"""Cluster, client and CLI fixtures that most integration tests share."""
 
 from __future__ import annotations
 
@@ -15,22 +15,26 @@ from raftcoord.cli.app import run
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    """One replica, which starts soon. Tests that need three share `raftcoord_cluster`."""
+    """A single replica, which starts quickly. Tests that need three use `raftcoord_cluster`."""
     with LocalCluster(1) as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="module")
 def client(cluster: LocalCluster, no_client_is_left: None) -> Iterator[Client]:
-    """Has a long session, so that it keeps its locks while commands run. It ends before that check."""
+    """A client with a long session TTL, so that it keeps its locks while commands run.
+
+    It depends on `no_client_is_left` in order to be closed before that check.
+    """
     with Client(cluster.address, name="tester", session_ttl="1m") as client:
         yield client
 
 
 @pytest.fixture
 def raftcoord(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Run:
-    """Run one command line in this process, which takes a tenth of the time; `address` is as if exported."""
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))  # where no `raftcoord up` of this user is found
+    """Run a CLI command in-process, which is ten times faster. `address` sets RAFTCOORD_ADDRESS."""
+    # hides any `raftcoord up` that the user is running
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
 
     def run_command(*arguments: object, address: str | None = None) -> Result:
         monkeypatch.delenv("RAFTCOORD_ADDRESS", raising=False)
@@ -44,5 +48,5 @@ def raftcoord(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 
 @pytest.fixture
 def cli(raftcoord: Run, cluster: LocalCluster) -> Run:
-    """Run one command line in this process, at the cluster that these tests share."""
+    """Run a CLI command in-process against the shared cluster."""
     return lambda *arguments: raftcoord(*arguments, address=cluster.address)

@@ -1,4 +1,4 @@
-"""Both kinds of objects, those for threads and those for asyncio, in the same test."""
+"""Helpers that run one test against both the synchronous and the asyncio API."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ import raftcoord
 from raftcoord import aio
 from raftcoord.local.local_cluster import LocalCluster
 
-Flavour: TypeAlias = Any  # `raftcoord` or `raftcoord.aio`: the same names
+Flavour: TypeAlias = Any  # `raftcoord` or `raftcoord.aio`, which export the same names
 both_flavours = pytest.mark.parametrize("flavour", [raftcoord, aio], ids=["threads", "asyncio"])
 
 
 async def done(answer: Any) -> Any:
-    """Return the answer of a call of either flavour."""
+    """Return the result of a call, awaiting it if necessary."""
     return await answer if inspect.isawaitable(answer) else answer
 
 
 def play(cluster: LocalCluster, flavour: Flavour, scenario: Callable[[Any], Awaitable[None]]) -> None:
-    """Play a scenario with a client of a flavour."""
+    """Run a scenario with a new client of the given flavour."""
 
     async def run() -> None:
         client = flavour.Client(cluster.address, set_as_default=False)

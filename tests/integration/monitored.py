@@ -1,4 +1,4 @@
-"""Three replicas as processes, watched by a real Prometheus with the rules of `cluster/alerts.yml`."""
+"""Three replica processes, monitored by a real Prometheus with the rules in `cluster/alerts.yml`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CLUSTER: Final = Path(__file__).resolve().parents[2] / "cluster"
 SCRAPE_S: Final = 1
 NAMES: Final = ("r1", "r2", "r3")
 SECRET: Final = "a secret of thirty-two letters.."
-# Hours and minutes of the rules become seconds, so that a test can wait for them.
+# Shortens the time windows and thresholds of the rules to seconds, so that a test can wait for them.
 SHORTER: Final = {
     "[15m:15s]": "[1m:1s]",
     "[30m]": "[1m]",
@@ -40,10 +40,10 @@ SHORTER: Final = {
 
 
 def shortened_rules() -> dict[str, Any]:
-    """Return the rules with times in which a test can see them fire and end."""
+    """Return the alert rules, with durations short enough to see alerts fire and resolve."""
     text = (CLUSTER / "alerts.yml").read_text("utf-8")
     for long, short in SHORTER.items():
-        assert long in text, f"no rule has {long} any more"
+        assert long in text, f"no rule contains {long}"
         text = text.replace(long, short)
     rules: dict[str, Any] = yaml.safe_load(text)
     for rule in rules["groups"][0]["rules"]:
@@ -53,11 +53,11 @@ def shortened_rules() -> dict[str, Any]:
 
 
 class Monitored:
-    """A cluster on 127.0.0.1 and its Prometheus.
+    """A cluster on 127.0.0.1 and a Prometheus that scrapes it.
 
     Args:
-        folder: an empty one for all files.
-        settings: of every replica.
+        folder: an empty directory for all files.
+        settings: configuration that applies to every replica.
     """
 
     def __init__(self, folder: Path, **settings: Any) -> None:
@@ -87,17 +87,17 @@ class Monitored:
 
     @property
     def address(self) -> str:
-        """Where clients find the cluster."""
+        """The comma-separated client addresses."""
         return ",".join(self.clients.values())
 
     def data_dir(self, name: str) -> Path:
-        """Return the data folder of a replica."""
+        """Return a replica's data directory."""
         return self._folder / name
 
     def start(
         self, name: str, *, script: str = "", environment: dict[str, str] | None = None, **settings: Any
     ) -> None:
-        """Start a replica, or start it again."""
+        """Start or restart a replica."""
         config = {"name": name, "data_dir": str(self.data_dir(name)), "listen": self.clients[name]}
         config |= {"ops_listen": self._http[name], "secret": SECRET, **self._settings, **settings}
         path = self._folder / f"{name}.toml"
@@ -106,36 +106,36 @@ class Monitored:
         self._run(name, [sys.executable, *command, "--config", str(path)], environment)
 
     def stop(self, name: str, with_signal: int = signal.SIGKILL) -> None:
-        """End a process."""
+        """Signal a process and wait for it to exit."""
         process = self._processes.pop(name)
         process.send_signal(with_signal)
         process.wait()
 
     def signal(self, name: str, number: int) -> None:
-        """Send a signal."""
+        """Send a signal to a process."""
         self._processes[name].send_signal(number)
 
     def leader(self) -> str:
-        """Return who leads; wait for one."""
+        """Wait for a leader and return its name."""
         found: dict[str, float] = self._until(lambda: self.series("raftcoord_ready_leader == 1"), 60)
         return next(iter(found))
 
     def series(self, expression: str) -> dict[str, float]:
-        """Return the present value of an expression for each replica."""
-        found = self._ask("query?query=" + quote(expression, safe=""))["result"]
+        """Return the current value of a PromQL expression for each replica."""
+        found = self._query_api("query?query=" + quote(expression, safe=""))["result"]
         by_address = {address: name for name, address in self._http.items()}
         return {by_address.get(row["metric"].get("instance"), ""): float(row["value"][1]) for row in found}
 
     def firing(self) -> set[str]:
-        """Return which alerts fire now."""
+        """Return the names of the firing alerts."""
         return {
             alert["labels"]["alertname"]
-            for alert in self._ask("alerts")["alerts"]
+            for alert in self._query_api("alerts")["alerts"]
             if alert["state"] == "firing"
         }
 
     def until_firing(self, *alerts: str, within_s: float = 120.0) -> float:
-        """Wait until these alerts fire, and no others. Return how many seconds that took."""
+        """Wait until exactly these alerts are firing, and return the elapsed seconds."""
         began = time.monotonic()
         self._until(lambda: self.firing() == set(alerts), within_s)
         return time.monotonic() - began
@@ -182,6 +182,6 @@ class Monitored:
                 env={**os.environ, **(environment or {})},
             )
 
-    def _ask(self, what: str) -> Any:
+    def _query_api(self, what: str) -> Any:
         with urlopen(f"http://{self._prometheus}/api/v1/{what}", timeout=5) as answer:
             return json.load(answer)["data"]

@@ -1,4 +1,4 @@
-"""`python next_release.py …`: a replica of a release to come: this one, an operation and a type."""
+"""Runs a replica of a made-up future release, which adds one operation and one value type."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ FRACTIONS: Final = Extension(
 
 
 class Exchange(WriteOperation[Versioned], tag=9002):
-    """Set the value. Answers with the one before, or UNSET."""
+    """Set the value and return the previous value, or UNSET."""
 
     needs: ClassVar[Needs] = Needs.WRITE
     since: ClassVar[int] = NEXT.max_version
@@ -39,7 +39,7 @@ class Exchange(WriteOperation[Versioned], tag=9002):
 
 
 class NextVariables(Variables):
-    """Variables whose values can be exchanged."""
+    """Variables that also support `Exchange`."""
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -53,7 +53,7 @@ class NextVariables(Variables):
 
 
 def next_machine() -> Machine:
-    """Return an empty state machine of that release."""
+    """Return an empty state machine of the future release."""
     kinds: list[type[ObjectKind[Any]]] = [NextVariables if kind is Variables else kind for kind in KINDS]
     return Machine(kinds, NEXT)
 

@@ -1,4 +1,4 @@
-"""What tests of real processes share: starting them, waiting with a bound, looking at them from outside."""
+"""Helpers to start, wait for and inspect real processes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ CLI = (sys.executable, "-m", "raftcoord.cli")
 
 
 class Result(NamedTuple):
-    """What a script sees of one command."""
+    """The exit code and output of a command."""
 
     code: int
     out: str
@@ -26,7 +26,7 @@ Run: TypeAlias = Callable[..., Result]
 
 @contextlib.contextmanager
 def started(*arguments: str, stdin: int | None = None, **environment: str) -> Iterator[subprocess.Popen[str]]:
-    """Run a command line of raftcoord in a process group of its own for as long as the block lasts."""
+    """Run a raftcoord command in its own process group, and kill it when the block exits."""
     process = subprocess.Popen(
         [*CLI, *arguments],
         stdin=stdin,
@@ -40,17 +40,17 @@ def started(*arguments: str, stdin: int | None = None, **environment: str) -> It
         try:
             yield process
         finally:
-            process.kill()  # a test that fails must not wait for its end
+            process.kill()  # a failing test must not block on the process
 
 
 def finished(process: subprocess.Popen[str]) -> tuple[int, str, str]:
-    """Wait until a process ends; return its exit status and what it wrote to stdout and stderr."""
+    """Wait for a process to exit, and return its exit status, stdout and stderr."""
     out, err = process.communicate(timeout=60)
     return process.returncode, out, err
 
 
 def is_alive(pid: int) -> bool:
-    """Tell whether a process runs; one that has ended but was not waited for does not."""
+    """Return whether a process is running. A zombie counts as dead."""
     try:
         status = Path(f"/proc/{pid}/stat").read_text()
     except (FileNotFoundError, ProcessLookupError):

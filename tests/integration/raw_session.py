@@ -1,4 +1,4 @@
-"""A client session on one plain blocking socket, for tests that must decide what is sent when, and where."""
+"""A client session on a blocking socket, for tests that control what is sent, when, and to which replica."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftcoord.protocol.operation import Operation
 
 
 class RawSession:
-    """One session on one replica, which must lead."""
+    """A session on one replica, which must be the leader."""
 
     def __init__(self, address: str, ttl_ms: int = 5000) -> None:
         host, _, port = address.rpartition(":")
@@ -41,7 +41,7 @@ class RawSession:
         self._socket.sendall(encode_frame([request_id, name, *arguments]))
 
     def receive(self) -> Any:
-        """Return the next message; None when the replica closed the connection."""
+        """Return the next message, or None if the replica closed the connection."""
         while not self._messages:
             try:
                 data = self._socket.recv(65536)

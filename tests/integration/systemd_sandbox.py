@@ -1,4 +1,6 @@
-"""A machine with a systemd of its own: in namespaces, above the files of this one, which stay as they are."""
+"""A sandbox that boots its own systemd in namespaces, on an overlay that leaves the host's files
+unchanged.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +17,10 @@ import pytest
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 SYSTEMD: Final = "/usr/lib/systemd/systemd"
-GROUPS: Final = Path("/sys/fs/cgroup/systemd")  # of processes; systemd needs its own
+GROUPS: Final = Path("/sys/fs/cgroup/systemd")  # systemd needs its own cgroup below this one
 TIMEOUT_S: Final = 480
 
-# $1 is a folder with `test.sh`, $2 that of this project, $3 that of the packages, $4 Python, $5 systemd.
+# Arguments: the directory with `test.sh`, the project root, site-packages, Python, and the systemd binary.
 BOOT: Final = r"""
 set -e
 mkdir "$1"/machine; mount -t tmpfs above "$1"/machine; mkdir "$1"/machine/changes "$1"/machine/work
@@ -31,7 +33,7 @@ for each in null zero full random urandom tty; do touch dev/$each; mount --bind 
 ln -s /proc/self/fd dev/fd; mkdir dev/shm sys/fs/cgroup/systemd
 mount -t cgroup -o none,name=systemd cgroup sys/fs/cgroup/systemd
 rm -rf etc/systemd/system/* usr/lib/tmpfiles.d/*
-chmod 755 root # a service has a user of its own, and Python may be there
+chmod 755 root # the service runs as its own user, and Python may be installed under /root
 mkdir -m 1777 opt/cache
 mkdir -p opt/source opt/packages opt/test opt/raftcoord/bin usr/local/bin
 mount --bind "$1" opt/test
@@ -58,9 +60,9 @@ exec env -i container=test PATH="$PATH" chroot . "$5" --unit=test.service --show
 
 
 def run_on_machine(script: str, folder: Path) -> str:
-    """Run a script of bash as root on a new machine; return what it has written.
+    """Run a bash script as root in a new sandbox, and return its output.
 
-    It has this project in /opt/source, and `raftcoord` where the manual installs it.
+    The project is mounted at /opt/source, and `raftcoord` is installed where the manual puts it.
     """
     tools = ("unshare", "ip", "systemctl")
     if os.geteuid() or not all(map(shutil.which, tools)) or not os.access(GROUPS, os.W_OK):
@@ -87,7 +89,7 @@ def run_on_machine(script: str, folder: Path) -> str:
 
 
 def _remove(group: Path) -> None:
-    """Remove a control group, and those in it, once its processes have gone."""
+    """Remove a cgroup and its children once their processes have exited."""
     deadline = time.monotonic() + 10
     while group.exists():
         try:

@@ -1,4 +1,4 @@
-"""Tokens with real replicas, over TLS: what programs and administrators see of them."""
+"""Access tokens on real replicas over TLS, as seen by clients and administrators."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ def test_what_a_token_permits_and_what_ends_with_it(
             "NAME": "r1",
             "SECRET": cluster.secret,
             "LISTEN": cluster.address.split(",")[0],
-            "ADVERTISE": free_addresses(1)[0],  # which others reach, and perhaps not this machine itself
+            "ADVERTISE": free_addresses(1)[0],  # may be unreachable from the replica's own host
         }
         with pytest.MonkeyPatch.context() as environment:
             for name, value in container.items():
                 environment.setenv(f"RAFTCOORD_{name}", value)
             assert run(["token", "list"]) == 0
         assert "config/" in capsys.readouterr().out
-        with pytest.raises(AuthenticationFailed, match="a token is needed"), Client(cluster.address):
+        with pytest.raises(AuthenticationFailed, match="a token is required"), Client(cluster.address):
             pass
         with Client(cluster.address, token=token, session_ttl="1h") as worker:
             Variable("jobs/1", worker).set("done")
@@ -73,17 +73,17 @@ def test_what_a_token_permits_and_what_ends_with_it(
                     assert Variable("jobs/1", renewed).get() == "done"
                 assert not acquired.is_set()
                 assert admin.remove_token("worker")
-                assert acquired.wait(60)  # long before the session of the removed token would expire
+                assert acquired.wait(60)  # long before the removed token's session would expire
                 waiting.join()
             with pytest.raises((SessionLost, AuthenticationFailed)):
                 Variable("jobs/1", worker).set("late")
         lines = "".join(path.read_text() for path in tmp_path.rglob("audit.jsonl")).splitlines()
         entries = [json.loads(line) for line in lines]
         assert {"refused", "operator"} <= {entry["event"] for entry in entries}
-        plain = token.encode(), Token.parse(token).secret  # in no log, journal or snapshot
+        plain = token.encode(), Token.parse(token).secret  # must not be in any log, journal or snapshot
         files = [path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()]
         assert not [each for each in files if any(text in each for text in plain)]
-    with LocalCluster(1, data_dir=tmp_path) as cluster:  # it knows how to ask replicas that know tokens
+    with LocalCluster(1, data_dir=tmp_path) as cluster:  # LocalCluster can query replicas that require tokens
         assert [token["name"] for token in Admin(cluster.address, secret=cluster.secret).tokens()] == [
             "other"
         ]
@@ -117,10 +117,10 @@ def test_after_a_power_failure_whoever_proves_the_secret_sees_all(
             return text in capsys.readouterr().out
 
         assert eventually(
-            lambda: says("this replica waits for a leader, and does not know the token", "status")
+            lambda: says("this replica is waiting for a leader and does not know the token", "status")
         )
         config = str(next(tmp_path.rglob("replica-0/config.toml")))
-        assert eventually(lambda: says("replica-0 waits for ", "status", "--config", config))
-        assert says("replica-0 waits for ", "top", "--config", config)
+        assert eventually(lambda: says("replica-0 is waiting for ", "status", "--config", config))
+        assert says("replica-0 is waiting for ", "top", "--config", config)
         cluster.restart(1, wait=False)
         assert eventually(lambda: says("leader: replica-", "status"))

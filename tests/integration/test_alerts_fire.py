@@ -1,4 +1,4 @@
-"""Alerts fire in a real Prometheus when their faults are made, end with them, and no others fire."""
+"""In a real Prometheus, each injected fault fires exactly its own alert, which resolves with the fault."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_alerts_fire_with_their_faults_and_end_with_them(tmp_path: Path) -> None
 
 @needs_prometheus
 def test_a_new_secret_is_no_reason_for_an_alert(tmp_path: Path) -> None:
-    """It takes two rounds of restarts. Here nearly each of them is that of the leader."""
+    """Rotating the secret takes two rolling restarts. Here almost every restart hits the leader."""
     new = SECRET[::-1]
     with Monitored(tmp_path) as site:
         for settings in ({"secret": new, "secret_old": SECRET}, {"secret": new}):
@@ -48,7 +48,7 @@ def test_a_new_secret_is_no_reason_for_an_alert(tmp_path: Path) -> None:
                 left.remove(name)
                 site.stop(name, signal.SIGTERM)
                 site.start(name, **settings)
-                time.sleep(3 * SCRAPE_S)  # until Prometheus knows who leads now
+                time.sleep(3 * SCRAPE_S)  # let Prometheus see the new leader
                 assert "RaftcoordLeaderChanges" not in site.firing()
         assert site.series("changes((max(raftcoord_term))[1m:1s])")[""] > 3
         site.until_firing()

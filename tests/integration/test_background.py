@@ -1,4 +1,4 @@
-"""What lives on between the calls of a program that forks, uses another event loop, or closes its client."""
+"""Background state that outlives a call: behavior after a fork, in a new event loop, and after `close`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytest_plugins = ["cluster_fixtures"]
 
 
 class Thing(NamedTuple):
-    """Something that a program makes once, and what it then does with it again and again."""
+    """A factory for a long-lived object, and a function that uses the object repeatedly."""
 
     make: Callable[[aio.Client], Any]
     use: Callable[[Any, int], Awaitable[object]]
@@ -45,7 +45,7 @@ async def _read(sub: aio.Sub[int], number: int) -> None:
     await aio.Pub(sub.name, client=sub.client).put(number)
     while await sub.get(timeout=5) != number:
         pass
-    with pytest.raises(CallTimeout):  # the question is left for the next use
+    with pytest.raises(CallTimeout):  # leaves a pending request for the next use
         await sub.get(timeout=0.05)
 
 
@@ -62,20 +62,20 @@ async def _watch(watched: _Watched, number: int) -> None:
     assert {type(error) for error in await asyncio.gather(*several, return_exceptions=True)} == {CallTimeout}
 
 
-class _Heard:
+class _Listener:
     def __init__(self, client: aio.Client) -> None:
         self.states: list[ClientState] = []
         self.variable = aio.Variable[int]("heard", client)
         client.add_listener(self.states.append)
 
 
-async def _hear(heard: _Heard, number: int) -> None:
-    heard.states.clear()
-    await heard.variable.set(number)
-    assert heard.states[-1:] == ([] if number == SAME else [ClientState.CONNECTED])
+async def _listen(listener: _Listener, number: int) -> None:
+    listener.states.clear()
+    await listener.variable.set(number)
+    assert listener.states[-1:] == ([] if number == SAME else [ClientState.CONNECTED])
 
 
-SAME = 2  # used again where it was used before
+SAME = 2  # marks a use in the same process and event loop as before
 THINGS = {
     "lock": Thing(lambda client: aio.Lock("background", client), _hold),
     "rlock": Thing(lambda client: aio.RLock("background", client), _hold),
@@ -85,7 +85,7 @@ THINGS = {
         lambda client: aio.Sub[int](uuid.uuid4().hex, "start", client, read_from_followers=True), _read
     ),
     "watch": Thing(_Watched, _watch),
-    "listener": Thing(_Heard, _hear),
+    "listener": Thing(_Listener, _listen),
     "service": Thing(lambda client: aio.Service("offered", client), lambda web, number: web.pick(5)),
 }
 
@@ -96,7 +96,7 @@ def _service(client: raftcoord.Client) -> None:
 
 
 def in_child(work: Callable[[], object]) -> int:
-    """Run a function in a forked process, which has 30 seconds; return its exit status."""
+    """Run a function in a forked child with a 30 s limit, and return the exit status."""
     child = os.fork()
     if child == 0:
         status = 1
@@ -119,11 +119,11 @@ def test_what_was_made_before_a_fork_works_in_both_processes(cluster: LocalClust
         made = thing.make(client.aio)
         client.run(thing.use(made, 2 if name == "listener" else 0))
 
-        def go_on() -> None:
+        def resume() -> None:
             client.run(thing.use(made, 1))
             client.close()
 
-        assert in_child(go_on) == 0
+        assert in_child(resume) == 0
         client.run(thing.use(made, SAME))
 
 
@@ -132,7 +132,7 @@ OPEN_SOCKETS = pytest.mark.filterwarnings(
 )
 
 
-@OPEN_SOCKETS  # of the event loops that ended before their client was closed
+@OPEN_SOCKETS  # left by event loops that ended before their client was closed
 @pytest.mark.usefixtures("_service")
 @pytest.mark.parametrize("name", THINGS)
 def test_what_was_made_in_one_event_loop_works_in_the_next(cluster: LocalCluster, name: str) -> None:
@@ -169,7 +169,7 @@ def test_a_forked_child_leaves_the_address_of_its_parent_alone(cluster: LocalClu
         with raftcoord.Service("parents", client).register("parent") as offered:
 
             def work() -> None:
-                raftcoord.Variable("x", client).set(1)  # it connects
+                raftcoord.Variable("x", client).set(1)  # makes the child connect
                 offered.leave()
                 assert addresses(client, "parents") == ["parent"]
                 offered.register("child")
@@ -194,13 +194,15 @@ def test_an_address_returns_in_the_next_event_loop(cluster: LocalCluster) -> Non
     with raftcoord.Client(cluster.address, set_as_default=False) as reader:
         service = aio.Service("returning", client)
         asyncio.run(service.register("host"))
-        assert eventually(lambda: addresses(reader, "returning") == []), "nobody renews the session"
+        assert eventually(lambda: addresses(reader, "returning") == []), (
+            "the unrenewed session did not expire"
+        )
 
-        async def go_on() -> None:
+        async def resume() -> None:
             assert await aio.Service("returning", client).pick() == "host"
             await service.leave()
             await client.close()
 
-        asyncio.run(asyncio.wait_for(go_on(), 20))
+        asyncio.run(asyncio.wait_for(resume(), 20))
         assert addresses(reader, "returning") == []
     gc.collect()

@@ -1,4 +1,4 @@
-"""Backups of a store under load, and new clusters from them or from what a lost majority left behind."""
+"""Backups under load, restores, and disaster recovery after quorum loss."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from raftcoord.protocol.values import pack_name
 
 pytest_plugins = ["cluster_fixtures"]
 
-NAME = "replica-0"  # as `LocalCluster` names its first replica
+NAME = "replica-0"  # the name of a `LocalCluster`'s first replica
 
 
 class Writer:
-    """Puts 0, 1, 2, … into a queue until it is stopped; `acknowledged` is how many calls have returned."""
+    """Puts 0, 1, 2, … into a queue until stopped. `acknowledged` counts the calls that have returned."""
 
     def __init__(self, address: str) -> None:
         self.acknowledged = 0
@@ -54,12 +54,12 @@ class Writer:
         self._is_stopping = True
         self._thread.join()
 
-    def give_up(self) -> None:
-        """End the last call, which nobody answers."""
+    def abort(self) -> None:
+        """Abort the pending call, which no replica will respond to."""
         self._client.close()
 
     def wait_for(self, more: int) -> int:
-        """Return how many calls have returned, once there are so many more."""
+        """Wait for `more` further acknowledged writes, and return the total."""
         wanted = self.acknowledged + more
         while self.acknowledged < wanted:
             assert self._thread.is_alive()
@@ -69,13 +69,13 @@ class Writer:
 
 @contextlib.contextmanager
 def new_cluster(folder: Path) -> Iterator[Client]:
-    """Start the replica whose data is there, and yield a client of it."""
+    """Start a single replica from the data in `folder`, and yield a client."""
     with LocalCluster(1, folder) as cluster, Client(cluster.address) as client:
         yield client
 
 
 def data_of(folder: Path, index: int = 0) -> str:
-    """Return the data folder of a replica in the folder of a `LocalCluster`."""
+    """Return a replica's data directory inside the directory of a `LocalCluster`."""
     return str(folder / f"replica-{index}" / "data")
 
 
@@ -89,7 +89,7 @@ def numbers_in(client: Client) -> list[Any]:
 
 
 def numbers_of(path: Path) -> int:
-    """Return how many numbers are in a backup."""
+    """Return the length of the `numbers` queue in a backup."""
     machine = Machine(KINDS)
     with open_backup(str(path)) as backup:
         machine.restore(backup.slices())
@@ -119,7 +119,7 @@ def test_a_backup_has_everything_that_was_acknowledged_before_it_began(tmp_path:
 def test_a_snapshot_that_its_disk_damages_while_it_is_fetched_is_written_anew(tmp_path: Path) -> None:
     attempts = []
 
-    def damage(done: int, size: int) -> None:
+    def corrupt(done: int, size: int) -> None:
         attempts.append(done)
         if len(attempts) == 1:
             assert done < size
@@ -130,8 +130,8 @@ def test_a_snapshot_that_its_disk_damages_while_it_is_fetched_is_written_anew(tm
 
     with LocalCluster(1, tmp_path / "cluster") as cluster, Client(cluster.address) as client:
         Variable("large", client=client).set(bytes(600_000))
-        info = Admin(cluster.address).backup(path := tmp_path / "one.backup", damage)
-    assert sum(attempts[-3:]) < sum(attempts)  # it was fetched again
+        info = Admin(cluster.address).backup(path := tmp_path / "one.backup", corrupt)
+    assert sum(attempts[-3:]) < sum(attempts)  # the download restarted
     with open_backup(str(path)) as backup:
         assert backup.info == info
         backup.examine()
@@ -175,7 +175,7 @@ def test_what_the_old_cluster_gave_out_is_void_in_every_cluster_from_its_backup(
                 subscription = Sub("t", offset, client=client)
                 Pub("t", client=client).put("new")
                 assert [subscription.get(timeout=60) for _ in expected] == expected
-                assert subscription.missed >= 2  # which the backup lacks
+                assert subscription.missed >= 2  # the messages published after the backup
     assert len(identities) == 3
 
 
@@ -192,21 +192,21 @@ def test_what_a_lost_majority_left_behind_begins_a_new_cluster(tmp_path: Path) -
             writer.wait_for(200)
             for index in range(3):
                 cluster.kill(index)
-            writer.give_up()
+            writer.abort()
         acknowledged = writer.acknowledged
     others = [index for index in range(3) if index != leader]
     before = files_in(old)
     with compare_data_directories([data_of(old, index) for index in others]) as comparison:
         assert comparison.has_all_acknowledged_writes
-        assert "Every acknowledged write is there: the folders of 2 of 3 members" in comparison.verdict
+        assert "No acknowledged write was lost: the data directories of 2 of 3 members" in comparison.verdict
         recover(comparison.most_up_to_date, data_of(tmp_path / "two"), NAME)
     with compare_data_directories([data_of(old, leader)]) as comparison:
         assert not comparison.has_all_acknowledged_writes
         assert comparison.absent == [f"replica-{index}" for index in others]
         last = comparison.most_up_to_date.last[1]
-        assert f"Those behind entry {last} are lost, if there were any." in comparison.verdict
+        assert f"Any writes after entry {last} are lost." in comparison.verdict
         recover(comparison.most_up_to_date, data_of(tmp_path / "one"), NAME)
-    for folder in ("one", "two"):  # the old leader had everything as well
+    for folder in ("one", "two"):  # the old leader's directory alone is also complete
         with new_cluster(tmp_path / folder) as client:
             numbers = numbers_in(client)
             assert numbers == list(range(len(numbers)))
@@ -221,10 +221,10 @@ def test_a_copy_says_what_it_will_put_into_queues_before_it_does(tmp_path: Path,
         assert raftcoord("--address", cluster.address, "backup", path).code == 0
     for folder, options in (("copy", ()), ("quiet", ("--without-schedules",))):
         arguments = ("restore", path, "--data-dir", data_of(tmp_path / folder), "--name", NAME, *options)
-        is_told = "these schedules go on in the new cluster: report; " in raftcoord(*arguments).out
+        is_reported = "restored schedules: report. They run in the new cluster; " in raftcoord(*arguments).out
         with new_cluster(tmp_path / folder) as client:
             status = Schedule("report", client=client).status()
-        assert is_told == (status is not None) == (not options)
+        assert is_reported == (status is not None) == (not options)
 
 
 def test_the_commands_of_an_operator(tmp_path: Path, raftcoord: Run) -> None:
@@ -236,7 +236,7 @@ def test_the_commands_of_an_operator(tmp_path: Path, raftcoord: Run) -> None:
     code, out, _ = raftcoord("backup", "inspect", path)
     shown = dict(line.split(maxsplit=1) for line in out.splitlines())
     assert (code, shown["objects"]) == (0, "1 variables")
-    assert shown["sessions"] == "1, which end when it is restored"
+    assert shown["sessions"] == "1 (ended on restore)"
     code, out, _ = raftcoord("restore", path, "--data-dir", data_of(tmp_path / "new"), "--name", NAME)
     assert code == 0
     assert "1 sessions of the old cluster have ended" in out
@@ -244,19 +244,19 @@ def test_the_commands_of_an_operator(tmp_path: Path, raftcoord: Run) -> None:
         assert Variable("answer", client=client).get(timeout=0) == 42
     code, out, _ = raftcoord("recover", "--data-dir", data_of(tmp_path / "old"))
     assert code == 0
-    assert "goes furthest" in out
+    assert "most up to date" in out
     old = data_of(tmp_path / "old")
     code, _, error = raftcoord("recover", "--data-dir", old, "--yes", "--to", old)
-    assert (code, "is an old folder, which is not changed" in error) == (2, True)
+    assert (code, "is an old data directory, which is never modified" in error) == (2, True)
     arguments = ("--data-dir", old, "--yes", "--to", data_of(tmp_path / "saved"))
     assert raftcoord("recover", *arguments)[0] == 0
     with new_cluster(tmp_path / "saved") as client:
         assert Variable("answer", client=client).get(timeout=0) == 42
     code, _, error = raftcoord("recover", *arguments)
-    assert (code, "already holds the data of a replica: name a new folder" in error) == (1, True)
+    assert (code, "already holds a replica's data: choose a new directory" in error) == (1, True)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give folders away")
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change a directory's owner")
 def test_whatever_root_does_the_files_belong_to_the_user_of_the_service(
     tmp_path: Path, raftcoord: Run
 ) -> None:
@@ -271,7 +271,7 @@ def test_whatever_root_does_the_files_belong_to_the_user_of_the_service(
         os.chown(folder, 4321, 1234)
     with LocalCluster(1, old, segment_bytes=100_000) as cluster:
         with Client(cluster.address) as client:
-            for _ in range(20):  # through several files of the log
+            for _ in range(20):  # fills several journal segments
                 Variable("large", client=client).set("x" * 20_000)
         assert raftcoord("--address", cluster.address, "backup", backups / "store.backup")[0] == 0
     assert len(list((data / "journal").iterdir())) > 1
@@ -306,19 +306,19 @@ def test_backups_are_repeated_until_the_command_is_stopped(tmp_path: Path) -> No
 @pytest.mark.parametrize(
     ("arguments", "code", "message"),
     [
-        (["backup", "x", "--keep", "3"], Exit.USAGE, "--keep needs --every"),
+        (["backup", "x", "--keep", "3"], Exit.USAGE, "--keep requires --every"),
         (["backup", "x", "--every", "200ms"], Exit.USAGE, "--every must be at least 1s"),
-        (["backup", "missing/x"], Exit.NO, "missing is not a folder: make it first"),
-        (["backup", "missing/x", "--every", "1h"], Exit.NO, "missing is not a folder: make it first"),
-        (["backup", "inspect", "other"], Exit.NO, "other is not a backup of raftcoord"),
+        (["backup", "missing/x"], Exit.NO, "missing does not exist: create it first"),
+        (["backup", "missing/x", "--every", "1h"], Exit.NO, "missing does not exist: create it first"),
+        (["backup", "inspect", "other"], Exit.NO, "other is not a raftcoord backup"),
         (
             ["restore", "other", "--data-dir", "d", "--name", "r1"],
             Exit.NO,
-            "other is not a backup of raftcoord",
+            "other is not a raftcoord backup",
         ),
-        (["recover", "--data-dir", "."], Exit.NO, ". is not the data folder of a replica: it has no folder"),
-        (["recover", "--data-dir", ".", "--yes"], Exit.USAGE, "--yes and --to need each other"),
-        (["recover", "--data-dir", ".", "--to", "d"], Exit.USAGE, "--yes and --to need each other"),
+        (["recover", "--data-dir", "."], Exit.NO, ". is not a replica's data directory: it has no 'journal'"),
+        (["recover", "--data-dir", ".", "--yes"], Exit.USAGE, "--yes and --to must be used together"),
+        (["recover", "--data-dir", ".", "--to", "d"], Exit.USAGE, "--yes and --to must be used together"),
     ],
 )
 def test_what_cannot_be_done_is_said_in_one_line(

@@ -1,4 +1,4 @@
-"""What puts a distance between the servers of a benchmark passes on every byte, and none of them early."""
+"""The relay that adds network latency to benchmarks forwards every byte, and never early."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_all_arrives_in_order_and_then_the_end_though_nobody_read_meanwhile(tmp_
             with socket.create_connection(parse_address(far)) as near:
                 near.sendall(data)
             arrived = b""
-            while not arrived:  # the first one may be that of `pass_on`, which says nothing
+            while not arrived:  # the first connection may be the relay's empty readiness probe
                 with server.accept()[0] as connection, connection.makefile("rb") as stream:
                     arrived = stream.read()
     assert arrived == data

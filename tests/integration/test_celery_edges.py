@@ -1,4 +1,4 @@
-"""Celery amid changes: bindings that come, chords that last or repeat, a store that fills."""
+"""Celery edge cases: late bindings, long-running and resent chords, and a full store."""
 
 import contextlib
 import uuid
@@ -88,7 +88,7 @@ def test_each_member_gives_all_of_its_chord_a_new_time_to_live(app):
     backend.apply_chord(("g", [inner]), None)
     backend.set_chord_size("g", 2)
     backend.add_to_chord("g", SimpleNamespace(id="m2"))
-    backend.expires = 1  # shorter than before, so that it shows
+    backend.expires = 1  # shorter than before, to make the TTL change observable
     end_member(app, 0)
     assert eventually(lambda: names_in(app, "") == [], 20), names_in(app, "")
 
@@ -134,7 +134,7 @@ def test_a_new_consumer_can_empty_a_full_store(small_cluster):
         with full(app), app.connection() as connection:
             with connection.SimpleQueue(app.amqp.queues["celery"]) as queue:
                 assert queue.get(timeout=60).headers["task"] == "add"
-            with pytest.raises(StoreFull):  # else its messages would be dropped
+            with pytest.raises(StoreFull):  # otherwise its messages would be dropped
                 KombuQueue("new", Exchange("celery"), "new")(connection).declare()
 
 
@@ -155,7 +155,7 @@ def test_beat_waits_for_room_in_a_full_store(small_cluster):
 def test_a_group_gets_the_result_that_another_thread_has_learned(app, monkeypatch):
     backend, collect_into = app.backend, app.backend._collect_into
 
-    def learn_first(member, bucket):  # as a thread does that shares the backend, and waits for something else
+    def learn_first(member, bucket):  # simulates another thread that shares the backend
         backend.mark_as_done(member.id, member.id)
         member.get(60)
         collect_into(member, bucket)

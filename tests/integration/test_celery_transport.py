@@ -1,4 +1,4 @@
-"""kombu on a real replica: what a connection publishes, routes, holds and gives back."""
+"""The kombu transport on a real replica: publishing, routing, prefetch and redelivery."""
 
 import asyncio
 import contextlib
@@ -61,7 +61,7 @@ def send(connection, queue, *bodies, **options):
 
 @contextlib.contextmanager
 def consuming(connection, *queues, **options):
-    """Yields a function that returns the next message."""
+    """Consume from the queues, and yield a function that returns the next message."""
     arrived = []
 
     def receive():
@@ -117,7 +117,7 @@ def test_a_worker_whose_wait_is_refused_asks_again(connection, store, caplog):
     async def crowd():
         group = aio.QueueGroup(names, client=store.aio)
         waits = [asyncio.ensure_future(group.claim()) for _ in range(100)]
-        await asyncio.wait(waits, return_when=asyncio.FIRST_EXCEPTION)  # the cluster has no room for more
+        await asyncio.wait(waits, return_when=asyncio.FIRST_EXCEPTION)  # the waiter limit is reached
         return waits
 
     waits = store.run(crowd())
@@ -142,7 +142,7 @@ def test_exchanges_route_for_a_publisher_that_has_declared_nothing(connection, u
         ("d", "direct", "x"),
     ):
         KombuQueue(name, Exchange(kind, kind), key)(connection).declare()
-    KombuQueue("a", Exchange("topic", "topic"), "x.*")(connection).declare()  # it gets each message once
+    KombuQueue("a", Exchange("topic", "topic"), "x.*")(connection).declare()  # two bindings, but one delivery
     with Connection(url) as other:
         for exchange in ("topic", "fanout", "direct", "unknown"):
             for key in ("x", "x.z", "y.z", "y"):
@@ -163,7 +163,7 @@ def test_a_temporary_queue_goes_with_its_last_consumer(connection, url, store):
         Producer(connection).publish("still bound", exchange="all")
         assert receive().payload == "still bound"
     assert list(store.names("bindings/")) == []
-    assert eventually(lambda: not list(store.names()))  # with the message that was not acknowledged
+    assert eventually(lambda: not list(store.names()))  # including the unacknowledged message
 
 
 def test_messages_expire(connection, store):
@@ -234,7 +234,8 @@ def test_pipelines_and_groups_need_few_entries_of_the_log(cluster, connection, u
     def entries():
         return cluster.status(0)["commit_index"]
 
-    # Pipelines send at their ends only: a replica that is quicker than the publisher gets each task alone.
+    # Make pipelines send only when they end. Otherwise a replica that is faster than the publisher would
+    # receive each task separately.
     monkeypatch.setattr("raftcoord.objects.store.sync_pipeline._on_loop_thread", lambda function: None)
     with Celery(broker=url, set_as_current=False) as app:
         before = entries()
@@ -249,7 +250,7 @@ def test_pipelines_and_groups_need_few_entries_of_the_log(cluster, connection, u
         assert [receive().payload[0] for _ in range(600)] == [[number] for number in range(600)]
 
 
-@pytest.mark.skipif(not hasattr(Producer, "batch"), reason="kombu has it from 5.7 on")
+@pytest.mark.skipif(not hasattr(Producer, "batch"), reason="requires kombu 5.7")
 def test_a_batch_of_kombu_is_discarded_by_an_error(connection, store):
     producer = Producer(connection)
     with contextlib.suppress(KeyError), producer.batch(max_size=2):

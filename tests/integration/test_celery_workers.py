@@ -1,4 +1,4 @@
-"""Celery with real workers and beats: results, chords, delays, control, events, and crashes."""
+"""Celery with real workers and beat: results, chords, delays, remote control, events and crashes."""
 
 import contextlib
 import signal
@@ -36,7 +36,7 @@ def app_at(cluster):
 
 @pytest.fixture(scope="module")
 def served(cluster, tmp_path_factory, no_client_is_left):
-    """An app with one worker, which has a pool of processes."""
+    """An app with one prefork worker."""
     folder = tmp_path_factory.mktemp("celery")
     with app_at(cluster) as app:
         broker, options = Broker(app.conf.broker_url, cluster.address), ("-c2", "-nw@test", "--task-events")
@@ -125,16 +125,16 @@ def test_threads_wait_for_more_results_than_are_followed(app, monkeypatch, is_sh
     monkeypatch.setattr(waiting, "_watch_slots", waiting.LoopLocal())
     monkeypatch.setattr(waiting, "WATCHES_MAX", 2)
     monkeypatch.setattr(waiting, "WATCH_SLICE_S", 0.05)
-    backend, consumers = app.backend, {}  # by thread, once that follows all that it waits for
+    backend, consumers = app.backend, {}  # by thread, set once it watches all its results
     drain = waiting.ResultConsumer.drain_events
 
-    def drain_and_note(consumer, timeout=None):
+    def drain_and_record(consumer, timeout=None):
         try:
             drain(consumer, timeout)
         finally:
             consumers[threading.get_ident()] = consumer
 
-    monkeypatch.setattr(waiting.ResultConsumer, "drain_events", drain_and_note)
+    monkeypatch.setattr(waiting.ResultConsumer, "drain_events", drain_and_record)
 
     def followed():
         return [consumer._watches for consumer in set(consumers.values())]
@@ -144,9 +144,9 @@ def test_threads_wait_for_more_results_than_are_followed(app, monkeypatch, is_sh
     )
     with ThreadPoolExecutor() as threads:
         with pytest.raises(celery.exceptions.TimeoutError):
-            never.get(0.01)  # its members go on waiting, and take all places
+            never.get(0.01)  # its members keep waiting and occupy all watch slots
         with contextlib.suppress(TimeoutError):
-            backend.result_consumer.drain_events(0)  # also if its time was over before it began to wait
+            backend.result_consumer.drain_events(0)  # in case `get` timed out before it started waiting
         waits = [threads.submit(one.get, WAIT_S) for one in others]
         assert eventually(lambda: len(consumers) == 3)
         assert sum(map(len, followed())) >= 9
@@ -199,7 +199,7 @@ def test_the_cluster_runs_entries_without_beat_and_the_newest_beat_decides(app, 
     each_second = {"schedule": 1, "args": (1, 2), "options": {"priority": 5, "missed": "all"}}
     wrong = {"schedule": 3600, "args": ()}
     lazy = {"schedule": 3600, "args": (BeatLazyFunc(int), 1)}
-    old = {"schedule": 3600, "options": {"queue": "other"}}  # it is due if an hour begins meanwhile
+    old = {"schedule": 3600, "options": {"queue": "other"}}  # fires if the test crosses a full hour
     with beat_of(app, often=each_second, old=old, lazy=lazy, wrong=wrong) as beat:
         beat.tick()
     assert "missing 2 required" in caplog.text
@@ -224,10 +224,10 @@ def test_what_stays_with_beat_is_sent_once_for_all_beats(app):
                 beat.tick()
             assert tasks_in(app) == ["[1, 2]"] * hours
             now[0] += celery.schedules.timedelta(hours=1)
-        letters_of = first._collect_messages
-        first._collect_messages = lambda entry: (second.tick(), letters_of(entry))[
+        collect_messages = first._collect_messages
+        first._collect_messages = lambda entry: (second.tick(), collect_messages(entry))[
             1
-        ]  # between its look and its send
+        ]  # the second beat runs between the first beat's read and its send
         first.tick()
         assert len(tasks_in(app)) == 4
 

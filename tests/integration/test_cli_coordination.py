@@ -1,4 +1,4 @@
-"""`raftcoord event`, `semaphore`, `topic` and `lock --status` as a script sees them."""
+"""Output and exit codes of `raftcoord event`, `semaphore`, `topic` and `lock --status`."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_a_semaphore_bounds_how_many_commands_run(cli: Run, cluster: LocalCluste
     refused = cli("semaphore", "run", "--max-leases", "2", "--timeout", "0", "slots", "--", "true")
     assert (refused.code, refused.err) == (
         124,
-        "raftcoord: semaphore 'slots' is not free; the command was not started\n",
+        "raftcoord: semaphore 'slots' is not available; the command was not started\n",
     )
     other = cli("semaphore", "run", "--max-leases", "3", "slots", "--", "true")
     assert (other.code, other.err.count("max_leases")) == (1, 1)
@@ -131,4 +131,4 @@ def test_the_status_of_a_lock(cli: Run, cluster: LocalCluster, client: Client) -
         other.close()
         assert held.acquire(timeout="60s")
     wrong = cli("lock", "--status", "door", "--", os.devnull)
-    assert (wrong.code, wrong.err) == (2, "raftcoord: --status runs no command\n")
+    assert (wrong.code, wrong.err) == (2, "raftcoord: --status cannot be combined with a COMMAND\n")

@@ -1,4 +1,4 @@
-"""`raftcoord queue claim`, `rwlock` and `multilock`: commands that run while something is held."""
+"""`raftcoord queue claim`, `rwlock` and `multilock`: running a command while holding a claim or lock."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from raftcoord.local.local_cluster import LocalCluster
 
 pytest_plugins = ["cluster_fixtures"]
 
-# Prints what it reads and what it is told, as JSON.
+# Prints its standard input and its RAFTCOORD_QUEUE_* variables as JSON.
 REPORTER = """
 import json, os, sys
 prefix = "RAFTCOORD_QUEUE_"
@@ -32,7 +32,7 @@ told = {name.removeprefix(prefix).lower(): os.environ[name] for name in os.envir
 print(json.dumps([sys.stdin.buffer.read().decode("latin-1"), told]), flush=True)
 """
 REPORT = (sys.executable, "-c", REPORTER)
-# Ends with a status of its own when it is told to.
+# Exits with the given status on SIGTERM.
 LISTENER = """
 import signal, sys
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(int(sys.argv[1])))
@@ -158,12 +158,13 @@ def test_ctrl_c_just_before_the_command_starts_ends_it(
 ) -> None:
     class InterruptedLifeline(Lifeline):
         def start(self, *arguments: Any, **options: Any) -> subprocess.Popen[Any]:
-            os.kill(os.getpid(), signal.SIGINT)  # the terminal sends it to all processes that there are
+            os.kill(os.getpid(), signal.SIGINT)  # a terminal signals only processes that already exist
             return super().start(*arguments, **options)
 
     monkeypatch.setattr(guarded_command, "Lifeline", InterruptedLifeline)
     monkeypatch.setattr(guarded_command, "_is_foreground", lambda: has_terminal)
-    monkeypatch.setattr(signal, "getsignal", lambda number: signal.SIG_DFL)  # also if tests ignore it
+    # even if the test run ignores SIGINT
+    monkeypatch.setattr(signal, "getsignal", lambda number: signal.SIG_DFL)
     command = guarded_command._GuardedProcess(("sleep", "600"), dict(os.environ), None)
     with guarded_command._handle_signals(command.forward_signal):
         assert command.run(guarded_command._LossFlag(), 1) == 128 + signal.SIGINT
@@ -180,7 +181,7 @@ def test_a_killed_claim_takes_its_command_along(cluster: LocalCluster, client: C
     assert jobs.get(timeout=60) == "item"
 
 
-# As in builds of Python for old systems.
+# Simulates a Python build for an old system.
 TAKE_AWAY = """
 import os, pathlib, runpy, signal
 for module, name in ((os, "memfd_create"), (os, "pidfd_open"), (signal, "pidfd_send_signal")):
@@ -220,7 +221,7 @@ def test_a_queue_that_is_closed_meanwhile_is_exit_code_125(cluster: LocalCluster
         jobs.close()
         run.send_signal(signal.SIGTERM)
         code, _, err = finished(run)
-    assert (code, err) == (125, "raftcoord: queue 'closed' was closed, and its claims are void\n")
+    assert (code, err) == (125, "raftcoord: queue 'closed' was closed, which voided its claims\n")
 
 
 def test_a_queue_that_is_closed_before_is_exit_code_124(cluster: LocalCluster, client: Client) -> None:
@@ -272,7 +273,7 @@ def test_readers_run_together_and_a_writer_alone(cluster: LocalCluster, cli: Run
         assert refused == (
             124,
             "",
-            "raftcoord: rwlock 'table' is not free; the command was not started\n",
+            "raftcoord: rwlock 'table' is not available; the command was not started\n",
         )
         assert [finished(one)[0], finished(other)[0]] == [0, 0]
     script = f'echo "$RAFTCOORD_RWLOCK_NAME"; {" ".join(CLI)} --address {cluster.address} rwlock status table'

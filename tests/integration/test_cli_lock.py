@@ -45,7 +45,7 @@ sys.exit(5)
 """
 
 
-# Handles SIGTERM for a while, or for as long as it runs, and does its work in another process than `sh`.
+# Runs as a child of `sh`, and takes the given number of seconds to handle SIGTERM.
 SLOW = """
 import os, signal, sys, time
 signal.signal(signal.SIGTERM, lambda *_: time.sleep(float(sys.argv[1])) or sys.exit(0))
@@ -56,7 +56,7 @@ signal.pause()
 
 @contextlib.contextmanager
 def inherited(number: signal.Signals, disposition: signal.Handlers) -> Iterator[None]:
-    """Have processes that are started in this block find a signal ignored, as from `nohup`, or not."""
+    """Set the signal disposition that child processes inherit in this block, as `nohup` does."""
     before = signal.signal(number, disposition)
     try:
         yield
@@ -119,7 +119,7 @@ def test_a_signal_while_waiting_ends_the_wait(cluster: LocalCluster, client: Cli
 
 
 def slow_job(cleaning_s: float) -> tuple[str, ...]:
-    """Return a command that ends at once on SIGTERM, while what it started takes some time."""
+    """Return a command that exits immediately on SIGTERM, while its child takes `cleaning_s` to exit."""
     return ("sh", "-c", '"$0" -c "$1" "$2"; true', sys.executable, SLOW, str(cleaning_s))
 
 
@@ -187,7 +187,7 @@ def test_the_command_does_not_outlive_a_killed_guard(cluster: LocalCluster, clie
 
 
 def read_until(terminal: int, text: bytes) -> None:
-    """Read from a terminal until a text comes; fail when it does not come in time."""
+    """Read from a terminal until `text` appears, or fail after a timeout."""
     shown = b""
     while text not in shown:
         readable, _, _ = select.select([terminal], [], [], 60)
@@ -218,7 +218,7 @@ def test_up_runs_until_interrupted_and_keeps_its_data(tmp_path: Path) -> None:
             [*CLI, "up", "--replicas", "1", "--data-dir", str(tmp_path / "data")],
             stdout=subprocess.PIPE,
             text=True,
-            env={**os.environ, "TMPDIR": str(tmp_path)},  # other tests must not find it
+            env={**os.environ, "TMPDIR": str(tmp_path)},  # hide the cluster from other tests
         )
         try:
             assert up.stdout is not None
@@ -237,8 +237,8 @@ def test_up_runs_until_interrupted_and_keeps_its_data(tmp_path: Path) -> None:
             up.communicate()
 
 
-# The pause before each restart is longer than the one before.
-SOON_TOO_OFTEN = """
+# Lowers the restart limit, because the delay grows with each restart.
+FEW_RESTARTS = """
 from raftcoord.cli import cluster_commands, main
 cluster_commands._RESTARTS_MAX = 2
 main()
@@ -250,7 +250,7 @@ def test_up_starts_a_killed_replica_again_until_it_was_killed_too_often(tmp_path
         [
             sys.executable,
             "-c",
-            SOON_TOO_OFTEN,
+            FEW_RESTARTS,
             "up",
             "--replicas",
             "1",
@@ -271,12 +271,12 @@ def test_up_starts_a_killed_replica_again_until_it_was_killed_too_often(tmp_path
             Variable("data", client=client).set("kept")
             os.kill(process_with(str(tmp_path / "data")), signal.SIGKILL)
             killed = f"replica 0 at {address} was killed by signal 9."
-            assert up.stdout.readline() == f"{killed} It is started again\n"
+            assert up.stdout.readline() == f"{killed} Restarting it\n"
             assert Variable("data", client=client).get(timeout=60) == "kept"
         os.kill(process_with(str(tmp_path / "data")), signal.SIGKILL)
-        assert up.stdout.readline() == f"{killed} It is started again\n"
+        assert up.stdout.readline() == f"{killed} Restarting it\n"
         os.kill(process_with(str(tmp_path / "data")), signal.SIGKILL)
-        assert up.stdout.readline().startswith(f"{killed} It ended too often, and stays down")
+        assert up.stdout.readline().startswith(f"{killed} It failed too often, and stays down")
         assert up.wait(60) == 1
     finally:
         up.kill()
@@ -284,7 +284,7 @@ def test_up_starts_a_killed_replica_again_until_it_was_killed_too_often(tmp_path
 
 
 def process_with(folder: str) -> int:
-    """Return the id of the replica that has its configuration in a folder."""
+    """Return the pid of the replica whose configuration file is in `folder`."""
     deadline = time.monotonic() + 60
     while time.monotonic() < deadline:
         for path in Path("/proc").glob("[0-9]*/cmdline"):

@@ -1,4 +1,4 @@
-"""`raftcoord variable`, `queue` and `status` as a script sees them: output, exit codes, one-line errors."""
+"""Output, exit codes and one-line errors of `raftcoord variable`, `queue` and `status`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from raftcoord.version import __version__
 
 pytest_plugins = ["cluster_fixtures"]
 
-NOBODY = "nobody:1"  # stands for the address of the fixture `nobody`
+NOBODY = "nobody:1"  # placeholder for the address of the `nobody` fixture
 
 
 def test_variables_go_in_and_come_out(cli: Run, client: Client) -> None:
@@ -106,7 +106,7 @@ def test_items_are_shown_and_stay(cli: Run, client: Client) -> None:
         "expires_in_s": None,
     }
     assert source.qsize() == 3
-    assert "drops what it cannot deliver" in cli("queue", "items", "letters", "--dead-letters").err
+    assert "has no dead-letter queue" in cli("queue", "items", "letters", "--dead-letters").err
 
 
 def test_queues_go_in_and_come_out(cli: Run, client: Client) -> None:
@@ -164,14 +164,14 @@ def test_options_of_a_queue_are_changed_for_all(cli: Run) -> None:
     assert cli(*put, "1").code == 0
     refused = cli(*put, "2")
     assert refused.code == 1
-    assert "queue 'shared': its maxsize is 1" in refused.err
+    assert "queue 'shared': another client has set maxsize to 1" in refused.err
     assert cli("queue", "configure", "shared", "--retry-delay", "1s").code == 0
     claim = ("queue", "claim", "shared", "--retry-delay", "2s", "--", "true")
     refused = cli(*claim)
-    assert (refused.code, "its retry_delay is 1 s" in refused.err) == (124, True)  # no command was started
+    assert (refused.code, "set retry_delay to 1 s" in refused.err) == (124, True)  # no command was started
     buried = ("queue", "claim", "shared", "--dead-letters", "dead", "--", "true")
     refused = cli(*buried)
-    assert (refused.code, "it has no deliveries_max" in refused.err) == (124, True)
+    assert (refused.code, "would receive nothing without deliveries_max" in refused.err) == (124, True)
     changes = ("--maxsize", "2", "--max-deliveries", "3")
     assert cli("queue", "configure", "shared", *changes).code == 0
     assert cli(*buried).code == 0
@@ -188,15 +188,15 @@ def test_a_full_queue_is_exit_code_1(cli: Run) -> None:
 @pytest.mark.parametrize(
     ("arguments", "code", "text"),
     [
-        (("variable", "get", "x"), 3, "no cluster: run `raftcoord up`, use --address"),
+        (("variable", "get", "x"), 3, "no cluster found: run `raftcoord up`, pass --address"),
         (("status",), 3, "no cluster"),
         (("lock", "x", "--", "true"), 3, "no cluster"),
         (("queue", "claim", "x", "--", "true"), 3, "no cluster"),
-        (("--address", "nonsense:port", "variable", "get", "x"), 2, "'port' is not a port in the address"),
+        (("--address", "nonsense:port", "variable", "get", "x"), 2, "invalid port 'port' in address"),
         (("--address", NOBODY, "variable", "get", "x"), 3, NOBODY),
         (("--address", NOBODY, "lock", "x", "--", "true"), 3, NOBODY),
         (("--address", NOBODY, "variable", "get", "x", "--timeout", "soon"), 2, "not a duration"),
-        (("--address", NOBODY, "queue", "get", "x", "--all", "--count", "2"), 2, "exclude each other"),
+        (("--address", NOBODY, "queue", "get", "x", "--all", "--count", "2"), 2, "mutually exclusive"),
         (("variable", "get"), 2, "Missing argument 'NAME'"),
         (("no-such-command",), 2, "No such command 'no-such-command'. Commands of `raftcoord`: "),
         (
@@ -204,35 +204,35 @@ def test_a_full_queue_is_exit_code_1(cli: Run) -> None:
             2,
             "Commands of `raftcoord queue`: claim, clear, configure, get, items,",
         ),
-        (("get", "x"), 2, "Perhaps you mean `raftcoord queue get` or `raftcoord variable get`."),
-        (("variable", "list"), 2, "Perhaps you mean `raftcoord ls`. Commands of `raftcoord variable`: "),
-        (("queue", "length", "x"), 2, "Perhaps you mean `raftcoord queue size`."),
+        (("get", "x"), 2, "Did you mean `raftcoord queue get` or `raftcoord variable get`?"),
+        (("variable", "list"), 2, "Did you mean `raftcoord ls`? Commands of `raftcoord variable`: "),
+        (("queue", "length", "x"), 2, "Did you mean `raftcoord queue size`?"),
         (("member", "add", "r4"), 2, "Example: `raftcoord member add r4 --peer host4:7401`"),
         ((), 2, "Missing command. Commands of `raftcoord`: "),
         (("queue",), 2, "Missing command. Commands of `raftcoord queue`: "),
-        (("lock", "x"), 2, "no COMMAND to run. Write the COMMAND after --"),
-        (("lock", "x", "./report.sh"), 2, "(./report.sh). Write the COMMAND after --"),
-        (("lock", "x", "./report.sh", "--full"), 2, "Write the COMMAND after --"),
-        (("semaphore", "run", "x", "./report.sh"), 2, "Write the COMMAND after --"),
+        (("lock", "x"), 2, "Missing COMMAND. Put the COMMAND after --"),
+        (("lock", "x", "./report.sh"), 2, "(./report.sh). Put the COMMAND after --"),
+        (("lock", "x", "./report.sh", "--full"), 2, "Put the COMMAND after --"),
+        (("semaphore", "run", "x", "./report.sh"), 2, "Put the COMMAND after --"),
         (("variable", "set", "x", "--rawww"), 2, "--rawww"),
         (("queue", "put", "x", "--stdin", "1"), 2, "not both"),
         (("queue", "put", "x"), 2, "Missing argument"),
-        (("queue", "put", "x", "-"), 2, "write --stdin"),
+        (("queue", "put", "x", "-"), 2, "use --stdin"),
         (("topic", "publish", "x"), 2, "Missing argument"),
-        (("queue", "put", "x", "--stdin", "--key", "k"), 2, "--key is for a single item"),
-        (("queue", "put", "x", "--stdin", "--encoding", "none"), 2, "'none' is not an encoding"),
-        (("variable", "set", "x", "-", "--encoding", "hex"), 2, "'hex' is not an encoding"),
+        (("queue", "put", "x", "--stdin", "--key", "k"), 2, "--key requires a single VALUE"),
+        (("queue", "put", "x", "--stdin", "--encoding", "none"), 2, "'none' is not a known text encoding"),
+        (("variable", "set", "x", "-", "--encoding", "hex"), 2, "'hex' is not a known text encoding"),
         (("queue", "put", "x", "-5", "-v"), 2, "No such option"),
         (("--address", NOBODY, "queue", "claim", "x", "--", "true"), 3, NOBODY),
         (("queue", "claim", "x"), 2, "COMMAND"),
         (("queue", "claim", "x", "true"), 2, "unexpected extra argument"),
-        (("queue", "put", "x", "1", "2", "--key", "k"), 2, "--key is for a single item"),
+        (("queue", "put", "x", "1", "2", "--key", "k"), 2, "--key requires a single VALUE"),
         (("queue", "configure", "x"), 2, "at least one option"),
         (("rwlock", "read", "x"), 2, "COMMAND"),
         (("multilock", "x", "true"), 2, "COMMAND"),
         (("multilock", "--", "true"), 2, "Missing argument 'NAME...'"),
-        (("multilock", "x", "y", "--num-locks", "3", "--", "true"), 2, "number of names"),
-        (("multilock", "--status", "x", "--", "true"), 2, "--status runs no command"),
+        (("multilock", "x", "y", "--num-locks", "3", "--", "true"), 2, "number of distinct names"),
+        (("multilock", "--status", "x", "--", "true"), 2, "--status cannot be combined with a COMMAND"),
     ],
 )
 def test_errors_are_one_line(
@@ -243,7 +243,7 @@ def test_errors_are_one_line(
     code: int,
     text: str,
 ) -> None:
-    monkeypatch.setattr(options, "CONNECT_TIMEOUT_S", 0.2)  # nobody will answer later
+    monkeypatch.setattr(options, "CONNECT_TIMEOUT_S", 0.2)  # waiting longer would not help
     failed = raftcoord(*(nobody if word == NOBODY else word for word in arguments))
     assert failed.code == code, failed
     assert failed.out == ""
@@ -256,9 +256,9 @@ def test_errors_are_one_line(
     ("arguments", "text"),
     [
         (("variable", "set", "", "1"), "must not be empty"),
-        (("variable", "set", "x" * 600, "1"), "over the limit"),
+        (("variable", "set", "x" * 600, "1"), "exceeds the limit"),
         (("variable", "set", "x", "99999999999999999999"), "64 bits"),
-        (("variable", "set", "x", "1", "--ttl", "0"), "above 0"),
+        (("variable", "set", "x", "1", "--ttl", "0"), "greater than 0"),
     ],
 )
 def test_names_and_values_that_cannot_be_are_one_line(
@@ -272,7 +272,7 @@ def test_names_and_values_that_cannot_be_are_one_line(
 
 def test_every_command_has_help(raftcoord: Run) -> None:
     commands: list[tuple[tuple[str, ...], click.Command]] = [((), app.cli)]
-    for path, command in commands:  # which grows
+    for path, command in commands:  # subcommands are appended during the loop
         shown = raftcoord(*path, "--help")
         assert (shown.code, "sage: raftcoord" in shown.out) == (0, True), shown
         if isinstance(command, click.Group):
@@ -323,7 +323,7 @@ def test_without_the_extra_the_command_says_what_to_install(missing: str) -> Non
     )
     assert failed.returncode == 2
     assert failed.stderr == (
-        'raftcoord: the command line needs more packages: pip install ".[cli]" in a clone of raftcoord\n'
+        'raftcoord: the CLI needs extra packages: run pip install ".[cli]" in a clone of raftcoord\n'
     )
 
 
@@ -344,10 +344,10 @@ def test_an_administrator_looks_and_cleans_up(
     ]
     lines = cli("ls", "old/").out.splitlines()
     assert re.fullmatch(r"lock +\d+  old/b  held by tester for \d+ s", lines[2])
-    monkeypatch.setattr("sys.stdin", io.StringIO())  # as of a job that nobody watches
+    monkeypatch.setattr("sys.stdin", io.StringIO())  # as in an unattended job
     asked = cli("rm", "--prefix", "old/")
-    assert (asked.code, "Delete 1 variable, 1 queue whose names begin with old/?" in asked.err) == (1, True)
-    assert "--yes deletes without asking" in asked.err
+    assert (asked.code, "Delete 1 variable, 1 queue with the prefix old/?" in asked.err) == (1, True)
+    assert "pass --yes to skip the confirmation" in asked.err
     assert cli("rm", "--prefix", "old/", "--yes").out == "deleted 1 variable, 1 queue\n"
     assert [json.loads(line)["kind"] for line in cli("ls", "old/", "--json").out.splitlines()] == ["lock"]
     assert cli("rm", "--prefix", "old/", "--yes").code == 1
@@ -371,7 +371,7 @@ def test_an_operator_ends_the_session_that_holds_a_forgotten_lock(
     cluster: LocalCluster, client: Client, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert run(["--address", cluster.address, "end-session", "42"]) == 1
-    assert "no client has the session 42" in capfd.readouterr().err
+    assert "session 42 does not exist" in capfd.readouterr().err
     lost = threading.Event()
     with Client(cluster.address, session_ttl="1h", set_as_default=False) as forgetful:
         lock = Lock("forgotten", client=forgetful, on_lost=lost.set)

@@ -1,4 +1,4 @@
-"""Commands in a pipeline: what they take is not lost if the next program ends, and they read lines."""
+"""CLI commands in shell pipelines: they read lines from stdin, and lose no items when the reader exits."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ pytest_plugins = ["cluster_fixtures"]
 
 
 def start(cluster: LocalCluster, *arguments: str, **options: int) -> subprocess.Popen[str]:
-    """Start a command whose standard input, output and errors are pipes, or the given files."""
+    """Start a command with pipes for stdin, stdout and stderr, unless `options` overrides them."""
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **options}
     return subprocess.Popen([*CLI, "--address", cluster.address, *arguments], text=True, **pipes)  # type: ignore[call-overload,no-any-return]
 
 
 def leave_after(process: subprocess.Popen[str], count: int) -> list[str]:
-    """Read so many lines like `head`, and then close the pipe."""
+    """Read `count` lines and close the pipe, like `head`."""
     assert process.stdout is not None
     lines = [process.stdout.readline() for _ in range(count)]
     process.stdout.close()
@@ -75,7 +75,7 @@ def test_ctrl_c_leaves_what_a_slow_reader_has_not_read(cluster: LocalCluster, cl
     with start(cluster, "queue", "get", "slow", "--all") as get:
         assert get.stdout is not None
         assert os.read(get.stdout.fileno(), 100) == b"0\n"
-        assert eventually(lambda: jobs.qsize() < 99)  # it has taken more, and waits for its reader
+        assert eventually(lambda: jobs.qsize() < 99)  # it has taken more items, and is blocked on its reader
         get.send_signal(signal.SIGINT)
         assert get.wait(60) == 130
     assert jobs.get(batch=True) == list(range(1, 100))
@@ -87,7 +87,7 @@ def test_a_program_that_reads_after_the_end_gets_all(cluster: LocalCluster, clie
         assert get.wait(60) == 0
         assert get.stdout is not None
         assert get.stdout.read() == "".join(f"{number}\n" for number in range(300))
-    # Its session has ended in order, so that no item returns later.
+    # The command closed its session cleanly, so no item is redelivered later.
     assert eventually(lambda: cluster.status(cluster.leader())["sessions"] == 1, within_s=5)
 
 

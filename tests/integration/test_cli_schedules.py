@@ -1,4 +1,4 @@
-"""`raftcoord schedule …` as an administrator uses it, and schedules in `raftcoord top` and `rm`."""
+"""The `raftcoord schedule` commands, and schedules in `raftcoord top` and `rm`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytest_plugins = ["cluster_fixtures"]
 def test_a_schedule_is_added_seen_run_and_removed(cli: Run, client: Client) -> None:
     add = ("schedule", "add", "report", "--into", "jobs", "--cron", "0 6 * * mon-fri")
     made = cli(*add, "--tz", "Europe/Zurich", "--item", '{"do": "report"}')
-    assert (made.code, made.out[:10]) == (0, "due next: ")
+    assert (made.code, made.out[:10]) == (0, "next run: ")
     listed = cli("schedule", "ls")
     head, line = listed.out.splitlines()
     assert head.split() == ["schedule", "due", "into", "next", "last", "missed"]
@@ -25,21 +25,24 @@ def test_a_schedule_is_added_seen_run_and_removed(cli: Run, client: Client) -> N
     assert line in cli("top").out
     [seen] = map(json.loads, cli("schedule", "ls", "--json").out.splitlines())
     assert (seen["name"], seen["is_kept"], seen["last"], seen["missed"]) == ("report", True, None, 0)
-    assert cli("schedule", "run", "report").out == "put into jobs\n"
+    assert cli("schedule", "run", "report").out == "enqueued in jobs\n"
     assert Queue("jobs", client=client).get(timeout=0) == {"do": "report"}
     assert cli("schedule", "rm", "report").code == 0
     again = cli("schedule", "rm", "report")
-    assert (again.code, "there is no schedule 'report'" in again.err) == (1, True)
+    assert (again.code, "schedule 'report' does not exist" in again.err) == (1, True)
     assert cli("schedule", "ls").out == ""
 
 
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ((), "either --cron '0 6 * * *' or --every 5m"),
-        (("--cron", "@daily", "--every", "1d"), "either --cron '0 6 * * *' or --every 5m"),
-        (("--every", "1d", "--tz", "Europe/Zurich"), "--tz is for --cron"),
-        (("--every", "0.5"), "once in a second at most"),
+        ((), "exactly one of --cron and --every, as in --cron '0 6 * * *' or --every 5m"),
+        (
+            ("--cron", "@daily", "--every", "1d"),
+            "exactly one of --cron and --every, as in --cron '0 6 * * *' or --every 5m",
+        ),
+        (("--every", "1d", "--tz", "Europe/Zurich"), "--tz requires --cron"),
+        (("--every", "0.5"), "an interval below 1 s"),
         (("--cron", "0 25 * * *"), "25"),
     ],
 )
@@ -59,7 +62,7 @@ def test_an_error_says_what_is_in_the_way(cli: Run, client: Client) -> None:
     assert eventually(lambda: ticks.status() is not None)
     assert cli("schedule", "run", "ticks").err == "raftcoord: queue 'full' is full\n"
     refused = cli("schedule", "rm", "ticks")
-    assert (refused.code, "ends with the programs that run it" in refused.err) == (1, True)
+    assert (refused.code, "clients are running it, and it ends when they stop" in refused.err) == (1, True)
 
 
 def test_the_schedules_of_an_old_project_go_with_the_rest(cli: Run, client: Client) -> None:

@@ -1,4 +1,4 @@
-"""What new users do first, on real replicas, with the objects for threads and with those for asyncio."""
+"""What new users try first, on real replicas, with both the synchronous and the asyncio API."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_threads_hold_a_lock_with_a_timeout(kind: str, client: raftcoord.Client,
             pytest.raises(raftcoord.CallTimeout, match=r"was not acquired within 0\.05 s"),
             rival.hold(timeout="50ms"),
         ):
-            pytest.fail("the block began")
+            pytest.fail("the block must not run")
     assert is_free()
 
     @lock.hold(timeout=60)
@@ -73,11 +73,11 @@ def test_threads_hold_a_lock_with_a_timeout(kind: str, client: raftcoord.Client,
     assert (work.__name__, work.__doc__) == ("work", "Work.")
     assert is_free()
 
-    acquire: Any = lock.acquire  # for type checkers it returns a bool
+    acquire: Any = lock.acquire  # annotated as returning bool
     with acquire(timeout=1):
         assert not is_free()
         with pytest.raises(raftcoord.CallTimeout), rival.acquire(timeout="50ms"):
-            pytest.fail("the block began")
+            pytest.fail("the block must not run")
     assert is_free()
     with pytest.raises(ZeroDivisionError), lock.hold():
         _ = 1 / 0
@@ -89,7 +89,7 @@ def test_tasks_hold_a_lock_with_a_timeout(cluster: LocalCluster, other: raftcoor
 
     async def scenario(client: aio.Client) -> None:
         lock = aio.Lock("held", client)
-        acquire: Any = lock.acquire  # for type checkers it returns a bool
+        acquire: Any = lock.acquire  # annotated as returning bool
 
         @lock.hold(timeout=60)
         async def work(n: int) -> int:
@@ -100,14 +100,14 @@ def test_tasks_hold_a_lock_with_a_timeout(cluster: LocalCluster, other: raftcoor
         async with await acquire(timeout=1):
             assert not rival.acquire(timeout=0)
         with pytest.raises(TypeError, match="async with"), await acquire(timeout=1):
-            pytest.fail("the block began")
-        async with aio.Lock("held", client).hold(timeout="60s"):  # it is released in the background
+            pytest.fail("the block must not run")
+        async with aio.Lock("held", client).hold(timeout="60s"):  # waits for the background release
             pass
         assert rival.acquire(timeout="60s")
         for late in (lock.hold(timeout="50ms"), await acquire(timeout="50ms")):
             with pytest.raises(raftcoord.CallTimeout):
                 async with late:
-                    pytest.fail("the block began")
+                    pytest.fail("the block must not run")
         rival.release()
 
     play(cluster, aio, scenario)
@@ -132,7 +132,7 @@ def test_readers_and_writers_decorate_functions_as_well(client: raftcoord.Client
 
 
 def test_a_lock_cannot_decorate_a_generator(client: raftcoord.Client) -> None:
-    with pytest.raises(TypeError, match="cannot decorate a generator; use `with` inside of it"):
+    with pytest.raises(TypeError, match="cannot decorate a generator; use `with` inside the generator"):
 
         @raftcoord.Lock("generator").hold()
         def rows() -> Iterator[int]:
@@ -142,7 +142,7 @@ def test_a_lock_cannot_decorate_a_generator(client: raftcoord.Client) -> None:
 def test_what_a_lock_cannot_decorate_is_refused(client: raftcoord.Client) -> None:
     async def work() -> None: ...
 
-    with pytest.raises(TypeError, match="of raftcoord"):
+    with pytest.raises(TypeError, match=r"use its raftcoord\.aio equivalent"):
         raftcoord.Lock("x", client).hold()(work)
     asynchronous = aio.Lock("x", aio.Client(client.address, set_as_default=False))
     with pytest.raises(TypeError, match="async def"):

@@ -1,4 +1,4 @@
-"""Programs that are interrupted, that end, and that call in the middle of a call: nothing stays held."""
+"""Interrupts, interpreter exit and reentrant calls from signal handlers leave nothing held."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ client = raftcoord.Client(sys.argv[1])
 queue, lock = raftcoord.Queue("interrupted blocks"), raftcoord.Lock("interrupted blocks")
 queue.put("item")
 
-def interrupt():  # keeps the thread of the event loop, so that the end of the block waits for it
+def interrupt():  # blocks the event loop thread, so that leaving the block has to wait
     time.sleep(0.1)
     os.kill(os.getpid(), signal.SIGINT)
     time.sleep(0.1)
@@ -55,7 +55,7 @@ def test_a_block_that_is_interrupted_at_its_end_gives_everything_back(cluster: L
     assert (run.stdout, run.stderr) == ("interrupted\ninterrupted\nTrue\nTrue\n0\n", "")
 
 
-# Each handler comes in the middle of a call of its own thread.
+# Each signal handler interrupts a call on its own thread.
 HANDLER = """
 import signal, sys, time
 import raftcoord
@@ -66,7 +66,7 @@ beats, calls = 0, raftcoord.Variable("calls")
 
 def beat(*_):
     global beats
-    signal.setitimer(signal.ITIMER_REAL, 0)  # a second one must not wait for the lock that this one holds
+    signal.setitimer(signal.ITIMER_REAL, 0)  # a nested handler would deadlock on the lock below
     with raftcoord.Lock("beat"):
         raftcoord.Variable("beats").add()
     beats += 1
@@ -84,7 +84,7 @@ print(raftcoord.Variable("beats").get() == beats, calls.get() == n)
 
 
 def run(program: str, *arguments: str) -> tuple[str, str]:
-    """Run a program to its end; return what it printed, and its errors."""
+    """Run a program to completion, and return its stdout and stderr."""
     command = [sys.executable, "-c", program, *arguments]
     process = subprocess.run(command, capture_output=True, text=True, check=True)
     return process.stdout, process.stderr
@@ -127,7 +127,7 @@ began.wait()
 
 @pytest.mark.parametrize("case", AT_EXIT)
 def test_a_program_ends_whatever_it_still_holds(cluster: LocalCluster, case: str) -> None:
-    # Other exit handlers take their time after the clients were closed, and threads go on meanwhile.
+    # A slow exit handler runs after the clients are closed, while other threads keep running.
     begin = "import atexit, time; atexit.register(time.sleep, 0.2); import raftcoord, sys"
     program = f"{begin}\nraftcoord.Client(sys.argv[1], session_ttl='1h')\n{AT_EXIT[case]}"
     assert run(program, cluster.address) == ("", "")

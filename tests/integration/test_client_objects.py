@@ -1,6 +1,6 @@
-"""The objects among threads, processes and both kinds of clients, on a real replica.
+"""Objects on a real replica: large batches and concurrent threads.
 
-What the objects promise is tested in transcripts and by the simulation.
+Transcripts and the simulation test the objects' guarantees.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ def test_an_rlock_is_the_threads_that_took_it(client: raftcoord.Client) -> None:
             with ThreadPoolExecutor(1) as threads:
                 assert threads.submit(other).result() == (False, "refused")
         assert lock.fence == fence
-        assert not raftcoord.Lock("deep").acquire(blocking=False), "the same lock in the store"
+        assert not raftcoord.Lock("deep").acquire(blocking=False), "Lock and RLock must share a name"
     with ThreadPoolExecutor(1) as threads:
         assert threads.submit(other).result() == (True, "released")
     assert not lock.locked()

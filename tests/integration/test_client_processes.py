@@ -1,4 +1,4 @@
-"""The objects across processes: paused, forked, interrupted, ended; pickled handles and embedded clusters."""
+"""Clients in processes that are paused, forked or interrupted, or that exit."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ def test_an_interrupted_wait_takes_nothing(cluster: LocalCluster, client: raftco
     waiter = script(
         """
 import signal, sys, raftcoord
-signal.signal(signal.SIGINT, signal.default_int_handler)  # also where tests run in the background
+signal.signal(signal.SIGINT, signal.default_int_handler)  # background jobs inherit an ignored SIGINT
 with raftcoord.Client(sys.argv[1]):
     queue = raftcoord.Queue("interrupted")
     print("waiting", flush=True)
@@ -249,7 +249,7 @@ raftcoord.Event("silence").wait("300ms")
 
 
 def test_a_client_that_was_never_used_starts_no_thread_at_the_end() -> None:
-    """Python 3.12 refuses to start one then."""
+    """Python 3.12 refuses to start a thread during interpreter shutdown."""
     source = """
 import atexit, threading
 atexit.register(lambda: print([thread.name for thread in threading.enumerate()]))

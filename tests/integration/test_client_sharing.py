@@ -1,4 +1,4 @@
-"""Clients without an address: the programs of one user meet in one cluster."""
+"""Clients without an address: processes of the same user discover a shared local cluster."""
 
 from __future__ import annotations
 
@@ -58,14 +58,14 @@ Run: TypeAlias = Callable[..., "subprocess.CompletedProcess[str]"]
 
 @pytest.fixture
 def run(tmp_path: Path) -> Run:
-    """Run a Python program of a user who runs no other ones."""
+    """Run a Python program, isolated from the user's other local clusters."""
 
     def run_program(source: str, *arguments: str) -> subprocess.CompletedProcess[str]:
         program = tmp_path / "program.py"
         program.write_text(source)
         return subprocess.run(
             [sys.executable, str(program), *arguments],
-            env=alone(tmp_path),
+            env=isolated_environment(tmp_path),
             capture_output=True,
             text=True,
             check=False,
@@ -74,8 +74,8 @@ def run(tmp_path: Path) -> Run:
     return run_program
 
 
-def alone(folder: Path) -> dict[str, str]:
-    """Return an environment in which no other cluster of this user is found."""
+def isolated_environment(folder: Path) -> dict[str, str]:
+    """Return an environment that hides the user's other local clusters."""
     environment = {name: value for name, value in os.environ.items() if name != "RAFTCOORD_ADDRESS"}
     return {**environment, "TMPDIR": str(folder)}
 
@@ -83,14 +83,16 @@ def alone(folder: Path) -> dict[str, str]:
 def test_workers_meet_in_the_cluster_of_their_parent(run: Run) -> None:
     ended = run(WORKERS, "with a cluster")
     assert (ended.returncode, ended.stdout) == (0, "[1, 2]\n[3, 4]\n"), ended.stderr
-    assert ended.stderr.startswith("raftcoord: started 3 replicas, which end with this process.")
+    assert ended.stderr.startswith(
+        "raftcoord: started 3 replicas as a private cluster, which stops when this process exits."
+    )
     assert ended.stderr.count("\n") == 1
 
 
 def test_a_worker_that_finds_no_cluster_is_told_what_to_do(run: Run) -> None:
     ended = run(WORKERS)
     assert ended.returncode == 1
-    assert "create a Client in the main process before it starts workers" in ended.stderr
+    assert "create a Client in the main process before starting workers" in ended.stderr
     assert "started 3 replicas" not in ended.stderr
 
 
@@ -102,7 +104,7 @@ def test_clients_of_one_process_meet_whatever_their_flavour(run: Run) -> None:
 
 
 def test_programs_find_what_raftcoord_up_runs_until_it_ends(run: Run, tmp_path: Path) -> None:
-    up = subprocess.Popen([*CLI, "up"], stdout=subprocess.PIPE, text=True, env=alone(tmp_path))
+    up = subprocess.Popen([*CLI, "up"], stdout=subprocess.PIPE, text=True, env=isolated_environment(tmp_path))
     try:
         assert up.stdout is not None
         assert up.stdout.readline() == "3 replicas are up. Ctrl-C stops them.\n"
@@ -111,18 +113,22 @@ def test_programs_find_what_raftcoord_up_runs_until_it_ends(run: Run, tmp_path: 
         ended = run(BOTH_FLAVOURS)
         assert (ended.stdout, ended.stderr) == (f"by threads {address}\n", "")
         command = [*CLI, "variable", "get", "shared"]
-        shown = subprocess.run(command, env=alone(tmp_path), capture_output=True, text=True, check=True)
+        shown = subprocess.run(
+            command, env=isolated_environment(tmp_path), capture_output=True, text=True, check=True
+        )
         assert shown.stdout == '"by threads"\n'
         up.send_signal(signal.SIGINT)
         assert up.wait(60) == 0
-        shown = subprocess.run(command, env=alone(tmp_path), capture_output=True, text=True, check=False)
-        assert (shown.returncode, "no cluster: run `raftcoord up`" in shown.stderr) == (3, True)
+        shown = subprocess.run(
+            command, env=isolated_environment(tmp_path), capture_output=True, text=True, check=False
+        )
+        assert (shown.returncode, "no cluster found: run `raftcoord up`" in shown.stderr) == (3, True)
     finally:
         up.kill()
         up.communicate()
 
 
-# Which files count.
+# Which discovery files are trusted.
 
 
 @pytest.fixture
@@ -134,19 +140,19 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_the_first_cluster_keeps_a_name_while_its_process_lives(folder: Path) -> None:
     script = """
 import sys
-from raftcoord.local.shared_cluster import name_cluster
-print(name_cluster("up", sys.argv[1]), flush=True)
+from raftcoord.local.shared_cluster import register_cluster
+print(register_cluster("up", sys.argv[1]), flush=True)
 sys.stdin.read()
 """
 
     def named(address: str) -> subprocess.Popen[str]:
         command = [sys.executable, "-c", script, address]
-        pipe, environment = subprocess.PIPE, alone(folder.parent)
+        pipe, environment = subprocess.PIPE, isolated_environment(folder.parent)
         return subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=environment)
 
     with named("first:1") as first, named("second:1") as second:
         answers = [process.stdout.readline() for process in (first, second) if process.stdout is not None]
-        assert sorted(answers) in (["False\n", "True\n"], ["True\n", "True\n"])  # both began at once
+        assert sorted(answers) in (["False\n", "True\n"], ["True\n", "True\n"])  # both may start at once
         assert shared_cluster.find_cluster() in ("first:1", "second:1")
         with named("third:1") as third:
             assert third.communicate()[0] == "False\n"
@@ -177,4 +183,4 @@ def test_what_anybody_could_have_written_does_not_count(folder: Path, tmp_path: 
         real.chmod(0o700)
         assert (shared_cluster.find_cluster() == "evil:1") is harm.startswith(
             "folder"
-        )  # it is believed again
+        )  # trusted again once the permissions are restored

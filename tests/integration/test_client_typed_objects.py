@@ -1,4 +1,4 @@
-"""Objects with a type, on real replicas. `make lint` checks each `assert_type`."""
+"""Typed objects on real replicas. `make lint` checks each `assert_type`."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_a_variable_with_a_type(client: raftcoord.Client) -> None:
     with pytest.raises(TypeError, match="got `float`"):
         limit.add(0.5)
     raftcoord.Variable("limit").set("nine")
-    with pytest.raises(WrongType, match="variable 'limit' has type=int, and holds 'nine'"):
+    with pytest.raises(WrongType, match="variable 'limit' has type=int, but contains 'nine'"):
         limit.get()
     assert not limit.compare_and_set(8, 9)
 

@@ -1,4 +1,4 @@
-"""What a worker of `multiprocessing` did last counts: what it took, held and published."""
+"""A `multiprocessing` worker's last operations take effect when it exits: gets, releases and publishes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytest_plugins = ["cluster_fixtures"]
 
 
 def output_of(*command: str | Path) -> str:
-    """Run a program to its end; return what it printed."""
+    """Run a program to completion and return its stdout."""
     ended = subprocess.run([sys.executable, *command], capture_output=True, text=True, check=False)
     assert (ended.returncode, ended.stderr) == (0, "")
     return ended.stdout
@@ -55,9 +55,9 @@ def test_what_a_worker_of_multiprocessing_did_last_counts(
     program = tmp_path / "program.py"
     program.write_text(PROGRAM)
     assert output_of(program, cluster.address, method) == "0\n"
-    with raftcoord.Lock("held").hold("60s"):  # else the session of the worker has not ended
-        assert raftcoord.Queue("done").get(timeout=0) == "late", "a thread of the worker was cut off"
-    assert jobs.get(batch=True) == [], "an item came back"
+    with raftcoord.Lock("held").hold("60s"):  # times out unless the worker closed its session
+        assert raftcoord.Queue("done").get(timeout=0) == "late", "a worker thread was cut short"
+    assert jobs.get(batch=True) == [], "an item was redelivered"
 
 
 def test_what_a_forked_worker_published_for_dask_is_not_lost(cluster: LocalCluster) -> None:

@@ -1,4 +1,4 @@
-"""`raftcoord top` as somebody uses it who looks at a cluster."""
+"""The output of `raftcoord top`."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_top_shows_who_waits_for_whom(cli: Run, cluster: LocalCluster, client: C
 def test_top_says_so_if_no_replica_answers(raftcoord: Run, nobody: str) -> None:
     shown = raftcoord("top", address=nobody)
     assert shown.code == 3
-    assert "Nobody says whether one leads: 0 of 1 replicas answer" in shown.out
+    assert "Cannot tell whether there is a leader: 0 of 1 replicas are reachable" in shown.out
 
 
 def test_top_shows_what_is_left_without_a_majority(raftcoord: Run) -> None:
@@ -58,12 +58,14 @@ def test_top_shows_what_is_left_without_a_majority(raftcoord: Run) -> None:
             cluster.kill(replica)
         seen: dict[str, Any] = {}
 
-        def look() -> bool:
-            """Tell whether the last replica knows that nobody leads, which it may have done itself."""
+        def is_leaderless() -> bool:
+            """Return whether the last replica, possibly the old leader, has noticed that there is no
+            leader.
+            """
             seen.update(json.loads(raftcoord("top", "--json", address=cluster.address).out))
             return seen["age_s"] is not None and seen["age_s"] >= 0.5
 
-        assert eventually(look), seen
+        assert eventually(is_leaderless), seen
         assert [(one["name"], one["holders"][0]["client"]) for one in seen["objects"]] == [
             ("report", "holder")
         ]

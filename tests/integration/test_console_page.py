@@ -1,4 +1,4 @@
-"""The page of `raftcoord ui`, as somebody uses it in a browser."""
+"""The web UI (`raftcoord ui`) in a real browser."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from raftcoord import Admin, Client, Lock, Pub, Queue, Schedule, Sub, Variable
 from raftcoord.local.local_cluster import LocalCluster
 
 pytest_plugins = ["cluster_fixtures"]
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="no chromium is installed")
+pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")
 
 
 @contextlib.contextmanager
 def page_of(cluster: LocalCluster) -> Iterator[str]:
-    """Run `raftcoord ui`, and yield the address that it prints."""
+    """Run `raftcoord ui` and yield the URL that it prints."""
     command = [sys.executable, "-m", "raftcoord.cli", "--address", cluster.address, "ui", "--no-browser"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
@@ -58,10 +58,10 @@ def test_somebody_uses_the_page_with_the_keyboard(
     pub.put_many([2, 3])
     with page_of(cluster) as url, Browser(tmp_path / "profile") as browser:
         browser.open(url)
-        # Who holds what is text, whatever it says.
+        # Lock names are rendered as text, never as HTML.
         browser.until(f"document.querySelector('#held').innerText.includes({json.dumps(hostile)})")
         assert browser.run("document.querySelectorAll('main img').length") == 0
-        # Dead letters go back into their queue.
+        # Requeue the dead letters.
         browser.run("document.querySelector('#queues [data-focus^=back]').focus()")
         browser.press("Enter", "\r")
         browser.until("document.querySelector('#queues').innerText.includes('0 in dead')")
@@ -69,8 +69,8 @@ def test_somebody_uses_the_page_with_the_keyboard(
         with jobs.claim() as claim:
             assert claim.headers == {"from": "web"}
         browser.until("document.querySelector('#topics').innerText.includes('tester')")
-        assert "lacks" in browser.run("document.querySelector('#topics').innerText")
-        # A slash begins a search, and a variable is found and changed.
+        assert "(lag " in browser.run("document.querySelector('#topics').innerText")
+        # Start a search with "/", then open and edit a variable.
         browser.press("/", "/")
         for letter in "ui l":
             browser.press(letter, letter)
@@ -85,7 +85,7 @@ def test_somebody_uses_the_page_with_the_keyboard(
         browser.run("document.querySelector('textarea').value = '{\"cpu\": 5}'")
         limits.set("newer")
         browser.run(click.format("Save"))
-        browser.until("document.querySelector('dialog [role=alert]').innerText.includes('another program')")
+        browser.until("document.querySelector('dialog [role=alert]').innerText.includes('another client')")
         assert limits.get() == "newer"
         browser.run(click.format("Cancel"))
         browser.until("document.querySelector('dialog pre')?.innerText === '\"newer\"'")
@@ -96,7 +96,7 @@ def test_somebody_uses_the_page_with_the_keyboard(
         assert limits.get() == {"cpu": 5}
         browser.press("Escape")
         browser.until("!document.querySelector('dialog[open]')")
-        # Nothing is cut off on a narrow screen, and no text of a user was executed.
+        # The page fits a narrow screen, and no user data was executed as a script.
         browser(
             "Emulation.setDeviceMetricsOverride", width=360, height=800, deviceScaleFactor=1, mobile=False
         )
@@ -106,12 +106,12 @@ def test_somebody_uses_the_page_with_the_keyboard(
 
 
 def text_of(selector: str) -> str:
-    """Return the script for what somebody reads in a part of the page."""
+    """Return a JavaScript expression for an element's visible text."""
     return f"document.querySelector({json.dumps(selector)}).innerText"
 
 
 def labels_of(selector: str) -> str:
-    """Return the script for what a screen reader says of the lines there."""
+    """Return a JavaScript expression for the accessible labels of the sparklines in an element."""
     found = f"[...document.querySelectorAll({json.dumps(selector + ' [role=img]')})]"
     return f"{found}.map((one) => one.getAttribute('aria-label')).join('; ')"
 
@@ -130,7 +130,7 @@ def test_what_was_found_and_what_is_open_stay_up_to_date(
             browser.press(letter, letter)
         browser.press("Enter", "\r")
         browser.until(f"{text_of('#search')}.includes('live/19')")
-        assert "live/20" not in browser.run(text_of("#search"))  # a look costs no more than what is shown
+        assert "live/20" not in browser.run(text_of("#search"))  # only the visible page is fetched
         browser.run("[...document.querySelectorAll('#search button')].at(-1).click()")
         browser.until(f"{text_of('#search')}.includes('live/39')")
         assert "live/19" not in browser.run(text_of("#search"))
@@ -142,11 +142,11 @@ def test_what_was_found_and_what_is_open_stay_up_to_date(
         browser.until("document.querySelector('dialog[open] pre')?.innerText === '0'")
         shown.set("a")
         browser.until("document.querySelector('dialog pre')?.innerText === '\"a\"'")
-        # What somebody is writing stays, and he is told.
+        # A concurrent change shows a warning and keeps the user's draft.
         browser.run("document.querySelector('dialog .actions button').click()")
         browser.run("document.querySelector('textarea').value = '17'")
         shown.set("b")
-        browser.until("document.querySelector('dialog [role=alert]').innerText.includes('another program')")
+        browser.until("document.querySelector('dialog [role=alert]').innerText.includes('another client')")
         assert browser.run("document.querySelector('textarea').value") == "17"
         browser.press("Escape")
         browser.until("!document.querySelector('dialog[open]')")
@@ -176,7 +176,7 @@ def test_it_shows_what_waits_in_a_queue_and_its_dead_letters(
         browser.run(press.format("Next"))
         browser.until(f"{text_of('dialog .items')}.includes('photo 29')")
         assert failing.qsize() == 30
-        failing.put("photo 30")  # which the page shows by itself
+        failing.put("photo 30")  # appears without a reload
         browser.until(f"{text_of('dialog .items')}.includes('photo 30')")
         browser.press("Escape")
         browser.until("!document.querySelector('dialog[open]')")
@@ -200,12 +200,12 @@ def test_lines_show_how_numbers_went_and_where_nobody_has_looked(tmp_path: Path)
         browser.until(f"{labels_of('#queues')}.includes('7 to 12, now 12')")
         assert "7 to 12" in browser.run(text_of("#queues"))
         jobs.put_many(range(5))
-        browser.until(f"/writes a second in the last 1 min: 0 to [0-9.]*[1-9]/.test({labels_of('#health')})")
-        assert "calls that wait in the last 1 min: 0, now 0" in browser.run(labels_of("#health"))
+        browser.until(f"/writes\\/s in the last 1 min: 0 to [0-9.]*[1-9]/.test({labels_of('#health')})")
+        assert "waiters in the last 1 min: 0, now 0" in browser.run(labels_of("#health"))
         pieces = "document.querySelector('#queues path').getAttribute('d').split('M').length - 1"
         assert browser.run(pieces) == 1
         cluster.kill(0)
-        browser.until(f"{text_of('#health')}.includes('0 of 1 replicas answer')")
+        browser.until(f"{text_of('#health')}.includes('0 of 1 replicas are reachable')")
         cluster.restart(0)
         browser.until(f"{pieces} === 2")
 
@@ -219,8 +219,8 @@ def test_nobody_reads_of_services_if_the_cluster_is_local(tmp_path: Path) -> Non
         for _ in range(2):
             cluster.kill(cluster.leader())
         browser.open(url)
-        browser.until(f"{text_of('#health')}.includes('1 of 3 replicas answer')")
-        browser.until(f"{text_of('#health')}.includes('`raftcoord up` starts it again by itself')")
+        browser.until(f"{text_of('#health')}.includes('1 of 3 replicas are reachable')")
+        browser.until(f"{text_of('#health')}.includes('`raftcoord up` restarts it automatically')")
         assert "systemctl" not in browser.run("document.body.innerText")
 
 
@@ -235,16 +235,16 @@ def test_everybody_reads_that_a_closed_cluster_is_observed_and_what_to_type(
         token = admin.add_token("ops", admin=True)
         admin.access("observe")
         for command in ("status", "top"):
-            assert "Everybody is let in" in raftcoord(command, address=cluster.address).out
+            assert "Authentication is permissive" in raftcoord(command, address=cluster.address).out
         with page_of(cluster) as url, Browser(tmp_path / "profile") as browser:
             browser.open(url)
-            browser.until(f"{text_of('#health')}.includes('Everybody is let in')")
+            browser.until(f"{text_of('#health')}.includes('Authentication is permissive')")
             command = browser.run(text_of("#health code"))
             environment = {**plain, "PATH": f"{tmp_path}:{plain['PATH']}", "RAFTCOORD_TOKEN": token}
             typed = subprocess.run(["bash", "-c", command], env=environment, capture_output=True, text=True)
-            assert "because programs would be refused" in typed.stderr, command  # this page is one
+            assert "because clients would be denied" in typed.stderr, command  # the UI itself has no token
             admin.access("on")
-            browser.until(f"{text_of('#health')}.includes('You are refused')")
+            browser.until(f"{text_of('#health')}.includes('Access denied')")
             assert "Queues" not in browser.run(text_of("main"))
 
 
@@ -279,5 +279,5 @@ def test_somebody_follows_a_schedule_until_it_is_removed(
         Schedule("<b>nightly", "nights", every="2h", client=client).start()
         browser.until(f"{text_of('dialog')}.includes('every 2h')")
         assert schedule.stop()
-        browser.until(f"{text_of('dialog')}.includes('nothing of this name')")
-        browser.until(f"{text_of('#schedules')}.includes('There are no schedules')")
+        browser.until(f"{text_of('dialog')}.includes('no longer exists')")
+        browser.until(f"{text_of('#schedules')}.includes('No schedules')")

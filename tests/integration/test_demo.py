@@ -1,4 +1,4 @@
-"""The demonstration: every verdict holds, each leader was killed in the middle, and failing is noticed."""
+"""`raftcoord demo`: every part passes with the leader killed midway, and the checks detect failures."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_the_demo_holds() -> None:
     verdicts = [line for line in demo.stdout.splitlines() if "| killed " in line]
     assert [line.partition(" | ")[0] for line in verdicts] == TITLES
     for line in verdicts:
-        assert line.endswith("| holds"), line
+        assert line.endswith("| PASS"), line
         found = re.search(r"killed replica \d at ([\d,]+) of ([\d,]+) \| failover (\d+) ms", line)
         assert found, line
         reached, total, failover_ms = (int(text.replace(",", "")) for text in found.groups())
@@ -53,5 +53,5 @@ def test_a_drain_that_loses_or_doubles_is_noticed(taken: list[list[int]], text: 
 
 
 def test_a_wrong_power_is_noticed() -> None:
-    assert parts.PARTS[0].check(parts.POWERS).holds
-    assert not parts.PARTS[0].check([*parts.POWERS[:-1], 100_001]).holds
+    assert parts.PARTS[0].check(parts.POWERS).passed
+    assert not parts.PARTS[0].check([*parts.POWERS[:-1], 100_001]).passed

@@ -1,4 +1,4 @@
-"""The demo's probe measures the failover also when its own call is the last one to come through."""
+"""The demo's probe measures the failover even if its own call is the last to complete."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def test_the_call_under_way_at_the_question_counts() -> None:
         asked_at = time.monotonic()
         resume = threading.Timer(0.3, cluster.resume, [0])
         resume.start()
-        # Nothing has ended since: the answer must wait for the call that is stuck now.
+        # No call has completed since `asked_at`, so the result must wait for the blocked call.
         assert 0.2 < probe.longest_call_s(asked_at) < 30
         resume.join()
 

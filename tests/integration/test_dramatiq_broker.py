@@ -84,7 +84,7 @@ def test_a_message_whose_retry_is_refused_is_a_dead_letter(broker):
     @dramatiq.actor(broker=broker)
     def pay(order):
         tries.append(order)
-        raise KeyError("x" * 2**20)  # with its traceback, the message is too large
+        raise KeyError("x" * 2**20)  # the traceback makes the message too large
 
     pay.send(7)
     with working(broker):
@@ -103,7 +103,7 @@ def test_a_worker_that_pauses_or_stops_keeps_nothing(broker):
             note.send()
         assert eventually(lambda: worker.work_queue.qsize() == worker.queue_prefetch)
         assert queue.qsize() == 10 - worker.queue_prefetch
-    # Each goes back once: a worker that stops does not claim again what it has returned.
+    # Each message is requeued once: a stopping worker does not reclaim what it has returned.
     assert [item.deliveries for item in queue.items()] == [1] * 4 + [0] * 6
 
 

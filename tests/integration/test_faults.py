@@ -1,4 +1,4 @@
-"""Clients and replicas that the system stops: what was held passes on, nobody is served stale."""
+"""Paused and killed clients and replicas: held objects are released, and no stale data is served."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from raftcoord.protocol.errors import Code, LockLost
 from raftcoord.protocol.values import pack_name, pack_value
 
 TTL_S = 1.0
-WAIT_S = 60.0  # what counts is that it does not take for ever
+WAIT_S = 60.0  # generous: it only guards against hangs
 
 GETTER = """
 import sys
@@ -41,7 +41,7 @@ def cluster(raftcoord_cluster: LocalCluster) -> LocalCluster:
 
 @pytest.fixture
 def client(cluster: LocalCluster) -> Iterator[Client]:
-    with Client(cluster.address) as client:  # with a longer session, it waits longer for a silent leader
+    with Client(cluster.address) as client:  # a longer TTL would delay failover from a silent leader
         yield client
 
 
@@ -70,7 +70,7 @@ def test_an_item_handed_to_a_client_that_is_killed_inside_get_returns(
             getter.send_signal(signal.SIGSTOP)
             jobs.put("first")
             jobs.put("second")
-            assert jobs.qsize() == 1  # the first one is on its way to the getter
+            assert jobs.qsize() == 1  # "first" is in flight to the getter
         finally:
             getter.kill()
     assert jobs.get(timeout=WAIT_S) == "second"  # a dead session's loan may be overtaken
@@ -104,7 +104,7 @@ def test_a_leader_that_wakes_up_after_its_successor_answers_nothing_stale(
     old_leader = cluster.leader()
     with RawSession(cluster.addresses[old_leader]) as raw:
         cluster.pause(old_leader)
-        # These wait in the paused leader's socket until it wakes up.
+        # These requests sit in the paused leader's socket buffer until it resumes.
         raw.send(1, variables.Get(name, wait=False))
         raw.send(2, locks.Acquire([lock_name], wait=False))
         raw.send(3, variables.Set(name, pack_value("from the past")))

@@ -1,4 +1,4 @@
-"""A cluster of release 0.1.0 gets today's release, and is closed, while programs of both use it."""
+"""A rolling upgrade from 0.1.0, then enabling authentication, while old and new clients use the cluster."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ with Client(sys.argv[1], name="shop", session_ttl="1m") as client:
 """
 
 
-class Site:
-    """Three machines, as the manual describes them: settings in a file, and one release or the other."""
+class Deployment:
+    """Three replicas with configuration files as in the manual, each on release 0.1.0 or the current one."""
 
     def __init__(self, folder: Path, first: Path) -> None:
         self._folder, self._first = folder, first
@@ -52,7 +52,7 @@ class Site:
         return str(self._folder / f"{name}.toml")
 
     def start(self, name: str, *lines: str, is_old: bool = False) -> None:
-        """Restart a machine with these lines in its settings."""
+        """Start or restart a replica with these extra lines in its configuration file."""
         self.stop(name)
         peers = [f'{peer} = "{address}"' for peer, address in self._peers.items()]
         own = [f'name = "{name}"', f'data_dir = "{self._folder / name}"', f'listen = "{self._listen[name]}"']
@@ -61,12 +61,12 @@ class Site:
         self._processes[name] = self.python(*CLI[1:], "serve", "--config", self.settings(name), is_old=is_old)
 
     def python(self, *arguments: str, is_old: bool) -> subprocess.Popen[bytes]:
-        """Start Python with one of the releases; its output is in a file."""
+        """Start Python with one of the two releases. Stderr, and a module's stdout, go to a log file."""
         path = str(self._first if is_old else ROOT)
         with (self._folder / "output").open("ab") as output:
             return subprocess.Popen(
                 [sys.executable, *arguments],
-                cwd=self._folder,  # from where Python would take another package first
+                cwd=self._folder,  # Python prefers a package in the working directory
                 env={**os.environ, "PYTHONPATH": path},
                 stdout=output if arguments[0] == "-m" else subprocess.PIPE,
                 stderr=output,
@@ -79,34 +79,34 @@ class Site:
             assert process.wait(60) == 0, (self._folder / "output").read_text()[-3000:]
 
     def kill(self) -> None:
-        """End what still runs, also if the test has failed."""
+        """Kill the remaining replicas."""
         for process in self._processes.values():
             process.kill()
             process.wait()
 
-    def is_whole(self) -> bool:
-        """Whether all replicas are there, and lack nothing."""
+    def is_healthy(self) -> bool:
+        """Return whether all replicas are ready and caught up."""
         statuses = [each for each in Admin(self.address).statuses().values() if isinstance(each, dict)]
         ends = [each["commit_index"] for each in statuses]
         return len(ends) == 3 and all(each["ready"] for each in statuses) and max(ends) - min(ends) < 100
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
+def site(tmp_path: Path) -> Iterator[Deployment]:
     archive = subprocess.run(
         ["git", "-C", str(ROOT), "archive", "--format=zip", FIRST_RELEASE, "raftcoord"], capture_output=True
     )
     if archive.returncode:
-        pytest.skip("the history of this checkout does not reach back to release 0.1.0")
+        pytest.skip("the git history of this checkout does not include release 0.1.0")
     with zipfile.ZipFile(io.BytesIO(archive.stdout)) as files:
         files.extractall(tmp_path / "first")
-    site = Site(tmp_path, tmp_path / "first")
+    site = Deployment(tmp_path, tmp_path / "first")
     yield site
     site.kill()
 
 
-def command(site: Site, capsys: pytest.CaptureFixture[str], *words: str, is_admin: bool = False) -> str:
-    """Type a command, and return what it prints."""
+def command(site: Deployment, capsys: pytest.CaptureFixture[str], *words: str, is_admin: bool = False) -> str:
+    """Run a CLI command and return its stdout."""
     config = ["--config", site.settings("r1")] if is_admin else []
     code = run(["--address", site.address, *words, *config])
     output = capsys.readouterr()
@@ -114,8 +114,8 @@ def command(site: Site, capsys: pytest.CaptureFixture[str], *words: str, is_admi
     return output.out
 
 
-def reads_of_followers(client: Client) -> int:
-    """Write and read a variable many times; return how many reads followers have answered."""
+def count_follower_reads(client: Client) -> int:
+    """Write and read a variable repeatedly, and return how many reads were served by followers."""
     variable, answered = Variable("x", client=client), 0
     reads = client.aio.core.follower_reads
     accept = reads._check_response
@@ -135,47 +135,46 @@ def reads_of_followers(client: Client) -> int:
 
 
 def test_an_open_cluster_is_upgraded_and_closed_while_it_is_used(
-    site: Site, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    site: Deployment, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(
-        follower_reads, "LEADER_FALLBACK_S", 1.0
-    )  # with the leader, if no other replica served
+    monkeypatch.setattr(follower_reads, "LEADER_FALLBACK_S", 1.0)  # retry the followers sooner
     for name in ("r1", "r2", "r3"):
         site.start(name, is_old=True)
-    assert eventually(site.is_whole, 30)
+    assert eventually(site.is_healthy, 30)
     program = site.python("-c", WORK, site.address, is_old=True)
     assert program.stdout is not None
     try:
         assert next(program.stdout) == b"1\n"
         with Client(site.address, read_from_followers=True, set_as_default=False) as reader:
-            assert reads_of_followers(reader) == 0
+            assert count_follower_reads(reader) == 0
             for name in ("r3", "r2", "r1"):
                 site.start(name, f'secret = "{SECRET}"', 'secret_old = "none"')
-                assert eventually(site.is_whole, 30)
-                reads_of_followers(reader)
-            assert eventually(lambda: reads_of_followers(reader) > 0, 30)
-        assert "The cluster has version 3 now." in command(site, capsys, "upgrade")
+                assert eventually(site.is_healthy, 30)
+                count_follower_reads(reader)
+            assert eventually(lambda: count_follower_reads(reader) > 0, 30)
+        assert "The cluster is now at version 3." in command(site, capsys, "upgrade")
         assert "r1, r2 and r3 have the same state." in command(site, capsys, "verify")
 
         command(site, capsys, "auth", "observe", is_admin=True)
         assert "shop at 127.0.0.1 lacks a token" in command(site, capsys, "auth", "show", is_admin=True)
         assert run(["--address", site.address, "auth", "on", "--config", site.settings("r1")]) == 1
-        assert "programs would be refused: " in capsys.readouterr().err
+        assert "clients would be denied: " in capsys.readouterr().err
         token = command(site, capsys, "token", "add", "shop", "--write", "*", is_admin=True).strip()
     finally:
         program.kill()
         counted = [int(line) for line in program.stdout.read().split()]
         program.wait()
         program.stdout.close()
-    assert counted == [*range(2, len(counted) + 2)], "a number was lost, or counted twice"
+    assert counted == [*range(2, len(counted) + 2)], "an increment was lost or applied twice"
 
     with Client(site.address, token=token) as client:
-        assert Variable("count", client=client).get() - counted[-1] in (0, 1)  # it may have been interrupted
+        # the kill may precede the print
+        assert Variable("count", client=client).get() - counted[-1] in (0, 1)
         command(site, capsys, "auth", "observe", is_admin=True)
         assert "lacks" not in command(site, capsys, "auth", "show", is_admin=True)
         command(site, capsys, "auth", "on", is_admin=True)
         assert Variable("count", client=client).add(1) > counted[-1]
-    with pytest.raises(AuthenticationFailed, match="a token is needed"), Client(site.address):
+    with pytest.raises(AuthenticationFailed, match="a token is required"), Client(site.address):
         pass
     for name in ("r1", "r2", "r3"):
         site.stop(name)

@@ -1,4 +1,4 @@
-"""LocalCluster on real processes: what its controls do, and that nothing outlives its owner."""
+"""LocalCluster with real processes: its controls work, and nothing outlives the owning process."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ import os, sys, time
 from raftcoord.local.local_cluster import LocalCluster
 
 cluster = LocalCluster(2, *sys.argv[1:])
-cluster.pause(0)  # cannot see the end of its pipe
+cluster.pause(0)  # a paused replica cannot notice that its lifeline closed
 child = os.fork()
 if child == 0:
     time.sleep(600)
@@ -98,7 +98,7 @@ def test_an_interrupted_close_leaves_nothing_behind(
     monkeypatch.setattr(owner, step, interrupt)
     with pytest.raises(KeyboardInterrupt):
         cluster.close()
-    if step != "wait_stopped":  # the interrupt came while the cluster released what it had
+    if step != "wait_stopped":  # the interrupt came while resources were being released
         cluster.close()
     assert not is_alive(pid)
     assert all(map(can_listen, ports))
@@ -127,7 +127,7 @@ def test_a_killed_owner_leaves_nothing_behind(kept: bool, tmp_path: Path) -> Non
         assert "ready" in told
         owner.kill()
         pids = list(map(int, told["replicas"]))
-        # The forked child lives on all the while, and must not keep anything of the cluster.
+        # The forked child stays alive throughout, and must not hold on to any of the cluster's resources.
         assert eventually(lambda: not any(map(is_alive, pids)))
         assert eventually(lambda: kept or not Path(told["folder"][0]).parent.exists())
         assert eventually(lambda: all(can_listen(int(port)) for port in told["ports"]))
@@ -180,7 +180,7 @@ def test_a_stopped_leader_hands_over(healthy: LocalCluster) -> None:
     stopped = healthy.leader()
     healthy.stop(stopped)
     assert healthy.leader() != stopped
-    assert "hand" in healthy.logs(stopped) or "stopped" in healthy.logs(stopped)
+    assert "transfer_done" in healthy.logs(stopped) or "stopped" in healthy.logs(stopped)
 
 
 def test_a_paused_leader_is_replaced_and_follows_when_it_wakes_up(healthy: LocalCluster) -> None:
@@ -189,7 +189,7 @@ def test_a_paused_leader_is_replaced_and_follows_when_it_wakes_up(healthy: Local
     assert healthy.state(paused) is ProcessState.PAUSED
     successor = healthy.leader()
     assert successor != paused
-    with pytest.raises(ObserveError, match="no answer"):
+    with pytest.raises(ObserveError, match="no response"):
         healthy.status(paused, timeout=0.1)
     healthy.resume(paused)
     healthy.wait_ready()
@@ -210,17 +210,17 @@ def test_a_subscription_to_an_earlier_cluster_at_the_same_port_skips_nothing_sil
 
 
 def test_a_replica_that_does_not_start_says_why() -> None:
-    with pytest.raises(LocalClusterError, match=r"(?s)ended with exit code 2.*heartbeat_ms"):
+    with pytest.raises(LocalClusterError, match=r"(?s)exited with code 2.*heartbeat_ms"):
         LocalCluster(1, heartbeat_ms=-1)
 
 
 @pytest.mark.parametrize(
     ("arguments", "options", "error", "text"),
     [
-        ((0,), {}, ValueError, "from 1 to 9"),
-        ((10,), {}, ValueError, "from 1 to 9"),
-        ((3,), {"listen": "127.0.0.1:1"}, TypeError, "chooses listen itself"),
-        ((3, "/proc/nowhere"), {}, LocalClusterError, "cannot use the folder"),
+        ((0,), {}, ValueError, "between 1 and 9"),
+        ((10,), {}, ValueError, "between 1 and 9"),
+        ((3,), {"listen": "127.0.0.1:1"}, TypeError, "cannot set listen: managed by LocalCluster"),
+        ((3, "/proc/nowhere"), {}, LocalClusterError, "cannot use the directory"),
     ],
 )
 def test_wrong_arguments_are_refused(
@@ -258,9 +258,9 @@ def test_a_cluster_is_not_ready_because_another_one_answers_on_its_ports(
     healthy: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with LocalCluster(1) as cluster:
-        with monkeypatch.context() as patching:  # as if the other one had been faster to listen
+        with monkeypatch.context() as patching:  # as if the other cluster had bound the port first
             patching.setattr(cluster, "_client_ports", healthy._client_ports[:1])
-            with pytest.raises(ObserveError, match="a replica of another cluster answers there"):
+            with pytest.raises(ObserveError, match="the replica at this address belongs to another cluster"):
                 cluster.status(0)
             with pytest.raises(LocalClusterError, match="not ready"):
                 cluster.wait_ready(0.3)
@@ -274,17 +274,17 @@ def test_a_kept_folder_belongs_to_one_cluster_at_a_time(
     with LocalCluster(1, tmp_path) as first:
         identity = first.status(0)["identity"]
         address = first.address
-        with pytest.raises(LocalClusterError, match="another cluster uses the folder"):
+        with pytest.raises(LocalClusterError, match=r"the directory .* is in use by another cluster"):
             LocalCluster(1, tmp_path)
     with LocalCluster(1, tmp_path) as again:
         assert again.status(0)["identity"] == identity
         assert again.address == address
-    with pytest.raises(LocalClusterError, match="holds 1 replicas, not 3"):
+    with pytest.raises(LocalClusterError, match="contains a cluster of 1 replicas, not 3"):
         LocalCluster(3, tmp_path)
 
 
 def test_a_forked_child_has_no_power_over_the_cluster(healthy: LocalCluster) -> None:
-    with ThreadPoolExecutor(1) as other:  # which is in the middle of something
+    with ThreadPoolExecutor(1) as other:  # another thread holds the cluster's lock during the fork
         other.submit(healthy._lock.acquire).result()
         child = os.fork()
         if child:

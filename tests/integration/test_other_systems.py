@@ -1,4 +1,4 @@
-"""Programs where a system lacks what Linux has: clients on Windows, and whole clusters on macOS."""
+"""Simulated platforms that lack Linux features: clients on Windows, and whole clusters on macOS."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def command(system: str, program: str, folder: Path, *arguments: str) -> list[st
 
 
 def own_environment(folder: Path, **others: str) -> dict[str, str]:
-    """Return an environment in which a client without an address finds no cluster but its own."""
+    """Return an environment that hides other local clusters from a client without an address."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("RAFTCOORD_")}
     return {**inherited, "TMPDIR": str(folder), **others}
 
@@ -112,11 +112,11 @@ def test_without_an_address_a_program_on_windows_is_told_what_to_do(tmp_path: Pa
         cwd=ROOT,
         env=environment,
     )
-    assert done.stdout.startswith("LocalClusterError replicas run on Linux and macOS: start them there")
+    assert done.stdout.startswith("LocalClusterError replicas run only on Linux and macOS: start them there")
 
 
 def run_command(system: str, folder: Path, address: str, *arguments: str, text: str = "") -> tuple[int, str]:
-    """Run `raftcoord` like on another system; return its exit code, and what it has printed."""
+    """Run `raftcoord` on a simulated platform, and return its exit code and output."""
     line = command(system, RAFTCOORD, folder, "--address", address, *arguments)
     done = subprocess.run(line, capture_output=True, text=True, cwd=ROOT, input=text)
     return done.returncode, done.stdout + done.stderr
@@ -135,8 +135,8 @@ def test_commands_run_on_windows(address: str, tmp_path: Path) -> None:
         (("queue", "put", "lines", "--stdin"), "a\nb\n", ""),
         (("queue", "get", "lines", "--all"), "", '"a"\n"b"\n'),
         (("backup", backup), "", f"{backup}: .* up to entry .*\n"),
-        (("backup", backup), "", f"{backup}: .* up to entry .*\n"),  # it replaces the older one
-        (("backup", "inspect", backup), "", "(?s)taken .* whole, .*"),
+        (("backup", backup), "", f"{backup}: .* up to entry .*\n"),  # replaces the previous backup
+        (("backup", "inspect", backup), "", "(?s)taken .* intact, .*"),
     ):
         code, printed = run_command("win32", tmp_path, address, *arguments, text=text)
         assert code == 0, printed
@@ -159,7 +159,7 @@ def test_windows_says_what_needs_another_system(
 ) -> None:
     code, printed = run_command("win32", tmp_path, address, *arguments)
     assert code == 1
-    assert f"{reason} on Linux and macOS" in printed
+    assert f"{reason} only on Linux and macOS" in printed
     assert "Traceback" not in printed
 
 
@@ -171,14 +171,14 @@ def test_on_macos_items_that_were_not_read_stay(address: str, tmp_path: Path) ->
         with subprocess.Popen(line, stdout=subprocess.PIPE, cwd=ROOT) as get:
             assert get.stdout is not None
             assert [os.read(get.stdout.fileno(), 2) for _ in range(2)] == [b"0\n", b"1\n"]
-            time.sleep(0.2)  # meanwhile the next one lies unread in the pipe
+            time.sleep(0.2)  # let the next item arrive in the pipe, unread
             get.stdout.close()
             assert get.wait(60) == 1
         assert jobs.get(batch=True) == list(range(2, 100))
 
 
 def start_on_macos(folder: Path, address: str, *arguments: str) -> subprocess.Popen[bytes]:
-    """Start a command whose helpers run like on macOS, too."""
+    """Start a command on simulated macOS, including its helper processes."""
     python = folder / "python"
     python.write_text(f'#!/bin/sh\nshift 2  # -I -S\nexec {sys.executable} {OTHER_SYSTEMS} darwin "$@"\n')
     python.chmod(0o755)

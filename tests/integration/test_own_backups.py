@@ -1,4 +1,4 @@
-"""Backups that replicas take by themselves are whole, and whatever the disk does, it harms no replica."""
+"""Automatic backups are intact, and a failing backup disk never harms a replica."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ def folder(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def cluster(tmp_path: Path, folder: Path) -> Iterator[LocalCluster]:
-    """All replicas have the same folder, as on a network disk."""
+    """A cluster whose replicas share one backup directory, as on a network disk."""
     settings = {"backup_dir": str(folder), "backup_every_s": EVERY_S, "backup_keep": 2}
     with LocalCluster(3, tmp_path / "cluster", **settings) as cluster:
         yield cluster
 
 
-def soon(condition: Callable[[], Any], within_s: float = 60) -> Any:
+def wait_for(condition: Callable[[], Any], within_s: float = 60) -> Any:
     deadline = time.monotonic() + within_s
     while not (found := condition()):
         assert time.monotonic() < deadline
@@ -53,8 +53,8 @@ def logs(cluster: LocalCluster, tmp_path: Path) -> str:
     return "".join(path.read_text("utf-8") for path in (tmp_path / "cluster").glob("*/server.log"))
 
 
-def is_newer(folder: Path, value: str) -> Path | None:
-    """Return the newest backup if it was begun after the value was written."""
+def latest_backup_with(folder: Path, value: str) -> Path | None:
+    """Return the latest backup if it contains `value`, otherwise None."""
     for path in sorted(folder.glob("*.backup"), reverse=True)[:1]:
         with open_backup(str(path)) as backup:
             if value.encode() in b"".join(backup.slices()):
@@ -67,16 +67,16 @@ def test_whoever_leads_takes_them_and_keeps_as_many_as_wanted(
 ) -> None:
     with Client(cluster.address) as client:
         Variable("kept", client=client).set("first")
-        soon(lambda: is_newer(folder, "first"))
+        wait_for(lambda: latest_backup_with(folder, "first"))
         cluster.kill(cluster.leader())
         Variable("kept", client=client).set("second")
-        newest = soon(lambda: is_newer(folder, "second"))
-        soon(lambda: not newest.exists())  # two newer ones have come
+        newest = wait_for(lambda: latest_backup_with(folder, "second"))
+        wait_for(lambda: not newest.exists())  # pruned after two newer backups
         assert len(list(folder.iterdir())) <= 3
-    newest = is_newer(folder, "second")
+    newest = latest_backup_with(folder, "second")
     assert newest is not None
     with open_backup(str(newest)) as backup:
-        assert backup.examine().facts["backup_ms"]  # the cluster knows of the one before: see the metric
+        assert backup.examine().facts["backup_ms"]  # time of the previous backup, for the metric
     restore(str(newest), str(tmp_path / "restored" / "replica-0" / "data"), "replica-0")
     with LocalCluster(1, tmp_path / "restored") as restored, Client(restored.address) as client:
         assert Variable("kept", client=client).get() == "second"
@@ -86,23 +86,25 @@ def test_without_the_folder_the_cluster_goes_on_and_says_why_until_it_is_there(
     cluster: LocalCluster, folder: Path, tmp_path: Path
 ) -> None:
     shutil.rmtree(folder)
-    soon(lambda: "backup_failed" in logs(cluster, tmp_path))
-    assert f"{folder} is not a folder: make it first" in logs(cluster, tmp_path)
+    wait_for(lambda: "backup_failed" in logs(cluster, tmp_path))
+    assert f"{folder} does not exist: create it first" in logs(cluster, tmp_path)
     with Client(cluster.address) as client:
         Variable("kept", client=client).set("meanwhile")
     folder.mkdir()
-    soon(lambda: is_newer(folder, "meanwhile"))
+    wait_for(lambda: latest_backup_with(folder, "meanwhile"))
 
 
-def order(folder: Path, data_dir: Path, **changes: Any) -> str:
+def backup_request(folder: Path, data_dir: Path, **changes: Any) -> str:
     info = {"taken_at_ms": round(time.time() * 1000), "address": "", "replica": "r1", "identity": "i"}
     info |= {"release": "", "index": 1, "term": 1, "size_bytes": 0, "founders": {"r1": "i"}}
     whole = {"takes": False, "folder": str(folder), "keep": 1, "data_dir": str(data_dir)}
     return json.dumps({**whole, **changes, "info": info | changes.get("info", {})})
 
 
-def asked(text: str, *, file_bytes_max: int = resource.RLIM_INFINITY, data: bytes = b"") -> dict[str, Any]:
-    """Have the process of a replica carry out an order."""
+def run_request(
+    text: str, *, file_bytes_max: int = resource.RLIM_INFINITY, data: bytes = b""
+) -> dict[str, Any]:
+    """Run the backup subprocess with a request, and return its response."""
     done = subprocess.run(
         [sys.executable, "-P", "-m", "raftcoord.backup.process", text],
         input=data,
@@ -116,8 +118,8 @@ def asked(text: str, *, file_bytes_max: int = resource.RLIM_INFINITY, data: byte
 
 @pytest.fixture
 def good(cluster: LocalCluster, folder: Path, tmp_path: Path) -> Path:
-    """One good backup in a folder of its own."""
-    path = soon(lambda: is_newer(folder, ""))
+    """A valid backup in a separate directory."""
+    path = wait_for(lambda: latest_backup_with(folder, ""))
     (tmp_path / "other").mkdir()
     kept: Path = tmp_path / "other" / path.name
     shutil.copy(path, kept)
@@ -133,24 +135,34 @@ def test_what_a_disk_refuses_or_a_killed_process_leaves_costs_no_good_backup(
         facts = {"index": backup.info.index, "term": backup.info.term, "size_bytes": backup.info.size_bytes}
     snapshot = good.read_bytes()[-facts["size_bytes"] :]
     takes = {"takes": True, "info": {**own, **facts, "taken_at_ms": round((time.time() + 3600) * 1000)}}
-    assert 0 <= asked(order(folder, tmp_path, info=own))["ago_s"] < 60
-    assert asked(order(folder, tmp_path))["ago_s"] is None  # another cluster has the same folder
-    assert "too large" in asked(order(folder, tmp_path, **takes), file_bytes_max=400, data=snapshot)["error"]
+    assert 0 <= run_request(backup_request(folder, tmp_path, info=own))["ago_s"] < 60
+    assert (
+        run_request(backup_request(folder, tmp_path))["ago_s"] is None
+    )  # a different cluster shares the directory
+    assert (
+        "too large"
+        in run_request(backup_request(folder, tmp_path, **takes), file_bytes_max=400, data=snapshot)["error"]
+    )
     large = {"takes": True, "info": {**own, "size_bytes": shutil.disk_usage(folder).total // 3}}
-    assert "is on the disk of the data folder" in asked(order(folder, tmp_path, **large))["error"]
-    assert "damaged" in asked(order(folder, tmp_path, **takes), data=snapshot[:-1])["error"]
+    assert (
+        "is on the same disk as the data directory"
+        in run_request(backup_request(folder, tmp_path, **large))["error"]
+    )
+    assert "corrupt" in run_request(backup_request(folder, tmp_path, **takes), data=snapshot[:-1])["error"]
     assert list(folder.iterdir()) == [good]
     fresh, old = (folder / f".{good.name}.{number}.part" for number in ("0a", "0b"))
     fresh.touch()
     old.touch()
     os.utime(old, (time.time() - 90_000,) * 2)
-    new = Path(asked(order(folder, tmp_path, **takes), data=snapshot)["path"])
+    new = Path(run_request(backup_request(folder, tmp_path, **takes), data=snapshot)["path"])
     assert sorted(folder.iterdir()) == sorted([fresh, new])
-    assert asked(order(folder, tmp_path, info=own))["ago_s"] is None  # it seems to be from the future
+    assert (
+        run_request(backup_request(folder, tmp_path, info=own))["ago_s"] is None
+    )  # its timestamp is in the future
 
 
-async def slowest_turn(backups: AutoBackup, caplog: pytest.LogCaptureFixture) -> float:
-    """Let two backups fail; return for how long the loop did nothing else."""
+async def longest_stall_s(backups: AutoBackup, caplog: pytest.LogCaptureFixture) -> float:
+    """Wait for two backups to fail, and return the longest event loop stall in seconds."""
     backups.start()
     began, longest_s = time.monotonic(), 0.0
     while len(caplog.records) < 2:
@@ -164,7 +176,7 @@ async def slowest_turn(backups: AutoBackup, caplog: pytest.LogCaptureFixture) ->
 
 @pytest.mark.parametrize(
     ("module", "error"),
-    [("raftcoord.backup.process", "is the disk of {} there?"), ("this", "unexpected JSONDecodeError")],
+    [("raftcoord.backup.process", "check the disk of {}"), ("this", "unexpected JSONDecodeError")],
 )
 def test_a_disk_that_hangs_or_a_process_that_talks_nonsense_is_tried_again_and_holds_up_nothing(
     folder: Path,
@@ -174,7 +186,7 @@ def test_a_disk_that_hangs_or_a_process_that_talks_nonsense_is_tried_again_and_h
     module: str,
     error: str,
 ) -> None:
-    os.mkfifo(folder / "store-20260101T000000Z.backup")  # whoever opens it waits
+    os.mkfifo(folder / "store-20260101T000000Z.backup")  # opening it blocks
     monkeypatch.setattr(auto_backup, "_MODULE", module)
     monkeypatch.setattr(auto_backup, "PROCESS_TIMEOUT_S", 1.0)
     status = SimpleNamespace(name="r1", identity="i", founders={"r1": "i"})
@@ -183,6 +195,6 @@ def test_a_disk_that_hangs_or_a_process_that_talks_nonsense_is_tried_again_and_h
     config: Any = SimpleNamespace(client_address="", **settings)
     caplog.set_level(logging.ERROR)
     unused: Any = None
-    longest_s = asyncio.run(slowest_turn(AutoBackup(config, engine, unused, unused), caplog))
+    longest_s = asyncio.run(longest_stall_s(AutoBackup(config, engine, unused, unused), caplog))
     assert error.format(folder) in caplog.text
     assert longest_s < 0.5

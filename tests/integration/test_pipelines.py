@@ -34,7 +34,7 @@ def test_each_write_of_a_thread_takes_effect_without_a_flush(client: Client) -> 
     pipeline.set(last, Job(1), ttl="1h")
     pipeline.add(count, 2)
     pipeline.publish(news, Job(3))
-    for number in range(200):  # each may come just when the sender ends
+    for number in range(200):  # each put may race with the sender's exit
         pipeline.put(jobs, Job(number), priority=1)
         assert jobs.get() == Job(number)
     assert (gone.get(default=None), last.get(), count.get(), sub.get()) == (None, Job(1), 2, Job(3))

@@ -1,4 +1,4 @@
-"""Claims of several queues and items, expiry and `clear`, as programs with threads and commands use them."""
+"""Queue groups, batch claims, expiry and `clear`, through the synchronous API and the CLI."""
 
 from __future__ import annotations
 
@@ -90,7 +90,9 @@ def test_an_acknowledgement_outlasts_its_loop_and_its_client(client: Client) -> 
 
 def test_a_group_names_the_queue_whose_options_differ(client: Client) -> None:
     Queue("second", 5, client).put(1)
-    with pytest.raises(InconsistentOptions, match="queue 'second': its maxsize is 5, not 6"):
+    with pytest.raises(
+        InconsistentOptions, match="queue 'second': another client has set maxsize to 5, not 6"
+    ):
         QueueGroup(["first", Queue("second", 6, client)], client).claim()
 
 

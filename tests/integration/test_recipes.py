@@ -1,4 +1,4 @@
-"""Elections, limits, and times to live as programs use them."""
+"""Elections, `Queue.join` and legacy schedules on a real replica."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_a_queue_is_joined_when_all_is_done(cluster: LocalCluster, flavour: Any)
         await done(jobs.put(1))
         claim = jobs.claim()
         claim = await claim if hasattr(claim, "__await__") else claim
-        with pytest.raises(CallTimeout, match="not done"):
+        with pytest.raises(CallTimeout, match="did not finish all its items"):
             await done(jobs.join(timeout=0))
         await done(claim.ack())
         await done(jobs.join(timeout=60))

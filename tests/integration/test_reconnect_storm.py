@@ -1,4 +1,4 @@
-"""Many clients with tokens at once: after a failover all come back, and a hostile crowd harms nobody else."""
+"""Many authenticated clients reconnect after a failover, and floods do not disturb other clients."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from raftcoord.protocol.values import pack_name
 from raftcoord.runtime.tls import client_context
 
 CLIENTS = 40
-STRANGERS = 1000
+UNAUTHENTICATED_CONNECTIONS = 1000
 HANDSHAKES = 100
 NAMES = [f"crowd/{number}" for number in range(12)]
 
@@ -39,7 +39,7 @@ def test_after_a_failover_a_full_house_comes_back_and_keeps_its_sessions() -> No
             assert all(await asyncio.gather(*(lock.acquire() for lock in locks)))
             sessions = [client.session_id for client in clients]
             await asyncio.to_thread(cluster.kill, leader)
-            await asyncio.gather(*(lock.release("120s") for lock in locks))  # LockLost if one was
+            await asyncio.gather(*(lock.release("120s") for lock in locks))  # raises LockLost if any was lost
             assert [client.session_id for client in clients] == sessions
 
     with LocalCluster(3, limits={"connections_max": CLIENTS}) as cluster:
@@ -51,7 +51,7 @@ def test_after_a_failover_a_full_house_comes_back_and_keeps_its_sessions() -> No
 def test_a_crowd_that_floods_idles_and_never_reads_takes_no_lock_from_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(observer, "HELLO_TIMEOUT_S", 30.0)  # an administrator gives up earlier
+    monkeypatch.setattr(observer, "HELLO_TIMEOUT_S", 30.0)  # the default is too short under load
     with LocalCluster(3) as cluster:
         leader = cluster.leader()
         admin = Admin(cluster.address, secret=cluster.secret)
@@ -59,7 +59,7 @@ def test_a_crowd_that_floods_idles_and_never_reads_takes_no_lock_from_others(
         lost, ended = threading.Event(), threading.Event()
 
         def flood() -> None:
-            """Write as much as the replicas take."""
+            """Write as fast as the replicas allow."""
 
             async def write(client: aio.Client, name: str) -> None:
                 while not ended.is_set():
@@ -75,7 +75,7 @@ def test_a_crowd_that_floods_idles_and_never_reads_takes_no_lock_from_others(
         with Client(cluster.address, token=crowd) as client:
             for name in NAMES:
                 Variable(name, client).set(bytes(1_000_000))
-        question = encode_frame([-1, "look", Find([pack_name(name) for name in NAMES])])
+        request = encode_frame([-1, "look", Find([pack_name(name) for name in NAMES])])
         with (
             Client(cluster.address, token=owner, session_ttl="20s") as client,
             contextlib.ExitStack() as stack,
@@ -87,7 +87,7 @@ def test_a_crowd_that_floods_idles_and_never_reads_takes_no_lock_from_others(
                 connection = ReplicaConnection(cluster.addresses[leader], 30, credential)
                 stack.callback(connection.close)
                 if number % 6 == 0:  # the others are idle
-                    connection._socket.sendall(question)  # 12 MB, of which it reads nothing
+                    connection._socket.sendall(request)  # requests 12 MB and never reads it
             flooding = threading.Thread(target=flood)
             flooding.start()
             try:
@@ -108,7 +108,7 @@ def test_a_thousand_strangers_who_say_nothing_or_only_shake_hands_take_no_lock_f
         token, place = admin.add_token("owner", write=["owner/"]), parse_address(cluster.addresses[leader])
 
         def shake_hands() -> None:
-            """Have the leader compute, and leave before a hello."""
+            """Cost the leader TLS handshakes, and disconnect before the hello."""
             for _ in range(HANDSHAKES):
                 with contextlib.suppress(OSError), socket.create_connection(place, 30) as connection:
                     client_context().wrap_socket(connection).close()
@@ -120,7 +120,7 @@ def test_a_thousand_strangers_who_say_nothing_or_only_shake_hands_take_no_lock_f
             lock = Lock("owner/lock", client=client)
             lock.acquire()
             fence = lock.fence
-            for number in range(STRANGERS):
+            for number in range(UNAUTHENTICATED_CONNECTIONS):
                 idle = stack.enter_context(socket.create_connection(place, 30))
                 if number % 2:
                     idle.sendall(encode_frame([])[:3])

@@ -1,4 +1,4 @@
-"""Replicas of two releases side by side, as real processes: leaders change, snapshots travel, all restart."""
+"""Mixed-release clusters of real processes: leader changes, snapshot transfers and rolling upgrades."""
 
 from __future__ import annotations
 
@@ -31,42 +31,42 @@ from raftcoord.protocol.values import pack_name, pack_value, unpack_value
 from raftcoord.protocol.versions import THIS_RELEASE
 
 THIS = THIS_RELEASE.max_version
-LARGE = "x" * 500_000  # 10 of them are more than the log keeps behind a snapshot
+LARGE = "x" * 500_000  # ten of these exceed what the log retains after a snapshot
 
 
-class Site:
-    """A cluster on whose replicas releases are installed."""
+class Deployment:
+    """A cluster in which each replica runs either the current or the next release."""
 
     def __init__(self, cluster: LocalCluster, newer: set[str]) -> None:
         self.cluster, self._newer = cluster, newer
         self.admin = Admin(cluster.address)
 
     def install(self, index: int, *, newer: bool) -> None:
-        """Install a release on a replica that is down, or restart it with that."""
+        """Start or restart a replica with the chosen release."""
         (self._newer.add if newer else self._newer.discard)(f"replica-{index}")
         self.cluster.stop(index)
         self.cluster.heal()
 
-    def let_lead(self, index: int) -> None:
-        """Return when this replica leads."""
+    def make_leader(self, index: int) -> None:
+        """Make this replica the leader."""
         if self.cluster.leader() != index:
             assert self.admin.transfer_leadership(f"replica-{index}")
         assert self.cluster.leader() == index
 
     def exchange(self, value: str) -> tuple[Code, Any]:
-        """Ask the leader for what only the next release can do."""
+        """Send the leader an operation that only the next release supports."""
         with RawSession(self.cluster.addresses[self.cluster.leader()]) as session:
             session.send(1, Exchange(pack_name("exchanged"), pack_value(value)))
             _, code, payload = session.receive()
             return Code(code), payload
 
-    def compare(self) -> None:
-        """All replicas have the same state."""
+    def assert_same_state(self) -> None:
+        """Assert that all replicas converge on the same state."""
         assert eventually(lambda: self.admin.verify().same == ("replica-0", "replica-1", "replica-2"))
 
 
 @pytest.fixture
-def site(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Site:
+def site(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Deployment:
     newer: set[str] = set()
     command = ReplicaProcess._command
     script = str(Path(__file__).with_name("next_release.py"))
@@ -83,10 +83,10 @@ def site(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Site:
         verify_every_s=0.3,
         segment_bytes=1_000_000,
     )
-    return Site(cluster, newer)
+    return Deployment(cluster, newer)
 
 
-def test_two_releases_side_by_side(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
+def test_two_releases_side_by_side(site: Deployment, capsys: pytest.CaptureFixture[str]) -> None:
     cluster = site.cluster
     with cluster, Client(cluster.address, session_ttl="1m") as client:
         count, large = Variable("count", client=client), Variable("large", client=client)
@@ -97,26 +97,27 @@ def test_two_releases_side_by_side(site: Site, capsys: pytest.CaptureFixture[str
                 large.set(LARGE)
 
         site.install(0, newer=True)
-        site.let_lead(0)
+        site.make_leader(0)
         write()
         code, text = site.exchange("too early")
         assert code is Code.UPGRADE_NEEDED
         assert "run `raftcoord upgrade`" in str(text)
-        site.let_lead(1)
+        site.make_leader(1)
         write()
         assert site.exchange("too early")[0] is Code.UNKNOWN_OPERATION
-        site.compare()
+        site.assert_same_state()
 
-        site.install(0, newer=False)  # going back is possible
+        site.install(0, newer=False)  # a rollback is still possible
         site.install(1, newer=True)
-        site.let_lead(1)
+        site.make_leader(1)
         cluster.stop(2)
-        write()  # the old release gets a snapshot of the new one
+        write()  # the old release will need a snapshot from the new one
         cluster.heal()
-        site.compare()
+        site.assert_same_state()
         assert "snapshot_installed peer=replica-1" in cluster.logs(2, 1000)
         with pytest.raises(
-            RequestImpossible, match=rf"replica-0 runs .*, replica-2 runs .*know version {NEXT.max_version}"
+            RequestImpossible,
+            match=rf"replica-0 runs .*, replica-2 runs .*support version {NEXT.max_version}",
         ):
             site.admin.upgrade()
         assert run(["--address", cluster.address, "upgrade", "--check"]) == 1
@@ -128,7 +129,7 @@ def test_two_releases_side_by_side(site: Site, capsys: pytest.CaptureFixture[str
             site.install(index, newer=True)
         assert run(["--address", cluster.address, "upgrade", "--check"]) == 0
         assert run(["--address", cluster.address, "upgrade"]) == 0
-        assert f"The cluster has version {NEXT.max_version} now." in capsys.readouterr().out
+        assert f"The cluster is now at version {NEXT.max_version}." in capsys.readouterr().out
         assert site.exchange("one") == (Code.UNSET, None)
         write()
 
@@ -138,16 +139,18 @@ def test_two_releases_side_by_side(site: Site, capsys: pytest.CaptureFixture[str
         assert eventually(lambda: cluster.state(2) is ProcessState.DOWN, 30)
         assert f"install raftcoord {NEXT.name} or newer on this host" in cluster.logs(2, 1)
         site.install(2, newer=True)
-        site.let_lead(2)
+        site.make_leader(2)
         code, answer = site.exchange("two")
         assert (code, answer[0]) == (Code.OK, pack_value("one"))
-        site.compare()
+        site.assert_same_state()
         assert run(["--address", cluster.address, "verify"]) == 0
         assert "replica-0, replica-1 and replica-2 have the same state." in capsys.readouterr().out
         assert count.get() == 4
 
 
-def test_a_new_type_of_values_waits_for_the_version(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_type_of_values_waits_for_the_version(
+    site: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
     third = {"shares": [Fraction(1, 3)]}
     with site.cluster as cluster, Client(cluster.address, session_ttl="1m") as client:
         share, shares = Variable("share", client=client), Queue("shares", client=client)
@@ -155,14 +158,15 @@ def test_a_new_type_of_values_waits_for_the_version(site: Site, monkeypatch: pyt
             TypeError, match=r"cannot store a value of type fractions.Fraction: store str\(value\)"
         ):
             share.set(third)
-        monkeypatch.setitem(EXTENSIONS, Fraction, FRACTIONS)  # this client is of the next release now
+        monkeypatch.setitem(EXTENSIONS, Fraction, FRACTIONS)  # the client now acts as the next release
         for index, newer in ((0, True), (1, False)):
             site.install(index, newer=newer)
-            site.let_lead(index)
+            site.make_leader(index)
             for store in (share.set, shares.put, lambda value: share.compare_and_set(value, 1)):
                 with pytest.raises(
                     UnsupportedVersion,
-                    match=rf"version {NEXT.max_version} of the cluster, which has {THIS}.* `raftcoord upgrade`",
+                    match=rf"version {NEXT.max_version}, but the cluster is at version {THIS}"
+                    r".* `raftcoord upgrade`",
                 ):
                     store(third)
             shares.put_many([1])
@@ -177,22 +181,22 @@ def test_a_new_type_of_values_waits_for_the_version(site: Site, monkeypatch: pyt
         assert share.compare_and_set(third, 1)
         shares.put(third)
         share.set(third)
-        site.compare()
+        site.assert_same_state()
         monkeypatch.delitem(EXTENSIONS, Fraction)  # an old client
-        with pytest.raises(UnsupportedVersion, match="install a newer release in this program's environment"):
+        with pytest.raises(UnsupportedVersion, match="install a newer release in this client's environment"):
             share.get()
-        with pytest.raises(WrongType, match="install a newer release in this program's environment") as info:
+        with pytest.raises(WrongType, match="install a newer release in this client's environment") as info:
             shares.get()
         monkeypatch.setitem(EXTENSIONS, Fraction, FRACTIONS)
-        assert unpack_value(info.value.value) == third  # the item has left the queue, and is not lost
+        assert unpack_value(info.value.value) == third  # the error carries the dequeued item
 
 
-def _smuggle(site: Site) -> None:
-    """Store a new type without saying so. All replicas must see the same in it, also those that know it."""
+def _smuggle(site: Deployment) -> None:
+    """Store a new value type without declaring it. Old and new replicas must treat it identically."""
     damaged = msgpack.ExtType(FRACTIONS.code, msgpack.packb([1, 0]))
     one, equal, name = msgpack.packb([1, damaged]), msgpack.packb([1.0, damaged]), pack_name("smuggled")
     with RawSession(site.cluster.addresses[site.cluster.leader()]) as session:
         for sequence, operation in enumerate((Set(name, one), CompareAndSet(name, equal, b"\x07")), 1):
             session.send(sequence, operation)
             assert session.receive()[1] == Code.OK
-    site.compare()
+    site.assert_same_state()

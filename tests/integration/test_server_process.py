@@ -28,10 +28,10 @@ NAME, VALUE = pack_name("name"), pack_value("value")
 
 
 class Process:
-    """One replica of a cluster of one, in a process of its own."""
+    """A single-replica cluster in its own process."""
 
     def __init__(self, folder: Path, *flags: str, pass_fds: Sequence[int] = (), listen: str = "") -> None:
-        self._ports = reserve([0, 0])  # no other process gets them meanwhile
+        self._ports = reserve([0, 0])  # keeps other processes from taking them
         own, peer = (port.address for port in self._ports)
         self.address = listen or own
         self.process = subprocess.Popen(
@@ -69,18 +69,18 @@ class Process:
         return line
 
     def finish(self, timeout_s: float = START_TIMEOUT_S) -> tuple[int, str]:
-        """Wait for the end; return exit code and standard error."""
+        """Wait for the process to exit, and return its exit code and stderr."""
         _, errors = self.process.communicate(timeout=timeout_s)
         for port in self._ports:
             port.close()
         return self.process.returncode, errors
 
-    def connect(self) -> Talk:
+    def connect(self) -> Connection:
         host, port = self.address.split(":")
-        return Talk(socket.create_connection((host, int(port)), timeout=60))
+        return Connection(socket.create_connection((host, int(port)), timeout=60))
 
 
-class Talk:
+class Connection:
     """A blocking connection."""
 
     def __init__(self, connection: socket.socket) -> None:
@@ -88,7 +88,7 @@ class Talk:
         self._decoder = FrameDecoder()
         self._messages: list[Any] = []
 
-    def ask(self, message: Any) -> Any:
+    def request(self, message: Any) -> Any:
         self.socket.sendall(encode_frame(message))
         return self.receive()
 
@@ -102,7 +102,7 @@ class Talk:
 
     def open_session(self, nonce: bytes = b"n" * 16, session: int = 0) -> int:
         options = {"session": session, "nonce": nonce, "ttl_ms": 30_000, "name": "test"}
-        answer = self.ask([MAGIC, PROTOCOL_VERSION, "session", options])
+        answer = self.request([MAGIC, PROTOCOL_VERSION, "session", options])
         assert answer[2] == Code.OK, answer
         return int(answer[3]["session"])
 
@@ -123,9 +123,9 @@ def replica(folder: Path, *flags: str, **options: Any) -> Iterator[Process]:
 def _wait_for_leader(running: Process) -> None:
     deadline = time.monotonic() + START_TIMEOUT_S
     with contextlib.closing(running.connect().socket) as connection:
-        observer = Talk(connection)
-        assert observer.ask([MAGIC, PROTOCOL_VERSION, "observer", {}])[2] == Code.OK
-        while not observer.ask([-1, "status"])[2]["ready"]:
+        observer = Connection(connection)
+        assert observer.request([MAGIC, PROTOCOL_VERSION, "observer", {}])[2] == Code.OK
+        while not observer.request([-1, "status"])[2]["ready"]:
             assert time.monotonic() < deadline, "the replica never became ready"
             time.sleep(0.02)
 
@@ -138,20 +138,20 @@ def test_signals_stop_it_gracefully_and_nothing_is_lost(tmp_path: Path) -> None:
     session = 0
     for sequence, number in enumerate((signal.SIGTERM, signal.SIGINT, signal.SIGKILL), 1):
         with replica(tmp_path, "--log-format", "json") as running:
-            talk = running.connect()
-            session = talk.open_session(session=session)
+            client = running.connect()
+            session = client.open_session(session=session)
             if sequence > 1:
-                assert talk.ask([2 * sequence - 2, 0, variable.Get(NAME, wait=False)])[2][0] == VALUE
-            assert talk.ask([2 * sequence - 1, 0, variable.Set(NAME, VALUE)])[1] == Code.OK
+                assert client.request([2 * sequence - 2, 0, variable.Get(NAME, wait=False)])[2][0] == VALUE
+            assert client.request([2 * sequence - 1, 0, variable.Set(NAME, VALUE)])[1] == Code.OK
             running.process.send_signal(number)
             if number != signal.SIGKILL:
-                assert talk.receive()[:2] == [0, Code.NOT_LEADER]
-                assert talk.receive() is None
+                assert client.receive()[:2] == [0, Code.NOT_LEADER]
+                assert client.receive() is None
                 code, errors = running.finish()
                 assert code == 0, errors
                 events = {json.loads(line)["event"] for line in errors.splitlines()}
                 assert {"leader_ready", "serving"} <= events
-            talk.socket.close()
+            client.socket.close()
 
 
 def test_a_port_in_use_is_exit_code_3(tmp_path: Path) -> None:
@@ -193,11 +193,11 @@ def test_a_folder_that_it_may_not_use_ends_it(tmp_path: Path) -> None:
     assert "r1" in errors.splitlines()[-1]
     assert "Traceback" not in errors
     record_divergence(RealDisk(), str(tmp_path / "data"), "r1", "h:1", 7)
-    for_good, errors = failing(tmp_path)
-    assert (in_use, of_another, for_good) == (1, 1, 4), errors
+    permanent, errors = failing(tmp_path)
+    assert (in_use, of_another, permanent) == (1, 1, 4), errors
     assert "`raftcoord member replace r1 --peer " in errors
     service = (Path(__file__).parents[2] / "cluster" / "raftcoord.service").read_text("utf-8")
-    assert f"RestartPreventExitStatus={for_good}" in service.splitlines()
+    assert f"RestartPreventExitStatus={permanent}" in service.splitlines()
 
 
 def test_it_ends_when_its_owner_dies(tmp_path: Path) -> None:
@@ -213,35 +213,34 @@ def test_it_ends_when_its_owner_dies(tmp_path: Path) -> None:
 
 def test_out_of_memory_is_one_line_without_values_and_loses_nothing(tmp_path: Path) -> None:
     with replica(tmp_path, "--limits-store-bytes-max", "1TB") as running:
-        talk = running.connect()
-        session, count = talk.open_session(), 0
+        client = running.connect()
+        session, count = client.open_session(), 0
         status = Path(f"/proc/{running.process.pid}/status").read_text()
         used_kib = int(status.partition("VmSize:")[2].split()[0])
         limit_bytes = (used_kib + 50_000) * 1024
         resource.prlimit(running.process.pid, resource.RLIMIT_AS, (limit_bytes, limit_bytes))
         with contextlib.suppress(ConnectionError):
             while True:
-                answer = talk.ask([count + 1, count, variable.Set(b"%d" % count, b"secret" * 100_000)])
-                if (
-                    answer is None or answer[0] != count + 1
-                ):  # it may still say that it does not lead any more
+                answer = client.request([count + 1, count, variable.Set(b"%d" % count, b"secret" * 100_000)])
+                if answer is None or answer[0] != count + 1:  # the replica may still send a NOT_LEADER notice
                     break
                 assert answer[1] == 0, answer
                 count += 1
-        talk.socket.close()
+        client.socket.close()
         code, errors = running.finish()
     assert (code, count > 10) == (1, True), errors
     lines = [line for line in errors.splitlines() if " INFO " not in line and " WARNING " not in line]
     assert len(lines) == 1, errors
-    assert lines[0].startswith("raftcoord: this replica is out of memory, and ends.")
+    assert lines[0].startswith("raftcoord: this replica is out of memory and is exiting.")
     assert "secret" not in errors
     with replica(tmp_path) as again:
-        talk = again.connect()
-        talk.open_session(session=session)
+        client = again.connect()
+        client.open_session(session=session)
         assert (
-            talk.ask([count + 2, count, variable.Get(b"%d" % (count - 1), wait=False)])[2][0][:6] == b"secret"
+            client.request([count + 2, count, variable.Get(b"%d" % (count - 1), wait=False)])[2][0][:6]
+            == b"secret"
         )
-        talk.socket.close()
+        client.socket.close()
 
 
 def test_thousands_of_idle_connections_up_to_the_limit(tmp_path: Path) -> None:
@@ -256,14 +255,15 @@ def test_thousands_of_idle_connections_up_to_the_limit(tmp_path: Path) -> None:
             idle.append(running.connect())
             stack.callback(idle[-1].socket.close)
             idle[-1].socket.sendall(encode_frame([MAGIC, PROTOCOL_VERSION, "observer", {}]))
-        assert {each.receive()[2] for each in idle} == {Code.OK}  # of all: the newest may come first
-        talk = running.connect()
-        stack.callback(talk.socket.close)
-        talk.open_session()  # last: if it were silent for so long, it would be closed
+        # wait for all: they may be admitted in any order
+        assert {each.receive()[2] for each in idle} == {Code.OK}
+        client = running.connect()
+        stack.callback(client.socket.close)
+        client.open_session()  # opened last, so that it is not closed for being idle
         surplus = running.connect()
         stack.callback(surplus.socket.close)
-        assert surplus.ask([MAGIC, PROTOCOL_VERSION, "observer", {}])[2] == Code.LIMIT
+        assert surplus.request([MAGIC, PROTOCOL_VERSION, "observer", {}])[2] == Code.LIMIT
         assert surplus.receive() is None
         for sequence in range(1, 201):
-            answer = talk.ask([sequence, sequence - 1, variable.Set(NAME, VALUE)])
+            answer = client.request([sequence, sequence - 1, variable.Set(NAME, VALUE)])
             assert answer[1] == Code.OK

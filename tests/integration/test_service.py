@@ -1,4 +1,6 @@
-"""`cluster/raftcoord.service`, run by systemd: whatever becomes of the data folder, a start heals it."""
+"""`cluster/raftcoord.service` under systemd: the replica recovers after its data directory is lost or
+moved.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +8,8 @@ from pathlib import Path
 
 from systemd_sandbox import run_on_machine
 
-# Three replicas, of which the service runs r1. `back` waits until all vote again, and r1 has the data.
-BEGIN = r"""
+# Starts three replicas; the service runs r1. `back` waits until all are voters again and r1 has caught up.
+SETUP = r"""
 useradd --system raftcoord
 FOLDER=/var/lib/raftcoord
 export RAFTCOORD_ADDRESS=127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420
@@ -45,14 +47,14 @@ systemctl enable --now raftcoord
 raftcoord variable set data kept
 back "as before"
 """
-ACCIDENTS = {
+FAULTS = {
     "moved away": "mv $FOLDER /srv/moved",
     "removed": "rm -r $FOLDER",
     "copied by root": "cp -r $FOLDER /srv/copy; rm -r $FOLDER; mv /srv/copy $FOLDER",
     "on another disk, behind a link": "mv $FOLDER /srv/disk; ln -s /srv/disk $FOLDER",
     "on a new disk": "rm $FOLDER; mkdir $FOLDER; mount -t tmpfs disk $FOLDER",
 }
-ORDERED = {"removed", "on another disk, behind a link", "on a new disk"}
+NEED_REPLACE = {"removed", "on another disk, behind a link", "on a new disk"}
 END = r"""
 raftcoord backup /tmp/store.backup
 systemctl stop raftcoord
@@ -63,15 +65,15 @@ systemctl start raftcoord
 export RAFTCOORD_ADDRESS=127.0.0.1:7400
 echo "restored by root: $(systemctl is-active raftcoord), $(raftcoord variable get data --raw)"
 """
-EXPECTED = ["as before", *ACCIDENTS, "restored by root"]
+EXPECTED = ["as before", *FAULTS, "restored by root"]
 
 
 def test_the_service_heals_its_folder(tmp_path: Path) -> None:
-    script = BEGIN
-    for name, accident in ACCIDENTS.items():
-        # Who loses the folder again so soon gets the place back by an order only.
-        order = "raftcoord member replace r1 --peer 127.0.0.1:7401" if name in ORDERED else ""
-        script += f'systemctl stop raftcoord\n{accident}\nsystemctl start raftcoord\n{order}\nback "{name}"\n'
+    script = SETUP
+    for name, fault in FAULTS.items():
+        # A replica that loses its data directory again so soon rejoins only at an operator's request.
+        order = "raftcoord member replace r1 --peer 127.0.0.1:7401" if name in NEED_REPLACE else ""
+        script += f'systemctl stop raftcoord\n{fault}\nsystemctl start raftcoord\n{order}\nback "{name}"\n'
     output = run_on_machine(script + END, tmp_path)
     told = [line for line in output.splitlines() if ": " in line and line.partition(": ")[0] in EXPECTED]
     assert told == [f"{name}: active, kept" for name in EXPECTED], output

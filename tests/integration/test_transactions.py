@@ -1,4 +1,4 @@
-"""Transactions as programs use them."""
+"""Transactions on a real replica."""
 
 from __future__ import annotations
 
@@ -31,7 +31,9 @@ def test_nothing_is_changed_if_one_part_is_refused(client: Client) -> None:
         transaction.set(Variable("another", client=client), 1)
         transaction.require(other, 5)
 
-    with pytest.raises(Conflict, match="variable 'other' is not as the transaction requires"):
+    with pytest.raises(
+        Conflict, match="variable 'other' does not have the value that the transaction requires"
+    ):
         client.transact(require)
     assert other.get(default=None) is None
     assert Variable("another", client=client).get(default=None) is None
@@ -49,7 +51,7 @@ def test_an_object_of_another_kind_is_refused_though_its_name_is_taken(
             "set takes a raftcoord.Variable, not raftcoord.Queue",
         ),
         (lambda transaction: transaction.delete(queue), "delete takes a raftcoord.Variable, not"),
-        (lambda transaction: transaction.get("one name"), r"not str: write Variable\('one name'\)"),
+        (lambda transaction: transaction.get("one name"), r"not str; pass Variable\('one name'\)"),
         (lambda transaction: transaction.require(variable._aio, 1), "not raftcoord.aio.Variable"),
         (lambda transaction: transaction.put(variable, 2), "put takes a raftcoord.Queue"),
         (lambda transaction: transaction.ack(queue), "ack takes a raftcoord.Claim"),
@@ -84,7 +86,7 @@ def test_a_function_that_would_change_nothing_is_refused(client: Client) -> None
     with pytest.raises(TypeError, match=r"use raftcoord\.aio"):
         client.transact(change)  # type: ignore[unused-coroutine]
     client.transact(kept.append)
-    with pytest.raises(RuntimeError, match="this transaction is over"):
+    with pytest.raises(RuntimeError, match="this transaction has ended"):
         kept[0].set(variable, 1)
     assert variable.get(default=None) is None
 

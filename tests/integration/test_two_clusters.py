@@ -1,4 +1,4 @@
-"""A restored copy beside its original, and what operators' commands do with both."""
+"""Operator commands when a restored copy of a cluster runs beside the original."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ Admin(sys.argv[1]).backup(sys.argv[2], show)
 
 
 def take_two(address: str, file: Path) -> tuple[list[str], str]:
-    """Let `raftcoord backup --every 1s --keep 1` take two backups; return what it printed."""
+    """Run `raftcoord backup --every 1s --keep 1` for two backups, and return its output lines and stderr."""
     with started("--address", address, "backup", str(file), "--every", "1s", "--keep", "1") as process:
         assert process.stdout is not None
         lines: list[str] = []
@@ -54,7 +54,7 @@ def test_backups_of_a_copy_never_take_the_place_of_good_ones(tmp_path: Path) -> 
         assert good
         restore(str(tmp_path / "first.backup"), str(copied), "replica-0")
         with LocalCluster(1, tmp_path / "copy") as copy:
-            old.stop(0)  # retired, and the copy is in its place in the list
+            old.stop(0)  # the copy takes this replica's place in the address list
             both = ",".join([*copy.addresses, *old.addresses[1:]])
             refused = subprocess.run(
                 [*CLI, "--address", both, "backup", str(tmp_path / "first.backup")],
@@ -70,7 +70,7 @@ def test_backups_of_a_copy_never_take_the_place_of_good_ones(tmp_path: Path) -> 
             assert (shown.returncode, sorted(clusters.values())) == (1, [1, 2])
             _, errors = take_two(copy.address, file)
             assert errors.count("WARNING") == 1
-            assert "it is from another cluster than" in errors
+            assert "it is from a different cluster than" in errors
             assert good < set(file.parent.iterdir())
             replaced = subprocess.run(
                 [*CLI, "--address", copy.address, "backup", str(tmp_path / "first.backup")],
@@ -101,7 +101,7 @@ def test_status_asks_all_members_whatever_the_list_holds(
     name = f"replica-{(cluster.leader() + 1) % 3}"
     address = ["--address", f"{cluster.addresses[cluster.leader()]},{nobody}"]
     assert run([*address, "member", "lead", name]) == 0
-    assert capfd.readouterr().out == f"{name} leads\n"
+    assert capfd.readouterr().out == f"{name} is now the leader\n"
     assert run([*address, "status", "--json"]) == 0
     summary = json.loads(capfd.readouterr().out)
     assert (summary["reachable"], summary["leader"]) == (3, name)
