@@ -1,7 +1,7 @@
 """Reads values from standard input, with any platform's line endings and encodings.
 
-Lines end with LF or CRLF. Input is UTF-8 unless it has a byte-order mark or the user names an encoding. The
-encoding is never guessed, because a wrong guess would corrupt the text.
+Lines end with LF, CRLF or CR. Input is UTF-8 unless it has a byte-order mark or the user names an encoding.
+The encoding is never guessed, because a wrong guess would corrupt the text.
 
 Invariants:
   1. If a line cannot be decoded or stored, no line of the same burst is written.
@@ -10,6 +10,7 @@ Invariants:
 from __future__ import annotations
 
 import codecs
+import json
 import os
 import select
 import sys
@@ -20,6 +21,7 @@ import click
 
 from raftcoord.cli.options import combine_options
 from raftcoord.cli.values import parse_value
+from raftcoord.console.texts import parse_json
 from raftcoord.protocol.errors import ValueTooLarge
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX
 from raftcoord.protocol.values import VALUE_BYTES_MAX, pack_value
@@ -27,6 +29,7 @@ from raftcoord.runtime.bom import detect_bom
 
 STDIN: Final = 0
 _BOM: Final = "\ufeff"
+_JSON_STARTS: Final = ("{", "[", '"')  # a line that starts with one of these must be valid JSON
 _CHUNK_BYTES: Final = 1024 * 1024
 _BURST_BYTES: Final = 3 * VALUE_BYTES_MAX  # may double when serialized, and must fit in a frame
 _PAUSE_S: Final = 0.1  # a pause of this length ends a burst
@@ -72,7 +75,9 @@ def read_text(encoding: str | None) -> str:
         parts.append(chunk)
         size_bytes += len(chunk)
         if size_bytes > _BURST_BYTES:
-            raise click.UsageError(f"standard input exceeds the limit of {_BURST_BYTES:,} bytes")
+            raise click.UsageError(
+                f"standard input of at least {size_bytes:,} bytes exceeds the limit of {_BURST_BYTES:,} bytes"
+            )
     text = _Decoder(encoding).decode(b"".join(parts), is_last=True)
     return text.removeprefix(_BOM).removesuffix("\n").removesuffix("\r")
 
@@ -82,7 +87,8 @@ def put_lines(
 ) -> None:
     """Parse each line of standard input as a value, and write the values in batches as they arrive.
 
-    If a batch fails, the exception gets a note with the number of lines already written.
+    Blank lines are skipped unless `raw` is set. If a batch fails, the exception gets a note with the number
+    of lines already written. It includes skipped lines, so that the user can resume after that line.
 
     Args:
         put: writes a batch atomically.
@@ -94,21 +100,23 @@ def put_lines(
     done = 0
     try:
         for lines in _read_lines(encoding):
-            values = [_parse_line(line, number, raw) for number, line in enumerate(lines, start=done + 1)]
+            values = [
+                (number, _parse_line(line, number, raw)) for number, line in lines if raw or line.strip()
+            ]
             pending = [
                 values[start : start + BATCH_ITEMS_MAX] for start in range(0, len(values), BATCH_ITEMS_MAX)
             ]
             while pending:
                 batch = pending.pop(0)
                 try:
-                    put(batch)
+                    put([value for _, value in batch])
                 except ValueTooLarge:
                     if not may_split or len(batch) == 1:
                         raise
                     middle = len(batch) // 2
                     pending[:0] = [batch[:middle], batch[middle:]]
                 else:
-                    done += len(batch)
+                    done, _ = batch[-1]
     except BaseException as error:
         if done:
             error.add_note(f"The first {done:,} lines were written")
@@ -116,7 +124,15 @@ def put_lines(
 
 
 def _parse_line(line: str, number: int, raw: bool) -> Any:
-    value = parse_value(line, raw=raw)
+    must_be_json = not raw and line.lstrip().startswith(_JSON_STARTS)
+    try:
+        value = parse_json(line) if must_be_json else parse_value(line, raw=raw)
+    except (ValueError, RecursionError) as error:
+        reason = f"{error.msg}: column {error.colno}" if isinstance(error, json.JSONDecodeError) else error
+        raise click.UsageError(
+            f"line {number} of standard input is not valid JSON ({reason}); fix the line, or pass --raw to "
+            "read every line as text"
+        ) from None
     try:
         pack_value(value)
     except (TypeError, ValueError) as error:
@@ -124,19 +140,21 @@ def _parse_line(line: str, number: int, raw: bool) -> Any:
     return value
 
 
-def _read_lines(encoding: str | None) -> Iterator[list[str]]:
-    """Yield the complete lines of each burst."""
-    decoder, rest = _Decoder(encoding), ""
+def _read_lines(encoding: str | None) -> Iterator[list[tuple[int, str]]]:
+    """Yield the complete lines of each burst, with their line numbers."""
+    decoder, rest, number = _Decoder(encoding), "", 1
     for data, is_last in _read_bursts():
-        *lines, rest = (rest + decoder.decode(data, is_last=is_last)).split("\n")
+        *lines, rest = (rest + decoder.decode_lines(data, is_last=is_last)).split("\n")
         if len(rest) > _BURST_BYTES:
             raise click.UsageError(
-                f"a line of standard input exceeds the limit of {_BURST_BYTES:,} characters"
+                f"line {number + len(lines)} of standard input has at least {len(rest):,} characters, which "
+                f"exceeds the limit of {_BURST_BYTES:,} characters"
             )
         if is_last and rest not in ("", _BOM):
             lines.append(rest)
         # Concatenated files have a byte-order mark at the start of each part.
-        yield [line.removeprefix(_BOM).removesuffix("\r") for line in lines]
+        yield list(enumerate((line.removeprefix(_BOM) for line in lines), start=number))
+        number += len(lines)
 
 
 def _read_bursts() -> Iterator[tuple[bytes, bool]]:
@@ -165,6 +183,12 @@ class _Decoder:
         self._encoding = encoding
         self._decoder: codecs.IncrementalDecoder | None = None
         self._line = 1
+        self._is_after_cr = False
+
+    def decode_lines(self, data: bytes, *, is_last: bool) -> str:
+        """Like `decode`, but translate every line ending to LF."""
+        is_after_cr = self._is_after_cr
+        return _translate_newlines(self.decode(data, is_last=is_last), is_after_cr)
 
     def decode(self, data: bytes, *, is_last: bool) -> str:
         """Decode the next chunk. Raise click.UsageError, with the line number, if it is invalid."""
@@ -174,15 +198,28 @@ class _Decoder:
             text = self._decoder.decode(data, is_last)
         except UnicodeDecodeError as error:
             before = error.object[: error.start].decode(error.encoding, "replace")
-            start = before.rpartition("\n")[2][-20:]
+            start = _translate_newlines(before, self._is_after_cr).rpartition("\n")[2][-20:]
             hint = "" if self._encoding else "; specify the encoding, for example --encoding latin-1"
             problem = f"is not valid {error.encoding}: byte 0x{error.object[error.start]:02x} after {start!r}"
             raise self._usage_error(before, problem + hint) from None
         if self._encoding is None and "\0" in text:
             problem = "contains a NUL byte; if the input is UTF-16, pass --encoding utf-16-le"
             raise self._usage_error(text[: text.index("\0")], problem)
-        self._line += text.count("\n")
+        self._line = self._line_after(text)
+        if text:
+            self._is_after_cr = text.endswith("\r")
         return text
 
+    def _line_after(self, text: str) -> int:
+        return self._line + _translate_newlines(text, self._is_after_cr).count("\n")
+
     def _usage_error(self, before: str, problem: str) -> click.UsageError:
-        return click.UsageError(f"line {self._line + before.count(chr(10))} of standard input {problem}")
+        return click.UsageError(f"line {self._line_after(before)} of standard input {problem}")
+
+
+def _translate_newlines(text: str, is_after_cr: bool) -> str:
+    """Translate CRLF and CR to LF. `is_after_cr` means that the previous chunk ended with CR.
+
+    Unlike `io.IncrementalNewlineDecoder`, this does not hold back a line until the character after its CR.
+    """
+    return (text.removeprefix("\n") if is_after_cr else text).replace("\r\n", "\n").replace("\r", "\n")

@@ -45,7 +45,9 @@ def values_of(encoding: str | None = None, *, raw: bool = False) -> list[Any]:
     [
         (b"1\n--raw\ncaf\xc3\xa9\n", None, [1, "--raw", "café"]),
         (b"1\r\n--raw\r\ncaf\xc3\xa9\r\n", None, [1, "--raw", "café"]),
-        (b"1\r\n\r\nlast", None, [1, "", "last"]),
+        (b"1\r\n\r\nlast", None, [1, "last"]),
+        (b'{"id": 7}\r{"id": 8}\r', None, [{"id": 7}, {"id": 8}]),
+        (b'\n1\n \t\n""\n\n', None, [1, ""]),
         (codecs.BOM_UTF8 + b"1\n2\n", None, [1, 2]),
         (codecs.BOM_UTF8 + b"1\n" + codecs.BOM_UTF8 + b"2\n", None, [1, 2]),
         (codecs.BOM_UTF8, None, []),
@@ -56,7 +58,7 @@ def values_of(encoding: str | None = None, *, raw: bool = False) -> list[Any]:
         (b"1\ncaf\xe9\n", "latin-1", [1, "café"]),
         ("a\u2028b\x0bc\x85d\n".encode(), None, ["a\u2028b\x0bc\x85d"]),
         (b"", None, []),
-        (b"\n", None, [""]),
+        (b"\n", None, []),
         (b"x" * 200_000 + b"\n" + b"1\n" * 50_000, None, ["x" * 200_000, *[1] * 50_000]),
     ],
     ids=lambda value: repr(value)[:30],
@@ -74,6 +76,12 @@ def test_lines_of_any_system(feed: Feed, content: bytes, encoding: str | None, v
             None,
             r"line 3 .* not valid utf-8: byte 0xe9 after 'caf'; .* --encoding latin-1",
         ),
+        (b"1\r2\rcaf\xe9\r", None, "line 3 .* after 'caf'"),
+        (b'1\n\n{"id": 7},\n', None, r"line 3 .* not valid JSON \(Extra data: column 10\).* --raw"),
+        (b"1\r [1, 2\r", None, "line 2 .* not valid JSON"),
+        (b'"unfinished\n', None, "line 1 .* not valid JSON"),
+        (b'{"a": NaN}\n', None, "line 1 .* not valid JSON"),
+        (b"[" * 100_000, None, "line 1 .* not valid JSON"),
         (b"1\ncaf\xc3", None, "line 2 .* not valid utf-8"),
         ("1\n2\n".encode("utf-16-le"), None, "line 1 .* NUL byte; .* --encoding utf-16-le"),
         (b"1\n\xe9", "ascii", r"line 2 .* not valid ascii: byte 0xe9 after ''$"),
@@ -92,8 +100,15 @@ def test_what_cannot_be_read_is_named(feed: Feed, content: bytes, encoding: str 
 
 
 def test_text_that_looks_like_json_stays_text_if_it_is_raw(feed: Feed) -> None:
-    feed(b"1\r\n[2]\r\n")
-    assert values_of(raw=True) == ["1", "[2]"]
+    feed(b"1\r\n[2]\r\n\r\n[INFO] up\r")
+    assert values_of(raw=True) == ["1", "[2]", "", "[INFO] up"]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le"])
+def test_a_line_ending_may_span_bursts(monkeypatch: pytest.MonkeyPatch, encoding: str) -> None:
+    bursts = [(bytes([byte]), False) for byte in "a\r\n\nb\rc\r\n".encode(encoding)]
+    monkeypatch.setattr(stdin_lines, "_read_bursts", lambda: iter([*bursts, (b"", True)]))
+    assert values_of(encoding, raw=True) == ["a", "", "b", "c"]
 
 
 def test_an_error_tells_what_was_put_before(feed: Feed) -> None:
@@ -104,10 +119,10 @@ def test_an_error_tells_what_was_put_before(feed: Feed) -> None:
             raise CallTimeout("queue 'q' is full")
         put.extend(values)
 
-    feed(b"1\n" * 25_000)
+    feed(b"\n" + b"1\n" * 25_000)
     with pytest.raises(CallTimeout) as raised:
         put_lines(put_some, None, raw=False)
-    assert raised.value.__notes__ == ["The first 20,000 lines were written"]
+    assert raised.value.__notes__ == ["The first 20,001 lines were written"]
 
 
 @pytest.mark.parametrize("may_split", [True, False])
