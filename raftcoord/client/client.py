@@ -28,6 +28,7 @@ from raftcoord.client.addresses import (
 from raftcoord.client.callbacks import Callback, callback_name, wrap_callback
 from raftcoord.client.core import Core
 from raftcoord.client.current.registry import Registry
+from raftcoord.client.current.scopes import leave_scope
 from raftcoord.client.current.spawn import inherited_target
 from raftcoord.client.logs import get_logger
 from raftcoord.client.session.state import ClientSession
@@ -176,13 +177,14 @@ class Client:
             registry.enter(self)
             await self.connect()
         except BaseException:
-            await self.close()
+            await self.__aexit__(None, None, None)
             raise
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        leave_scope(self)
         await self.close()
 
     def __reduce__(self) -> tuple[Any, ...]:

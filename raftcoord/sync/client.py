@@ -19,7 +19,7 @@ from raftcoord.client import client as aio_client
 from raftcoord.client.addresses import NOTHING_LEARNED, Addresses, Learned, parse_addresses
 from raftcoord.client.callbacks import check_function
 from raftcoord.client.current.registry import Registry
-from raftcoord.client.current.scopes import propagate_scopes_to_threads
+from raftcoord.client.current.scopes import leave_scope, propagate_scopes_to_threads
 from raftcoord.client.states import ClientState
 from raftcoord.client.timeouts import Timeout
 from raftcoord.sync.exits import call_at_exit, run_before_cluster_ends
@@ -151,11 +151,12 @@ class Client:
             if has_scope:
                 propagate_scopes_to_threads()
         except BaseException:
-            self.close()
+            self.__exit__()
             raise
         return self
 
     def __exit__(self, *error: object) -> None:
+        leave_scope(self)
         self.close()
 
     def __reduce__(self) -> tuple[Any, ...]:

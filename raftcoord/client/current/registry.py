@@ -9,13 +9,15 @@ Invariants:
      `multiprocessing` worker that has no client of its own.
   3. A signal handler may use the registry while its own thread is inside a registry call. So the lock is
      reentrant, and tuples are replaced instead of mutating lists.
+  4. Work whose innermost scope has ended never uses the client of an unrelated scope. It uses the client of
+     an enclosing scope, or a global client, only if `Scope.is_substitute` allows it.
 """
 
 from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from raftcoord.client import forking
@@ -89,8 +91,8 @@ class Registry(Generic[_C]):
     @property
     def clients(self) -> list[_C]:
         """The open clients that can become the current client."""
-        candidate = (client for clients in self._candidates() for client in clients)
-        return [client for client in dict.fromkeys(candidate) if not client.closed]
+        scoped = (client for scope in self._scopes for client in scope.clients)
+        return [client for client in dict.fromkeys((*self._global_clients, *scoped)) if not client.closed]
 
     def set_default(self, client: _C) -> None:
         """Make `client` the global default. If `enter` follows immediately, it may become scoped instead."""
@@ -99,7 +101,7 @@ class Registry(Generic[_C]):
             if not is_main_program():
                 self._undecided[client] = threading.get_ident(), time.monotonic() + _UNDECIDED_S
             for scope in current_scopes(self._kind)[:1]:
-                scope.clients = (*scope.clients, client)
+                scope.add(client)
             self._global_clients = (*self._global_clients, client)
         share_with_workers(self._kind, self._current_target)
 
@@ -135,19 +137,19 @@ class Registry(Generic[_C]):
         self._global_clients = tuple(candidate for candidate in others if not candidate.closed)
         self._undecided.pop(client, None)
 
-    def _candidates(self) -> Iterator[tuple[_C, ...]]:
-        """Yield groups of clients in the lookup order of invariant 1. Each group has its newest client
-        last.
-        """
-        for scope in current_scopes(self._kind):
-            yield scope.clients
-        yield self._global_clients
-        for scope in self._scopes:
-            yield scope.clients
-
     def _newest(self) -> _C | None:
-        for clients in self._candidates():
-            for client in reversed(clients):
+        """Look up the current client, according to invariants 1 and 4."""
+        own_scopes = current_scopes(self._kind)
+        client: _C
+        for scope in own_scopes:
+            for client in reversed(scope.clients):
+                if not client.closed and (scope is own_scopes[0] or own_scopes[0].is_substitute(client)):
+                    return client
+        for client in reversed(self._global_clients):
+            if not client.closed and (not own_scopes or own_scopes[0].is_substitute(client)):
+                return client
+        for scope in () if own_scopes else self._scopes:
+            for client in reversed(scope.clients):
                 if not client.closed:
                     return client
         return None
@@ -177,21 +179,27 @@ class Registry(Generic[_C]):
         RAFTCOORD_ADDRESS.
 
         Raises:
-            RuntimeError: there is no client and no address.
+            RuntimeError: there is no client and no address, or the caller's block has ended.
         """
         client = self._select_current()
         if client is not None:
             return client
-        if (inherited := inherited_target(self._kind)) is not None:
-            addresses, namespace, learned = inherited
-            return self._restore(addresses, namespace, Learned(*learned))
-        address = address_from_environment()
+        inherited = inherited_target(self._kind)
+        address, namespace = (address_from_environment(), None) if inherited is None else inherited[:2]
+        for ended in current_scopes(self._kind)[:1]:
+            if address is None or namespace != ended.namespace:
+                raise RuntimeError(
+                    "no client: the `with Client(…)` block that started this task, thread or callback has "
+                    "ended. Finish the work inside the block, open another block for it, or pass client="
+                )
         if address is None:
             raise RuntimeError(
                 f"no client: pass client=, set {ADDRESS_ENVIRONMENT}=host:port,…, or first create "
                 f"{self._create_hint}, which connects to `raftcoord up` or starts a private cluster. "
                 f"{self._other_kind_hint}"
             )
+        if inherited is not None:
+            return self._restore(address, namespace, Learned(*inherited[2]))
         return self.for_addresses(parse_addresses(address))
 
     def find(self, addresses: Addresses, namespace: str | None = None) -> _C | None:

@@ -7,8 +7,9 @@ variable. Tasks inherit the context. Threads do not, except in some builds of Py
 Invariants:
   1. Threads, `ThreadPoolExecutor` jobs, tasks and callbacks inherit the scopes of the code that started,
      submitted or registered them.
-  2. A scope ends when its client is closed, wherever that happens. No context needs to be updated, and no
-     context keeps a closed client alive.
+  2. A scope ends when its client is closed, wherever that happens, and no context keeps a closed client
+     alive. Only the code that leaves the block drops the scope. Work started in the block keeps the ended
+     scope, which distinguishes it from work that never had a block.
   3. The standard library is patched only once a synchronous client has a scope. The wrappers do not affect
      threads started outside any scope, and they call the previous function, which may be another library's
      wrapper.
@@ -20,6 +21,7 @@ import functools
 import sys
 import threading
 import types
+import weakref
 from asyncio.events import _get_running_loop
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -39,16 +41,30 @@ class Scope:
     Attributes:
         clients: that client, followed by clients created inside the block; empty once the scope has ended.
             The tuple is replaced, never mutated, because a signal handler may read it at any moment.
+        namespace: the namespace of the client in the `with` statement.
     """
 
-    __slots__ = ("clients", "kind")
+    __slots__ = ("_created", "_owner", "clients", "kind", "namespace")
 
     def __init__(self, kind: str, client: Any) -> None:
         self.kind = kind
         self.clients: tuple[Any, ...] = (client,)
+        self.namespace: str | None = client.namespace
+        self._owner = weakref.ref(client)
+        self._created: weakref.WeakSet[Any] = weakref.WeakSet()
 
     def __repr__(self) -> str:
         return f"<Scope {self.kind} clients={len(self.clients)}>"
+
+    def add(self, client: object) -> None:
+        """Add a client that was created in this scope, even after the scope has ended."""
+        self._created.add(client)
+        if self.clients:
+            self.clients = (*self.clients, client)
+
+    def is_substitute(self, client: Any) -> bool:
+        """Whether work that outlives this scope can use `client` without changing namespace by accident."""
+        return client.namespace == self.namespace or client in self._created
 
     def remove(self, client: object) -> None:
         """Remove a client. Removing the client of the `with` statement ends the scope."""
@@ -66,18 +82,28 @@ def is_main_program() -> bool:
 
 
 def current_scopes(kind: str) -> _Scopes:
-    """Return the caller's open scopes of one kind, innermost first."""
+    """Return the caller's scopes of one kind, including ended ones, innermost first."""
     active = _active_scopes.get()
     if not active:  # the common case
         return active
-    return tuple(scope for scope in reversed(active) if scope.clients and scope.kind == kind)
+    return tuple(scope for scope in reversed(active) if scope.kind == kind)
 
 
 def open_scope(kind: str, client: object) -> Scope:
     """Open a scope in the current context."""
     scope = Scope(kind, client)
-    _active_scopes.set((*(other for other in _active_scopes.get() if other.clients), scope))
+    innermost = current_scopes(kind)[:1]  # kept even if it has ended: it applies again after this block
+    kept = (
+        other for other in _active_scopes.get() if other.clients or other.kind != kind or other in innermost
+    )
+    _active_scopes.set((*kept, scope))
     return scope
+
+
+def leave_scope(client: object) -> None:
+    """Drop the scopes of `client` from the current context, which is leaving the client's `with` block."""
+    if active := _active_scopes.get():
+        _active_scopes.set(tuple(scope for scope in active if scope._owner() is not client))
 
 
 def bind_current_scopes(function: Callable[_P, _T]) -> Callable[_P, _T]:
@@ -120,7 +146,7 @@ def _wrap_submit(submit: Callable[..., Any]) -> Callable[..., Any]:
 def _wrap_start(start: Callable[[Any], None]) -> Callable[[Any], None]:
     @functools.wraps(start)
     def start_in_scopes(thread: threading.Thread) -> None:
-        if not any(scope.clients for scope in _active_scopes.get()):
+        if not _active_scopes.get():
             start(thread)
             return
         undo = _inject_scopes(_active_scopes.get(), thread)

@@ -15,7 +15,7 @@ import threading
 import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from typing import Any, TypeVar
 
@@ -351,6 +351,91 @@ def test_an_executor_of_a_loop_finds_the_client() -> None:
             return await asyncio.get_running_loop().run_in_executor(None, current), current()
 
     assert asyncio.run(main()) == ("main", "main")
+
+
+# Work that outlives its block
+
+
+def outlive(namespace: str, work: Callable[[], _T]) -> Callable[[], _T]:
+    """Start a thread in a request's block and end the block. Return a function that runs `work` on it."""
+    resume, outcome = threading.Event(), Future[_T]()
+
+    def background() -> None:
+        assert resume.wait(30)
+        try:
+            outcome.set_result(work())
+        except RuntimeError as error:
+            outcome.set_exception(error)
+
+    def request() -> None:
+        with client(namespace):
+            threading.Thread(target=background).start()
+
+    def finish() -> _T:
+        resume.set()
+        return outcome.result(30)
+
+    in_thread(request)
+    return finish
+
+
+def after_a_block_of_its_own() -> str | None:
+    with client("own"):
+        assert current() == "own"
+    return current()
+
+
+def in_pool() -> str | None:
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(current).result()
+
+
+@pytest.mark.parametrize("work", [current, after_a_block_of_its_own, in_pool])
+@pytest.mark.parametrize("namespace", ["a", "other request"])
+def test_a_thread_that_outlives_its_block_borrows_no_client(namespace: str, work: Callable[[], Any]) -> None:
+    finish = outlive(namespace, work)
+    with ConcurrentRequest(), pytest.raises(RuntimeError, match=r"block .* has ended.* client="):
+        finish()
+
+
+def test_a_thread_that_outlives_its_block_stays_in_its_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAFTCOORD_ADDRESS", "127.0.0.1:1")
+    with pytest.raises(RuntimeError, match="has ended"):
+        outlive("a", current)()
+    with closing(client("module")):
+        assert outlive("module", current)() == "module"
+        with pytest.raises(RuntimeError, match="has ended"):
+            outlive("a", current)()
+
+
+def test_a_thread_that_outlives_its_block_can_create_a_client() -> None:
+    def work() -> str | None:
+        with closing(client("own")):
+            return current()
+
+    assert outlive("a", work)() == "own"
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_only_tasks_started_in_an_ended_block_lose_the_client_of_the_server(is_nested: bool) -> None:
+    async def namespace(resume: asyncio.Event) -> str | None:
+        await resume.wait()
+        return aio.get_client().namespace
+
+    async def request() -> None:
+        ended = asyncio.Event()
+        async with aio_client("a"):
+            started_inside = asyncio.create_task(namespace(ended))
+        ended.set()
+        assert await namespace(ended) == await asyncio.create_task(namespace(ended)) == "server"
+        with pytest.raises(RuntimeError, match="has ended"):
+            await started_inside
+
+    async def main() -> None:
+        async with aio_client("server"):
+            await asyncio.create_task(request(), context=None if is_nested else contextvars.Context())
+
+    asyncio.run(main())
 
 
 # Unusual exits from a block
