@@ -283,7 +283,7 @@ def arguments(method: Method, *, converts: bool = True) -> str:
             return name
         is_value = converts and re.search(r"\bT\b", kind) is not None
         if kind.startswith("Iterable["):
-            return f"list(map(self._stored, each_of({name})))" if is_value else f"list(each_of({name}))"
+            return f"self._stored_batch({name})" if is_value else f"list(each_of({name}))"
         return f"self._stored({name})" if is_value else name
 
     given = method.args

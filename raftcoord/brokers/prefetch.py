@@ -94,7 +94,8 @@ class Prefetcher:
         handles = [aio.Queue[Any](name, client=self._client.aio) for name in queues]
         if len(handles) > GROUP_QUEUES_MAX:
             raise ValueError(
-                f"a worker can consume at most {GROUP_QUEUES_MAX} queues: split them among several workers"
+                f"a worker can consume at most {GROUP_QUEUES_MAX} queues, not {len(handles)}: split them "
+                "among several workers"
             )
         self._run(self._consume(handles))
 

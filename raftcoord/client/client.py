@@ -355,8 +355,8 @@ def check_client_name(name: str | None) -> str:
         return f"client-{uuid.uuid4().hex[:8]}"
     if not isinstance(name, str):
         raise TypeError(f"client name must be a str, not {type(name).__qualname__}")
-    if len(name.encode("utf-8", "replace")) > CLIENT_NAME_BYTES_MAX:
-        raise ValueError(f"client name is too long (limit: {CLIENT_NAME_BYTES_MAX} bytes)")
+    if (size_bytes := len(name.encode("utf-8", "replace"))) > CLIENT_NAME_BYTES_MAX:
+        raise ValueError(f"client name is too long: {size_bytes} bytes (limit: {CLIENT_NAME_BYTES_MAX})")
     return name
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
+import inspect
 import re
 import uuid
 from collections.abc import Iterable, Iterator, Mapping
@@ -11,6 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeAlias, Typ
 
 from raftcoord.client.client import Client, client_for_address, get_client
 from raftcoord.client.deadline import Deadline
+from raftcoord.client.limit_errors import explain_limit
 from raftcoord.client.timeouts import Timeout, parse_timeout
 from raftcoord.protocol.errors import CallTimeout, Code, RaftcoordError, exception_for
 from raftcoord.protocol.operation import Operation, ResultT, without_waiting
@@ -114,8 +117,21 @@ class Handle:
             raise missing_attribute_error(self, name)
 
     def __reduce__(self) -> tuple[Any, ...]:
+        return _restore, self._restore_arguments(type(self))
+
+    def _restore_arguments(self, kind: type) -> tuple[Any, ...]:
+        """Return the arguments with which `_restore` recreates this handle as a `kind`.
+
+        Options with their default value are left out, so that a release that lacks them can load the pickle.
+        """
+        defaults = _defaults_of(kind)
+        options = {
+            name: value
+            for name, value in self._options().items()
+            if name not in defaults or type(value) is not type(defaults[name]) or value != defaults[name]
+        }
         _, client_args = self._client.__reduce__()
-        return _restore, (type(self), self._options(), *client_args)
+        return kind, options, *client_args
 
     def _options(self) -> dict[str, Any]:
         """Return the constructor arguments, except the client, that recreate this handle."""
@@ -143,8 +159,8 @@ class Handle:
             raise kind(f"{self._what} {text.format(handle=self, answer=payload)}")
         if code in _TEXT_BY_CODE:
             raise exception_for(code, f"{self._what} {_TEXT_BY_CODE[Code(code)]}")
-        reason = f"{payload:.400}" if isinstance(payload, str) else f"the cluster responded with code {code}"
-        raise exception_for(code, f"{self._what}: {reason}")
+        reason = payload[:400] if isinstance(payload, str) else f"the cluster responded with code {code}"
+        raise exception_for(code, f"{self._what}: {explain_limit(reason)}")
 
     def _timeout_error(self, message: str, timeout: Timeout | Deadline) -> CallTimeout:
         """Return the exception for a call that timed out."""
@@ -240,6 +256,13 @@ def each_of(values: Iterable[_T]) -> Iterator[_T]:
     raise TypeError(
         f"expected an iterable of values, such as a list, not a single {kind}; use `put` for one value"
     )
+
+
+@functools.lru_cache
+def _defaults_of(kind: type) -> dict[str, Any]:
+    """Return the default values of a class's constructor arguments."""
+    parameters = inspect.signature(kind).parameters
+    return {name: each.default for name, each in parameters.items() if each.default is not each.empty}
 
 
 def _restore(kind: type[Handle], options: dict[str, Any], *client_args: Any) -> Handle:

@@ -43,6 +43,7 @@ TUPLE, _SET, _FROZENSET = 1, 4, 5
 _CODES: Final[dict[type, int]] = {tuple: TUPLE, set: _SET, frozenset: _FROZENSET}
 _CONTAINERS: Final = frozenset({list, dict, *_CODES})
 _SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})  # also the allowed dict key types
+_SIZED: Final = frozenset({str, bytes})
 _encode_scalar: Final = msgspec.msgpack.Encoder().encode  # same output as msgpack, four times faster
 _SORTABLE: Final = ({str}, {int}, {bytes})
 _HASH_COLLISIONS_MAX: Final = 100
@@ -55,14 +56,44 @@ UNPACK_ERRORS: Final = (  # everything that decoding raises for an invalid blob
 )
 
 
-def _packable(value: Any, depth: int, versions: list[int]) -> Any:
-    """Convert `value` to a form that msgpack can pack. Raises TypeError or ValueError.
+class _Packing(msgspec.Struct, gc=False):
+    """The progress of packing one value.
 
-    Args:
-        versions: collects the cluster versions that newer types in the value require.
+    Attributes:
+        size_bytes: a lower bound for the blob's size, so that an oversized value is refused before it is
+            built. A small list that repeats one large string can need gigabytes.
+        version: the cluster version that the types seen so far require.
     """
+
+    bytes_max: int
+    size_bytes: int = 0
+    version: int = 1
+
+    def add(self, size_bytes: int) -> None:
+        self.size_bytes += size_bytes
+        if self.size_bytes > self.bytes_max:
+            raise _too_large(f"at least {self.size_bytes}", self.bytes_max)
+
+    def add_items(self, items: Collection[Any]) -> None:
+        """Count one byte for each item, and the length of each str and bytes."""
+        size_bytes = len(items)
+        if size_bytes <= self.bytes_max:
+            for item in items:
+                if type(item) in _SIZED:
+                    size_bytes += len(item)
+        self.add(size_bytes)
+
+
+def _too_large(size_bytes: int | str, bytes_max: int) -> ValueTooLarge:
+    return ValueTooLarge(f"value of {size_bytes} bytes exceeds the limit of {bytes_max} bytes")
+
+
+def _packable(value: Any, depth: int, packing: _Packing) -> Any:
+    """Convert `value` to a form that msgpack can pack. Raises TypeError, ValueError or ValueTooLarge."""
     kind = type(value)
     if kind in _SCALARS:
+        if kind in _SIZED:
+            packing.add(len(value))
         return value
     if kind not in _CONTAINERS:
         extension = extension_for(value)
@@ -70,19 +101,23 @@ def _packable(value: Any, depth: int, versions: list[int]) -> Any:
             plain = to_base_type(value)
             if plain is value:
                 raise TypeError(unsupported_type_message(value, _is_storable))
-            return _packable(plain, depth, versions)
-        if extension.since > 1:
-            versions.append(extension.since)
-        return msgpack.ExtType(extension.code, msgpack.packb(extension.parts(value)))
+            return _packable(plain, depth, packing)
+        packing.version = max(packing.version, extension.since)
+        data = msgpack.packb(extension.parts(value))
+        packing.add(len(data))
+        return msgpack.ExtType(extension.code, data)
     if depth >= DEPTH_MAX:
         raise ValueError(f"value is nested deeper than {DEPTH_MAX} levels")
     if kind is dict:
         value = _with_plain_keys(value)
+        packing.add_items(value)
+        packing.add_items(value.values())
         return {
-            key: item if type(item) in _SCALARS else _packable(item, depth + 1, versions)
+            key: item if type(item) in _SCALARS else _packable(item, depth + 1, packing)
             for key, item in value.items()
         }
-    items = [item if type(item) in _SCALARS else _packable(item, depth + 1, versions) for item in value]
+    packing.add_items(value)
+    items = [item if type(item) in _SCALARS else _packable(item, depth + 1, packing) for item in value]
     if kind is list:
         return items
     if kind is not tuple:
@@ -254,21 +289,23 @@ def pack_value(value: Any, bytes_max: int = VALUE_BYTES_MAX) -> bytes:
         ValueError: an int does not fit in 64 bits, or the value is nested too deeply.
         ValueTooLarge: the result exceeds `bytes_max`.
     """
-    versions: list[int] = []
     try:
         blob: bytes
+        if type(value) in _SIZED and len(value) > bytes_max:
+            raise _too_large(f"at least {len(value)}", bytes_max)
         if type(value) in _SCALARS:
             blob = _encode_scalar(value)
         else:
-            blob = msgpack.packb(_packable(value, 0, versions))
+            packing = _Packing(bytes_max)
+            blob = msgpack.packb(_packable(value, 0, packing))
+            if packing.version > 1:
+                blob = bytes((VERSION_MARKER, packing.version)) + blob
     except UnicodeEncodeError as error:
         raise ValueError(f"cannot store a str that is not valid Unicode: {error.reason}") from None
     except OverflowError:
         raise ValueError("an int must fit in 64 bits: store larger numbers as strings") from None
-    if versions:
-        blob = bytes((VERSION_MARKER, max(versions))) + blob
     if len(blob) > bytes_max:
-        raise ValueTooLarge(f"value of {len(blob)} bytes exceeds the limit of {bytes_max} bytes")
+        raise _too_large(len(blob), bytes_max)
     return blob
 
 

@@ -12,9 +12,10 @@ Invariants:
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, ParamSpec, Self
 
+from raftcoord.client.batches import PackedItems, pack_items
 from raftcoord.client.callbacks import check_function
 from raftcoord.client.handle import Handle, full_name, missing_attribute_error
 from raftcoord.client.typed_handle import TypedHandle
@@ -61,8 +62,7 @@ class SyncHandle:
             raise missing_attribute_error(self, name)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        _, (_, *rest) = self._aio.__reduce__()
-        return _restore, (type(self), *rest)
+        return _restore, self._aio._restore_arguments(type(self))
 
 
 async def _wait_for(aio: Any) -> None:
@@ -109,6 +109,11 @@ class SyncTypedHandle(SyncHandle):
     def _stored(self, value: Any) -> Any:
         """Serialize a typed argument in the calling thread. An untyped argument is passed through."""
         return value if self._converters is None else Stored(self._converters[0](value))
+
+    def _stored_batch(self, values: Iterable[Any]) -> PackedItems:
+        """Consume and serialize a batch in the calling thread."""
+        pack = self._aio._pack if self._converters is None else self._converters[0]
+        return PackedItems(pack_items(values, pack))
 
     def _converted(self, result: Any) -> Any:
         """Deserialize a `Stored` result in the calling thread. Other results are passed through."""

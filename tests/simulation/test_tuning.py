@@ -25,6 +25,7 @@ _WIRE = "a larger operation fails to decode: tests/unit/protocol/test_protocol_o
 # Limits that are not randomized, each with the reason.
 NOT_DRAWN = {
     "raftcoord.client.addresses.ADDRESSES_MAX": _ARGUMENT,
+    "raftcoord.objects.store.pipeline_handle._YIELDS_MAX": "simulated time does not pass during computation",
     "raftcoord.objects.queue.handle._JOIN_PAUSE_S_MAX": "the longest polling interval",
     "raftcoord.objects.schedule.operations.ITEMS_MAX": "no run misses that many items",
     "raftcoord.objects.schedule.operations.TIMES_LENGTH_MAX": _WIRE,

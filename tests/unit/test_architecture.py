@@ -114,12 +114,12 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "logs metrics timer_heap",
     ),
     "client": (
-        "__init__ handle lease_handle typed_handle holdings stale_reads client_info",
+        "__init__ handle lease_handle typed_handle holdings stale_reads client_info batches",
         "client core follower_reads background callbacks",
         "current",
         "session",
         "net",
-        "addresses deadline timeouts typed_values token_source ownership forking logs states",
+        "addresses deadline timeouts typed_values token_source ownership forking logs states limit_errors",
     ),
     "storage": (
         "__init__ boot_history vote_floor repair data_directory rejoin eligibility",

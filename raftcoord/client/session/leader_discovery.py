@@ -22,6 +22,7 @@ from typing import Any, Final
 import msgspec
 
 from raftcoord.client.addresses import ADDRESSES_MAX, KnownReplicas
+from raftcoord.client.limit_errors import explain_limit
 from raftcoord.client.net.backoff import ConnectTimeouts
 from raftcoord.client.net.connection import ClientLink
 from raftcoord.client.net.handshake import is_hello, permanent_rejection, try_handshake
@@ -330,7 +331,7 @@ def _summarize_rejections(rejections: Mapping[Endpoint, _Rejection]) -> str:
 
 def _describe(rejection: _Rejection) -> str:
     if rejection.code is None or rejection.code in _SELF_EXPLANATORY_CODES:
-        return str(rejection.payload)
+        return explain_limit(str(rejection.payload))
     if rejection.code == Code.NOT_LEADER:
         leader = rejection.payload
         if leader:

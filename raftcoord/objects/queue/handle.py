@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from queue import Empty
 from types import UnionType
 from typing import Any, ClassVar, Final, Literal, NoReturn, overload
 
+from raftcoord.client.batches import pack_items
 from raftcoord.client.client import Client
-from raftcoord.client.handle import TimeoutMessages, each_of
+from raftcoord.client.handle import TimeoutMessages
 from raftcoord.client.logs import get_logger
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_handle import TypedHandle
@@ -50,19 +52,14 @@ from raftcoord.protocol.errors import (
     UnsupportedVersion,
     ValueTooLarge,
 )
-from raftcoord.protocol.frames import FRAME_BYTES_MAX
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX, RESULT_BYTES_MAX
 from raftcoord.protocol.public import public
-from raftcoord.protocol.values import VALUE_BYTES_MAX, Name, pack_value
+from raftcoord.protocol.values import VALUE_BYTES_MAX, Name
 
 logger = get_logger(__name__)
 
 _JOIN_PAUSE_S: Final = 0.05  # doubles after each poll
 _JOIN_PAUSE_S_MAX: Final = 1.0
-
-
-_ENVELOPE_BYTES: Final = 64 * 1024  # reserved in a frame for the sequence, `acked`, the name and other fields
-_ITEM_HEADER_BYTES: Final = 5
 
 
 @public("raftcoord.aio")
@@ -251,12 +248,24 @@ class Queue(TypedHandle[T]):
             ValueTooLarge: the batch exceeds 10,000 items, 8 MiB or the queue's `maxsize`.
         """
         blobs = pack_items(values, self._pack)
+        put = functools.partial(
+            put_operation, self._key, blobs, delay=delay, priority=priority, headers=headers, ttl=ttl
+        )
+        if not blobs:  # only validate the arguments: without a request, the queue accepts no options
+            put(None)
+            return
         with self._declared_options as options:
-            operation = put_operation(
-                self._key, blobs, options, delay=delay, priority=priority, headers=headers, ttl=ttl
-            )
-            if blobs:
+            operation = put(options)
+            try:
                 await self._call(operation, timeout)
+            except ValueTooLarge as error:
+                self._note_batch_size(error, len(blobs))
+                raise
+
+    def _note_batch_size(self, error: ValueTooLarge, count: int) -> None:
+        """Add the sizes that the cluster's error text lacks."""
+        maxsize = f", and this handle has maxsize={self.maxsize}" if self.maxsize else ""
+        error.add_note(f"The batch has {count:,} items{maxsize}.")
 
     @overload
     async def get(self, timeout: Timeout = None, batch: Literal[False] = False) -> T: ...  # type: ignore[overload-overlap]
@@ -288,6 +297,9 @@ class Queue(TypedHandle[T]):
         with self._declared_options as options:
             try:
                 blobs = await self._call(get_operation(self._key, count, options), timeout)
+            except ValueTooLarge as error:
+                self._note_batch_size(error, count)
+                raise
             except CallTimeout as error:
                 if batch is False and type(timeout) is int and timeout > 1:
                     error.add_note(
@@ -514,18 +526,3 @@ def item_count(batch: bool | int) -> int:
     if not 1 <= batch <= BATCH_ITEMS_MAX:
         raise ValueError(f"batch must be between 1 and {BATCH_ITEMS_MAX}, not {batch}")
     return batch
-
-
-def pack_items(values: Iterable[Any], pack: Callable[[Any], bytes] = pack_value) -> list[bytes]:
-    """Serialize the items of one put. Raises TypeError or ValueTooLarge before anything is sent."""
-    blobs: list[bytes] = []
-    bytes_left = FRAME_BYTES_MAX - _ENVELOPE_BYTES
-    for value in each_of(values):
-        blob = pack(value)
-        bytes_left -= len(blob) + _ITEM_HEADER_BYTES
-        if len(blobs) == BATCH_ITEMS_MAX:
-            raise ValueTooLarge(f"a put is limited to {BATCH_ITEMS_MAX} items; split the batch")
-        if bytes_left < 0:
-            raise ValueTooLarge(f"a put is limited to {FRAME_BYTES_MAX} bytes; split the batch")
-        blobs.append(blob)
-    return blobs

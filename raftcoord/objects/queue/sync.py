@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import TracebackType, UnionType
 from typing import Any, Generic, Literal, overload
 
-from raftcoord.client.handle import each_of
 from raftcoord.client.ownership import on_behalf_of_this_thread
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import T
@@ -310,12 +309,7 @@ class Queue(SyncQueue, Generic[T]):
         """
         self._client.run(
             self._aio.put_many(
-                list(map(self._stored, each_of(values))),
-                timeout,
-                delay=delay,
-                priority=priority,
-                headers=headers,
-                ttl=ttl,
+                self._stored_batch(values), timeout, delay=delay, priority=priority, headers=headers, ttl=ttl
             )
         )
 

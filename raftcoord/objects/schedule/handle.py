@@ -154,7 +154,10 @@ class Schedule(Handle):
             due_times.Cron(cron, tz)  # validate before normalizing, so that an error quotes the original
             text = f"cron {tz} {' '.join(cron.split())}"
         if len(text) > TIMES_LENGTH_MAX:
-            raise ValueError(f"{cron!r:.80} is too long for a cron expression")
+            raise ValueError(
+                f"{cron!r:.80} is too long for a cron expression: {len(text)} characters with the time zone "
+                f"(limit: {TIMES_LENGTH_MAX})"
+            )
         times, zone = due_times.parse_schedule(text), due_times.load_zone(tz)
         super().__init__(name, client)
         queue = getattr(into, "_aio", into)  # unwrap a synchronous queue

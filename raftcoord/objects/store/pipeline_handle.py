@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from types import TracebackType
-from typing import Any, Self, Unpack, cast
+from typing import Any, Final, Self, Unpack, cast
 
 from raftcoord.client.client import Client
 from raftcoord.client.timeouts import Timeout, parse_timeout
@@ -20,6 +20,9 @@ from raftcoord.objects.variable.operations import Add, Delete
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.protocol.public import public
 
+_YIELD_INTERVAL_S: Final = 0.001
+_YIELDS_MAX: Final = 16  # enough iterations of the event loop to process a response and send a request
+
 
 @public("raftcoord.aio")
 class Pipeline:
@@ -32,6 +35,8 @@ class Pipeline:
 
     def __init__(self, client: Client, timeout: Timeout = None) -> None:
         self._backlog = Backlog(client, parse_timeout(timeout), lambda function: function())
+        self._now = client.clock.now
+        self._yielded_at = self._now()
 
     def __repr__(self) -> str:
         return f"<aio.Pipeline {self._backlog!r}>"
@@ -87,6 +92,13 @@ class Pipeline:
     async def _add(self, write: Write) -> None:
         while not self._backlog.for_this_process().add(write):
             await self._backlog.for_this_process().wait_for_room()
+        # A caller that awaits nothing else would starve the sender and the keepalives. Yield once per
+        # interval that has passed, so that a slow caller does not slow them down. Yield only after `add`, or
+        # a concurrent call could overtake this one.
+        if (intervals := (self._now() - self._yielded_at) / _YIELD_INTERVAL_S) >= 1:
+            for _ in range(min(int(intervals), _YIELDS_MAX)):
+                await asyncio.sleep(0)
+            self._yielded_at = self._now()
 
 
 def put_write(queue: Queue[T], value: T, item: ItemOptions) -> Write:

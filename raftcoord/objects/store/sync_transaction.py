@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 
 from raftcoord.client.callbacks import check_function
 from raftcoord.client.deadline import Deadline
-from raftcoord.client.handle import each_of
 from raftcoord.client.ownership import on_behalf_of_this_thread
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import D, T
@@ -81,7 +80,7 @@ class Transaction:
 
     def put_many(self, queue: Queue[T], values: Iterable[T], **items: Unpack[ItemsOptions]) -> None:
         """Append several items as a single write, with the same options as `Queue.put_many`."""
-        self._aio.put_many(aio_of(queue, "put_many"), map(queue._stored, each_of(values)), **items)
+        self._aio.put_many(aio_of(queue, "put_many"), queue._stored_batch(values), **items)
 
     def ack(self, claim: Claim[Any]) -> None:
         """Acknowledge a claimed item."""

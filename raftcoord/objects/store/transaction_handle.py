@@ -17,12 +17,14 @@ from typing import Any, Final, NamedTuple, NoReturn, TypeVar, Unpack, overload
 
 from msgspec.structs import replace
 
+from raftcoord.client.batches import pack_items
 from raftcoord.client.callbacks import check_function
 from raftcoord.client.client import Client
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.handle import Handle
 from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import LeaseHandle
+from raftcoord.client.limit_errors import explain_limit
 from raftcoord.client.session.state import ClientSession
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import D, T
@@ -30,7 +32,7 @@ from raftcoord.objects.event import operations as event
 from raftcoord.objects.event.handle import Event
 from raftcoord.objects.queue import operations as queue_operations
 from raftcoord.objects.queue.claim_handle import Claim
-from raftcoord.objects.queue.handle import Queue, pack_items
+from raftcoord.objects.queue.handle import Queue
 from raftcoord.objects.queue.options_handle import ItemOptions, ItemsOptions, put_operation
 from raftcoord.objects.store.operations import (
     PARTS_MAX,
@@ -132,7 +134,7 @@ class Transaction:
             blob, revision = await self._read(variable)
             if variable._key in self._values:  # another task of the function read or wrote it meanwhile
                 return await self.get(variable, default)
-            self._conditions.append(_Part(Is(variable._key, revision), variable, was_read=True))
+            self._add_condition(_Part(Is(variable._key, revision), variable, was_read=True))
             value = UNSET if blob is None else variable._unpack(blob)
             self._values[variable._key] = value
         if value is not UNSET:
@@ -198,14 +200,14 @@ class Transaction:
         check_handle_type(variable, "require")
         expected = None if value is UNSET else variable._pack(value)
         self._check(variable)
-        self._conditions.append(_Part(Is(variable._key, expected), variable))
+        self._add_condition(_Part(Is(variable._key, expected), variable))
 
     def hold(self, lease: LeaseHandle) -> None:
         """Require that this task still holds a lock, lease or claim, or `transact` raises `LockLost`."""
         check_handle_type(lease, "hold")
         self._check(lease)
         hold = self._bind(lease)
-        self._conditions.append(_Part(Holds(hold.fence), lease))
+        self._add_condition(_Part(Holds(hold.fence), lease))
 
     def set(self, variable: Variable[T], value: T, *, ttl: Timeout = None, ephemeral: bool = False) -> None:
         """Set a variable, with the same options as `Variable.set`."""
@@ -277,15 +279,16 @@ class Transaction:
                 f"{handle._what} uses a different client than the transaction; create it with the "
                 "transaction's client="
             )
-        if len(self._conditions) >= PARTS_MAX:
-            raise ValueError(f"a transaction is limited to {PARTS_MAX} reads and conditions")
+
+    def _add_condition(self, part: _Part) -> None:
+        _check_capacity(self._conditions, "reads and conditions", part.handle)
+        self._conditions.append(part)
 
     def _add_change(self, operation: Change, handle: Handle) -> None:
         self._check(handle)
-        if len(self._changes) >= PARTS_MAX:
-            raise ValueError(f"a transaction is limited to {PARTS_MAX} writes")
         if isinstance(handle, Variable):  # the last write to a variable wins
             self._changes = [part for part in self._changes if not _is_same_variable(part.handle, handle)]
+        _check_capacity(self._changes, "writes", handle)
         self._changes.append(_Part(operation, handle))
 
     async def commit(self) -> bool:
@@ -314,7 +317,8 @@ class Transaction:
                 claim._holdings.forget(hold)
             return True
         if type(payload) is not list:
-            raise exception_for(code, f"the transaction was rejected: {payload or Code(code).name.lower()}")
+            reason = explain_limit(str(payload or Code(code).name.lower()))
+            raise exception_for(code, f"the transaction was rejected: {reason}")
         index, reason = payload
         part = parts[index]
         if not part.was_read:
@@ -355,6 +359,14 @@ class Transaction:
         if isinstance(part.operation, Is):
             raise Conflict(f"{part.handle._what} does not have the value that the transaction requires")
         part.handle._raise_for_code(Code.NOT_HOLDER if isinstance(part.operation, Holds) else code, reason)
+
+
+def _check_capacity(parts: list[_Part], what: str, handle: Handle) -> None:
+    if len(parts) >= PARTS_MAX:
+        raise ValueError(
+            f"a transaction is limited to {PARTS_MAX} {what}, and {handle._what} would be number "
+            f"{len(parts) + 1}; split the transaction"
+        )
 
 
 def check_handle_type(

@@ -15,6 +15,7 @@ from types import UnionType
 from typing import Any, ClassVar, Final, NamedTuple
 
 from raftcoord.client.background import LoopLocal
+from raftcoord.client.batches import pack_items
 from raftcoord.client.callbacks import wrap_callback
 from raftcoord.client.client import Client
 from raftcoord.client.deadline import Deadline
@@ -24,7 +25,6 @@ from raftcoord.client.session.grant_handoff import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, parse_duration_ms
 from raftcoord.client.typed_handle import TypedHandle
 from raftcoord.client.typed_values import T
-from raftcoord.objects.queue.handle import pack_items
 from raftcoord.objects.topic.operations import BYTES_MAX, MESSAGES_MAX, Delete, Publish, Read, Status
 from raftcoord.protocol.errors import CallTimeout, Code, Rejected, SessionLost
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX, SEQUENCE_MAX

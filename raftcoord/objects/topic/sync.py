@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable
 from types import UnionType
 from typing import Generic
 
-from raftcoord.client.handle import each_of
 from raftcoord.client.ownership import on_behalf_of_this_thread
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import T
@@ -77,7 +76,7 @@ class Pub(SyncTypedHandle, Generic[T]):
 
         Raises the same errors as `put`, and `ValueTooLarge` for more than 10,000 messages or 8 MiB in total.
         """
-        return self._client.run(self._aio.put_many(list(map(self._stored, each_of(messages))), timeout))
+        return self._client.run(self._aio.put_many(self._stored_batch(messages), timeout))
 
     def status(self, timeout: Timeout = None) -> TopicStatus:
         """Return the offsets and the total size of the retained messages."""

@@ -6,6 +6,7 @@ import inspect
 import itertools
 import pickle
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
@@ -145,7 +146,9 @@ def test_handles_wake_up_with_their_options(kind: str) -> None:
         _, (_, options, address, _, _) = original.__reduce__()
         assert woken.__reduce__()[1] == (type(original), options, address, None, NOTHING_LEARNED)
         assert address == client.address
-        assert len(options) == len(inspect.signature(type(original)).parameters) - NOT_PICKLED[kind]
+        every_option = (original if flavour is aio else original._aio)._options()
+        assert (woken if flavour is aio else woken._aio)._options() == every_option
+        assert len(every_option) == len(inspect.signature(type(original)).parameters) - NOT_PICKLED[kind]
         if flavour is raftcoord:
             woken.client.close()
             client.close()
@@ -187,3 +190,27 @@ def test_clients_are_shared_within_a_namespace(addresses: Addresses, namespace: 
         assert registry.for_addresses(addresses, namespace=namespace) is found
         found.closed = True
         assert registry.find(addresses, namespace) is None
+
+
+@pytest.mark.parametrize("module", [raftcoord, aio])
+@pytest.mark.parametrize(
+    ("kind", "given"),
+    [
+        ("Queue", {}),
+        ("Queue", {"maxsize": 0, "unused_ttl": "1h", "type": int}),
+        ("Variable", {}),
+        ("Pub", {}),
+        ("Pub", {"retention_count": 5}),
+        ("Election", {}),
+        ("Election", {"value": False}),
+        ("Schedule", {"into": "jobs", "every": "1h"}),
+        ("Semaphore", {"max_leases": 3}),
+        ("Lock", {}),
+    ],
+)
+def test_a_pickle_has_only_the_given_arguments(module: Any, kind: str, given: dict[str, Any]) -> None:
+    """An older release refuses arguments that it does not know."""
+    with closing(raftcoord.Client("127.0.0.1:1")) as client:
+        handle = getattr(module, kind)(name="x", client=client.aio if module is aio else client, **given)
+        _, (_, options, *_) = handle.__reduce__()
+    assert options == {"name": "x", **given}

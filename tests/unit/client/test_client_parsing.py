@@ -13,14 +13,15 @@ import pytest
 
 import raftcoord
 from raftcoord import aio
+from raftcoord.client import batches
 from raftcoord.client.addresses import parse_addresses
+from raftcoord.client.batches import pack_items
 from raftcoord.client.client import check_client_name
 from raftcoord.client.net.backoff import BACKOFF_INITIAL_S, BACKOFF_MAX_S, Backoff
 from raftcoord.client.session.keepalive import silence_timeout_s
 from raftcoord.client.session.state import LISTED_MAX
 from raftcoord.client.timeouts import parse_duration, parse_timeout
 from raftcoord.objects.lock.handle import check_names, check_num_locks
-from raftcoord.objects.queue import handle as aio_queue
 from raftcoord.objects.queue.operations import Put
 from raftcoord.objects.variable.handle import NOT_GIVEN, UNSET, pack_condition
 from raftcoord.protocol.errors import ValueTooLarge
@@ -99,7 +100,7 @@ def test_what_is_no_address_is_refused(address: str) -> None:
 def test_what_may_be_iterated_over_may_be_an_iterator() -> None:
     assert parse_addresses(iter(["a:1", "b:2"])) == ("a:1", "b:2")
     assert list(check_names(iter("ab")).values()) == ["a", "b"]
-    assert aio_queue.pack_items(iter([1, 2])) == [b"\x01", b"\x02"]
+    assert pack_items(iter([1, 2])) == [b"\x01", b"\x02"]
 
 
 def test_pauses_grow_from_short_to_the_bound_and_start_over() -> None:
@@ -133,13 +134,13 @@ def test_conditions_of_compare_and_set() -> None:
 
 
 def test_a_batch_that_cannot_be_put_is_refused_whole() -> None:
-    assert aio_queue.pack_items([1, "a"]) == [b"\x01", b"\xa1a"]
-    with pytest.raises(ValueTooLarge, match=f"{BATCH_ITEMS_MAX} items"):
-        aio_queue.pack_items(range(BATCH_ITEMS_MAX + 1))
+    assert pack_items([1, "a"]) == [b"\x01", b"\xa1a"]
+    with pytest.raises(ValueTooLarge, match=f"{BATCH_ITEMS_MAX:,} items, not {BATCH_ITEMS_MAX + 1:,}"):
+        pack_items(range(BATCH_ITEMS_MAX + 1))
     with pytest.raises(ValueTooLarge, match=r"a put is limited to .* bytes"):
-        aio_queue.pack_items([b"x" * 1_000_000] * 9)
+        pack_items([b"x" * 1_000_000] * 9)
     with pytest.raises(TypeError, match="object"):
-        aio_queue.pack_items([1, object()])
+        pack_items([1, object()])
 
 
 @pytest.mark.parametrize("count", [9, 100, 3000, BATCH_ITEMS_MAX])
@@ -148,13 +149,13 @@ def test_a_put_is_as_large_as_a_frame_allows(count: int) -> None:
 
     def fits(length: int) -> bool:
         try:
-            aio_queue.pack_items([b"x" * length] * count)
+            pack_items([b"x" * length] * count)
         except ValueTooLarge:
             return False
         return True
 
     longest = bisect_left(range(1_000_000), True, key=lambda length: not fits(length)) - 1
-    items = aio_queue.pack_items([b"x" * longest] * count)
+    items = pack_items([b"x" * longest] * count)
     name = pack_name("n" * (NAME_BYTES_MAX - 3))
     frame = encode_frame([SEQUENCE_MAX, [SEQUENCE_MAX] * LISTED_MAX, Put(name, items)])
     assert FRAME_BYTES_MAX - 100_000 < len(frame) <= FRAME_BYTES_MAX
@@ -205,8 +206,8 @@ def test_random_names_do_not_meet() -> None:
 
 @pytest.mark.parametrize("count", [1, 7, BATCH_ITEMS_MAX])
 def test_a_put_may_have_exactly_as_many_bytes_as_are_left_for_its_items(count: int) -> None:
-    left = FRAME_BYTES_MAX - aio_queue._ENVELOPE_BYTES - count * aio_queue._ITEM_HEADER_BYTES
+    left = FRAME_BYTES_MAX - batches._ENVELOPE_BYTES - count * batches._ITEM_HEADER_BYTES
     small = [b""] * (count - 1)
-    assert len(aio_queue.pack_items([*small, bytes(left)], bytes)) == count
+    assert len(pack_items([*small, bytes(left)], bytes)) == count
     with pytest.raises(ValueTooLarge, match=r"a put is limited to .* bytes"):
-        aio_queue.pack_items([*small, bytes(left + 1)], bytes)
+        pack_items([*small, bytes(left + 1)], bytes)

@@ -94,7 +94,7 @@ async def test_many_puts_share_few_requests(version: int, tmp_path: Path) -> Non
                 await pipeline.put(queue, number, key=number)
             for number in range(128):
                 await pipeline.set(aio.Variable(number, client), number)
-        assert requests_of(client) - 3 == {1: 256, 2: 130, 3: 4}[version]
+        assert requests_of(client) - 3 == {1: 256, 2: 130, 3: 4}[min(version, 3)]
         assert await queue.get(batch=True) == [*range(2500), *range(128)]
 
 
@@ -314,6 +314,29 @@ async def test_a_generator_that_is_closed_in_the_block_drops_nothing(server: Rep
         await anext(overflowing)
         with pytest.raises(errors.CallTimeout):
             await overflowing.aclose()
+
+
+class BusyClock(LoopClock):
+    """The loop's time, plus the time that the test pretends to have spent computing."""
+
+    busy_s = 0.0
+
+    def now(self) -> float:
+        return super().now() + self.busy_s
+
+
+async def test_a_busy_caller_lets_the_pipeline_send_in_call_order(server: ReplicaServer) -> None:
+    clock = BusyClock()
+    async with aio.Client(server.config.listen, runtime=Runtime(clock=clock)) as client:
+        queue, before = aio.Queue[int]("q"), requests_of(client)
+        async with client.pipeline() as pipeline:
+            for number in range(10):
+                clock.busy_s += 0.002
+                await pipeline.put(queue, number)
+            assert requests_of(client) > before
+            clock.busy_s += 0.01
+            await asyncio.gather(*(pipeline.put(queue, number) for number in (10, 11)))
+        assert await queue.get(batch=True) == list(range(12))
 
 
 async def test_a_cancelled_flush_stops_nothing(server: ReplicaServer) -> None:
