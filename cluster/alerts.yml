@@ -105,7 +105,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.instance }} is over 90% full."
+          summary: "{{ $labels.instance }} has used over 90% of its disk space."
           description: >-
             Look for unrelated files and for a `damaged` subdirectory. A replica needs space for its log and two
             snapshots.
@@ -182,7 +182,7 @@ groups:
         expr: 4 * 86400 < raftcoord_certificate_left_seconds < 21 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "A certificate of {{ $labels.instance }} expires within three weeks."
+          summary: "{{ $labels.instance }} has a TLS certificate that expires within three weeks."
           description: &certificates >-
             The `setting` label identifies the file, `tls_cert` or `tls_ca`. Replace it; no restart is needed. With
             `tls_ca`, replicas reject expired certificates, and the cluster loses its leader as they reconnect.
@@ -190,7 +190,7 @@ groups:
         expr: raftcoord_certificate_left_seconds <= 4 * 86400
         labels: {severity: critical}
         annotations:
-          summary: "A certificate of {{ $labels.instance }} expires within four days, or has expired."
+          summary: "{{ $labels.instance }} has a TLS certificate that expires within four days, or has expired."
           description: *certificates
       - alert: RaftcoordUpgradeUnfinished
         expr: min by (job, namespace, app_kubernetes_io_instance) (raftcoord_cluster_version_max) > max by (job, namespace, app_kubernetes_io_instance) (raftcoord_cluster_version)
