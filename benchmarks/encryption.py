@@ -98,8 +98,11 @@ def main() -> None:
     """Run the benchmark and print the medians."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--data-dir", type=Path, default=Path(tempfile.gettempdir()))
-    folder = Path(tempfile.mkdtemp(prefix="encryption-", dir=parser.parse_args().data_dir))
-    with raftcoord_cluster(folder) as plain, raftcoord_cluster(folder, **_certificate(folder)) as encrypted:
+    with (
+        tempfile.TemporaryDirectory(prefix="encryption-", dir=parser.parse_args().data_dir) as directory,
+        raftcoord_cluster(Path(directory)) as plain,
+        raftcoord_cluster(Path(directory), **_certificate(Path(directory))) as encrypted,
+    ):
         token = Admin(encrypted.address, secret=encrypted.settings["secret"]).add_token("load", write=["*"])
         for name, load in LOADS.items():
             ratios = []

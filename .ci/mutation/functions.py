@@ -23,7 +23,7 @@ GENERATED: Final = "sync"  # the file name prefix of generated modules
 # Not mutated: debugging output, and the quiescence predicates that only the simulation calls.
 UNJUDGED: Final = frozenset({"__repr__", "__str__", "is_at_rest", "at_work"})
 ALSO_ASKED_BY_THE_PRODUCT: Final = frozenset(
-    {"Outbox.is_at_rest", "Rounds.is_at_rest", "CopyOnWrite.is_at_rest"}
+    {"CopyOnWrite.is_at_rest", "SessionCleanup.is_at_rest", "SlowDiskTransfer.is_at_rest"}
 )
 WITHOUT_JUDGE: Final = "__main__.py"  # runs only in separate processes
 

@@ -47,7 +47,7 @@ class Upgrade(NamedTuple):
 
 
 class Comparison(NamedTuple):
-    """The result of a consistency check, which compares the replicas' state hashes.
+    """The result of a corruption check, which compares the replicas' state hashes.
 
     Attributes:
         majority: whether a majority of all replicas agrees. If so, the `different` replicas have stopped.
@@ -164,7 +164,7 @@ class Admin:
         return Upgrade(response["before"], response["after"])
 
     def verify(self, timeout: float = VERIFY_TIMEOUT_S) -> Comparison:
-        """Run a consistency check: compare the state hashes of all replicas.
+        """Run a corruption check: compare the state hashes of all replicas.
 
         If a majority agrees, any replica that differs from it stops.
         """

@@ -187,7 +187,7 @@ def _lost_replica_problems(
 def _replica_problems(row: dict[str, Any], name: str, commands: CommandFormatter) -> Iterator[Problem]:
     if flaw := row.get("secret_flaw"):  # 0.2.0 reports neither this nor `warnings`
         text = f"The cluster is open to unauthorized access: the secret of {name} {flaw}"
-        yield Problem(text, False, "openssl rand -hex 16")
+        yield Problem(text, False, "openssl rand -hex 32")
     for missing in row["missing"]:
         yield Problem(f"{name} is waiting for {missing}", False)
     if row["problem"]:

@@ -168,7 +168,7 @@ class Queue(DaskHandle[StoredQueue]):
                 not wait.
             batch: an integer n waits for n items and returns them as a list. True returns all available
                 items, fetched in parts of up to 10,000 items or about 3 MiB. If a later part fails, the items
-                fetched so far are returned; if the call is cancelled, they are lost.
+                fetched so far are returned; if the call is canceled, they are lost.
 
         Raises:
             TimeoutError: too few items were available; none was removed.

@@ -293,9 +293,9 @@ class Machine:
                 loan.kind.confirm_loan(loan)
         # Request deduplication (Raft paper, section 8; thesis, 6.3). If the leader commits a command and
         # fails before responding, the client's retry puts the command in the log a second time.
-        if sequence in session.results or sequence in session.waits or sequence <= session.floor:
+        if (result := session.deduplicate(sequence)) is not None:
             context.account_results(session)
-            return session.cached_result(sequence)
+            return result
         if not session.has_room_for(operation) and type(operation) is not CloseSession:
             context.account_results(session)
             return _TOO_MANY_UNCONFIRMED

@@ -130,12 +130,17 @@ class Session:
         """Whether this sequence number has already been applied, or can no longer be."""
         return sequence <= self.floor or sequence in self.results or sequence in self.waits
 
-    def cached_result(self, sequence: int) -> Result:
-        """Return the result for a duplicate: the cached result, WAITING, or STALE if it was evicted."""
+    def deduplicate(self, sequence: int) -> Result | None:
+        """Return None for a new sequence number.
+
+        For a duplicate, return the cached result, WAITING, or STALE if the result was evicted.
+        """
         result = self.results.get(sequence)
         if result is not None:
             return result
-        return WAITING if sequence in self.waits else STALE
+        if sequence in self.waits:
+            return WAITING
+        return STALE if sequence <= self.floor else None
 
     def add_loan(self, sequence: int, loan: Loan) -> int:
         """Attach a loan to the result with this sequence number, and return the loan's size in bytes."""

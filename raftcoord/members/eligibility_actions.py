@@ -82,8 +82,8 @@ def apply_policy(
                     mark_for_rejoin(disk, diagnosis.path, diagnosis.join)
                     logger.warning("folder_given_up folder=%s/given_up", diagnosis.path)
                     return RestartRequired(
-                        f"replica {diagnosis.name!r} moved its data directory to "
-                        f"{diagnosis.path}/given_up and is rejoining as a new member"
+                        f"replica {diagnosis.name!r} will archive its data directory in "
+                        f"{diagnosis.path}/given_up and rejoin as a new member"
                     )
                 case Action.WAIT:
                     raise PeerRejected(advice)

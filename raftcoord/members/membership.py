@@ -9,7 +9,7 @@ predecessor stopped. A new voter goes from *expected* to *joining* to *voter*.
 
 Invariants:
   1. Consecutive configurations differ by at most one voter, so their quorums always overlap.
-  2. A removed identity never becomes a member again.
+  2. A removed identity never becomes a member again, as long as it is among the last `REMOVED_MAX` removals.
   3. Ids are never reused. A member's id belongs to one identity, and so to one data directory.
   4. A membership request takes effect once, however late a retry arrives.
 """
@@ -41,8 +41,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forb
     Attributes:
         id: its unique Raft id.
         name: its display name, which a replacement reuses.
-        standing: its suffrage. Only voters count towards a quorum. A joining member is promoted to voter once
-            it has caught up; a learner is not.
+        standing: its suffrage (voting status). Only voters count toward a quorum. A joining member is
+            promoted to voter once it has caught up; a learner is not.
         replaces: the id of the member that it is replacing, if any.
         folder: the location of its data directory; recorded from cluster version 2 on.
     """
@@ -60,7 +60,10 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forb
 class ExpectedMember(
     msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True
 ):
-    """A replica that is approved to join, and whose identity is not known yet."""
+    """A replica that is approved to join, and whose identity is not known yet.
+
+    `standing` is the suffrage that it starts with.
+    """
 
     name: str
     peer_address: str
@@ -344,7 +347,7 @@ def has_quorum(membership: Membership, reachable: Collection[str]) -> bool:
 
 
 def _admit_expected(current: Membership, view: PeerView) -> Membership | None:
-    """Add an expected replica that has connected as a non-voting member (thesis, 4.2.1)."""
+    """Once an expected replica connects, add it to the configuration without a vote (thesis, 4.2.1)."""
     for identifier, contact in sorted(view.connected.items()):
         expected = find_expected(current, contact)
         if expected is None or current.find(identifier) is not None:
@@ -452,8 +455,8 @@ def can_auto_rejoin(current: Membership, old: Member, contact: Contact) -> bool:
     """Whether a wiped replica may replace a member without an operator's request.
 
     It must have the same address and data directory path. Otherwise the old directory may be elsewhere or
-    unmounted rather than lost. No other member may be joining, and enough voters must remain. An approval
-    that no replica has used yet does not block the rejoin.
+    unmounted rather than lost. No other member may be joining, and enough voters must remain. An unused
+    approval for another member does not block the rejoin.
     """
     if not has_same_location(old, contact):
         return False

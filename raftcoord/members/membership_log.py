@@ -38,8 +38,8 @@ class MembershipLog:
         newest: the last configuration in the log, as of the last `refresh`.
         index: the log index of `newest`; 0 if it comes from the snapshot or from bootstrap.
         latest: the configuration that the replica acts on: `newest` as of the last `publish_latest`.
-        committed: the configuration at the commit index, as of the last `publish_committed`. A membership
-            request in it may admit a replica with an empty data directory.
+        committed: the configuration at the commit index, as of the last `publish_committed`. Only an
+            approval in this configuration lets a replica with an empty data directory join.
         removed: the identities whose removal is in `committed` (invariant 3).
     """
 

@@ -320,10 +320,10 @@ class MemberChanges:
 
     async def _transfer_leadership(self, request: _MembershipRequest | None) -> None:
         try:
-            has_ended = await self._transfer()
+            transferred = await self._transfer()
         except NotLeaderError:
             return
-        if not has_ended and request is not None and request in self._requests:
+        if not transferred and request is not None and request in self._requests:
             self._requests.remove(request)
             request.end(
                 RequestImpossible("cannot remove the leader: no other voter could take over; try again later")

@@ -88,7 +88,7 @@ def recover(config: EngineConfig, runtime: Runtime, state_machine: StateMachine)
                     corruption.__cause__ = outcome.__cause__ or corruption.__cause__
                     raise
                 logger.warning("damage_found error=%s", corruption)
-    return recover(config, runtime, state_machine)  # rejoin: the directory is empty now
+    return recover(config, runtime, state_machine)  # rejoin: the next open archives the old files
 
 
 def _diagnose_corruption(config: EngineConfig, disk: Disk, corruption: DataDirectoryDamaged) -> Diagnosis:

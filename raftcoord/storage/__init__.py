@@ -10,7 +10,9 @@ A restart with a corrupt log goes through these steps, driven by `raft/startup.p
   2. `repair.py` searches beyond the corruption for the durable mark: the term and the last entry that the
      replica had synced, and so may have acknowledged.
   3. `eligibility.py` chooses between log repair, rejoining as a new member (`rejoin.py`) and stopping. Repair
-     needs the `heal` setting, at least three voters and a known durable mark.
+     needs the `heal` setting, at least three voters and a known durable mark. With fewer voters and `heal`, a
+     replica that lost only the tail of its log continues without it (`ACCEPT_LOSS`). This is the one
+     exception to invariant 1 of `eligibility.py`: acknowledged writes may be lost.
   4. Log repair stores the durable mark as the vote floor (`vote_floor.py`), truncates the WAL to its intact
      prefix, and recovery starts over.
   5. The leader replicates the missing entries. Until they are durable, the replica does not campaign, and

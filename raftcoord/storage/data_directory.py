@@ -76,7 +76,10 @@ class Excluded(DataDirectoryError):
 
 
 class RestartRequired(DataDirectoryError):
-    """The replica's data directory is now empty, and it must restart to join the cluster as a new member."""
+    """The replica must restart to join the cluster as a new member.
+
+    Its data directory is either still empty, or has the rejoin marker, so that the next open archives it.
+    """
 
 
 class _UnsupportedFormat(ValueError):
@@ -97,9 +100,9 @@ class Owner(
 
     Attributes:
         is_fresh: the replica started with an empty directory, not with restored data.
-        second: if the directory was excluded to prevent a split brain, the message for the operator.
+        second: the exclusion reason, if the directory was excluded to prevent a split brain.
         join: peer addresses to join after a rejoin, for a replica whose configuration has none.
-        is_guarded: peers must authenticate before this replica tells them anything.
+        is_guarded: pre-authentication is required: this replica tells unauthenticated peers nothing.
         release: the release that created the directory; "" before 0.3.0.
         older: peer addresses of the predecessor cluster's voters ("" for an unknown address). Cleared when
             the restored cluster first serves.

@@ -6,7 +6,8 @@ know this, and report it long after startup. So decisions are not cached: `POLIC
 
 Invariants:
   1. A replica keeps its identity only if it can honor the votes and acknowledgments that it gave under that
-     identity.
+     identity. The exception is `ACCEPT_LOSS`: with too few voters to repair its log, a replica continues
+     without the log's lost tail.
   2. The first row of `POLICY` whose conditions all hold applies. If its action fails with an I/O error, the
      next matching row applies. Each problem has a last row with no further condition, so there is always a
      decision. A full disk never causes a rejoin: the replica waits for free space.
@@ -36,7 +37,7 @@ class Condition(Flag):
     WRONG_CLUSTER = auto()  # it bootstrapped its own cluster, but `join` names another
 
     HEAL_ENABLED = auto()  # the `heal` setting is on, and the replica belongs to a cluster
-    FEW_VOTERS = auto()  # fewer than three: it may hold the only copy of a committed entry
+    FEW_VOTERS = auto()  # fewer than three: too few voters to repair the log or to rejoin automatically
     MANY_VOTERS = auto()  # three or more; neither flag is set if the membership is unknown
     REPAIR_IN_PROGRESS = auto()  # a log repair stored the vote floor and was then interrupted
     DURABLE_MARK_KNOWN = auto()  # the last synced term and entry are known despite the corruption

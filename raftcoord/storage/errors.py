@@ -33,7 +33,8 @@ class FatalError(ConsensusError):
 class DurableMark(NamedTuple):
     """The current term and the last log entry as of a synced batch.
 
-    It is an upper bound for what the replica may have acknowledged, or voted in, at that point.
+    It is an upper bound for what the replica may have acknowledged, or voted in, at that point. It is a
+    value, unlike `SyncedMark`, the file that stores one.
     """
 
     term: int

@@ -112,10 +112,10 @@ def _truncate_journal(disk: Disk, journal: str, archive: str, first: int, offset
 
     Segments are moved newest first, so that a crash leaves no gap in their numbers.
     """
-    begins_whole = offset > HEADER_BYTES
-    numbers = _segment_numbers(disk, journal, first + begins_whole)
+    keeps_first_segment = offset > HEADER_BYTES
+    numbers = _segment_numbers(disk, journal, first + keeps_first_segment)
     _move(disk, journal, archive, [segment_name(number) for number in reversed(numbers)])
-    if begins_whole:
+    if keeps_first_segment:
         _copy_and_zero_tail(
             disk, f"{journal}/{segment_name(first)}", f"{archive}/{segment_name(first)}", offset
         )

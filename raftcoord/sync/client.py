@@ -170,7 +170,7 @@ class Client:
     def run(self, coroutine: Coroutine[Any, Any, Any], finish: Callable[[Any], Any] | None = None) -> Any:
         """Run a coroutine that uses asyncio objects on the loop thread, and return its result.
 
-        If the calling thread is interrupted, the coroutine is cancelled.
+        If the calling thread is interrupted, the coroutine is canceled.
 
         Args:
             finish: transforms the result, in the calling thread.

@@ -19,7 +19,7 @@ from raftcoord.protocol.values import Name
 class BarrierBroken(Rejected, BrokenBarrierError):
     """The barrier was broken before all parties arrived, or was reset while the call was waiting.
 
-    Cause: A party timed out, was cancelled or lost its session, or a client called `abort` or `reset`.
+    Cause: A party timed out, was canceled or lost its session, or a client called `abort` or `reset`.
 
     Cure: Find out which party is missing, call `reset`, and have all parties wait again.
     """
@@ -47,7 +47,7 @@ class BarrierStatus(NamedTuple):
 class Barrier(Handle):
     """A distributed, reusable barrier: each party blocks until all parties have arrived.
 
-    As with `threading.Barrier`, a party that times out, is cancelled or loses its session breaks the barrier
+    As with `threading.Barrier`, a party that times out, is canceled or loses its session breaks the barrier
     for all parties, until a client calls `reset`. If that party is partitioned from the cluster, the others
     find out when it reconnects or its session expires. If its call never reached the cluster and its session
     expires, they are never told, so always pass a timeout to `wait`.

@@ -17,7 +17,7 @@ from raftcoord.sync.handle import SyncHandle, given_or_current
 class Barrier(SyncHandle):
     """A distributed, reusable barrier: each party blocks until all parties have arrived.
 
-    As with `threading.Barrier`, a party that times out, is cancelled or loses its session breaks the barrier
+    As with `threading.Barrier`, a party that times out, is canceled or loses its session breaks the barrier
     for all parties, until a client calls `reset`. If that party is partitioned from the cluster, the others
     find out when it reconnects or its session expires. If its call never reached the cluster and its session
     expires, they are never told, so always pass a timeout to `wait`.

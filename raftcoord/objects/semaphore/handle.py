@@ -159,7 +159,7 @@ class Semaphore(LeaseBlock):
     async def close(self, timeout: Timeout = None) -> None:
         """Delete the semaphore. Its leases become invalid, and blocked calls raise `SemaphoreClosed`.
 
-        This handle is unusable afterwards. A new handle with the same name creates a new semaphore.
+        This handle is unusable afterward. A new handle with the same name creates a new semaphore.
         """
         self._closes_in_flight += 1  # refuse new acquires, which would create a new semaphore
         try:

@@ -89,6 +89,6 @@ class Semaphore(SyncLeaseBlock):
     def close(self, timeout: Timeout = None) -> None:
         """Delete the semaphore. Its leases become invalid, and blocked calls raise `SemaphoreClosed`.
 
-        This handle is unusable afterwards. A new handle with the same name creates a new semaphore.
+        This handle is unusable afterward. A new handle with the same name creates a new semaphore.
         """
         self._client.run(self._aio.close(timeout))

@@ -184,7 +184,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         Meta(
             ge=0,
             le=30 * 86_400,
-            description="interval between consistency checks of the replicas' states; 0 disables them",
+            description="interval between corruption checks of the replicas' states; 0 disables them",
         ),
     ] = 300
     segment_bytes: Annotated[
@@ -446,14 +446,14 @@ def check_bootstrap_secret(config: ServerConfig, *, is_new: bool, has_bootstrapp
     if config.secret in EXAMPLE_SECRETS:
         raise ConfigError(
             "secret: this value is an example from the manual, so it is public; generate one for "
-            "all replicas with `openssl rand -hex 16`"
+            "all replicas with `openssl rand -hex 32`"
         )
     if not (config.is_on_loopback or config.client_secrets):
         which = "a new cluster on a network" if is_new else "a cluster that was bootstrapped on loopback"
         where = "" if is_new else " before it listens on a network"
         raise ConfigError(
             f"secret: {which} needs a secret of at least {SECRET_BYTES_MIN} characters{where}, the "
-            "same on all replicas; generate one with `openssl rand -hex 16`"
+            "same on all replicas; generate one with `openssl rand -hex 32`"
         )
 
 

@@ -179,7 +179,7 @@ def _gateway_families(observation: Observation) -> Iterator[Metric]:
         rejected.add_metric([reason], count)
     yield rejected
     comparisons = CounterMetricFamily(
-        _PREFIX + "comparisons", "Consistency checks between replicas, by outcome.", labels=["outcome"]
+        _PREFIX + "comparisons", "Corruption checks across replicas, by outcome.", labels=["outcome"]
     )
     for outcome in ("same", "different", "too_few"):
         comparisons.add_metric([outcome], metrics.comparisons[outcome])

@@ -7,11 +7,11 @@ Batches are numbered consecutively across all segments. Let b be the last batch 
 batches from the start.
 
 Invariants:
-  1. Batch b+2 is written only after b+1 was synced. So if any later batch header verifies, b+1 was durable,
+  1. Batch b+2 is written only after b+1 was synced. So if any header after b+1's verifies, b+1 was durable,
      may have been acknowledged, and is now lost. That is corruption, and no file is modified. The same holds
      if b+1 was written completely (`batch_format.py`) but does not verify.
-  2. Otherwise b+1 was never acknowledged. Its remains are durably zeroed before the next append, so that a
-     later recovery cannot mistake them for data.
+  2. Otherwise b+1 was never acknowledged, unless invariant 6 applies. Its remains are durably zeroed before
+     the next append, so that a later recovery cannot mistake them for data.
   3. Every segment before the active one holds only complete batches and zeros. A gap in the segment numbers,
      or an invalid segment header, is corruption.
   4. The first batch of every segment starts with the hard state, so deleting older segments never loses the

@@ -33,7 +33,10 @@ class SyncedBatch(NamedTuple):
 
 
 class SyncedMark:
-    """The file `synced` in a data directory. Every method may raise OSError."""
+    """The file `synced` in a data directory. Every method may raise OSError.
+
+    This is the file, not a log position: it stores a `SyncedBatch`, which includes a `DurableMark`.
+    """
 
     def __init__(self, disk: Disk, data_dir: str) -> None:
         self._disk = disk

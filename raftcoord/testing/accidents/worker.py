@@ -72,7 +72,7 @@ def main() -> None:
     stdlib_patches.install()
     tasks, outcomes = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
     devnull = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(2 if os.environ.get("DBG") else devnull, 1)
+    os.dup2(devnull, 1)
     spec = msgspec.json.decode(tasks.readline(), type=WorkerSpec)
     # Set up the environment before collection, because modules may create clients at import time.
     os.environ["RAFTCOORD_ADDRESS"] = ",".join(REPLICAS)

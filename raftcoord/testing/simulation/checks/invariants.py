@@ -141,7 +141,7 @@ INVARIANTS: Final[dict[str, str]] = {
         "a call fails with a closed or deleted object only if a client closed or deleted it"
     ),
     "memory is counted": (
-        "a replica counts all bytes of partial frames towards its memory limit, and stops reading "
+        "a replica counts all bytes of partial frames toward its memory limit, and stops reading "
         "from a client that has reached its limit of in-flight requests"
     ),
     "a session ends with its token": (

@@ -60,7 +60,7 @@ class Operator:
     ) -> None:
         """Submit one of the leader's `MemberRequests`. Calls `on_rejected` if it is finally rejected."""
         self.count += 1
-        arguments |= {"name": self._display_name(arguments["name"]), "order": f"order {self.count}"}
+        arguments |= {"name": self._display_name(arguments["name"]), "request_id": f"order {self.count}"}
 
         async def execute(engine: Engine) -> None:
             await MemberRequests(engine).requests[request](**arguments)
