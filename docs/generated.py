@@ -52,7 +52,9 @@ PART = re.compile(
 )
 GROUPS = (raftcoord.NotApplied, raftcoord.Indeterminate, raftcoord.Rejected)
 MIB = 1024 * 1024
-NOT_SENT = ("connection", "request_id", "requester")  # handler parameters that clients do not send
+# Handler parameters that are not among a request's arguments.
+CONTROL_CONTEXT = ("connection", "request_id")
+ADMIN_CONTEXT = ("requester",)
 
 
 def error_classes() -> Iterator[tuple[type[RaftcoordError], dict[str, type[RaftcoordError]]]]:
@@ -212,7 +214,8 @@ def requests() -> str:
     for name, function in {**functions, **control._admin.requests}.items():
         described = function.func if isinstance(function, partial) else function
         meaning, _, _ = cleandoc(described.__doc__ or "").partition("\n\nRaises:")
-        given = [name for name in inspect.signature(function).parameters if name not in NOT_SENT]
+        context = ADMIN_CONTEXT if name in control._admin.requests else CONTROL_CONTEXT
+        given = [name for name in inspect.signature(function).parameters if name not in context]
         rows.append(f"| `{name}({', '.join(given)})` | {' '.join(meaning.split())} |")
     return "\n".join(rows)
 
