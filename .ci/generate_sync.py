@@ -15,6 +15,7 @@ Each asyncio class gets a synchronous *twin* with the same name, public members,
   5. Arguments and results whose type contains `T` are converted in the calling thread; see `SyncTypedHandle`.
   6. A constructor that requires a client is only called by other objects (`Queue.claim`), so the twin has
      none.
+  7. A method whose body is `pass` is copied as it is.
 """
 
 from __future__ import annotations
@@ -215,7 +216,9 @@ class {name}({base}{parameters and f", Generic{parameters}"}):
         by_hand = self.by_hand.get(f"Sync{owner}")
         bases = [] if by_hand is None else [self.by_hand.get(ast.unparse(base)) for base in by_hand.bases]
         shared = [base for base in bases if base is not None and self.names[base.name].startswith(self.name)]
-        if by_hand is not None and any(
+        if isinstance(method.body[-1], ast.Pass):
+            body = "pass"
+        elif by_hand is not None and any(
             f"def _{method.name}(" in ast.unparse(one) for one in (by_hand, *shared)
         ):
             twins = [name for name in self.homes if re.search(rf"\b{name}\b", result)]
@@ -231,7 +234,8 @@ class {name}({base}{parameters and f", Generic{parameters}"}):
                 f"Write its synchronous form as Sync{owner}._{method.name} in sync_base.py."
             )
         lines = [self.homes[owner].docstring(method), *body.splitlines()]
-        decorator = "@property" if is_property else "@ends_block" if method.name == "__aexit__" else ""
+        releases = method.name == "__aexit__" and not isinstance(method.body[-1], ast.Pass)
+        decorator = "@property" if is_property else "@ends_block" if releases else ""
         return f"""
     {decorator}
     def {SPECIAL_METHODS.get(method.name, method.name)}({ast.unparse(method.args)}) -> {result}:

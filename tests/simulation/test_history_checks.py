@@ -9,7 +9,9 @@ from little_history import History
 
 from raftcoord.objects.topic.handle import TopicDeleted
 from raftcoord.protocol.errors import LimitReached, NotHolder, WrongType
+from raftcoord.testing.simulation.kinds.limit import check_rates
 from raftcoord.testing.simulation.records import Outcome
+from raftcoord.testing.world.violation import Violation
 
 
 class TestVariables:
@@ -177,11 +179,34 @@ class TestTopics:
         missed_at(2.3).rejected("topics", "before it was 0.4 s old", fair_clocks=True)
 
 
-def test_a_rate_limit_gives_no_more_turns_than_its_time_allows() -> None:
-    def twice_within(time_s: float) -> History:
-        history = History().add("take_turn", 3, True, at=(0, 0.001), name="turns")
-        return history.add("take_turn", 3, True, at=(0.002, time_s), name="turns")
+class TestRateLimits:
+    @staticmethod
+    def bursts(name: str, permits: int, within_s: float) -> History:
+        history = History().add("take_turn", permits, True, at=(1, 1.001), name=name)
+        return history.add("take_turn", permits, True, at=(1.002, 1 + within_s), name=name)
 
-    twice_within(0.3).check(fair_clocks=True)
-    twice_within(0.1).check()  # the leader's clock may have jumped
-    twice_within(0.1).rejected("never above the rate", "6 permits in 0.100 s", fair_clocks=True)
+    @pytest.mark.parametrize(
+        ("within_s", "clock_rate", "clock_jumps"),
+        [(0.2, 1.0, []), (0.15, 1.4, []), (0.1, 1.0, [(1.05, 0.1)])],
+    )
+    def test_drift_and_jumps_explain_permits(
+        self, within_s: float, clock_rate: float, clock_jumps: Any
+    ) -> None:
+        history = self.bursts("turns", 3, within_s)
+        check_rates(history.records, history.model, clock_rate, clock_jumps)
+
+    @pytest.mark.parametrize(
+        ("clock_rate", "clock_jumps"),
+        [(1.0, []), (1.4, []), (1.0, [(1.05, 0.05)]), (1.0, [(0.9, 60), (1.2, 60)])],
+    )
+    def test_too_many_permits_for_any_clock(self, clock_rate: float, clock_jumps: Any) -> None:
+        history = self.bursts("turns", 3, 0.1)
+        with pytest.raises(Violation, match=r"6 permits in 0\.100 s"):
+            check_rates(history.records, history.model, clock_rate, clock_jumps)
+
+    def test_two_limits_allow_no_more_than_the_larger(self) -> None:
+        history = self.bursts("t2", 3, 0.1)
+        check_rates(history.records, history.model, 1.0, [])
+        history.add("take_turn", 1, True, at=(1.1, 1.2), name="t2")
+        with pytest.raises(Violation, match="t2: 7 permits"):
+            check_rates(history.records, history.model, 1.0, [])

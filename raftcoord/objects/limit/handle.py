@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from types import TracebackType
 from typing import Any, ClassVar, Final
 
 from raftcoord.client.client import Client
@@ -26,29 +27,54 @@ _GRACE_S_MAX: Final = 1.0
 class RateLimit(Handle):
     """A distributed rate limiter: a token bucket that allows `limit` permits every `per` across all clients.
 
-    The bucket starts full and refills evenly, so an idle period allows a burst of up to `limit` permits.
+    The bucket starts full and refills evenly, so an idle period allows a burst of up to `burst` permits.
     Waiters are served in arrival order, using cluster time. A call that is cancelled, times out or loses its
     client while waiting consumes no permits.
 
+    `async with limit:` waits for one permit. Leaving the block does not return it.
+
     Args:
         name: a str, int, bytes or a tuple of these; None generates a random name.
-        limit: the number of permits per period, which is also the burst size. If clients pass different
-            limits, the limit of the latest call applies to all of them.
+        limit: the number of permits per period. If clients pass different limits, the limit of the latest
+            call applies to all of them, and permits that were already taken still count.
         per: the period, such as "1m".
         client: the client to use; defaults to the current client.
+        burst: the size of the bucket; None uses `limit`. The time to refill the whole bucket must be at least
+            1 ms, and is rounded up to whole milliseconds.
     """
 
     KIND: ClassVar[str] = "rate limit"
 
     def __init__(
-        self, name: Name | None = None, limit: int = 1, per: Timeout = "1s", client: Client | None = None
+        self,
+        name: Name | None = None,
+        limit: int = 1,
+        per: Timeout = "1s",
+        client: Client | None = None,
+        *,
+        burst: int | None = None,
     ) -> None:
-        self._limit, self._per = checked_count(limit, LIMIT_MAX, "limit"), per
-        self._per_ms = parse_duration_ms(per, what="per")
+        checked_count(limit, LIMIT_MAX, "limit")
+        self._arguments: dict[str, Any] = {"limit": limit, "per": per}
+        if burst is not None:  # only if given, so that older releases can load the pickle
+            self._arguments["burst"] = burst
+        # The cluster describes a bucket by its size and the time to refill all of it.
+        self._burst = limit if burst is None else checked_count(burst, LIMIT_MAX, "burst")
+        self._refill_ms = _refill_ms(limit, parse_duration_ms(per, what="per"), self._burst)
         super().__init__(name, client)
 
     def _options(self) -> dict[str, Any]:
-        return {**super()._options(), "limit": self._limit, "per": self._per}
+        return {**super()._options(), **self._arguments}
+
+    async def __aenter__(self) -> RateLimit:
+        if not await self.acquire():
+            raise CallTimeout(f"{self._what} has too many permits reserved for waiting calls")
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        pass
 
     async def acquire(self, cost: int = 1, timeout: Timeout = None) -> bool:
         """Block until `cost` permits are available, take them and return True.
@@ -56,14 +82,14 @@ class RateLimit(Handle):
         If they would not be available within the timeout, return False immediately and take nothing.
 
         Args:
-            cost: the number of permits to take, at most `limit`.
+            cost: the number of permits to take, at most `burst`.
             timeout: how long to wait; None waits indefinitely, and 0 does not wait.
 
         Raises:
             OutcomeUnknown: no replica responded, and the permits may have been taken.
             UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
         """
-        cost, deadline = checked_count(cost, self._limit, "cost"), self._deadline(timeout)
+        cost, deadline = checked_count(cost, self._burst, "cost"), self._deadline(timeout)
         if not self._client._is_unsupported(Take):
             try:
                 code, payload = await self._take(cost, deadline.left_s())
@@ -75,22 +101,33 @@ class RateLimit(Handle):
                 return code == Code.OK
             if not self._client._is_unsupported(Take):
                 self._raise_for_code(code, payload)
-        return await compat_handle.acquire(self, self._limit, self._per_ms, cost, deadline)
+        return await compat_handle.acquire(self, self._burst, self._refill_ms, cost, deadline)
 
     def _take(self, cost: int, left_s: float | None) -> Awaitable[tuple[int, Any]]:
         wait_ms_max = TTL_MS_MAX if left_s is None else min(round(left_s * 1000), TTL_MS_MAX)
-        operation = Take(self._key, self._limit, self._per_ms, cost, wait_ms_max, wait=wait_ms_max > 0)
+        operation = Take(self._key, self._burst, self._refill_ms, cost, wait_ms_max, wait=wait_ms_max > 0)
         grace_s = min(_GRACE_FRACTION * left_s, _GRACE_S_MAX) if left_s else 0.0
         return self._client.request(operation, left_s + grace_s if left_s else None)
 
     async def retry_after(self, cost: int = 1, timeout: Timeout = None) -> float:
         """Return how many seconds `acquire` would have to wait, without taking any permits."""
-        cost, timeout_s = checked_count(cost, self._limit, "cost"), self._seconds(timeout)
+        cost, timeout_s = checked_count(cost, self._burst, "cost"), self._seconds(timeout)
         if not self._client._is_unsupported(Take):
-            operation = Until(self._key, self._limit, self._per_ms, cost)
+            operation = Until(self._key, self._burst, self._refill_ms, cost)
             code, payload = await self._client.request(operation, timeout_s or None)
             if not code:
                 return float(payload / 1000)
             if not self._client._is_unsupported(Take):
                 self._raise_for_code(code, payload)
-        return await compat_handle.retry_after(self, self._limit, self._per_ms, cost, timeout_s)
+        return await compat_handle.retry_after(self, self._burst, self._refill_ms, cost, timeout_s)
+
+
+def _refill_ms(limit: int, per_ms: int, burst: int) -> int:
+    """Return the time to refill `burst` permits, rounded up so that the rate is never exceeded."""
+    if burst * per_ms < limit:
+        raise ValueError(
+            f"burst must be at least {-(-limit // per_ms)}, the permits for one millisecond, not {burst}"
+        )
+    if burst * per_ms > TTL_MS_MAX * limit:
+        raise ValueError(f"burst must be at most {TTL_MS_MAX * limit // per_ms} at this rate, not {burst}")
+    return -(-burst * per_ms // limit)

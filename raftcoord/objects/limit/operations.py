@@ -4,7 +4,8 @@ A rate limit is a token bucket that holds `limit` permits and refills evenly: a 
 permit every 2 s. Calls that find too few permits wait, and are served in log order.
 
 The `limit` and `per_ms` of the latest call take effect immediately, also for waiting calls. Permits that were
-already taken count as the same number of permits under the new limit.
+already taken count as the same number of permits under the new limit. Those beyond the new limit are repaid
+first, at the faster of the two rates; before cluster version 4 they are forgotten.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@ Invariants:
   2. The first waiter is served as soon as enough permits are available, and no later waiter overtakes it.
   3. A wait that ends early takes no permits.
   4. A limit is in the table while it has waiters or its bucket is not full, and briefly afterwards.
+  5. Since cluster version 4, changing the limit forgets no permits. If calls pass different limits, invariant
+     1 holds for the largest bucket and the fastest rate among them. The exception is a `GiveBack` that
+     arrives after a change: it can return permits that were already refilled.
 
 Clients of release 0.2.0 wait locally: `variable_reserve` immediately tells them how long to sleep. Since
 cluster version 3, their reservations share the wait queue, so they get a fair share. If waiters ahead of a
@@ -18,7 +21,7 @@ reservation give up, its client still sleeps for the time that it was told.
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from msgspec import Struct, field
 
@@ -31,11 +34,35 @@ from raftcoord.objects.limit.operations import GiveBack, Take, Until
 from raftcoord.objects.variable.operations import Reserve
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import SEQUENCE_MAX
+from raftcoord.protocol.versions import PERMITS_KEPT_SINCE
 
 _LATENESS_TOLERANCE_US: Final = 100_000
 _IDLE_SWEEP_INTERVAL_MS: Final = 5000  # idle limits expire together, in one batch per interval
 
 _Options: TypeAlias = Take | Reserve | Until
+_Rate: TypeAlias = tuple[int, int]  # limit, per_ms
+
+
+class Overdraft(NamedTuple):
+    """Permits taken beyond the size of a bucket that has since shrunk. The bucket refills only after them.
+
+    They are repaid by `until_us` at `limit` per `per_ms`, the faster of the old and the new rate. At the new
+    rate alone, lowering a limit from 5,000 to 100 per hour could block all calls for two days.
+    """
+
+    until_us: int
+    limit: int
+    per_ms: int
+
+
+def _faster(first: _Rate, second: _Rate) -> _Rate:
+    return first if first[0] * second[1] >= second[0] * first[1] else second
+
+
+def _refill_us(parts: int, parts_per_permit: int, rate: _Rate) -> int:
+    """Return how long it takes to refill a fractional number of permits, rounded up."""
+    limit, per_ms = rate
+    return -(-parts * per_ms * 1000 // (parts_per_permit * limit))
 
 
 class RateLimit(Struct, eq=False):
@@ -55,11 +82,17 @@ class RateLimit(Struct, eq=False):
     queued_permits: int = 0
     reservations: int = 0
     waiters: Waiters = field(default_factory=OrderedDict)
+    overdraft: Overdraft | None = None
     size_bytes: int = 0
 
     def fields(self) -> list[Any]:
         """Return the snapshot fields."""
-        return [self.name, self.limit, self.per_ms, self.full_at_us, encode_waiters(self.waiters)]
+        waiters = encode_waiters(self.waiters)
+        return [self.name, self.limit, self.per_ms, self.full_at_us, waiters, *(self.overdraft or ())]
+
+    def refills_from_us(self, now_us: int) -> int:
+        """Return when the bucket starts to refill: now, or once the overdraft is repaid."""
+        return now_us if self.overdraft is None else max(now_us, self.overdraft.until_us)
 
     def refill_us(self, permits: int) -> int:
         """Return how long it takes to refill this many permits."""
@@ -82,7 +115,24 @@ class RateLimit(Struct, eq=False):
         return self.full_at_us
 
     def reconfigure(self, limit: int, per_ms: int, now_us: int) -> None:
-        """Change the rate, keeping the number of permits taken, up to the new limit."""
+        """Change the rate, keeping the number of permits taken (invariant 5)."""
+        from_us, rate = self.refills_from_us(now_us), (limit, per_ms)
+        fastest = _faster(rate, (self.limit, self.per_ms))
+        # Count in exact fractions of a permit, `taken / scale`, so that rounding never forgets any.
+        taken, scale = max(0, self.full_at_us - from_us) * self.limit, self.per_ms * 1000
+        if self.overdraft is not None and from_us > now_us:
+            _, old_limit, old_per_ms = self.overdraft
+            fastest = _faster(fastest, (old_limit, old_per_ms))
+            taken = taken * old_per_ms * 1000 + (from_us - now_us) * old_limit * scale
+            scale *= old_per_ms * 1000
+        beyond = max(0, taken - limit * scale)
+        from_us = now_us + _refill_us(beyond, scale, fastest)
+        self.overdraft = Overdraft(from_us, *fastest) if beyond else None
+        self.full_at_us = from_us + _refill_us(taken - beyond, scale, rate)
+        self.limit, self.per_ms = rate
+
+    def reconfigure_capped(self, limit: int, per_ms: int, now_us: int) -> None:
+        """Change the rate as before cluster version 4, forgetting the permits taken beyond the new limit."""
         taken_us = max(0, self.full_at_us - now_us)
         taken_us = -(-taken_us * self.limit * per_ms // (self.per_ms * limit))
         self.full_at_us = now_us + min(taken_us, per_ms * 1000)
@@ -149,15 +199,22 @@ class RateLimits(ObjectKind[RateLimit]):
             return limit
         self._serve_waiters(limit)  # expiry per batch is bounded, so some waiters may be overdue
         if (limit.limit, limit.per_ms) != (permits, per_ms):
-            limit.reconfigure(permits, per_ms, self._now_us)
+            self._reconfigure(limit, permits, per_ms, self._now_us)
             self._serve_waiters(limit)
         return limit
+
+    def _reconfigure(self, limit: RateLimit, permits: int, per_ms: int, now_us: int) -> None:
+        if self.context.version >= PERMITS_KEPT_SINCE:
+            limit.reconfigure(permits, per_ms, now_us)
+        else:
+            limit.reconfigure_capped(permits, per_ms, now_us)
 
     def _give_back(self, session: Session, sequence: int, operation: GiveBack) -> Result:
         limit = self.table.get(operation.name)
         if limit is not None:
             self.context.touch(limit)
-            left_us = max(0, min(operation.taken_until_us, limit.full_at_us) - self._now_us)
+            until_us = min(operation.taken_until_us, limit.full_at_us)
+            left_us = max(0, until_us - limit.refills_from_us(self._now_us))
             limit.full_at_us -= min(limit.refill_us(min(operation.cost, limit.limit)), left_us)
             self.serve(operation.name)
         return DONE
@@ -204,7 +261,8 @@ class RateLimits(ObjectKind[RateLimit]):
         else:
             limit.limit, limit.per_ms = existing.limit, existing.per_ms
             limit.full_at_us, limit.queued_permits = existing.full_at_us, existing.queued_permits
-            limit.reconfigure(operation.limit, operation.per_ms, now_us)
+            limit.overdraft = existing.overdraft
+            self._reconfigure(limit, operation.limit, operation.per_ms, now_us)
         return OK, min(limit.wait_ms(operation.cost, now_us), SEQUENCE_MAX)
 
     def view(self, name: bytes) -> ObjectView:
@@ -230,13 +288,27 @@ class RateLimits(ObjectKind[RateLimit]):
                 return
             self.context.touch(limit)
             limit.queued_permits -= _cost(waiter)
-            until_us = limit.take(_cost(waiter), self._now_us - _LATENESS_TOLERANCE_US)
+            until_us = self._take_for(limit, waiter)
             if isinstance(waiter.operation, Reserve):
                 del limit.waiters[key]
                 limit.reservations -= 1
                 self.context.grow(limit, -waiter.size_bytes)
             else:
                 self.context.complete_wait(limit.waiters, waiter, OK, until_us)
+
+    def _take_for(self, limit: RateLimit, waiter: Waiter) -> int:
+        """Take the permits of a waiter that is due, and return when the bucket will be full again."""
+        operation = waiter.operation
+        assert isinstance(operation, Take | Reserve)
+        if operation.cost <= limit.limit or self.context.version < PERMITS_KEPT_SINCE:
+            return limit.take(operation.cost, self._now_us - _LATENESS_TOLERANCE_US)
+        # The bucket has shrunk below the cost during the wait. Charge the waiter under its own limit, so that
+        # the rest of the cost becomes an overdraft.
+        current = limit.limit, limit.per_ms
+        limit.reconfigure(operation.limit, operation.per_ms, self._now_us)
+        limit.take(operation.cost, self._now_us)
+        limit.reconfigure(*current, self._now_us)
+        return limit.full_at_us
 
     def _reschedule_or_drop(self, limit: RateLimit) -> None:
         """Set the limit's next deadline, or drop the limit if its bucket is full and it has no waiters."""
@@ -253,8 +325,9 @@ class RateLimits(ObjectKind[RateLimit]):
     # Snapshots.
 
     def decode(self, fields: list[Any]) -> RateLimit:
-        name, permits, per_ms, free_us, waiters = fields
+        name, permits, per_ms, free_us, waiters, *overdraft = fields
         limit = RateLimit(name, permits, per_ms, self.context.cow.generation, free_us)
+        limit.overdraft = Overdraft(*overdraft) if overdraft else None
         self.table[name] = limit
         for session, sequence, plain, *started_ms in waiters:
             operation = self.decode_operation(plain)

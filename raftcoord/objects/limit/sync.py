@@ -3,6 +3,8 @@
 
 from __future__ import annotations
 
+from types import TracebackType
+
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.limit import handle
 from raftcoord.protocol.public import public
@@ -15,26 +17,45 @@ from raftcoord.sync.handle import SyncHandle, given_or_current
 class RateLimit(SyncHandle):
     """A distributed rate limiter: a token bucket that allows `limit` permits every `per` across all clients.
 
-    The bucket starts full and refills evenly, so an idle period allows a burst of up to `limit` permits.
+    The bucket starts full and refills evenly, so an idle period allows a burst of up to `burst` permits.
     Waiters are served in arrival order, using cluster time. A call that is cancelled, times out or loses its
     client while waiting consumes no permits.
 
+    `with limit:` waits for one permit. Leaving the block does not return it.
+
     Args:
         name: a str, int, bytes or a tuple of these; None generates a random name.
-        limit: the number of permits per period, which is also the burst size. If clients pass different
-            limits, the limit of the latest call applies to all of them.
+        limit: the number of permits per period. If clients pass different limits, the limit of the latest
+            call applies to all of them, and permits that were already taken still count.
         per: the period, such as "1m".
         client: the client to use; defaults to the current client.
+        burst: the size of the bucket; None uses `limit`. The time to refill the whole bucket must be at least
+            1 ms, and is rounded up to whole milliseconds.
     """
 
     _aio: handle.RateLimit
 
     def __init__(
-        self, name: Name | None = None, limit: int = 1, per: Timeout = "1s", client: Client | None = None
+        self,
+        name: Name | None = None,
+        limit: int = 1,
+        per: Timeout = "1s",
+        client: Client | None = None,
+        *,
+        burst: int | None = None,
     ) -> None:
         client = given_or_current(client)
-        aio = handle.RateLimit(name, limit, per, client.aio)
+        aio = handle.RateLimit(name, limit, per, client.aio, burst=burst)
         SyncHandle.__init__(self, client, aio)
+
+    def __enter__(self) -> RateLimit:
+        self._client.run(self._aio.__aenter__())
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        pass
 
     def acquire(self, cost: int = 1, timeout: Timeout = None) -> bool:
         """Block until `cost` permits are available, take them and return True.
@@ -42,7 +63,7 @@ class RateLimit(SyncHandle):
         If they would not be available within the timeout, return False immediately and take nothing.
 
         Args:
-            cost: the number of permits to take, at most `limit`.
+            cost: the number of permits to take, at most `burst`.
             timeout: how long to wait; None waits indefinitely, and 0 does not wait.
 
         Raises:

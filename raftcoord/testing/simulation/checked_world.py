@@ -39,6 +39,7 @@ from raftcoord.testing.simulation.faults.membership import Operator
 from raftcoord.testing.simulation.faults.mitm import ManInTheMiddle
 from raftcoord.testing.simulation.faults.mixed_versions import FIRST_RELEASE, emulate_first_release
 from raftcoord.testing.simulation.faults.nemesis import Nemesis
+from raftcoord.testing.simulation.kinds.limit import check_rates
 from raftcoord.testing.simulation.kinds.read_only_clients import check_read_only_isolation
 from raftcoord.testing.simulation.records import Record
 from raftcoord.testing.simulation.scenarios.knobs import replica_limits
@@ -332,6 +333,8 @@ class CheckedWorld(World[CheckedHost]):
         self._settle()
         check_restores(self.backups.taken, self.oracle, scheduler.now)
         check_histories(self.records, self.oracle.model, self.scenario.settings.fair_clocks)
+        clock_rate = max(self.scenario.settings.replica_rates, default=1.0)
+        check_rates(self.records, self.oracle.model, clock_rate, self.nemesis.replica_clock_jumps)
         check_read_only_isolation(
             self.records, [name for name, client in self.clients.items() if client.plan.is_guest]
         )

@@ -9,6 +9,7 @@ from broken.registry import patched, variant
 from raftcoord.machine.object_kind import ObjectKind
 from raftcoord.machine.outcome import DONE
 from raftcoord.objects.limit.state import RateLimit, RateLimits
+from raftcoord.testing.simulation.kinds.limit import Limit
 
 
 @variant
@@ -54,4 +55,16 @@ def released_programs_push_back_the_line() -> Iterator[None]:
         return result
 
     with patched(RateLimits, _reserve=broken):
+        yield
+
+
+@variant
+def smaller_limit_forgets_permits() -> Iterator[None]:
+    """Lowering a limit forgets the permits beyond it. The model agrees, so only the history can show it."""
+    change = Limit.change
+
+    def broken(limit: Any, *options: int, keeps_permits: bool) -> None:
+        change(limit, *options, keeps_permits=False)
+
+    with patched(RateLimit, reconfigure=RateLimit.reconfigure_capped), patched(Limit, change=broken):
         yield

@@ -22,7 +22,7 @@ from fake_replica import (
 from raftcoord import aio
 from raftcoord.objects.limit.operations import GiveBack, Take, Until
 from raftcoord.objects.variable.operations import Reserve
-from raftcoord.protocol.errors import Code, UnsupportedVersion, WrongType
+from raftcoord.protocol.errors import CallTimeout, Code, UnsupportedVersion, WrongType
 from raftcoord.protocol.operation import TTL_MS_MAX
 from raftcoord.protocol.sessions import Cancel
 
@@ -89,3 +89,50 @@ async def test_there_a_variable_in_other_use_is_left_alone(peer: Peer, client: a
 async def test_the_first_release_has_no_limits(peer: Peer, client: aio.Client) -> None:
     with pytest.raises(UnsupportedVersion):
         await asyncio.wait_for(aio.RateLimit("api", client=client).acquire(), 5)
+
+
+@connected(hello=lambda *_: welcome(version=3), answers=scripted({Take: lambda request: ok(request, 1)}))
+async def test_a_block_takes_one_permit_and_keeps_it(peer: Peer, client: aio.Client) -> None:
+    limit = aio.RateLimit("api", 5, client=client)
+    with pytest.raises(KeyError):
+        async with limit as entered:
+            raise KeyError
+    assert entered is limit
+    assert [(one.cost, one.wait) for one in peer.asked(Take)] == [(1, True)]
+    assert not peer.of(GiveBack)
+
+
+@connected(
+    hello=lambda *_: welcome(version=3),
+    answers=scripted({Take: lambda request: answer(request, Code.HELD, TTL_MS_MAX + 1)}),
+)
+async def test_a_block_is_not_entered_without_a_permit(client: aio.Client) -> None:
+    with pytest.raises(CallTimeout, match="too many permits"):
+        async with aio.RateLimit("api", client=client):
+            pytest.fail("entered")
+
+
+@connected(hello=lambda *_: welcome(version=3), answers=scripted({Take: lambda request: ok(request, 1)}))
+async def test_burst_sets_the_bucket_size_and_never_raises_the_rate(peer: Peer, client: aio.Client) -> None:
+    for limit, burst in ((10, None), (10, 1), (10, 50), (3, 1)):
+        await aio.RateLimit("api", limit, "2s", client, burst=burst).acquire(burst or 1)
+    buckets = [(one.limit, one.per_ms) for one in peer.asked(Take)]
+    assert buckets == [(10, 2000), (1, 200), (50, 10_000), (1, 667)]
+    with pytest.raises(ValueError, match="cost must be between 1 and 2, not 3"):
+        await aio.RateLimit("api", 10, client=client, burst=2).acquire(3)
+
+
+@connected()
+async def test_a_burst_that_does_not_suit_the_rate_is_refused(client: aio.Client) -> None:
+    with pytest.raises(ValueError, match="burst must be between 1 and"):
+        aio.RateLimit("api", 10, client=client, burst=0)
+    with pytest.raises(ValueError, match="burst must be at least 5, "):
+        aio.RateLimit("api", 5000, client=client, burst=4)
+    with pytest.raises(ValueError, match="burst must be at most"):
+        aio.RateLimit("api", 1, "1h", client, burst=10**9)
+
+
+@connected()
+async def test_burst_is_pickled_only_if_given(client: aio.Client) -> None:
+    assert aio.RateLimit("api", 10, client=client)._options() == {"name": "api", "limit": 10, "per": "1s"}
+    assert aio.RateLimit("api", 10, client=client, burst=2)._options()["burst"] == 2

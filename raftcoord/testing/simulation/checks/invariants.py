@@ -172,7 +172,8 @@ INVARIANTS: Final[dict[str, str]] = {
         "the order in which the lost replicas return and whatever partitions occur"
     ),
     "never above the rate": (
-        "a rate limit never grants more permits in an interval than it allows for that interval"
+        "a rate limit never grants more permits in an interval than its largest burst and fastest rate "
+        "allow, given the drift and the jumps of the replicas' clocks"
     ),
     "commands": (
         "a CLI command reports the same result as the API, and explains a failure in one line. It "

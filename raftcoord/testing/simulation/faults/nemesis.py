@@ -84,6 +84,7 @@ class Nemesis(ActiveFaults, ReleaseFaults):
         # (moment, sender, nth, action)
         self._message_traps: list[tuple[str, str, int, Callable[[], None]]] = []
         self.event_counts: dict[str, int] = {}
+        self.replica_clock_jumps: list[tuple[float, float]] = []  # (global time, seconds)
 
     def __repr__(self) -> str:
         return f"<Nemesis active={len(self._undo)} events={sum(self.event_counts.values())}>"
@@ -475,6 +476,8 @@ class Nemesis(ActiveFaults, ReleaseFaults):
         hosts: dict[str, Any] = {**self._world.replicas, **self._world.clients}
         host = hosts.get(fault.target) or self._replica(fault.target)
         host.clock.jump(fault.last_ms / 1000)
+        if fault.target not in self._world.clients:
+            self.replica_clock_jumps.append((self._world.scheduler.now, fault.last_ms / 1000))
         if host.process is not None:
             host.process.clock_jumped()
 

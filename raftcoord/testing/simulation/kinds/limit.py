@@ -5,8 +5,11 @@ Clients of release 0.2.0 share the wait queue, but get an immediate response tha
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterable, Iterator
+import math
+from collections import Counter
+from collections.abc import Awaitable, Iterable, Sequence
 from dataclasses import dataclass, field
+from fractions import Fraction
 from typing import Any, Final
 
 from raftcoord import aio
@@ -16,12 +19,14 @@ from raftcoord.objects.limit import operations as ops
 from raftcoord.objects.variable.operations import Reserve
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import SEQUENCE_MAX, Operation
+from raftcoord.protocol.values import pack_name
+from raftcoord.protocol.versions import PERMITS_KEPT_SINCE
 from raftcoord.testing.simulation.caller import Caller, step_timeout_s
 from raftcoord.testing.simulation.kind import Call, Kind, Theme
 from raftcoord.testing.simulation.kinds.variable import Variables
 from raftcoord.testing.simulation.model import limits
 from raftcoord.testing.simulation.model.store import ANYTHING, Model, ObjectKind, OperationResult, Wait
-from raftcoord.testing.simulation.records import History, Record, succeeded
+from raftcoord.testing.simulation.records import Record, group_by_name, succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation
 
@@ -39,6 +44,7 @@ class _Waiter:
     sequence: int
     cost: int
     is_legacy: bool
+    options: tuple[int, int]  # its own `turns` and `per_us`
 
 
 @dataclass
@@ -49,6 +55,21 @@ class Limit:
     per_us: int
     empty_us: int = 0
     wait_queue: list[_Waiter] = field(default_factory=list)
+    overdrawn_until_us: int = 0  # when the permits beyond `turns` are replenished
+    overdraft_rate: Fraction = Fraction(0)  # in permits per microsecond
+    results: set[int] = field(default_factory=set)  # of the takes since the options last changed
+
+    def change(self, turns: int, per_us: int, now_us: int, *, keeps_permits: bool) -> None:
+        """Adopt new options. Permits beyond `turns` are replenished first, or forgotten."""
+        old_rate, new_rate = Fraction(self.turns, self.per_us), Fraction(turns, per_us)
+        overdrawn_us = max(0, self.overdrawn_until_us - now_us)
+        taken = overdrawn_us * self.overdraft_rate + max(0, self.empty_us - now_us - overdrawn_us) * old_rate
+        within = min(taken, Fraction(turns))
+        beyond = taken - within if keeps_permits else Fraction(0)
+        self.overdraft_rate = max(old_rate, new_rate, self.overdraft_rate if overdrawn_us else old_rate)
+        self.overdrawn_until_us = now_us + math.ceil(beyond / self.overdraft_rate)
+        self.empty_us = self.overdrawn_until_us + math.ceil(within / new_rate)
+        self.turns, self.per_us, self.results = turns, per_us, set()
 
     def lasts_us(self, cost: int) -> int:
         """Return the time needed to replenish `cost` permits."""
@@ -67,6 +88,7 @@ class Limit:
     def take(self, cost: int, from_us: int) -> int:
         """Take `cost` permits and return the new `empty_us`."""
         self.empty_us = max(from_us, self.empty_us) + self.lasts_us(min(cost, self.turns))
+        self.results.add(self.empty_us)
         return self.empty_us
 
 
@@ -80,6 +102,8 @@ class Limits(ObjectKind):
         super().__init__(store)
         self.table: dict[bytes, Limit] = {}
         self.used: set[bytes] = set()  # limits touched by a command or deadline; only these serve waiters
+        self.capped: set[bytes] = set()  # limits whose options changed before cluster version 4
+        self.given_back_late: Counter[bytes] = Counter()  # permits given back after a change of options
 
     @property
     def _now_us(self) -> int:
@@ -125,7 +149,17 @@ class Limits(ObjectKind):
         self.used.add(name)
         limit = self.table[name]
         while limit.wait_queue and limit.wait_queue[0].is_legacy and limit.first_us() <= self._now_us:
-            limit.take(limit.wait_queue.pop(0).cost, self._now_us - _LATE_US)
+            self._charge_first(limit)
+
+    def _charge_first(self, limit: Limit) -> int:
+        """Remove the first waiter, take its permits, and return the new `empty_us`."""
+        first, options = limit.wait_queue.pop(0), (limit.turns, limit.per_us)
+        if first.cost <= limit.turns or self.store.version < PERMITS_KEPT_SINCE:
+            return limit.take(first.cost, self._now_us - _LATE_US)
+        limit.change(*first.options, self._now_us, keeps_permits=True)
+        limit.take(first.cost, self._now_us)
+        limit.change(*options, self._now_us, keeps_permits=True)
+        return limit.empty_us
 
     def _serve(self, name: bytes, limit: Limit) -> None:
         self.table[name] = limit
@@ -144,10 +178,10 @@ class Limits(ObjectKind):
         limit = self.table[name]
         self._serve(name, limit)
         if (limit.turns, limit.per_us) != (turns, per_us):
-            left_us = max(0, limit.empty_us - self._now_us)
-            left_us = -(-left_us * limit.turns * per_us // (limit.per_us * turns))
-            limit.empty_us = self._now_us + min(left_us, per_us)
-            limit.turns, limit.per_us = turns, per_us
+            keeps_permits = self.store.version >= PERMITS_KEPT_SINCE
+            if not keeps_permits:
+                self.capped.add(name)
+            limit.change(turns, per_us, self._now_us, keeps_permits=keeps_permits)
             self._serve(name, limit)
         return limit
 
@@ -161,20 +195,24 @@ class Limits(ObjectKind):
             first = limit.wait_queue[0]
             if first.is_legacy or (first.session, first.sequence) != own or limit.first_us() > self._now_us:
                 return None
-            return Code.OK, limit.take(limit.wait_queue.pop(0).cost, self._now_us - _LATE_US)
+            return Code.OK, self._charge_first(limit)
         limit = self._open(operation)
         wait_ms = limit.wait_ms(operation.cost, self._now_us)
         if not wait_ms:
             return Code.OK, limit.take(operation.cost, self._now_us)
         if not operation.wait or wait_ms > operation.wait_ms_max:
             return Code.HELD, min(wait_ms, SEQUENCE_MAX)
-        limit.wait_queue.append(_Waiter(session_id, sequence, operation.cost, is_legacy=False))
+        options = limit.turns, limit.per_us
+        limit.wait_queue.append(_Waiter(*own, operation.cost, is_legacy=False, options=options))
         return None
 
     def do_give_back(self, session_id: int, sequence: int, operation: ops.GiveBack) -> OperationResult:
         limit = self.table.get(operation.name)
         if limit is not None:
-            left_us = max(0, min(operation.taken_until_us, limit.empty_us) - self._now_us)
+            if operation.taken_until_us not in limit.results:
+                self.given_back_late[operation.name] += operation.cost
+            from_us = max(self._now_us, limit.overdrawn_until_us)
+            left_us = max(0, min(operation.taken_until_us, limit.empty_us) - from_us)
             limit.empty_us -= min(left_us, limit.lasts_us(min(operation.cost, limit.turns)))
             self._release_legacy_waiters(operation.name)
         return Code.OK, None
@@ -191,7 +229,9 @@ class Limits(ObjectKind):
         if wait_ms > operation.wait_ms_max or legacy_waiters >= limits.WAITERS_PER_OBJECT_MAX:
             return Code.HELD, min(wait_ms, SEQUENCE_MAX)
         if wait_ms:
-            limit.wait_queue.append(_Waiter(session_id, sequence, operation.cost, is_legacy=True))
+            options = limit.turns, limit.per_us
+            waiter = _Waiter(session_id, sequence, operation.cost, is_legacy=True, options=options)
+            limit.wait_queue.append(waiter)
         else:
             limit.take(operation.cost, now_us)
         return Code.OK, [wait_ms, 0]
@@ -202,20 +242,20 @@ class Limits(ObjectKind):
 
 # Workload.
 
-TURNS: Final = 3
-PER_S: Final = 0.3
-_PACE: Final = 1.1
 _STEADY: Final = "turns"  # a limit that only current clients use, always with the same options
+# For each name, (limit, per, burst) of the calls that take one permit, and of those that take more.
+_OPTIONS: Final = {
+    _STEADY: ((3, 0.3, 3), (3, 0.3, 3)),
+    "t1": ((3, 0.3, 3), (5, 0.4, 5)),
+    "t2": ((1, 1.0, 1), (2, 1.0, 6)),
+}
 
 
 def _handle(caller: Caller, step: Step) -> aio.RateLimit:
     objects = caller.objects
-    turns = TURNS
-    per_s = PER_S
-    if step.name != _STEADY and step.count > 1:
-        turns, per_s = 5, 0.4
+    turns, per_s, burst = _OPTIONS[step.name][step.count > 1]
     return objects.get_or_create(
-        f"{step.name} {turns}", lambda: objects.new(aio.RateLimit, step.name, turns, per_s)
+        f"{step.name} {turns}", lambda: objects.new(aio.RateLimit, step.name, turns, per_s, burst=burst)
     )
 
 
@@ -233,11 +273,12 @@ async def _retry_after(caller: Caller, step: Step, value: str) -> None:
 
 async def _take_turn_legacy(caller: Caller, step: Step, value: str) -> None:
     """Acquire permits as release 0.2.0 does."""
-    limit = aio.RateLimit(step.name, TURNS, PER_S, caller.objects.client)
+    turns, per_s, _ = _OPTIONS[step.name][0]
+    limit = aio.RateLimit(step.name, turns, per_s, caller.objects.client)
 
     def acquire() -> Awaitable[bool]:
         deadline = Deadline(step_timeout_s(step), caller.objects.client.clock.now, "limit")
-        return compat_handle.acquire(limit, TURNS, round(PER_S * 1000), step.count, deadline)
+        return compat_handle.acquire(limit, turns, round(per_s * 1000), min(step.count, turns), deadline)
 
     await caller.call(step, "take_released_turn", None, acquire())
 
@@ -266,33 +307,40 @@ _THEMES: Final = (
 # History check.
 
 
-def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterator[History]:
-    """Check that no interval has more permits than the rate allows, plus one full burst.
+def check_rates(
+    records: list[Record], model: Model, clock_rate: float, clock_jumps: Sequence[tuple[float, float]]
+) -> None:
+    """Check that no interval has more permits than a limit's fastest rate allows, plus its largest burst.
 
-    A permit is granted at some point between its call and its return. Cluster time may run slightly faster
-    than global time. Without fair clocks, only the model checks the rate, using cluster time.
+    A permit is granted at some point between its call and its return.
+
+    Args:
+        clock_rate: the rate of the fastest replica clock, where 1 is global time.
+        clock_jumps: (global time, seconds) for each jump of a replica's clock.
+
+    Raises:
+        Violation: too many permits were granted.
     """
-    if not fair_clocks:
-        return
-    turns = [
-        record
-        for record in records
-        if record.kind == "take_turn" and record.name == _STEADY and succeeded(record)
-    ]
-    turns = sorted((record for record in turns if record.result is True), key=lambda turn: turn.return_at)
-    for start in {turn.call_at for turn in turns}:
-        taken = 0
-        for turn in turns:
-            if turn.call_at < start:
-                continue
-            taken += turn.argument
-            allowed = TURNS + ((turn.return_at - start) * _PACE + _LATE_US / 1e6) * TURNS / PER_S
-            if taken > allowed + 0.1:
-                text = (
-                    f"{taken} permits in {turn.return_at - start:.3f} s, but only {allowed:.1f} are allowed"
-                )
-                raise Violation("never above the rate", text)
-    yield from ()
+    known = model.of(Limits)
+    for name, calls in group_by_name(records, ("take_turn",)):
+        if pack_name(name) in known.capped:
+            continue
+        options = _OPTIONS[name]
+        rate, burst = max(turns / per_s for turns, per_s, _ in options), max(size for *_, size in options)
+        if len(set(options)) > 1:
+            burst += known.given_back_late[pack_name(name)]
+        granted = [call for call in calls if succeeded(call) and call.result is True]
+        granted.sort(key=lambda call: call.return_at)
+        for start in sorted({call.call_at for call in granted}):
+            taken = 0
+            for call in (call for call in granted if call.call_at >= start):
+                taken += call.argument
+                elapsed_s = call.return_at - start
+                jumped_s = sum(jump_s for at, jump_s in clock_jumps if start <= at <= call.return_at)
+                allowed = burst + (elapsed_s * clock_rate + jumped_s + _LATE_US / 1e6) * rate
+                if taken > allowed + 0.1:  # cluster time is rounded to milliseconds
+                    text = f"{name}: {taken} permits in {elapsed_s:.3f} s, but only {allowed:.1f} are allowed"
+                    raise Violation("never above the rate", text)
 
 
-KIND: Final = Kind(models=(Limits,), themes=_THEMES, check=_check)
+KIND: Final = Kind(models=(Limits,), themes=_THEMES)

@@ -1,0 +1,89 @@
+"""Rate limits whose clients pass different limits."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+from machine_harness import Client, Harness, by_leader
+
+from raftcoord.objects.limit.operations import GiveBack, Take, Until
+from raftcoord.objects.variable.operations import LIMIT_MAX
+from raftcoord.protocol.cluster import RaiseVersion
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.operation import TTL_MS_MAX
+
+HOUR_MS = 3_600_000
+
+
+def client_at(harness: Harness, version: int) -> Client:
+    harness.apply(by_leader(RaiseVersion(version, f"0.{version}.0")))
+    return harness.open()
+
+
+def takes(client: Client, limit: int, cost: int = 1, per_ms: int = HOUR_MS) -> bool:
+    take = Take(b"api", limit, per_ms, cost, 0, wait=False)
+    return client.send(take, acked=client.sequence)[0] == Code.OK
+
+
+@pytest.mark.parametrize(("version", "permits"), [(3, 152), (4, 100)])
+def test_alternating_limits_stay_within_the_larger(harness: Harness, version: int, permits: int) -> None:
+    client = client_at(harness, version)
+    assert sum(takes(client, limit) for limit in (100, 100, 100, 10) * 50) == permits
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_any_mix_of_limits_stays_within_the_largest_burst_and_fastest_rate(
+    harness: Harness, seed: int
+) -> None:
+    client, rng = client_at(harness, 4), random.Random(seed)
+    options = [(rng.randint(1, 30), rng.randint(500, 5000)) for _ in range(3)]
+    burst, rate = max(limit for limit, _ in options), max(limit / per_ms for limit, per_ms in options)
+    level = 0.0  # of a bucket with that burst and rate
+    for _ in range(200):
+        elapsed_ms, (limit, per_ms) = rng.choice((0, 0, 7, 90)), rng.choice(options)
+        harness.let_pass(elapsed_ms)
+        cost = rng.randint(1, limit)
+        level = max(0, level - elapsed_ms * rate) + cost * takes(client, limit, cost, per_ms)
+        assert level <= burst + 0.01
+
+
+def test_permits_beyond_a_lowered_limit_are_repaid_at_the_old_rate(harness: Harness) -> None:
+    client = client_at(harness, 4)
+    assert takes(client, 100, cost=100)
+    wait_ms = HOUR_MS * 90 // 100 + HOUR_MS // 10
+    assert harness.ask(Until(b"api", 10, HOUR_MS, 1)) == (Code.OK, wait_ms)
+    assert not takes(client, 10)
+    harness.restore()
+    assert harness.ask(Until(b"api", 100, HOUR_MS, 1)) == (Code.OK, HOUR_MS // 100)
+    harness.let_pass(wait_ms - 1)
+    assert not takes(client, 10)
+    harness.let_pass(1)
+    assert [takes(client, 10), takes(client, 10)] == [True, False]
+
+
+def test_a_waiter_pays_its_whole_cost_after_the_bucket_has_shrunk(harness: Harness) -> None:
+    client = client_at(harness, 4)
+    assert takes(client, 100, cost=100)
+    assert client.send(Take(b"api", 100, HOUR_MS, 50, TTL_MS_MAX))[0] == Code.WAITING
+    assert not takes(client, 10)
+    harness.let_pass(2 * HOUR_MS)
+    assert [code for _, _, code, _ in harness.take_completed()] == [Code.OK]
+    assert [takes(client, 100, cost=51), takes(client, 100, cost=50)] == [False, True]
+
+
+def test_giving_back_does_not_cancel_the_overdraft(harness: Harness) -> None:
+    client = client_at(harness, 4)
+    assert takes(client, 100, cost=90)
+    _, until_us = client.send(Take(b"api", 100, HOUR_MS, 10, 0, wait=False))
+    assert not takes(client, 2)
+    client.send(GiveBack(b"api", 10, until_us))
+    assert not takes(client, 100, cost=11)
+
+
+def test_extreme_limits_fit_into_a_snapshot(harness: Harness) -> None:
+    client = client_at(harness, 4)
+    assert takes(client, LIMIT_MAX, LIMIT_MAX, TTL_MS_MAX)
+    assert not takes(client, 1, 1, TTL_MS_MAX)
+    harness.restore()
+    assert harness.ask(Until(b"api", 1, TTL_MS_MAX, 1))[1] <= 2 * TTL_MS_MAX
