@@ -19,6 +19,7 @@ A variant is a small patch, applied as a context manager. Variants measure how e
     object_variants     the other object kinds, and expiry
     gateway             the server side of reads, keep-alives and session expiry
     client              the client side of retries, grants and sessions
+    client_pipelines    batching and error handling in `client.pipeline()`
     handles             subscriptions, reentrant locks and updates
     readers             listings, prefix watches and stale reads
     commands            the CLI and the admin tools
@@ -41,6 +42,7 @@ from __future__ import annotations
 from broken import (
     backups,
     client,
+    client_pipelines,
     cluster_variants,
     commands,
     dask_variants,
@@ -76,6 +78,7 @@ __all__ = [
     "Variant",
     "backups",
     "client",
+    "client_pipelines",
     "cluster_variants",
     "commands",
     "dask_variants",

@@ -27,6 +27,7 @@ from raftcoord.testing.simulation.kinds import (
     election,
     multi_change,
     outages,
+    pipelines,
     read_only_clients,
     schedule,
     services,
@@ -40,6 +41,7 @@ _PACKAGES: Final = tuple(dict.fromkeys(state.__module__.split(".")[2] for state 
 KINDS: Final[tuple[Kind, ...]] = (
     *(import_module(f"{__name__}.{folder}").KIND for folder in _PACKAGES),
     services.KIND,
+    pipelines.KIND,
 )
 MODELS: Final[tuple[type[ObjectKind], ...]] = tuple(model for kind in KINDS for model in kind.models)
 THEMES: Final[tuple[Theme, ...]] = tuple(theme for kind in KINDS for theme in kind.themes)
@@ -55,6 +57,7 @@ EXTRA_CALL_MODULES: Final = (
     schedule,
     services,
     multi_change,
+    pipelines,
 )
 CALLS: Final[dict[str, Call]] = {
     call.name: call

@@ -33,6 +33,7 @@ from raftcoord.testing.simulation.scenarios.directed_clients import (
     unread_responses,
     writer,
 )
+from raftcoord.testing.simulation.scenarios.directed_pipelines import busy_pipelines
 from raftcoord.testing.simulation.scenarios.directed_readers import (
     followers_read,
     many_names,
@@ -765,6 +766,7 @@ DIRECTED: Final[dict[str, Callable[[int], Scenario]]] = {
     "hasty_watches": short_timeout_watches,
     "old_looks": stale_read_ages,
     "changes_together": multi_change_transactions,
+    "pipelines": busy_pipelines,
     "old_messages": old_messages,
     "looks_at_nobody": stale_reads_during_outage,
     "probes": probes,

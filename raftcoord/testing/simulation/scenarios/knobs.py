@@ -37,6 +37,7 @@ from raftcoord.objects.lock import state as locks
 from raftcoord.objects.queue import groups, options_handle, queue
 from raftcoord.objects.queue import operations as queue_operations
 from raftcoord.objects.queue import state as queues
+from raftcoord.objects.store import pipeline_sender_handle
 from raftcoord.objects.store import state as store
 from raftcoord.objects.topic import state as topics
 from raftcoord.peers import peer_link, transport
@@ -126,6 +127,14 @@ RARE_BOUNDS: Final[dict[str, Bound]] = {
     "list_entries": Bound(store, "_ENTRIES_MAX", (1, 2), (store_model,)),
 }
 
+# Only for the directed scenario that uses pipelines.
+PIPELINE_BOUNDS: Final[dict[str, Bound]] = {
+    "pipeline_writes": Bound(pipeline_sender_handle, "WRITES_MAX", (1, 8)),
+    "pipeline_bytes": Bound(pipeline_sender_handle, "BYTES_MAX", (1, 300)),
+    "pipeline_request_writes": Bound(pipeline_sender_handle, "REQUEST_WRITES_MAX", (1, 5)),
+    "pipeline_request_bytes": Bound(pipeline_sender_handle, "REQUEST_BYTES_MAX", (1, 200)),
+}
+
 # Replica configuration limits, as (setting, small values). A seed adds its largest command to the byte limit
 # and one connection per client, so that every call can be served. The TTL limits are derived from the TTLs
 # that the clients request.
@@ -137,7 +146,7 @@ REPLICA_LIMITS: Final[dict[str, tuple[str, tuple[int, ...]]]] = {
     "replica_ttl_ms_min": ("session_ttl_ms_min", ()),
 }
 
-_ALL_BOUNDS: Final = BOUNDS | STORE_BOUNDS | RARE_BOUNDS
+_ALL_BOUNDS: Final = BOUNDS | STORE_BOUNDS | RARE_BOUNDS | PIPELINE_BOUNDS
 
 TUNABLE: Final[dict[str, tuple[ModuleType, str]]] = {
     "batches_in_flight": (inflight_window, "BATCHES_IN_FLIGHT_MAX"),

@@ -1,0 +1,51 @@
+"""Broken variants of `client.pipeline()`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from broken.registry import patched, variant
+from raftcoord.objects.store import pipeline_sender_handle
+from raftcoord.objects.store.pipeline_sender_handle import Backlog
+from raftcoord.protocol.errors import CallTimeout, OutcomeUnknown
+
+
+@variant
+def pipeline_skips_a_write_that_timed_out() -> Iterator[None]:
+    """A pipeline continues with its later writes after a put has timed out on a full queue."""
+    send = Backlog._send
+
+    async def broken(self: Any, operation: Any, first: Any, *, is_alone: bool) -> bool:
+        try:
+            return await send(self, operation, first, is_alone=is_alone)
+        except CallTimeout:
+            return True
+
+    with patched(Backlog, _send=broken):
+        yield
+
+
+@variant
+def pipeline_resends_after_unknown_outcome() -> Iterator[None]:
+    """A pipeline sends a batch again as new requests, although the batch may have taken effect."""
+    send = Backlog._send
+
+    async def broken(self: Any, operation: Any, first: Any, *, is_alone: bool) -> bool:
+        try:
+            return await send(self, operation, first, is_alone=is_alone)
+        except OutcomeUnknown:
+            if is_alone:
+                raise
+            return False
+
+    with patched(Backlog, _send=broken):
+        yield
+
+
+@variant
+def pipeline_merges_in_reverse() -> Iterator[None]:
+    """A pipeline merges consecutive writes to one object in reverse order."""
+    merge = pipeline_sender_handle._merge
+    with patched(pipeline_sender_handle, _merge=lambda run: merge(run[::-1])):
+        yield
