@@ -12,6 +12,7 @@ from __future__ import annotations
 import codecs
 import json
 import os
+import re
 import select
 import sys
 from collections.abc import Callable, Iterator
@@ -29,7 +30,9 @@ from raftcoord.runtime.bom import detect_bom
 
 STDIN: Final = 0
 _BOM: Final = "\ufeff"
-_JSON_STARTS: Final = ("{", "[", '"')  # a line that starts with one of these must be valid JSON
+# A line that starts like a JSON object or array must be valid JSON. Text such as `[INFO] up`,
+# `[2026-01-01] up` or a quoted CSV row does not match.
+_JSON_START: Final = re.compile(r"""\s*(?:\{\s*["']|\[\s*(?:["'{\[]|-?[\d.]+\s*,))""")
 _CHUNK_BYTES: Final = 1024 * 1024
 _BURST_BYTES: Final = 3 * VALUE_BYTES_MAX  # may double when serialized, and must fit in a frame
 _PAUSE_S: Final = 0.1  # a pause of this length ends a burst
@@ -124,7 +127,7 @@ def put_lines(
 
 
 def _parse_line(line: str, number: int, raw: bool) -> Any:
-    must_be_json = not raw and line.lstrip().startswith(_JSON_STARTS)
+    must_be_json = not raw and _JSON_START.match(line)
     try:
         value = parse_json(line) if must_be_json else parse_value(line, raw=raw)
     except (ValueError, RecursionError) as error:

@@ -79,7 +79,7 @@ def test_lines_of_any_system(feed: Feed, content: bytes, encoding: str | None, v
         (b"1\r2\rcaf\xe9\r", None, "line 3 .* after 'caf'"),
         (b'1\n\n{"id": 7},\n', None, r"line 3 .* not valid JSON \(Extra data: column 10\).* --raw"),
         (b"1\r [1, 2\r", None, "line 2 .* not valid JSON"),
-        (b'"unfinished\n', None, "line 1 .* not valid JSON"),
+        (b'["unfinished\n', None, "line 1 .* not valid JSON"),
         (b'{"a": NaN}\n', None, "line 1 .* not valid JSON"),
         (b"[" * 100_000, None, "line 1 .* not valid JSON"),
         (b"1\ncaf\xc3", None, "line 2 .* not valid utf-8"),
@@ -163,3 +163,9 @@ def test_a_value_that_never_ends_is_refused(feed: Feed) -> None:
     feed(b"x" * 3_200_000)
     with pytest.raises(click.UsageError, match="exceeds the limit of 3,145,728 bytes"):
         read_text(None)
+
+
+def test_text_that_merely_starts_with_a_bracket_or_quote_stays_text(feed: Feed) -> None:
+    lines = ["[INFO] up", "[2026-01-01 10:00] up", "[1] done", '"a","b"', "{name} left"]
+    feed("\n".join(lines).encode())
+    assert values_of() == lines
