@@ -164,6 +164,11 @@ class Machine:
         return f"{identity:x}" if identity else None if identity is None else ""
 
     @property
+    def lineage(self) -> tuple[str, int]:
+        """The cluster identity and the global counter, which orders the clusters restored from one store."""
+        return self.identity or "", self._context.number
+
+    @property
     def is_new(self) -> bool:
         """Whether the global counter is still unused, so not even a session has been opened."""
         return not self._context.number

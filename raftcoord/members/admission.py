@@ -14,13 +14,13 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from raftcoord.members.bootstrap import Bootstrap
 from raftcoord.members.eligibility_actions import apply_policy
-from raftcoord.members.membership import find_expected, name_of
+from raftcoord.members.membership import find_expected, is_same_host, name_of
 from raftcoord.members.membership_log import MembershipLog
-from raftcoord.members.peer_hello import PeerHello, PeerRejected
+from raftcoord.members.peer_hello import NAMES_MAX, PeerHello, PeerRejected
 from raftcoord.protocol.versions import GUARDED_SINCE
 from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.storage.eligibility import Condition, Diagnosis
@@ -37,6 +37,11 @@ class Admission:
     Args:
         may_heal: whether a replica with an empty data directory asks to rejoin in its former place. Otherwise
             that takes a membership request from an operator.
+        lineage: returns the current `StateMachine.lineage`.
+
+    Attributes:
+        rivals: the hellos of the rivals found during probation, by identity (`peers/split_brain_guard.py`).
+        is_address_claimed: whether a rival has a member at this replica's address.
     """
 
     def __init__(
@@ -46,11 +51,15 @@ class Admission:
         membership_log: MembershipLog,
         *,
         may_heal: bool = False,
+        lineage: Callable[[], tuple[str, int]] = lambda: ("", 0),
     ) -> None:
         self._directory = directory
         self._bootstrap = bootstrap
         self._membership_log = membership_log
         self._may_heal = may_heal
+        self.lineage = lineage
+        self.rivals: dict[str, PeerHello] = {}
+        self.is_address_claimed = False
 
     def __repr__(self) -> str:
         return f"<Admission of {self._directory.id} guarded={self.requires_preauth}>"
@@ -118,13 +127,43 @@ class Admission:
             self._bootstrap.rejoin_advice = str(rejection)
             raise PeerRejected(f"replica {self._directory.name!r} is waiting for {rejection}") from None
 
+    # Restored clusters
+
+    def is_foreign(self, hello: PeerHello) -> bool:
+        """Whether this replica and the sender belong to different clusters."""
+        own = self._bootstrap.stored_identities
+        return bool(own and hello.members) and hello.members != own
+
     def is_predecessor_member(self, hello: PeerHello) -> bool:
-        """Whether the sender belongs to the cluster from which this cluster was restored."""
-        return (
-            bool(hello.members)
-            and hello.members != self._bootstrap.stored_identities
-            and not self._membership_log.removed.isdisjoint([hello.identity, *hello.members.values()])
+        """Whether the sender belongs to an earlier cluster of the store that this cluster restored."""
+        # A backup cannot list a cluster that was restored from it, so a second restore does not know the
+        # first. But each restore advances the counter past all earlier clusters (`backup/restore.py`).
+        store, counter = self.lineage()
+        is_earlier = bool(store) and hello.store == store and 0 < hello.counter < counter
+        return self.is_foreign(hello) and (is_earlier or self.is_from_known_cluster(hello))
+
+    def is_from_known_cluster(self, hello: PeerHello) -> bool:
+        """Whether the log lists the sender, or an initial member of its cluster, as removed."""
+        return not self._membership_log.removed.isdisjoint([hello.identity, *hello.members.values()])
+
+    @property
+    def is_on_probation(self) -> bool:
+        """Whether this replica was restored, and has yet to decide whether it may serve."""
+        return bool(self._directory.owner.older)
+
+    def record_if_rival(self, hello: PeerHello, own_address: str, *, has_dialled: bool) -> None:
+        """Record an authenticated sender if its cluster must not serve beside this one.
+
+        Args:
+            has_dialled: whether the sender dialled us. It may spell our address differently.
+        """
+        claims_address = self.is_foreign(hello) and (
+            (has_dialled and bool(hello.receiver))
+            or any(is_same_host(own_address, address) for address in hello.addresses.values())
         )
+        self.is_address_claimed |= claims_address
+        if (claims_address or self.is_predecessor_member(hello)) and len(self.rivals) < NAMES_MAX:
+            self.rivals[hello.identity] = hello
 
     @property
     def is_copy(self) -> bool:

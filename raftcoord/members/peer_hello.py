@@ -55,6 +55,7 @@ class PeerHello(msgspec.Struct, frozen=True):
         folder: the location of its data directory; empty if it must not rejoin automatically.
         awaits: whether a committed membership request replaces the receiver or lets it join.
         proves_first: whether it supports pre-authentication, which 0.2.0 does not.
+        store, counter: its `StateMachine.lineage`, which releases before 0.4.0 do not send.
     """
 
     version: int
@@ -82,6 +83,8 @@ class PeerHello(msgspec.Struct, frozen=True):
     folder: str = ""
     awaits: bool = False
     proves_first: bool = False
+    store: str = ""
+    counter: int = 0
 
     @property
     def contact(self) -> Contact:
@@ -137,7 +140,7 @@ def parse_hello(packed: bytes) -> PeerHello:
         )
     # Ignore unknown fields and default missing ones, so that newer and older releases can connect.
     absent = {"witness": False, "knows_tls": False, "wants_tls": False, "certificate": b""}
-    absent |= {"folder": "", "awaits": False, "proves_first": False}
+    absent |= {"folder": "", "awaits": False, "proves_first": False, "store": "", "counter": 0}
     fields = {**absent, **fields, "start": fields.get(_BOOT_ID_FIELD)}
     if "voters" not in fields and type(fields.get("addresses")) is dict:
         fields["voters"] = [fields.get("sender"), *fields["addresses"]]
@@ -155,7 +158,7 @@ def parse_hello(packed: bytes) -> PeerHello:
         hello.voters,
         hello.remembers,
         [hello.name, hello.identity, hello.start, hello.receiver],
-        [hello.peer_address, hello.client_address],
+        [hello.peer_address, hello.client_address, hello.store],
     ]
     if (
         any(len(items) > NAMES_MAX for items in texts)

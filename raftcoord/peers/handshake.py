@@ -30,7 +30,7 @@ Invariants:
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from msgspec.structs import replace
 
@@ -163,6 +163,7 @@ class Handshake:
             wants_tls: see `PeerHello`.
         """
         self._epoch += 1
+        store, counter = self._admission.lineage()
         hello = PeerHello(
             version=PEER_VERSION,
             sender=self.id,
@@ -187,6 +188,8 @@ class Handshake:
             folder=self.address_book.data_dir,
             awaits=self._admission.expects_joiner(receiver, peer_hello),
             proves_first=True,
+            store=store,
+            counter=counter,
         )
         return encode_hello(hello), self._epoch
 
@@ -242,11 +245,14 @@ class Handshake:
             )
         return encode_hello(hello)
 
-    def make_eviction_hello(self, peer_hello: PeerHello, *, certificate: bytes = b"") -> bytes:
-        """Return a hello that tells a member of the predecessor cluster that it was removed.
+    def make_echo_hello(self, peer_hello: PeerHello, *, removed: bool, certificate: bytes = b"") -> bytes:
+        """Return a hello for a member of another cluster, in the name of the member that it dialled.
 
         It only echoes what the other side said, so it may be sent before authentication. Members of every
         release accept it if it has a valid proof and comes from the id that they dialled.
+
+        Args:
+            removed: whether to evict the dialer. Otherwise it sends its proof, and then rejects us.
         """
         known = (
             peer_hello.receiver_identity
@@ -254,18 +260,27 @@ class Handshake:
         )
         name = name_of(peer_hello.receiver) or self._name
         sender = peer_hello.receiver or id_of(name, known, joins=True)
-        eviction = replace(
+        echo = replace(
             _ANONYMOUS_HELLO,
             proves_first=False,  # otherwise a dialer that skipped pre-authentication would start over
             sender=sender,
             name=name,
             receiver=peer_hello.sender,
             identity=known,
-            removed=True,
+            removed=removed,
             nonce=self._rng.token(NONCE_BYTES),
             certificate=certificate,
         )
-        return encode_hello(eviction)
+        return encode_hello(echo)
+
+    def may_be_rival(self, hello: PeerHello) -> bool:
+        """Whether this replica is on probation, and the sender belongs to another cluster."""
+        return self._admission.is_on_probation and self._admission.is_foreign(hello)
+
+    def reject_rival(self, hello: PeerHello) -> NoReturn:
+        """Count an authenticated dialer for which `may_be_rival` holds, and raise PeerRejected."""
+        self._admission.record_if_rival(hello, self.address_book.own_address, has_dialled=True)
+        raise PeerRejected(f"replica {self.id!r} was restored as a new cluster, without {hello.sender!r}")
 
     def should_evict(self, hello: PeerHello) -> bool:
         """Whether the sender belongs to the predecessor cluster and must be told to stop.

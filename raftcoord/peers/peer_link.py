@@ -216,13 +216,7 @@ class PeerLink(asyncio.Protocol):
             self._write([self._own_hello, self._proofs_for(hello, packed)])
             self._frame_handler = self._on_preauth_proof
             return
-        # Split-brain protection: stop a member of the cluster from which ours was restored.
-        if self._handshake.should_evict(hello):
-            self._own_hello = self._handshake.make_eviction_hello(hello, certificate=self._certificate)
-            self._write([self._own_hello, self._proofs_for(hello, packed)])
-            self._frame_handler = self._on_eviction_ack
-            if self.is_authenticated:
-                logger.warning("older_cluster_sent_away peer=%s host=%s", hello.sender, self.host)
+        if self._answer_other_cluster(hello, packed):
             return
         # We may be a wiped member of the dialer's cluster. Make it authenticate before we act on that, or
         # anyone who can reach this port could stop us (`handshake.py`, invariant 3).
@@ -252,6 +246,23 @@ class PeerLink(asyncio.Protocol):
         self._write([self._own_hello, self._proofs_for(hello, packed)])
         self._frame_handler = self._on_dialer_proof
 
+    def _answer_other_cluster(self, hello: PeerHello, packed: bytes) -> bool:
+        """Acceptor: count or evict a dialer that could cause a split brain. Return False for any other."""
+        # Never evict during probation: the dialer's cluster may have a quorum, and then it must survive.
+        may_be_rival = self._handshake.may_be_rival(hello)
+        if may_be_rival and self.is_authenticated:
+            self._handshake.reject_rival(hello)
+        if not (may_be_rival or self._handshake.should_evict(hello)):
+            return False
+        self._own_hello = self._handshake.make_echo_hello(
+            hello, removed=not may_be_rival, certificate=self._certificate
+        )
+        self._write([self._own_hello, self._proofs_for(hello, packed)])
+        self._frame_handler = self._on_rival_proof if may_be_rival else self._on_eviction_ack
+        if self.is_authenticated:
+            logger.warning("older_cluster_sent_away peer=%s host=%s", hello.sender, self.host)
+        return True
+
     def _proofs_for(self, hello: PeerHello, packed: bytes) -> bytes:
         """Return a proof for each secret, or a single proof for a 0.1.0 dialer."""
         make = self._handshake.proofs if hello.knows_tls else self._handshake.proof
@@ -275,6 +286,10 @@ class PeerLink(asyncio.Protocol):
     def _on_probe_proof(self, payload: bytes) -> None:
         """Acceptor: authenticate a member that knows this replica by another identity, and act on it."""
         self._handshake.handle_identity_mismatch(self._verify_dialer_proof(payload))
+
+    def _on_rival_proof(self, payload: bytes) -> None:
+        """Acceptor: authenticate and count a rival whose release lacks pre-authentication."""
+        self._handshake.reject_rival(self._verify_dialer_proof(payload))
 
     def _on_eviction_ack(self, payload: bytes) -> None:
         raise PeerRejected("this replica was removed: its cluster was restored without it")

@@ -5,21 +5,31 @@ cluster that was wrongly presumed lost. Both clusters would then serve clients a
 cannot prevent this, because each cluster has its own quorum. See also `members/bootstrap.py` and
 `members/admission.py`.
 
+A restored replica starts on *probation*: it listens, probes the old addresses, and counts its *rivals*. These
+are the running members of a predecessor cluster, and of any other cluster that has a member at this address.
+If they have a quorum, it does not take their place. Otherwise it serves, and evicts each member of a
+predecessor that connects. A restarted replica gives it that chance, by dialling all members before it becomes
+active (`PeerTransport.poll_roll_call`).
+
+Both sides listen before they dial. So an old replica that restarts is counted, or else evicted before it
+votes, unless the restored replica is down or does not respond within the election timeout.
+
 Invariants:
   1. A replica's claim to belong to a cluster is trusted only after it has authenticated.
   2. A probe stores nothing on either side.
+  3. A replica on probation evicts no rival.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from raftcoord.members.address_book import AddressBook
 from raftcoord.members.admission import Admission
-from raftcoord.members.bootstrap import Bootstrap
+from raftcoord.members.bootstrap import OBJECTION_PERIOD_S, Bootstrap
 from raftcoord.members.membership import is_same_host
 from raftcoord.members.membership_log import MembershipLog
 from raftcoord.members.peer_hello import PeerHello, PeerRejected, parse_hello
@@ -71,58 +81,70 @@ async def check_join_target(
     admission.apply_policy(Condition.WRONG_CLUSTER)
 
 
-async def probe_predecessor(
-    directory: DataDirectory, admission: Admission, own_address: str, handshake: Handshake, runtime: Runtime
+async def find_rivals(
+    directory: DataDirectory, admission: Admission, handshake: Handshake, runtime: Runtime
 ) -> None:
-    """Raise FatalError if the cluster from which this one was restored is still running.
+    """Collect `Admission.rivals` until probation can end. The peer port must be listening.
 
-    The check runs only before this cluster first serves. After that, the predecessor's members are evicted
-    when they connect. If only a minority responds, the rest may be restarting, so probing continues for up to
-    `PREDECESSOR_RESTART_S`.
+    A cluster that the backup does not know is found only when it dials us, which takes up to
+    `OBJECTION_PERIOD_S`. If the rivals are a minority, the rest may be restarting, so probation continues for
+    up to `PREDECESSOR_RESTART_S`.
     """
-    voters = directory.owner.older  # their last known addresses; responses may reveal more
-    until = runtime.clock.now() + PREDECESSOR_RESTART_S
+    own_address, started_at = handshake.address_book.own_address, runtime.clock.now()
     while True:
-        probed, responses = {own_address, ""}, list[PeerHello]()
-        while (
-            to_probe := {*voters, *(each for response in responses for each in response.addresses.values())}
-            - probed
-        ):
+        probed, hellos = {own_address, ""}, [*admission.rivals.values()]
+        while to_probe := {*directory.owner.older, *_addresses_in(hellos)} - probed:
             probed |= to_probe
             probes = (_probe(address, handshake, runtime.network) for address in sorted(to_probe))
-            responses += [reply for reply in await asyncio.gather(*probes) if reply is not None]
-        live_members = [
-            *{hello.identity: hello for hello in responses if admission.is_predecessor_member(hello)}.values()
-        ]
-        if not live_members or 2 * len(live_members) > len(voters) or runtime.clock.now() > until:
-            break
+            for hello in filter(None, await asyncio.gather(*probes)):
+                hellos.append(hello)
+                admission.record_if_rival(hello, own_address, has_dialled=False)
+        has_quorum = _rivals_have_quorum(directory, admission)
+        wait_s = PREDECESSOR_RESTART_S if admission.rivals and not has_quorum else OBJECTION_PERIOD_S
+        is_decided = has_quorum and _takes_their_place(directory, admission, own_address)
+        if is_decided or runtime.clock.now() - started_at >= wait_s:
+            return
         await asyncio.sleep(PROBE_INTERVAL_S)
-    check_predecessor(directory, admission, live_members, own_address)
 
 
-def check_predecessor(
-    directory: DataDirectory, admission: Admission, live_members: Collection[PeerHello], own_address: str
-) -> None:
-    """Decide whether a restored replica may serve, given the running members of the predecessor cluster.
+def check_rivals(directory: DataDirectory, admission: Admission, own_address: str) -> None:
+    """End probation: decide whether a restored replica may serve, given its rivals.
 
-    If those members are a quorum, there would be two clusters. On another host this cluster is a copy, for
-    example for a test, and the predecessor's clients do not find it. On the same host it never serves, even
-    if that quorum is later unreachable for a moment.
+    If they have a quorum, there would be two clusters. On another host this cluster is a copy, for example
+    for a test, and the rivals' clients do not find it. On the same host it never serves, even if that quorum
+    is later unreachable for a moment.
 
     Raises:
         FatalError: this replica must not serve.
     """
-    is_copy = 2 * len(live_members) > len(directory.owner.older)
-    # A live quorum of the predecessor can still commit. If its clients could reach us too, one client could
-    # acquire a lock there while another acquires the same lock here.
+    is_copy = _rivals_have_quorum(directory, admission)
+    # A live quorum can still commit. If its clients could reach us too, one client could acquire a lock there
+    # while another acquires the same lock here.
     if is_copy:
-        member_list = ", ".join(sorted(f"{each.name} ({each.peer_address})" for each in live_members))
-        is_same = any(is_same_host(own_address, address) for address in directory.owner.older)
-        admission.apply_policy(
-            Condition.PREDECESSOR_RUNNING | Condition.SAME_HOST.when(is_same), own_address, member_list
-        )
-        logger.warning("copy_of_a_cluster_that_runs members=%r", member_list)
+        names = ", ".join(sorted(f"{each.name} ({each.peer_address})" for each in admission.rivals.values()))
+        same_host = Condition.SAME_HOST.when(_takes_their_place(directory, admission, own_address))
+        admission.apply_policy(Condition.PREDECESSOR_RUNNING | same_host, own_address, names)
+        logger.warning("copy_of_a_cluster_that_runs members=%r", names)
     directory.record_first_serve(is_copy=is_copy)
+
+
+def _addresses_in(hellos: Sequence[PeerHello]) -> set[str]:
+    return {address for hello in hellos for address in hello.addresses.values()}
+
+
+def _rivals_have_quorum(directory: DataDirectory, admission: Admission) -> bool:
+    """Whether the rivals are a majority of the voters in the restored data, or of those that one reports."""
+    rivals = admission.rivals.values()
+    ids = {rival.sender for rival in rivals}
+    return 2 * sum(map(admission.is_from_known_cluster, rivals)) > len(directory.owner.older) or any(
+        2 * len(ids.intersection(rival.voters)) > len(rival.voters) for rival in rivals
+    )
+
+
+def _takes_their_place(directory: DataDirectory, admission: Admission, own_address: str) -> bool:
+    """Whether this replica is at the address of a member of the old cluster."""
+    older = directory.owner.older
+    return admission.is_address_claimed or any(is_same_host(own_address, address) for address in older)
 
 
 async def _probe(address: str, handshake: Handshake, network: Network) -> PeerHello | None:

@@ -1,7 +1,8 @@
 """The peer transport: keeps one connection to each other replica.
 
 The replica with the lower id dials. After about a second without a connection the other side dials too, so it
-is enough for one of them to reach the other.
+is enough for one of them to reach the other. A restarted replica dials all peers at once, and holds a *roll
+call* before it becomes active (`split_brain_guard.py`).
 
 Invariants:
   1. At most one link per peer is up. A newer link replaces the older one.
@@ -55,6 +56,9 @@ class PeerListener(Protocol):
 
     def peer_message(self, peer: str, envelope: m.Envelope) -> None: ...
 
+    def roll_call_answered(self) -> None:
+        """A peer in the roll call has refused the connection."""
+
     def fail(self, error: BaseException) -> None:
         """Stop this replica because of a fatal error."""
 
@@ -95,9 +99,11 @@ class PeerTransport:
         self._attempts: dict[str, int] = {}  # dial attempts since each peer was last connected
         self._peer_by_address: dict[str, str] = {}  # the id last found at each `join` address
         self._dialers: dict[str, asyncio.Task[None]] = {}
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks: list[asyncio.Task[object]] = []
         self._server: asyncio.AbstractServer | None = None
         self._is_dialling = False
+        self._roll_call_at: float | None = None
+        self._unanswered: set[tuple[str, str]] = set()  # each (peer, address) that the roll call waits for
         self._last_reason: dict[str, str] = {}
         self._legacy_addresses: set[str] = set()  # redial without pre-authentication; see `handshake.py`
         self._log_throttle, self._unauthenticated_log_throttle = (
@@ -126,6 +132,9 @@ class PeerTransport:
         )
         self._is_dialling = True
         self.set_peers(self._addresses)
+        if self.handshake.boot_history.was_bootstrapped:
+            for peer in sorted(self._addresses.keys() - self._dialers.keys()):
+                self._dial_once(peer, self._addresses[peer])
         if self._join:
             self._tasks.append(asyncio.create_task(self._dial_join_addresses(), name="dial anyone"))
         self._tasks.append(asyncio.create_task(self._monitor_links(), name="watch links"))
@@ -172,6 +181,36 @@ class PeerTransport:
     def last_error(self, peer: str) -> str | None:
         """Return why the last connection to `peer` failed; None if it is up or has never failed."""
         return None if peer in self._links else self._last_reason.get(peer)
+
+    # Roll call
+
+    def poll_roll_call(self, silence_s: float) -> bool:
+        """Return whether every peer has connected, refused, or been silent for `silence_s`.
+
+        The first call dials each known address of each peer that is not connected. Earlier refusals do not
+        count, because a replica may have started at that address since.
+        """
+        now = self._runtime.clock.now()
+        if self._roll_call_at is None:
+            self._roll_call_at = now
+            absent = self._addresses.keys() - self._links.keys()
+            self._unanswered = {(peer, address) for peer in absent for address in self._addresses[peer]}
+            # Two simultaneous connections to one peer can each replace the other, so reuse a recent attempt.
+            recent = [link for link, since in self._handshaking.items() if now - since < silence_s / 2]
+            for peer, address in sorted(self._unanswered - {(link.dialled, link.address) for link in recent}):
+                self._dial_once(peer, [address])
+        deadline = self._roll_call_at + silence_s
+        # A peer that has authenticated is slow rather than silent. Its handshake ends by invariant 3.
+        is_answering = any(
+            link.is_authenticated and since < deadline and (link.dialled, link.address) in self._unanswered
+            for link, since in self._handshaking.items()
+        )
+        return not self._unanswered or (now >= deadline and not is_answering)
+
+    def _record_refusal(self, peer: str, address: str) -> None:
+        if (peer, address) in self._unanswered:
+            self._unanswered.remove((peer, address))
+            self._listener.roll_call_answered()
 
     # Link callbacks
 
@@ -220,6 +259,7 @@ class PeerTransport:
         if older is not None:
             older.close("replaced by a newer connection")
         self._links[link.peer] = link
+        self._unanswered = {(peer, address) for peer, address in self._unanswered if peer != link.peer}
         for pending_link in [each for each in self._handshaking if each.dialled == link.peer]:
             pending_link.close("another connection completed first")
         for peer in (link.peer, ANY_PEER):
@@ -236,6 +276,7 @@ class PeerTransport:
             self._listener.peer_down(link.peer)
         elif link.was_refused:
             self.refused_count += 1
+            self._record_refusal(link.dialled or ANY_PEER, link.address)
             throttle = self._unauthenticated_log_throttle if link.is_unauthenticated else self._log_throttle
             peer = "?" if link.is_unauthenticated else link.peer or "?"
             if throttle.should_log(text := f"peer={peer} reason={reason}"):
@@ -299,8 +340,12 @@ class PeerTransport:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await dial(self._runtime.network, link, address, certificate)
         except (OSError, ValueError) as error:  # ValueError: invalid host name
-            if address == addresses[0] or peer not in self._last_reason:  # later hints may be outdated
+            is_best = address in self._addresses.get(peer, addresses)[:1]  # later hints may be outdated
+            if is_best or peer not in self._last_reason:
                 self._last_reason[peer] = f"{address}: {type(error).__name__}: {error}"
+            # Only a refusal shows that no replica is there. Other errors may come from our own network.
+            if isinstance(error, ConnectionRefusedError):
+                self._record_refusal(peer, address)
             return None
         finally:
             if link.is_unused:
@@ -318,11 +363,11 @@ class PeerTransport:
                 continue
             absent[peer] = absent.get(peer, 0) + 1
             if absent[peer] > 1:
-                self._tasks = [task for task in self._tasks if not task.done()]
-                self._tasks.append(asyncio.create_task(self._dial_once(peer, addresses), name=f"dial {peer}"))
+                self._dial_once(peer, addresses)
 
-    async def _dial_once(self, peer: str, addresses: Sequence[str]) -> None:
-        await self._connect(peer, addresses)
+    def _dial_once(self, peer: str, addresses: Sequence[str]) -> None:
+        self._tasks = [task for task in self._tasks if not task.done()]
+        self._tasks.append(asyncio.create_task(self._connect(peer, addresses), name=f"dial {peer}"))
 
     async def _monitor_links(self) -> None:
         checks_of_silence = round(IDLE_TIMEOUT_S / PING_PERIOD_S)

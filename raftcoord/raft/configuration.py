@@ -8,6 +8,8 @@ Invariants:
   2. A replica becomes active only after bootstrap, and after a quorum has stored its current boot id
      (`storage/boot_history.py`).
   3. A removed replica is notified, but only once its removal is committed (`membership_log.py`, invariant 3).
+  4. A restarted replica becomes active only after a roll call of the other members, and a restored replica
+     only after its probation (`peers/split_brain_guard.py`).
 """
 
 from __future__ import annotations
@@ -32,6 +34,9 @@ from raftcoord.storage.snapshot.store import SnapshotMeta
 class Configuration:
     """Keeps elections, replication and the transport in step with the membership. Call `start` first.
 
+    Args:
+        silence_s: how long the roll call waits for a member that does not respond.
+
     Attributes:
         address_book: the known addresses of replicas.
         boot_id_relay: gets this replica's boot id to members that it has no connection to.
@@ -47,6 +52,7 @@ class Configuration:
         elections: Elections,
         replication: Replication,
         clock: Clock,
+        silence_s: float,
     ) -> None:
         self._id, self._journal = recovered.directory.id, recovered.journal
         self._bootstrap = recovered.bootstrap
@@ -56,6 +62,7 @@ class Configuration:
         self.address_book = address_book
         self._transport = transport
         self._outbox = outbox
+        self._silence_s = silence_s
         self._elections, self._replication = elections, replication
         self._notified_index = -1  # log index of the last configuration whose removals were announced
         self.boot_id_relay = BootIdRelay(
@@ -189,29 +196,37 @@ class Configuration:
     # Activation
 
     def maybe_activate(self) -> None:
-        """Become active if invariant 2 allows it. Otherwise keep announcing the boot id."""
+        """Become active if invariants 2 and 4 allow it. Announce the boot id until a quorum has it."""
         self._bootstrap.maybe_bootstrap()
-        if self._elections.is_active or not self._bootstrap.is_bootstrapped:
+        if (
+            self._elections.is_active
+            or not self._bootstrap.is_bootstrapped
+            or self._admission.is_on_probation
+        ):
             return
         if not self._bootstrap.is_announced:
             self._announce_bootstrap()
         membership = self._membership_log.latest
-        is_member = membership.find(self._id) is not None
-        voters = membership.voters if is_member else [*self.address_book.dial_targets(self._id, membership)]
+        own = membership.find(self._id)
+        voters = membership.voters if own else [*self.address_book.dial_targets(self._id, membership)]
         # Our log may be so old that most of its voters were replaced, so a quorum of the voters that a member
-        # reports counts too. So it does for a joiner, whose dial targets include learners, which must not
-        # block it by being down.
-        is_new = not (is_member or self._boot_history.was_bootstrapped)
+        # reports counts too. Those voters need not include a learner, or a joiner whose log does not list it
+        # yet. A joiner's dial targets include learners, which must not block it by being down.
+        is_outside = own is None or own.standing == "learner"
         reported_views = [
-            view for view in self.address_book.voter_views.values() if self._id in view or (is_new and view)
+            view
+            for view in self.address_book.voter_views.values()
+            if self._id in view or (is_outside and view)
         ]
         # Rollback detection. Otherwise: r2 votes for r1 in term 5, is restored from an older disk image, and
         # votes for r3 in term 5. Waiting for a quorum lets the peers that remember a later boot reject it
         # first; `storage/boot_history.py` lists the cases that go undetected.
-        if any(self._boot_history.can_activate(self._id, each) for each in (voters, *reported_views)):
-            self._elections.activate()
-        else:
+        if not any(self._boot_history.can_activate(self._id, each) for each in (voters, *reported_views)):
             self.boot_id_relay.announce_boot_id(self._replication.connected)
+        # Split-brain protection. Otherwise: r2 and r3 are presumed lost, and the cluster is recovered on r1.
+        # They restart, reach each other first, and grant a lock that a client of r1 already holds.
+        elif not self._boot_history.was_bootstrapped or self._transport.poll_roll_call(self._silence_s):
+            self._elections.activate()
 
     def _announce_bootstrap(self) -> None:
         """Adopt the initial members, and tell connected peers that the cluster is bootstrapped."""
@@ -287,8 +302,8 @@ class Configuration:
 
     def _describe_unconfirmed(self) -> list[str]:
         """List the members that have not confirmed this replica's boot id, with their connection errors."""
-        accepted = (self._id, *self._boot_history.confirmed_by)
-        peers = [member.id for member in self._membership_log.latest.members if member.id not in accepted]
+        targets = self.address_book.dial_targets(self._id, self._membership_log.latest)
+        peers = [peer for peer in targets if peer not in (self._id, *self._boot_history.confirmed_by)]
         problems = [f"{peer}: {self._disconnect_reason(peer)}" for peer in peers]
         return [f"a quorum of members to accept this data directory; {'; '.join(problems)}"]
 

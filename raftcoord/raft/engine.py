@@ -36,7 +36,7 @@ from raftcoord.members.eligibility_actions import apply_policy, diagnose
 from raftcoord.members.membership import MembershipChange, name_of
 from raftcoord.peers import messages as m
 from raftcoord.peers.handshake import Handshake
-from raftcoord.peers.split_brain_guard import check_join_target, probe_predecessor
+from raftcoord.peers.split_brain_guard import check_join_target, check_rivals, find_rivals
 from raftcoord.peers.transport import PEER_PORT_FDS, PeerTransport
 from raftcoord.raft.applier import Applier
 from raftcoord.raft.compaction import Compaction
@@ -131,22 +131,17 @@ class RaftEngine:
             self._configuration.start()
             self._compaction.compact_log()  # recovery reads whole segments, so it loads too much
             self._background.spawn(self._compaction.collect_garbage())
-            await self._check_split_brain()
-            await self._transport.start()
+            await self._start_transport()
             recovered.bootstrap.start_objection_period()
         except (OSError, FatalError):
             await self.stop()
             raise
-        self._wake()
+        self._request_tick()
 
-    async def _check_split_brain(self) -> None:
-        """Split-brain protection: raise FatalError if this replica would serve beside its real cluster."""
+    async def _start_transport(self) -> None:
+        """Open the peer port. Raises FatalError if this replica would serve beside its real cluster."""
         recovered, address_book = self._recovered, self._configuration.address_book
         handshake = self._transport.handshake
-        network = self._runtime.network
-        own = address_book.own_address
-        if recovered.directory.owner.older:
-            await probe_predecessor(recovered.directory, recovered.admission, own, handshake, self._runtime)
         if recovered.vote_floor.durable_mark is None:  # a repaired log may predate the other members
             await check_join_target(
                 self.config.join,
@@ -155,8 +150,13 @@ class RaftEngine:
                 membership_log=recovered.membership_log,
                 address_book=address_book,
                 handshake=handshake,
-                network=network,
+                network=self._runtime.network,
             )
+        await self._transport.start()
+        if recovered.admission.is_on_probation:
+            await find_rivals(recovered.directory, recovered.admission, handshake, self._runtime)
+            if self._running:  # otherwise the peer port closed early, and rivals may have been missed
+                check_rivals(recovered.directory, recovered.admission, address_book.own_address)
 
     def _build_log(self) -> None:
         """Create the components for elections, replication, applying and storage."""
@@ -246,6 +246,7 @@ class RaftEngine:
             elections=self._elections,
             replication=self._replication,
             clock=runtime.clock,
+            silence_s=config.election_timeout_ms / 1000,
         )
         changes = MemberChanges(
             own_id=recovered.directory.id,
@@ -682,6 +683,9 @@ class RaftEngine:
         if self._running and self._core.leader == peer and self._core.role is Role.FOLLOWER:
             self._elections.on_leader_disconnected(peer)
             self._request_tick()
+
+    def roll_call_answered(self) -> None:
+        self._request_tick()
 
     def peer_message(self, peer: str, envelope: m.Envelope) -> None:
         if not self._running:

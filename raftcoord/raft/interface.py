@@ -51,6 +51,10 @@ class StateMachine(Protocol):
     def version(self) -> int:
         """The cluster version as of the applied index. It selects the format of new files."""
 
+    @property
+    def lineage(self) -> tuple[str, int]:
+        """An identity that survives a restore ("" if unknown), and a counter that each restore advances."""
+
     def apply_entry(self, payload: bytes | memoryview) -> Any:
         """Apply one committed entry. The result is delivered in `TurnEvents.applied`."""
 

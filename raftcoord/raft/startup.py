@@ -173,7 +173,9 @@ def _load_state(
             None if snapshot is None else (snapshot.index, snapshot.members),
         )
         undo.pop_all()
-    admission = Admission(directory, bootstrap, membership_log, may_heal=config.heal)
+    admission = Admission(
+        directory, bootstrap, membership_log, may_heal=config.heal, lineage=lambda: state_machine.lineage
+    )
     return RecoveredState(
         directory, store, journal, bootstrap, admission, boot_history, membership_log, reserves, vote_floor
     )

@@ -84,6 +84,7 @@ class Values:
     """A state machine that appends each value to a list and returns the list's length."""
 
     version = 2
+    lineage: tuple[str, int] = ("", 0)
 
     def __init__(self, world: World | None = None) -> None:
         self.applied: list[bytes] = []
@@ -131,6 +132,9 @@ class _Links:
 
     def set_peers(self, addresses: Mapping[str, Sequence[str]]) -> None:
         """Do nothing: the test controls connectivity."""
+
+    def poll_roll_call(self, silence_s: float) -> bool:
+        return True
 
     def last_error(self, peer: str) -> str | None:
         return None

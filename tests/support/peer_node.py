@@ -138,6 +138,9 @@ class Node:
         self.up.append(peer)
         self.events.append(f"up {peer}")
 
+    def roll_call_answered(self) -> None:
+        """A node holds no roll call."""
+
     def peer_down(self, peer: str) -> None:
         self.up.remove(peer)
         self.events.append(f"down {peer}")

@@ -70,6 +70,10 @@ class WatchedMachine:
     def version(self) -> int:
         return self._inner.version
 
+    @property
+    def lineage(self) -> tuple[str, int]:
+        return self._inner.lineage
+
     def apply_entry(self, payload: bytes) -> Any:
         index = self.applied_index() + 1
         applied = self._inner.apply_entry(payload)

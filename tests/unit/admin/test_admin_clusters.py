@@ -17,7 +17,7 @@ from raftcoord import Admin, NotConnected
 from raftcoord.admin.clusters import find_leader, group_by_cluster
 from raftcoord.backup.restore import restore
 from raftcoord.cli.app import run as run_command
-from raftcoord.peers import split_brain_guard
+from raftcoord.members.admission import Admission
 from raftcoord.protocol.errors import RequestImpossible
 from raftcoord.runtime import Runtime
 from raftcoord.server.replica import ReplicaServer
@@ -38,8 +38,8 @@ async def original_and_copy(folder: Path) -> AsyncIterator[tuple[list[ReplicaSer
         config.peers["r1"] = retired.config.members["r1"]
         await asyncio.to_thread(restore, str(folder / "store.backup"), config.data_dir, "r1")
         copy = ReplicaServer(config, Runtime(clock=LoopClock()))
-        # Without this patch, the split-brain guard would reach the original replicas and refuse to start.
-        with mock.patch.object(split_brain_guard, "_probe", mock.AsyncMock(return_value=None)):
+        # Without this patch, the split-brain guard would find the original replicas and refuse to start.
+        with mock.patch.object(Admission, "record_if_rival"):
             await copy.start()
         try:
             await until(lambda: copy.gateway.is_serving and any(one.gateway.is_serving for one in servers))

@@ -6,7 +6,7 @@ import asyncio
 from functools import partial
 
 import pytest
-from autojump_loop import until
+from autojump_loop import let_pass, until
 from engine_cluster import Cluster, Member, cluster, unstarted
 from loopback import free_addresses
 from manual_cluster_fixtures import world
@@ -215,3 +215,50 @@ async def test_who_leads_again_looks_at_the_members_anew(running: Cluster) -> No
     await until(lambda: changes.is_idle)
     changes.end_leadership()
     assert not changes.is_idle
+
+
+async def crashed_before_first_entry(running: Cluster) -> Member:
+    """Stop a learner, and return a joiner that completed its handshake and then crashed with an empty log."""
+    learner = await running.member("l", running["a"].address)
+    await running.change(add("l", learner, learner=True))
+    await running.write(b"1")
+    await running.agree()
+    await learner.kill()
+    joiner = await running.member("j", running["a"].address)
+    joiner.engine._handlers.clear()
+    await running.change(add("j", joiner))
+    await until(lambda: joiner.engine.status().formed)
+    assert joiner.engine.status().last_index <= 1
+    await joiner.kill()
+    return joiner
+
+
+async def test_a_joiner_that_crashed_before_its_first_entry_needs_no_learner() -> None:
+    async with cluster("a") as running:
+        joiner = await crashed_before_first_entry(running)
+        await joiner.start()
+        await votes(joiner)
+
+
+async def test_a_joiner_with_an_empty_log_names_the_members_that_it_waits_for() -> None:
+    async with cluster() as running:
+        joiner = await crashed_before_first_entry(running)
+        await running["b"].kill()
+        await running["c"].kill()
+        await joiner.start()
+        await let_pass(5)
+        (waiting_for,) = joiner.engine.status().missing
+        assert all(f" {name}" in waiting_for for name in ("b: ", "c: ", "l~"))
+
+
+async def test_a_learner_may_return_after_all_voters_were_replaced() -> None:
+    async with cluster("a") as running:
+        learner = await running.member("l", running["a"].address)
+        await running.change(add("l", learner, learner=True))
+        await running.write(b"1")
+        await running.agree()
+        await learner.kill()
+        await replaced(running, running["a"])
+        await learner.start()
+        await running.write(b"2")
+        await running.agree()

@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
 
 import pytest
 from autojump_loop import let_pass, until
-from engine_cluster import Cluster, Member, cluster
+from engine_cluster import Cluster, Member, PartialNetwork, SlowValues, cluster
 from loopback import free_addresses
+from membership_helpers import all_see, join
 from msgspec.structs import replace
 
 from raftcoord.backup.offline_reader import open_offline_replica
 from raftcoord.backup.restore import create_data_directory
 from raftcoord.members.membership import Membership, add_member
+from raftcoord.peers import peer_link
 from raftcoord.runtime import Runtime
 from raftcoord.storage.data_directory import Excluded
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 PATH = "/data"
 LONG_S = 20.0
+SILENCE_S = 0.4  # the election timeout
 
 
 async def recover(member: Member) -> FaultyDisk:
@@ -77,7 +83,7 @@ async def test_later_members_send_them_away_as_well() -> None:
         old = running["a"]
         await running["b"].start()
         newcomer = Member("a", {"a": old.address}, join=(running["b"].address,))
-        await running["b"].engine.change_members(lambda now: expecting_at(now, newcomer))
+        await running.change(lambda now: expecting_at(now, newcomer))
         await newcomer.start()
         running.members["a"] = newcomer
         await until(lambda: newcomer.engine.status().standing == "voter")
@@ -162,3 +168,152 @@ async def test_without_a_secret_nobody_is_sent_away_for_good(caplog: pytest.LogC
         assert running["a"].engine._failure is None
         assert "belongs to the cluster from which this cluster was restored: stop it" in caplog.text
         assert await running.leader() is running["b"]
+
+
+# Roll call
+
+
+class SlowNetwork(PartialNetwork):
+    """A network on which connections to one address take `delay_s` to open."""
+
+    def __init__(self, address: str, delay_s: float) -> None:
+        super().__init__()
+        self._address, self._delay_s = address, delay_s
+
+    async def connect(self, factory: Any, host: str, port: int, **options: Any) -> tuple[Any, Any]:
+        if f"{host}:{port}" == self._address:
+            await asyncio.sleep(self._delay_s)
+        return await super().connect(factory, host, port, **options)
+
+
+def is_active(member: Member) -> bool:
+    return member.engine._elections.is_active
+
+
+@pytest.mark.parametrize("survivor", "abc")
+async def test_a_returning_quorum_is_evicted_before_it_votes(survivor: str) -> None:
+    async with cluster() as running:
+        await lose_all(running)
+        await recover(running[survivor])
+        await running[survivor].start()
+        others = [member for member in running.members.values() if member.name != survivor]
+        for member in others:
+            member.network = SlowNetwork(running[survivor].address, 0.75 * SILENCE_S)
+            await member.start()
+        await until(lambda: all(map(was_removed, others)))
+        assert not any(map(is_active, others))
+
+
+async def test_the_roll_call_tries_every_known_address() -> None:
+    async with cluster() as running:
+        await lose_all(running)
+        await recover(running["a"])
+        running["a"].move(free_addresses(1)[0])
+        await running["a"].start()
+        others = [running["b"], running["c"]]
+        for member in others:  # their logs still have the old address, which refuses
+            member.move(member.address, a=running["a"].address)
+            await member.start()
+        await until(lambda: all(map(was_removed, others)))
+        assert not any(map(is_active, others))
+
+
+@pytest.mark.parametrize("third", ["runs", "refuses", "is silent"])
+async def test_only_a_silent_member_delays_a_restart(third: str) -> None:
+    async with cluster() as running:
+        await running.write(b"before")
+        await running["c"].kill()
+        if third != "runs":
+            await running["b"].kill()
+        if third == "is silent":
+            running["c"].network = SlowNetwork(running["b"].address, LONG_S)
+        await running["c"].start()
+        await let_pass(SILENCE_S / 8)
+        assert is_active(running["c"]) == (third != "is silent")
+        await let_pass(1.25 * SILENCE_S)
+        assert is_active(running["c"])
+
+
+# A second restore
+
+
+def with_counter(counter: int, store: str = "store") -> SlowValues:
+    values = SlowValues()
+    values.lineage = (store, counter)
+    return values
+
+
+@asynccontextmanager
+async def restored_twice() -> AsyncIterator[tuple[Member, list[Member]]]:
+    """Yield a stopped second restore, and the two stopped voters that joined the first restore."""
+    async with cluster("a") as running:
+        await lose_all(running)
+        first = running["a"]
+        backup = await recover(first)
+        await first.start(with_counter(1))
+        others = [await join(running, name, first) for name in "bc"]
+        await all_see(running, 3)
+        await lose_all(running)
+        first.disk = backup
+        await recover(first)
+        yield first, others
+
+
+@pytest.mark.parametrize("has_preauth", [True, False])
+async def test_a_second_restore_never_serves_beside_a_quorum_of_the_first(
+    has_preauth: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with restored_twice() as (second, others):
+        if not has_preauth:  # as in releases before 0.3.0
+            parse = peer_link.parse_hello  # type: ignore[attr-defined]
+            monkeypatch.setattr(peer_link, "parse_hello", lambda raw: replace(parse(raw), proves_first=False))
+        for member in others:
+            await member.start(with_counter(1))
+        await let_pass(LONG_S)
+        with pytest.raises(Excluded, match=r"still running: b \(.*\), c \("):
+            await second.start(with_counter(2))
+        assert not is_active(second)
+        await until(lambda: any(member.engine.is_ready_leader for member in others))
+
+
+async def test_a_quorum_that_returns_during_probation_survives() -> None:
+    async with restored_twice() as (second, others):
+        starting = asyncio.ensure_future(second.start(with_counter(2)))
+        await let_pass(2.9)
+        for member in others:
+            await member.start(with_counter(1))
+        with pytest.raises(Excluded, match="still running"):
+            await starting
+        await until(lambda: any(member.engine.is_ready_leader for member in others))
+
+
+async def test_replicas_with_another_secret_do_not_stop_a_restore() -> None:
+    async with restored_twice() as (second, others):
+        for member in others:
+            member.config = replace(member.config, secret="another")
+            await member.start(with_counter(1))
+        await second.start(with_counter(2))
+        await until(lambda: second.engine.is_ready_leader)
+
+
+@pytest.mark.parametrize("running_count", [0, 1])
+async def test_a_second_restore_evicts_the_members_of_the_first(running_count: int) -> None:
+    async with restored_twice() as (second, others):
+        for member in others[:running_count]:
+            await member.start(with_counter(1))
+        await second.start(with_counter(2))
+        for member in others[running_count:]:
+            await member.start(with_counter(1))
+        await until(lambda: all(map(was_removed, others)))
+        assert not any(map(is_active, others[running_count:]))
+        await until(lambda: second.engine.is_ready_leader)
+
+
+@pytest.mark.parametrize(("store", "counter"), [("store", 3), ("store", 0), ("other", 1), ("", 1)])
+async def test_a_later_or_unrelated_cluster_is_never_evicted(store: str, counter: int) -> None:
+    async with restored_twice() as (second, others):
+        await second.start(with_counter(2))
+        for member in others:
+            await member.start(with_counter(counter, store))
+        await let_pass(LONG_S)
+        assert not any(map(was_removed, others))
