@@ -39,7 +39,12 @@ SOON = {  # by profile: the first seed that catches each variant
         "learners_counted_for_votes": 3,
         "second_cluster_stays": 19,
     },
-    "recoveries": {"older_clusters_stay": 3},
+    "recoveries": {
+        "older_clusters_stay": 6,
+        "restart_without_roll_call": 6,
+        "restore_counts_no_rivals": 16,
+        "earlier_restore_not_evicted": 10,
+    },
     "tokens": {  # revoked and reissued tokens
         "removed_token_keeps_sessions": 4,
         "tokens_not_in_snapshots": 3,
@@ -181,6 +186,7 @@ PROVES = {  # no other test shows that the checkers of these invariants can fail
     "promise_forgotten_after_damage": "leader completeness",
     "reads_without_quorum_round": "confirmed since it was asked",
     "released_programs_not_told": "linearizable reads",
+    "restart_without_roll_call": "one holder across clusters",
     "serve_before_own_entry": "of its own term",
     "smaller_limit_forgets_permits": "never above the rate",
     "synced_mark_ignored": "nothing goes back",

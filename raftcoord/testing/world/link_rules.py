@@ -73,6 +73,10 @@ class LinkRules:
             else:
                 self._slow[direction] = factor
 
+    def set_speed(self, directions: Iterable[Direction], speed: LinkSpeed) -> None:
+        """Set the fault-free speed of these directions."""
+        self._speeds.update(dict.fromkeys(directions, speed))
+
     def _speed(self, direction: Direction) -> LinkSpeed:
         speed = self._speeds.get(direction)
         if speed is None:

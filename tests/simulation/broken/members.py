@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from broken.registry import Unsynced, patched, variant
+from raftcoord.machine import Machine
 from raftcoord.members import membership
 from raftcoord.members.admission import Admission
 from raftcoord.members.bootstrap import Bootstrap
@@ -47,6 +48,33 @@ def learners_counted_for_commits() -> Iterator[None]:
 def older_clusters_stay() -> Iterator[None]:
     """A restored cluster does not evict members of its predecessor when they come back."""
     with patched(Handshake, should_evict=lambda self, hello: False):
+        yield
+
+
+@variant
+def restart_without_roll_call() -> Iterator[None]:
+    """A restarted replica becomes active as soon as it reaches a quorum."""
+    with patched(PeerTransport, poll_roll_call=lambda self, silence_s: True):
+        yield
+
+
+@variant
+def restore_counts_no_rivals() -> Iterator[None]:
+    """A restored replica ignores running replicas that its data does not list."""
+    record = Admission.record_if_rival
+
+    def broken(self: Admission, hello: Any, own_address: str, *, has_dialled: bool) -> None:
+        if self.is_from_known_cluster(hello):
+            record(self, hello, own_address, has_dialled=has_dialled)
+
+    with patched(Admission, record_if_rival=broken):
+        yield
+
+
+@variant
+def earlier_restore_not_evicted() -> Iterator[None]:
+    """A restored cluster does not recognize the members of an earlier restore of the same backup."""
+    with patched(Machine, lineage=property(lambda self: ("", 0))):
         yield
 
 

@@ -171,6 +171,10 @@ INVARIANTS: Final[dict[str, str]] = {
         "a schedule enqueues exactly one item per scheduled run, however many clients run it, and "
         "even if their clocks differ or jump"
     ),
+    "one holder across clusters": (
+        "no lock has two holders after a recovery or a repeated restore, as long as the old replicas can "
+        "reach the new cluster"
+    ),
     "one cluster serves": (
         "after quorum loss and disaster recovery, exactly one cluster eventually serves, whatever "
         "the order in which the lost replicas return and whatever partitions occur"
