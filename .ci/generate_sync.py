@@ -50,7 +50,7 @@ SPECIAL_METHODS = {
     "__aiter__": "__iter__",
     "__anext__": "__next__",
 }
-TYPES = {"AsyncIterator": "Iterator", "Block": "SyncBlock"}
+TYPES = {"AsyncIterator": "Iterator", "Block": "SyncBlock", "ClaimBatch": "SyncClaimBatch"}
 WORDS = {  # substitutions in docstrings
     r"\btask(s?)\b": r"thread\1",
     r"\ban `async with\b": "a `with",
@@ -136,7 +136,8 @@ class Folder:
 
     def results(self) -> Names:
         """Return the result types that this package defines, such as `SemaphoreStatus`."""
-        types = set(re.findall(r"\w+", " ".join(re.findall(r"-> (.+):\n", self.text)))) - self.homes.keys()
+        types = set(re.findall(r"\w+", " ".join(re.findall(r"-> (.+):\n", self.text))))
+        types -= {*self.homes, *TYPES.values()}
         return {name: home for name, home in self.names.items() if name in types and self.name in home}
 
     def errors(self) -> Names:

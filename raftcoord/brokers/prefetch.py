@@ -57,8 +57,11 @@ async def acknowledge(claim: Claim) -> None:
 
 
 async def requeue_claim(claim: Claim) -> None:
-    """Settle a claim by requeueing its message for immediate redelivery."""
-    await claim.nack(delay=0)
+    """Settle a claim by requeueing its message for immediate redelivery.
+
+    A message that never left the buffer does not count a delivery, so it is not marked as redelivered.
+    """
+    await claim._requeue()
 
 
 class Prefetcher:
@@ -152,7 +155,7 @@ class Prefetcher:
         self._run(self._requeue_all())
 
     def _run(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        # At exit, ending the session requeues everything.
+        # At exit, closing the client requeues everything.
         if self._generation == forking.generation and not is_exiting():
             self._client.run(coroutine)
         else:

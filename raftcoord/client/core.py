@@ -109,6 +109,7 @@ class Core:
         self._session_timer: asyncio.TimerHandle | None = None
         self._checked_at = self._next_check_at = 0.0  # the last and next run of the session timer
         self._on_lost: dict[object, tuple[Callable[[], None], Owner | None]] = {}
+        self._on_close: dict[object, Callable[[], Operation[Any] | None]] = {}
         self._attach_waiters: list[asyncio.Future[None]] = []
         self._closing_task: asyncio.Task[None] | None = None  # the loop keeps only a weak reference
         self.dispatcher = Dispatcher(
@@ -208,7 +209,7 @@ class Core:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout_at(deadline):
                         await self._discovery.no_hello_in_flight.wait()
-            await self.dispatcher.close(deadline - self.loop.time())
+            await self.dispatcher.close(deadline - self.loop.time(), self._final_releases)
         finally:
             self._end_session("the client was closed", SessionLost("the client was closed"))
             tasks = [
@@ -274,8 +275,19 @@ class Core:
         """
         self._on_lost[key] = function, owner
 
+    def release_on_close(self, key: object, operation: Callable[[], Operation[Any] | None]) -> None:
+        """Send what `operation` returns, if anything, just before `close` ends the session.
+
+        This is for a hold that needs a different release than the end of the session. `forget` cancels it.
+        """
+        self._on_close[key] = operation
+
+    def _final_releases(self) -> list[Operation[Any]]:
+        return [operation for make in self._on_close.values() if (operation := make()) is not None]
+
     def forget(self, key: object) -> None:
         self._on_lost.pop(key, None)
+        self._on_close.pop(key, None)
 
     def on_session_lost(self, session: ClientSession, reason: str) -> None:
         """Handle the loss of `session`: fail its calls, report its holds as lost, and open a new session."""
@@ -315,6 +327,7 @@ class Core:
             # Disconnect before any user callback runs. A call that a callback starts belongs to the new
             # session, and must not be sent on the old session's connection.
             self.disconnect("session lost")
+        self._on_close = {}
         on_lost, self._on_lost = self._on_lost, {}
         for function, _ in on_lost.values():
             function()

@@ -63,6 +63,7 @@ GUARDED_SINCE: Final = 3  # a replica reveals nothing to a peer before the peer 
 STANDBY_SINCE: Final = 3  # replicas accept standby connections from clients
 
 # Version 4 (release 0.4.0).
+LAST_DELIVERY_ALONE_SINCE: Final = 4  # an item on its last delivery is never part of a larger batch
 PERMITS_KEPT_SINCE: Final = 4  # changing a rate limit keeps the permits taken beyond the new limit
 
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import pickle
+import threading
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -14,6 +17,7 @@ from waiting import eventually
 
 from raftcoord import (
     CallTimeout,
+    Claim,
     Client,
     InconsistentOptions,
     Queue,
@@ -22,6 +26,7 @@ from raftcoord import (
     Schedule,
     Transaction,
 )
+from raftcoord.brokers.prefetch import Prefetcher
 
 pytest_plugins = ["cluster_fixtures"]
 
@@ -147,3 +152,47 @@ def test_the_item_of_a_schedule_says_its_turn(cli: Run, client: Client) -> None:
     Schedule("rare", jobs, cron="0 0 29 2 *", item="now", priority=1, client=client).start()
     assert cli("schedule", "run", "rare").code == 0
     assert jobs.claim().headers["schedule"] == "rare"
+
+
+def deliveries(queue: Queue) -> list[tuple[object, int]]:
+    return [(item.value, item.deliveries) for item in queue.items()]
+
+
+def test_unprocessed_items_of_a_batch_are_requeued_uncounted(client: Client) -> None:
+    def fail_on_the_second(claims: Iterable[Claim]) -> None:
+        for claim in claims:
+            with claim:
+                if claim.value == 1:
+                    raise KeyError
+
+    jobs = Queue("unprocessed", client=client, retry_delay=0)
+    jobs.put_many(range(4))
+    with pytest.raises(KeyError), QueueGroup([jobs], client).claim_many(4) as batch:
+        fail_on_the_second(batch)
+    assert deliveries(jobs) == [(1, 1), (2, 0), (3, 0)]
+
+    with contextlib.suppress(KeyError):
+        fail_on_the_second(jobs.claim_many(4))
+    assert eventually(lambda: deliveries(jobs) == [(1, 2), (2, 0), (3, 0)])
+
+    with Client(client.address, set_as_default=False) as worker:
+        held = Queue("unprocessed", client=worker).claim_many(4)
+        assert held[0].value == 1
+    assert deliveries(jobs) == [(1, 3), (2, 0), (3, 0)]
+
+
+@pytest.mark.parametrize("closes_client", [False, True])
+def test_buffered_messages_of_a_prefetcher_are_requeued_uncounted(
+    client: Client, closes_client: bool
+) -> None:
+    jobs, arrived = Queue(f"prefetched {closes_client}", client=client), threading.Event()
+    jobs.put_many(range(3))
+    with Client(client.address, set_as_default=False) as worker:
+        prefetcher = Prefetcher(worker, arrived.set)
+        prefetcher.consume([str(jobs.name)])
+        assert arrived.wait(30)
+        taken = prefetcher.take()
+        assert taken is not None
+        assert taken.value == 0
+        (worker if closes_client else prefetcher).close()
+    assert deliveries(jobs) == [(0, 1), (1, 0), (2, 0)]

@@ -123,6 +123,9 @@ SOON = {  # by profile: the first seed that catches each variant
     "late_answers": {"older_answers_confirm_reads": 19},
     "many_names": {"emptied_blocks_keep_their_first_name": 1},
     "one_theme": {
+        "unprocessed_items_stay_claimed": 1,
+        "unprocessed_items_count_a_delivery": 1,
+        "last_delivery_shares_a_batch": 1,
         "groups_ignore_priorities": 1,
         "group_waits_only_in_its_first_queue": 24,
         "places_in_other_lines_not_restored": 88,
@@ -193,6 +196,8 @@ PROVES = {  # no other test shows that the checkers of these invariants can fail
     "taken_items_returned": "items are conserved",
     "term_check_skipped": "log matching",
     "truncate_on_match": "committed is for ever",
+    "unprocessed_items_count_a_delivery": "unprocessed items are requeued",
+    "unprocessed_items_stay_claimed": "unprocessed items are requeued",
     "vote_twice": "one vote a term",
 }
 CASES = [(name, seed, profile) for profile, names in SOON.items() for name, seed in names.items()]

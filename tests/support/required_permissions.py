@@ -57,6 +57,7 @@ NEEDED: list[tuple[Operation[Any], str]] = [
     (queue.ClaimLabelled(A, OPTIONS), "w a/1 b/2"),
     (queue.Ack(A, 1), "own"),
     (queue.Nack(A, 1), "own"),
+    (queue.Unclaim(A, 1), "own"),
     (queue.Configure(A, OPTIONS), "w a/1 b/2"),
     (lock.Acquire([A, B], 1, shared=True), "w a/1 b/2"),
     (lock.Release(1), "own"),

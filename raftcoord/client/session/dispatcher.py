@@ -522,15 +522,18 @@ class Dispatcher:
 
     # Closing
 
-    async def close(self, timeout_s: float) -> None:
+    async def close(self, timeout_s: float, final_releases: Callable[[], list[Operation[Any]]]) -> None:
         """Reject new calls, drain the calls in flight, confirm loans, and end the session, within
         `timeout_s`.
+
+        Args:
+            final_releases: returns the operations to send just before the session ends.
         """
         self._closed = True
         self.fail_unsent(ClientClosed("the client was closed before the call was sent"))
         try:
             async with asyncio.timeout(timeout_s):
-                await self._end_session()
+                await self._end_session(final_releases)
         except (TimeoutError, RaftcoordError):
             pass  # if the request did not get through, the session expires after its TTL
         finally:
@@ -541,7 +544,7 @@ class Dispatcher:
             for handle in filter(None, (self._sweep_timer, self._confirm_handle)):
                 handle.cancel()
 
-    async def _end_session(self) -> None:
+    async def _end_session(self, final_releases: Callable[[], list[Operation[Any]]]) -> None:
         """Confirm accepted items, which would otherwise be requeued, and then end the session."""
         while self.session.id and not self._state.can_end():
             # Older calls may hold the floor below the sequence numbers to confirm.
@@ -551,7 +554,13 @@ class Dispatcher:
             await self._progress.wait()
         if self.session.id:
             self._is_ending = True
-            waits = self._state.drop_registered()
+            waits, releases = self._state.drop_registered(), final_releases()
+            if releases:  # otherwise a wait of this session could be granted what is released
+                for call in waits:
+                    if call.operation.grants:
+                        self._start_internal(Cancel(call.sequence), None)
+            for operation in releases:
+                self._start_internal(operation, None)
             last = self._start_internal(CloseSession(), None)
             last.future = self._loop.create_future()
             for call in waits:

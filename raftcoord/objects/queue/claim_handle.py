@@ -1,13 +1,15 @@
 """The asyncio `Claim`, a queue item reserved for one consumer, and the worker loop that yields claims.
 
 Invariants:
-  1. A claim takes at most one item, and ends exactly once: by `ack`, by `nack` or with its session.
+  1. A claim takes at most one item, and ends exactly once: by `ack`, by `nack`, by its batch (see
+     `batch_handle.py`) or with its session.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import weakref
 from collections.abc import Callable, Generator, Sequence
 from types import TracebackType
 from typing import Any, ClassVar, Generic, NamedTuple, NoReturn
@@ -21,6 +23,7 @@ from raftcoord.client.logs import get_logger
 from raftcoord.client.session.grant_handoff import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, parse_delay_ms
 from raftcoord.client.typed_values import T
+from raftcoord.objects.queue.batch_handle import BatchItem, ClaimBatch
 from raftcoord.objects.queue.operations import (
     CLAIMED_MAX,
     Ack,
@@ -91,7 +94,7 @@ async def claim_many(
     count: int,
     timeout: Timeout,
     on_lost: Callable[[], object] | None,
-) -> list[Claim[Any]]:
+) -> ClaimBatch[Claim[Any]]:
     """Implement `Queue.claim_many`: return claims that already hold their items."""
     if on_lost is not None:
         # Check first: failing after the request would leave the items claimed with no handle.
@@ -101,7 +104,7 @@ async def claim_many(
         claim: Claim[Any] = Claim(handle.client, (sources[claimed[0]],), timeout, on_lost)
         claim._set_item(*claimed[1:])
         claims.append(claim)
-    return claims
+    return ClaimBatch(claims, [claim._join_batch() for claim in claims])
 
 
 @public("raftcoord.aio")
@@ -132,6 +135,7 @@ class Claim(LeaseHandle, Generic[T]):
         self._loop: ClaimLoop[T] | None = None  # set if the loop, not the block, awaits the acknowledgement
         self._item: tuple[bytes, int, bytes | None] | None = None
         self._hold: Hold | None = None
+        self._batch_item: BatchItem | None = None  # only for a claim from `claim_many`
         self._is_acquiring = False
         self.last_error_code: int | None = None  # stays None if no replica responds
 
@@ -164,7 +168,7 @@ class Claim(LeaseHandle, Generic[T]):
     @property
     def value(self) -> T:
         """The item's value."""
-        value: T = self._unpack(self._content()[0])
+        value: T = self._unpack(self._read()[0])
         return value
 
     @property
@@ -175,7 +179,7 @@ class Claim(LeaseHandle, Generic[T]):
     @property
     def headers(self) -> dict[str, str]:
         """The `headers` passed to `put`; an empty dict if there were none."""
-        packed = self._content()[2]
+        packed = self._read()[2]
         headers: dict[str, str] = {} if packed is None else unpack_value(packed)
         return headers
 
@@ -222,6 +226,8 @@ class Claim(LeaseHandle, Generic[T]):
         return Guard(self, self._enter)
 
     async def _enter(self) -> Hold:
+        if self._batch_item is not None:
+            self._batch_item.is_entered = True
         await self._acquire_item()
         return self._holdings.current(self._hold)  # raises if the claim has already ended
 
@@ -233,6 +239,26 @@ class Claim(LeaseHandle, Generic[T]):
         if self._item is None:
             raise RuntimeError("the claim has no item yet: await it, or enter it with `async with`")
         return self._item
+
+    def _read(self) -> tuple[bytes, int, bytes | None]:
+        """Return the content to the application, which counts as the start of its processing."""
+        if self._batch_item is not None:
+            self._batch_item.is_read = True
+        return self._content()
+
+    def _join_batch(self) -> BatchItem:
+        assert self._hold is not None
+        self._batch_item = item = BatchItem(self._client, self._key, self._holdings, self._hold)
+        weakref.finalize(self, item.on_claim_collected).atexit = False  # at exit, the client closes
+        return item
+
+    async def _requeue(self) -> None:
+        """Like `nack(0)`, but do not count the delivery of an untouched item from a batch."""
+        item = self._batch_item
+        if item is not None and item.is_untouched:
+            await self._end(lambda fence: item.uncounted_requeue(), None)
+        else:
+            await self.nack(0)
 
     async def _acquire_item(self) -> None:
         if self._item is not None:

@@ -9,6 +9,7 @@ from raftcoord.client.client import Client
 from raftcoord.client.handle import Handle, TimeoutMessages
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import T
+from raftcoord.objects.queue.batch_handle import ClaimBatch
 from raftcoord.objects.queue.claim_handle import (
     Claim,
     ClaimLoop,
@@ -92,7 +93,7 @@ class QueueGroup(Handle, Generic[T]):
 
     async def claim_many(
         self, count: int, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None
-    ) -> list[Claim[T]]:
+    ) -> ClaimBatch[Claim[T]]:
         """Like `Queue.claim_many`: wait for an item, then claim up to `count` across all the queues."""
         return await claim_many(self, self._sources, count, timeout, on_lost)
 

@@ -10,6 +10,8 @@ Invariants:
      the younger chooses among everything that is left. Putters are served, in order of queue name, when no
      getter can be.
   3. `slots_used` is bounded, because a single command may complete all of these waits.
+  4. Since cluster version 4, an item on its last delivery is a batch of its own. A crash counts against every
+     item of a batch, so a poison item would otherwise get the others dropped with it.
 """
 
 from __future__ import annotations
@@ -26,11 +28,12 @@ from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import SLOT_BYTES
 from raftcoord.machine.wait_queue import Waiter, Waiters
 from raftcoord.objects.queue.admission import check_request
-from raftcoord.objects.queue.items import Claim
+from raftcoord.objects.queue.items import Claim, deliveries_of
 from raftcoord.objects.queue.operations import CLAIMED_MAX, ClaimMany, Options
 from raftcoord.objects.queue.queue import Queue
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import RESULT_BYTES_MAX
+from raftcoord.protocol.versions import LAST_DELIVERY_ALONE_SINCE
 
 PLACES_MAX: Final = 12_000  # total `slot_cost` of all multi-queue waits
 _WAITER_REF_BYTES: Final = 3 * SLOT_BYTES  # a [session, sequence] reference in a queue other than the first
@@ -132,16 +135,25 @@ class Groups:
         size_bytes = 0
         while heads and size_bytes <= RESULT_BYTES_MAX:
             _, index, queue = heapq.heappop(heads)
+            is_alone = self._is_delivered_alone(queue)
+            if is_alone and claimed_items:
+                break
             self._context.touch(queue)
             fence, claim = self._queues.grant_claim(queue, session, sequence)
             value, headers = claim.content.value, claim.headers
             claimed_items.append([index, fence, value, claim.deliveries, headers])
             size_bytes += len(value) + len(headers or b"")
-            if len(claimed_items) == count:
+            if is_alone or len(claimed_items) == count:
                 break
             if self._queues.can_claim(queue):
                 heapq.heappush(heads, (-queue.items.priority, index, queue))
         return claimed_items
+
+    def _is_delivered_alone(self, queue: Queue) -> bool:
+        """Whether the queue's first item must not share a batch (invariant 4)."""
+        if not queue.options.deliveries_max or self._context.version < LAST_DELIVERY_ALONE_SINCE:
+            return False
+        return queue.options.is_last_delivery(deliveries_of(next(iter(queue.items))) + 1)
 
     # Wait registration.
 

@@ -16,6 +16,7 @@ from raftcoord.client.logs import get_logger
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_handle import TypedHandle
 from raftcoord.client.typed_values import T, unpack_all, unpack_item
+from raftcoord.objects.queue.batch_handle import ClaimBatch
 from raftcoord.objects.queue.claim_handle import Claim, ClaimLoop, Source, claim_many
 from raftcoord.objects.queue.listed_handle import LISTING_UNSUPPORTED, ItemPage, QueueItem, decode_page
 from raftcoord.objects.queue.operations import (
@@ -383,8 +384,16 @@ class Queue(TypedHandle[T]):
 
     async def claim_many(
         self, count: int, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None
-    ) -> list[Claim[T]]:
+    ) -> ClaimBatch[Claim[T]]:
         """Wait for an item, then claim up to `count` available items. Acknowledge each claim separately.
+
+        The result is a list, and a context manager for `async with`. Leaving its block requeues the claims
+        that were not entered, acknowledged or nacked, without counting a delivery. If the block raises, those
+        whose value or headers it has read are nacked instead. A claim that was neither read nor entered is
+        also requeued uncounted when it is garbage-collected, or when the client closes.
+
+        An item on its last delivery (see `deliveries_max`) is returned alone. Before cluster version 4 it is
+        not, and every requeued item counts a delivery.
 
         Args:
             count: 1 to 1,000. The batch also ends once it exceeds 4 MiB.

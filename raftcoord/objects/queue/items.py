@@ -84,6 +84,12 @@ def priority_of(item: Item) -> int:
     return item.priority if isinstance(item, LabelledItem) else 0
 
 
+def deliveries_of(item: Item) -> int:
+    """Return how many times an item has been delivered."""
+    item = without_position(item)
+    return 0 if isinstance(item, bytes) else item.deliveries
+
+
 def item_of(
     value: bytes,
     deliveries: int = 0,

@@ -311,7 +311,8 @@ class ClaimMany(WaitOperation[list[Claimed]], tag=47):
     CLOSED if any of the queues is closed. Returns [index in `names`, fence, value, deliveries, headers] for
     each item. Higher priorities come first, and ties go to the queue named first. The response ends with the
     item that takes it over 4 MiB. The call joins the wait queue of every queue, and takes items only from
-    queues where it is the first waiter.
+    queues where it is the first waiter. Since cluster version 4, an item on its last delivery is returned
+    alone.
 
     `options` is indexed like `names` and may be shorter. A CONFLICT carries that index as its third element.
     """
@@ -352,6 +353,17 @@ class Nack(WriteOperation[None], tag=38):
     name: Name
     fence: Counter
     delay_ms: Duration | None = None  # None uses the queue's retry delay
+
+
+class Unclaim(WriteOperation[None], tag=247):
+    """Requeue a claimed item at the head without counting its delivery. NOT_HOLDER as for `queue_ack`."""
+
+    label: ClassVar[str] = "queue_unclaim"
+    needs: ClassVar[Needs] = Needs.OWN_SESSION
+    gives_back: ClassVar[bool] = True
+    since: ClassVar[int] = 4
+    name: Name
+    fence: Counter
 
 
 class Configure(WriteOperation[None], tag=39):

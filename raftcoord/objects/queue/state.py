@@ -65,6 +65,7 @@ from raftcoord.objects.queue.operations import (
     PutTimed,
     Size,
     TimedOptions,
+    Unclaim,
     Unfinished,
     options_from_values,
 )
@@ -106,6 +107,7 @@ class Queues(ObjectKind[Queue]):
         self.on(ClaimLabelled, self._claim)
         self.on(Ack, self._ack)
         self.on(Nack, self._nack)
+        self.on(Unclaim, self._unclaim)
         self.on(Configure, self._configure)
         self.on_read(Size, self._size)
         self.on_read(Unfinished, self._unfinished)
@@ -286,6 +288,19 @@ class Queues(ObjectKind[Queue]):
             self._retry(queue, claim, operation.delay_ms)
         self._serve_all([name, dead_letters] if dead_letters and dead_letters != name else [name])
         return DONE
+
+    def _unclaim(self, session: Session, sequence: int, operation: Unclaim) -> Result:
+        if not self._undo_claim(session, operation.name, operation.fence):
+            return NOT_HOLDER
+        self.serve(operation.name)
+        return DONE
+
+    def _undo_claim(self, session: Session, name: bytes, fence: int) -> bool:
+        """Requeue a claimed item without counting its delivery. Return whether the session held the claim."""
+        claim = self._end_claim(session, name, fence)
+        if claim is not None:
+            self.requeue(self.table[name], [claim.item(claim.deliveries - 1)], claim.number)
+        return claim is not None
 
     def _retry(self, queue: Queue, claim: Claim, delay_ms: int | None) -> None:
         """Requeue a nacked item after `delay_ms`, or after the queue's backoff if that is None."""
@@ -667,9 +682,7 @@ class Queues(ObjectKind[Queue]):
         for fence in batch_fences or payload[:1]:
             kind, name = session.holds.get(fence, (None, b"")) if type(fence) is int else (None, b"")
             if kind is self and self.table[name].claims[fence].sequence == sequence:
-                claim = self._end_claim(session, name, fence)
-                assert claim is not None
-                self.requeue(self.table[name], [claim.item(claim.deliveries - 1)], claim.number)
+                self._undo_claim(session, name, fence)
                 names.append(name)
         self._serve_all(dict.fromkeys(names))
         return len(names)

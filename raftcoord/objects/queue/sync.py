@@ -12,7 +12,7 @@ from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import T
 from raftcoord.objects.queue import claim_handle, group_handle, handle
 from raftcoord.objects.queue.listed_handle import QueueItem
-from raftcoord.objects.queue.sync_base import SyncQueue, SyncQueueGroup
+from raftcoord.objects.queue.sync_base import SyncClaimBatch, SyncQueue, SyncQueueGroup
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 from raftcoord.sync.blocks import ends_block
@@ -56,7 +56,7 @@ class QueueGroup(SyncQueueGroup, Generic[T]):
 
     def claim_many(
         self, count: int, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None
-    ) -> list[Claim[T]]:
+    ) -> SyncClaimBatch[Claim[T]]:
         """Like `Queue.claim_many`: wait for an item, then claim up to `count` across all the queues."""
         return self._claim_many(Claim, count, timeout, on_lost=on_callback_thread(on_lost))
 
@@ -387,8 +387,16 @@ class Queue(SyncQueue, Generic[T]):
 
     def claim_many(
         self, count: int, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None
-    ) -> list[Claim[T]]:
+    ) -> SyncClaimBatch[Claim[T]]:
         """Wait for an item, then claim up to `count` available items. Acknowledge each claim separately.
+
+        The result is a list, and a context manager for `with`. Leaving its block requeues the claims
+        that were not entered, acknowledged or nacked, without counting a delivery. If the block raises, those
+        whose value or headers it has read are nacked instead. A claim that was neither read nor entered is
+        also requeued uncounted when it is garbage-collected, or when the client closes.
+
+        An item on its last delivery (see `deliveries_max`) is returned alone. Before cluster version 4 it is
+        not, and every requeued item counts a delivery.
 
         Args:
             count: 1 to 1,000. The batch also ends once it exceeds 4 MiB.

@@ -2,20 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from collections.abc import Callable, Iterable, Iterator
+from types import TracebackType
+from typing import Any, Self, TypeVar
 
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import Stored, unpack_all, unpack_item
+from raftcoord.objects.queue.batch_handle import ClaimBatch
 from raftcoord.objects.queue.claim_handle import Claim, ClaimLoop
 from raftcoord.objects.queue.group_handle import QueueGroup
 from raftcoord.objects.queue.handle import Queue
 from raftcoord.objects.queue.listed_handle import QueueItem
+from raftcoord.sync.client import Client
 from raftcoord.sync.handle import SyncHandle, SyncTypedHandle
 from raftcoord.sync.lease_handle import SyncLeaseHandle
 
 _C = TypeVar("_C", bound=SyncLeaseHandle)
 _Q = TypeVar("_Q", bound="SyncQueue")
+
+
+class SyncClaimBatch(list[_C]):
+    """A list of claims, and a context manager that requeues the unprocessed items on exit."""
+
+    def __init__(self, claims: Iterable[_C], client: Client, aio: ClaimBatch[Any]) -> None:
+        super().__init__(claims)
+        self._client, self._aio = client, aio
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._client.run(self._aio.__aexit__(kind, error, trace))
 
 
 class SyncClaiming(SyncHandle):
@@ -25,9 +44,9 @@ class SyncClaiming(SyncHandle):
 
     def _claim_many(
         self, sync_class: type[_C], count: int, timeout: Timeout, *, on_lost: Callable[[], object] | None
-    ) -> list[_C]:
-        def wrap(claims: list[Claim[Any]]) -> list[_C]:
-            return [sync_class(self._client, claim) for claim in claims]
+    ) -> SyncClaimBatch[_C]:
+        def wrap(batch: ClaimBatch[Claim[Any]]) -> SyncClaimBatch[_C]:
+            return SyncClaimBatch((sync_class(self._client, claim) for claim in batch), self._client, batch)
 
         return self._client.run(self._aio.claim_many(count, timeout, on_lost=on_lost), wrap)
 

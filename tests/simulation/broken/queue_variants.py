@@ -7,6 +7,7 @@ from typing import Any
 
 from broken.registry import patched, variant
 from raftcoord.objects.queue import items, queue
+from raftcoord.objects.queue.batch_handle import BatchItem
 from raftcoord.objects.queue.groups import Groups
 from raftcoord.objects.queue.items import (
     Claim,
@@ -17,12 +18,33 @@ from raftcoord.objects.queue.items import (
     value_of,
     without_position,
 )
-from raftcoord.objects.queue.operations import Options
+from raftcoord.objects.queue.operations import Nack, Options
 from raftcoord.objects.queue.queue import DedupKeys, Queue
 from raftcoord.objects.queue.ready_items import ReadyItems
 from raftcoord.objects.queue.state import Queues
 
 # Claims.
+
+
+@variant
+def unprocessed_items_stay_claimed() -> Iterator[None]:
+    """The block of a batch does not requeue the items that it left unprocessed."""
+    with patched(BatchItem, is_pending=False):
+        yield
+
+
+@variant
+def unprocessed_items_count_a_delivery() -> Iterator[None]:
+    """The client nacks the unprocessed items of a batch."""
+    with patched(BatchItem, uncounted_requeue=lambda item: Nack(item._key, item._hold.fence, 0)):
+        yield
+
+
+@variant
+def last_delivery_shares_a_batch() -> Iterator[None]:
+    """An item on its last delivery is handed out together with other items."""
+    with patched(Groups, _is_delivered_alone=lambda *_: False):
+        yield
 
 
 @variant

@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 import pytest
-from fake_replica import Peer, answer, connected, lose_session, nothing, ok, scripted, waiting
+from fake_replica import Peer, answer, connected, lose_session, nothing, ok, scripted, waiting, welcome
 from machine_harness import Harness, by_leader
 
 from raftcoord import aio
@@ -17,7 +17,7 @@ from raftcoord.objects.queue.operations import Claim, ClaimMany, Put, PutLabelle
 from raftcoord.objects.store.operations import CommitInOrder
 from raftcoord.protocol import sessions
 from raftcoord.protocol.cluster import RaiseVersion
-from raftcoord.protocol.errors import CallTimeout, Code, LockLost, UnsupportedVersion
+from raftcoord.protocol.errors import CallTimeout, Code, LockLost, NotHolder, UnsupportedVersion
 from raftcoord.protocol.requests import validate_operation
 from raftcoord.protocol.values import VALUE_BYTES_MAX
 
@@ -130,3 +130,127 @@ async def test_claims_that_come_after_a_cancellation_return(peer: Peer, client: 
     call.cancel()
     await asyncio.sleep(1)
     assert len(peer.asked(sessions.Return)) == 1
+
+
+# Unprocessed items.
+
+
+def at_version(harness: Harness, version: int) -> Harness:
+    harness.apply(by_leader(RaiseVersion(version, f"0.{version}.0")))
+    return harness
+
+
+@pytest.mark.parametrize(("version", "batches"), [(3, [3, 3, 3]), (4, [3, 3, 1, 1, 1])])
+def test_a_last_delivery_is_a_batch_of_its_own(harness: Harness, version: int, batches: list[int]) -> None:
+    at_version(harness, version).open().send(Put(b"q", [b"1", b"2", b"3"], queues.Options(deliveries_max=3)))
+    sizes = []
+    while (result := (worker := harness.open()).send(ClaimMany([b"q"], 9, [], wait=False)))[0] == Code.OK:
+        sizes.append(len(result[1]))
+        harness.expire(worker)
+    assert sizes == batches
+
+
+def test_a_batch_of_a_group_ends_before_a_last_delivery(harness: Harness) -> None:
+    client = at_version(harness, 4).open()
+    client.send(Put(b"a", [b"1", b"2"]))
+    client.send(Put(b"b", [b"last"], queues.Options(deliveries_max=1)))
+    client.send(Put(b"c", [b"3"]))
+    batches = [client.send(ClaimMany([b"a", b"b", b"c"], 9, []))[1] for _ in range(3)]
+    assert [[claimed[2] for claimed in batch] for batch in batches] == [[b"1", b"2"], [b"last"], [b"3"]]
+
+
+def test_unclaim_takes_back_even_a_last_delivery_and_serves_waiters(harness: Harness) -> None:
+    holder, other = at_version(harness, 4).open(), harness.open()
+    holder.send(Put(b"q", [b"item"], queues.Options(deliveries_max=1)))
+    unclaim = queues.Unclaim(b"q", holder.send(Claim(b"q"))[1][0])
+    assert other.send(Claim(b"q"))[0] == Code.WAITING
+    codes = [client.send(unclaim)[0] for client in (other, holder, holder)]
+    assert codes == [Code.NOT_HOLDER, Code.OK, Code.NOT_HOLDER]
+    assert [payload[1:] for *_, payload in harness.take_completed()] == [[b"item", 1]]
+
+
+def with_a_batch(version: int = 4) -> Any:
+    """Connect to a replica that answers `ClaimMany` with the fencing tokens 1, 2 and 3."""
+    claimed = [[0, fence, bytes([fence]), 1, None] for fence in (1, 2, 3)]
+    answers = scripted({ClaimMany: lambda request: ok(request, claimed), queues.Unclaim: ok, Claim: waiting})
+    return connected(hello=lambda *_: welcome(version=version), answers=answers)
+
+
+def endings(peer: Peer) -> list[str]:
+    asked = peer.asked(queues.Ack, queues.Nack, queues.Unclaim)
+    return [f"{type(one).__name__} {one.fence}" for one in asked]
+
+
+@with_a_batch()
+async def test_a_failed_block_requeues_the_rest_uncounted(peer: Peer, client: aio.Client) -> None:
+    claims = await aio.QueueGroup(["q", "r"], client).claim_many(3)
+    with pytest.raises(KeyError):
+        async with claims, claims[0] as claim:
+            raise KeyError(claim.value)
+    assert endings(peer) == ["Nack 1", "Unclaim 2", "Unclaim 3"]
+    with pytest.raises(NotHolder):
+        await claims[1].ack()
+
+
+@with_a_batch(version=3)
+async def test_an_older_cluster_gets_a_nack_without_delay(peer: Peer, client: aio.Client) -> None:
+    async with await aio.Queue("q", client=client).claim_many(3):
+        pass
+    assert [(one.fence, one.delay_ms) for one in peer.asked(queues.Nack)] == [(1, 0), (2, 0), (3, 0)]
+
+
+@with_a_batch()
+async def test_items_that_were_read_before_a_failure_count(peer: Peer, client: aio.Client) -> None:
+    with pytest.raises(KeyError):
+        async with await aio.Queue("q", client=client).claim_many(3) as claims:
+            raise KeyError(claims[0].value, claims[2].headers)
+    assert endings(peer) == ["Nack 1", "Unclaim 2", "Nack 3"]
+    assert {one.delay_ms for one in peer.asked(queues.Nack)} == {None}
+
+
+@with_a_batch()
+async def test_a_block_leaves_entered_and_ended_claims_alone(peer: Peer, client: aio.Client) -> None:
+    claims = await aio.Queue("q", client=client).claim_many(3)
+    async with claims[0], claims:
+        assert [claim.value for claim in claims] == [1, 2, 3]
+        await claims[1].ack()
+    assert endings(peer) == ["Ack 2", "Unclaim 3", "Ack 1"]
+
+
+@with_a_batch()
+async def test_a_block_whose_session_was_lost_sends_nothing(peer: Peer, client: aio.Client) -> None:
+    async with await aio.Queue("q", client=client).claim_many(3) as claims:
+        await lose_session(peer, client, session=8, version=4)
+    await client.close()
+    assert (len(claims), endings(peer)) == (3, [])
+
+
+@with_a_batch()
+async def test_only_untouched_claims_are_requeued_when_collected(peer: Peer, client: aio.Client) -> None:
+    kept, read, untouched = await aio.Queue("q", client=client).claim_many(3)
+    assert read.value == 2
+    del read, untouched
+    await asyncio.sleep(1)
+    await kept.ack()
+    assert endings(peer) == ["Unclaim 3", "Ack 1"]
+
+
+@with_a_batch()
+async def test_closing_requeues_untouched_items_past_its_own_waits(peer: Peer, client: aio.Client) -> None:
+    queue = aio.Queue("q", client=client)
+    claims = await queue.claim_many(3)
+    assert claims[0].value == 1
+    await claims[1].ack()
+    wait = await peer.begun(queue.claim().__aenter__())
+    await client.close()
+    await asyncio.gather(wait, return_exceptions=True)
+    last = peer.asked(sessions.Cancel, queues.Unclaim, sessions.CloseSession)
+    assert [type(one) for one in last] == [sessions.Cancel, queues.Unclaim, sessions.CloseSession]
+    assert endings(peer) == ["Ack 2", "Unclaim 3"]
+
+
+@with_a_batch(version=3)
+async def test_closing_sends_an_older_cluster_nothing_new(peer: Peer, client: aio.Client) -> None:
+    claims = await aio.Queue("q", client=client).claim_many(3)
+    await client.close()
+    assert (len(claims), endings(peer)) == (3, [])

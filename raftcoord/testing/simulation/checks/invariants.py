@@ -217,6 +217,9 @@ INVARIANTS: Final[dict[str, str]] = {
     "deliveries are counted": (
         "an item's delivery count increases with each claim, and never exceeds the limit"
     ),
+    "unprocessed items are requeued": (
+        "the block of a batch claim requeues the items that it did not process, without counting a delivery"
+    ),
     "barriers": "no party leaves a barrier before all parties have arrived",
     "topics": (
         "every published message is in the log once, at the offset returned to its publisher. A "

@@ -8,7 +8,8 @@ Checked invariants:
      or was dropped. A second caller may receive it only if the first caller's session ended in between.
   2. A claimed item is never seen again once it is acknowledged, and remains otherwise. Dead letters count as
      part of their queue.
-  3. An item's delivery count increases with each claim, and never exceeds the queue's limit.
+  3. An item's delivery count increases with each claim, and never exceeds the queue's limit. An
+     unprocessed item of a batch is requeued when the batch's block ends, and its delivery does not count.
   4. A queue's history is linearizable if no client crashed, gave up, claimed, delayed or used keys.
 """
 
@@ -24,6 +25,8 @@ from typing import Any, Final
 import msgspec
 
 from raftcoord import aio
+from raftcoord.objects.queue.batch_handle import ClaimBatch
+from raftcoord.objects.queue.operations import Unclaim
 from raftcoord.objects.queue.options_handle import InconsistentOptions
 from raftcoord.protocol.errors import QueueClosed, Rejected, ValueTooLarge
 from raftcoord.protocol.values import pack_name, unpack_value
@@ -213,10 +216,13 @@ async def _claim_nack(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _claim_many(caller: Caller, step: Step, value: str) -> None:
-    """Claim items from two queues, preferring the step's queue. Ack at most one, and nack the rest."""
+    """Claim items from two queues, preferring the step's queue. Ack at most one, and nack the rest.
+
+    For some steps, end only the first claim, and leave the others to the batch's block.
+    """
     names = sorted(_GROUP, key=lambda name: name != step.name)
     group: aio.QueueGroup = aio.QueueGroup([_handle(caller, name) for name in names], caller.objects.client)
-    claims: list[aio.Claim] = []
+    batch: ClaimBatch[aio.Claim] = ClaimBatch((), ())
     loss_callbacks: list[Callable[[], object]] = []
 
     def keep(claim: aio.Claim, on_lost: Callable[[], object]) -> aio.Claim:
@@ -224,17 +230,26 @@ async def _claim_many(caller: Caller, step: Step, value: str) -> None:
         return claim
 
     async def work() -> list[str]:
-        got = await group.claim_many(
+        nonlocal batch
+        batch = await group.claim_many(
             step.count, step_timeout_s(step), on_lost=lambda: [callback() for callback in loss_callbacks]
         )
-        claims.extend(caller.objects.checkout_handle(functools.partial(keep, claim)) for claim in got)
-        return [claim.value for claim in claims]
+        return [caller.objects.checkout_handle(functools.partial(keep, claim)).value for claim in batch]
 
     await caller.call(step, "claim_many", names, work())
     await asyncio.sleep(step.hold_ms / 1000)
-    for position, claim in enumerate(claims):
-        own = msgspec.structs.replace(step, name=str(claim.name))
-        await _end_claim(caller, own, claim, "ack" if position == step.hold_ms % 3 else "nack", 0)
+    ended = 1 if step.hold_ms in _DELAYS_MS[::2] else len(batch)
+    async with batch:
+        for position, claim in enumerate(batch[:ended]):
+            own = msgspec.structs.replace(step, name=str(claim.name))
+            await _end_claim(caller, own, claim, "ack" if position == step.hold_ms % 3 else "nack", 0)
+        fences = [hold.fence for claim in batch[ended:] for hold in claim._holdings]
+        if fences and not caller.objects.client._is_unsupported(Unclaim):
+            await caller.call_inline(step, "leave_unprocessed", fences, asyncio.sleep(0))
+    for claim in batch[ended:]:
+        if any(hold.is_alive() for hold in claim._holdings) and not caller.objects.client.closed:
+            caller.fail("unprocessed items are requeued", f"{claim!r} is still held after its batch's block")
+        caller.objects.return_handle(claim)
 
 
 async def _claim_abandon(caller: Caller, step: Step, value: str) -> None:
@@ -362,6 +377,9 @@ class KnownQueues:
 
 def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterator[History]:
     queues = model.of(Queues)
+    for record in records:
+        if record.kind == "leave_unprocessed" and queues.nacked.intersection(record.argument):
+            raise Violation("unprocessed items are requeued", f"{record} counted a delivery")
     names = {record.name for record in records} | {DEAD_LETTERS}
     left = {name: _remaining_items(queues, name) for name in names}
     dropped = set(map(unpack_value, queues.dropped))

@@ -14,7 +14,11 @@ from raftcoord.objects.queue import operations as ops
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import RESULT_BYTES_MAX, Operation
 from raftcoord.protocol.quota import QuotaState
-from raftcoord.protocol.versions import DEAD_LETTER_CHECK_SINCE, STABLE_ITEM_ORDER_SINCE
+from raftcoord.protocol.versions import (
+    DEAD_LETTER_CHECK_SINCE,
+    LAST_DELIVERY_ALONE_SINCE,
+    STABLE_ITEM_ORDER_SINCE,
+)
 from raftcoord.testing.simulation.model import limits
 from raftcoord.testing.simulation.model.store import (
     ANYTHING,
@@ -128,6 +132,7 @@ class Queues(ObjectKind):
         self.given_back: list[bytes] = []  # every item that was requeued from a loan
         self.returned: list[bytes] = []  # the subset that never reached a caller
         self.dropped: list[bytes] = []  # expired, cleared, or deleted with an unused queue
+        self.nacked: set[int] = set()  # the fencing tokens of nacked claims
         self._order = 0
 
     def names(self) -> Iterable[bytes]:
@@ -436,6 +441,9 @@ class Queues(ObjectKind):
         claims: list[list[Any]] = []
         while len(claims) < count and ready():
             position, queue = ready()[0]
+            is_last = 0 < queue.options.get("deliveries_max", 0) <= queue.items[0].deliveries + 1
+            if is_last and self.store.version >= LAST_DELIVERY_ALONE_SINCE:
+                return Code.OK, claims or [[position, *self._claim_first(session_id, sequence, queue)]]
             claims.append([position, *self._claim_first(session_id, sequence, queue)])
             if sum(len(value) + len(headers or b"") for _, _, value, _, headers in claims) > RESULT_BYTES_MAX:
                 break
@@ -559,6 +567,7 @@ class Queues(ObjectKind):
         claim = self._find_claim(session_id, operation.name, operation.fence)
         if claim is None:
             return NOT_HOLDER
+        self.nacked.add(operation.fence)
         if self._is_dead(claim):
             self._dead_letter(claim)
         else:
@@ -569,6 +578,14 @@ class Queues(ObjectKind):
                 doubled_ms = first_ms * 2 ** (claim.items[0].deliveries - 1)
                 delay_ms = min(doubled_ms, max(first_ms, limits.RETRY_DELAY_MS_MAX))
             self._add(claim.queue, claim.items[0], delay_ms, is_retry=True)
+        return Code.OK, None
+
+    def do_unclaim(self, session_id: int, sequence: int, operation: ops.Unclaim) -> OperationResult:
+        claim = self._find_claim(session_id, operation.name, operation.fence)
+        if claim is None:
+            return NOT_HOLDER
+        claim.items[0].deliveries -= 1
+        self._requeue(claim)
         return Code.OK, None
 
     def undo(self, session_id: int, target: int) -> OperationResult | None:
