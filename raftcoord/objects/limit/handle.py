@@ -55,9 +55,7 @@ class RateLimit(Handle):
         burst: int | None = None,
     ) -> None:
         checked_count(limit, LIMIT_MAX, "limit")
-        self._arguments: dict[str, Any] = {"limit": limit, "per": per}
-        if burst is not None:  # only if given, so that older releases can load the pickle
-            self._arguments["burst"] = burst
+        self._arguments = {"limit": limit, "per": per, "burst": burst}
         # The cluster describes a bucket by its size and the time to refill all of it.
         self._burst = limit if burst is None else checked_count(burst, LIMIT_MAX, "burst")
         self._refill_ms = _refill_ms(limit, parse_duration_ms(per, what="per"), self._burst)

@@ -134,5 +134,6 @@ async def test_a_burst_that_does_not_suit_the_rate_is_refused(client: aio.Client
 
 @connected()
 async def test_burst_is_pickled_only_if_given(client: aio.Client) -> None:
-    assert aio.RateLimit("api", 10, client=client)._options() == {"name": "api", "limit": 10, "per": "1s"}
-    assert aio.RateLimit("api", 10, client=client, burst=2)._options()["burst"] == 2
+    for given in ({}, {"burst": 2}):
+        _, (_, options, *_) = aio.RateLimit("api", 10, "1m", client, **given).__reduce__()
+        assert options == {"name": "api", "limit": 10, "per": "1m", **given}
