@@ -125,7 +125,7 @@ SOON = {  # by profile: the first seed that catches each variant
     "one_theme": {
         "unprocessed_items_stay_claimed": 1,
         "unprocessed_items_count_a_delivery": 1,
-        "last_delivery_shares_a_batch": 1,
+        "last_delivery_shares_a_batch": 24,
         "groups_ignore_priorities": 1,
         "group_waits_only_in_its_first_queue": 24,
         "places_in_other_lines_not_restored": 88,
