@@ -129,7 +129,7 @@ SOON = {  # by profile: the first seed that catches each variant
         "groups_ignore_priorities": 1,
         "group_waits_only_in_its_first_queue": 24,
         "places_in_other_lines_not_restored": 88,
-        "last_to_return_is_first": 36,
+        "last_to_return_is_first": 37,
         "claimed_items_lose_their_ttl": 36,
         "puts_count_as_use": 36,
         "smaller_limit_forgets_permits": 19,

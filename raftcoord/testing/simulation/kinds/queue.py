@@ -218,7 +218,7 @@ async def _claim_nack(caller: Caller, step: Step, value: str) -> None:
 async def _claim_many(caller: Caller, step: Step, value: str) -> None:
     """Claim items from two queues, preferring the step's queue. Ack at most one, and nack the rest.
 
-    For some steps, end only the first claim, and leave the others to the batch's block.
+    For some steps, end only the first half of the claims, and leave the others to the batch's block.
     """
     names = sorted(_GROUP, key=lambda name: name != step.name)
     group: aio.QueueGroup = aio.QueueGroup([_handle(caller, name) for name in names], caller.objects.client)
@@ -238,7 +238,7 @@ async def _claim_many(caller: Caller, step: Step, value: str) -> None:
 
     await caller.call(step, "claim_many", names, work())
     await asyncio.sleep(step.hold_ms / 1000)
-    ended = 1 if step.hold_ms in _DELAYS_MS[::2] else len(batch)
+    ended = len(batch) if step.hold_ms % 100 else len(batch) // 2
     async with batch:
         for position, claim in enumerate(batch[:ended]):
             own = msgspec.structs.replace(step, name=str(claim.name))
