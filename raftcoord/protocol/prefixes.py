@@ -5,11 +5,11 @@ Each prefix has a key that cannot collide with a packed object name.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Final
 
 _TUPLE: Final = 1  # the tuple extension code in `protocol/values.py`
 _PAIR: Final = 0x92
+_SLASH: Final = ord("/")
 _NO_NAMESPACE: Final = b"\xc1"  # no packed name starts with this byte
 
 
@@ -18,13 +18,17 @@ def prefix_key(namespace: bytes | None, prefix: str) -> bytes:
     return (namespace or _NO_NAMESPACE) + b"\0" + prefix.encode()
 
 
-def prefix_keys_of(name: bytes) -> Iterator[bytes]:
-    """Yield the key of every prefix of a packed name that ends with "/". Only str names have prefixes."""
-    namespace, text = _split_name(name)
-    end = text.find(b"/") + 1
-    while end:
-        yield (namespace or _NO_NAMESPACE) + b"\0" + text[:end]
-        end = text.find(b"/", end) + 1
+def prefix_keys_of(name: bytes) -> list[bytes]:
+    """Return the key of every prefix of a packed name that ends with "/". Only str names have prefixes."""
+    keys: list[bytes] = []
+    if _SLASH not in name:
+        return keys
+    # Hot path: while anything is watched, every write comes here, usually with a short str.
+    namespace, text = (b"", name[1:]) if 0xA0 < name[0] <= 0xBF else _split_name(name)
+    end = 0
+    while end := text.find(_SLASH, end) + 1:
+        keys.append((namespace or _NO_NAMESPACE) + b"\0" + text[:end])
+    return keys
 
 
 def _split_name(name: bytes) -> tuple[bytes, bytes]:

@@ -49,7 +49,6 @@ from raftcoord.objects.variable.packed import ValueComparator
 from raftcoord.objects.variable.state import Variables
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX, RESULT_BYTES_MAX
-from raftcoord.protocol.prefixes import prefix_key, prefix_keys_of
 from raftcoord.protocol.versions import DEFERRED_WAKEUPS_SINCE, TRANSACTION_VALUE_LIMIT_SINCE
 
 _ENTRIES_MAX: Final = 300  # per page, even if the request asks for more
@@ -158,16 +157,13 @@ class Store(ObjectKind[Any]):
     def _changes(self, operation: Changes) -> Result:
         if self.context.version < operation.since:
             return UPGRADE_NEEDED
-        number, recent = self.context.number, self._variables.recent
-        if operation.seen < recent.complete_from:
+        number = self.context.number
+        found = self._variables.recent.names_since(operation.seen, operation.namespace, operation.prefix)
+        if found is None:
             return OK, [number, None]
-        key = prefix_key(operation.namespace, operation.prefix)
-        found = recent.names_since(operation.seen, operation.prefix.encode())
         changes: list[Any] = []
         size_bytes = 0
         for name, changed in reversed(found.items()):
-            if key not in prefix_keys_of(name):
-                continue
             if size_bytes > _CHANGES_BYTES_MAX:
                 return OK, [changes[-1][2], changes]
             view = self._variables.view(name)
@@ -178,9 +174,9 @@ class Store(ObjectKind[Any]):
 
     def _poll_changes(self, operation: Changes) -> Result | None:
         """Like `_changes`, but return None to keep the long poll waiting while nothing has changed."""
+        result = self._changes(operation)  # first, because it starts the prefix's history
         if operation.seen > self.context.number:
             return BEHIND
-        result = self._changes(operation)
         return None if result[0] == OK and result[1][1] == [] else result
 
     # Transactions.

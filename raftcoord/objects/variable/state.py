@@ -10,7 +10,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
@@ -22,6 +22,7 @@ from raftcoord.machine.outcome import OK, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import OBJECT_BYTES
 from raftcoord.machine.wait_queue import Waiter, Waiters, encode_waiters
+from raftcoord.objects.variable.history import RecentChanges
 from raftcoord.objects.variable.operations import (
     Add,
     CompareAndSet,
@@ -46,7 +47,6 @@ _PLAUSIBLE_TIMES_MS: Final = (
     1_700_000_000_000,
     4_000_000_000_000,
 )  # Unix milliseconds, from 2023 to 2096
-CHANGES_MAX: Final = 10_000  # the length of each replica's change history
 
 
 class Variable(Struct, eq=False):
@@ -77,44 +77,6 @@ class Variable(Struct, eq=False):
         """Return the snapshot fields."""
         waiters = [] if self.waiters is None else encode_waiters(self.waiters)
         return [self.name, self.value, self.revision, waiters, self.deadline_ms, self.owner]
-
-
-class RecentChanges:
-    """A bounded history of variable changes, for prefix watches.
-
-    It is not replicated state: each replica remembers only what it has applied since it started. A watcher
-    that asks for older changes is told that they are unavailable.
-
-    Attributes:
-        record: appends the (number, name) of a variable that was set or deleted.
-    """
-
-    __slots__ = ("_changes", "_start_number", "record")
-
-    def __init__(self) -> None:
-        self._changes: deque[tuple[int, bytes]] = deque(maxlen=CHANGES_MAX)
-        self._start_number = 0
-        self.record = self._changes.append  # bound directly, because every `set` calls it
-
-    def reset(self, number: int) -> None:
-        """Mark the changes up to `number` as unknown."""
-        self._start_number = number
-
-    @property
-    def complete_from(self) -> int:
-        """The number above which the history is complete."""
-        is_full = len(self._changes) == self._changes.maxlen
-        return max(self._start_number, self._changes[0][0]) if is_full else self._start_number
-
-    def names_since(self, number: int, part: bytes) -> dict[bytes, int]:
-        """Return the latest change after `number` of each name that contains `part`, newest first."""
-        found: dict[bytes, int] = {}
-        for changed, name in reversed(self._changes):
-            if changed <= number:
-                break
-            if part in name and name not in found:
-                found[name] = changed
-        return found
 
 
 class Variables(ObjectKind[Variable]):
@@ -176,7 +138,7 @@ class Variables(ObjectKind[Variable]):
             context.grow(variable, growth)
         variable.value = value
         context.number = variable.revision = context.number + 1
-        self.recent.record((context.number, name))
+        self.recent.record(context.number, name)
         context.applied.changed.append(name)
         if deadline_ms:
             variable.deadline_ms = deadline_ms
@@ -224,7 +186,7 @@ class Variables(ObjectKind[Variable]):
         variable.value, variable.revision = None, 0
         if self.context.version >= DELETE_REVISION_SINCE:
             self.context.number += 1
-        self.recent.record((self.context.number, variable.name))
+        self.recent.record(self.context.number, variable.name)
         self.context.applied.changed.append(variable.name)
 
     def _clear_ttl_and_owner(self, variable: Variable) -> None:

@@ -32,7 +32,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -59,6 +59,7 @@ LEADER_CLOCK_READS: Final = frozenset(
 )  # results depend on the leader's clock
 WAITS_MAX: Final = 10_000  # long polls per connection
 WAITS_IN_ALL_MAX: Final = 200_000
+EXPIRIES_PER_STEP_MAX: Final = 200  # long polls that time out in one iteration of the event loop
 TOPICS_MAX: Final = 100  # offsets recorded per connection
 CONNECTIONS_MAX: Final = 10_000  # connections scanned for subscriber lag
 READERS_MAX: Final = 1000  # subscribers per response
@@ -269,12 +270,12 @@ class Subscribers:
         """Respond to long polls on these topics and variables, which have changed or were deleted."""
         if not self._waits:
             return
-        names = dict.fromkeys(names)
+        keys = dict.fromkeys(names)
         if self._watch_count:
-            names = dict.fromkeys([*names, *(prefix for name in names for prefix in prefix_keys_of(name))])
-        for name in names:
+            keys |= dict.fromkeys(chain.from_iterable(map(prefix_keys_of, keys)))
+        for name in filter(self._by_name.__contains__, keys):
             results: dict[Any, Result | None] = {}  # most long polls are identical, so query once
-            for wait in list(self._by_name.get(name, ())):
+            for wait in list(self._by_name[name]):
                 operation = wait.operation
                 query_key = type(operation), astuple(operation)
                 if query_key not in results:
@@ -295,19 +296,19 @@ class Subscribers:
             self._timer = None
 
     def _expire_waits(self) -> None:
-        """Respond to long polls that have timed out."""
+        """Respond to long polls that have timed out, yielding to the event loop if there are many."""
         loop, has_leader_contact = asyncio.get_running_loop(), self._has_leader_contact()
-        self._timer = None
-        while self._waits:
-            wait = next(iter(self._waits))
-            if wait.deadline > loop.time():
-                self._timer = loop.call_at(wait.deadline, self._expire_waits)
-                return
+        self._timer, now = None, loop.time()
+        for _ in range(EXPIRIES_PER_STEP_MAX):
+            wait = next(iter(self._waits), None)
+            if wait is None or wait.deadline > now:
+                break
             self._remove(wait)
             is_fresh = has_leader_contact and self._machine.follower_query(wait.operation) is not BEHIND
-            empty = self._machine.query(wait.operation) or _EMPTY
-            result = empty if is_fresh else _NOT_LEADER
+            result = (self._machine.query(wait.operation) or _EMPTY) if is_fresh else _NOT_LEADER
             self._respond(wait.connection, wait.request_id, wait.operation, result)
+        if self._waits:
+            self._timer = loop.call_at(max(now, next(iter(self._waits)).deadline), self._expire_waits)
 
     def _remove(self, wait: _Wait) -> None:
         del self._waits[wait]

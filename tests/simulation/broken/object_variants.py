@@ -25,7 +25,8 @@ from raftcoord.objects.semaphore.operations import Acquire
 from raftcoord.objects.semaphore.state import Semaphores
 from raftcoord.objects.store import state as store_state
 from raftcoord.objects.topic.state import Topics
-from raftcoord.objects.variable.state import RecentChanges, Variables
+from raftcoord.objects.variable.history import RecentChanges
+from raftcoord.objects.variable.state import Variables
 from raftcoord.protocol.values import pack_value
 
 # Events.

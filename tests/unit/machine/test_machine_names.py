@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
+from collections import deque
 from typing import Any
 
 import pytest
@@ -18,7 +19,6 @@ from raftcoord.objects.event import operations as event
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.store.operations import Changes, List
 from raftcoord.objects.variable import operations as variable
-from raftcoord.objects.variable.state import RecentChanges
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.values import pack_name, pack_value, unpack_value
@@ -188,13 +188,15 @@ def test_the_last_change_of_each_variable_in_a_folder(harness: Harness, client: 
     assert changes(number) == [number, []]
 
 
-def test_a_replica_remembers_only_the_newest_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftcoord.objects.variable.state.CHANGES_MAX", 3)
-    recent = RecentChanges()
-    for number in range(1, 6):
-        recent.record((number, b"%d" % number))
-    assert (recent.complete_from, recent.names_since(2, b"")) == (3, {b"5": 5, b"4": 4, b"3": 3})
-    assert recent.names_since(3, b"4") == {b"4": 4}
+@pytest.mark.parametrize("replica_lag", [0, 1])
+def test_a_waiting_watch_outlasts_the_global_history(
+    harness: Harness, client: Client, replica_lag: int
+) -> None:
+    harness.machine._context.kinds["variables"].recent._changes = deque(maxlen=2)  # type: ignore[attr-defined]
+    poll = Changes(None, "a/", harness.machine._context.number + replica_lag)
+    assert harness.machine.follower_query(poll) is (BEHIND if replica_lag else None)
+    fill(client, ["b/1"] * 5)
+    assert harness.machine.follower_query(poll) is None
 
 
 def test_changes_need_version_2() -> None:

@@ -82,6 +82,21 @@ async def test_each_of_many_waits_ends_after_its_own_while(server: ReplicaServer
         assert LONG_POLL_S <= jumping_loop().time() - at < LONG_POLL_S + 1
 
 
+async def test_waits_that_time_out_together_end_in_several_steps(
+    server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reads, "EXPIRIES_PER_STEP_MAX", 2)
+    subscriber = await RawClient.observer(server)
+    for identifier in range(-5, 0):
+        subscriber.send([identifier, "follow", read(99)])
+    await until(lambda: waiting_at(server) == 5)
+    for wait in server.gateway.subscribers._waits:
+        wait.deadline = 0.0
+    server.gateway.subscribers._expire_waits()
+    assert waiting_at(server) == 3
+    assert [(await subscriber.receive())[0] for _ in range(5)] == [*range(-5, 0)]
+
+
 async def test_a_replica_out_of_touch_turns_subscribers_away(servers: list[ReplicaServer]) -> None:
     leader, (follower, other) = await leader_and_followers(servers)
     offset = await publish(await RawClient.with_session(leader), 1, VALUE)
