@@ -30,6 +30,7 @@ from raftcoord.client.core import Core
 from raftcoord.client.current.registry import Registry
 from raftcoord.client.current.scopes import leave_scope
 from raftcoord.client.current.spawn import inherited_target
+from raftcoord.client.follower_reads import PendingRead
 from raftcoord.client.logs import get_logger
 from raftcoord.client.session.state import ClientSession
 from raftcoord.client.states import ClientState
@@ -251,16 +252,12 @@ class Client:
         core = await self._open()
         return await core.dispatcher.request(operation, timeout_s, session)
 
-    async def subscribe(self, operation: Operation[Any]) -> asyncio.Task[tuple[int, Any] | None]:
+    async def subscribe(self, operation: Operation[Any]) -> PendingRead:
         """Start a long-polling read that any replica may serve (the request `follow` on the wire)."""
         return await self.request_from_follower("follow", operation)
 
-    async def request_from_follower(
-        self, request: str, *arguments: Any
-    ) -> asyncio.Task[tuple[int, Any] | None]:
-        """Start a request that any replica may serve. The task's result is None if the caller should
-        retry.
-        """
+    async def request_from_follower(self, request: str, *arguments: Any) -> PendingRead:
+        """Start a request that any replica may serve. Its result is None if the caller should retry."""
         core = await self._open()
         core.start()
         return core.follower_reads.read(request, *arguments)

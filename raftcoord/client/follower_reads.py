@@ -18,6 +18,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
@@ -47,11 +48,19 @@ IDLE_S: Final = 60.0  # an idle connection is closed after this time
 LEADER_FALLBACK_S: Final = 30.0  # how long to use the leader before trying followers again
 
 Response: TypeAlias = "tuple[int, Any]"  # code, payload
+PendingRead: TypeAlias = "asyncio.Future[Response | None]"  # None means that the caller should retry
 NO_REPLICA: Final[Response] = (int(Code.NOT_LEADER), None)
+_NOT_LEADER: Final = int(Code.NOT_LEADER)  # hot path: enum member lookup is slow
+_BUSY: Final = int(Code.BUSY)
 # Codes with which a follower declines a read: it has no leader, or it cannot serve this read.
 _UNAVAILABLE_CODES: Final = frozenset({Code.NOT_LEADER, Code.SHUTTING_DOWN})
 _UNSUPPORTED_CODES: Final = frozenset({Code.UNKNOWN_OPERATION, Code.MALFORMED})
 _FALLBACK_CODES: Final = frozenset({Code.WAITING, Code.READ_AGAIN, Code.BUSY, Code.DENIED})
+
+
+def _resolve(future: PendingRead, response: Response | None) -> None:
+    if not future.done():
+        future.set_result(response)
 
 
 class _Follower(msgspec.Struct, frozen=True, eq=False):
@@ -92,17 +101,20 @@ class FollowerReads:
         self._follower: _Follower | None = None
         self._failed_addresses: dict[str, None] = {}  # abandoned since the last successful read
         self._rejection: Response | None = None  # set if the cluster permanently rejects the client
-        self._pending: dict[int, asyncio.Future[Response | None]] = {}
+        self._unsent: list[tuple[PendingRead, list[Any]]] = []  # requests that wait for `_attempt`
+        self._pending: dict[int, tuple[PendingRead, float]] = {}  # with their deadlines, in loop time
+        # One timer for all of `_pending`. It fires no later than the earliest deadline.
+        self._timeout_timer: asyncio.TimerHandle | None = None
+        self._timeout_at = math.inf
+        self._paused: dict[PendingRead, asyncio.TimerHandle] = {}  # refused with BUSY, and about to end
         self._last_id = 0
-        self._pending_linearizable: dict[
-            int, tuple[asyncio.Future[Response | None], float]
-        ] = {}  # with their send times
+        self._pending_linearizable: dict[int, tuple[PendingRead, float]] = {}  # with their send times
         self._last_linearizable_id = 0
         self._last_response_at = 0.0  # loop time of the last response to a linearizable read
         # armed while linearizable reads are pending, and shortly after
         self._silence_timer: asyncio.TimerHandle | None = None
-        self._reads: dict[asyncio.Task[Response | None], None] = {}
         self._idle_timer: asyncio.TimerHandle | None = None
+        self._idle_at = 0.0  # loop time at which an unused connection is closed
         self.problem = "no connection attempt yet"
 
     def __repr__(self) -> str:
@@ -111,41 +123,45 @@ class FollowerReads:
     @property
     def is_at_rest(self) -> bool:
         """Whether no read is in flight or waiting for a connection."""
-        return not (self._reads or self._pending or self._pending_linearizable or self._attempt)
+        return not (self._pending or self._paused or self._pending_linearizable or self._attempt)
 
-    def read(self, request: str, *arguments: Any) -> asyncio.Task[Response | None]:
-        """Start a request that any replica may serve (invariant 1). Only `close` cancels the task."""
-        self._stop_idle_timer()
-        task = asyncio.get_running_loop().create_task(self._read([request, *arguments]))
-        self._reads[task] = None
-        task.add_done_callback(self._read_done)
-        return task
+    def read(self, request: str, *arguments: Any) -> PendingRead:
+        """Start a request that any replica may serve (invariant 1). The caller may cancel the future."""
+        loop = asyncio.get_running_loop()
+        future: PendingRead = loop.create_future()
+        if (follower := self._ensure_connection()) is None:
+            self._unsent.append((future, [request, *arguments]))
+        else:
+            self._send_request(loop, follower, future, [request, *arguments])
+        return future
 
     def close(self) -> list[asyncio.Task[Any]]:
-        """Close the connection and cancel all reads. Return the cancelled tasks."""
-        tasks: list[asyncio.Task[Any]] = [*self._reads]
-        if self._attempt is not None:
-            tasks.append(self._attempt)
-        for task in tasks:
-            task.cancel()
-        self._stop_idle_timer()
-        if self._silence_timer is not None:
-            self._silence_timer.cancel()
+        """Close the connection and end all reads with None. Return the cancelled tasks."""
+        for timer in (self._silence_timer, self._timeout_timer, self._idle_timer, *self._paused.values()):
+            if timer is not None:
+                timer.cancel()
+        for future in [*self._paused]:
+            self._end_pause(future)
         self._disconnect()
-        return tasks
+        if self._attempt is None:
+            return []
+        self._attempt.cancel()
+        return [self._attempt]
 
-    def _read_done(self, task: asyncio.Task[Response | None]) -> None:
-        del self._reads[task]
-        self._start_idle_timer()
+    def _mark_used(self) -> None:
+        """Restart the idle period, without rescheduling its timer."""
+        loop = asyncio.get_running_loop()
+        self._idle_at = loop.time() + IDLE_S
+        if self._idle_timer is None:
+            self._idle_timer = loop.call_at(self._idle_at, self._on_idle_timer, self._idle_at)
 
-    def _start_idle_timer(self) -> None:
-        if self._follower is not None and not (self._reads or self._silence_timer):
-            self._idle_timer = asyncio.get_running_loop().call_later(IDLE_S, self._disconnect)
-
-    def _stop_idle_timer(self) -> None:
-        if self._idle_timer is not None:
-            self._idle_timer.cancel()
-            self._idle_timer = None
+    def _on_idle_timer(self, due_at: float) -> None:
+        self._idle_timer = None
+        if self._idle_at > due_at:
+            loop = asyncio.get_running_loop()
+            self._idle_timer = loop.call_at(self._idle_at, self._on_idle_timer, self._idle_at)
+        elif not (self._pending or self._silence_timer):
+            self._disconnect()
 
     async def read_linearizable(self, session: int, operation: Operation[Any]) -> Response | None:
         """Send a linearizable read to a follower. Return None if the caller must ask the leader instead.
@@ -165,11 +181,10 @@ class FollowerReads:
             or not follower.connection.writable
         ):
             return None
-        self._stop_idle_timer()
         loop = asyncio.get_running_loop()
         self._last_linearizable_id += 1
         request_id = self._last_linearizable_id
-        future: asyncio.Future[Response | None] = loop.create_future()
+        future: PendingRead = loop.create_future()
         self._pending_linearizable[request_id] = future, loop.time()
         if self._silence_timer is None:
             self._silence_timer = loop.call_later(SILENCE_TIMEOUT_S, self._on_silence_timer)
@@ -209,7 +224,7 @@ class FollowerReads:
         """
         loop, self._silence_timer = asyncio.get_running_loop(), None
         if not self._pending_linearizable:
-            self._start_idle_timer()
+            self._mark_used()
             return
         _, oldest_at = next(iter(self._pending_linearizable.values()))
         due_at = min(max(oldest_at, self._last_response_at) + SILENCE_TIMEOUT_S, oldest_at + READ_TIMEOUT_S)
@@ -220,25 +235,50 @@ class FollowerReads:
             left_s if left_s > 0 else SILENCE_TIMEOUT_S, self._on_silence_timer
         )
 
-    async def _read(self, request: list[Any]) -> Response | None:
-        if (attempt := self._ensure_connection()) is not None:
-            await asyncio.wait({attempt})
-        follower = self._follower
-        if follower is None:
-            return self._rejection or NO_REPLICA
-        response = await self._send_request(follower, request)
-        if response is None:
-            return None
-        if response[0] == Code.NOT_LEADER:
+    def _send_request(
+        self, loop: asyncio.AbstractEventLoop, follower: _Follower, future: PendingRead, request: list[Any]
+    ) -> None:
+        self._last_id -= 1
+        frame = encode_frame([self._last_id, *request])
+        deadline = loop.time() + (LONG_POLL_TIMEOUT_S if request[0] == "follow" else READ_TIMEOUT_S)
+        self._pending[self._last_id] = future, deadline
+        if deadline < self._timeout_at:
+            self._arm_timeout_timer(deadline)
+        follower.connection.send(frame, cork=len(self._pending) > 1)
+
+    def _arm_timeout_timer(self, deadline: float) -> None:
+        if self._timeout_timer is not None:
+            self._timeout_timer.cancel()
+        self._timeout_at = deadline
+        self._timeout_timer = asyncio.get_running_loop().call_at(deadline, self._on_timeout_timer)
+
+    def _on_timeout_timer(self) -> None:
+        """Abandon a follower that has missed a deadline, which ends all its pending reads."""
+        due_at, self._timeout_at, self._timeout_timer = self._timeout_at, math.inf, None
+        if not self._pending:
+            return
+        if (deadline := min(deadline for _, deadline in self._pending.values())) > due_at:
+            self._arm_timeout_timer(deadline)
+        elif self._follower is not None:
+            self._abandon_follower(self._follower, "the replica is unresponsive")
+
+    def _finish_read(self, follower: _Follower, future: PendingRead, response: Response) -> None:
+        if response[0] == _NOT_LEADER:
+            _resolve(future, None)
             self._abandon_follower(
                 follower, "the replica has lost contact with the leader, or lags far behind"
             )
-            return None
-        if response[0] == Code.BUSY:
-            await asyncio.sleep(BUSY_PAUSE_S * (0.5 + self._runtime.rng.random()))
-            return None
-        self._record_success()
-        return response
+        elif response[0] == _BUSY:
+            pause_s = BUSY_PAUSE_S * (0.5 + self._runtime.rng.random())
+            self._paused[future] = asyncio.get_running_loop().call_later(pause_s, self._end_pause, future)
+        else:
+            if self._needs_backoff:
+                self._record_success()
+            _resolve(future, response)
+
+    def _end_pause(self, future: PendingRead) -> None:
+        del self._paused[future]
+        _resolve(future, None)
 
     def _record_success(self) -> None:
         """Reset the backoff after a successful read, so that the next failover needs no delay."""
@@ -246,37 +286,30 @@ class FollowerReads:
         self._needs_backoff = False
         self._backoff.reset()
 
-    async def _send_request(self, follower: _Follower, request: list[Any]) -> Response | None:
-        self._last_id -= 1
-        request_id = self._last_id
-        future: asyncio.Future[Response | None] = asyncio.get_running_loop().create_future()
-        self._pending[request_id] = future
-        frame = encode_frame([request_id, *request])
-        follower.connection.send(frame, cork=len(self._pending) > 1)
-        try:
-            async with asyncio.timeout(LONG_POLL_TIMEOUT_S if request[0] == "follow" else READ_TIMEOUT_S):
-                return await future
-        except TimeoutError:
-            self._abandon_follower(follower, "the replica is unresponsive")
-            return None
-        finally:
-            del self._pending[request_id]
-
     # Connection
 
-    def _ensure_connection(self) -> asyncio.Task[None] | None:
-        """Start or join a connection attempt, and return its task. Return None if the connection is
-        usable.
-        """
+    def _ensure_connection(self) -> _Follower | None:
+        """Return the follower if its connection is usable. Otherwise start or join a connection attempt."""
         follower = self._follower
         if follower is not None and self._should_replace(follower):
             logger.info("follower_not_used address=%s", follower.connection.address)
             self._disconnect()
-        if self._follower is None:
-            if self._attempt is None:
-                self._attempt = asyncio.get_running_loop().create_task(self._connect_with_backoff())
-            return self._attempt
-        return None
+        if self._follower is None and self._attempt is None:
+            self._attempt = asyncio.get_running_loop().create_task(self._connect_with_backoff())
+            self._attempt.add_done_callback(self._on_attempt_done)
+        return self._follower
+
+    def _on_attempt_done(self, attempt: asyncio.Task[None]) -> None:
+        """Send the reads that waited for a connection, or end them (invariant 4)."""
+        unsent, self._unsent, self._attempt = self._unsent, [], None
+        for future, request in unsent:
+            if self._follower is None:
+                _resolve(future, None if attempt.cancelled() else self._rejection or NO_REPLICA)
+            elif not future.done():
+                try:
+                    self._send_request(attempt.get_loop(), self._follower, future, request)
+                except Exception as error:  # an argument cannot be encoded: fail only this read
+                    future.set_exception(error)
 
     def _should_replace(self, follower: _Follower) -> bool:
         """Whether to reconnect: the replica is in another cluster, or is the leader and was used long
@@ -290,14 +323,11 @@ class FollowerReads:
 
     async def _connect_with_backoff(self) -> None:
         """Try each endpoint once, in random order. Abandoned endpoints come last, even after the leader."""
-        try:
-            if self._needs_backoff:
-                await asyncio.sleep(self._backoff.next_s())
-            self._needs_backoff = True
-            self._rejection = None
-            await self._try_endpoints()
-        finally:
-            self._attempt = None
+        if self._needs_backoff:
+            await asyncio.sleep(self._backoff.next_s())
+        self._needs_backoff = True
+        self._rejection = None
+        await self._try_endpoints()
 
     async def _try_endpoints(self) -> None:
         rng, failed = self._runtime.rng, self._failed_addresses
@@ -389,23 +419,21 @@ class FollowerReads:
             self._follower = None
             self.problem = f"{follower.connection.address}: connection lost"
             self._failed_addresses[follower.connection.address] = None
-        for future in (
-            *self._pending.values(),
-            *(future for future, _ in self._pending_linearizable.values()),
-        ):
-            if not future.done():
-                future.set_result(None)
+        pending, self._pending = self._pending, {}
+        for future, _ in (*pending.values(), *self._pending_linearizable.values()):
+            _resolve(future, None)
 
     def _on_message(self, message: Any) -> None:
         follower = self._follower
-        if type(message) is tuple:
-            request_id, code, payload = message
-            future = (
-                self._pending_linearizable[request_id][0]
-                if request_id in self._pending_linearizable
-                else self._pending.get(request_id)
-            )
-            if future is not None and not future.done():
-                future.set_result((code, payload))
-        elif follower is not None:
+        if follower is None:
+            return
+        if type(message) is not tuple:
             self._abandon_follower(follower, "the replica sent a message that is not a response")
+            return
+        request_id, code, payload = message
+        if request_id in self._pending_linearizable:
+            _resolve(self._pending_linearizable[request_id][0], (code, payload))
+        elif request_id in self._pending:
+            self._finish_read(follower, self._pending.pop(request_id)[0], (code, payload))
+            if not self._pending:
+                self._mark_used()

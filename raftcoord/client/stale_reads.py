@@ -45,10 +45,10 @@ async def request_any_replica(
 ) -> tuple[int, Any]:
     """Send a request that any replica may serve, and retry until one responds. Raises CallTimeout."""
     while True:
-        task = await client.request_from_follower(request, *arguments)
-        await asyncio.wait({task}, timeout=deadline.left_s())
-        response = task.result() if task.done() and not task.cancelled() else None
+        read = await client.request_from_follower(request, *arguments)
+        await asyncio.wait({read}, timeout=deadline.left_s())
+        response = read.result() if read.done() else None
         if response is not None and response[0] not in _RETRY_CODES:
             return response
-        if task.done():
+        if read.done():
             await asyncio.sleep(_PAUSE_S)

@@ -10,6 +10,7 @@ Invariants:
 
 from __future__ import annotations
 
+import io
 import struct
 from collections.abc import Callable, Sized
 from typing import Any, Final, TypeVar
@@ -114,12 +115,15 @@ class FrameDecoder:
         buffered_bytes: the size of the buffered partial frame.
     """
 
-    __slots__ = ("_buffer", "buffered_bytes", "decode", "frame_bytes_max")
+    __slots__ = ("_header", "_missing_bytes", "_payload", "buffered_bytes", "decode", "frame_bytes_max")
 
     def __init__(
         self, frame_bytes_max: int = FRAME_BYTES_MAX, decode: Callable[[bytes], Any] = decode_payload
     ) -> None:
-        self._buffer = bytearray()
+        self._header = b""  # an incomplete length prefix
+        # An incomplete payload. `getvalue` hands over the buffer, so a large frame is copied only once.
+        self._payload: io.BytesIO | None = None
+        self._missing_bytes = 0  # from `_payload`
         self.buffered_bytes = 0
         self.frame_bytes_max = frame_bytes_max
         self.decode = decode
@@ -133,35 +137,35 @@ class FrameDecoder:
         Raises:
             FrameError: a frame is oversized or malformed. The stream is unusable afterwards.
         """
-        buffer = self._buffer
-        if (
-            not buffer
-            and int.from_bytes(data[:HEADER_BYTES], "big") == len(data) - HEADER_BYTES <= self.frame_bytes_max
-        ):
-            return [self.decode(data[HEADER_BYTES:])]  # fast path: exactly one frame
-        if buffer:
-            buffer += data
-            source: bytes | bytearray = buffer
+        end, length_max, decode = len(data), self.frame_bytes_max, self.decode
+        messages, position = [], 0
+        if not self.buffered_bytes:
+            if int.from_bytes(data[:HEADER_BYTES], "big") == end - HEADER_BYTES <= length_max:
+                return [decode(data[HEADER_BYTES:])]  # fast path: exactly one frame
+        elif self._payload is None:
+            data, self._header = self._header + data, b""
+            end = len(data)
         else:
-            source = data  # nothing is buffered, so avoid a copy
-        messages, decode = [], self.decode
-        position = 0
-        end = len(source)
-        length_max = self.frame_bytes_max
+            position = self._payload.write(memoryview(data)[: self._missing_bytes])
+            self._missing_bytes -= position
+            if self._missing_bytes:
+                self.buffered_bytes += position
+                return []
+            payload, self._payload = self._payload.getvalue(), None
+            self.buffered_bytes = 0
+            messages.append(decode(payload))
         length_at = _LENGTH.unpack_from
         while (start := position + HEADER_BYTES) <= end:
-            stop = start + length_at(source, position)[0]
+            stop = start + length_at(data, position)[0]
             if stop - start > length_max:
                 raise FrameError(f"frame of {stop - start} bytes exceeds the limit of {length_max} bytes")
             if stop > end:
+                self._payload, self._missing_bytes = io.BytesIO(), stop - end
+                self._payload.write(memoryview(data)[start:])
                 break
-            payload = source[start:stop]
-            messages.append(decode(payload if type(payload) is bytes else bytes(payload)))
+            messages.append(decode(data[start:stop]))
             position = stop
-        if source is buffer:
-            del buffer[:position]
-            self.buffered_bytes = len(buffer)
-        elif position < end:
-            buffer += data[position:]
-            self.buffered_bytes = len(buffer)
+        else:
+            self._header = data[position:]
+        self.buffered_bytes = end - position
         return messages

@@ -13,12 +13,13 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, Final, NamedTuple
 
 from raftcoord.client.background import LoopLocal
 from raftcoord.client.callbacks import ignore_error
 from raftcoord.client.client import Client
+from raftcoord.client.follower_reads import PendingRead, Response
 from raftcoord.client.states import ClientState
 from raftcoord.client.timeouts import Timeout, parse_timeout
 from raftcoord.objects.store.names_handle import NameListing, checked_prefix, strip_namespace
@@ -66,14 +67,15 @@ class Watch:
         self._revisions: dict[Name, int] = {}  # the revision of each variable that is set
         # Deleted variables, with the number of the listing that lacked them.
         self._tombstones: dict[Name, int] = {}
-        self._pending_poll: LoopLocal[asyncio.Task[tuple[int, Any] | None]] = LoopLocal()
+        self._pending_poll: LoopLocal[PendingRead] = LoopLocal()
         self._pending_resync: LoopLocal[asyncio.Task[list[Change]]] = LoopLocal()
         self._mutex: LoopLocal[asyncio.Lock] = LoopLocal()  # concurrent tasks each get different changes
         self.is_complete = False
 
     async def __aiter__(self) -> AsyncIterator[Change]:
+        """Yield changes to a single consumer, which needs neither the mutex nor invariant 3."""
         while True:
-            for change in await self.next_changes():
+            for change in await self._next_changes(self._poll):
                 yield change
 
     async def next_changes(self, timeout: Timeout = None) -> list[Change]:
@@ -88,7 +90,7 @@ class Watch:
                 if self._mutex.value is None:
                     self._mutex.value = asyncio.Lock()
                 async with self._mutex.value:
-                    return await self._next_changes()
+                    return await self._next_changes(self._shielded_poll)
         except TimeoutError as error:
             if isinstance(error, RaftcoordError):
                 raise
@@ -98,13 +100,21 @@ class Watch:
             kind = NotConnected if self._client.state is ClientState.NEW else NoAnswer
             raise kind(f"{message}: {self._client.core.timeout_reason(was_sent=False)}") from None
 
-    async def _next_changes(self) -> list[Change]:
+    async def _next_changes(self, poll: Callable[[int], Awaitable[Response | None]]) -> list[Change]:
         while True:
             was_complete = self.is_complete
             if self._last_number is None or self._pending_resync.value is not None:
                 changes = await self._await_resync()
             else:
-                changes = await self._poll(self._last_number)
+                response = await poll(self._last_number)
+                if response is None and self._client.closed:
+                    raise SessionLost("the client was closed")
+                code, payload = response or (Code.EMPTY, None)
+                if code == Code.NOT_LEADER:
+                    await asyncio.sleep(_PAUSE_S)
+                    continue
+                self._check(code, payload)
+                changes = self._apply_changes(code, payload)
             if not self._deleted:
                 changes = [change for change in changes if change.value is not UNSET]
             if changes or not was_complete:
@@ -145,23 +155,18 @@ class Watch:
         changes += [Change(name, UNSET, 0) for name in missing]
         return changes + self._apply_changes(code, payload)
 
-    async def _poll(self, seen: int) -> list[Change]:
-        poll = self._pending_poll.value
-        if poll is None:
-            poll = await self._client.subscribe(Changes(self._namespace, self._prefix, seen))
-            self._pending_poll.value = poll
-        await asyncio.wait({poll})  # cancelling the caller leaves the poll for the next caller (invariant 3)
+    async def _poll(self, seen: int) -> Response | None:
+        return await (await self._client.subscribe(Changes(self._namespace, self._prefix, seen)))
+
+    async def _shielded_poll(self, seen: int) -> Response | None:
+        """Like `_poll`, but a caller that is cancelled leaves the poll for the next caller (invariant 3)."""
+        if self._pending_poll.value is None:
+            self._pending_poll.value = await self._client.subscribe(
+                Changes(self._namespace, self._prefix, seen)
+            )
+        response = await asyncio.shield(self._pending_poll.value)
         self._pending_poll.value = None
-        if poll.cancelled():
-            if self._client.closed:
-                raise SessionLost("the client was closed")
-            return []  # the application cancelled all tasks of its loop
-        code, payload = poll.result() or (Code.EMPTY, None)
-        if code == Code.NOT_LEADER:
-            await asyncio.sleep(_PAUSE_S)
-            return []
-        self._check(code, payload)
-        return self._apply_changes(code, payload)
+        return response
 
     def _check(self, code: int, payload: Any) -> None:
         """Raise the exception for an error response."""
@@ -180,9 +185,10 @@ class Watch:
             return []
         self._last_number = number
         changes = [change for entry in entries if (change := self._apply_change(*entry)) is not None]
-        self._tombstones = {
-            name: deleted_at for name, deleted_at in self._tombstones.items() if deleted_at > number
-        }
+        if self._tombstones:
+            self._tombstones = {
+                name: deleted_at for name, deleted_at in self._tombstones.items() if deleted_at > number
+            }
         return changes
 
     def _apply_change(self, packed: bytes, blob: bytes | None, number: int) -> Change | None:

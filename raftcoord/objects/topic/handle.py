@@ -19,6 +19,7 @@ from raftcoord.client.batches import pack_items
 from raftcoord.client.callbacks import wrap_callback
 from raftcoord.client.client import Client
 from raftcoord.client.deadline import Deadline
+from raftcoord.client.follower_reads import PendingRead
 from raftcoord.client.handle import Errors, TimeoutMessages, checked_count
 from raftcoord.client.logs import get_logger
 from raftcoord.client.session.grant_handoff import undo_unless_accepted
@@ -150,7 +151,7 @@ class _FollowerRead(NamedTuple):
     """A follower read that is in flight."""
 
     offset: int
-    task: asyncio.Task[tuple[int, Any] | None]
+    response: PendingRead
 
 
 @public("raftcoord.aio")
@@ -335,18 +336,16 @@ class Sub(TypedHandle[T]):
         """Like `_read`, but from any replica. An unfinished read is reused by the next call."""
         read = self._follower_read.value
         if read is None or read.offset != offset:
-            task = await self._client.subscribe(Read(self._key, offset, self._prefetch))
-            read = self._follower_read.value = _FollowerRead(offset, task)
-        await asyncio.wait({read.task}, timeout=deadline.left_s())
-        if not read.task.done():
+            response = await self._client.subscribe(Read(self._key, offset, self._prefetch))
+            read = self._follower_read.value = _FollowerRead(offset, response)
+        await asyncio.wait({read.response}, timeout=deadline.left_s())
+        if not read.response.done():
             raise self._timeout_error(_NO_NEW_MESSAGE, deadline)
         if self._follower_read.value is read:
             self._follower_read.value = None
-        if read.task.cancelled():
-            if self._client.closed:
-                raise SessionLost("the client was closed")
-            return None  # the application cancelled every task on its loop
-        code, payload = read.task.result() or (Code.EMPTY, None)
+        if read.response.result() is None and self._client.closed:
+            raise SessionLost("the client was closed")
+        code, payload = read.response.result() or (Code.EMPTY, None)
         if code == Code.NOT_LEADER:  # no replica is reachable for follower reads, so ask the leader
             return await self._call(Read(self._key, offset, self._prefetch), deadline)
         if code and code != Code.EMPTY:

@@ -199,9 +199,9 @@ class Service(Handle):
             await asyncio.wait({poll}, timeout=deadline.left_s())
         finally:
             poll.cancel()
-        if not poll.done():
+        if poll.cancelled():
             return False
-        response = None if poll.cancelled() else poll.result()
+        response = poll.result()
         if response is not None and response[0]:  # no replica is available, or it is lagging
             left_s = deadline.left_s()
             await asyncio.sleep(_RETRY_DELAY_S if left_s is None else min(_RETRY_DELAY_S, left_s))

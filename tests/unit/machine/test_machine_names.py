@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
 from collections import deque
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
