@@ -247,6 +247,18 @@ async def test_many_subscriptions_share_one_attempt_and_its_pauses() -> None:
         assert 2 <= len(away.connections) + len(leader.connections) < 100
 
 
+async def test_long_polls_need_no_tasks_and_end_when_the_client_closes() -> None:
+    follower = Peer(follow=lambda request: [])
+    async with reading_from(follower, Peer()) as client:
+        polls = [await client.request_from_follower("follow", topics.Read(b"t", 40, 1))]
+        await follower.until(lambda peer: len(peer.follows) == 1)
+        tasks = asyncio.all_tasks()
+        polls += [await client.request_from_follower("follow", topics.Read(b"t", 40, 1)) for _ in range(50)]
+        assert asyncio.all_tasks() <= tasks
+        await follower.until(lambda peer: len(peer.follows) == 51)
+    assert [poll.result() for poll in polls] == [None] * 51
+
+
 async def test_a_refusal_for_good_is_raised() -> None:
     def hello(number: int, options: dict[str, Any]) -> list[Any]:
         return welcome() if options else refusal(Code.UNSUPPORTED_VERSION, "speaks version 9")

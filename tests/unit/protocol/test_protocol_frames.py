@@ -82,6 +82,19 @@ def test_a_header_that_promises_much_reserves_nothing() -> None:
     assert decoder.buffered_bytes == HEADER_BYTES + 1
 
 
+def test_a_frame_that_arrives_in_pieces_is_copied_once() -> None:
+    decoder, frame = FrameDecoder(decode=len), framed(bytes(1_000_000))
+    pieces = [frame[start : start + 65536] for start in range(0, len(frame), 65536)]
+    tracemalloc.start()
+    try:
+        messages = [message for piece in pieces for message in decoder.feed(piece)]
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert (messages, decoder.buffered_bytes) == ([1_000_000], 0)
+    assert peak_bytes < 1.5 * len(frame)
+
+
 def test_an_array_header_that_promises_more_than_the_payload_holds_reserves_nothing() -> None:
     claim = b"\xdd" + (900_000).to_bytes(4, "big")
     tracemalloc.start()
