@@ -1,4 +1,4 @@
-"""Applies cluster-wide operations: bootstrap, version upgrades, corruption checks and backup records.
+"""Applies cluster-wide operations: bootstrap, upgrades, corruption checks, backup records and the epoch.
 
 Invariants:
   1. Results and metadata are identical on every replica. Whether a replica participates in a corruption check
@@ -12,7 +12,14 @@ from typing import Any
 
 from raftcoord.machine.context import Context
 from raftcoord.machine.outcome import DONE, OK, HashCheckFinished, HashCheckStarted, Result
-from raftcoord.protocol.cluster import BeginCluster, BeginComparison, EndComparison, NoteBackup, RaiseVersion
+from raftcoord.protocol.cluster import (
+    BeginCluster,
+    BeginComparison,
+    EndComparison,
+    NoteBackup,
+    RaiseVersion,
+    SetEpoch,
+)
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.versions import Release
 
@@ -45,6 +52,7 @@ class ClusterOperations:
             EndComparison: self._end_comparison,
             BeginCluster: self._begin_cluster,
             NoteBackup: self._record_backup,
+            SetEpoch: self._set_epoch,
         }
 
     def __repr__(self) -> str:
@@ -80,4 +88,12 @@ class ClusterOperations:
     def _record_backup(self, operation: NoteBackup) -> Result:
         facts, taken_ms = self._context.metadata, max(0, self._context.now_ms - operation.ago_ms)
         facts["backup_ms"] = max(facts.get("backup_ms", 0), taken_ms)
+        return DONE
+
+    def _set_epoch(self, operation: SetEpoch) -> Result:
+        context = self._context
+        before_ms = context.metadata.get("epoch_ms")
+        if operation.after_outage and before_ms is not None and operation.epoch_ms > before_ms:
+            context.metadata["outages_ms"] = context.outages_ms + operation.epoch_ms - before_ms
+        context.metadata["epoch_ms"] = operation.epoch_ms
         return DONE

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sized
 from typing import Any, Final
 
-from raftcoord.machine.deadlines import Deadlines
+from raftcoord.machine.deadlines import Deadlines, Expiring
 from raftcoord.machine.outcome import CANCELLED, OK, STALE, Applied, Completed, Result
 from raftcoord.machine.reader_quota import ReaderQuota
 from raftcoord.machine.revision_times import RevisionTimes
@@ -63,11 +63,15 @@ class Context:
         metadata: cluster-wide values by name. Only leader operations change it.
         store_bytes: the size of the store.
         number: the global counter.
+        deadlines: when objects expire, in cluster time.
+        delays: when delays end, in cluster time plus `outages_ms`. Recording an outage thus shortens all
+            delays in one step.
         reader_quota: the part of the store that read-only sessions use.
         orphaned_holds: the holds of ended sessions that are not yet released, by fencing token.
         revision_times: when numbers were issued. Empty before cluster version 2.
         clock: returns the leader's cluster time. Only the results of reads may depend on it.
         wall_clock: returns the leader's wall-clock time, under the same restriction.
+        is_unreadable: whether the leader cannot parse the named schedule, under the same restriction.
         permits: whether the replicated permissions currently allow a principal to perform an operation.
         kinds: the object kinds by tag.
         broadcast_waiters: the number of waiters on kinds with `wakes_all_waiters`, excluding the first
@@ -88,6 +92,7 @@ class Context:
         self.number = 0
         self.now_ms = 0
         self.deadlines = Deadlines()
+        self.delays = Deadlines()
         self.waiter_count = 0
         self.broadcast_waiters = 0
         self.applied = Applied()
@@ -96,6 +101,7 @@ class Context:
         self.revision_times = RevisionTimes()
         self.clock: Callable[[], int] = lambda: 0
         self.wall_clock: Callable[[], int] = lambda: 0
+        self.is_unreadable: Callable[[bytes], bool] = lambda name: False
         self.permits: Callable[[str, Operation[Any]], bool] = lambda principal, operation: True
 
     def __repr__(self) -> str:
@@ -110,7 +116,32 @@ class Context:
     def is_at_rest(self) -> bool:
         """Whether there are no sessions, waiters or holds, and no snapshot is in progress."""
         is_idle = not (self.sessions or self.orphaned_holds or self.waiter_count or self.broadcast_waiters)
-        return is_idle and self.cow.is_at_rest and self.deadlines.is_at_rest
+        return is_idle and self.cow.is_at_rest and self.deadlines.is_at_rest and self.delays.is_at_rest
+
+    @property
+    def outages_ms(self) -> int:
+        """The total time for which cluster time stood still, as recorded since cluster version 4."""
+        return self.metadata.get("outages_ms", 0)
+
+    def next_deadline_ms(self) -> int | None:
+        """Return the cluster time at which the next object expires or delay ends; None for never."""
+        deadlines, offset_ms = self._earliest_deadlines()
+        next_ms = deadlines.next_ms()
+        return None if next_ms is None else next_ms - offset_ms
+
+    def pop_due(self) -> tuple[Expiring, bytes] | None:
+        """Remove the earliest deadline or delay and return its kind and object name; None if none is due."""
+        deadlines, offset_ms = self._earliest_deadlines()
+        return deadlines.pop_due(self.now_ms + offset_ms)
+
+    def _earliest_deadlines(self) -> tuple[Deadlines, int]:
+        """Return `deadlines` or `delays`, whichever is due first, and its offset from cluster time."""
+        delay = self.delays.first() if self.delays else None
+        if delay is not None:
+            deadline = self.deadlines.first()
+            if deadline is None or (delay[0] - self.outages_ms, *delay[1:]) < deadline:
+                return self.delays, self.outages_ms
+        return self.deadlines, 0
 
     def next_number(self) -> int:
         """Issue the next revision, fencing token or incarnation."""

@@ -108,10 +108,15 @@ class Deadlines:
         heaps = [heap for heap in (self._heap, self._old_heap) if heap]
         return min(heaps, key=itemgetter(0)) if heaps else None
 
+    def first(self) -> _Entry | None:
+        """Return the earliest deadline with its number and key, or None if there is none."""
+        heap = self._earliest_heap()
+        return None if heap is None else heap[0]
+
     def next_ms(self) -> int | None:
         """Return the earliest deadline, or None if there is none."""
-        heap = self._earliest_heap()
-        return None if heap is None else heap[0][0]
+        first = self.first()
+        return None if first is None else first[0]
 
     def pop_due(self, now_ms: int) -> tuple[Expiring, bytes] | None:
         """Remove the earliest deadline and return its kind and object name, or None if nothing is due."""

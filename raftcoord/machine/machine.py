@@ -91,6 +91,7 @@ class Machine:
         run_id: identifies this process in corruption checks; 0 if it does not participate.
         clock: estimates the current cluster time. Only the results of reads may depend on it.
         wall_clock: returns the wall-clock time, under the same restriction.
+        is_unreadable: whether the leader cannot parse the named schedule, under the same restriction.
         tokens: the access tokens and the authentication mode.
     """
 
@@ -100,6 +101,7 @@ class Machine:
         self.run_id = 0
         self.clock: Callable[[], int] = lambda: 0
         self.wall_clock: Callable[[], int] = lambda: 0
+        self.is_unreadable: Callable[[bytes], bool] = lambda name: False
         self.clear()
         self.requests: Operations = frozenset([*self._handlers, *self._queries])
         self._decode_entry = entry_decoder(frozenset([*self._leader_handlers, *self._handlers]))
@@ -108,6 +110,7 @@ class Machine:
         """Reset to the empty state."""
         self._context = context = Context()
         context.clock, context.wall_clock = lambda: self.clock(), lambda: self.wall_clock()
+        context.is_unreadable = lambda name: self.is_unreadable(name)
         cluster = ClusterOperations(
             context, self.release, run=lambda: self.run_id, freeze=self.begin_snapshot
         )
@@ -151,6 +154,11 @@ class Machine:
     def now_ms(self) -> int:
         """The cluster time: the highest batch timestamp applied so far."""
         return self._context.now_ms
+
+    @property
+    def epoch_ms(self) -> int:
+        """The wall-clock time that corresponds to cluster time 0; 0 if no `SetEpoch` has recorded it."""
+        return self._context.metadata.get("epoch_ms", 0)
 
     @property
     def version(self) -> int:
@@ -228,7 +236,7 @@ class Machine:
 
         A time at or before `now_ms` means that expiry or cleanup work is left over from the last batch.
         """
-        return self._context.deadlines.next_ms() if self._session_cleanup.is_at_rest else 0
+        return self._context.next_deadline_ms() if self._session_cleanup.is_at_rest else 0
 
     # Applying entries.
 
@@ -258,7 +266,7 @@ class Machine:
         context.now_ms = max(context.now_ms, now_ms)
         if context.now_ms >= context.revision_times.next_ms:
             context.record_revision_time()
-        if context.deadlines:
+        if context.deadlines or context.delays:
             self._expire()
         self._session_cleanup.begin_batch()
         applied.results = [self._apply_command(command) for command in commands]
@@ -270,7 +278,7 @@ class Machine:
         if context.version >= BATCHED_CLEANUP_SINCE:
             limit = min(limit, session_cleanup.RELEASED_PER_BATCH_MAX)
         for _ in range(limit):
-            due = context.deadlines.pop_due(context.now_ms)
+            due = context.pop_due()
             if due is None:
                 return
             kind, name = due

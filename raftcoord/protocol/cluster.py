@@ -1,4 +1,4 @@
-"""Cluster-wide leader operations: bootstrap, version upgrades, corruption checks and backup records."""
+"""Cluster-wide leader operations: bootstrap, upgrades, corruption checks, backup records and the epoch."""
 
 from __future__ import annotations
 
@@ -66,3 +66,16 @@ class NoteBackup(LeaderOperation[None], tag=15):
     label: ClassVar[str] = "cluster_note_backup"
     since: ClassVar[int] = 2
     ago_ms: Duration
+
+
+class SetEpoch(LeaderOperation[None], tag=31):
+    """Record the wall-clock time, in Unix milliseconds, that corresponds to cluster time 0.
+
+    The epoch increases while cluster time stands still. With `after_outage`, all queue delays are shortened
+    by the increase since the previous record.
+    """
+
+    label: ClassVar[str] = "cluster_set_epoch"
+    since: ClassVar[int] = 4
+    epoch_ms: Counter
+    after_outage: bool

@@ -559,7 +559,7 @@ class RaftEngine:
             self._wake()
 
     def reports(self) -> Mapping[str, bytes]:
-        return self._reports.all_reports(self._recovered.directory.id)
+        return self._reports.all_reports(self._recovered.directory.id) if self._is_recovered else {}
 
     async def transfer_leadership(self, target: str | None = None) -> bool:
         if not self._running or not self._core.is_leader:

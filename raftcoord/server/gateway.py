@@ -37,6 +37,7 @@ from raftcoord.server.auth.authenticator import Authenticator
 from raftcoord.server.auth.authorizer import Authorizer
 from raftcoord.server.auth.keyring import Keyring
 from raftcoord.server.config.settings import Limits, ServerConfig
+from raftcoord.server.health.agreed_clock import AgreedClock
 from raftcoord.server.health.monitor import HealthMonitor
 from raftcoord.server.health.reports import Reports
 from raftcoord.server.health.state_hash import StateHasher
@@ -49,6 +50,7 @@ from raftcoord.server.leader.scheduler import Scheduler
 from raftcoord.server.leader.service import LeaderService
 from raftcoord.server.leader.session_expiry import SessionExpirer
 from raftcoord.server.leader.slow_disk_transfer import SlowDiskTransfer
+from raftcoord.server.leader.timekeeper import Timekeeper
 from raftcoord.server.metrics import Metrics
 from raftcoord.server.net.connection import Connection, ConnectionState, refuse
 from raftcoord.server.net.connection_table import Connections
@@ -117,6 +119,8 @@ class Gateway:
         )
         self.session_expirer = SessionExpirer(machine=machine, batcher=self.batcher, clock=clock)
         self.object_expirer = self._make_object_expirer()
+        self._agreed_clock = self._make_agreed_clock(clock)
+        self._timekeeper = self._make_timekeeper(clock)
         self.scheduler = self._make_scheduler(clock)
         self._keyring = Keyring(machine, self.batcher, Sealer(config.client_secrets))
         self._authorizer = Authorizer(machine, config, is_embedded=is_embedded)
@@ -135,6 +139,7 @@ class Gateway:
         return (
             self.batcher,
             self._bootstrapper,
+            self._timekeeper,
             self.proposer,
             self.barrier,
             self._control,
@@ -197,14 +202,30 @@ class Gateway:
             machine_now_ms=lambda: self._machine.now_ms,
         )
 
-    def _make_scheduler(self, clock: Clock) -> Scheduler:
-        return Scheduler(
+    def _make_agreed_clock(self, clock: Clock) -> AgreedClock:
+        def logged_ms() -> int:
+            epoch_ms: int = self._machine.epoch_ms or self._machine.schedules.clock_epoch_ms
+            return epoch_ms + self.batcher.now_ms()
+
+        return AgreedClock(
+            reports=self.reports, clock=clock, wall_clock_ms=lambda: wall_clock_ms(), logged_ms=logged_ms
+        )
+
+    def _make_timekeeper(self, clock: Clock) -> Timekeeper:
+        return Timekeeper(
+            engine=self._engine,
             machine=self._machine,
             batcher=self.batcher,
             clock=clock,
-            reports=self.reports,
-            wall_clock_ms=lambda: wall_clock_ms(),
+            agreed_clock=self._agreed_clock,
         )
+
+    def _make_scheduler(self, clock: Clock) -> Scheduler:
+        scheduler = Scheduler(
+            machine=self._machine, batcher=self.batcher, clock=clock, wall_clock_ms=self._agreed_clock.now_ms
+        )
+        self._machine.is_unreadable = scheduler.is_unreadable
+        return scheduler
 
     def _make_admin(self) -> AdminApi:
         tokens = TokenRequests(
@@ -343,9 +364,12 @@ class Gateway:
             self._send_responses(events)
         if events.applied or events.restored:
             self._on_state_changed(events)
-        if events.ready_term or self._bootstrapper.is_waiting:
+        if events.needs_housekeeping:
+            self._agreed_clock.poll()
+        is_term_starting = events.ready_term or self._bootstrapper.is_waiting or self._timekeeper.is_waiting
+        if is_term_starting:
             self._promote()
-        if events.needs_housekeeping or events.ready_term:
+        if (events.needs_housekeeping or is_term_starting) and not self._timekeeper.is_waiting:
             self._hello.retry_held()
         if events.follower_reads or self.reads.follower_barrier.queued:
             self.reads.serve(events)
@@ -353,6 +377,7 @@ class Gateway:
             self.connections.flush()
         if events.needs_housekeeping:
             self.quota.poll()
+            self._timekeeper.poll()
             if self.monitor.poll():
                 self._slow_disk_transfer.poll()
         if self.batcher.is_leading:
@@ -403,6 +428,7 @@ class Gateway:
                 self.scheduler.on_schedules_changed(applied.changed_schedules)
         if self._machine.version != self._announced_version:
             self._announce_version()
+            self._timekeeper.poll()
         if changed:
             self.subscribers.on_changed(changed)
 
@@ -446,10 +472,10 @@ class Gateway:
     # --- leadership
 
     def _promote(self) -> None:
-        """Start the leader's services, unless bootstrap is still waiting for the initial members."""
-        if not self._bootstrapper.prepare():
+        """Start the leader's services, unless the term must wait for reports from other replicas."""
+        if not (self._bootstrapper.prepare() and self._timekeeper.prepare()):
             return
-        self._machine.wall_clock = wall_clock_ms
+        self._machine.wall_clock = self._agreed_clock.now_ms
         for service in self._leader_services:
             service.promote()
         logger.info("serving sessions=%d", len(self.session_expirer.entries))

@@ -83,7 +83,14 @@ SOON = {  # by profile: the first seed that catches each variant
         "leader_is_whoever_is_in_the_variable": 1,
         "leader_that_was_refused_stays_unknown": 12,
         "leader_that_resigns_stays_in_the_variable": 25,
-        "times_of_schedules_end_with_an_election": 1,
+    },
+    "punctual": {
+        "schedule_always_writes_its_variable": 1,
+        "leader_trusts_its_own_clock": 2,
+        "wall_clock_follows_cluster_time": 1,
+        "fired_runs_forgotten": 1,
+        "delays_pause_during_outages": 1,
+        "outage_recorded_after_first_commands": 1,
     },
     "outages": {"waits_end_with_their_session": 1, "lost_lock_replaced_by_the_next": 1},
     "followers_read": {
@@ -177,11 +184,15 @@ PROVES = {  # no other test shows that the checkers of these invariants can fail
     "acknowledge_before_fsync": "nothing is said that is not durable",
     "changes_foreseen_alone": "machine",
     "chunk_commits_unverified": "committed is for ever",
+    "delays_pause_during_outages": "on time",
     "expiry_by_local_clock": "machine",
+    "fired_runs_forgotten": "on time",
     "floor_raised_early": "once",
     "given_up_state_stays": "same log, same state",
     "late_votes_counted": "elected by a majority",
+    "leader_trusts_its_own_clock": "on time",
     "older_endings_take_the_room": "machine",
+    "outage_recorded_after_first_commands": "on time",
     "own_vote_counted_twice": "elected by a majority",
     "pipeline_merges_in_reverse": "pipelines have no gaps",
     "pipeline_resends_after_unknown_outcome": "pipelines have no gaps",
@@ -199,6 +210,7 @@ PROVES = {  # no other test shows that the checkers of these invariants can fail
     "unprocessed_items_count_a_delivery": "unprocessed items are requeued",
     "unprocessed_items_stay_claimed": "unprocessed items are requeued",
     "vote_twice": "one vote a term",
+    "wall_clock_follows_cluster_time": "on time",
 }
 CASES = [(name, seed, profile) for profile, names in SOON.items() for name, seed in names.items()]
 

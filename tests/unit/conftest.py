@@ -7,12 +7,13 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from pathlib import Path
 
 import pytest
-from autojump_loop import run
+from autojump_loop import LoopClock, run
 from engine_cluster import Cluster, cluster
 from loopback import free_addresses
 from machine_harness import Client, Harness
 from server_harness import serving, serving_three
 
+from raftcoord.server import gateway
 from raftcoord.server.replica import ReplicaServer
 
 
@@ -45,6 +46,13 @@ def server(tmp_path: Path) -> AbstractAsyncContextManager[ReplicaServer]:
 def servers(tmp_path: Path) -> AbstractAsyncContextManager[list[ReplicaServer]]:
     """Return a three-replica cluster with a leader."""
     return serving_three(tmp_path)
+
+
+@pytest.fixture
+def virtual_wall_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the replicas' wall clock advance with the loop's virtual time."""
+    clock, began_ms = LoopClock(), gateway.wall_clock_ms()
+    monkeypatch.setattr(gateway, "wall_clock_ms", lambda: began_ms + round(clock.now() * 1000))
 
 
 @pytest.fixture

@@ -164,6 +164,7 @@ class DelayedItem(NamedTuple):
     """An item that is held back until `due_ms`. The pair (`due_ms`, `number`) is its unique sort key.
 
     Attributes:
+        due_ms: in cluster time plus `Context.outages_ms`.
         number: drawn from the queue's counter for loans, claims and delays.
         is_redelivery: whether the item comes from a claim and is requeued at the head. Otherwise it joins the
             tail.

@@ -8,9 +8,10 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Final, TypeAlias
 
+from raftcoord.machine.context import Context
 from raftcoord.objects.queue.items import Item, LabelledItem, PositionedItem, TrackedItem, without_position
 from raftcoord.objects.queue.operations import PRIORITY_MAX, Items, ListedItem, Place
 from raftcoord.objects.queue.queue import Queue
@@ -21,20 +22,14 @@ _DELAYED: Final = -1  # the cursor's priority for delayed items
 _PageEntry: TypeAlias = "tuple[Place, Item, int | None]"  # cursor, item, due time
 
 
-def list_page(
-    queue: Queue, operation: Items, ago_ms: Callable[[int], int | None]
-) -> tuple[Place | None, list[ListedItem]]:
-    """Return the response to `Items`: the cursor for the next page, or None, and the items.
-
-    Args:
-        ago_ms: returns how long ago a cluster time was; negative for a future time.
-    """
+def list_page(queue: Queue, operation: Items, context: Context) -> tuple[Place | None, list[ListedItem]]:
+    """Return the response to `Items`: the cursor for the next page, or None, and the items."""
     after = operation.after
     if after is not None and after.birth != queue.incarnation:
         return None, []  # the queue was deleted and recreated since the previous page
 
     def in_ms(time_ms: int | None) -> int | None:
-        return None if time_ms is None else max(0, -(ago_ms(time_ms) or 0))
+        return None if time_ms is None else max(0, -(context.ago_ms(time_ms) or 0))
 
     items: list[ListedItem] = []
     size_bytes, last = 0, after
@@ -42,7 +37,8 @@ def list_page(
         if len(items) >= operation.count_max or size_bytes > PAGE_BYTES_MAX:
             return last, items
         expires_ms = item.expires_ms or None if isinstance(item, PositionedItem) else None
-        items.append(_to_listed_item(item, in_ms(due_ms), in_ms(expires_ms)))
+        due_in_ms = None if due_ms is None else in_ms(due_ms - context.outages_ms)
+        items.append(_to_listed_item(item, due_in_ms, in_ms(expires_ms)))
         size_bytes += len(items[-1].value) + len(items[-1].headers or b"")
         last = cursor
     return None, items

@@ -3,8 +3,8 @@
 The rules that change it are in `state.py`.
 
 Invariants:
-  1. `keys` counts the ready and delayed items with each key. Every path that adds or removes an item updates
-     it.
+  1. `keys` counts the ready and delayed items with each key, and `retry_keys` those of them that were claimed
+     before. Every path that adds or removes an item updates both.
   2. `DedupKeys` has a key in at most one of its two tables, because a put that would reserve it again is a
      duplicate.
 """
@@ -52,6 +52,7 @@ class Queue(Struct, eq=False):
     items: ReadyItems = field(default_factory=ReadyItems)
     delayed: SortedList[DelayedItem] | tuple[()] = ()
     keys: dict[bytes, int] = {}
+    retry_keys: dict[bytes, int] = {}
     dedup: DedupKeys | None = None  # None until the first put with `once_for`
     getters: Waiters = field(default_factory=OrderedDict)
     putters: Waiters = field(default_factory=OrderedDict)
@@ -194,20 +195,24 @@ class Queue(Struct, eq=False):
         return delayed
 
     def count_keys(self, items: Iterable[Item], delta: int) -> None:
-        """Update `keys` for items that are added (`delta` 1) or removed (`delta` -1)."""
+        """Update the key counts for items that are added (`delta` 1) or removed (`delta` -1)."""
         for item in map(without_position, items):
             if not isinstance(item, bytes) and item.key is not None:
-                count = self.keys.get(item.key, 0) + delta
-                if count:
-                    self.keys[item.key] = count
-                else:
-                    del self.keys[item.key]
+                for counts in (self.keys, self.retry_keys) if item.deliveries else (self.keys,):
+                    count = counts.get(item.key, 0) + delta
+                    if count:
+                        counts[item.key] = count
+                    else:
+                        del counts[item.key]
+
+    def has_undelivered(self, key: bytes) -> bool:
+        """Whether an item with this key is waiting for its first delivery."""
+        return self.keys.get(key, 0) > self.retry_keys.get(key, 0)
 
     @property
-    def due_ms(self) -> int | None:
-        """The next time at which a delay ends or an item, a key or the queue expires; None for never."""
+    def expires_ms(self) -> int | None:
+        """The next time at which an item, a key or the queue expires; None for never."""
         times_ms = (
-            self.delayed.first.due_ms if self.delayed else None,
             self.dedup.next_ms if self.dedup else None,
             self.items.expires_ms,
             None if self.idle_since_ms is None else self.idle_since_ms + self.unused_ttl_ms,

@@ -9,8 +9,8 @@ Invariants:
      (confirmed, acknowledged or dropped).
   3. A queue is in the table while it has items, waiters, loans, claims, reserved keys or an option.
   4. The items of one response fit into a frame. Otherwise they would be on loan but undeliverable.
-  5. A queue's deadline is `Queue.due_ms`. `drop_or_mark_idle` follows every change that can start or end its
-     use.
+  5. A queue has `Queue.expires_ms` in `Context.deadlines`, and its first delayed item in `Context.delays`.
+     `drop_or_mark_idle` follows every change that can start or end its use.
   6. A getter waiting for items and a putter waiting for capacity never wait for each other, only for delayed
      items (see `Queue.has_room`).
 """
@@ -130,10 +130,11 @@ class Queues(ObjectKind[Queue]):
         """
         queue = self.table[name]
         self.context.touch(queue)
-        due_ms = queue.due_ms
+        delay_ends_ms = queue.delayed.first.due_ms - self.context.outages_ms if queue.delayed else None
+        due_ms = min(time_ms for time_ms in (queue.expires_ms, delay_ends_ms) if time_ms is not None)
         if queue.dedup and queue.dedup.next_ms == due_ms:
             self.context.grow(queue, queue.dedup.expire_next())
-        elif queue.delayed and queue.delayed.first.due_ms == due_ms:
+        elif delay_ends_ms == due_ms:
             due = queue.pop_due()
             self.context.grow(queue, -due.stored_bytes)
             if due.is_redelivery:
@@ -369,6 +370,7 @@ class Queues(ObjectKind[Queue]):
         self.end_waits(queue.putters, _CLOSED)
         self.drop(queue.name)
         self.context.deadlines.clear(self, queue.name)
+        self.context.delays.clear(self, queue.name)
         self._groups.serve()
 
     def _clear(self, session: Session, sequence: int, operation: Clear) -> Result:
@@ -417,7 +419,7 @@ class Queues(ObjectKind[Queue]):
         if self.context.version < operation.since:
             return UPGRADE_NEEDED
         queue = self.table.get(operation.name)
-        return OK, [None, []] if queue is None else list_page(queue, operation, self.context.ago_ms)
+        return OK, [None, []] if queue is None else list_page(queue, operation, self.context)
 
     # Creation and options.
 
@@ -494,18 +496,22 @@ class Queues(ObjectKind[Queue]):
         return items, position
 
     def delay(self, queue: Queue, items: Iterable[Item], delay_ms: int, *, is_redelivery: bool) -> None:
-        due_ms = self.context.now_ms + delay_ms
+        due_ms = self.context.now_ms + self.context.outages_ms + delay_ms
         for item in items:
             self.context.grow(queue, queue.delay(item, due_ms, is_redelivery=is_redelivery).stored_bytes)
         self.set_deadline(queue)
 
     def set_deadline(self, queue: Queue) -> None:
-        due_ms = queue.due_ms
-        if due_ms is not None:
-            # Tie-breaker 0 puts queues before other objects with the same deadline, ordered by name.
-            self.context.deadlines.set(self, queue.name, due_ms, 0)
-        else:
-            self.context.deadlines.clear(self, queue.name)
+        delay_ends_ms = queue.delayed.first.due_ms if queue.delayed else None
+        for deadlines, due_ms in (
+            (self.context.deadlines, queue.expires_ms),
+            (self.context.delays, delay_ends_ms),
+        ):
+            if due_ms is not None:
+                # Tie-breaker 0 puts queues before other objects with the same deadline, ordered by name.
+                deadlines.set(self, queue.name, due_ms, 0)
+            else:
+                deadlines.clear(self, queue.name)
 
     # Deduplication windows (`once_for`).
 

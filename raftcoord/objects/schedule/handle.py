@@ -49,6 +49,7 @@ _OBSTACLES: Final = {
     Code.STORE_FULL: "the store is full",
     Code.FULL: "its queue is full",
     Code.LIMIT: "there are too many queues to make another one",
+    Code.WRONG_TYPE: "the leader cannot read its time zone or cron expression; update tzdata on the replicas",
     Code.DENIED: "the token of its maker does not permit it any more",
 }
 
@@ -225,7 +226,8 @@ class Schedule(Handle):
         """Store the schedule in the cluster, which runs it until `stop`, even with no client connected.
 
         If the schedule is already started, this replaces its definition. No further item is enqueued while
-        the previous item is still waiting. With `missed="all"`, items accumulate up to a backlog of 10,000.
+        the previous item is waiting for its first delivery, unless `missed="all"`. The schedule pauses while
+        10,000 of its own items are waiting.
 
         Raises:
             ValueError: the interval is shorter than one second.

@@ -60,8 +60,7 @@ class Definition(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tru
         times: when it runs, in the format of `cron.parse_schedule`.
         missed: an index into `MISSED`.
         label: the schedule's name without its namespace, packed, for the default item.
-        key: the deduplication key of a persistent schedule's items, so that at most one is waiting. Unused
-            with `missed="all"`.
+        key: the deduplication key that identifies the schedule's items in the queue.
         item: the value to enqueue; None enqueues the label and the due time.
         options: defaults for the target queue's options.
         priority: the priority of the items.
@@ -97,6 +96,11 @@ def headers_of(definition: Definition, due_ms: int) -> bytes | None:
     if definition.item is None:
         return None
     return b"".join((_BEFORE_LABEL, _encode(definition.title), _BEFORE_TIME, _packed_time_text(due_ms)))
+
+
+def is_run(packed: bytes | None) -> bool:
+    """Whether a packed value has the form of a default item, or of the headers of a custom item."""
+    return packed is not None and packed.startswith(_BEFORE_LABEL)
 
 
 @functools.lru_cache(maxsize=1000)
@@ -155,7 +159,8 @@ class Look(ReadOperation["tuple[Definition, bool, int, int, int, int, int] | Non
 
     The fields are: the definition; whether it is persistent; the time up to which runs are handled, in Unix
     milliseconds, or 0 if it is just starting; the next run recorded in the log, or 0; the number of runs
-    without an item; the number of `Run` calls; and the error code that currently blocks its items, or 0.
+    without an item; the number of `Run` calls; and the error code that currently blocks its items, or 0. The
+    code is WRONG_TYPE if the leader cannot parse `times`.
     """
 
     label: ClassVar[str] = "schedule_look"
@@ -182,8 +187,8 @@ class Turn(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=
 class TakeTurns(LeaderOperation[list[int]], tag=228):
     """Enqueue the runs that are due. Returns a code per turn; a turn that is not OK changed nothing.
 
-    `now_ms` is the leader's wall clock, and `began_ms` is the wall-clock time at which cluster time was 0.
-    The next leader compares its own clock with that.
+    `now_ms` is the agreed wall clock, and `began_ms` is the wall-clock time at which cluster time was 0.
+    Before cluster version 4, later leaders use that in place of the epoch from `SetEpoch`.
     """
 
     label: ClassVar[str] = "schedule_take_turns"

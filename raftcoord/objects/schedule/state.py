@@ -6,9 +6,12 @@ Invariants:
   2. Wall-clock times come from the log. The state machine compares them with each other, never with a clock.
   3. Each run of a persistent schedule is authorized against its owner's access token at that moment. A `Run`
      ends with its session, and therefore when its token is revoked.
-  4. Clients of release 0.2.0 keep the last run in the variable with the schedule's name. That marker is
-     updated too, unless the variable holds something else, so no run gets two items while both releases are
-     in use.
+  4. Clients of release 0.2.0 enqueue runs themselves, and keep the last run (the *marker*) in the variable
+     with the schedule's name. No run gets two items while both releases are in use. Before cluster version 4,
+     every turn reads and writes the marker. Since then, the variable belongs to the user until such a client
+     enqueues a run, and that client's transaction is checked against the schedule (`check_legacy_run`).
+  5. Since cluster version 4, a run that has fired never fires again, even if the leader resets the schedule
+     because the clock was set back.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ from raftcoord.machine.sizes import size_of
 from raftcoord.machine.wait_queue import Waiters, encode_waiters
 from raftcoord.objects.queue import items
 from raftcoord.objects.queue.operations import Put
+from raftcoord.objects.queue.queue import QUEUE_ITEMS_MAX, Queue
 from raftcoord.objects.schedule.operations import (
     AHEAD_MS_MAX,
     ALL,
@@ -41,12 +45,17 @@ from raftcoord.objects.schedule.operations import (
     TakeTurns,
     Turn,
     headers_of,
+    is_run,
     item_of,
 )
+from raftcoord.objects.store.operations import Commit, Is
+from raftcoord.objects.variable.operations import Set
 from raftcoord.protocol import quota
 from raftcoord.protocol.errors import Code
+from raftcoord.protocol.versions import FIRED_RUNS_SINCE, LAZY_MARKER_SINCE, OWN_BACKLOG_SINCE
 
 QUEUED_MAX: Final = 10_000  # backlog limit for persistent schedules, whose queue may have no consumer
+_FIRED_RANGES: Final = 4  # per schedule; the gaps between them include the largest jumps of the clock
 CLOCK_KEY: Final = "clock"
 MISSED_KEY: Final = "missed"
 
@@ -60,6 +69,8 @@ class Schedule(Struct, eq=False):
         next_ms: the next run; 0 until the leader has computed it.
         missed: the number of runs for which no item was enqueued.
         waiters: the active `Run` calls.
+        fired: sorted ranges (first, last) that cover every run that has fired. Empty before version 4.
+        has_marker: whether the variable with this name is a marker, provided that it equals `last_ms`.
     """
 
     name: bytes
@@ -70,6 +81,8 @@ class Schedule(Struct, eq=False):
     next_ms: int = 0
     missed: int = 0
     waiters: Waiters = field(default_factory=OrderedDict)
+    fired: list[tuple[int, int]] = []
+    has_marker: bool = True
     size_bytes: int = 0
 
     def fields(self) -> list[Any]:
@@ -82,12 +95,22 @@ class Schedule(Struct, eq=False):
             self.next_ms,
             self.missed,
             encode_waiters(self.waiters),
+            *([self.fired, self.has_marker] if self.fired or not self.has_marker else ()),  # since version 4
         ]
 
     @property
     def is_active(self) -> bool:
         """Whether the schedule is persistent or a client is running it."""
         return self.owner is not None or bool(self.waiters)
+
+
+def _with_range(ranges: list[tuple[int, int]], first_ms: int, last_ms: int) -> list[tuple[int, int]]:
+    """Return the ranges with one more. If that makes too many, join the two that are closest."""
+    ranges = sorted([*ranges, (first_ms, last_ms)])
+    if len(ranges) > _FIRED_RANGES:
+        index = min(range(_FIRED_RANGES), key=lambda index: ranges[index + 1][0] - ranges[index][1])
+        ranges[index : index + 2] = [(ranges[index][0], max(ranges[index][1], ranges[index + 1][1]))]
+    return ranges
 
 
 class Schedules(ObjectKind[Schedule]):
@@ -106,7 +129,7 @@ class Schedules(ObjectKind[Schedule]):
     # Operations.
 
     def _keep(self, session: Session, sequence: int, operation: Keep) -> Result:
-        schedule = self._open(operation.name, operation.definition)
+        schedule = self._open(operation.name, operation.definition, resumes=not self._has_lazy_markers)
         if schedule is None:
             return TOO_MANY_OBJECTS
         before = schedule.owner, schedule.definition
@@ -117,20 +140,26 @@ class Schedules(ObjectKind[Schedule]):
         return OK, before != (schedule.owner, schedule.definition)
 
     def _run(self, session: Session, sequence: int, operation: Run) -> Result:
-        schedule = self._open(operation.name, operation.definition)
+        schedule = self._open(operation.name, operation.definition, resumes=True)
         if schedule is None:
             return TOO_MANY_OBJECTS
         result = self.register_wait(schedule.waiters, schedule.name, session, sequence, operation)
         self.serve(schedule.name)
         return result
 
-    def _open(self, name: bytes, definition: Definition) -> Schedule | None:
-        """Get or create the schedule, ready for modification; None if the limit on objects is reached."""
+    def _open(self, name: bytes, definition: Definition, *, resumes: bool) -> Schedule | None:
+        """Get or create the schedule, ready for modification; None if the limit on objects is reached.
+
+        Args:
+            resumes: start a new schedule from the marker, because clients may have enqueued its runs so far.
+        """
         is_new = name not in self.table
         schedule = self.get_or_create(name, lambda name, mark: Schedule(name, definition, mark))
         if schedule is not None and is_new:
             self.context.grow(schedule, size_of(definition))
-            schedule.last_ms = self.context.kinds["variables"].schedule_marker_ms(name)
+            schedule.has_marker = not self._has_lazy_markers
+            if resumes:
+                schedule.last_ms = self.context.kinds["variables"].schedule_marker_ms(name)
         return schedule
 
     def _define(self, schedule: Schedule, definition: Definition) -> None:
@@ -142,6 +171,12 @@ class Schedules(ObjectKind[Schedule]):
         schedule.definition = definition
         if definition.times != before.times:
             schedule.last_ms = schedule.next_ms = 0
+            self._set_fired(schedule, [])
+
+    def _set_fired(self, schedule: Schedule, fired: list[tuple[int, int]]) -> None:
+        if len(fired) != len(schedule.fired):
+            self.context.grow(schedule, size_of(fired) - size_of(schedule.fired))
+        schedule.fired = fired
 
     def _notify_leader(self, schedule: Schedule) -> None:
         """Have the leader's scheduler recompute this schedule's next run."""
@@ -167,7 +202,8 @@ class Schedules(ObjectKind[Schedule]):
             self.serve(schedule.name)
         else:
             self.drop(schedule.name)
-            self.context.kinds["variables"].clear_schedule_marker(schedule.name, schedule.last_ms)
+            if schedule.has_marker:
+                self.context.kinds["variables"].clear_schedule_marker(schedule.name, schedule.last_ms)
         return existed
 
     def _status(self, operation: Look) -> Result:
@@ -176,6 +212,10 @@ class Schedules(ObjectKind[Schedule]):
         schedule = self.table.get(operation.name)
         if schedule is None:
             return OK, None
+        code = OK
+        if schedule.is_active:
+            is_unreadable = self.context.is_unreadable(schedule.name)
+            code = int(Code.WRONG_TYPE) if is_unreadable else self.blocking_code(schedule, 1)
         return OK, [
             list(astuple(schedule.definition)),
             schedule.owner is not None,
@@ -183,7 +223,7 @@ class Schedules(ObjectKind[Schedule]):
             schedule.next_ms,
             schedule.missed,
             len(schedule.waiters),
-            self.blocking_code(schedule, 1) if schedule.is_active else 0,
+            code,
         ]
 
     # Enqueueing runs.
@@ -209,38 +249,56 @@ class Schedules(ObjectKind[Schedule]):
         if schedule is None or (schedule.definition.times, schedule.last_ms) != (turn.times, turn.seen_ms):
             return OK  # the change has already made the leader plan again
         variables = self.context.kinds["variables"]
-        marker_ms = variables.schedule_marker_ms(schedule.name)
-        done_ms = marker_ms if marker_ms <= now_ms + AHEAD_MS_MAX else 0
-        times_ms = [due_ms for due_ms in turn.due_ms if due_ms > done_ms]
+        marker_ms = variables.schedule_marker_ms(schedule.name) if schedule.has_marker else 0
+        done_ms = marker_ms if not self._has_lazy_markers and marker_ms <= now_ms + AHEAD_MS_MAX else 0
+        times_ms = [
+            due_ms
+            for due_ms in turn.due_ms
+            if due_ms > done_ms and not any(first <= due_ms <= last for first, last in schedule.fired)
+        ]
         code, missed = self._put(schedule, times_ms) if times_ms else (OK, 0)
         if code:
             return code
         self.context.touch(schedule)
+        if times_ms and self.context.version >= FIRED_RUNS_SINCE:
+            self._set_fired(schedule, _with_range(schedule.fired, times_ms[0], times_ms[-1]))
+        if self._has_lazy_markers:
+            schedule.has_marker = 0 < marker_ms == schedule.last_ms
         schedule.last_ms, schedule.next_ms = max(turn.last_ms, done_ms), turn.next_ms
         if missed := missed + turn.missed:
             schedule.missed += missed
             self.context.metadata[MISSED_KEY] = self.missed + missed
-        if schedule.last_ms != marker_ms:
+        if schedule.has_marker and schedule.last_ms != marker_ms:
             variables.set_schedule_marker(schedule.name, schedule.last_ms, overwrite=bool(marker_ms))
         self._notify_leader(schedule)
         return OK
 
     def _put(self, schedule: Schedule, times_ms: list[int]) -> tuple[int, int]:
         """Enqueue the runs. Return the result code and how many were skipped because an item is waiting."""
-        definition = schedule.definition
-        key = definition.key if schedule.owner is not None and definition.missed != ALL else None
+        definition, queues = schedule.definition, self.context.kinds["queues"]
+        is_single = schedule.owner is not None and definition.missed != ALL
         # The leader may have planned several runs under an earlier definition with `missed="all"`.
-        put_ms = times_ms if key is None else times_ms[-1:]
+        put_ms = times_ms[-1:] if is_single else times_ms
         code = self.blocking_code(schedule, len(put_ms))
         if code:
             return code, 0
+        counts_own = self.context.version >= OWN_BACKLOG_SINCE
+        key = definition.key if is_single or counts_own else None
         values = [item_of(definition, due_ms) for due_ms in put_ms]
         labelled = [
             items.item_of(value, 0, key, definition.priority, headers_of(definition, due_ms))
             for value, due_ms in zip(values, put_ms, strict=True)
         ]
-        put = Put(definition.into, values, definition.options, key=key, wait=False)
-        code, payload = self.context.kinds["queues"].put(None, 0, put, labelled)
+        queue = queues.table.get(definition.into)
+        if counts_own and queue is not None:
+            if is_single and queue.has_undelivered(definition.key):
+                return OK, len(times_ms)
+            if queue.putters:  # `_fits` allows this item ahead of them
+                queues.append(queues.open(queue.name), labelled)
+                queues.serve(queue.name)
+                return OK, len(times_ms) - len(put_ms)
+        put = Put(definition.into, values, definition.options, key=None if counts_own else key, wait=False)
+        code, payload = queues.put(None, 0, put, labelled)
         return int(code), len(times_ms) - (len(put_ms) if payload else 0)
 
     def is_permitted(self, schedule: Schedule) -> bool:
@@ -259,8 +317,50 @@ class Schedules(ObjectKind[Schedule]):
         queue = queues.table.get(definition.into)
         if queue is None:
             return int(Code.LIMIT) if queues.is_full else OK
-        is_long = schedule.owner is not None and queue.size + count > QUEUED_MAX
-        return int(Code.FULL) if is_long or queue.putters or not queue.has_room(count) else OK
+        return OK if self._fits(schedule, queue, count) else int(Code.FULL)
+
+    def _fits(self, schedule: Schedule, queue: Queue, count: int) -> bool:
+        """Whether the queue takes `count` more items of this schedule."""
+        key, counts_own = schedule.definition.key, self.context.version >= OWN_BACKLOG_SINCE
+        backlog = queue.keys.get(key, 0) if counts_own else queue.size
+        if schedule.owner is not None and backlog + count > QUEUED_MAX:
+            return False
+        if not queue.putters:
+            return queue.has_room(count)
+        # Blocked producers take every slot as soon as it is free, so a schedule would never see one. It may
+        # exceed `maxsize` by one item instead, and the producers wait for one more slot.
+        return counts_own and count == 1 and not queue.has_undelivered(key) and queue.size < QUEUE_ITEMS_MAX
+
+    # Clients of release 0.2.0 (invariant 4).
+
+    @property
+    def _has_lazy_markers(self) -> bool:
+        return self.context.version >= LAZY_MARKER_SINCE
+
+    def run_by_client(self, commit: Commit) -> Schedule | None:
+        """Return the schedule if this is the transaction with which a client enqueues its runs."""
+        match commit.conditions, commit.changes:
+            case [Is(name=name)], [Set() as marker, Put() as put] if marker.name == name:
+                if any(map(is_run, put.values[:1])) or is_run(getattr(put, "headers", None)):
+                    return self.table.get(name) if self._has_lazy_markers else None
+        return None
+
+    def check_legacy_run(self, schedule: Schedule) -> bool:
+        """Return whether a client continues where the schedule is. If not, correct the client's marker."""
+        variables = self.context.kinds["variables"]
+        if schedule.last_ms in (0, variables.schedule_marker_ms(schedule.name)):
+            return True
+        self.context.touch(schedule)
+        schedule.has_marker = True
+        variables.set_schedule_marker(schedule.name, schedule.last_ms, overwrite=True)
+        return False
+
+    def record_legacy_run(self, schedule: Schedule) -> None:
+        """Advance a schedule to the marker that a client has just stored."""
+        if marker_ms := self.context.kinds["variables"].schedule_marker_ms(schedule.name):
+            self.context.touch(schedule)
+            schedule.last_ms, schedule.has_marker = marker_ms, True
+            self._notify_leader(schedule)
 
     # Runners.
 
@@ -285,7 +385,7 @@ class Schedules(ObjectKind[Schedule]):
     # Snapshots.
 
     def decode(self, fields: list[Any]) -> Schedule:
-        name, plain, owner, last_ms, next_ms, missed, waiters = fields
+        name, plain, owner, last_ms, next_ms, missed, waiters, *later = fields
         schedule = Schedule(
             name,
             msgspec.convert(plain, Definition),
@@ -295,6 +395,9 @@ class Schedules(ObjectKind[Schedule]):
             next_ms,
             missed,
         )
+        if later:
+            fired, schedule.has_marker = later
+            schedule.fired = [(first_ms, last_ms) for first_ms, last_ms in fired]
         self.table[name] = schedule
         self.restore_waiters(schedule.waiters, name, waiters)
         return schedule

@@ -88,7 +88,8 @@ class Schedule(SyncHandle):
         """Store the schedule in the cluster, which runs it until `stop`, even with no client connected.
 
         If the schedule is already started, this replaces its definition. No further item is enqueued while
-        the previous item is still waiting. With `missed="all"`, items accumulate up to a backlog of 10,000.
+        the previous item is waiting for its first delivery, unless `missed="all"`. The schedule pauses while
+        10,000 of its own items are waiting.
 
         Raises:
             ValueError: the interval is shorter than one second.

@@ -197,6 +197,10 @@ class Store(ObjectKind[Any]):
         for index, condition in enumerate(conditions):
             if not self._is_met(session, condition, comparator):
                 return int(Code.CONFLICT), [index, None]
+        schedules = self.context.kinds["schedules"]
+        schedule = schedules.run_by_client(operation)
+        if schedule is not None and not schedules.check_legacy_run(schedule):
+            return int(Code.CONFLICT), [0, None]
         rejection = self._precheck_changes(session, changes)
         if rejection is not None:
             index, (code, payload) = rejection
@@ -210,6 +214,8 @@ class Store(ObjectKind[Any]):
         deferred, self.context.deferred_wakeups = self.context.deferred_wakeups, None
         for item, serve in (deferred or {}).items():
             serve(item)
+        if schedule is not None:
+            schedules.record_legacy_run(schedule)
         return OK, results
 
     def _kinds_by_change(self) -> dict[type[Any], ObjectKind[Any]]:

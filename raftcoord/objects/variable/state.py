@@ -39,7 +39,7 @@ from raftcoord.objects.variable.packed import ValueComparator, add_blobs, unpack
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import SEQUENCE_MAX
 from raftcoord.protocol.values import pack_value
-from raftcoord.protocol.versions import DELETE_REVISION_SINCE
+from raftcoord.protocol.versions import DELETE_REVISION_SINCE, LAZY_MARKER_SINCE
 
 _UNSET: Result = (int(Code.UNSET), None)
 _EMPTY: Result = (int(Code.EMPTY), None)
@@ -347,7 +347,7 @@ class Variables(ObjectKind[Variable]):
         if variable is None:
             return
         schedule = None if variable.value is not None else self.context.kinds["schedules"].table.get(name)
-        if schedule is not None and schedule.last_ms:
+        if schedule is not None and schedule.last_ms and self.context.version < LAZY_MARKER_SINCE:
             # Restore the marker, or a 0.2.0 client that starts before the next run would restart the
             # schedule.
             self.set_schedule_marker(name, schedule.last_ms, overwrite=True)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from functools import cached_property
 from typing import Any, Final
 
 import msgspec
@@ -32,7 +33,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         store_bytes_max: its configured store limit; 0 if it is not set.
         store_bytes_fit: its detected store limits, smallest first (`server/host/store_limit.py`).
         behind: whether it is still applying its log, and so should not become leader.
-        began_ms: its wall clock time at cluster time 0, used to detect clock skew.
+        wall_ms: its wall clock, renewed periodically; 0 before release 0.4.0 (`agreed_clock.py`).
         sync_ms: its median fsync latency; 0 if unknown (`fsync_latency.py`).
     """
 
@@ -45,7 +46,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     store_bytes_max: int = 0
     store_bytes_fit: tuple[int, ...] = ()
     behind: bool = False
-    began_ms: int = 0
+    wall_ms: int = 0
     sync_ms: int = 0
 
 
@@ -92,6 +93,14 @@ class Reports:
             ):
                 return
             await asyncio.sleep(REPORT_POLL_EVERY_S)
+
+    def of_peers(self) -> dict[str, Report]:
+        """Like `all`, but without this replica's report."""
+        return {name: report for name, report in self.all().items() if name != self._own_id}
+
+    @cached_property
+    def _own_id(self) -> str:
+        return self._engine.status().id
 
     def all(self) -> dict[str, Report]:
         """Return this replica's report and, on the leader, connected peers' reports, by member id."""

@@ -6,8 +6,9 @@ outcome in the log. So replicas with different clocks or time zone data still ha
 Invariants:
   1. No run is proposed before it is due, or while its queue or the store accepts no items.
   2. At most one operation is in flight, and each step is short, because it blocks the event loop.
-  3. The leader uses its own wall clock, unless that deviates from the median of the replicas' clocks.
+  3. All times come from the agreed wall clock (`agreed_clock.py`).
   4. A schedule that is ahead of the wall clock is reset, so a clock that was briefly wrong does not stall it.
+     The state machine then skips the runs that have already fired.
 """
 
 from __future__ import annotations
@@ -35,7 +36,6 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.permissions import path_of
 from raftcoord.protocol.requests import Command
 from raftcoord.runtime import Clock
-from raftcoord.server.health.reports import Reports
 from raftcoord.server.proposals.batcher import Batcher
 
 logger = logging.getLogger(__name__)
@@ -45,8 +45,6 @@ _STEP_S: Final = 0.005
 _TURN_BYTES_MAX: Final = 256 * 1024  # total size of the items in one operation
 _RETRY_MS: Final = 1000  # after a refused run
 _DENIED_RETRY_MS: Final = 30_000
-_CLOCK_SKEW_LIMIT_MS: Final = 5000  # cluster time is no more precise than this after an election
-_REPORT_THRESHOLD_MS: Final = 1000
 _STALE_ENTRIES_SLACK: Final = 1000  # outdated heap entries tolerated before compaction
 
 
@@ -114,20 +112,19 @@ class Scheduler:
     """Keeps one timer for the next scheduled run.
 
     Args:
-        wall_clock_ms: returns this host's wall clock time.
+        wall_clock_ms: returns the agreed wall-clock time.
     """
 
     __slots__ = (
         "_batcher",
         "_clock",
-        "_is_skewed",
         "_late",
         "_machine",
         "_offset_s",
-        "_reports",
         "_term_marker",
         "_timer",
         "_unplanned",
+        "_unreadable",
         "_upcoming",
         "_wall_clock_ms",
     )
@@ -138,20 +135,19 @@ class Scheduler:
         machine: Machine,
         batcher: Batcher,
         clock: Clock,
-        reports: Reports,
         wall_clock_ms: Callable[[], int],
     ) -> None:
         self._machine = machine
         self._batcher = batcher
         self._clock = clock
-        self._reports, self._wall_clock_ms = reports, wall_clock_ms
+        self._wall_clock_ms = wall_clock_ms
         self._upcoming = ScheduleHeap()
         self._unplanned = deque[bytes]()  # schedules whose next run is not computed yet
         self._late = ScheduleHeap()  # blocked schedules, by the time at which they became due
         self._term_marker: object | None = None  # identifies the current term; None on a follower
         self._timer: asyncio.TimerHandle | None = None  # None while an operation is in flight
         self._offset_s = 0.0  # wall clock minus monotonic clock
-        self._is_skewed = False
+        self._unreadable = set[bytes]()
 
     def __repr__(self) -> str:
         return (
@@ -173,17 +169,18 @@ class Scheduler:
         """Whether the scheduler is stopped or only waiting for its timer."""
         return self._term_marker is None or (self._timer is not None and not self._unplanned)
 
+    def is_unreadable(self, name: bytes) -> bool:
+        """Whether this leader cannot parse a schedule, for example because it lacks the time zone."""
+        return name in self._unreadable
+
     def on_schedules_changed(self, planned: Iterable[bytes]) -> None:
-        """Report this replica's clock and, on the leader, plan the changed schedules again."""
-        epoch_ms = self._wall_clock_ms() - self._batcher.now_ms()
-        if abs(epoch_ms - self._reports.own.began_ms) > _REPORT_THRESHOLD_MS:
-            self._reports.update(began_ms=epoch_ms)
+        """On the leader, plan the changed schedules again."""
         if self._term_marker is None:
             return
         for name in planned:
             schedule = self._machine.schedules.table.get(name)
             if schedule is None or not schedule.is_active:
-                self._upcoming.discard(name)
+                self._discard(name)
             elif schedule.next_ms:
                 self._upcoming.set(name, schedule.next_ms)
             else:
@@ -194,9 +191,7 @@ class Scheduler:
     def promote(self) -> None:
         """Plan all schedules again: the previous leader may have had a different clock or time zone data."""
         self._term_marker = object()
-        if self._machine.schedules.table:
-            self._batcher.submit_time()  # advance cluster time, so that replicas can compare their clocks
-        self._offset_s = self._trusted_wall_clock_ms() / 1000 - self._clock.now()
+        self._offset_s = self._wall_clock_ms() / 1000 - self._clock.now()
         self._unplanned = deque(self._machine.schedules.table)
         self._arm_timer()
 
@@ -205,22 +200,8 @@ class Scheduler:
         self._term_marker = None
         self._upcoming, self._late = ScheduleHeap(), ScheduleHeap()
         self._unplanned.clear()
+        self._unreadable.clear()
         self._stop_timer()
-
-    def _trusted_wall_clock_ms(self) -> int:
-        own_ms, now_ms = self._wall_clock_ms(), self._batcher.now_ms()
-        reported = [each.began_ms for each in self._reports.all().values()]
-        epochs = sorted(filter(None, [*reported, self._machine.schedules.clock_epoch_ms]))
-        if len(epochs) < 3:  # with two clocks there is no telling which is right
-            return own_ms
-        median_ms = epochs[len(epochs) // 2] + now_ms
-        is_skewed = abs(own_ms - median_ms) >= _CLOCK_SKEW_LIMIT_MS
-        if is_skewed and not self._is_skewed:
-            logger.warning(
-                "clock_differs off_ms=%d: schedules follow the other replicas' clocks", own_ms - median_ms
-            )
-        self._is_skewed = is_skewed
-        return median_ms if is_skewed else own_ms
 
     # --- timer
 
@@ -233,13 +214,13 @@ class Scheduler:
         """Set the timer for the next unplanned or due schedule."""
         self._stop_timer()
         next_ms = 0 if self._unplanned else self._upcoming.next_ms()
-        delay_s = POLL_EVERY_S if next_ms is None else (next_ms - self._trusted_wall_clock_ms()) / 1000
+        delay_s = POLL_EVERY_S if next_ms is None else (next_ms - self._wall_clock_ms()) / 1000
         delay_s = min(max(delay_s, 0.001), POLL_EVERY_S)
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
-        now_ms, started_at = self._trusted_wall_clock_ms(), self._clock.now()
+        now_ms, started_at = self._wall_clock_ms(), self._clock.now()
         before_s, self._offset_s = self._offset_s, now_ms / 1000 - started_at
         if self._offset_s < before_s - AHEAD_MS_MAX / 1000:
             logger.warning("clock_set_back by_s=%d: some schedules may be reset", before_s - self._offset_s)
@@ -270,6 +251,7 @@ class Scheduler:
     def _discard(self, name: bytes) -> None:
         self._upcoming.discard(name)
         self._late.discard(name)
+        self._unreadable.discard(name)
 
     def _postpone(self, schedule: Any, until_ms: int, now_ms: int) -> None:
         """Retry a schedule at `until_ms`, and mark it as late if it is already due."""
@@ -300,6 +282,7 @@ class Scheduler:
 
     def _plan_run(self, schedule: Any, now_ms: int) -> Turn | int:
         """Return the run to propose for a schedule, or the time at which to check it again."""
+        self._unreadable.discard(schedule.name)
         try:
             times = cron.parse_schedule(schedule.definition.times)
             last_ms, next_ms = schedule.last_ms, schedule.next_ms
@@ -312,6 +295,7 @@ class Scheduler:
         except ValueError as error:  # for example, a time zone that this host does not know
             name = path_of(schedule.name) or schedule.name.hex()
             logger.error("schedule_unreadable name=%r error=%s", name, error)
+            self._unreadable.add(schedule.name)
             return now_ms + _DENIED_RETRY_MS
 
     def _plan_due_run(self, schedule: Any, times: Any, due_ms: int, now_ms: int) -> Turn | int:

@@ -474,9 +474,11 @@ def answerable_subscriptions(server: ReplicaServer) -> list[object]:
 
 def untracked_deadlines(machine: Machine) -> list[object]:
     """Return the objects whose TTL deadline is missing from the expiry heaps."""
-    deadlines = machine._context.deadlines
-    known = {id(entry) for heap in (deadlines._heap, deadlines._old_heap) for entry in heap}
-    return [place for place, (_, _, entry) in deadlines._current.items() if id(entry) not in known]
+    untracked: list[object] = []
+    for deadlines in (machine._context.deadlines, machine._context.delays):
+        known = {id(entry) for heap in (deadlines._heap, deadlines._old_heap) for entry in heap}
+        untracked += [place for place, (_, _, entry) in deadlines._current.items() if id(entry) not in known]
+    return untracked
 
 
 def state_of(machine: Machine) -> list[Any]:
@@ -492,7 +494,7 @@ def state_of(machine: Machine) -> list[Any]:
         context.waiter_count,
         sorted(context.metadata.items()),
     ]
-    values += [context.deadlines.all(), sorted(machine._by_nonce.items())]
+    values += [context.deadlines.all(), context.delays.all(), sorted(machine._by_nonce.items())]
     for session in context.sessions.values():
         values += [session.fields(), sorted(session.holds), sorted(session.waits)]
     for kind in machine._kinds:

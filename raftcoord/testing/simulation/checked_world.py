@@ -28,9 +28,10 @@ from raftcoord.testing.raft_checks.safety import RaftChecks
 from raftcoord.testing.simulation.checked_host import SECRET, CheckedHost, replica_names
 from raftcoord.testing.simulation.checks.disk import check_files, check_no_torn_tail
 from raftcoord.testing.simulation.checks.history import check_histories
-from raftcoord.testing.simulation.checks.liveness import POLL_INTERVAL_S, LivenessChecker
+from raftcoord.testing.simulation.checks.liveness import ELECTION_BOUND_S, POLL_INTERVAL_S, LivenessChecker
 from raftcoord.testing.simulation.checks.mutual_exclusion import check_believed_grants
 from raftcoord.testing.simulation.checks.oracle import Oracle
+from raftcoord.testing.simulation.checks.punctuality import PunctualityChecker
 from raftcoord.testing.simulation.checks.state_machine import StateChecks
 from raftcoord.testing.simulation.clients import ClientHost
 from raftcoord.testing.simulation.faults.backups import BackupTaker, check_restores
@@ -76,7 +77,7 @@ class CheckedWorld(World[CheckedHost]):
         if not any(fault.kind == "twin" for fault in scenario.faults):
             self.network.interceptor = ManInTheMiddle(seeded_rng(seed, "between"), heal_s, scheduler.fail)
         self.oracle = Oracle(self._on_holders, self._on_expired)
-        bounds = replica_limits(scenario.settings.tuning)
+        bounds = replica_limits(settings.tuning)
         self.oracle.ttls_ms = range(bounds.session_ttl_ms_min, bounds.session_ttl_ms_max + 1)
         names = replica_names(settings)
         self.raft_checks = RaftChecks(
@@ -84,6 +85,7 @@ class CheckedWorld(World[CheckedHost]):
         )
         self.state_checks = StateChecks(self.oracle)
         self.coverage_marks = CoverageMarks()
+        self._punctuality = PunctualityChecker.for_settings(self.oracle.model, settings)
         self._expired: set[int | None] = set()  # expired sessions, which no client may consider alive
         self._watched: dict[str, WatchedMachine] = {}
         self._replay_ends: dict[str, int] = {}  # the first commit index each replica learned after starting
@@ -92,14 +94,13 @@ class CheckedWorld(World[CheckedHost]):
         self.notified_of_removal: set[str] = set()  # replica ids
         self.operator = Operator(self)
         self._spares = settings.spares
-        addresses = ",".join(self.client_addresses())
         self.clients = {
             f"c{number}": ClientHost(
                 f"c{number}",
                 plan,
                 number=100 + number,
                 seed=seed,
-                addresses=addresses,
+                addresses=",".join(self.client_addresses()),
                 healed_s=scenario.heal_ms / 1000,
                 scheduler=scheduler,
                 network=self.network,
@@ -252,6 +253,8 @@ class CheckedWorld(World[CheckedHost]):
         self.scheduler.check(self.state_checks.on_applied, name, index, payload, applied, machine)
         if self.scenario.settings.fair_clocks:
             self.scheduler.check(self._check_time, name, machine.now_ms)
+        if self._punctuality is not None:
+            self.scheduler.check(self._punctuality.on_applied, machine, self.scheduler.now)
 
     def _check_time(self, name: str, now_ms: int) -> None:
         since_start_ms = self.scheduler.now * 1000 * max(self.scenario.settings.replica_rates, default=1.0)
@@ -306,6 +309,9 @@ class CheckedWorld(World[CheckedHost]):
         if self.operator.unsettled_reason() is not None:
             self._liveness_checker.on_disturbance(self.scheduler.now)
         self._liveness_checker.poll(self.scheduler.now)
+        is_healed = self.scheduler.now >= self.scenario.heal_ms / 1000 + ELECTION_BOUND_S
+        if self._punctuality is not None and is_healed and not self._clients_are_done():
+            self._punctuality.check_not_late(self.scheduler.now)
         self.scheduler.after(POLL_INTERVAL_S, self._poll_liveness)
 
     # Running the scenario.

@@ -12,7 +12,6 @@ from raftcoord.objects.lock import announcement_handle
 from raftcoord.objects.lock.election_handle import Election
 from raftcoord.objects.store.operations import Commit
 from raftcoord.objects.variable import service_handle
-from raftcoord.objects.variable.state import Variables
 
 
 @variant
@@ -53,19 +52,6 @@ def leader_that_resigns_stays_in_the_variable() -> Iterator[None]:
         announcement._task.cancel()
 
     with patched(announcement_handle.Announcement, retract=broken):
-        yield
-
-
-@variant
-def times_of_schedules_end_with_an_election() -> Iterator[None]:
-    """When a leader that took over a schedule's variable resigns, legacy clients restart the schedule."""
-    serve = Variables.serve
-
-    def broken(variables: Any, name: bytes) -> None:
-        with patched(Variables, set_schedule_marker=lambda *_, **__: None):
-            serve(variables, name)
-
-    with patched(Variables, serve=broken):
         yield
 
 

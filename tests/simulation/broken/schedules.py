@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from typing import Any
 
@@ -9,9 +10,13 @@ import msgspec
 
 from broken.registry import patched, variant
 from raftcoord.objects.schedule import compat_handle
+from raftcoord.objects.schedule.operations import Turn
 from raftcoord.objects.schedule.state import Schedules
 from raftcoord.objects.store.operations import Commit
 from raftcoord.objects.variable.state import Variables
+from raftcoord.server.health.agreed_clock import AgreedClock
+from raftcoord.server.leader.scheduler import Scheduler
+from raftcoord.server.leader.timekeeper import Timekeeper
 
 
 @variant
@@ -30,8 +35,8 @@ def turns_of_older_leaders_count() -> Iterator[None]:
         schedule = schedules.table.get(turn.name)
         if schedule is not None:
             turn = msgspec.structs.replace(turn, seen_ms=schedule.last_ms)
-        with patched(Variables, schedule_marker_ms=lambda *_: 0):
-            return take_turn(schedules, turn, now_ms)
+            schedules._set_fired(schedule, [])
+        return take_turn(schedules, turn, now_ms)
 
     with patched(Schedules, _take_turn=broken):
         yield
@@ -41,4 +46,71 @@ def turns_of_older_leaders_count() -> Iterator[None]:
 def released_programs_not_told() -> Iterator[None]:
     """The cluster does not tell 0.2.0 clients which scheduled runs it has enqueued."""
     with patched(Variables, set_schedule_marker=lambda *_, **__: None):
+        yield
+
+
+@variant
+def schedule_always_writes_its_variable() -> Iterator[None]:
+    """A schedule stores its last run in the variable of its name, although no 0.2.0 client runs it."""
+    with patched(Schedules, _has_lazy_markers=False):
+        yield
+
+
+@variant
+def leader_trusts_its_own_clock() -> Iterator[None]:
+    """The leader ignores the other replicas' clocks, so a wrong clock makes runs early."""
+    with patched(AgreedClock, now_ms=lambda clock: clock._wall_clock_ms()):
+        yield
+
+
+@variant
+def wall_clock_follows_cluster_time() -> Iterator[None]:
+    """The wall clock is derived from cluster time, so every failover and outage makes runs late."""
+
+    def broken(clock: Any) -> int:
+        own_ms, logged_ms = clock._wall_clock_ms(), clock._logged_ms()
+        return int(logged_ms if abs(own_ms - logged_ms) < 60_000 else own_ms)
+
+    with patched(AgreedClock, now_ms=broken):
+        yield
+
+
+@variant
+def fired_runs_forgotten() -> Iterator[None]:
+    """A new leader sets schedules back, and the state machine has not recorded which runs have fired."""
+    promote = Scheduler.promote
+
+    def broken(scheduler: Any) -> None:
+        promote(scheduler)
+        turns = [
+            Turn(name, one.definition.times, one.last_ms, [], one.last_ms - 1, 0)
+            for name, one in scheduler._machine.schedules.table.items()
+            if one.last_ms
+        ]
+        scheduler._propose(turns, scheduler._wall_clock_ms())
+
+    with patched(Scheduler, promote=broken), patched(Schedules, _set_fired=lambda *_: None):
+        yield
+
+
+@variant
+def delays_pause_during_outages() -> Iterator[None]:
+    """A new leader does not shorten delays by the outage, so items are late."""
+    record = Timekeeper._record
+    with patched(Timekeeper, _record=lambda keeper, after_outage: record(keeper, after_outage=False)):
+        yield
+
+
+@variant
+def outage_recorded_after_first_commands() -> Iterator[None]:
+    """A new leader serves before it records the outage, so items that it delayed meanwhile are early."""
+    promote, record = Timekeeper.promote, Timekeeper._record
+
+    def broken(keeper: Any) -> None:
+        with patched(Timekeeper, _record=lambda *_, **__: None):
+            promote(keeper)
+        keeper._is_in_flight = True
+        asyncio.get_running_loop().call_later(2, lambda: record(keeper, after_outage=True))
+
+    with patched(Timekeeper, promote=broken):
         yield

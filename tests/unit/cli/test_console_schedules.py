@@ -62,7 +62,7 @@ async def test_what_is_prevented_or_due_soon_comes_first(tmp_path: Path) -> None
         assert not seen.problems
         table = (await api.read_handlers["overview"]())["schedules"]
         assert (table["count"], [row["is_prevented"] for row in table["rows"]]) == (3, [True, False, False])
-        [opened, _] = (await api.read_handlers["object"](table["rows"][0]["key"]))["rows"]
+        [opened] = (await api.read_handlers["object"](table["rows"][0]["key"]))["rows"]
         assert opened["schedule"]["removing"] == "raftcoord schedule rm prevented"
         assert opened["schedule"]["into"]["name"] == "full"
 

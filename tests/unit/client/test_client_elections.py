@@ -159,7 +159,7 @@ async def _lead_beside_a_schedule(anna: aio.Client, ben: aio.Client, schedule_is
     items: list[Any] = []
     if schedule_is_first:
         items.append(await due.get("3s"))
-        assert type(await noted.get()) is int
+        assert await noted.get(default=None) is None
     for _ in range(5):
         async with election:
             assert await election.leader() == await noted.get() == "http://host1"

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 from machine_harness import Client, Harness, by_leader
 
-from raftcoord.objects.queue.operations import Close, Configure, Get, Items, Options, Size
+from raftcoord.objects.queue.operations import Claim, Close, Configure, Get, Items, Nack, Options, Put, Size
+from raftcoord.objects.schedule import state
 from raftcoord.objects.schedule.operations import (
     ALL,
     LAST,
@@ -20,6 +21,7 @@ from raftcoord.objects.schedule.operations import (
     Run,
     TakeTurns,
     Turn,
+    item_of,
 )
 from raftcoord.objects.store.operations import Commit, Is
 from raftcoord.objects.variable.operations import Get as Read
@@ -34,11 +36,11 @@ BEGIN = 1_790_000_000_000
 
 
 class Cluster(Harness):
-    """A version 3 cluster in which the test decides what the leader logs."""
+    """A cluster in which the test decides what the leader logs."""
 
-    def __init__(self) -> None:
+    def __init__(self, version: int) -> None:
         super().__init__()
-        self.apply(by_leader(RaiseVersion(3, "0.3.0")))
+        self.apply(by_leader(RaiseVersion(version, "")))
 
     def take(self, *times_ms: int, seen_ms: int, last_ms: int = 0, now_ms: int = 0) -> Code:
         """Log a `Turn` with one item per scheduled time."""
@@ -64,9 +66,13 @@ def definition(missed: int = ALL, times: str = "every 1000", **more: Any) -> Def
     return Definition(JOBS, times, missed, NAME, b"\xa1k", **more)
 
 
-@pytest.fixture
-def cluster() -> Cluster:
-    return Cluster()
+@pytest.fixture(params=[3, 4])
+def cluster(request: pytest.FixtureRequest) -> Cluster:
+    return Cluster(request.param)
+
+
+version_3 = pytest.mark.parametrize("cluster", [3], indirect=True)
+version_4 = pytest.mark.parametrize("cluster", [4], indirect=True)
 
 
 @pytest.fixture
@@ -136,6 +142,7 @@ def test_what_nobody_takes_waits_once_unless_all_times_count(cluster: Cluster, c
     assert cluster.machine.query(Look(NAME))[1][4] == 4  # type: ignore[index]  # missed
 
 
+@version_3
 def test_programs_of_the_last_release_share_the_due_times(cluster: Cluster, client: Client) -> None:
     client.send(Set(NAME, pack_value(BEGIN)))  # the position before the upgrade
     client.send(Run(NAME, definition()))
@@ -150,6 +157,7 @@ def test_programs_of_the_last_release_share_the_due_times(cluster: Cluster, clie
     assert cluster.taken(client) == [1000, 3000]
 
 
+@version_3
 def test_a_time_that_a_wrong_clock_told_is_reset(cluster: Cluster, client: Client) -> None:
     client.send(Set(NAME, pack_value(BEGIN + 86_400_000)))
     client.send(Run(NAME, definition()))
@@ -214,3 +222,116 @@ def test_of_programs_that_differ_the_newest_counts_that_still_runs(cluster: Clus
     again.send(Run(NAME, definition(times="every 1000")))
     cluster.expire(again)
     assert cluster.machine.query(Look(NAME))[1][0][1] == "every 2000"  # type: ignore[index]
+
+
+def test_an_item_that_awaits_its_retry_holds_back_runs_only_in_version_3(
+    cluster: Cluster, client: Client
+) -> None:
+    client.send(Keep(NAME, definition(LAST)))
+    cluster.take(BEGIN, seen_ms=0)
+    _, (fence, *_) = client.send(Claim(JOBS))
+    client.send(Nack(JOBS, fence, 60_000))
+    cluster.restore()
+    cluster.take(BEGIN + 1000, seen_ms=BEGIN)
+    cluster.take(BEGIN + 2000, seen_ms=BEGIN + 1000)
+    assert cluster.taken(client) == ([] if cluster.machine.version == 3 else [1000])
+
+
+def test_only_its_own_items_count_towards_the_backlog_since_version_4(
+    cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(state, "QUEUED_MAX", 2)
+    client.send(Put(JOBS, [b"\x01"] * 2, delay_ms=60_000))
+    client.send(Keep(NAME, definition()))
+    if cluster.machine.version == 3:
+        assert cluster.take(BEGIN, seen_ms=0) == Code.FULL
+    else:
+        assert cluster.take(BEGIN, BEGIN + 1000, seen_ms=0) == Code.OK
+        assert cluster.take(BEGIN + 2000, seen_ms=BEGIN + 1000) == Code.FULL
+
+
+@version_4
+def test_blocked_producers_let_one_item_pass(cluster: Cluster, client: Client) -> None:
+    client.send(Put(JOBS, [b"\x01"], Options(maxsize=1)))
+    assert cluster.open().send(Put(JOBS, [b"\x02"]))[0] == Code.WAITING
+    client.send(Keep(NAME, definition()))
+    assert cluster.take(BEGIN, BEGIN + 1000, seen_ms=0) == Code.FULL
+    assert cluster.take(BEGIN, seen_ms=0) == Code.OK
+    assert cluster.take(BEGIN + 1000, seen_ms=BEGIN) == Code.FULL
+    values = [client.send(Get(JOBS, 1))[1][0] for _ in range(3)]
+    assert values == [b"\x01", item_of(definition(), BEGIN), b"\x02"]
+
+
+@version_4
+def test_fired_runs_survive_a_snapshot_in_bounded_space(cluster: Cluster, client: Client) -> None:
+    client.send(Keep(NAME, definition()))
+    times_ms = [BEGIN + 1000 * number for number in (*range(20), 5000)]
+    for seen_ms, due_ms in zip([0, *times_ms], times_ms, strict=False):
+        cluster.take(due_ms, seen_ms=seen_ms)
+    counted = cluster.machine.store_bytes
+    cluster.restore()
+    assert cluster.machine.store_bytes == counted
+    assert len(cluster.machine.schedules.table[NAME].fired) < 10
+    cluster.taken(client)
+    cluster.take(seen_ms=times_ms[-1], last_ms=BEGIN)
+    cluster.take(BEGIN + 7000, BEGIN + 20_000, times_ms[-1], seen_ms=BEGIN)
+    assert cluster.taken(client) == [20_000]
+
+
+@version_4
+@pytest.mark.parametrize("operation", [Keep, Run])
+def test_the_variable_of_the_same_name_belongs_to_the_user(
+    cluster: Cluster, client: Client, operation: Any
+) -> None:
+    client.send(operation(NAME, definition()))
+    cluster.take(BEGIN, seen_ms=0)
+    assert client.send(Read(NAME, wait=False))[0] == Code.UNSET
+    client.send(Set(NAME, pack_value(BEGIN)))  # a worker notes the run that it has processed
+    cluster.restore()
+    cluster.take(BEGIN + 1000, seen_ms=BEGIN)
+    assert client.send(Read(NAME, wait=False))[1][0] == pack_value(BEGIN)
+    client.send(Set(NAME, pack_value(BEGIN + 1000)))
+    client.send(Remove(NAME))
+    assert client.send(Read(NAME, wait=False))[1][0] == pack_value(BEGIN + 1000)
+
+
+def run_as_release_0_2(client: Client) -> Code:
+    """Enqueue the run after the time in the variable."""
+    value, revision = client.send(Read(NAME, wait=False))[1]
+    due_ms = unpack_value(value) + 1000
+    changes: list[Any] = [
+        Set(NAME, pack_value(due_ms)),
+        Put(JOBS, [item_of(definition(), due_ms)], wait=False),
+    ]
+    return Code(client.send(Commit([Is(NAME, revision)], changes))[0])
+
+
+@version_4
+@pytest.mark.parametrize("start_ms", [BEGIN - 1000, BEGIN + 5000])
+def test_a_client_of_release_0_2_joins_a_schedule_without_gap_or_duplicate(
+    cluster: Cluster, client: Client, start_ms: int
+) -> None:
+    client.send(Keep(NAME, definition()))
+    cluster.take(BEGIN, seen_ms=0)
+    client.send(Set(NAME, pack_value(start_ms)))
+    assert [run_as_release_0_2(client) for _ in range(2)] == [Code.CONFLICT, Code.OK]
+    cluster.take(BEGIN + 1000, seen_ms=BEGIN)  # the leader was slower
+    cluster.take(BEGIN + 2000, seen_ms=BEGIN + 1000)
+    assert run_as_release_0_2(client) == Code.OK
+    assert cluster.taken(client) == [0, 1000, 2000, 3000]
+    client.send(Remove(NAME))
+    assert client.send(Read(NAME, wait=False))[0] == Code.UNSET
+
+
+@version_3
+def test_a_marker_from_version_3_is_kept_until_the_user_writes_the_variable(
+    cluster: Cluster, client: Client
+) -> None:
+    client.send(Keep(NAME, definition()))
+    cluster.take(BEGIN, seen_ms=0)
+    cluster.apply(by_leader(RaiseVersion(4, "")))
+    cluster.take(BEGIN + 1000, seen_ms=BEGIN)
+    assert client.send(Read(NAME, wait=False))[1][0] == pack_value(BEGIN + 1000)
+    client.send(Set(NAME, pack_value(BEGIN + 1)))
+    cluster.take(BEGIN + 2000, seen_ms=BEGIN + 1000)
+    assert client.send(Read(NAME, wait=False))[1][0] == pack_value(BEGIN + 1)

@@ -18,15 +18,16 @@ from raftcoord.objects.schedule.operations import (
     NONE,
     Definition,
     Keep,
+    Look,
     Remove,
     Run,
     TakeTurns,
 )
 from raftcoord.protocol.cluster import RaiseVersion
+from raftcoord.protocol.errors import Code
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import OpenSession
 from raftcoord.protocol.values import unpack_value
-from raftcoord.server.health.reports import Report
 from raftcoord.server.leader.scheduler import POLL_EVERY_S, ScheduleHeap, Scheduler
 
 NAME, JOBS = b"\xa4tick", b"\xa4jobs"
@@ -40,16 +41,15 @@ class Replica:
         self.machine = Machine(KINDS)
         self.clock, self.off_s = LoopClock(), 0.0
         self.began_s = self.clock.now()
-        self.own, self.others = Report(), dict[str, Report]()
         self.logged: list[TakeTurns] = []
         self.schedules = Scheduler(
             machine=self.machine,
             batcher=self,  # type: ignore[arg-type]
             clock=self.clock,
-            reports=self,  # type: ignore[arg-type]
             wall_clock_ms=self.time_of_day_ms,
         )
-        self.apply(RaiseVersion(3, "0.3.0"))
+        self.apply(RaiseVersion(4, "0.4.0"))
+        self.machine.is_unreadable = self.schedules.is_unreadable
         self.session = self.apply(OpenSession(b"n" * 16, 10_000, "c"))[1]
         self.sequence = 0
         self.schedules.promote()
@@ -59,15 +59,6 @@ class Replica:
 
     def now_ms(self) -> int:
         return round((self.clock.now() - self.began_s) * 1000)
-
-    def submit_time(self) -> None:
-        """Ignore the request to log a timestamp."""
-
-    def update(self, **facts: Any) -> None:
-        """Ignore this replica's own report."""
-
-    def all(self) -> dict[str, Report]:
-        return self.others
 
     def submit(self, on_result: Any, command: Command[Any], *, bounded: bool) -> bool:
         self.logged.append(command.operation)
@@ -136,14 +127,28 @@ async def test_a_clock_that_was_ahead_stops_nothing_for_long() -> None:
     assert 2 <= len(replica.take()) <= POLL_EVERY_S + 3
 
 
-async def test_one_clock_of_three_that_differs_does_not_count() -> None:
-    replica = Replica()
-    replica.others = {name: Report(began_ms=BEGIN_S * 1000) for name in ("r2", "r3")}
-    replica.others["r1"] = Report(began_ms=(BEGIN_S + 3600) * 1000)
-    replica.off_s = 3600.0
-    replica.keep()
-    await asyncio.sleep(2.5)
-    assert replica.take() == [1, 2]
+@pytest.mark.parametrize("missed", [ALL, LAST])
+async def test_no_run_fires_again_after_the_clock_is_set_back(missed: int) -> None:
+    replica, fired = Replica(), []
+    replica.keep("every 10000", missed)
+    await asyncio.sleep(5)
+    for step in range(60):
+        replica.off_s = 0.0 if step < 20 else -150.0
+        await asyncio.sleep(10)
+        fired += replica.take()
+    assert fired == list(range(10, 451, 10))
+
+
+async def test_a_run_that_a_fast_clock_fired_early_is_skipped_and_the_others_fire() -> None:
+    replica, fired = Replica(), []
+    replica.keep("every 10000", LAST)
+    await asyncio.sleep(5)
+    for step in range(40):
+        replica.off_s = 200.0 if step == 10 else 0.0
+        await asyncio.sleep(10)
+        fired += replica.take()
+    assert fired[10] == 310
+    assert sorted(fired) == [*range(10, 101, 10), *range(130, 401, 10)]
 
 
 async def test_a_full_queue_gets_its_items_once_it_has_room() -> None:
@@ -168,6 +173,8 @@ async def test_what_this_host_cannot_read_stops_no_other(caplog: pytest.LogCaptu
     await asyncio.sleep(2.5)
     assert replica.take() == [1, 2]
     assert "Nowhere/Land" in caplog.text
+    obstacles = [replica.machine.query(Look(name))[1][6] for name in (b"\xa3bad", NAME)]  # type: ignore[index]
+    assert obstacles == [Code.WRONG_TYPE, Code.OK]
     assert "schedule_unreadable name='bad' error=" in caplog.text
 
 

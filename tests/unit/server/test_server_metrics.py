@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from autojump_loop import LoopClock, let_pass, until
+from autojump_loop import let_pass, until
 from prometheus_client import generate_latest
 from server_harness import NAME, VALUE, RawClient, serving
 
@@ -14,7 +14,6 @@ from raftcoord import aio
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import encode_frame
-from raftcoord.server import gateway
 from raftcoord.server.ops.prometheus import make_registry
 from raftcoord.server.replica import ReplicaServer
 
@@ -47,8 +46,8 @@ async def test_counters_count_what_happened(server: ReplicaServer) -> None:
     assert server.status()["objects"]["variables"] == 2
     counters = server.metrics.as_counters()
     assert counters["connections_accepted"] == 3
-    # Bootstrapping takes three operations, and opening a session takes one.
-    assert (counters["operations"], counters["batches"]) == (3 + 2 + 5 + 2, 1 + 2 + 5 + 1)
+    # Bootstrapping takes four operations in two batches, and opening a session takes one.
+    assert (counters["operations"], counters["batches"]) == (4 + 2 + 5 + 2, 2 + 2 + 5 + 1)
     assert counters["sessions_expired"] == 0
     assert (counters["bytes_received"], counters["bytes_sent"]) == (Counting.wrote, Counting.read)
     await two.close()  # the other client goes silent
@@ -96,11 +95,8 @@ async def test_the_leader_tells_how_old_the_newest_backup_is(tmp_path: Path) -> 
         assert 105 <= age_s < 110
 
 
-async def test_schedules_have_metrics_together_and_no_names(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    clock, began_ms = LoopClock(), gateway.wall_clock_ms()
-    monkeypatch.setattr(gateway, "wall_clock_ms", lambda: began_ms + round(clock.now() * 1000))
+@pytest.mark.usefixtures("virtual_wall_clock")
+async def test_schedules_have_metrics_together_and_no_names(tmp_path: Path) -> None:
     async with serving(tmp_path) as server, aio.Client(server.config.listen, set_as_default=False) as client:
         full = aio.Queue("full", client=client, maxsize=1)
         await full.put(1)

@@ -151,6 +151,7 @@ async def test_sessions_survive_a_restart_for_their_time_to_live(tmp_path: Path)
         assert await attach_code(server, client.session) == Code.SESSION_LOST
 
 
+@pytest.mark.usefixtures("virtual_wall_clock")
 async def test_many_sessions_expire_together(server: ReplicaServer) -> None:
     for number in range(300):
         client = await RawClient.with_session(server, nonce=number.to_bytes(16, "big"), ttl_ms=60_000)
@@ -159,8 +160,9 @@ async def test_many_sessions_expire_together(server: ReplicaServer) -> None:
     # A new leader gives all sessions the same deadline, however long it took to open them.
     server.gateway.serve(TurnEvents(leadership_lost=True))
     server.gateway.serve(TurnEvents(ready_term=server.engine_status().term))
+    await let_pass(1)  # the new leader records the epoch
     before = server.engine_status().last_index
-    await let_pass(65)
+    await let_pass(64)
     assert server.counts()["sessions"] == 0
     assert not server.gateway.session_expirer.entries
     assert server.engine_status().last_index - before == 1

@@ -252,6 +252,7 @@ async def test_without_a_majority_nothing_stops(servers: list[ReplicaServer]) ->
     assert all(server.fatal_error is None for server in servers)
 
 
+@pytest.mark.usefixtures("virtual_wall_clock")
 async def test_replicas_compare_by_themselves_when_something_was_logged(tmp_path: Path) -> None:
     async with serving_three(tmp_path, verify_every_s=5) as servers:
         leader = leader_of(servers)

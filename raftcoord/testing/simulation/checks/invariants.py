@@ -175,6 +175,10 @@ INVARIANTS: Final[dict[str, str]] = {
         "no lock has two holders after a recovery or a repeated restore, as long as the old replicas can "
         "reach the new cluster"
     ),
+    "on time": (
+        "while most clocks are right, no scheduled run or delayed item is early or late, and no run "
+        "fires twice, across restarts, idle periods and outages"
+    ),
     "one cluster serves": (
         "after quorum loss and disaster recovery, exactly one cluster eventually serves, whatever "
         "the order in which the lost replicas return and whatever partitions occur"

@@ -22,6 +22,7 @@ from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.schedule.operations import TakeTurns
 from raftcoord.objects.store.operations import Commit
 from raftcoord.protocol.authorization import OpenTokenSession
+from raftcoord.protocol.cluster import SetEpoch
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import LeaderOperation, Operation, name_of
 from raftcoord.protocol.quota import QuotaState, SetFullness, SetStoreLimit
@@ -29,6 +30,7 @@ from raftcoord.protocol.requests import Command, entry_decoder
 from raftcoord.protocol.sessions import CloseSession, ExpireSessions, OpenSession
 from raftcoord.protocol.versions import READER_QUOTA_SINCE
 from raftcoord.testing.simulation.kinds import MODELS
+from raftcoord.testing.simulation.kinds.queue_model import Queues
 from raftcoord.testing.simulation.kinds.schedule import Schedules
 from raftcoord.testing.simulation.model import limits
 from raftcoord.testing.simulation.model.cluster import ClusterModel
@@ -48,7 +50,7 @@ from raftcoord.testing.world.violation import Violation
 
 _decode: Final = entry_decoder(
     Machine(KINDS).requests
-    | {OpenSession, OpenTokenSession, ExpireSessions, SetFullness, SetStoreLimit, TakeTurns}
+    | {OpenSession, OpenTokenSession, ExpireSessions, SetFullness, SetStoreLimit, SetEpoch, TakeTurns}
     | ClusterModel.operations
     | TokenModel.operations
 )
@@ -159,6 +161,10 @@ class Oracle:
             self.model.effects = []
             answer = self.model.of(Schedules).take_turns(operation)
             self._compare(answer, result, f"{operation!r:.200} at index {self.index}")
+            return
+        if isinstance(operation, SetEpoch):
+            self.model.effects = []
+            self.model.of(Queues).set_epoch(operation)
             return
         if isinstance(operation, SetStoreLimit):  # only leaders act on it
             self.model.effects = []

@@ -30,12 +30,12 @@ from raftcoord.testing.world.process import ProcessLoop
 
 IN_USE: Final = "in use"  # an election whose name is taken by an unrelated variable
 _USER_VALUE: Final = "the newest report"
-_START_TIME_S: Final = 1_790_000_000.0  # wall-clock time at the start of a run
+START_TIME_S: Final = 1_790_000_000.0  # wall-clock time at the start of a run
 _KNOWN_AFTER_S: Final = 12.0  # longer than any fault or period over quota
 _POLL_INTERVAL_S: Final = 0.05
 
 
-class _HostTime:
+class HostTime:
     """A stand-in for the `time` module that uses the wall clock of the current simulated host."""
 
     @staticmethod
@@ -43,7 +43,7 @@ class _HostTime:
         """Return the Unix time in seconds."""
         loop = asyncio.get_running_loop()
         assert isinstance(loop, ProcessLoop)
-        return _START_TIME_S + loop.time_of_day()
+        return START_TIME_S + loop.time_of_day()
 
     @classmethod
     def time_ms(cls) -> int:
@@ -54,8 +54,8 @@ class _HostTime:
 @contextmanager
 def with_host_clocks() -> Iterator[None]:
     """Make schedules and replicas use the simulated wall clocks for the duration of the block."""
-    leaders_clock = mock.patch.object(gateway, "wall_clock_ms", _HostTime.time_ms)
-    with mock.patch.object(compat_handle, "time", _HostTime), leaders_clock:
+    leaders_clock = mock.patch.object(gateway, "wall_clock_ms", HostTime.time_ms)
+    with mock.patch.object(compat_handle, "time", HostTime), leaders_clock:
         yield
 
 

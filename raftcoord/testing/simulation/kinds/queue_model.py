@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from raftcoord.objects.queue import operations as ops
+from raftcoord.protocol.cluster import SetEpoch
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import RESULT_BYTES_MAX, Operation
 from raftcoord.protocol.quota import QuotaState
@@ -134,6 +135,7 @@ class Queues(ObjectKind):
         self.dropped: list[bytes] = []  # expired, cleared, or deleted with an unused queue
         self.nacked: set[int] = set()  # the fencing tokens of nacked claims
         self._order = 0
+        self._epoch_ms: int | None = None
 
     def names(self) -> Iterable[bytes]:
         return self.table
@@ -360,6 +362,14 @@ class Queues(ObjectKind):
         else:
             self.dropped += queue.values
             self.do_close(0, 0, ops.Close(name))
+
+    def set_epoch(self, operation: SetEpoch) -> None:
+        """Shorten every delay by the length of an outage."""
+        if operation.after_outage and self._epoch_ms is not None:
+            for queue in self.table.values():
+                for item in queue.delayed:
+                    item.due_ms -= max(0, operation.epoch_ms - self._epoch_ms)
+        self._epoch_ms = operation.epoch_ms
 
     def do_clear(self, session_id: int, sequence: int, operation: ops.Clear) -> OperationResult:
         queue = self.table.get(operation.name) or Queue()

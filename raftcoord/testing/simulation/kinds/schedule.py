@@ -9,19 +9,23 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from raftcoord import aio
-from raftcoord.objects.queue.operations import PutLabelled
+from raftcoord.objects.queue.operations import Put, PutLabelled
 from raftcoord.objects.schedule import compat_handle
 from raftcoord.objects.schedule import operations as ops
+from raftcoord.objects.store.operations import Commit, Is
+from raftcoord.objects.variable.operations import Set
 from raftcoord.protocol.errors import Code, WrongType
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.values import pack_name, unpack_value
+from raftcoord.protocol.versions import FIRED_RUNS_SINCE, LAZY_MARKER_SINCE, OWN_BACKLOG_SINCE
 from raftcoord.testing.simulation.caller import Caller, step_timeout_s
 from raftcoord.testing.simulation.kind import Call, Kind, Theme
+from raftcoord.testing.simulation.kinds.election import HostTime
 from raftcoord.testing.simulation.kinds.queue_model import Queues
 from raftcoord.testing.simulation.kinds.variable import Variables
 from raftcoord.testing.simulation.model import limits
@@ -42,6 +46,8 @@ class Schedule:
     definition: ops.Definition
     done_ms: int
     keeper: str | None = None
+    has_marker: bool = True  # whether the variable of its name is a marker if it holds `done_ms`
+    fired_ms: set[int] = field(default_factory=set)
 
 
 class Schedules(ObjectKind):
@@ -72,19 +78,24 @@ class Schedules(ObjectKind):
         schedule = self.table.get(name)
         return 0 if schedule is None else schedule.done_ms
 
-    def _open(self, name: bytes, definition: ops.Definition) -> Schedule:
-        done_ms = self.store.of(Variables).schedule_done_ms(name)
-        return self.table.setdefault(name, Schedule(definition, done_ms))
+    def _open(self, operation: ops.Keep | ops.Run) -> Schedule:
+        has_marker = self.store.version < LAZY_MARKER_SINCE
+        resumes = has_marker or isinstance(operation, ops.Run)
+        done_ms = self.store.of(Variables).schedule_done_ms(operation.name) if resumes else 0
+        return self.table.setdefault(
+            operation.name, Schedule(operation.definition, done_ms, None, has_marker)
+        )
 
     def _define(self, schedule: Schedule, definition: ops.Definition) -> None:
         if definition == schedule.definition:
             return
         if definition.times != schedule.definition.times:
             schedule.done_ms = 0
+            schedule.fired_ms.clear()
         schedule.definition = definition
 
     def do_keep(self, session_id: int, sequence: int, operation: ops.Keep) -> OperationResult:
-        schedule = self._open(operation.name, operation.definition)
+        schedule = self._open(operation)
         before = schedule.keeper, schedule.definition
         self._define(schedule, operation.definition)
         schedule.keeper = self.store.owner_of(session_id)
@@ -92,7 +103,7 @@ class Schedules(ObjectKind):
 
     def do_run(self, session_id: int, sequence: int, operation: ops.Run) -> OperationResult | None:
         if self.store.wait_of(session_id, sequence) is None:
-            schedule = self._open(operation.name, operation.definition)
+            schedule = self._open(operation)
             if schedule.keeper is None:
                 self._define(schedule, operation.definition)
         return None
@@ -120,7 +131,8 @@ class Schedules(ObjectKind):
             self._adopt_newest_definition(operation.name)
             return Code.OK, was_kept
         del self.table[operation.name]
-        self.store.of(Variables).forget_schedule(operation.name, schedule.done_ms)
+        if schedule.has_marker:
+            self.store.of(Variables).forget_schedule(operation.name, schedule.done_ms)
         return Code.OK, True
 
     def read_look(self, state: Any, operation: ops.Look) -> OperationResult:
@@ -141,13 +153,18 @@ class Schedules(ObjectKind):
             return Code.OK
         variables = self.store.of(Variables)
         done_ms = variables.schedule_done_ms(turn.name)
-        if done_ms > now_ms + _AHEAD_MS_MAX:
-            done_ms = 0
-        due = [due_ms for due_ms in turn.due_ms if due_ms > done_ms]
+        if self.store.version >= LAZY_MARKER_SINCE:
+            has_marker, done_ms = schedule.has_marker and 0 < done_ms == schedule.done_ms, 0
+        else:
+            has_marker, done_ms = True, 0 if done_ms > now_ms + _AHEAD_MS_MAX else done_ms
+        due = [due_ms for due_ms in turn.due_ms if due_ms > done_ms and due_ms not in schedule.fired_ms]
         if due and (rejection := self._put(turn.name, schedule, due)):
             return rejection
-        schedule.done_ms = max(turn.last_ms, done_ms)
-        variables.note_schedule(turn.name, schedule.done_ms)
+        if self.store.version >= FIRED_RUNS_SINCE:
+            schedule.fired_ms.update(due)
+        schedule.done_ms, schedule.has_marker = max(turn.last_ms, done_ms), has_marker
+        if has_marker:
+            variables.note_schedule(turn.name, schedule.done_ms)
         self.store.serve_all()
         return Code.OK
 
@@ -162,23 +179,60 @@ class Schedules(ObjectKind):
             return Code.LIMIT
         is_single = keeper is not None and definition.missed != ops.ALL
         times_ms = times_ms[-1:] if is_single else times_ms
+        counts_own = self.store.version >= OWN_BACKLOG_SINCE
+        waiting = queues.table[definition.into].waiting if definition.into in queues.table else []
+        if (
+            counts_own
+            and is_single
+            and any(one.key == definition.key and not one.deliveries for one in waiting)
+        ):
+            return Code.OK
         put = PutLabelled(
             definition.into,
             [ops.item_of(definition, due_ms) for due_ms in times_ms],
             definition.options,
-            key=definition.key if is_single else None,
+            key=definition.key if is_single and not counts_own else None,
             priority=definition.priority,
             wait=False,
         )
         headers = [ops.headers_of(definition, due_ms) for due_ms in times_ms]
         code, _ = queues.do_put(0, 0, put, headers) or (Code.FULL, None)
+        if counts_own and code == Code.OK:
+            for item in queues.table[definition.into].items:
+                item.key = item.key if item in waiting else definition.key
         self.store.serve_all()
         return code
+
+    def run_by_client(self, commit: Commit) -> bytes | None:
+        """Return the name of the schedule whose runs a client enqueues with this transaction, or None."""
+        parts: list[Any] = [*commit.conditions, *commit.changes]
+        if self.store.version < LAZY_MARKER_SINCE or len(parts) != 3:
+            return None
+        condition, marker, put = parts
+        if not (isinstance(condition, Is) and isinstance(marker, Set) and isinstance(put, Put)):
+            return None
+        is_run = ops.is_run(put.values[0]) and condition.name == marker.name
+        return marker.name if is_run and marker.name in self.table else None
+
+    def corrects_client(self, name: bytes) -> bool:
+        """If a client's marker differs from the schedule, overwrite the marker and return True."""
+        schedule, variables = self.table[name], self.store.of(Variables)
+        if not schedule.done_ms or schedule.done_ms == variables.schedule_done_ms(name):
+            return False
+        schedule.has_marker = True
+        variables.overwrite(name, schedule.done_ms)
+        return True
+
+    def follow_client(self, name: bytes) -> None:
+        """Continue a schedule from the marker that a client has stored."""
+        schedule = self.table[name]
+        schedule.done_ms, schedule.has_marker = self.store.of(Variables).schedule_done_ms(name), True
 
 
 # Workload.
 
 DUE: Final = "due"  # the queue that all schedules use
+REMINDERS: Final = "reminders"  # a queue of delayed items, each holding the earliest time at which it is due
 EVERY_MS: Final = 100
 
 
@@ -230,6 +284,17 @@ async def _keep(caller: Caller, step: Step, value: str) -> None:
     await caller.call(step, "keep_schedule", None, schedule.start(step_timeout_s(step)))
 
 
+async def _keep_every_run(caller: Caller, step: Step, value: str) -> None:
+    schedule = _handle(caller, step.name, step.count)
+    await caller.call(step, "keep_schedule", None, schedule.start(step_timeout_s(step)))
+
+
+async def _put_reminder(caller: Caller, step: Step, value: str) -> None:
+    queue = aio.Queue[int](REMINDERS, client=caller.objects.client)
+    work = queue.put(HostTime.time_ms() + step.hold_ms, step_timeout_s(step), delay=step.hold_ms / 1000)
+    await caller.call(step, "put_reminder", None, work)
+
+
 async def _stop(caller: Caller, step: Step, value: str) -> None:
     await caller.call(step, "stop_schedule", None, _handle(caller, step.name).stop(step_timeout_s(step)))
 
@@ -242,6 +307,8 @@ CALLS: Final = (
     Call("run_schedule", 1, _run_schedule, hold_ms=(600,)),
     Call("run_released_schedule", 1, _run_legacy, hold_ms=(600,)),
     Call("run_released_beside_a_leader", 1, _run_legacy_with_election, hold_ms=(600,)),
+    Call("keep_every_run", 1, _keep_every_run),
+    Call("put_reminder", 1, _put_reminder, hold_ms=(600,)),
 )
 _THEME: Final = Theme(
     "due times",

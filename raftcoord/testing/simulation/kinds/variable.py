@@ -14,6 +14,7 @@ from raftcoord.objects.variable import operations as ops
 from raftcoord.protocol.errors import BadRequest, Code
 from raftcoord.protocol.operation import SEQUENCE_MAX, Operation
 from raftcoord.protocol.values import pack_value, unpack_value
+from raftcoord.protocol.versions import LAZY_MARKER_SINCE
 from raftcoord.testing import linearizability as search
 from raftcoord.testing import models
 from raftcoord.testing.simulation.caller import Caller, step_timeout_s
@@ -84,11 +85,11 @@ class Variables(ObjectKind):
         self.unset(name)
 
     def unset(self, name: bytes) -> None:
-        """Delete a variable. If a schedule has the same name, store that schedule's `done_ms` instead."""
+        """Delete a variable. Before version 4, a schedule of that name stores its `done_ms` instead."""
         del self.table[name]
         schedules: Any = self.store.kinds["schedule"]
         done_ms = schedules.done_ms(name)
-        if done_ms:
+        if done_ms and self.store.version < LAZY_MARKER_SINCE:
             self._assign(name, pack_value(done_ms), None)
 
     def read_get(self, state: tuple[bytes, Number] | None, operation: ops.Get) -> OperationResult | None:
@@ -224,6 +225,11 @@ class Variables(ObjectKind):
         if not self.is_in_use(name) and limits.is_full(self):
             return
         if name not in self.table or self.schedule_done_ms(name) not in (0, done_ms):
+            self._assign(name, pack_value(done_ms), None)
+
+    def overwrite(self, name: bytes, done_ms: int) -> None:
+        """Store a schedule's `done_ms` in its variable, whatever that holds."""
+        if self.is_in_use(name) or not limits.is_full(self):
             self._assign(name, pack_value(done_ms), None)
 
     def forget_schedule(self, name: bytes, done_ms: int) -> None:

@@ -58,6 +58,7 @@ from raftcoord.testing.simulation.scenarios.directed_threads import (
     isolated_leaders,
     program_blocks,
 )
+from raftcoord.testing.simulation.scenarios.directed_time import punctual
 from raftcoord.testing.simulation.scenarios.scenario import (
     ClientPlan,
     Fault,
@@ -783,6 +784,7 @@ DIRECTED: Final[dict[str, Callable[[int], Scenario]]] = {
     "commands": commands,
     "dask_programs": dask_programs,
     "guests": read_only_clients,
+    "punctual": punctual,
 }
 
 

@@ -25,6 +25,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         replica_rates: the clock rate of each replica, where 1 is global simulated time.
         fair_clocks: whether no replica's clock is faster than a client's. If so, a client knows that a lock
             is lost no later than the replicas reassign it.
+        wall_clock_error_ms: how far the agreed wall clock can be from the true time; None if there is no
+            bound. With a bound, `checks/punctuality.py` applies.
         has_http: whether replicas serve HTTP on `OPS_PORT`.
         has_recovery: whether to run `faults/disaster_recovery.py` on a separate cluster afterwards.
         tuning: overrides for production constants; see `knobs.py`.
@@ -50,6 +52,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     snapshot_write_ms: int = 0
     replica_rates: tuple[float, ...] = ()
     fair_clocks: bool = True
+    wall_clock_error_ms: int | None = None
     has_http: bool = False
     has_recovery: bool = False
     tuning: dict[str, int] = {}
