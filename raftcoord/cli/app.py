@@ -59,6 +59,7 @@ _SECTIONS: Final = {
         "end-session": "names_commands",
         "upgrade": "maintenance_commands",
         "verify": "maintenance_commands",
+        "bench": "bench_command",
         "backup": "backup_commands",
         "restore": "backup_commands",
         "recover": "backup_commands",

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 import click
 
-from raftcoord import Admin, Client
+from raftcoord import Admin, Client, aio
 from raftcoord.cli.exits import CommandError, Exit
 from raftcoord.cli.options import (
     address_option,
@@ -100,6 +100,16 @@ def operator_client() -> Iterator[Client]:
         client.aio.set_token_source(TokenSource.of_secret(target.secret))
     with contextlib.closing(client):
         yield client
+
+
+def make_async_clients(count: int) -> list[aio.Client]:
+    """Return unconnected asyncio clients with the same credentials as `make_admin`."""
+    target, namespace = _resolve_target(), root_option("namespace")
+    clients = [aio.Client(target.addresses, namespace=namespace, set_as_default=False) for _ in range(count)]
+    if target.secret is not None:
+        for client in clients:
+            client.set_token_source(TokenSource.of_secret(target.secret))
+    return clients
 
 
 @contextlib.contextmanager

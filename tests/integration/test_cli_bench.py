@@ -1,0 +1,62 @@
+"""`raftcoord bench` against real replicas."""
+
+from __future__ import annotations
+
+import json
+import signal
+
+import pytest
+from processes import Run, finished, started
+from waiting import eventually
+
+from raftcoord import Admin, Client, LocalCluster, Variable
+
+pytest_plugins = ["cluster_fixtures"]
+
+SHORT = ("bench", "--duration", "50ms", "--clients", "3")
+
+
+def test_it_reports_both_phases_and_leaves_the_store_as_it_was(cli: Run, client: Client) -> None:
+    Variable("kept/0", client=client).set("mine")
+    result = cli(*SHORT, "--prefix", "kept/", "--json")
+    assert (result.code, result.err) == (0, "Measuring writes for 0.05 s\nMeasuring reads for 0.05 s\n")
+    found = json.loads(result.out)
+    for phase in found["writes"], found["reads"]:
+        assert phase["calls"] >= 3
+        assert 0 < phase["p50_ms"] <= phase["p90_ms"] <= phase["p99_ms"] <= phase["max_ms"]
+    [replica] = found["replicas"]
+    assert (replica["role"], replica["fsyncs"] > 0) == ("leader", True)
+    assert [(each.name, each.value) for each in client.names(values=True)] == [("kept/0", "mine")]
+
+
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGKILL])
+def test_its_variables_do_not_outlive_it(cluster: LocalCluster, client: Client, signum: int) -> None:
+    with started("bench", "--address", cluster.address, "--duration", "10m", "--clients", "2") as process:
+        assert eventually(lambda: len(list(client.names("bench/"))) == 2)
+        process.send_signal(signum)
+        code, out, err = finished(process)
+    assert (out, err.strip()) == ("", "Measuring writes for 600 s")
+    if signum == signal.SIGINT:
+        assert code == 130
+    else:  # instead of waiting for the sessions to expire
+        for info in list(client.names("bench/")):
+            Admin(cluster.address).end_session(info.holders[0].session_id)
+    assert list(client.names("bench/")) == []
+
+
+def test_a_token_needs_permission_only_for_the_prefix(
+    raftcoord: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with LocalCluster(1) as own:
+        token = Admin(own.address, secret=own.secret).add_token("team", write=["team/"])
+        monkeypatch.setenv("RAFTCOORD_TOKEN", token)
+        denied = raftcoord(*SHORT, address=own.address)
+        allowed = raftcoord(*SHORT, "--prefix", "team/", address=own.address)
+    assert (denied.code, denied.out, "bench/" in denied.err) == (1, "", True)
+    assert (allowed.code, "\nwrites " in allowed.out) == (0, True)
+
+
+@pytest.mark.parametrize("option", [("--duration", "0"), ("--clients", "0"), ("--value-bytes", "2000000")])
+def test_an_invalid_option_is_a_usage_error(cli: Run, option: tuple[str, str]) -> None:
+    result = cli("bench", *option)
+    assert (result.code, option[0] in result.err) == (2, True)
