@@ -3,15 +3,31 @@
 from __future__ import annotations
 
 import argparse
+import math
 import signal
 import sys
 import tempfile
 import time
-from collections.abc import Iterable
+from collections.abc import Collection
+from dataclasses import fields
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-from benchmarks import big_state, failover, page, pauses, plot, report, round_trips, side_by_side, targets
+from benchmarks import (
+    big_state,
+    failover,
+    outages,
+    page,
+    pauses,
+    plot,
+    report,
+    round_trips,
+    scale,
+    side_by_side,
+    targets,
+)
+from benchmarks.cases import CASES, client_cases
 from benchmarks.figures import OWN, Figure
 from benchmarks.host import describe_host
 from benchmarks.systems.all_systems import SYSTEMS
@@ -26,16 +42,43 @@ SECTIONS: Final = {
     "contention": "throughput of one lock, and of one counter, shared by 10 clients",
     "queues": "queue throughput with put and get, and with put and claim",
     "news": "notification latency to one watcher, and to 1, 10 and 100 subscribers",
+    "large": "latency of reading a 1 MB value, with both clients in Python",
+    "fanout": "notification latency to 1,000 watchers, with both clients in Python",
     "zones": "writes, reads, locks and failover with a round-trip time of 0, 1 and 5 ms between servers",
     "trips": "round trips per call, to the leader and to the followers",
     "failover": "write pause when the leader is killed",
     "handover": "write pause when the leader shuts down gracefully",
+    "outages": "pause of a writer and of a blocked consumer when the leader is killed or frozen",
     "restart": "restart time of three killed replicas with a 400 MB store",
     "memory": "memory use per small variable",
     "verify": "write pause during a corruption check of 200,000 variables",
     "backup": "write pause during a backup of 200,000 variables",
     "members": "write pause while a replica is added and replaced, with 200,000 variables",
+    "idle": "leader CPU with 1,000 idle clients",
+    "watchers": "elections and replica CPU with 1,000 idle watchers and 5,000 unrelated writes/s",
+    "growth": "elections and longest step while filling to 3 million keys, then in a backup and a failover",
+    "installs": "follower memory after five installed snapshots",
+    "amplification": "bytes written to disk per byte of data, with a 1.5 GB store",
 }
+
+
+def _positive(kind: type[float], text: str) -> float:
+    if not 0 < (number := kind(text)) < math.inf:
+        raise argparse.ArgumentTypeError(f"must be positive, not {text}")
+    return number
+
+
+def _add_sizes(parser: argparse.ArgumentParser) -> None:
+    for size in fields(scale.Sizes):
+        parser.add_argument(
+            f"--{size.name.replace('_', '-')}",
+            type=partial(_positive, float if isinstance(size.default, float) else int),
+            default=size.default,
+            help=f"{size.metadata['help']} (default %(default)s)",
+        )
+    parser.add_argument(
+        "--session-ttls", default="10s,10m", help="comma-separated TTLs for outages (default %(default)s)"
+    )
 
 
 def _arguments() -> argparse.Namespace:
@@ -59,6 +102,7 @@ def _arguments() -> argparse.Namespace:
         default=big_state.VARIABLES,
         help="store size for the backup, verify and members sections (default %(default)s)",
     )
+    _add_sizes(parser)
     parser.add_argument(
         "--against",
         default=",".join(name for name in SYSTEMS if name != OWN),
@@ -93,16 +137,25 @@ def _systems(options: argparse.Namespace) -> dict[str, System]:
     return found
 
 
-def _measure(options: argparse.Namespace, systems: Iterable[System], folder: Path) -> list[Figure]:
+def _measure(options: argparse.Namespace, systems: Collection[System], folder: Path) -> list[Figure]:
     sections = set(options.sections or SECTIONS)
     started = time.monotonic()
 
     def say(text: str) -> None:
         print(f"[{time.monotonic() - started:4.0f} s] {text}", flush=True)
 
+    sizes = scale.Sizes(**{size.name: getattr(options, size.name) for size in fields(scale.Sizes)})
+    all_cases = (*client_cases(read_bytes=sizes.read_bytes, watchers=sizes.clients), *CASES)
+    cases = [case for case in all_cases if case.section in sections]
     figures = side_by_side.measure(
-        sections, systems=systems, rounds=options.rounds, seconds=options.seconds, folder=folder, say=say
+        cases, systems=systems, rounds=options.rounds, seconds=options.seconds, folder=folder, say=say
     )
+    if outages.SECTION in sections:
+        ttls = options.session_ttls.split(",")
+        figures += outages.measure(
+            systems, rounds=options.rounds, ttls=ttls, timeout_s=sizes.outage_s, folder=folder, say=say
+        )
+    figures += scale.measure(sections, sizes, folder=folder, say=say)
     figures += failover.measure(
         sections, repetitions=options.repetitions or failover.REPETITIONS, folder=folder, say=say
     )

@@ -28,7 +28,8 @@ WARM_UP: Final = 2_000
 TIMEOUT_S: Final = 120.0
 
 
-def _poll(condition: Callable[[], bool], failure: str) -> None:
+def poll(condition: Callable[[], bool], failure: str) -> None:
+    """Wait until `condition` holds. Raises RuntimeError after `TIMEOUT_S`."""
     deadline = time.monotonic() + TIMEOUT_S
     while not condition():
         if time.monotonic() > deadline:
@@ -36,7 +37,7 @@ def _poll(condition: Callable[[], bool], failure: str) -> None:
         time.sleep(0.01)
 
 
-def _status(cluster: RaftcoordCluster, index: int) -> dict[str, Any]:
+def replica_status(cluster: RaftcoordCluster, index: int) -> dict[str, Any]:
     """Return a replica's status, or an empty dict if it is unreachable."""
     try:
         return cluster.local.status(index)
@@ -45,7 +46,7 @@ def _status(cluster: RaftcoordCluster, index: int) -> dict[str, Any]:
 
 
 def _check_holds_all(cluster: RaftcoordCluster, index: int, variables: int = VARIABLES) -> None:
-    found = _status(cluster, index).get("objects", {}).get("variables", 0)
+    found = replica_status(cluster, index).get("objects", {}).get("variables", 0)
     if found < variables:
         raise AssertionError(f"replica {index} holds {found} variables instead of {variables}")
 
@@ -88,8 +89,10 @@ def _measure_memory(folder: Path, say: Callable[[str], None]) -> list[Figure]:
         before = [resident_bytes(cluster.pid(index)) for index in order]
         fill(cluster.address, VARIABLES, lambda number: f"variable-{number}", lambda number: number)
         committed = cluster.local.status(leader)["commit_index"]
-        _poll(
-            lambda: all(_status(cluster, index).get("applied_index", 0) >= committed for index in order),
+        poll(
+            lambda: all(
+                replica_status(cluster, index).get("applied_index", 0) >= committed for index in order
+            ),
             "the followers did not catch up",
         )
         for index in order:

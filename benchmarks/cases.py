@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, TypeAlias
 
 from benchmarks.figures import Load
@@ -27,11 +28,16 @@ def _longest(load: Load) -> float:
     return load.longest_ms
 
 
+def _server_cpu_us(load: Load) -> float:
+    return 1e6 * load.cluster_cpu / load.per_second
+
+
 ROUND_TRIPS_MS: Final = (0, 1, 5)
 ZONES_CONNECTIONS: Final = (1, 10, 30, 100)
 REAL_ROUND_TRIP: Final = "measured round-trip time"
 SYNC: Final = "a 300 B sync"
 THROUGHPUT: Final[tuple[Reading, ...]] = (("", "/s", _per_second), (", p99", "ms", _p99))
+SERVER_CPU: Final[Reading] = (", server CPU per call", "µs", _server_cpu_us)
 LATENCY: Final[tuple[Reading, ...]] = ((", median", "ms", _median), (", p99", "ms", _p99))
 
 
@@ -44,6 +50,7 @@ class Case:
         is_shared: whether all connections use the same object.
         listeners: the number of extra connections that must be notified before a call counts as complete.
         round_trip_ms: the round-trip time between servers.
+        compares_clients: whether the client library is part of what is measured, which rules out `h2load`.
     """
 
     section: str
@@ -54,11 +61,20 @@ class Case:
     is_shared: bool = False
     listeners: int = 0
     round_trip_ms: float = 0
+    value_bytes: int = 256
+    compares_clients: bool = False
 
     @property
     def load(self) -> Hashable:
         """A key that is equal for cases with the same load, which are measured only once."""
-        return self.measure, self.connections, self.is_shared, self.listeners, self.round_trip_ms
+        return (
+            self.measure,
+            self.connections,
+            self.is_shared,
+            self.listeners,
+            self.round_trip_ms,
+            self.value_bytes,
+        )
 
 
 def distance_title(round_trip_ms: float, title: str) -> str:
@@ -89,6 +105,15 @@ def _in_zones(round_trip_ms: float) -> Iterator[Case]:
         )
 
 
+def client_cases(*, read_bytes: int, watchers: int) -> tuple[Case, ...]:
+    """Return the cases in which most of the work is in the client library."""
+    one = partial(Case, connections=1, readings=LATENCY[:1], compares_clients=True)
+    return (
+        one(section="large", title=f"read of {read_bytes:,} B", measure="get", value_bytes=read_bytes),
+        one(section="fanout", title=f"fan-out to {watchers:,} watchers", measure="watch", listeners=watchers),
+    )
+
+
 # Failover must be the last case on its cluster, because it kills the leader.
 CASES: Final = (
     Case(
@@ -96,7 +121,7 @@ CASES: Final = (
         title="256 B writes, 100 connections",
         measure="set",
         connections=100,
-        readings=THROUGHPUT,
+        readings=(*THROUGHPUT, SERVER_CPU),
     ),
     Case(
         section="latency",
@@ -110,7 +135,7 @@ CASES: Final = (
         title="linearizable reads, 100 connections",
         measure="get",
         connections=100,
-        readings=THROUGHPUT,
+        readings=(*THROUGHPUT, SERVER_CPU),
     ),
     Case(
         section="locks",

@@ -14,14 +14,17 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 import json
 import resource
 import subprocess
 import sys
 import time
+from collections.abc import Coroutine, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
-from typing import cast
+from typing import Any, cast
 
 import uvloop
 
@@ -41,6 +44,7 @@ class Job:
     `measure` must be in the system's `measures`. Each connection has `in_flight` concurrent calls.
     Connections share one object if `is_shared`, and otherwise use one each. `listeners` adds connections that
     receive notifications from a single sender; a call is then complete when all of them have been notified.
+    With `use_h2load`, `h2load.py` runs the job instead of this module.
     """
 
     system: str
@@ -55,6 +59,7 @@ class Job:
     is_shared: bool = False
     listeners: int = 0
     use_uvloop: bool = True
+    use_h2load: bool = False
 
 
 async def _drive(step: Step, start: float, stop: float, latencies: list[float], late: list[float]) -> None:
@@ -66,6 +71,18 @@ async def _drive(step: Step, start: float, stop: float, latencies: list[float], 
         if answered >= start:
             # A response after the window counts towards latency, but not towards throughput.
             (latencies if answered <= stop else late).append(answered - sent)
+
+
+async def _in_threads(loops: Sequence[Coroutine[Any, Any, None]]) -> None:
+    """Run coroutines that block and never await, each in its own thread without an event loop."""
+
+    def run(loop: Coroutine[Any, Any, None]) -> None:
+        with contextlib.suppress(StopIteration):
+            loop.send(None)
+            raise AssertionError("a blocking step must not await")
+
+    with ThreadPoolExecutor(len(loops)) as threads:
+        await asyncio.gather(*(asyncio.wrap_future(threads.submit(run, loop)) for loop in loops))
 
 
 def _cpu_s() -> float:
@@ -101,7 +118,8 @@ async def generate(job: Job) -> Load:
     stop = start + job.seconds
     cpu_at_start: list[float] = []
     asyncio.get_running_loop().call_later(job.warmup_s, lambda: cpu_at_start.append(_cpu_s()))
-    await asyncio.gather(*(_drive(step, start, stop, latencies, late) for step in steps * job.in_flight))
+    loops = [_drive(step, start, stop, latencies, late) for step in steps * job.in_flight]
+    await (_in_threads(loops) if SYSTEMS[job.system].is_blocking else asyncio.gather(*loops))
     cpu = (_cpu_s() - cpu_at_start[0]) / job.seconds
     if audience is not None:
         await audience.end()

@@ -24,6 +24,17 @@ def cpu_s(pids: Iterable[int]) -> float:
     return total / _TICKS_PER_S
 
 
+def reaped_cpu_s() -> float:
+    """Return the CPU seconds used by the child processes that have exited and were waited for."""
+    times = os.times()
+    return times.children_user + times.children_system
+
+
+def written_bytes(pid: int) -> int:
+    """Return the bytes that a process has sent to storage."""
+    return int(Path(f"/proc/{pid}/io").read_text().partition("\nwrite_bytes:")[2].split()[0])
+
+
 def busy_s() -> float:
     """Return the CPU seconds used by all processes, including time stolen by the hypervisor."""
     numbers = [int(field) for field in Path("/proc/stat").read_text().partition("\n")[0].split()[1:9]]

@@ -6,6 +6,7 @@ Invariants:
   1. Each section comes from the newest file that contains it.
   2. A table is rewritten only if all of its sections are present.
   3. Each table says when and where it was measured, except the round-trip counts.
+  4. A table without markers is appended to the first page when it is first measured. Move it from there.
 """
 
 from __future__ import annotations
@@ -33,7 +34,12 @@ PART: Final = re.compile(
     r".*?(?=<!-- until here -->)",
     re.DOTALL,
 )
-HEADINGS: Final = {"zookeeper": "ZooKeeper", "redis": "single Redis"}
+EMPTY_PART: Final = "\n<!-- `python -m benchmarks.page` writes this: {} -->\n<!-- until here -->\n"
+HEADINGS: Final = {
+    "zookeeper": "ZooKeeper",
+    "redis": "single Redis",
+    "blocking": "raftcoord, blocking client",
+}
 PLOT_TEXT: Final = "Write throughput and median latency of raftcoord and etcd, by connections and distance"
 
 About: TypeAlias = dict[str, Any]
@@ -121,6 +127,12 @@ PARTS: Final[dict[str, tuple[tuple[str, ...], Callable[[Figures], str]]]] = {
     "zones": (("zones",), _zones),
     "trips": ((round_trips.SECTION,), _trips),
     "failover": (("failover", "handover"), _pauses),
+    "outages": (("outages",), partial(_pairs, "median")),
+    "large-and-fanout": (("large", "fanout"), _side_by_side),
+    "idle": (("idle", "watchers"), partial(_plain, "figure")),
+    "growth": (("growth",), partial(_plain, "figure")),
+    "installs": (("installs",), partial(_plain, "figure")),
+    "amplification": (("amplification",), partial(_plain, "figure")),
     "operators": (("backup", "members"), _pauses),
     "memory": (("memory",), partial(_plain, "200,000 variables")),
     "restart": (("restart",), partial(_plain, "figure")),
@@ -176,7 +188,14 @@ def write(paths: Iterable[Path], pages: Sequence[Path] = PAGES) -> list[str]:
         source = "" if table is _trips else _source(sections[needed[0]][0], figures) + "\n\n"
         return f"{part['begin']}\n{table(figures)}\n\n{source}"
 
-    texts = {page: PART.sub(written, page.read_text("utf-8")) for page in pages}
+    texts = {page: page.read_text("utf-8") for page in pages}
+    placed = {part["name"] for text in texts.values() for part in PART.finditer(text)}
+    for name in (each for each in PARTS if each not in placed):
+        if all(section in sections for section in PARTS[name][0]):
+            texts[pages[0]] += EMPTY_PART.format(name)
+        else:
+            left.append(name)
+    texts = {page: PART.sub(written, text) for page, text in texts.items()}
     if "zones" in sections:
         plot.draw(sections["zones"][1], pages[0].parent / PLOT)
     for page, text in texts.items():

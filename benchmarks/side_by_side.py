@@ -5,8 +5,9 @@ Invariants:
      the others on a machine with few cores.
   2. Each turn starts a new, empty cluster on the same disk, and performs the same steps.
   3. Each system gets the number of generator processes and the event loop with which it is fastest, as
-     calibrated before the first round.
+     calibrated before the first round. etcd's plain writes and reads come from one `h2load` process.
   4. At each round-trip time the systems run back to back, so that ratios compare adjacent measurements.
+  5. CPU use is sampled over the measurement window, without the warm-up.
 """
 
 from __future__ import annotations
@@ -16,16 +17,18 @@ import os
 import signal
 import statistics
 import time
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from benchmarks.cases import CASES, REAL_ROUND_TRIP, SYNC, Case, distance_title
+from benchmarks.cases import REAL_ROUND_TRIP, SYNC, Case, distance_title
 from benchmarks.figures import OWN, Figure, Load, Series
 from benchmarks.generator import Generator, Job
+from benchmarks.h2load import METHODS, H2load
 from benchmarks.host import busy_s, cpu_s, sync_ms
+from benchmarks.systems.all_systems import SYSTEMS
 from benchmarks.systems.system import RunningCluster, Setup, System
 from benchmarks.systems.zones import Zones, in_zones
 
@@ -49,33 +52,35 @@ class _Results:
 
 def run_load(cluster: RunningCluster, job: Job, setup: Setup) -> Load:
     """Run `job` against a cluster, splitting its connections among the generator processes."""
-    processes = min(setup.processes, job.connections)
-    generators = []
+    processes = 1 if job.use_h2load else min(setup.processes, job.connections)
+    generators: list[Generator | H2load] = []
     try:
         for number in range(processes):
             share = job.connections // processes + (number < job.connections % processes)
             prefix = job.measure if job.is_shared else f"{job.measure}-{number}"
             part = replace(job, connections=share, key_prefix=prefix, use_uvloop=setup.use_uvloop)
-            generators.append(Generator(part))
+            generators.append(H2load(part) if job.use_h2load else Generator(part))
         for generator in generators:
             generator.wait_ready()
         zones = cluster if isinstance(cluster, Zones) else None
         victim = zones.leader_pid() if zones and job.measure == "failover" else None
         distance = zones.distance_pids if zones else []
+        for generator in generators:
+            generator.start()
+        time.sleep(job.warmup_s)
         began = time.perf_counter()
         busy_before = busy_s()
         distance_before = cpu_s(distance)
         used_before = [cpu_s([pid]) for pid in cluster.pids]
-        for generator in generators:
-            generator.start()
+        time.sleep(job.seconds / 2)
         if victim is not None:
-            time.sleep(job.seconds / 2)
             os.kill(victim, signal.SIGKILL)  # its CPU time stays readable until it is reaped
-        load = Load.joined([generator.result() for generator in generators])
+        time.sleep(job.seconds / 2)
         elapsed_s = time.perf_counter() - began
         used = [cpu_s([pid]) - before for pid, before in zip(cluster.pids, used_before, strict=True)]
         distance_cpu = (cpu_s(distance) - distance_before) / elapsed_s
         busy_cpu = (busy_s() - busy_before) / elapsed_s
+        load = Load.joined([generator.result() for generator in generators])
     finally:
         for generator in generators:
             generator.kill()
@@ -96,6 +101,10 @@ def can_run(system: System, case: Case) -> bool:
     return case.measure in system.measures and case.connections <= system.connections_max
 
 
+def _uses_h2load(system: System, case: Case) -> bool:
+    return system.name == "etcd" and case.measure in METHODS and not case.compares_clients
+
+
 def _start(system: System, folder: Path, round_trip_ms: float) -> AbstractContextManager[RunningCluster]:
     if system.members is None:
         return system.start(folder)
@@ -111,14 +120,21 @@ def _job(system: System, cluster: RunningCluster, case: Case, seconds: float) ->
         connections=case.connections,
         is_shared=case.is_shared,
         listeners=case.listeners,
+        value_bytes=case.value_bytes,
+        use_h2load=_uses_h2load(system, case),
         seconds=longer * seconds,
         warmup_s=longer * system.warmup_s,
     )
     return replace(job, warmup_s=0, seconds=FAILOVER_S) if case.measure == "failover" else job
 
 
-def fastest_setup(system: System, case: Case, folder: Path, seconds: float) -> Setup:
+def fastest_setup(system: System, cases: Iterable[Case], folder: Path, seconds: float) -> Setup:
     """Try each of the system's generator setups, and return the one with the highest throughput."""
+    cases = [case for case in cases if not _uses_h2load(system, case)]
+    if not cases:
+        return system.setups[0]
+    # Calibrate on the first case with many connections, where the setup matters most.
+    case = max(cases, key=lambda each: min(each.connections, CALIBRATION_CONNECTIONS_MAX))
     speeds = dict.fromkeys(system.setups, 0.0)
     with system.start(folder) as cluster:
         job = replace(
@@ -131,7 +147,7 @@ def fastest_setup(system: System, case: Case, folder: Path, seconds: float) -> S
 
 
 def measure(
-    sections: set[str],
+    cases: Sequence[Case],
     *,
     systems: Iterable[System],
     rounds: int,
@@ -139,16 +155,13 @@ def measure(
     folder: Path,
     say: Callable[[str], None],
 ) -> list[Figure]:
-    """Run the cases in `sections`, alternating between `systems` in order, and return the figures."""
-    cases = [case for case in CASES if case.section in sections]
+    """Run the cases, alternating between `systems` in order, and return the figures."""
     turns = [(system, [case for case in cases if can_run(system, case)]) for system in systems]
     turns = [(system, own_cases) for system, own_cases in turns if own_cases]
     setups = {}
     for system, own_cases in turns:
-        # Calibrate on the first case with many connections, where the setup matters most.
-        hardest = max(own_cases, key=lambda case: min(case.connections, CALIBRATION_CONNECTIONS_MAX))
-        setups[system.name] = fastest_setup(system, hardest, folder, seconds)
-        say(f"{system.name} is driven by {setups[system.name]}")
+        setups[system.name] = fastest_setup(system, own_cases, folder, seconds)
+        say(f"{system.name} is driven from Python by {setups[system.name]}")
     found = _Results()
     distances = sorted({case.round_trip_ms for case in cases})
     for number, round_trip_ms, (system, own_cases) in itertools.product(range(rounds), distances, turns):
@@ -168,7 +181,7 @@ def measure(
         if others_cpu > OTHERS_CPU_MAX:
             say(f"other processes used {others_cpu:.2f} cores during the run; repeat it on an idle machine")
     figures = [figure for case in cases for figure in _figures(case, found.loads, setups)]
-    return figures + (_host_baselines(found) if "zones" in sections else [])
+    return figures + (_host_baselines(found) if any(case.section == "zones" for case in cases) else [])
 
 
 def _host_baselines(found: _Results) -> list[Figure]:
@@ -208,7 +221,7 @@ def _figures(case: Case, loads: Loads, setups: dict[str, Setup]) -> Iterator[Fig
             others=found,
             details={
                 name: {
-                    "driven_by": str(setups[name]),
+                    "driven_by": "h2load" if _uses_h2load(SYSTEMS[name], case) else str(setups[name]),
                     "generator_cpu": [load.generator_cpu for load in series],
                     "cluster_cpu": [load.cluster_cpu for load in series],
                     "distance_cpu": [load.distance_cpu for load in series],

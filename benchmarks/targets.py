@@ -1,17 +1,36 @@
-"""The performance targets for writes in the `zones` section, and whether a run met them."""
+"""The performance targets, and whether a run met them."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from benchmarks.cases import REAL_ROUND_TRIP, SYNC, distance_title, sets_from
 from benchmarks.figures import Figure
+from benchmarks.report import number
 
 # (round-trip time in ms, connections) -> minimum throughput, as a multiple of etcd's.
 TIMES_ETCD: Final = {(0, 100): 5, (1, 10): 2, (1, 30): 3, (1, 100): 6, (5, 100): 3}
 # (round-trip time in ms, connections) -> maximum median latency, in round trips on top of one sync.
 ROUND_TRIPS_MAX: Final = {(5, 10): 1.3}
+# (section, part of a figure's name) -> its maximum, in the figure's unit.
+VALUE_MAX: Final = {
+    ("outages", "frozen: blocked consumer"): 1500,
+    ("idle", "leader CPU"): 7.6,
+    ("watchers", "elections"): 0,
+    ("watchers", "relative"): 1.3,
+    ("growth", "elections"): 0,
+    ("growth", "longest step"): 75,
+    ("growth", "first listing"): 50,
+    ("installs", "relative"): 1.1,
+    ("amplification", "per byte"): 5,
+}
+# The same, as a multiple of etcd's figure.
+TIMES_ETCD_MAX: Final = {
+    ("outages", "frozen: writer"): 0.6,
+    ("large", "median"): 1.3,
+    ("fanout", "median"): 1.5,
+}
 
 
 def verdicts(figures: Sequence[Figure]) -> list[str]:
@@ -32,7 +51,18 @@ def verdicts(figures: Sequence[Figure]) -> list[str]:
             lines.append(
                 _line(figure.value <= wanted_ms, f"{figure.name}: {figure.value:.2f} ms; target: {wish}")
             )
-    return lines
+    return lines + [line for figure in figures for line in _upper_bounds(figure)]
+
+
+def _upper_bounds(figure: Figure) -> Iterator[str]:
+    for (section, part), limit in VALUE_MAX.items():
+        if section == figure.section and part in figure.name:
+            found, wanted = number(figure.value, figure.unit), number(limit, figure.unit)
+            yield _line(figure.value <= limit, f"{figure.name}: {found}; target: at most {wanted}")
+    for (section, part), limit in TIMES_ETCD_MAX.items():
+        if section == figure.section and part in figure.name and "etcd" in figure.others:
+            ratio = figure.ratio("etcd")
+            yield _line(ratio <= limit, f"{figure.name}: {ratio:.2f} times etcd; target: at most {limit}")
 
 
 def _line(is_met: bool, text: str) -> str:

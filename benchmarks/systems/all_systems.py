@@ -6,12 +6,12 @@ from typing import Final
 
 from benchmarks.systems.etcd import ETCD
 from benchmarks.systems.floor import FLOOR
-from benchmarks.systems.raftcoord_replicas import RAFTCOORD
+from benchmarks.systems.raftcoord_replicas import BLOCKING, RAFTCOORD
 from benchmarks.systems.redis_server import REDIS
 from benchmarks.systems.system import System
 from benchmarks.systems.zookeeper import ZOOKEEPER
 
 # raftcoord runs last, so that it is close in time to the systems that it is compared with.
 SYSTEMS: Final[dict[str, System]] = {
-    system.name: system for system in (ETCD, ZOOKEEPER, REDIS, FLOOR, RAFTCOORD)
+    system.name: system for system in (ETCD, ZOOKEEPER, REDIS, FLOOR, BLOCKING, RAFTCOORD)
 }

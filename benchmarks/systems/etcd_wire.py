@@ -50,11 +50,13 @@ class EtcdConnection:
     async def connect(self) -> None:
         await self._channel.channel_ready()
 
-    async def set(self, key: bytes, value: bytes) -> None:
-        await self._put(encode({1: key, 2: value}))
+    async def set(self, key: bytes, value: bytes) -> bytes:
+        response: bytes = await self._put(encode({1: key, 2: value}))
+        return response
 
-    async def get(self, key: bytes) -> None:
-        await self._range(encode({1: key}))
+    async def get(self, key: bytes) -> bytes:
+        response: bytes = await self._range(encode({1: key}))
+        return response
 
     async def add_one(self, key: bytes) -> None:
         """Increment a number with compare-and-set, retrying on conflict."""

@@ -2,23 +2,33 @@
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from benchmarks.systems.servers import Servers
 from benchmarks.systems.system import Step, System
 from benchmarks.systems.zones import Addresses, Members, in_zones
-from raftcoord import aio
+from raftcoord import Client, Lock, Variable, aio
 from raftcoord.admin.clusters import find_leader
 from raftcoord.admin.observer import ObserveError, fetch_status
 from raftcoord.local.toml_text import toml_text
 from raftcoord.version import __version__
 
 
-def _run_replicas(servers: Servers, clients: Addresses, peers: Addresses, far: Addresses) -> None:
+def run_replicas(
+    servers: Servers,
+    clients: Addresses,
+    peers: Addresses,
+    far: Addresses,
+    program: Sequence[str | Path] = ("-m", "raftcoord.server"),
+) -> None:
+    """Start the replicas. `program` has the arguments with which Python runs one."""
     secret = secrets.token_hex(16)
     for number, (client, peer) in enumerate(zip(clients, peers, strict=True)):
         settings = {
@@ -34,7 +44,7 @@ def _run_replicas(servers: Servers, clients: Addresses, peers: Addresses, far: A
         config = servers.folder / f"r{number}.toml"
         config.touch(0o600)
         config.write_text(toml_text(settings), encoding="utf-8")
-        servers.run(sys.executable, "-m", "raftcoord.server", "--config", config)
+        servers.run(sys.executable, *program, "--config", config)
 
 
 def _leader_of(clients: Addresses) -> str | None:
@@ -105,7 +115,36 @@ class RaftcoordDriver:
         await self._client.close()
 
 
-MEMBERS: Final = Members(run=_run_replicas, leader=_leader_of)
+class BlockingDriver:
+    """A driver with its own synchronous `Client`. Its steps block, and never await."""
+
+    def __init__(self, address: str) -> None:
+        self._client = Client(address, set_as_default=False)
+
+    async def connect(self) -> None:
+        await asyncio.to_thread(self._client.connect)
+
+    async def prepare(self, measure: str, key: str, value: bytes) -> Step:
+        variable, lock = Variable(key, client=self._client), Lock(key, client=self._client)
+        await asyncio.to_thread(variable.set, value)
+
+        async def write() -> None:
+            variable.set(value)
+
+        async def read() -> None:
+            variable.get()
+
+        async def lock_and_unlock() -> None:
+            lock.acquire()
+            lock.release()
+
+        return {"set": write, "get": read, "lock": lock_and_unlock}[measure]
+
+    async def close(self) -> None:
+        await asyncio.to_thread(self._client.close)
+
+
+MEMBERS: Final = Members(run=run_replicas, leader=_leader_of)
 RAFTCOORD: Final = System(
     name="raftcoord",
     version=lambda: __version__,
@@ -114,4 +153,14 @@ RAFTCOORD: Final = System(
     members=MEMBERS,
     connect=RaftcoordDriver,
     measures=frozenset({"set", "get", "lock", "update", "queue", "claim", "watch", "publish", "failover"}),
+)
+BLOCKING: Final = replace(
+    RAFTCOORD,
+    name="blocking",
+    version=lambda: "",
+    members=None,
+    connect=BlockingDriver,
+    measures=frozenset({"set", "get", "lock"}),
+    is_blocking=True,
+    connections_max=100,
 )

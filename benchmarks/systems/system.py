@@ -74,6 +74,7 @@ class System:
         measures: the operations that the driver supports.
         setups: the generator setups to try during calibration.
         warmup_s: how long each load runs before it is measured.
+        is_blocking: whether its steps block instead of awaiting, so that each connection needs a thread.
         connections_max: the most clients that fit on one machine.
     """
 
@@ -86,4 +87,5 @@ class System:
     measures: frozenset[str]
     setups: tuple[Setup, ...] = (Setup(1, True), Setup(2, True))
     warmup_s: float = 0.5
+    is_blocking: bool = False
     connections_max: int = 10_000

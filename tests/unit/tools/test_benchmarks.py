@@ -14,7 +14,9 @@ import pytest
 from benchmarks import generator, path_of_a_set, report
 from benchmarks.failover import longest_pause_s
 from benchmarks.figures import Figure, Load, Series, percentile
+from benchmarks.h2load import parse_load
 from benchmarks.notification_latency import NotificationProbe
+from benchmarks.scale import longest_step_ms
 from benchmarks.systems.protobuf import decode, encode
 
 
@@ -141,6 +143,26 @@ def test_the_longest_pause_counts_from_the_last_answer_before_the_signal() -> No
     assert longest_pause_s(answers, since=10.0) == pytest.approx(2.1)
     assert longest_pause_s(answers, since=0.0) == pytest.approx(5.0)
     assert longest_pause_s(answers, since=13.0) == 0.0
+
+
+def test_the_longest_step_is_taken_from_its_phase() -> None:
+    lines = ["1.0 90", "2.5 7", "2.1 30", "3.5 80"]
+    assert [longest_step_ms(lines, *span) for span in ((1, 3), (4, 5))] == [30, 0]
+
+
+def test_h2load_counts_only_a_run_whose_responses_have_bodies() -> None:
+    def parsed(log: str, data_bytes: int) -> Load:
+        summary = f"traffic: 1KB (999) total, 9B (9) headers (space savings 9%), 60B ({data_bytes}) data"
+        return parse_load(summary, log, seconds=0.5, response_bytes=30, cpu=0.1)
+
+    log = "1\t200\t3000\n2\t200\t1000\n3\t200\t2000\n"
+    load = parsed(log, 90)
+    assert (load.per_second, load.median_ms, load.longest_ms) == (6, 2, 3)
+    with pytest.raises(RuntimeError, match="gRPC errors"):
+        parsed(log, 60)
+    for failed in ("", log + "4\t-1\t10\n"):
+        with pytest.raises(RuntimeError, match="failed requests"):
+            parsed(failed, 900)
 
 
 def test_messages_are_encoded_as_protobuf() -> None:

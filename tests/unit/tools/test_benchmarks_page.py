@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 
-from benchmarks import page, plot, report, targets
+from benchmarks import outages, page, plot, report, targets
 from benchmarks.cases import CASES, REAL_ROUND_TRIP, ROUND_TRIPS_MS, SYNC, distance_title
 from benchmarks.figures import Figure, Series
 
@@ -48,8 +49,29 @@ def text_of(pages: Sequence[Path]) -> str:
     return "".join(each.read_text("utf-8") for each in pages)
 
 
-def test_each_table_has_exactly_one_marker() -> None:
-    assert sorted(part["name"] for part in page.PART.finditer(text_of(page.PAGES))) == sorted(page.PARTS)
+def test_each_table_has_exactly_one_marker_once_it_is_measured(tmp_path: Path, copies: list[Path]) -> None:
+    sections = ("outages", "large", "fanout", "idle", "watchers", "growth", "installs", "amplification")
+    figures = [
+        Figure(name=f"new {each}", unit="ms", section=each, values=(1,), others={"etcd": Series(values=(4,))})
+        for each in sections
+    ]
+    for _ in range(2):
+        page.write([saved(tmp_path / "a", 1, *figures)], copies)
+    text = text_of(copies)
+    assert sorted(part["name"] for part in page.PART.finditer(text)) == sorted(page.PARTS)
+    assert [text.count(f"| new {each} |") for each in sections] == [1] * len(sections)
+    assert "| new outages | 1 ms | 4 ms | 0.25 |" in text
+
+
+@pytest.mark.parametrize(("value", "verdict"), [(600, "met"), (1501, "MISSED"), (math.inf, "MISSED")])
+@pytest.mark.parametrize("role", outages.ROLES)
+def test_only_a_frozen_leader_has_failover_targets(role: str, value: float, verdict: str) -> None:
+    etcd = {"etcd": Series(values=(1000,))}
+    figures = [
+        Figure(name=f"leader {fault}: {role}", unit="ms", section="outages", values=(value,), others=etcd)
+        for fault in outages.FAULTS
+    ]
+    assert [line.split()[:3] for line in targets.verdicts(figures)] == [[verdict, "leader", "frozen:"]]
 
 
 def test_the_plot_link_resolves() -> None:
