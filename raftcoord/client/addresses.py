@@ -70,6 +70,7 @@ class KnownReplicas:
             other clusters reject the client.
         is_confirmed: whether a replica has confirmed `cluster`. Until then the id comes from a pickle, which
             may predate the cluster.
+        members: the number of replicas; 0 if no replica has reported it.
     """
 
     def __init__(
@@ -84,6 +85,7 @@ class KnownReplicas:
         self._advertised: Addresses = ()
         self.cluster = ""
         self.is_confirmed = False
+        self.members = 0
         self._newest_session = 0
 
     def __repr__(self) -> str:
@@ -93,6 +95,16 @@ class KnownReplicas:
     def all(self) -> Addresses:
         """The seeds, then the advertised addresses, without duplicates."""
         return tuple(dict.fromkeys((*self.seeds, *self._advertised)))
+
+    @property
+    def dedicated(self) -> Addresses:
+        """The advertised addresses if each replica has its own. Empty if they may share a load balancer."""
+        return self._advertised if len(self._advertised) >= max(self.members, 2) else ()
+
+    @property
+    def has_followers(self) -> bool:
+        """Whether the addresses may lead to more than one replica."""
+        return self.members > 1 or len(self.all) > 1
 
     @property
     def learned(self) -> Learned:
@@ -132,11 +144,16 @@ class KnownReplicas:
         self._newest_session = session
         return True
 
+    def update_members(self, members: Any) -> None:
+        """Record the number of replicas that a replica reported. Anything but a count means unknown."""
+        self.members = members if type(members) is int and members > 0 else 0
+
     def update_advertised(self, advertised: Any) -> None:
         """Replace the advertised addresses with a list from a replica. Ignore a malformed list."""
         if isinstance(advertised, list) and 0 < len(advertised) <= ADDRESSES_MAX:
             with contextlib.suppress(TypeError, ValueError):
                 self._advertised = parse_addresses(advertised)
+                self.members = self.members and max(self.members, len(self._advertised))
 
 
 def address_from_environment() -> str | None:

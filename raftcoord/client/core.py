@@ -25,7 +25,7 @@ from raftcoord.client.follower_reads import FollowerReads
 from raftcoord.client.logs import get_logger
 from raftcoord.client.net.backoff import Backoff
 from raftcoord.client.net.resolver import Resolver
-from raftcoord.client.net.standby import StandbyConnections
+from raftcoord.client.net.standby import Attachment, StandbyConnections
 from raftcoord.client.ownership import Owner
 from raftcoord.client.session.dispatcher import Dispatcher
 from raftcoord.client.session.keepalive import Heartbeat
@@ -36,6 +36,7 @@ from raftcoord.client.token_source import TokenSource
 from raftcoord.protocol.errors import ClientClosed, Code, NotConnected, RaftcoordError, SessionLost
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.sessions import NONCE_BYTES
+from raftcoord.protocol.versions import STANDBY_SINCE
 from raftcoord.runtime import Runtime, busy_parts
 
 logger = get_logger(__name__)
@@ -95,11 +96,7 @@ class Core:
         self._resolver = Resolver(runtime.network)
         self._leader_name: object = None  # the replica that last attached the session
         self._standby = StandbyConnections(
-            self._replicas,
-            self._resolver,
-            token,
-            runtime,
-            lambda: (self._leader_name, self.cluster_version or 1),
+            self._replicas, self._resolver, token, runtime, self._on_new_leader
         )
         self._discovery = LeaderDiscovery(self._replicas, self._resolver, token, name, runtime, self._standby)
         self._connection_task: asyncio.Task[None] | None = None
@@ -369,6 +366,7 @@ class Core:
                 is_attached = False
             if is_attached:
                 attached_at = clock.now()
+                self._standby.resume()  # outside code that cancelled this task has cancelled that one too
                 await self._detached.wait()
                 since, warn_after_s = clock.now(), WARN_AFTER_S
                 if clock.now() - attached_at > LIFETIME_MIN_S:
@@ -414,8 +412,9 @@ class Core:
         self._heartbeat = Heartbeat(connection, session, self._runtime.clock, self.disconnect)
         if self._session_timer is None:
             self._watch_session()
-        if connection.proof is not None:
-            self._standby.start(connection.address)
+        if welcome.term or (connection.proof is not None and welcome.version >= STANDBY_SINCE):
+            hello_s = self._runtime.clock.now() - welcome.sent_at
+            self._standby.start(Attachment(connection.address, welcome.server, welcome.term, hello_s))
         self._set_state(ClientState.CONNECTED)
         self.dispatcher.attach(connection)
         self._wake_attach_waiters(None)
@@ -427,6 +426,12 @@ class Core:
             logger.info("connection_left address=%s reason=%s hint=%s", connection.address, reason, hint)
             self._discovery.note_disconnect(connection.address, reason, hint)
             connection.close()
+
+    def _on_new_leader(self, hint: Any) -> None:
+        """Leave a leader that a follower reports as replaced. It may be unable to say so itself."""
+        if (connection := self.dispatcher.connection) is not None:
+            self.follower_reads.avoid_leader(connection.address)
+            self.disconnect("another replica has become the leader", hint)
 
     def _on_closed(self) -> None:
         connection = self.dispatcher.connection

@@ -148,6 +148,15 @@ class FollowerReads:
         self._attempt.cancel()
         return [self._attempt]
 
+    def avoid_leader(self, address: str) -> None:
+        """Stop waiting for the session's leader at endpoint `address`, which has been replaced."""
+        self._failed_addresses[address] = None
+        self._timeouts.note_lost(address)
+        if self._follower is not None and self._follower.server == self._leader():
+            self._abandon_follower(self._follower, "the replica was replaced as the leader")
+        if self._attempt is not None:  # it may be connecting to that leader
+            self._attempt.cancel()
+
     def _mark_used(self) -> None:
         """Restart the idle period, without rescheduling its timer."""
         loop = asyncio.get_running_loop()
@@ -171,7 +180,7 @@ class FollowerReads:
         """
         follower = self._follower
         if follower is None or self._should_replace(follower):
-            if len(self._replicas.all) > 1:
+            if self._replicas.has_followers:
                 self._ensure_connection()
             return None
         if (
@@ -318,7 +327,7 @@ class FollowerReads:
         cluster = self._replicas.cluster
         if follower.cluster != cluster and "" not in (follower.cluster, cluster):
             return True
-        leads = follower.server == self._leader() and len(self._replicas.all) > 1
+        leads = follower.server == self._leader() and self._replicas.has_followers
         return leads and self._runtime.clock.now() - follower.since > LEADER_FALLBACK_S
 
     async def _connect_with_backoff(self) -> None:

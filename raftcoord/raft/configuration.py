@@ -183,6 +183,11 @@ class Configuration:
         for other in sorted(self._replication.connected - {peer}):
             self._outbox.put(other, {"type": m.ADDRESSES, "addresses": {peer: contact.peer_address}})
 
+    @property
+    def member_count(self) -> int:
+        """The number of members in the latest configuration."""
+        return len(self._membership_log.latest.members)
+
     def client_addresses(self, own: str) -> tuple[str, ...]:
         """Return the known client addresses of all members, using `own` for this replica."""
         addresses = {

@@ -529,6 +529,14 @@ class RaftEngine:
         return self._configuration.address_book.client_address_of(leader)
 
     @property
+    def leader_term(self) -> int:
+        return 0 if self.leader_hint() is None else self._core.term
+
+    @property
+    def member_count(self) -> int:
+        return self._configuration.member_count if self._is_recovered else 0
+
+    @property
     def expects_leader(self) -> bool:
         if not self._running or self.is_ready_leader:
             return False

@@ -313,6 +313,14 @@ class Engine(Protocol):
         """Return the client address of the leader, or None if it is unknown."""
 
     @property
+    def leader_term(self) -> int:
+        """The term of the leader that `leader_hint` names, or 0 if the leader is unknown."""
+
+    @property
+    def member_count(self) -> int:
+        """The number of members, including learners."""
+
+    @property
     def expects_leader(self) -> bool:
         """Whether an election is in progress and likely to end soon, possibly with this replica winning."""
 

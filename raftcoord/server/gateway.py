@@ -371,6 +371,7 @@ class Gateway:
             self._promote()
         if (events.needs_housekeeping or is_term_starting) and not self._timekeeper.is_waiting:
             self._hello.retry_held()
+            self._hello.announce_leader()
         if events.follower_reads or self.reads.follower_barrier.queued:
             self.reads.serve(events)
         if self.connections.shared.unflushed:

@@ -68,6 +68,8 @@ class ClientLink(asyncio.Protocol):
         self.problem: str | None = None  # the framing error, if the peer sent invalid data
         self.proof: bytes | None = None  # the authentication proof, valid only on this connection
         self.is_replica = False  # whether the peer has responded to a hello
+        # The term and address of the last leader that the replica reported; None if it reports none.
+        self.leader_notice: tuple[int, Any] | None = None
         self._decoder = FrameDecoder(decode=decode_message)
         self._out: list[bytes] = []
         self._out_bytes = 0

@@ -98,7 +98,7 @@ async def handshake_on_standby(
         TimeoutError: the replica was silent for `timeout_s`.
     """
     replies: asyncio.Queue[Any] = asyncio.Queue()
-    connection.on_message = replies.put_nowait
+    connection.on_message = lambda message: _receive(connection, replies, message)
     connection.on_closed = lambda: replies.put_nowait(None)
     try:
         async with asyncio.timeout(None) as timeout, _SilenceWatchdog(timeout, timeout_s):
@@ -136,8 +136,10 @@ async def connect_and_handshake(
     if endpoint.error is not None:
         raise endpoint.error
     replies: asyncio.Queue[Any] = asyncio.Queue()
-    connection = ClientLink(
-        endpoint.name, on_message=replies.put_nowait, on_closed=lambda: replies.put_nowait(None)
+    connection: ClientLink = ClientLink(
+        endpoint.name,
+        on_message=lambda message: _receive(connection, replies, message),
+        on_closed=lambda: replies.put_nowait(None),
     )
     is_complete = False
     try:
@@ -166,6 +168,22 @@ async def connect_and_handshake(
     finally:
         if not is_complete:
             connection.close()
+
+
+def _receive(connection: ClientLink, replies: asyncio.Queue[Any], message: Any) -> None:
+    """Queue a handshake response. Leader notifications can arrive just before and after it."""
+    notice = leader_notice(message)
+    connection.leader_notice = notice or connection.leader_notice
+    if notice is None or is_hello(message):
+        replies.put_nowait(message)
+
+
+def leader_notice(message: Any) -> tuple[int, Any] | None:
+    """Return the leader's term and address from a notification or a hello response, if it has them."""
+    payload = message[-1] if type(message) is tuple or is_hello(message) else None
+    if type(payload) is dict and type(payload.get("term")) is int:
+        return payload["term"], payload.get("leader")
+    return None
 
 
 def _with_proof(hello: list[Any], side: ClientAuthExchange, response: Any) -> tuple[list[Any] | None, Any]:

@@ -10,6 +10,8 @@ Invariants:
      serve another one at the same address. A restored cluster keeps its id.
   5. The client never returns from a restored cluster to its predecessor, whose replicas may come back.
      Session ids tell them apart: the restored cluster's are higher than any that the predecessor issues.
+  6. A follower's connection is reused, so a search needs one handshake per replica, however long it runs.
+     Only an endpoint that may be a load balancer gets new connections, which may reach the leader.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ import msgspec
 
 from raftcoord.client.addresses import ADDRESSES_MAX, KnownReplicas
 from raftcoord.client.limit_errors import explain_limit
-from raftcoord.client.net.backoff import ConnectTimeouts
+from raftcoord.client.net.backoff import Backoff, ConnectTimeouts
 from raftcoord.client.net.connection import ClientLink
 from raftcoord.client.net.handshake import is_hello, permanent_rejection, try_handshake
 from raftcoord.client.net.resolver import Endpoint, Resolver
@@ -35,6 +37,8 @@ from raftcoord.protocol.errors import STANDBY_CODES, Code, RaftcoordError, Sessi
 from raftcoord.runtime import Runtime
 
 SILENT_PAUSE_S: Final = 3.0  # between retries of unresponsive addresses, while others respond
+# Initial and longest delay between new connections to a possible load balancer, while no leader is known.
+REDIAL_PAUSE_S: Final = (1.0, 10.0)
 _SELF_EXPLANATORY_CODES: Final = frozenset(
     {Code.OTHER_CLUSTER, Code.UNAUTHENTICATED, Code.UNSUPPORTED_VERSION, Code.UPGRADE_NEEDED}
 )
@@ -55,6 +59,8 @@ class Welcome(msgspec.Struct, frozen=True):
     replicas: Any = None  # the client addresses of all replicas
     cluster: str = ""  # the cluster id
     version: int = 1  # the cluster version; the first release does not report it
+    term: int = 0  # the leader's term; 0 before release 0.4.0
+    members: Any = None  # the number of replicas
 
 
 class _Rejection(msgspec.Struct, frozen=True):
@@ -92,6 +98,8 @@ class LeaderDiscovery:
         self._timeouts = ConnectTimeouts()
         # when to retry an unresponsive address; None between searches
         self._silent_due_at: float | None = None
+        self._redial_backoff = Backoff(runtime.rng, *REDIAL_PAUSE_S)
+        self._redial_at: dict[str, float] = {}  # by endpoint name; empty between searches
         self._rejections: dict[Endpoint, _Rejection] = {}  # since the session was last attached; newest last
         self.last_problem = "no connection attempt yet"
         self.no_hello_in_flight = asyncio.Event()  # clear while a replica may be opening a session
@@ -144,7 +152,10 @@ class LeaderDiscovery:
             if isinstance(response, Welcome):
                 self._silent_due_at = None
                 self._rejections.clear()
+                self._redial_at.clear()
+                self._redial_backoff.reset()
                 self._replicas.update_advertised(response.replicas)
+                self._replicas.update_members(response.members)
                 return response
             rejections.pop(endpoint.name, None)
             rejections[endpoint.name] = response
@@ -161,6 +172,7 @@ class LeaderDiscovery:
     def _note_rejection(self, endpoint: Endpoint, rejection: _Rejection) -> None:
         if len(self._rejections) >= ADDRESSES_MAX:  # hints can name any address
             self._rejections.clear()
+            self._redial_at.clear()
         self._rejections.pop(endpoint, None)
         self._rejections[endpoint] = rejection
         self.last_problem = _summarize_rejections(self._rejections)
@@ -221,7 +233,7 @@ class LeaderDiscovery:
         # advertised address may be reachable only from the replicas.
         others.sort(
             key=lambda endpoint: (
-                endpoint.name not in self._standby,
+                not self._standby.count(endpoint.name),
                 self._timeouts.penalty(endpoint.name),
                 endpoint.address not in seeds,
                 rng.random(),
@@ -233,6 +245,40 @@ class LeaderDiscovery:
         return sorted(endpoints, key=lambda endpoint: self._timeouts.penalty(endpoint.name))
 
     async def _try_endpoint(self, endpoint: Endpoint, session: ClientSession) -> Welcome | _Rejection:
+        """Send a hello on each standby connection to an endpoint, then on a new connection if necessary."""
+        if self._replicas.is_foreign(endpoint.port):
+            return _Rejection(None, FOREIGN)
+        rejections: list[_Rejection] = []
+        for _ in range(self._standby.count(endpoint.name)):
+            response = await self._send_hello(endpoint, session, self._standby.take(endpoint.name))
+            if isinstance(response, Welcome) or response.code not in (None, *STANDBY_CODES):
+                return response
+            rejections.append(response)
+        if rejections and not await self._should_redial(endpoint, rejections):
+            return rejections[-1]
+        return await self._send_hello(endpoint, session, None)
+
+    async def _should_redial(self, endpoint: Endpoint, rejections: list[_Rejection]) -> bool:
+        """Whether a new connection may reach the leader, although the standby connections did not."""
+        if self._standby.is_dedicated(endpoint.name) or all(each.code is None for each in rejections):
+            return False
+        payloads = (each.payload for each in rejections if each.code == Code.NOT_LEADER)
+        hints = [hint for hint in map(_valid_hint, payloads) if hint is not None]
+        if hints:  # redial if the leader advertises this endpoint, or one that the client cannot reach
+            leaders = await self._resolver.resolve(hints)
+            unreachable = [each for each, rejection in self._rejections.items() if rejection.code is None]
+            return endpoint in leaders or all(leader in unreachable for leader in leaders)
+        # Usually there is no leader, and handshakes would slow the election. But these followers may be
+        # partitioned from the other replicas behind a load balancer.
+        now = self._runtime.clock.now()
+        is_due = now >= self._redial_at.setdefault(endpoint.name, now + REDIAL_PAUSE_S[0])
+        if is_due:
+            self._redial_at[endpoint.name] = now + self._redial_backoff.next_s()
+        return is_due
+
+    async def _send_hello(
+        self, endpoint: Endpoint, session: ClientSession, standby: ClientLink | None
+    ) -> Welcome | _Rejection:
         options = {
             "session": session.id,
             "nonce": session.nonce,
@@ -240,9 +286,8 @@ class LeaderDiscovery:
             "name": self._client_name,
             "cluster": self._replicas.cluster,
             "stays": True,
+            "notify": True,
         }
-        if self._replicas.is_foreign(endpoint.port):
-            return _Rejection(None, FOREIGN)
         try:
             outcome = await try_handshake(
                 self._timeouts,
@@ -252,7 +297,7 @@ class LeaderDiscovery:
                 options,
                 self._token,
                 self.no_hello_in_flight.clear,
-                self._standby.take(endpoint.name),
+                standby,
             )
         finally:
             self.no_hello_in_flight.set()
@@ -269,8 +314,8 @@ class LeaderDiscovery:
             )
         if isinstance(response, Welcome):
             return response
-        if response.code in STANDBY_CODES and connection.proof is not None:
-            self._standby.keep(endpoint.name, connection)  # cheaper to keep than another handshake
+        if response.code in STANDBY_CODES and (connection.proof is not None or connection is standby):
+            self._standby.keep(connection)  # cheaper to keep than another handshake
         else:
             connection.close()
         return response
@@ -295,8 +340,18 @@ def _parse_hello_response(
         replicas = payload.get("replicas")
         cluster = str(payload.get("cluster", ""))
         version = int(payload.get("version", 1))
+        term, members = int(payload.get("term", 0)), payload.get("members")
         welcome = Welcome(
-            connection, session_id, ttl_s, payload["server"], sent_at, replicas, cluster, version
+            connection,
+            session_id,
+            ttl_s,
+            payload["server"],
+            sent_at,
+            replicas,
+            cluster,
+            version,
+            term,
+            members,
         )
     except (AttributeError, TypeError, KeyError, ValueError, OverflowError):
         return _Rejection(None, "sent a malformed handshake response")

@@ -18,6 +18,8 @@ Invariants:
   8. Every replica refuses a client that lacks a required token before it reveals the leader's address.
   9. A replica that cannot authenticate a client yet says that it is waiting, but names no replicas.
   10. A client may send another hello on a standby connection. Each hello is authorized again.
+  11. A standby connection that asked for it learns of each new leader, since a lost leader cannot redirect
+     its clients. Other connections get no such notification: older clients would close them.
 """
 
 from __future__ import annotations
@@ -111,6 +113,7 @@ class HelloHandler:
         self._authenticator = authenticator
         self._authorizer = authorizer
         self._has_warned = False
+        self._announced_term = 0
         self._held: list[tuple[Connection, Any]] = []  # hellos waiting for an election to finish
         self._held_timer: asyncio.TimerHandle | None = None
 
@@ -204,6 +207,7 @@ class HelloHandler:
         if error is not None:
             refuse(connection, Code.UNAUTHENTICATED, error)
             return
+        connection.wants_leader_notices = type(message[-1]) is dict and message[-1].get("notify") is True
         if kind == "observer" and self.phase is Phase.STARTING:
             refuse(connection, Code.BUSY, "this replica is starting")
             return
@@ -262,6 +266,20 @@ class HelloHandler:
         """Respond to held hellos if the election is over. Called during housekeeping."""
         if self._held and not self._engine.expects_leader:
             self.release_held()
+
+    def announce_leader(self) -> None:
+        """Notify standby connections if there is a new leader (invariant 11). Called during housekeeping."""
+        term = self._engine.leader_term
+        if term <= self._announced_term:
+            return
+        self._announced_term = term
+        notice = (0, int(Code.OK), self._leader_notice())
+        for connection in self._connections.shared.standby_handlers:
+            if connection.wants_leader_notices:
+                connection.send(notice)
+
+    def _leader_notice(self) -> dict[str, Any]:
+        return {"term": self._engine.leader_term, "leader": self._engine.leader_hint()}
 
     def release_held(self) -> None:
         """Admit or redirect all held hellos, whether or not a leader is known."""
@@ -342,6 +360,8 @@ class HelloHandler:
             "cluster": self._machine.identity or "",
             "version": connection.announced_version,
         }
+        if connection.wants_leader_notices:
+            payload |= {**self._leader_notice(), "members": self._engine.member_count}
         connection.send_at_once((MAGIC, PROTOCOL_VERSION, int(Code.OK), payload))
 
 

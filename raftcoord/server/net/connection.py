@@ -163,6 +163,7 @@ class Connection(asyncio.Protocol):
         "session",
         "state",
         "ttl_ms",
+        "wants_leader_notices",
     )
 
     def __init__(self, shared: ConnectionContext, handler: Handler) -> None:
@@ -183,6 +184,7 @@ class Connection(asyncio.Protocol):
         self.ttl_ms = 0
         self.announced_replicas: tuple[str, ...] = ()  # the addresses last sent to the client
         self.announced_version = 0  # the cluster version last sent to the client
+        self.wants_leader_notices = False  # whether its hello had the option `notify`
         self.is_over_limit = False  # accepted beyond the connection limit
         self.peer = "?"
         self.principal = ANONYMOUS

@@ -1,4 +1,4 @@
-"""Standby connections to followers, which spare authenticated clients a handshake after a failover."""
+"""Standby connections to followers, which report a new leader and spare clients a handshake with it."""
 
 from __future__ import annotations
 
@@ -10,12 +10,13 @@ from typing import Any
 
 import pytest
 from autojump_loop import let_pass, until
-from fake_replica import on_jumping_time
-from server_harness import RawClient, leader_of, serving, serving_three, session_options
+from fake_replica import Peer, on_jumping_time, refusal, unconnected, welcome
+from server_harness import RawClient, leader_and_followers, leader_of, serving, serving_three, session_options
 
 from raftcoord import Admin, aio
-from raftcoord.client.net.standby import PAUSE_S, RETRY_AFTER_S
+from raftcoord.client.net.standby import PAUSE_S, RENEW_AFTER_S, RETRY_AFTER_S
 from raftcoord.client.states import ClientState
+from raftcoord.objects.store.operations import Changes
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
 from raftcoord.server.net.connection import OBSERVER_IDLE_TIMEOUT_S, ConnectionState
@@ -133,8 +134,7 @@ async def test_who_has_only_one_asks_it_first_who_leads(tmp_path: Path) -> None:
     async with serving_three(tmp_path, secret=SECRET) as servers, connected(servers) as client:
         await let_pass(LEISURE_S)
         for _ in range(4):
-            name = next(iter(client.core._standby._ready))
-            client.core._standby._close(name)
+            client.core._standby._ready[0].connection.close()
             accepted = sum(server.metrics.connections_accepted for server in servers)
             client.core.disconnect("the test wants it")
             await until(lambda: client.state is ClientState.CONNECTED)
@@ -153,3 +153,115 @@ async def test_a_search_needs_one_handshake_however_long_it_takes(tmp_path: Path
             await server.stop(graceful=False)
         await until(lambda: client.state is ClientState.LOST)
         assert last.metrics.connections_accepted <= accepted + 1
+
+
+async def test_only_a_standby_that_asked_is_told_of_a_new_leader(tmp_path: Path) -> None:
+    async with serving_three(tmp_path) as servers:
+        leader, (follower, _) = await leader_and_followers(servers)
+        new, old = [await RawClient.connect(follower) for _ in range(2)]
+        first = (await new.hello("standby", {"notify": True}))[3]
+        assert (first["leader"], first["members"]) == (leader.config.listen, 3)
+        assert "term" not in (await old.hello("standby", {}))[3]
+        await leader.stop(graceful=False)
+        sequence, code, notice = await new.receive()
+        await until(lambda: any(server.gateway.is_serving for server in servers))
+        assert (sequence, code, notice["leader"]) == (0, Code.OK, leader_of(servers).config.listen)
+        assert notice["term"] > first["term"]
+        assert (await old.hello("standby", {}))[0] == MAGIC
+
+
+def two_replicas(leader: Peer, follower: Peer, *, follower_term: int = 5) -> None:
+    """Make two fake replicas the leader of term 5 and its follower."""
+    both = {"replicas": [leader.address, follower.address], "members": 2}
+    leader.hello = lambda number, options: welcome(server="leader", term=5, **both)
+    follower.hello = lambda number, options: (
+        refusal(Code.NOT_LEADER, leader.address)
+        if "session" in options
+        else welcome(0, server="follower", term=follower_term, **both)
+    )
+
+
+@unconnected()
+async def test_only_a_later_term_ends_the_connection(
+    client: aio.Client, leader: Peer, follower: Peer
+) -> None:
+    two_replicas(leader, follower)
+    await client.connect()
+    await let_pass(1)
+    for term in (0, 4, 5):
+        follower.send([0, Code.OK, {"term": term, "leader": follower.address}])
+    await let_pass(1)
+    assert len(leader.connections) == 1
+    follower.hello = lambda number, options: welcome(server="follower", term=6)
+    notice = [0, Code.OK, {"term": 6, "leader": follower.address}]
+    connections = len(follower.connections)
+    follower.send(notice)
+    await until(lambda: not leader.connections[0].open)
+    await aio.Variable("x", client).set(1)
+    assert [request.connection for request in follower.requests] == [connections]
+
+
+@unconnected()
+async def test_a_term_of_another_cluster_is_followed_once(
+    client: aio.Client, leader: Peer, follower: Peer
+) -> None:
+    """A replica of the cluster that a restore has replaced can be in a higher term."""
+    two_replicas(leader, follower, follower_term=99)
+    await client.connect()
+    await let_pass(3 * RENEW_AFTER_S)
+    assert len(leader.connections) == 2
+
+
+@unconnected()
+async def test_a_notification_is_not_mistaken_for_the_hello_response(
+    client: aio.Client, leader: Peer, follower: Peer
+) -> None:
+    two_replicas(leader, follower)
+    await client.connect()
+    await let_pass(1)
+
+    def notify_and_welcome(number: int, options: dict[str, Any]) -> list[Any]:
+        follower.send([0, Code.OK, {"term": 6, "leader": follower.address}])
+        return welcome(server="follower", term=6)
+
+    follower.hello, connections = notify_and_welcome, len(follower.connections)
+    leader.connections[0].transport.abort()
+    await until(lambda: not leader.connections[0].open)
+    await aio.Variable("x", client).set(1)
+    assert follower.requests[-1].connection == connections
+
+
+@unconnected()
+async def test_older_replicas_get_no_standby_without_a_token(
+    client: aio.Client, leader: Peer, follower: Peer
+) -> None:
+    leader.hello = lambda number, options: welcome(version=3)
+    follower.hello = lambda number, options: refusal(Code.NOT_LEADER, leader.address)
+    await client.connect()
+    await let_pass(LEISURE_S)
+    assert all("session" in options for options in (*leader.hellos, *follower.hellos))
+
+
+async def test_the_last_one_is_replaced_at_once(tmp_path: Path) -> None:
+    async with serving_three(tmp_path, secret=SECRET) as servers, connected(servers):
+        await let_pass(1)
+        (watched,) = (server for server in servers if standby_count(server))
+        await watched.stop(graceful=False)
+        await let_pass(2)
+        assert sum(map(standby_count, servers)) == 1
+
+
+@unconnected()
+async def test_a_long_poll_leaves_the_old_leader_too(
+    client: aio.Client, leader: Peer, follower: Peer
+) -> None:
+    two_replicas(leader, follower)
+    await client.connect()
+    await let_pass(1)
+    standby = follower.connections[-1]
+    follower.hello = lambda number, options: refusal(Code.BUSY)  # so the long poll goes to the leader
+    poll = await client.subscribe(Changes(None, "config/", 0))
+    await leader.until(lambda peer: bool(peer.follows))
+    standby.send([0, Code.OK, {"term": 6, "leader": follower.address}])
+    await let_pass(0.1)
+    assert poll.result() is None
