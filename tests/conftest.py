@@ -39,6 +39,7 @@ SLOW: Final = frozenset(
         "integration/test_backup.py",
         "integration/test_celery_workers.py",
         "integration/test_first_release.py",
+        "integration/test_haproxy.py",
         "integration/test_other_systems.py",
         "integration/test_own_backups.py",
         "integration/test_reconnect_storm.py",

@@ -130,7 +130,8 @@ class Admin:
         """Return each replica's status by address, or an `ObserveError` if the replica is unreachable.
 
         All members are queried, including those discovered from the first responses. If the addresses lead to
-        several clusters, the result covers all of them.
+        several clusters, the result covers all of them. A replica behind a load balancer has the key
+        "name@address".
 
         Args:
             timeout: the timeout for each round trip. An unresponsive replica gets more time if its peers are

@@ -7,6 +7,7 @@ Invariants:
   3. A request goes to the one cluster that the seed addresses lead to (`clusters.py`). If they lead to
      several, nothing is sent. A replica that is discovered later must show that it belongs to this cluster,
      on the connection that carries the request.
+  4. An address may be a load balancer, where each connection can reach another replica (`balancer.py`).
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from raftcoord.admin.balancer import add_balanced_replicas, connect_to_replica
 from raftcoord.admin.clusters import (
     Cluster,
     Status,
@@ -73,7 +75,7 @@ class Discovery:
         """Return each replica's status or error, by address.
 
         The key is the address at which the replica responded or, if it did not, the address that its peers
-        know.
+        know. Behind a load balancer it is "name@address".
 
         Args:
             timeout_s: the timeout for each round trip.
@@ -84,8 +86,8 @@ class Discovery:
         scan.query(self.addresses, timeout_s)
         can_retry_slow = True
         for _ in range(_ROUNDS_MAX):
-            if is_enough(successful_statuses(scan.by_address())):
-                break
+            if is_enough(successful_statuses(results := scan.by_address())):
+                return results
             named = {
                 each: cluster for each, cluster in scan.absent_members().items() if each not in scan.endpoints
             }
@@ -95,7 +97,7 @@ class Discovery:
                 can_retry_slow = False
             else:
                 break
-        return scan.by_address()
+        return add_balanced_replicas(scan.by_address(), self.addresses, timeout_s, self.token.find())
 
     def ask_each(
         self, request: str, timeout_s: float = TIMEOUT_S, *, skips_silent: bool = False
@@ -111,7 +113,7 @@ class Discovery:
             try:
                 if isinstance(status, ObserveError):
                     raise status
-                with ReplicaConnection(address, timeout_s, self.token.find()) as connection:
+                with connect_to_replica(address, status["name"], timeout_s, self.token.find()) as connection:
                     results[address] = connection.ask(request, timeout_s=timeout_s)
             except RequestRefused as refusal:
                 raise exception_for(refusal.code, str(refusal.payload)) from None
@@ -169,7 +171,8 @@ class Discovery:
     ) -> Reached:
         """Send a request to a replica after checking that it belongs to `cluster`. Raises ObserveError."""
         deadline = time.monotonic() + timeout_s
-        connection = ReplicaConnection(address, timeout_s, self.token.find())
+        name = cluster.statuses[address]["name"] if address in cluster.statuses else None
+        connection = connect_to_replica(address, name, timeout_s, self.token.find())
         try:
             status = connection.ask("status", timeout_s=min(HELLO_TIMEOUT_S, deadline - time.monotonic()))
             # Check on this very connection: since the scan, a replica of another cluster may have taken over

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from raftcoord.admin.balancer import address_of
 from raftcoord.admin.clusters import is_serving_leader as is_leader
 from raftcoord.admin.observer import ObserveError
 from raftcoord.protocol.errors import NotConnected, RequestImpossible
@@ -31,7 +32,7 @@ def list_members(results: Mapping[str, dict[str, Any] | ObserveError]) -> list[d
         "id": status["id"],
         "standing": status["standing"],
         "peer_address": status["peer_address"],
-        "client_address": status["leader_address"] if is_leading else address,
+        "client_address": status["leader_address"] if is_leading else address_of(address),
         "is_leader": is_leading,
         "connected": status["problem"] is None,
         "behind": 0 if is_leading else None,

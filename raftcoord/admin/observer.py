@@ -125,6 +125,9 @@ class ReplicaConnection:
             trip can wait for an fsync on the replica.
         credential: the token or secret to authenticate with. If given, the connection uses TLS.
 
+    Attributes:
+        server: the replica's name.
+
     Raises:
         ObserveError: the replica is unreachable, or did not respond in time.
     """
@@ -146,7 +149,8 @@ class ReplicaConnection:
             try:
                 options = {} if credential is None else self._authenticate(credential, hello_timeout_s)
                 self._socket.sendall(encode_frame([MAGIC, PROTOCOL_VERSION, "observer", options]))
-                _extract_payload(self._receive(time.monotonic() + hello_timeout_s), 4)
+                welcome = _extract_payload(self._receive(time.monotonic() + hello_timeout_s), 4)
+                self.server = welcome.get("server") if type(welcome) is dict else None
             except BaseException:
                 self._socket.close()
                 raise

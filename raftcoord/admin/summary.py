@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any, Final
 
+from raftcoord.admin.balancer import label_of
 from raftcoord.admin.clusters import find_leader, format_multiple_clusters, group_by_cluster
 from raftcoord.admin.observer import ObserveError, RequestRefused
 from raftcoord.protocol.errors import Code
@@ -133,7 +134,7 @@ def _unreachable_row(
         (status["name"], peer)
         for status in statuses
         for peer in status["peers"]
-        if peer["client_address"] == address
+        if address in (peer["client_address"], label_of(peer["name"], peer["client_address"]))
     ]
     reached_by = [name for name, peer in peers if peer["connected"]]
     runs = True if reached_by or isinstance(error, RequestRefused) else False if error.is_closed else None

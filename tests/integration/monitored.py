@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final
+from typing import Any, Final, Self
 from urllib.parse import quote
 from urllib.request import urlopen
 
@@ -52,8 +52,8 @@ def shortened_rules() -> dict[str, Any]:
     return rules
 
 
-class Monitored:
-    """A cluster on 127.0.0.1 and a Prometheus that scrapes it.
+class Replicas:
+    """A cluster on 127.0.0.1, with ops ports.
 
     Args:
         folder: an empty directory for all files.
@@ -63,17 +63,15 @@ class Monitored:
     def __init__(self, folder: Path, **settings: Any) -> None:
         self._folder, self._settings = folder, settings
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
-        self._reserved = reserve([0] * 10)
+        self._reserved = reserve([0] * 9)
         ports = [port.address for port in self._reserved]
-        self.clients, peers, self._http = (
+        self.clients, self._peers, self._http = (
             dict(zip(NAMES, ports[at : at + 3], strict=True)) for at in (0, 3, 6)
         )
-        self._peers, self._prometheus = peers, ports[9]
 
-    def __enter__(self) -> Monitored:
+    def __enter__(self) -> Self:
         for name in NAMES:
             self.start(name)
-        self._start_prometheus()
         return self
 
     def __exit__(
@@ -114,6 +112,27 @@ class Monitored:
     def signal(self, name: str, number: int) -> None:
         """Send a signal to a process."""
         self._processes[name].send_signal(number)
+
+    def _run(self, name: str, command: list[str], environment: dict[str, str] | None = None) -> None:
+        with (self._folder / f"{name}.log").open("ab") as log:
+            self._processes[name] = subprocess.Popen(
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                env={**os.environ, **(environment or {})},
+            )
+
+
+class Monitored(Replicas):
+    """A cluster and a Prometheus that scrapes it."""
+
+    def __enter__(self) -> Self:
+        super().__enter__()
+        self._reserved += reserve([0])
+        self._prometheus = self._reserved[-1].address
+        self._start_prometheus()
+        return self
 
     def leader(self) -> str:
         """Wait for a leader and return its name."""
@@ -171,16 +190,6 @@ class Monitored:
                 return True
         except OSError:
             return False
-
-    def _run(self, name: str, command: list[str], environment: dict[str, str] | None = None) -> None:
-        with (self._folder / f"{name}.log").open("ab") as log:
-            self._processes[name] = subprocess.Popen(
-                command,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env={**os.environ, **(environment or {})},
-            )
 
     def _query_api(self, what: str) -> Any:
         with urlopen(f"http://{self._prometheus}/api/v1/{what}", timeout=5) as answer:

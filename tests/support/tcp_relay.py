@@ -1,8 +1,10 @@
-"""A loopback relay that acts as a man in the middle in TLS tests."""
+"""Loopback relays: a man in the middle for TLS tests, and a load balancer."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 from raftcoord.runtime import LoopNetwork
@@ -52,3 +54,41 @@ class Relay(asyncio.Protocol):
 async def listen(address: str, make: Any, certificate: Certificate | None) -> asyncio.AbstractServer:
     host, _, port = address.rpartition(":")
     return await LoopNetwork().listen(make, host, int(port), certificate)
+
+
+class Balancer:
+    """A TCP load balancer that passes each connection to the address that `choose` returns."""
+
+    def __init__(self, choose: Callable[[], str]) -> None:
+        self.choose = choose
+        self.chosen: list[str] = []
+        self._tasks: list[asyncio.Task[None]] = []
+
+    @contextlib.asynccontextmanager
+    async def listening(self, address: str) -> AsyncIterator[Balancer]:
+        host, _, port = address.rpartition(":")
+        server = await asyncio.start_server(self._accept, host, int(port))
+        try:
+            yield self
+        finally:
+            server.close()
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.chosen.append(self.choose())
+        self._tasks.append(task := asyncio.create_task(self._relay(self.chosen[-1], reader, writer)))
+        task.add_done_callback(lambda _: writer.close())
+
+    async def _relay(self, address: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        host, _, port = address.rpartition(":")
+        far_reader, far_writer = await asyncio.open_connection(host, int(port))
+        with contextlib.closing(far_writer):
+            await asyncio.gather(_copy(reader, far_writer), _copy(far_reader, writer))
+
+
+async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with contextlib.closing(writer), contextlib.suppress(OSError):
+        while data := await reader.read(65_536):
+            writer.write(data)
