@@ -567,7 +567,10 @@ def silent_links(seed: int) -> Scenario:
 
 
 def silent_leaders(seed: int) -> Scenario:
-    """Leaders pause for almost a session TTL, so clients must find the next leader quickly."""
+    """Leaders pause for almost a session TTL, so clients must find the next leader quickly.
+
+    The second time, a follower pauses too. No new leader is reported, so only keepalives reveal the silence.
+    """
     hold_ms = seeded_rng(seed, "silent leaders").choice((300, 2500))
     holder = (Step(kind="lock", name="l1", timeout_ms=9000, hold_ms=hold_ms, think_ms=100),) * 4
     return Scenario(
@@ -575,7 +578,8 @@ def silent_leaders(seed: int) -> Scenario:
         settings=QUICK,
         clients=(ClientPlan(ttl_ms=3000, threads=(holder,)),) * 2 + (writer(60, 100),),
         faults=tuple(
-            Fault(at_ms=at_ms, kind="pause", target="leader", last_ms=2700) for at_ms in (600, 3800)
+            Fault(at_ms=at_ms, kind="pause", target=target, last_ms=2700)
+            for at_ms, target in ((600, "leader"), (3790, "follower"), (3800, "leader"))
         ),
         heal_ms=6800,
     )
