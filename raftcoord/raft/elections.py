@@ -3,7 +3,8 @@
 PySyncObj (`pysyncobj_adapter.py`) casts and counts votes, but trusts every message and would campaign
 whenever its deadline passes. This module filters its input and runs a pre-vote first, so a replica that
 cannot win never increments the term. Losing the connection to the leader starts a *fast election* without
-waiting for the timeout, because a killed process closes its sockets.
+waiting for the timeout, because a killed process closes its sockets. The pre-vote also measures the
+round-trip time, with which the later steps of a fast election scale (`timeouts.py`).
 
 Invariants:
   1. An election starts only after a quorum has granted a pre-vote for that term (it hears no leader and would
@@ -34,7 +35,7 @@ logger = logging.getLogger(__name__)
 
 # Fast elections: the stagger between consecutive voters, the retry delay, and how long fast timeouts apply.
 _RANK_DELAY_S: Final = 0.02
-_PREFERRED_ATTEMPTS: Final = 3  # pre-vote attempts during which the lower id wins a tie
+_PREFERRED_ATTEMPTS: Final = 3  # answered pre-vote rounds during which the lower id wins a tie
 _FAST_RETRY_S: Final = (0.015, 0.035)
 _FAST_PERIOD_S: Final = 2.0
 _LAG_GRACE_S: Final = 1.0  # under write load, a healthy follower always trails a little
@@ -72,7 +73,8 @@ class Elections:
         self._outbox = outbox
         self._clock = runtime.clock
         self._rng = runtime.rng
-        self._timeout_s = config.election_timeout_ms / 1000
+        self._timeout_s = config.election_timeout_ms / 1000  # as configured
+        self._timeouts = core.timeouts
         self.is_active = self.was_routine = False
         self._routine_until, self._routine_term = _NEVER, 0
         self.was_repaired = vote_floor.durable_mark is not None
@@ -84,7 +86,9 @@ class Elections:
         self._forced_term = -1
         self._transfer_term = -1
         self._pre_vote_term = -1
-        self._attempts = 0  # pre-vote rounds for `_pre_vote_term`
+        self._attempts = 0  # pre-vote rounds for `_pre_vote_term`, not counting those before any response
+        self._unanswered_since: float | None = None  # when the first round began, until there is a response
+        self._rival_granted = (-1, _NEVER)  # the latest term for which we granted a pre-vote, and when first
         self._pre_votes: set[str] = set()
         self._votes_received: tuple[int, set[str]] = (0, set())  # a term, and who voted for us in it
         # Each peer's last pre-vote request that arrived while the leader seemed alive.
@@ -173,6 +177,7 @@ class Elections:
             # Until then no timeout can expire and the state above cannot change, so `accept_leader` may take
             # its fast path.
             self._routine_until = min(self._leader_commit_at + _LAG_GRACE_S, now + self._timeout_s / 2)
+        self._timeouts.record_contact(now, now - self._leader_heard_at)
         self._leader_heard_at = now
         self._core.fast_election_until = _NEVER
         # The leader is back. Pre-votes granted during its silence must not be used to depose it.
@@ -184,7 +189,8 @@ class Elections:
         """Whether this replica is the leader, or has heard from the leader within the election timeout."""
         if self._core.role is Role.LEADER:
             return True
-        return self._core.leader is not None and self._clock.now() - self._leader_heard_at < self._timeout_s
+        silence_s = self._clock.now() - self._leader_heard_at
+        return self._core.leader is not None and silence_s < self._timeouts.timeout_s
 
     @property
     def lag_entries(self) -> int:
@@ -220,6 +226,11 @@ class Elections:
         for peer, body in refused.items():
             self._reply_to_pre_vote(peer, body)
 
+    def on_peer_up(self) -> None:
+        """Restart the round-trip measurement, because earlier pre-vote requests may have reached no peer."""
+        if self._unanswered_since is not None:
+            self._unanswered_since = self._clock.now()
+
     def activate(self) -> None:
         """Start voting and campaigning, after a restart or once bootstrap is complete.
 
@@ -230,6 +241,7 @@ class Elections:
         self._start_fast_election(self._voters)
 
     def _start_fast_election(self, candidates: list[str]) -> None:
+        self._timeouts.excuse_term(self._core.term)
         if not self.is_voter:
             return
         now = self._clock.now()
@@ -242,6 +254,7 @@ class Elections:
     def tick(self) -> None:
         """Start an election if this replica is not the leader and one is due."""
         core = self._core
+        self._timeouts.record_term(core.term)
         if (
             core.role is not Role.LEADER
             and core.election_deadline < self._clock.now()
@@ -261,12 +274,13 @@ class Elections:
         # request holds only for its own term, or it could later depose a healthy leader.
         if self._core.transfer_requested and self._transfer_term == self._core.term:
             self._forced_term = term
+            self._timeouts.excuse_term(self._core.term)
             return True
         if not self.other_voters:
             return True
         # Pre-vote (thesis, 9.6). Without it, a partitioned replica would increment its term at every timeout
         # and depose a healthy leader when the partition heals.
-        if self._pre_vote_term == term and 2 * len(self._pre_votes) > len(self._voters):
+        if self._pre_vote_term == term and self._has_pre_vote_quorum():
             self._pre_vote_term = -1
             logger.info("election_started term=%d pre_votes=%s", term, ",".join(sorted(self._pre_votes)))
             return True
@@ -275,10 +289,14 @@ class Elections:
         return False
 
     def _request_pre_votes(self, term: int) -> None:
-        fast = self._clock.now() < self._core.fast_election_until
-        low_s, high_s = _FAST_RETRY_S if fast else (self._timeout_s / 2, self._timeout_s)
-        self._retry_at = self._clock.now() + draw_timeout_s(self._rng, low_s, high_s)
-        self._attempts = self._attempts + 1 if self._pre_vote_term == term else 1
+        now, timeouts = self._clock.now(), self._timeouts
+        if self._pre_vote_term != term:
+            self._attempts, self._unanswered_since = 1, now
+        elif self._unanswered_since is None:
+            self._attempts += 1
+        fast = now < self._core.fast_election_until
+        low_s, high_s = _FAST_RETRY_S if fast else (timeouts.timeout_s / 2, timeouts.timeout_s)
+        self._retry_at = now + draw_timeout_s(self._rng, low_s, high_s) + timeouts.round_trip_s
         self._pre_vote_term, self._pre_votes = term, {self._name}
         self.pre_votes_started += 1
         for other in self.other_voters:
@@ -307,6 +325,9 @@ class Elections:
             and self._attempts <= _PREFERRED_ATTEMPTS
         )
 
+    def _has_pre_vote_quorum(self) -> bool:
+        return 2 * len(self._pre_votes) > len(self._voters)
+
     def _is_pre_candidate(self) -> bool:
         return self._pre_vote_term == self._core.term + 1 and self._clock.now() < self._retry_at
 
@@ -315,7 +336,8 @@ class Elections:
         if not self._is_promotable:
             return self._clock.now() + self._timeout_s  # an expired deadline would make the timer spin
         deadline = self._core.election_deadline
-        return max(deadline, self._retry_at) if self._pre_vote_term == self._core.term + 1 else deadline
+        is_asking = self._pre_vote_term == self._core.term + 1 and not self._has_pre_vote_quorum()
+        return max(deadline, self._retry_at) if is_asking else deadline
 
     # Message handlers
 
@@ -339,6 +361,9 @@ class Elections:
         granted = self.grants_pre_vote(peer, body["term"], last)
         self._outbox.put(peer, {"type": m.PRE_VOTE_REPLY, "term": body["term"], "granted": granted})
         own, now = (self._journal.last_term, self._journal.last_index), self._clock.now()
+        if granted and self._rival_granted[0] != body["term"]:
+            self._rival_granted = body["term"], now
+            self._wait_for_rival()
         if last < own and now < self._core.fast_election_until:  # the peer cannot win: do not wait for it
             self._core.election_deadline = min(self._core.election_deadline, now)
 
@@ -348,8 +373,29 @@ class Elections:
             self._core.observe_term(envelope["term"])
         # A delayed grant for an earlier term says nothing about the current leader, and a learner's grant is
         # no part of a quorum (invariants 1 and 3).
-        elif body["granted"] and body["term"] == self._pre_vote_term == term + 1 and peer in self._voters:
-            self._pre_votes.add(peer)
+        elif body["term"] == self._pre_vote_term == term + 1 and peer in self._voters:
+            self._measure_round_trip()
+            if body["granted"]:
+                self._pre_votes.add(peer)
+
+    def _measure_round_trip(self) -> None:
+        """On the first response to a pre-vote, record how long it took and allow as long for the others."""
+        if self._unanswered_since is not None:
+            timeouts = self._timeouts
+            timeouts.round_trip_s = min(self._clock.now() - self._unanswered_since, timeouts.timeout_s)
+            self._unanswered_since = None
+            self._retry_at += timeouts.round_trip_s
+            self._wait_for_rival()
+
+    def _wait_for_rival(self) -> None:
+        """Do not campaign while the vote request of a peer that got our pre-vote may be on its way.
+
+        On a slow network, several voters ask before any hears from another, and they would split the vote.
+        """
+        term, granted_at = self._rival_granted
+        if term == self._core.term + 1:
+            due = granted_at + 2 * self._timeouts.round_trip_s
+            self._core.election_deadline = max(self._core.election_deadline, due)
 
     def _on_vote_request(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
         # After a repair our log may be shorter than what we acknowledged, so the election restriction (Raft,
@@ -359,6 +405,8 @@ class Elections:
         # Ignore candidates while a leader is alive, unless it is transferring leadership. A removed replica
         # gets no heartbeats, and would otherwise depose the leader repeatedly (thesis, 4.2.3).
         if reaches_floor and (body["transfer"] or not self.leader_is_alive()):
+            if body["transfer"]:
+                self._timeouts.excuse_term(body["term"] - 1)
             self._send(self._core.handle_vote_request(peer, body))
 
     def _on_vote_reply(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:

@@ -501,7 +501,9 @@ class RaftEngine:
     def _sync(self) -> None:
         started_at = self._clock.now()
         self._journal.sync()
-        self._sync_s.observe(self._clock.now() - started_at)
+        took_s = self._clock.now() - started_at
+        self._sync_s.observe(took_s)
+        self._core.timeouts.record_sync(took_s)
 
     def _arm_timer(self) -> None:
         if self._core.is_leader:
@@ -674,6 +676,7 @@ class RaftEngine:
 
     def peer_up(self, peer: str, boot_id: str) -> None:
         self._replication.peer_up(peer, boot_id)
+        self._elections.on_peer_up()
         self._leadership.member_changes.on_peer_up()
         self._configuration.on_peer_up(peer)
         self._request_tick()

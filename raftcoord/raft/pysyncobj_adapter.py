@@ -55,8 +55,8 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from raftcoord.raft.interface import EngineConfig, Role
+from raftcoord.raft.timeouts import ElectionTimeouts
 from raftcoord.runtime import Clock, Runtime
-from raftcoord.runtime.rng import draw_timeout_s
 from raftcoord.storage.errors import ConsensusError
 from raftcoord.storage.journal.journal import Journal
 
@@ -65,7 +65,6 @@ socket.inet_ntop, socket.inet_pton = _socket.inet_ntop, _socket.inet_pton
 
 TESTED_VERSION: Final = "0.3.17"
 TESTED_DIGEST: Final = "e8bdf06797085d734df86e24ab4802fe87893dff77268565ec036f7ad4a1cfe4"
-_FAST_ELECTION_TIMEOUT_S: Final = (0.06, 0.12)
 Messages: TypeAlias = "list[tuple[str, dict[str, Any]]]"  # (recipient, body) pairs
 _ROLES: Final = (Role.FOLLOWER, Role.CANDIDATE, Role.LEADER)
 
@@ -205,6 +204,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
     Attributes:
         is_leader: whether `role` is LEADER, cached for the write path.
         fast_election_until: the time until which elections use short timeouts.
+        timeouts: the current election timeouts.
     """
 
     role: Role = Role.FOLLOWER
@@ -225,7 +225,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         self._journal, self._on_role_changed = journal, role_changed
         self._clock = runtime.clock
         self._rng = runtime.rng
-        self._timeout_s = config.election_timeout_ms / 1000
+        self.timeouts = ElectionTimeouts(config.election_timeout_ms / 1000, journal.term)
         self._votes = _VoteTransport()
         conf = SyncObjConf(
             autoTick=False,
@@ -341,11 +341,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         return True  # `elections.py` has already decided to campaign
 
     def _SyncObj__generateRaftTimeout(self) -> float:
-        is_fast = self._clock.now() < self.fast_election_until
-        shortest_s, longest_s = (
-            _FAST_ELECTION_TIMEOUT_S if is_fast else (self._timeout_s, 2 * self._timeout_s)
-        )
-        return draw_timeout_s(self._rng, shortest_s, longest_s)
+        return self.timeouts.draw_s(self._rng, is_fast=self._clock.now() < self.fast_election_until)
 
     def _leave_to_engine(self) -> None:
         """Do nothing: the engine sends and applies entries, and compacts the log."""

@@ -180,12 +180,13 @@ class Replication:
         self._journal = journal
         self._store = store
         self._outbox, self._chunk_bytes = outbox, config.snapshot_chunk_bytes
-        self._timeout_s, self._heartbeat_s = config.election_timeout_ms / 1000, config.heartbeat_ms / 1000
+        self._heartbeat_s = config.heartbeat_ms / 1000
         self._peers: list[str] = []
         self._voters: list[str] = []
         self.is_sole_voter = True
         self._is_heartbeat_due = False
         self.heartbeat_at = 0.0
+        self._quorum_at = float("-inf")  # when a quorum had last responded, as of the previous tick
         self._progress: dict[str, Progress] = {}
         # The match index of each restarted follower, until it has shown that it still holds those entries.
         self._acked_before_restart: dict[str, int] = {}
@@ -302,14 +303,15 @@ class Replication:
 
     def _check_quorum(self, now: float) -> bool:
         """Check quorum: step down and return False unless a quorum has responded recently (thesis, 6.2)."""
-        silent = [
-            peer for peer in self._voters if self._progress[peer].last_response_at <= now - self._timeout_s
-        ]
+        responses_at = sorted([self._progress[peer].last_response_at for peer in self._voters])
+        quorum_at = responses_at[len(responses_at) // 2] if responses_at else now
         # A partitioned leader cannot commit, and would keep its clients waiting. If only its outgoing
         # messages get through, its heartbeats would also stop the others from electing a new leader.
-        if 2 * len(silent) > len(self._voters):
+        if quorum_at <= now - self._core.timeouts.timeout_s:
             self._core.step_down()
             return False
+        self._core.timeouts.record_contact(now, now - self._quorum_at)
+        self._quorum_at = quorum_at
         return True
 
     def advance_commit_index(self) -> None:

@@ -15,6 +15,7 @@ from manual_world import SimClock, World, body_of, kind_of
 from raftcoord.peers import messages as m
 from raftcoord.raft.elections import Elections
 from raftcoord.raft.interface import EngineConfig, NotLeaderError, Role
+from raftcoord.raft.timeouts import ElectionTimeouts
 
 
 @pytest.fixture
@@ -317,6 +318,7 @@ def test_a_replica_refuses_others_while_it_asks(what_happened: str, is_granted: 
         leader=None,
         term=4,
         fast_election_until=0.0,
+        timeouts=ElectionTimeouts(1.0, 4),
         transfer_requested=False,
         clear_transfer=lambda: None,
         set_voters=lambda voters: None,

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from hypothesis_profiles import examples
-from little_scenarios import a_world, after_run, scenario
+from little_scenarios import a_world, after_run, fault, scenario
 
 from raftcoord.server.leader.object_expiry import STAMP_EVERY_S
 from raftcoord.testing.simulation.checked_host import CheckedHost
@@ -14,6 +14,7 @@ from raftcoord.testing.simulation.checked_world import CheckedWorld
 from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Scenario, Settings, Step
 
 TIMEOUT_S = 3.0
+DEFAULT_TIMEOUTS: dict[str, Any] = {"election_timeout_ms": 400, "heartbeat_ms": 75}
 SEEDS = examples(8)
 STEPS_PER_S_MAX = 60  # for a mostly idle replica
 
@@ -64,11 +65,66 @@ def test_a_leader_whose_host_is_gone_is_followed_after_its_timeout() -> None:
     assert all(TIMEOUT_S / 2 < after < 2.5 * TIMEOUT_S for _, *later in times for after in later)
 
 
+def _start(world: CheckedWorld) -> None:
+    for host in world.replicas.values():
+        host.start()
+    _time_to_a_leader_s(world)
+
+
+def _crash_leader(world: CheckedWorld, *, power: bool, down_s: float) -> tuple[float, int]:
+    """Crash the leader. Return the leaderless time, and how many terms the failover took."""
+    leader, term = _leader(world), max(world.raft_checks._leaders)
+    assert leader is not None
+    leader.crash(power=power, down_s=down_s)
+    return _time_to_a_leader_s(world), max(world.raft_checks._leaders) - term
+
+
+@pytest.mark.parametrize("replicas", [3, 5])
+def test_a_failover_over_200_ms_round_trips_usually_takes_one_term(replicas: int) -> None:
+    terms = []
+    for seed in range(SEEDS):
+        # Jitter adds half of the latency on average.
+        one = scenario(clients=0, seed=seed, replicas=replicas, latency_ms=67, **DEFAULT_TIMEOUTS)
+        with a_world(one) as world:
+            _start(world)
+            world.scheduler.run(world.scheduler.now + 1.5)
+            _time_to_a_leader_s(world)
+            terms.append(_crash_leader(world, power=False, down_s=100)[1])
+    assert sum(terms) <= 1.5 * SEEDS
+
+
+@pytest.mark.parametrize("slow", [("r1", "r2", "r3"), ("r2", "r3")])
+def test_a_quorum_whose_syncs_take_450_ms_keeps_a_leader(slow: tuple[str, ...]) -> None:
+    writes = (Step(kind="set", name="v1", think_ms=200, timeout_ms=20_000),) * 50
+    one = Scenario(
+        seed=1,
+        settings=Settings(sync_ms=1, election_timeout_ms=400, heartbeat_ms=75),
+        clients=(ClientPlan(ttl_ms=20_000, timeout_ms=20_000, threads=(writes,)),),
+        faults=tuple(fault("slow_disk", name, at_ms=1000, last_ms=30_000, factor=450) for name in slow),
+        heal_ms=31_000,
+    )
+
+    def writes_and_terms(world: CheckedWorld) -> tuple[int, int]:
+        in_time = sum(1 < record.call_at < record.return_at < 31 for record in world.records)
+        return in_time, max(world.raft_checks._leaders)
+
+    written, terms = after_run(one, writes_and_terms)
+    assert written >= 32  # at most 46 fit
+    assert terms <= 7
+
+
+def test_killed_leaders_do_not_slow_the_failover_from_a_lost_host() -> None:
+    with a_world(scenario(clients=0, **DEFAULT_TIMEOUTS)) as world:
+        _start(world)
+        for _ in range(4):
+            _crash_leader(world, power=False, down_s=0.1)
+            world.scheduler.run(world.scheduler.now + 1)
+        assert _crash_leader(world, power=True, down_s=100)[0] < 0.85
+
+
 def test_a_replica_that_is_alone_asks_about_once_in_a_timeout() -> None:
     with a_world(scenario(clients=0, election_timeout_ms=1000, heartbeat_ms=200)) as world:
-        for host in world.replicas.values():
-            host.start()
-        _time_to_a_leader_s(world)
+        _start(world)
         alone, *others = world.replicas.values()
         for host in others:
             host.crash(power=True, down_s=1000)
