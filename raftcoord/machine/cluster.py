@@ -46,7 +46,10 @@ class ClusterOperations:
     ) -> None:
         self._context, self._release = context, release
         self._run_id, self._begin_snapshot = run, freeze
-        self.handlers: Mapping[type[Operation[Any]], Callable[[Any], Result]] = {
+
+    @property
+    def handlers(self) -> Mapping[type[Operation[Any]], Callable[[Any], Result]]:
+        return {
             RaiseVersion: self._raise_version,
             BeginComparison: self._begin_comparison,
             EndComparison: self._end_comparison,

@@ -22,6 +22,7 @@ from typing import Any, Final
 from raftcoord.machine import session_cleanup
 from raftcoord.machine.cluster import ClusterOperations, MachineError
 from raftcoord.machine.context import Context
+from raftcoord.machine.frozen_list import Frozen, drain
 from raftcoord.machine.object_kind import Handler, ObjectKind, Query
 from raftcoord.machine.outcome import (
     CANCELLED,
@@ -33,7 +34,7 @@ from raftcoord.machine.outcome import (
 )
 from raftcoord.machine.session import Session
 from raftcoord.machine.session_cleanup import SessionCleanup
-from raftcoord.machine.sizes import size_of_stored
+from raftcoord.machine.sizes import DEADLINE_BYTES, size_of_stored
 from raftcoord.machine.snapshot import (
     FORMAT,
     FORMAT_VERSION,
@@ -59,7 +60,13 @@ from raftcoord.protocol.sessions import (
     Return,
 )
 from raftcoord.protocol.tokens import ANONYMOUS
-from raftcoord.protocol.versions import BATCHED_CLEANUP_SINCE, READER_QUOTA_SINCE, THIS_RELEASE, Release
+from raftcoord.protocol.versions import (
+    BATCHED_CLEANUP_SINCE,
+    DEADLINE_QUOTA_SINCE,
+    READER_QUOTA_SINCE,
+    THIS_RELEASE,
+    Release,
+)
 
 SESSIONS_MAX: Final = 100_000
 EXPIRIES_PER_BATCH_MAX: Final = 10_000  # also capped by `RELEASED_PER_BATCH_MAX` since cluster version 2
@@ -88,6 +95,7 @@ class Machine:
 
     Attributes:
         requests: the operations that clients may send.
+        commands_applied: the number of commands that this process has applied; not replicated state.
         run_id: identifies this process in corruption checks; 0 if it does not participate.
         clock: estimates the current cluster time. Only the results of reads may depend on it.
         wall_clock: returns the wall-clock time, under the same restriction.
@@ -99,15 +107,21 @@ class Machine:
         self._kind_classes = tuple(kinds)
         self.release = release
         self.run_id = 0
+        self.commands_applied = 0
         self.clock: Callable[[], int] = lambda: 0
         self.wall_clock: Callable[[], int] = lambda: 0
         self.is_unreadable: Callable[[bytes], bool] = lambda name: False
+        self._parts: tuple[object, ...] = ()
         self.clear()
         self.requests: Operations = frozenset([*self._handlers, *self._queries])
         self._decode_entry = entry_decoder(frozenset([*self._leader_handlers, *self._handlers]))
 
     def clear(self) -> None:
-        """Reset to the empty state."""
+        """Reset to the empty state, and free the old state immediately."""
+        # The parts form reference cycles. The garbage collector would never free them, because a replica
+        # freezes it after startup. A snapshot in progress refers only to sessions and objects.
+        for part in self._parts:
+            vars(part).clear()
         self._context = context = Context()
         context.clock, context.wall_clock = lambda: self.clock(), lambda: self.wall_clock()
         context.is_unreadable = lambda name: self.is_unreadable(name)
@@ -117,6 +131,7 @@ class Machine:
         self._kinds = tuple(kind(context) for kind in self._kind_classes)
         self._session_cleanup = SessionCleanup(context, self._kinds)
         self.tokens = Tokens(context, self._end_sessions_of)
+        self._parts = context, self.tokens, *self._kinds
         context.permits = self.tokens.permits
         self._handlers: dict[type[Operation[Any]], Handler] = {
             CloseSession: self._close_session,
@@ -194,7 +209,14 @@ class Machine:
     @property
     def quota_used_bytes(self) -> int:
         """The bytes that count against the quota: everything except what read-only sessions use."""
-        return max(0, self._context.store_bytes - self._context.reader_quota.held_bytes)
+        return self.quota_used_bytes_at(self.version)
+
+    def quota_used_bytes_at(self, version: int) -> int:
+        """Return the bytes that would count against the quota at this cluster version."""
+        context = self._context
+        deadline_count = context.deadlines.count + context.delays.count
+        deadline_bytes = DEADLINE_BYTES * deadline_count if version >= DEADLINE_QUOTA_SINCE else 0
+        return max(0, context.store_bytes - context.reader_quota.held_bytes) + deadline_bytes
 
     @property
     def backup_ms(self) -> int | None:
@@ -269,6 +291,7 @@ class Machine:
         if context.deadlines or context.delays:
             self._expire()
         self._session_cleanup.begin_batch()
+        self.commands_applied += len(commands)
         applied.results = [self._apply_command(command) for command in commands]
         return applied
 
@@ -453,6 +476,12 @@ class Machine:
         stored_session = self._context.sessions.get(session)
         return None if stored_session is None else stored_session.token
 
+    def index_names(self) -> None:
+        """Add one slice of the names that were loaded from a snapshot to the index for listings."""
+        for kind in self._kinds:
+            if kind.table.index_backlog():
+                return
+
     def counts(self) -> dict[str, int]:
         """Return the number of objects of each kind, sessions, waiters and cached results ("answers")."""
         sessions = self._context.sessions
@@ -470,7 +499,7 @@ class Machine:
         Only one snapshot can be in progress. Starting another makes the first raise `SnapshotSuperseded`.
         """
         context = self._context
-        tables: list[tuple[str, list[Any]]] = [(_SESSIONS, list(context.sessions.values()))]
+        tables: list[tuple[str, Frozen]] = [(_SESSIONS, list(context.sessions.values()))]
         tables += [(kind.tag, kind.snapshot_objects()) for kind in self._kinds]
         tables.append((self.tokens.tag, self.tokens.snapshot_objects()))
         header = [
@@ -483,7 +512,7 @@ class Machine:
             # Omit empty tables, so that a newer release with more kinds produces the same bytes.
             [[tag, len(items)] for tag, items in tables if items],
         ]
-        items = chain.from_iterable(items for _, items in tables)
+        items = chain.from_iterable(drain(items) for _, items in tables)
         return write_slices(header, items, context.cow, context.cow.begin())
 
     def restore(self, chunks: Iterable[bytes]) -> None:
@@ -559,7 +588,6 @@ class Machine:
         self._session_cleanup.on_restored()
         self._recount_readers()
         for kind in self._kinds:
-            kind.table.finish_load()
             kind.on_restored()
         for _ in values:
             raise ValueError("the snapshot has data after its last object")

@@ -11,6 +11,7 @@ from itertools import chain, islice
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeAlias, TypeVar, overload
 
 from raftcoord.machine.context import TOO_MANY_BROADCAST_WAITERS, TOO_MANY_WAITERS, Context
+from raftcoord.machine.frozen_list import Frozen, join_parts
 from raftcoord.machine.outcome import WAITING, Result
 from raftcoord.machine.session import Loan, Session
 from raftcoord.machine.sizes import FIXED_SIZE_TYPES, OBJECT_BYTES, size_of
@@ -248,9 +249,9 @@ class ObjectKind(ABC, Generic[_Object]):
             ValueError: an object's counter has already reached `number`.
         """
 
-    def snapshot_objects(self) -> list[SnapshotObject]:
+    def snapshot_objects(self) -> Frozen:
         """Return the objects to write to a snapshot, in an order that depends only on the log."""
-        return list(self.table.values())
+        return join_parts(self.table.frozen_values())
 
     def load(self, stored: Iterable[list[Any]]) -> None:
         """Load objects from a snapshot and account for their size. Sessions have already been loaded."""

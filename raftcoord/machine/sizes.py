@@ -17,6 +17,7 @@ from msgspec.structs import astuple
 
 SLOT_BYTES: Final = 48  # overhead per element of a list or table
 OBJECT_BYTES: Final = 256  # overhead per object, including its numeric fields and table slots
+DEADLINE_BYTES: Final = 320  # an object's entry in `Deadlines`; counts in the quota, not in `store_bytes`
 RESULT_BYTES: Final = 5 * SLOT_BYTES  # a cached (sequence, (code, payload)), excluding the payload's size
 FIXED_SIZE_TYPES: Final = frozenset(
     {int, bool, float, type(None)}

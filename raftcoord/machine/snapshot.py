@@ -7,7 +7,8 @@ Invariants:
   1. The bytes depend only on the state when the snapshot started, not on commands applied between slices. If
      an object changes before it is written, `CopyOnWrite.touch` saves its old fields.
   2. Equal states produce identical bytes.
-  3. Slices are small even for large objects, because long lists are packed element by element.
+  3. Slices are small even for large objects, because long lists are packed element by element. The
+     longest are not even copied (`frozen_list.py`).
   4. The header starts with the format name, the format version and the oldest release that can read the whole
      snapshot. Future formats keep this prefix, and are written only when the cluster version allows.
 """
@@ -21,6 +22,7 @@ from typing import Annotated, Any, Final, Protocol, TypeAlias
 import msgpack
 import msgspec
 
+from raftcoord.machine.frozen_list import FrozenList, drain
 from raftcoord.version import __version__
 
 FORMAT: Final = "raftcoord-machine"
@@ -28,6 +30,7 @@ FORMAT_VERSION: Final = 5
 _SLICE_BYTES: Final = 64 * 1024
 _PARTS_PER_SLICE_MAX: Final = 1000
 _CRC_BYTES: Final = 4
+_LIST_TYPES: Final = frozenset({list, FrozenList})
 
 _Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
 _HeaderFields: TypeAlias = tuple[str, int, _Count, dict[str, _Count], list[tuple[str, _Count]]]
@@ -55,7 +58,7 @@ class SnapshotObject(Protocol):
     size_bytes: int
 
     def fields(self) -> list[Any]:
-        """Return the state as plain values that later changes do not affect."""
+        """Return the state as plain values or `FrozenList`s, which later changes do not affect."""
 
 
 class CopyOnWrite:
@@ -110,7 +113,7 @@ def _array_header(length: int) -> bytes:
 def _pack(fields: list[Any]) -> Iterable[bytes]:
     """Encode an object's fields, in several parts if any field is a non-empty list."""
     for field in fields:
-        if type(field) is list and field:
+        if type(field) in _LIST_TYPES and field:
             return _pack_in_parts(fields)
     return (_encode(fields),)
 
@@ -118,9 +121,9 @@ def _pack(fields: list[Any]) -> Iterable[bytes]:
 def _pack_in_parts(fields: list[Any]) -> Iterator[bytes]:
     yield _array_header(len(fields))
     for field in fields:
-        if type(field) is list:
+        if type(field) in _LIST_TYPES:
             yield _array_header(len(field))
-            yield from map(_encode, field)
+            yield from map(_encode, drain(field))
         else:
             yield _encode(field)
 

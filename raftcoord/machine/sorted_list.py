@@ -2,14 +2,19 @@
 
 Invariants:
   1. Values are kept in short blocks, so that no step has to move all of them.
+  2. A block that `frozen` has returned is copied before it changes.
+  3. A removed value is never compared again. So tuples that start with a unique key may have other fields
+     that are not comparable, even if a key is reused after its removal.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Any, Final, Generic, TypeVar
+
+from raftcoord.machine.frozen_list import Part
 
 _T = TypeVar("_T", bound="bytes | tuple[Any, ...]")
 
@@ -17,13 +22,14 @@ BLOCK_VALUES_MAX: Final = 1000
 
 
 class SortedList(Generic[_T]):
-    """A sorted list of unique values. A value belongs in the last block whose lower bound is not above it."""
+    """A sorted list of unique values. A value belongs in the last block that does not start above it."""
 
-    __slots__ = ("_blocks", "_first_values", "_length")
+    __slots__ = ("_blocks", "_first_values", "_frozen_ids", "_length")
 
     def __init__(self) -> None:
         self._blocks: list[list[_T]] = []
-        self._first_values: list[_T] = []  # each block's lower bound, which may have been removed
+        self._first_values: list[_T] = []  # the first value of each block
+        self._frozen_ids: set[int] | None = None  # of the blocks that must not change
         self._length = 0
 
     def __repr__(self) -> str:
@@ -42,40 +48,62 @@ class SortedList(Generic[_T]):
     def _block_index(self, value: Any) -> int:
         return max(0, bisect_right(self._first_values, value) - 1)
 
+    def _writable_block(self, block_index: int) -> list[_T]:
+        block = self._blocks[block_index]
+        if self._frozen_ids and id(block) in self._frozen_ids:
+            self._frozen_ids.remove(id(block))
+            block = self._blocks[block_index] = block.copy()
+        return block
+
     def add(self, value: _T) -> None:
         """Insert a value unless it is already present."""
-        if not self._blocks:
-            self._blocks.append([value])
-            self._first_values.append(value)
-            self._length = 1
-            return
-        block_index = self._block_index(value)
-        block = self._blocks[block_index]
-        position = bisect_left(block, value)
-        if position < len(block) and block[position] == value:
-            return
-        block.insert(position, value)
-        self._length += 1
-        if block_index == position == 0:
-            self._first_values[0] = value
-        if len(block) > BLOCK_VALUES_MAX:
-            half = len(block) // 2
-            self._blocks.insert(block_index + 1, block[half:])
-            self._first_values.insert(block_index + 1, block[half])
-            del block[half:]
+        self.update((value,))
+
+    def update(self, values: Iterable[_T]) -> None:
+        """Insert the values that are not present yet."""
+        blocks, first_values = self._blocks, self._first_values
+        ordered = sorted(values)
+        if ordered and not blocks:
+            blocks.append([])
+            first_values.append(ordered[0])
+        for value in ordered:
+            block_index = bisect_right(first_values, value) - 1
+            if block_index < 0:
+                block_index, first_values[0] = 0, value
+            block = self._writable_block(block_index) if self._frozen_ids else blocks[block_index]
+            position = bisect_left(block, value)
+            if position == len(block):
+                block.append(value)
+            elif block[position] != value:
+                block.insert(position, value)
+            else:
+                continue
+            self._length += 1
+            if len(block) > BLOCK_VALUES_MAX:
+                half = len(block) // 2
+                blocks.insert(block_index + 1, block[half:])
+                first_values.insert(block_index + 1, block[half])
+                del block[half:]
 
     def discard(self, value: _T) -> None:
         """Remove a value if it is present."""
         if not self._blocks:
             return
         block_index = self._block_index(value)
-        block = self._blocks[block_index]
+        block = self._writable_block(block_index)
         position = bisect_left(block, value)
         if position < len(block) and block[position] == value:
             del block[position]
             self._length -= 1
         if not block:
             del self._blocks[block_index], self._first_values[block_index]
+        elif position == 0:
+            self._first_values[block_index] = block[0]
+
+    def frozen(self) -> list[Part]:
+        """Return the values in order, as parts that later changes do not affect."""
+        self._frozen_ids = set(map(id, self._blocks))
+        return list(self._blocks)
 
     def values_from(self, value: Any) -> Iterator[_T]:
         """Yield the values >= `value` in order. The list must not change during the iteration."""

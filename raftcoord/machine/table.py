@@ -1,4 +1,4 @@
-"""The object table: a dict with a lazily built index for listing names in order.
+"""The object table: objects by name in creation order, with an index for listing names in sorted order.
 
 A packed name starts with its length, so byte order is meaningful only among names of equal length. The index
 therefore has one sorted run per length, and `objects/store/listing.py` merges the runs.
@@ -6,89 +6,80 @@ therefore has one sorted run per length, and `objects/store/listing.py` merges t
 Invariants:
   1. The index is not replicated state. It is derived from the names, and snapshots do not contain it.
   2. No step's cost grows with the table: at most `SORTED_AT_ONCE_MAX` names are indexed at a time.
-  3. A name is either new, in the backlog or in a run, and the first two are nearly free. Names are indexed
-     only once the table has been listed, or when most of the backlog is deleted names. Most locks are deleted
-     while still new.
+  3. Every replica keeps the index current, so a listing is fast right after a failover. Only the latest
+     `NEW_NAMES_MAX` names wait, because most locks are deleted while still new.
+  4. Names from a snapshot go to a backlog that is indexed in the background, so they do not delay startup.
 """
 
 from __future__ import annotations
 
-from typing import Any, Final, TypeVar
+from collections.abc import Iterable
+from itertools import groupby
+from typing import Final, TypeVar
 
+from raftcoord.machine.sharded_dict import ShardedDict
 from raftcoord.machine.sorted_list import SortedList
 
 NEW_NAMES_MAX: Final = 500
-SORTED_AT_ONCE_MAX: Final = 1000
+SORTED_AT_ONCE_MAX: Final = 3000
 
 _Object = TypeVar("_Object")
 
 
-class Table(dict[bytes, _Object]):
-    """Objects by packed name. Modify it only with `table[name] = …`, `del table[name]` and `pop(name)`."""
+class Table(ShardedDict[_Object]):
+    """Objects by packed name. Modify it only with `table[name] = …`, `del table[name]`, `pop` and `load`."""
 
-    __slots__ = ("_backlog", "_is_listed", "_new", "_sorted_by_length")
+    __slots__ = ("_backlog", "_new", "_sorted_by_length")
 
     def __init__(self) -> None:
         super().__init__()
         self._new: set[bytes] = set()
         self._backlog: list[bytes] = []  # may include deleted or re-created names
         self._sorted_by_length: dict[int, SortedList[bytes]] = {}
-        self._is_listed = False  # whether `sorted_names` has ever been called
 
     def __setitem__(self, name: bytes, item: _Object) -> None:
-        is_new = name not in self
-        super().__setitem__(name, item)
-        if is_new:
+        if self.put(name, item):
             self._new.add(name)
             if len(self._new) > NEW_NAMES_MAX:
-                self._flush_new_names()
+                self._index_new_names()
 
-    load = dict.__setitem__  # bulk insertion that bypasses the index; call `finish_load` afterwards
+    def load(self, name: bytes, item: _Object) -> None:
+        """Insert an object from a snapshot, and leave its name to `index_backlog`."""
+        self.put(name, item)
+        self._backlog.append(name)
 
-    def finish_load(self) -> None:
-        """Finish a bulk load by putting every name in the backlog, to be indexed later."""
-        self._new.clear()
-        self._backlog = list(self)
-
-    def __delitem__(self, name: bytes) -> None:
-        super().__delitem__(name)
-        self._unindex(name)
-
-    def pop(self, name: bytes, *default: Any) -> Any:
-        """Remove and return an object."""
-        if name in self:
-            self._unindex(name)
-        return super().pop(name, *default)
-
-    def _unindex(self, name: bytes) -> None:
+    def pop(self, name: bytes) -> _Object:
         if name in self._new:
             self._new.remove(name)
-            return
-        names = self._sorted_by_length.get(len(name))
-        if names is not None:
+        elif (names := self._sorted_by_length.get(len(name))) is not None:
             names.discard(name)
             if not names:
                 del self._sorted_by_length[len(name)]
+        return ShardedDict.pop(self, name)
 
-    def _flush_new_names(self) -> None:
-        self._backlog += self._new
+    def __delitem__(self, name: bytes) -> None:
+        self.pop(name)
+
+    def _index(self, names: Iterable[bytes]) -> None:
+        runs = self._sorted_by_length
+        for length, group in groupby(sorted(names, key=len), len):
+            if length not in runs:
+                runs[length] = SortedList()
+            runs[length].update(group)
+
+    def _index_new_names(self) -> None:
+        self._index(self._new)
         self._new.clear()
-        if self._is_listed or len(self._backlog) > 2 * len(self) + SORTED_AT_ONCE_MAX:
-            self._sort_backlog()
 
-    def _sort_backlog(self) -> None:
-        """Move up to `SORTED_AT_ONCE_MAX` names from the backlog to the index."""
-        backlog = self._backlog
-        for _ in range(min(len(backlog), SORTED_AT_ONCE_MAX)):
-            name = backlog.pop()
-            if name in self and name not in self._new:
-                names = self._sorted_by_length.get(len(name))
-                if names is None:
-                    names = self._sorted_by_length[len(name)] = SortedList()
-                names.add(name)
+    def index_backlog(self) -> bool:
+        """Index up to `SORTED_AT_ONCE_MAX` names from the backlog. Return False if it was already empty."""
+        names = self._backlog[-SORTED_AT_ONCE_MAX:]
+        del self._backlog[-SORTED_AT_ONCE_MAX:]
+        self._index(name for name in names if name in self and name not in self._new)
+        return bool(names)
 
     def sorted_names(self) -> dict[int, SortedList[bytes]] | None:
         """Return the sorted runs by name length, or None if indexing is incomplete and needs another call."""
-        self._is_listed = True
-        self._flush_new_names()
+        self._index_new_names()
+        self.index_backlog()
         return None if self._backlog else self._sorted_by_length

@@ -12,6 +12,8 @@ Invariants:
      Midway through the replay after a restart, the state may be much larger than at the end.
   6. After startup, clients take priority: the first snapshot is deferred for as long as a slow write of one
      would take, unless the log reaches twice its usual size or the disk is full.
+  7. The log may grow to half the size of the latest snapshot, so write amplification does not grow with the
+     store (thesis, 5.1.2). The numbers of entries and commands still bound the replay time after a restart.
 """
 
 from __future__ import annotations
@@ -34,6 +36,9 @@ from raftcoord.storage.snapshot.store import SnapshotFailed, SnapshotStore
 from raftcoord.storage.space_reserve import RETRY_S, Reserves, is_out_of_space
 
 ENTRY_OVERHEAD_BYTES: Final = 100  # memory per entry, in addition to its command
+SNAPSHOT_TO_LOG_RATIO: Final = 2  # invariant 7
+# A log beyond `snapshot_log_bytes` holds at most this many commands: about as many as fit into the default.
+REPLAYED_COMMANDS_MAX: Final = 2_000_000
 # The log retained for lagging followers is limited to this many times `snapshot_log_bytes`, or to the size of
 # the latest snapshot if that is larger.
 RETAINED_LOG_FACTOR: Final = 4
@@ -92,6 +97,7 @@ class Compaction:
         self._has_caught_up = asyncio.Event()
         self.last_error: str | None = None
         self.bytes_since_snapshot = 0
+        self._commands_at_snapshot = state_machine.commands_applied
         self.is_preparing = False
         latest = store.latest
         self.snapshot_index = 0 if latest is None else latest.index
@@ -107,6 +113,7 @@ class Compaction:
         """Record that a snapshot from the leader has replaced the state."""
         self.snapshot_index = index
         self.bytes_since_snapshot = 0
+        self._commands_at_snapshot = self._state_machine.commands_applied
 
     def written_index(self) -> int:
         """Return the latest snapshot's index. Raises RequestImpossible if the last attempt hit a full
@@ -119,15 +126,25 @@ class Compaction:
     @property
     def is_due(self) -> bool:
         """Whether the log has grown enough for a snapshot. The threshold is lower on a full disk."""
-        config, entries = self._config, self._journal.applied_index - self.snapshot_index
-        if not self._reserves.has_room and self.bytes_since_snapshot >= config.segment_bytes // 2:
+        if not self._reserves.has_room and self.bytes_since_snapshot >= self._config.segment_bytes // 2:
             return True
-        if self.bytes_since_snapshot < config.snapshot_log_bytes and entries < config.snapshot_log_entries:
+        return self._has_log_reached(1) and (
+            self._clock.now() >= self._deferred_until or self._has_log_reached(STARTUP_LOG_FACTOR)
+        )
+
+    def _has_log_reached(self, factor: int) -> bool:
+        """Whether the log since the latest snapshot has reached `factor` times its usual size."""
+        config, size_bytes = self._config, self.bytes_since_snapshot
+        if self._journal.applied_index - self.snapshot_index >= factor * config.snapshot_log_entries:
+            return True
+        if size_bytes < factor * config.snapshot_log_bytes:
             return False
+        latest = self._store.latest
+        commands = self._state_machine.commands_applied - self._commands_at_snapshot
         return (
-            self._clock.now() >= self._deferred_until
-            or self.bytes_since_snapshot >= STARTUP_LOG_FACTOR * config.snapshot_log_bytes
-            or entries >= STARTUP_LOG_FACTOR * config.snapshot_log_entries
+            latest is None
+            or SNAPSHOT_TO_LOG_RATIO * size_bytes >= factor * latest.size_bytes
+            or commands >= factor * REPLAYED_COMMANDS_MAX
         )
 
     @property
@@ -208,6 +225,7 @@ class Compaction:
         started_at = self._clock.now()
         slices = self._state_machine.begin_snapshot()
         bytes_since, self.bytes_since_snapshot = self.bytes_since_snapshot, 0
+        commands = self._state_machine.commands_applied
         try:
             # Store the configuration as of `index` (invariant 3). A later one may be uncommitted, and if a
             # new leader truncated its entry, the snapshot would bring it back.
@@ -224,6 +242,7 @@ class Compaction:
             self._reserves.on_disk_full(error)
             return
         self.last_error, self._delay_s = None, RETRY_S
+        self._commands_at_snapshot = max(self._commands_at_snapshot, commands)
         if self._retained_bytes or self._snapshot_in_use() is not None:
             self._retained_bytes += bytes_since + ENTRY_OVERHEAD_BYTES * (index - self.snapshot_index)
         if index > self.snapshot_index:  # unless the leader sent a newer snapshot during the write

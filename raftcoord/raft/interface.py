@@ -55,6 +55,10 @@ class StateMachine(Protocol):
     def lineage(self) -> tuple[str, int]:
         """An identity that survives a restore ("" if unknown), and a counter that each restore advances."""
 
+    @property
+    def commands_applied(self) -> int:
+        """A running count of the commands in applied entries, which is a measure of replay time."""
+
     def apply_entry(self, payload: bytes | memoryview) -> Any:
         """Apply one committed entry. The result is delivered in `TurnEvents.applied`."""
 

@@ -236,6 +236,7 @@ class Gateway:
             machine=self._machine,
             proposer=self.proposer,
             reports=self.reports,
+            store_bytes_max=lambda: self.quota.usage().store_bytes_max,
             verify=self._corruption_checker.verify,
             auth_required=tokens.requests,
         )
@@ -377,6 +378,7 @@ class Gateway:
         if self.connections.shared.unflushed:
             self.connections.flush()
         if events.needs_housekeeping:
+            self._machine.index_names()
             self.quota.poll()
             self._timekeeper.poll()
             if self.monitor.poll():

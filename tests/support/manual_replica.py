@@ -85,6 +85,7 @@ class Values:
 
     version = 2
     lineage: tuple[str, int] = ("", 0)
+    commands_applied = 0
 
     def __init__(self, world: World | None = None) -> None:
         self.applied: list[bytes] = []
@@ -98,6 +99,7 @@ class Values:
             self.applied.append(b"partial")
             raise RuntimeError("poison")
         self.applied.append(bytes(payload))
+        self.commands_applied += 1
         return len(self.applied)
 
     def begin_snapshot(self) -> Iterator[bytes]:

@@ -136,11 +136,6 @@ def _parts_bytes(item: TrackedItem | LabelledItem | PositionedItem) -> int:
     return size_bytes + len(item.headers or b"") if isinstance(item, LabelledItem) else size_bytes
 
 
-def encode_items(items: Iterable[Item]) -> list[Any]:
-    """Return the snapshot encoding. A whole queue is copied in one step, so nothing is built per item."""
-    return list(items)
-
-
 def decode_items(encoded: Iterable[Any]) -> list[Item]:
     """Rebuild items from their snapshot encoding."""
     return [item if isinstance(item, bytes) else _decode_item(item) for item in encoded]
@@ -222,7 +217,7 @@ class Loan:
 
     def fields(self) -> list[Any]:
         """Return the snapshot encoding."""
-        fields = [self.queue, self.incarnation, self.number, encode_items(self.items)]
+        fields = [self.queue, self.incarnation, self.number, list(self.items)]
         return fields if self.position is None else [*fields, self.position]
 
 

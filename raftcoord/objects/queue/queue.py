@@ -19,6 +19,8 @@ from typing import Any, Final
 
 from msgspec import Struct, field
 
+from raftcoord.machine.frozen_list import join_parts
+from raftcoord.machine.sharded_dict import ShardedDict
 from raftcoord.machine.sizes import SLOT_BYTES
 from raftcoord.machine.sorted_list import SortedList
 from raftcoord.machine.wait_queue import Waiter, Waiters, encode_waiters, list_waiters
@@ -27,7 +29,6 @@ from raftcoord.objects.queue.items import (
     DelayedItem,
     Item,
     PositionedItem,
-    encode_items,
     priority_of,
     size_of,
     without_position,
@@ -40,6 +41,8 @@ from raftcoord.protocol.operation import BATCH_ITEMS_MAX, RESULT_BYTES_MAX
 QUEUE_ITEMS_MAX: Final = 10_000_000  # also applies without a maxsize
 # The margin covers 5 header bytes for BATCH_ITEMS_MAX items.
 GET_BYTES_MAX: Final = FRAME_BYTES_MAX - 64 * 1024
+# Shared by all queues that have never had an item with a key, which saves allocations for most queues.
+_NO_KEYS: Final[ShardedDict[int]] = ShardedDict()
 
 
 class Queue(Struct, eq=False):
@@ -51,8 +54,8 @@ class Queue(Struct, eq=False):
     options: Options = NO_OPTIONS
     items: ReadyItems = field(default_factory=ReadyItems)
     delayed: SortedList[DelayedItem] | tuple[()] = ()
-    keys: dict[bytes, int] = {}
-    retry_keys: dict[bytes, int] = {}
+    keys: ShardedDict[int] = _NO_KEYS
+    retry_keys: ShardedDict[int] = _NO_KEYS
     dedup: DedupKeys | None = None  # None until the first put with `once_for`
     getters: Waiters = field(default_factory=OrderedDict)
     putters: Waiters = field(default_factory=OrderedDict)
@@ -72,8 +75,8 @@ class Queue(Struct, eq=False):
             self.incarnation,
             self.loans,
             self.last_number,
-            encode_items(self.items.stored()),
-            list(self.delayed),
+            join_parts(self.items.frozen()),
+            join_parts(self.delayed.frozen()) if self.delayed else [],
             self._stored_getters(),
             encode_waiters(self.putters),
             [[fence, *claim.fields()] for fence, claim in self.claims.items()],
@@ -198,12 +201,14 @@ class Queue(Struct, eq=False):
         """Update the key counts for items that are added (`delta` 1) or removed (`delta` -1)."""
         for item in map(without_position, items):
             if not isinstance(item, bytes) and item.key is not None:
+                if self.keys is _NO_KEYS:
+                    self.keys, self.retry_keys = ShardedDict(), ShardedDict()
                 for counts in (self.keys, self.retry_keys) if item.deliveries else (self.keys,):
                     count = counts.get(item.key, 0) + delta
                     if count:
-                        counts[item.key] = count
+                        counts.put(item.key, count)
                     else:
-                        del counts[item.key]
+                        counts.pop(item.key)
 
     def has_undelivered(self, key: bytes) -> bool:
         """Whether an item with this key is waiting for its first delivery."""

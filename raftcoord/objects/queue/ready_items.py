@@ -7,20 +7,22 @@ of the head. An item that can expire in the middle of a lane, or was requeued th
 Invariants:
   1. A lane is ordered by (position, number). Items in the deque have number 0.
   2. Since cluster version 3, an item keeps its position for life, even while it is claimed or on loan.
-  3. The cost of adding or removing an item does not grow with the length of the queue.
+  3. The cost of adding or removing an item does not grow with the length of the queue, and a snapshot
+     does not copy the items in one step.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, islice
+from itertools import chain
 from typing import TypeAlias
 
 from msgspec import Struct, field
 
+from raftcoord.machine.frozen_list import Part
 from raftcoord.machine.sorted_list import SortedList
+from raftcoord.objects.queue.chunked_deque import ChunkedDeque
 from raftcoord.objects.queue.items import BareItem, Item, PositionedItem, priority_of
 
 SortKey: TypeAlias = tuple[int, int]  # position, number
@@ -30,9 +32,8 @@ class _Lane(Struct, eq=False):
     """The ready items with one priority."""
 
     priority: int
-    plain: deque[BareItem] = field(default_factory=deque)
-    positioned: dict[SortKey, PositionedItem] = {}
-    sort_keys: SortedList[SortKey] | tuple[()] = ()  # the keys of `positioned`
+    plain: ChunkedDeque[BareItem] = field(default_factory=ChunkedDeque)
+    positioned: SortedList[PositionedItem] | tuple[()] = ()  # an item starts with its unique sort key
 
 
 class ReadyItems:
@@ -47,7 +48,7 @@ class ReadyItems:
 
     def __init__(self) -> None:
         self._lanes = [_Lane(0)]  # highest priority first; only lane 0 may be empty
-        self._expiries: SortedList[tuple[int, int, SortKey]] | tuple[()] = ()  # (expiry, priority, sort key)
+        self._expiries: SortedList[tuple[int, int, PositionedItem]] | tuple[()] = ()  # expiry, priority
         self.length = 0
         self.heads: list[int] = []
 
@@ -65,24 +66,23 @@ class ReadyItems:
     def _iter_lane(self, lane: _Lane) -> Iterator[Item]:
         if not lane.positioned:
             return iter(lane.plain)
-        return (
-            item for _, item in self._merge_lane(lane, lane.plain, self.head(lane.priority), lane.sort_keys)
-        )
+        return (item for _, item in self._merge_lane(lane.plain, self.head(lane.priority), lane.positioned))
 
     @staticmethod
     def _merge_lane(
-        lane: _Lane, plain: Iterable[Item], first: int, sort_keys: Iterable[SortKey]
+        plain: Iterable[Item], first: int, positioned: Iterable[PositionedItem]
     ) -> Iterator[tuple[SortKey, Item]]:
         numbered = (((position, 0), item) for position, item in enumerate(plain, first))
-        return heapq.merge(numbered, ((sort_key, lane.positioned[sort_key]) for sort_key in sort_keys))
+        return heapq.merge(numbered, (((item.position, item.number), item) for item in positioned))
 
-    def stored(self) -> list[Item]:
+    def frozen(self) -> list[Part]:
         """Return the items for a snapshot, in an order from which `extend` rebuilds the same lanes."""
-        items: list[Item] = []
+        parts: list[Part] = []
         for lane in self._lanes:
-            items += lane.plain
-            items += map(lane.positioned.__getitem__, lane.sort_keys)
-        return items
+            parts += lane.plain.frozen()
+            if lane.positioned:
+                parts += lane.positioned.frozen()
+        return parts
 
     @property
     def is_plain(self) -> bool:
@@ -126,30 +126,28 @@ class ReadyItems:
             lane = self._lane(priority_of(item))
             self.length += 1
             if not isinstance(item, PositionedItem):
-                lane.plain.append(item)
+                lane.plain.extend((item,))
                 continue
-            sort_key = item.position, item.number
-            lane.positioned[sort_key] = item
-            lane.sort_keys = lane.sort_keys or SortedList()
-            lane.sort_keys.add(sort_key)
+            lane.positioned = lane.positioned or SortedList()
+            lane.positioned.add(item)
             if item.expires_ms:
                 self._expiries = self._expiries or SortedList()
-                self._expiries.add((item.expires_ms, lane.priority, sort_key))
+                self._expiries.add((item.expires_ms, lane.priority, item))
 
     def last_position(self, priority: int) -> int:
         """Return the position for a positioned item at the tail. Its number must exceed all others."""
-        length = next((len(lane.plain) for lane in self._lanes if lane.priority == priority), 0)
+        length = next((lane.plain.length for lane in self._lanes if lane.priority == priority), 0)
         return self.head(priority) + length - 1
 
     def push_front(self, items: Sequence[BareItem]) -> None:
         """Prepend items to their lanes, which is how items are requeued before cluster version 3."""
         for item in reversed(items):
-            self._lane(priority_of(item)).plain.appendleft(item)
+            self._lane(priority_of(item)).plain.prepend((item,))
         self.length += len(items)
 
     def undo_take(self, items: Sequence[BareItem]) -> None:
         """Put back items of priority 0 whose positions directly precede the head."""
-        self._lanes[-1].plain.extendleft(reversed(items))
+        self._lanes[-1].plain.prepend(items)
         self.length += len(items)
         self._move_head(0, -len(items))
 
@@ -180,8 +178,8 @@ class ReadyItems:
     def _take_first(self, has_positions: bool) -> tuple[Item, Item]:
         lane = self._lanes[0]
         head = self.head(lane.priority)
-        if lane.sort_keys and (not lane.plain or lane.sort_keys.first[0] < head):
-            positioned = self._remove(lane, lane.sort_keys.first)
+        if lane.positioned and (not lane.plain.length or lane.positioned.first.position < head):
+            positioned = self._remove(lane, lane.positioned.first)
             return positioned, positioned
         item = lane.plain.popleft()
         self._on_removed(lane)
@@ -198,21 +196,20 @@ class ReadyItems:
     def take_expired(self) -> PositionedItem:
         """Remove and return the item with the earliest expiry."""
         assert self._expiries
-        _, priority, sort_key = self._expiries.first
-        return self._remove(self._lane(priority), sort_key)
+        _, priority, item = self._expiries.first
+        return self._remove(self._lane(priority), item)
 
-    def _remove(self, lane: _Lane, sort_key: SortKey) -> PositionedItem:
-        assert lane.sort_keys
-        item = lane.positioned.pop(sort_key)
-        lane.sort_keys.discard(sort_key)
+    def _remove(self, lane: _Lane, item: PositionedItem) -> PositionedItem:
+        assert lane.positioned
+        lane.positioned.discard(item)
         if self._expiries and item.expires_ms:
-            self._expiries.discard((item.expires_ms, lane.priority, sort_key))
+            self._expiries.discard((item.expires_ms, lane.priority, item))
         self._on_removed(lane)
         return item
 
     def _on_removed(self, lane: _Lane) -> None:
         self.length -= 1
-        if lane.priority and not (lane.plain or lane.positioned):
+        if lane.priority and not (lane.plain.length or lane.positioned):
             self._lanes.remove(lane)
 
     # Pagination.
@@ -228,25 +225,10 @@ class ReadyItems:
             if lane.priority > priority:
                 continue
             head, start = self.head(lane.priority), 0
-            sort_keys: Iterable[SortKey] = lane.sort_keys
+            positioned: Iterable[PositionedItem] = lane.positioned
             if sort_key is not None and lane.priority == priority:
-                start = min(max(0, sort_key[0] + 1 - head), len(lane.plain))
-                sort_keys = (
-                    lane.sort_keys.values_from((sort_key[0], sort_key[1] + 1)) if lane.sort_keys else ()
-                )
-            for found_key, item in self._merge_lane(
-                lane, _slice_deque(lane.plain, start, count), head + start, sort_keys
-            ):
+                start = min(max(0, sort_key[0] + 1 - head), lane.plain.length)
+                if lane.positioned:
+                    positioned = lane.positioned.values_from((sort_key[0], sort_key[1] + 1))
+            for found_key, item in self._merge_lane(lane.plain.slice(start, count), head + start, positioned):
                 yield lane.priority, found_key, item
-
-
-def _slice_deque(items: deque[BareItem], start: int, count: int) -> list[BareItem]:
-    """Return up to `count` items from index `start`.
-
-    Rotating the deque is about ten times faster than iterating past the skipped items.
-    """
-    items.rotate(-start)
-    try:
-        return list(islice(items, min(count, len(items) - start)))
-    finally:
-        items.rotate(start)

@@ -51,13 +51,20 @@ class AdminApi:
         machine: Machine,
         proposer: InternalProposer,
         reports: Reports,
+        store_bytes_max: Callable[[], int],
         verify: AdminHandler,
         auth_required: Mapping[str, AdminHandler],
     ) -> None:
         self._engine, self._proposer = engine, proposer
         self._machine = machine
         self._backups = Backups(engine, proposer)
-        upgrades = Upgrades(engine=engine, machine=machine, proposer=proposer, reports=reports)
+        upgrades = Upgrades(
+            engine=engine,
+            machine=machine,
+            proposer=proposer,
+            reports=reports,
+            store_bytes_max=store_bytes_max,
+        )
         self.requests: Mapping[str, AdminHandler] = {
             "transfer": self._transfer,
             "snapshot": self._snapshot,

@@ -3,12 +3,13 @@
 Invariants:
   1. The version is raised only if every member reports that its release supports it. So no member has to
      stop, unless an operator later downgrades it.
+  2. The version is not raised if its size accounting would make the store refuse more operations.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from raftcoord.machine import Machine
@@ -16,6 +17,7 @@ from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import RequestImpossible
 from raftcoord.raft.interface import Engine
 from raftcoord.server.health.reports import Report, Reports
+from raftcoord.server.host.store_limit import fullness_of
 from raftcoord.server.proposals.internal_proposer import InternalProposer
 
 RETRY_HINT: Final = "then run `raftcoord upgrade` again"
@@ -23,13 +25,24 @@ logger = logging.getLogger(__name__)
 
 
 class Upgrades:
-    """Handles the "upgrade" request."""
+    """Handles the "upgrade" request.
+
+    Args:
+        store_bytes_max: returns the effective quota; 0 for no limit.
+    """
 
     def __init__(
-        self, *, engine: Engine, machine: Machine, proposer: InternalProposer, reports: Reports
+        self,
+        *,
+        engine: Engine,
+        machine: Machine,
+        proposer: InternalProposer,
+        reports: Reports,
+        store_bytes_max: Callable[[], int],
     ) -> None:
         self._engine, self._machine = engine, machine
         self._proposer, self._reports = proposer, reports
+        self._store_bytes_max = store_bytes_max
 
     def __repr__(self) -> str:
         return f"<Upgrades version={self._machine.version}>"
@@ -39,16 +52,28 @@ class Upgrades:
 
         Raises:
             NotLeaderError: this replica is not the leader.
-            RequestImpossible: a member blocks the upgrade. The message says which and why.
+            RequestImpossible: a member or the quota blocks the upgrade. The message says why.
         """
         await self._reports.wait_for_all()
         before = self._machine.version
         after = next_version(before, self._engine.status().members(), self._reports.all())
+        self._check_quota(after)
         if after > before and not check:
             release = self._machine.release.first_releases[after - 1]
             _, after = await self._proposer.apply(RaiseVersion(after, release))
             logger.info("version_raised from=%d to=%d", before, after)
         return {"before": before, "after": after}
+
+    def _check_quota(self, version: int) -> None:
+        machine, bytes_max = self._machine, self._store_bytes_max()
+        used_bytes = machine.quota_used_bytes_at(version)
+        before = fullness_of(machine.quota_used_bytes, bytes_max, machine.quota_state)
+        if fullness_of(used_bytes, bytes_max, machine.quota_state) > before:
+            raise RequestImpossible(
+                f"the cluster stays at version {machine.version}: version {version} also counts the memory "
+                f"that TTLs use, so the store would be over quota with {used_bytes:,} B of {bytes_max:,} B; "
+                f"delete data or raise `limits.store_bytes_max`, {RETRY_HINT}"
+            )
 
 
 def next_version(version: int, members: Mapping[str, str], reports: Mapping[str, Report]) -> int:

@@ -174,7 +174,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         ),
     ] = 400
     snapshot_log_bytes: Annotated[
-        int, Meta(ge=64 * 1024, description="log size that triggers a snapshot")
+        int, Meta(ge=64 * 1024, description="log size that triggers a snapshot; larger for a large store")
     ] = 64 * _MIB
     snapshot_log_entries: Annotated[
         int, Meta(ge=100, description="number of log entries that triggers a snapshot")

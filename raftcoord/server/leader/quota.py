@@ -27,14 +27,12 @@ from raftcoord.protocol.requests import Command
 from raftcoord.raft.interface import Engine
 from raftcoord.runtime import Clock
 from raftcoord.server.health.reports import Report, Reports
-from raftcoord.server.host.store_limit import StoreLimit, effective_store_limit
+from raftcoord.server.host.store_limit import StoreLimit, effective_store_limit, fullness_of
 from raftcoord.server.leader.bootstrap import Bootstrapper
 from raftcoord.server.proposals.batcher import Batcher
 
 WARNINGS_PERCENT: Final = (80, 90)
 DISK_POLL_EVERY_S: Final = 1.0
-# The fractions of the limit at which the store enters and leaves each state.
-_THRESHOLDS: Final = {QuotaState.FULL: (1.0, 0.9), QuotaState.OVERFULL: (1.25, 1.1)}
 
 logger = logging.getLogger(__name__)
 
@@ -54,16 +52,6 @@ class QuotaUsage(msgspec.Struct, frozen=True):
     disk_has_room: bool
     limiting_replicas: tuple[str, ...] = ()
     undersized: Mapping[str, int] = {}
-
-
-def fullness_of(store_bytes: int, store_bytes_max: int, previous: QuotaState) -> QuotaState:
-    """Return the quota state for a store of this size, with hysteresis from the `previous` state."""
-    fullness = QuotaState.HAS_ROOM
-    if store_bytes_max:
-        for candidate, (enter_ratio, exit_ratio) in _THRESHOLDS.items():
-            if store_bytes >= store_bytes_max * (exit_ratio if previous >= candidate else enter_ratio):
-                fullness = candidate
-    return fullness
 
 
 class Quota:
@@ -152,7 +140,7 @@ class Quota:
 
     def poll_if_near_limit(self) -> None:
         """Poll immediately if the store is close to a limit. Called after entries are applied."""
-        if self._machine.store_bytes >= self._poll_threshold_bytes:
+        if self._machine.quota_used_bytes >= self._poll_threshold_bytes:
             self.poll()
 
     def poll(self) -> None:

@@ -74,6 +74,10 @@ class WatchedMachine:
     def lineage(self) -> tuple[str, int]:
         return self._inner.lineage
 
+    @property
+    def commands_applied(self) -> int:
+        return self._inner.commands_applied
+
     def apply_entry(self, payload: bytes) -> Any:
         index = self.applied_index() + 1
         applied = self._inner.apply_entry(payload)
@@ -477,7 +481,7 @@ def untracked_deadlines(machine: Machine) -> list[object]:
     untracked: list[object] = []
     for deadlines in (machine._context.deadlines, machine._context.delays):
         known = {id(entry) for heap in (deadlines._heap, deadlines._old_heap) for entry in heap}
-        untracked += [place for place, (_, _, entry) in deadlines._current.items() if id(entry) not in known]
+        untracked += [place for place, (_, _, entry) in deadlines._items() if id(entry) not in known]
     return untracked
 
 

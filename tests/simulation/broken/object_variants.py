@@ -184,8 +184,8 @@ def latch_forgotten_when_open() -> Iterator[None]:
 
     def broken(self: Any, session: Any, sequence: int, operation: CountDown) -> Result:
         result = count_down(self, session, sequence, operation)
-        if result == (OK, 0):
-            self.table.pop(operation.name, None)
+        if result == (OK, 0) and operation.name in self.table:
+            del self.table[operation.name]
         return result
 
     with patched(Latches, _count_down=broken):

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from broken.registry import patched, variant
-from raftcoord.objects.queue import items, queue
+from raftcoord.machine.sharded_dict import ShardedDict
+from raftcoord.objects.queue import items
 from raftcoord.objects.queue.batch_handle import BatchItem
 from raftcoord.objects.queue.groups import Groups
 from raftcoord.objects.queue.items import (
@@ -95,10 +96,12 @@ def dead_letter_one_delivery_early() -> Iterator[None]:
 def deliveries_not_in_snapshots() -> Iterator[None]:
     """Snapshots omit the delivery counts of items."""
 
-    def broken(items: Any) -> list[Item]:
-        return [value_of(item) for item in items]
+    frozen = ReadyItems.frozen
 
-    with patched(queue, encode_items=broken):
+    def broken(ready: ReadyItems) -> list[list[Item]]:
+        return [[value_of(item) for item in part] for part in frozen(ready)]
+
+    with patched(ReadyItems, frozen=broken):
         yield
 
 
@@ -155,7 +158,7 @@ def keys_not_in_snapshots() -> Iterator[None]:
 
     def broken(self: Any, fields: Any) -> Any:
         restored = decode(self, fields)
-        restored.keys.clear()
+        restored.keys = ShardedDict()
         return restored
 
     with patched(Queues, decode=broken):

@@ -147,23 +147,39 @@ def test_garbage_as_the_last_name_does_no_harm(harness: Harness) -> None:
         assert last is None or entries
 
 
-def test_names_are_put_in_order_bit_by_bit(monkeypatch: pytest.MonkeyPatch) -> None:
+def restored_with_backlog(monkeypatch: pytest.MonkeyPatch) -> Harness:
+    """Return a restored machine with 8 variables, which takes 3 steps to index."""
     monkeypatch.setattr(table, "SORTED_AT_ONCE_MAX", 3)
     harness = Harness()
     fill(harness.open(), [f"v{number}" for number in range(8)])
+    harness.restore()
+    return harness
+
+
+def test_a_listing_indexes_restored_names_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+    harness = restored_with_backlog(monkeypatch)
     pages = [page(harness, None, "", None) for _ in range(4)]
     assert [entries and len(entries) for _, _, entries in pages] == [None, None, 8, 8]
 
 
-def test_names_that_come_and_go_do_not_pile_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restored_names_are_indexed_without_a_listing(monkeypatch: pytest.MonkeyPatch) -> None:
+    harness = restored_with_backlog(monkeypatch)
+    client = harness.open()
+    client.send(variable.Delete(pack_name("v0")))
+    client.send(variable.Delete(pack_name("v1")))
+    fill(client, ["v1"])
+    for _ in range(3):
+        harness.machine.index_names()
+    _, _, entries = page(harness, None, "", None)
+    assert [unpack_value(name) for name, *_ in entries] == [f"v{number}" for number in range(1, 8)]
+
+
+def test_new_names_are_indexed_without_a_listing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(table, "NEW_NAMES_MAX", 3)
-    monkeypatch.setattr(table, "SORTED_AT_ONCE_MAX", 10)
-    names: Table[int] = Table()
-    for number in range(2000):
-        names[b"%03d" % (number % 20)] = number
-        if number >= 8:
-            del names[b"%03d" % ((number - 8) % 20)]
-    assert len(names._backlog) < 50
+    monkeypatch.setattr(table, "SORTED_AT_ONCE_MAX", 3)
+    harness = Harness()
+    fill(harness.open(), [f"v{number}" for number in range(50)])
+    assert len(page(harness, None, "", None)[2]) == 50
 
 
 def test_the_last_change_of_each_variable_in_a_folder(harness: Harness, client: Client) -> None:

@@ -60,7 +60,11 @@ class Small(manual_replica.Values):
 def small_stores(**options: Any) -> Iterator[World]:
     """Replicas with `Small` stores that snapshot often and retain little log."""
     often = {"snapshot_log_bytes": 20_000, "trailing_log_bytes": 2_000, "snapshot_chunk_bytes": 1000}
-    with mock.patch.object(manual_replica, "Values", Small), world(**{**often, **options}) as running:
+    with (
+        mock.patch.object(manual_replica, "Values", Small),
+        mock.patch.object(compaction, "SNAPSHOT_TO_LOG_RATIO", 100),  # so only `snapshot_log_bytes` matters
+        world(**{**often, **options}) as running,
+    ):
         yield running
 
 

@@ -1,4 +1,4 @@
-"""When a replica takes its first snapshot after startup."""
+"""When a replica takes a snapshot: after startup, and with a large store."""
 
 from __future__ import annotations
 
@@ -63,3 +63,24 @@ async def test_a_disk_without_room_does_not_wait(monkeypatch: pytest.MonkeyPatch
         await until(lambda: reserves.is_at_rest)  # a later allocation would clear the full state
         reserves.on_disk_full(OSError("no room"))
         assert await is_written_soon(member, 2, member.config.segment_bytes // 4)
+
+
+@pytest.mark.parametrize(
+    ("entries_max", "commands_max", "expected"),
+    [(1000, 1000, 50), (20, 1000, 20), (1000, 30, 30), (1000, 1, 10)],
+    ids=["half the snapshot", "entries", "commands", "never below snapshot_log_bytes"],
+)
+async def test_the_log_grows_in_proportion_to_the_store(
+    entries_max: int, commands_max: int, expected: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(compaction, "REPLAYED_COMMANDS_MAX", commands_max)
+    async with cluster("a", snapshot_log_bytes=10_000, snapshot_log_entries=entries_max) as one:
+        member = one["a"]
+        await one.write(b"." * 99_000)
+        await member.engine.snapshot()
+        before = member.engine.status().snapshot_index
+        await write(member, expected - 1, 1000)
+        await let_pass(5)
+        assert member.engine.status().snapshot_index == before
+        await write(member, 1, 1000)
+        await until(lambda: member.engine.status().snapshot_index == before + expected)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -11,6 +12,7 @@ from unittest import mock
 import msgspec
 import pytest
 from autojump_loop import LoopClock, let_pass, until
+from machine_harness import Harness, by_leader, entry
 from server_harness import NAME, RawClient, make_config, serving
 
 from raftcoord.machine import Machine
@@ -18,14 +20,16 @@ from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.variable import operations as variable
-from raftcoord.protocol.errors import Code
+from raftcoord.protocol.cluster import RaiseVersion
+from raftcoord.protocol.errors import Code, RequestImpossible
 from raftcoord.protocol.quota import QuotaState
+from raftcoord.protocol.requests import Command
 from raftcoord.protocol.versions import THIS_RELEASE, Release
 from raftcoord.raft.interface import PeerStatus
 from raftcoord.runtime import Runtime
 from raftcoord.server.health.reports import Report
+from raftcoord.server.host.store_limit import fullness_of
 from raftcoord.server.leader.bootstrap import Bootstrapper
-from raftcoord.server.leader.quota import fullness_of
 from raftcoord.server.replica import ReplicaServer
 
 LIMIT_BYTES = 30_000
@@ -223,6 +227,43 @@ async def test_a_detected_limit_does_not_fill_a_store_when_the_version_rises(tmp
     await until(lambda: server._machine.store_limit == 2**30)
     assert (await caller.call(variable.Set(b"x", VALUE)))[0] == Code.OK
     await server.stop()
+
+
+async def test_an_upgrade_is_refused_if_counting_ttls_would_fill_the_store(tmp_path: Path) -> None:
+    config = make_config(tmp_path, limits={"store_bytes_max": LIMIT_BYTES})
+    server = ReplicaServer(config, Runtime(clock=LoopClock()))
+    with mock.patch.object(Bootstrapper, "_common_version", return_value=3):
+        await server.start()
+        await until(lambda: server.gateway.is_serving)
+    caller, upgrade = Caller(await RawClient.with_session(server)), server.gateway.admin.requests["upgrade"]
+    writes = [variable.Set(b"%d" % number, b"v", ttl_ms=10**9) for number in range(70)]
+    for write in writes:
+        assert (await caller.call(write))[0] == Code.OK
+    for check in (True, False):
+        with pytest.raises(RequestImpossible, match=r"stays at version 3: .* over quota .* of 30,000 B"):
+            await upgrade(check)
+    for write in writes[30:]:
+        await caller.call(variable.Delete(write.name))
+    assert (await upgrade(False))["after"] == THIS_RELEASE.max_version
+    assert (await caller.call(writes[30]))[0] == Code.OK
+    assert [(await caller.call(write))[0] for write in writes[31:]][-1] == Code.STORE_FULL
+    await server.stop()
+
+
+def test_the_quota_is_close_to_the_memory_of_variables_with_a_ttl() -> None:
+    harness = Harness()
+    harness.apply(by_leader(RaiseVersion(THIS_RELEASE.max_version, THIS_RELEASE.name)))
+    session = harness.open().session
+    writes = (variable.Set(b"results/%d" % number, b"v" * 10, ttl_ms=10**9) for number in range(20_000))
+    batch = entry(0, *(Command(session, number + 1, number, write) for number, write in enumerate(writes)))
+    tracemalloc.start()
+    try:
+        harness.machine.apply_entry(batch)
+        harness.machine.apply(0, [])  # frees the results
+        memory_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert 0.8 < harness.machine.quota_used_bytes / memory_bytes < 1.2
 
 
 async def test_a_detected_limit_does_not_fill_a_store_that_had_room(

@@ -25,7 +25,7 @@ from raftcoord.testing.world.violation import Violation
 FULL_ENDS_AT: Final = 0.9  # fraction of the quota below which the store must not be full
 DIGEST_EVERY: Final = 16  # entries; hashing the state after every entry would be too slow
 
-_encode: Final = msgspec.msgpack.Encoder().encode
+_encode: Final = msgspec.msgpack.Encoder(enc_hook=list).encode  # a `FrozenList` counts as a list
 
 
 class StateChecks:

@@ -22,11 +22,13 @@ from raftcoord.client.session import dispatcher, keepalive, send_queue, state
 from raftcoord.machine import (
     context,
     deadlines,
+    frozen_list,
     machine,
     object_kind,
     reader_quota,
     session,
     session_cleanup,
+    sharded_dict,
     snapshot,
     sorted_list,
     table,
@@ -34,14 +36,14 @@ from raftcoord.machine import (
 )
 from raftcoord.members import address_book
 from raftcoord.objects.lock import state as locks
-from raftcoord.objects.queue import groups, options_handle, queue
+from raftcoord.objects.queue import chunked_deque, groups, options_handle, queue
 from raftcoord.objects.queue import operations as queue_operations
 from raftcoord.objects.queue import state as queues
 from raftcoord.objects.store import pipeline_sender_handle
 from raftcoord.objects.store import state as store
 from raftcoord.objects.topic import state as topics
 from raftcoord.peers import peer_link, transport
-from raftcoord.raft import applier, read_index, replication
+from raftcoord.raft import applier, compaction, read_index, replication
 from raftcoord.server.admin import backup
 from raftcoord.server.api import read_barrier, reads
 from raftcoord.server.config.settings import Limits
@@ -81,6 +83,7 @@ BOUNDS: Final[dict[str, Bound]] = {
     "append_entries": Bound(replication, "APPEND_ENTRIES", (1, 3)),
     "read_rounds": Bound(read_index, "ROUNDS_MAX", (1, 2)),
     "addresses_told": Bound(address_book, "TOLD_MAX", (2,)),
+    "replayed_commands": Bound(compaction, "REPLAYED_COMMANDS_MAX", (1, 20)),
     "apply_slice": Bound(applier, "SLICE_S", (-1,)),  # one entry per slice
     "expiries_per_batch": Bound(machine, "EXPIRIES_PER_BATCH_MAX", (1, 2), (model,)),
     "released_per_batch": Bound(session_cleanup, "RELEASED_PER_BATCH_MAX", (1, 2), (model,)),
@@ -91,6 +94,10 @@ BOUNDS: Final[dict[str, Bound]] = {
     "snapshot_slice_parts": Bound(snapshot, "_PARTS_PER_SLICE_MAX", (1, 5)),
     "run_block_values": Bound(sorted_list, "BLOCK_VALUES_MAX", (2, 5)),
     "table_new_names": Bound(table, "NEW_NAMES_MAX", (1, 3)),
+    "table_unsharded_keys": Bound(sharded_dict, "UNSHARDED_KEYS_MAX", (1, 3)),
+    "table_chunk_keys": Bound(sharded_dict, "CHUNK_KEYS_MAX", (1, 3)),
+    "queue_chunk_values": Bound(chunked_deque, "CHUNK_VALUES_MAX", (1, 3)),
+    "snapshot_copied_values": Bound(frozen_list, "COPIED_VALUES_MAX", (1, 3)),
     "watch_changes_values_bytes": Bound(store, "_CHANGES_BYTES_MAX", (1, 30)),
     "topic_read_bytes": Bound(topics, "READ_BYTES_MAX", (1, 100), (topic_model,)),
     # client

@@ -1,0 +1,161 @@
+"""An insertion-ordered mapping that never resizes or copies all of its entries in one step.
+
+A plain dict rehashes every entry when it grows, which takes as long as an election timeout at 3 million keys.
+Here new keys go into a short dict, the *tail*. A full tail is sealed into a *chunk*, which can only shrink.
+Hash *shards* map each sealed key to its chunk. Up to `UNSHARDED_KEYS_MAX` keys, nothing is sealed, and a
+lookup is as fast as in a dict.
+
+Invariants:
+  1. Iteration order is exactly that of a dict after the same operations. Snapshots depend on it.
+  2. A step touches a bounded number of chunks and shards. Shards have unequal sizes, so that they do not all
+     resize at the same time.
+  3. A chunk is saved for its frozen view before it changes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping
+from itertools import chain, islice
+from operator import itemgetter
+from typing import Any, Final, TypeVar
+from zlib import crc32
+
+from raftcoord.machine.frozen_list import Part
+
+UNSHARDED_KEYS_MAX: Final = 43_000  # fills a dict of 65,536 slots
+CHUNK_KEYS_MAX: Final = 2700  # fills a dict of 4,096 slots
+_SHARDS: Final = 256
+_BUCKETS: Final = 4096
+BUCKET_MASK: Final = _BUCKETS - 1
+# The last shard gets twice as many buckets as the first, which spreads resizes evenly over each doubling.
+_by_bucket: Final = itemgetter(
+    *(int(_SHARDS * math.log2(1 + bucket / _BUCKETS)) for bucket in range(_BUCKETS))
+)
+
+_V = TypeVar("_V")
+
+
+def make_shards() -> tuple[dict[Any, Any], ...]:
+    """Return empty shards, indexed by `crc32(key) & BUCKET_MASK`. Each shard appears several times."""
+    return tuple(_by_bucket([{} for _ in range(_SHARDS)]))
+
+
+class _FrozenValues:
+    """A chunk's values at one point in time. They are copied only when they are read or about to change."""
+
+    __slots__ = ("_values",)
+
+    def __init__(self, values: Part) -> None:
+        self._values = values
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(list(self._values))
+
+    def save(self) -> None:
+        self._values = list(self._values)
+
+
+class ShardedDict(Mapping[bytes, _V]):
+    """A mapping for millions of keys. Do not store its `get`, which is replaced as the mapping grows."""
+
+    __slots__ = ("_chunks", "_frozen", "_sealed_count", "_shards", "_tail", "get")
+
+    def __init__(self) -> None:
+        self._tail: dict[bytes, _V] = {}
+        self._chunks: dict[int, dict[bytes, _V]] = {}  # by `id`, oldest first
+        self._shards: tuple[dict[bytes, dict[bytes, _V]], ...] = ()  # by bucket
+        self._frozen: dict[int, _FrozenValues] = {}  # the views of unchanged chunks, by the chunk's `id`
+        self._sealed_count = 0
+        self._bind_get()
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} keys={len(self)} chunks={len(self._chunks)}>"
+
+    def _bind_get(self) -> None:
+        """Choose the fastest `get` for the current layout, because nearly every command calls it."""
+        shards, tail = self._shards, self._tail
+
+        def get(key: bytes, default: Any = None) -> Any:
+            return shards[crc32(key) & BUCKET_MASK].get(key, tail).get(key, default)
+
+        chosen: Callable[..., Any] = get if shards else tail.get
+        self.get = chosen  # type: ignore[method-assign]
+
+    def __len__(self) -> int:
+        return self._sealed_count + len(self._tail)
+
+    def __contains__(self, key: object) -> bool:
+        shards = self._shards
+        if shards and type(key) is bytes and key in shards[crc32(key) & BUCKET_MASK]:
+            return True
+        return key in self._tail
+
+    def __getitem__(self, key: bytes) -> _V:
+        shards, tail = self._shards, self._tail
+        return (shards[crc32(key) & BUCKET_MASK].get(key, tail) if shards else tail)[key]
+
+    def __iter__(self) -> Iterator[bytes]:
+        return chain(*self._chunks.values(), self._tail)
+
+    def put(self, key: bytes, value: _V) -> bool:
+        """Set the value of a key, and return whether the key is new."""
+        tail = self._tail
+        if self._shards:
+            chunk = self._shards[crc32(key) & BUCKET_MASK].get(key)
+            if chunk is not None:
+                self._before_change(chunk)
+                chunk[key] = value
+                return False
+        is_new = key not in tail
+        tail[key] = value
+        if len(tail) >= (CHUNK_KEYS_MAX if self._shards else UNSHARDED_KEYS_MAX):
+            self._seal()
+        return is_new
+
+    def _seal(self) -> None:
+        if not self._shards:
+            self._shards = make_shards()
+            self._bind_get()
+        shards, entries = self._shards, iter(self._tail.items())
+        while chunk := dict(islice(entries, CHUNK_KEYS_MAX)):
+            self._chunks[id(chunk)] = chunk
+            for key in chunk:
+                shards[crc32(key) & BUCKET_MASK][key] = chunk
+        self._sealed_count += len(self._tail)
+        self._tail.clear()
+
+    def pop(self, key: bytes) -> _V:
+        """Remove a key and return its value. Raises KeyError if it is absent."""
+        if not self._shards or key in self._tail:
+            return self._tail.pop(key)
+        chunk = self._shards[crc32(key) & BUCKET_MASK].pop(key)
+        self._before_change(chunk)
+        value = chunk.pop(key)
+        self._sealed_count -= 1
+        if not chunk:
+            del self._chunks[id(chunk)]
+            if not self._chunks:
+                self._shards = ()
+                self._bind_get()
+        elif len(chunk).bit_count() == 1:  # each time the chunk has halved
+            entries = dict(chunk.items())  # a dict keeps the slots of removed keys until it is cleared
+            chunk.clear()
+            chunk.update(entries)
+        return value
+
+    def _before_change(self, chunk: dict[bytes, _V]) -> None:
+        frozen = self._frozen.pop(id(chunk), None)
+        if frozen is not None:
+            frozen.save()
+
+    def frozen_values(self) -> list[Part]:
+        """Return the values in order, as parts that later changes do not affect."""
+        self._frozen = {
+            chunk_id: self._frozen.get(chunk_id) or _FrozenValues(chunk.values())
+            for chunk_id, chunk in self._chunks.items()
+        }
+        return [*self._frozen.values(), list(self._tail.values())]

@@ -1,0 +1,199 @@
+"""Large tables and queues: sharding, snapshots without a full copy, and freeing a replaced store."""
+
+from __future__ import annotations
+
+import gc
+import itertools
+import random
+import sys
+from collections import deque
+from collections.abc import Iterator
+
+import pytest
+from machine_actions import played, steps_of_seed
+from machine_harness import Harness, by_leader, restored, snapshot
+
+from raftcoord.machine import frozen_list, sharded_dict, sorted_list
+from raftcoord.machine.deadlines import Deadlines
+from raftcoord.machine.frozen_list import FrozenList
+from raftcoord.machine.sharded_dict import ShardedDict
+from raftcoord.objects.queue import chunked_deque
+from raftcoord.objects.queue import operations as queue
+from raftcoord.objects.queue.chunked_deque import ChunkedDeque
+from raftcoord.protocol.cluster import RaiseVersion
+from raftcoord.protocol.errors import Code
+
+
+def use_tiny_parts(monkeypatch: pytest.MonkeyPatch, length: int) -> None:
+    monkeypatch.setattr(sharded_dict, "UNSHARDED_KEYS_MAX", 2 * length - 1)
+    monkeypatch.setattr(sharded_dict, "CHUNK_KEYS_MAX", length)
+    monkeypatch.setattr(chunked_deque, "CHUNK_VALUES_MAX", length)
+    monkeypatch.setattr(sorted_list, "BLOCK_VALUES_MAX", length + 1)
+    monkeypatch.setattr(frozen_list, "COPIED_VALUES_MAX", 0)
+
+
+@pytest.fixture
+def without_collector() -> Iterator[None]:
+    gc.collect()
+    gc.disable()
+    gc.freeze()
+    yield
+    gc.unfreeze()
+    gc.enable()
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_a_sharded_dict_behaves_like_a_dict(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    use_tiny_parts(monkeypatch, 4)
+    rng = random.Random(seed)
+    sharded: ShardedDict[int] = ShardedDict()
+    model: dict[bytes, int] = {}
+    views = []
+    for step in range(1000):
+        key = b"%d" % rng.randrange(25)
+        assert (sharded.get(key), key in sharded) == (model.get(key), key in model)
+        if rng.random() < (0.02 if step // 150 % 2 else 0.7):  # alternately empties and fills
+            assert sharded.put(key, step) == (key not in model)
+            model[key] = step
+        elif key in model:
+            assert sharded.pop(key) == model.pop(key)
+        else:
+            with pytest.raises(KeyError):
+                sharded.pop(key)
+        assert (len(sharded), list(sharded.items())) == (len(model), list(model.items()))
+        if rng.random() < 0.1:
+            views.append((FrozenList(sharded.frozen_values()), list(model.values())))
+    for view, expected in views:
+        assert (len(view), list(view.drain())) == (len(expected), expected)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_a_chunked_deque_behaves_like_a_deque(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    use_tiny_parts(monkeypatch, 3)
+    rng, numbers = random.Random(seed), itertools.count()
+    chunked: ChunkedDeque[int] = ChunkedDeque()
+    model: deque[int] = deque()
+    views = []
+    for _ in range(500):
+        values, chance = list(itertools.islice(numbers, rng.randrange(5))), rng.random()
+        if chance < 0.3:
+            chunked.extend(values)
+            model.extend(values)
+        elif chance < 0.5:
+            chunked.prepend(values)
+            model.extendleft(reversed(values))
+        else:
+            for _ in range(min(len(values), len(model))):
+                assert chunked.popleft() == model.popleft()
+        assert (chunked.length, list(chunked)) == (len(model), list(model))
+        start, count = rng.randint(0, len(model)), rng.randrange(9)
+        assert chunked.slice(start, count) == list(model)[start : start + count]
+        views.append((FrozenList(chunked.frozen()), list(model)))
+    for view, expected in views:
+        assert list(view) == expected
+
+
+def test_no_dict_holds_a_large_share_of_the_keys() -> None:
+    count = sharded_dict.UNSHARDED_KEYS_MAX + 5000
+    sharded: ShardedDict[None] = ShardedDict()
+    deadlines, kind = Deadlines(), Harness().machine._context.kinds["variables"]
+    for number in range(count):
+        sharded.put(b"%d" % number, None)
+        deadlines.set(kind, b"%d" % number, 1, number)
+    assert max(map(len, [sharded._tail, *sharded._chunks.values()])) <= sharded_dict.CHUNK_KEYS_MAX
+    assert max(map(len, [*sharded._shards, *deadlines._shards])) < count / 100
+    assert len(sharded) == deadlines.count == count
+
+
+def test_a_chunk_with_few_survivors_releases_its_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    use_tiny_parts(monkeypatch, 500)
+    sharded: ShardedDict[None] = ShardedDict()
+    for number in range(1000):
+        sharded.put(b"%d" % number, None)
+    for number in range(1000):
+        if number % 500:
+            sharded.pop(b"%d" % number)
+    assert [sys.getsizeof(chunk) < 500 for chunk in sharded._chunks.values()] == [True, True]
+
+
+def test_freezing_a_table_does_not_copy_its_values(monkeypatch: pytest.MonkeyPatch) -> None:
+    use_tiny_parts(monkeypatch, 10)
+    sharded: ShardedDict[object] = ShardedDict()
+    value = object()
+    for number in range(1000):
+        sharded.put(b"%d" % number, value)
+    before = sys.getrefcount(value)
+    view = FrozenList(sharded.frozen_values())
+    sharded.pop(b"500")
+    assert sys.getrefcount(value) - before <= 20, "more than the tail and one chunk were copied"
+    assert len(list(view)) == 1000
+
+
+@pytest.mark.parametrize(("ttl_ms", "delay_ms"), [(0, 0), (5000, 0), (0, 5000)])
+def test_a_snapshot_does_not_copy_a_queue(
+    ttl_ms: int, delay_ms: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    use_tiny_parts(monkeypatch, 10)
+    harness = Harness()
+    harness.apply(by_leader(RaiseVersion(3, "0.3.0")))
+    client = harness.open()
+    for _ in range(100):
+        assert (
+            client.send(queue.PutTimed(b"q", [b"item"] * 5, delay_ms=delay_ms, ttl_ms=ttl_ms))[0] is Code.OK
+        )
+    stored = harness.machine._context.kinds["queues"].table[b"q"]
+    items = [*stored.items, *stored.delayed]
+    before = sum(map(sys.getrefcount, items))
+    fields = stored.fields()
+    assert sum(map(sys.getrefcount, items)) - before <= 20
+    assert len(fields[5]) + len(fields[6]) == 500
+
+
+@pytest.mark.parametrize("ttl_ms", [0, 5000])
+def test_an_item_returns_to_its_position_in_another_form(ttl_ms: int) -> None:
+    """A nack adds a delivery count, and the old and new forms of the item cannot be compared."""
+    harness = Harness()
+    harness.apply(by_leader(RaiseVersion(3, "0.3.0")))
+    client, crashed = harness.open(), harness.open()
+    client.send(queue.PutTimed(b"q", [b"1", b"2", b"3"], ttl_ms=ttl_ms))
+    crashed.send(queue.Get(b"q", 2))
+    client.send(queue.Claim(b"q"))
+    harness.expire(crashed)
+    _, (fence, *_) = client.send(queue.Claim(b"q"))
+    client.send(queue.Nack(b"q", fence, 0))
+    assert client.send(queue.Get(b"q", 2)) == (Code.OK, [b"1", b"2"])
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_snapshot_bytes_do_not_depend_on_the_parts(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    log = list(itertools.islice(steps_of_seed(seed), 300))
+
+    def snapshots() -> list[bytes]:
+        machine, player = played([])
+        machine.apply(0, [by_leader(RaiseVersion(1 + seed % 3, "0.3.0"))])
+        taken = []
+        for first in range(0, len(log), 30):
+            slices = machine.begin_snapshot()
+            for step in log[first : first + 30]:
+                player.play(machine, step)
+            taken.append(b"".join(slices))
+        return [*taken, snapshot(restored(snapshot(machine)))]
+
+    expected = snapshots()
+    use_tiny_parts(monkeypatch, 1 + seed % 2)
+    assert snapshots() == expected
+
+
+@pytest.mark.usefixtures("without_collector")
+@pytest.mark.parametrize("seed", range(20))
+def test_a_restore_frees_the_old_state_without_the_collector(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    use_tiny_parts(monkeypatch, 1)
+    machine, _ = played(list(itertools.islice(steps_of_seed(seed), 300)))
+    data, in_progress = snapshot(machine), machine.begin_snapshot()
+    gc.collect()
+    machine.restore([data])
+    assert b"".join(in_progress) == data
+    machine.clear()
+    assert gc.collect() == 0
