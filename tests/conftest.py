@@ -37,6 +37,7 @@ SLOW: Final = frozenset(
         "mutation",
         "integration/test_alerts_fire.py",
         "integration/test_backup.py",
+        "integration/test_celery_limits.py",
         "integration/test_celery_workers.py",
         "integration/test_first_release.py",
         "integration/test_haproxy.py",

@@ -9,7 +9,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from benchmarks.clusters import RaftcoordCluster, raftcoord_cluster
 from benchmarks.systems.redis_server import run_redis
@@ -26,9 +26,9 @@ class Broker(NamedTuple):
 
 
 @contextlib.contextmanager
-def raftcoord_broker(folder: Path) -> Iterator[Broker]:
-    """Run a three-replica raftcoord cluster."""
-    with raftcoord_cluster(folder) as cluster:
+def raftcoord_broker(folder: Path, **options: Any) -> Iterator[Broker]:
+    """Run a three-replica raftcoord cluster. `options` are server settings."""
+    with raftcoord_cluster(folder, **options) as cluster:
         yield Broker(f"raftcoord://{cluster.address}/celery", cluster.address, cluster)
 
 

@@ -1,4 +1,6 @@
-"""Celery crash test: kills workers, beats and the leader while tasks are running.
+"""Celery crash test: injects faults while tasks are running.
+
+It kills workers, beats and the leader, pauses the leader, takes the whole cluster down, and fills the store.
 
 Each task records its run in a file. At the end of `python -m benchmarks.tasks.crashes`, every task whose
 `delay()` returned must have run, every chord must have run its callback, and every scheduled run must have
@@ -23,10 +25,12 @@ from typing import Any, Final, NamedTuple
 
 import psutil
 from celery import chain, chord
+from kombu.exceptions import OperationalError
 
 from benchmarks.tasks.app import TICK_S, make_app
 from benchmarks.tasks.brokers import Broker, Program, raftcoord_broker
-from raftcoord import Queue, Schedule
+from raftcoord import Client, Queue, Schedule, StoreFull, Variable
+from raftcoord.brokers.quota import using_reserve
 from raftcoord.local.local_cluster import LocalCluster
 
 WORKERS: Final = (("prefork", 2), ("prefork", 2), ("threads", 4))
@@ -35,17 +39,22 @@ WORK_S: Final = 0.05
 MEMBERS: Final = 5  # tasks per chord
 SETTLES_S_MAX: Final = 120
 VICTIMS: Final = ("worker", "pool process", "leader", "beat")
+FAULTS: Final = (*VICTIMS, "paused leader", "outage", "full store")
+STORE_BYTES_MAX: Final = 64 * 2**20
+LIMITS: Final = {"store_bytes_max": STORE_BYTES_MAX}  # the server settings that `run` requires
+BALLAST_BYTES: Final = 1_000_000  # per variable
 
 
 class Plan(NamedTuple):
     """The length and intensity of a run.
 
     Attributes:
-        pause_s: the mean time between two crashes.
+        pause_s: the mean time between two faults.
         per_s: the number of tasks, chains and chords published per second.
+        session_ttl_s: the workers' session TTL. A pause, outage or full store lasts up to twice as long.
     """
 
-    kills: int
+    faults: int
     pause_s: float
     per_s: float
     session_ttl_s: float = 10
@@ -94,18 +103,54 @@ def find_anomalies(notes: list[TaskRun], expected: dict[str, str]) -> list[str]:
 
 def publish(app: Any, per_s: float, end: threading.Event, expected: dict[str, str]) -> None:
     """Publish plain tasks, delayed tasks, chains and chords until `end` is set."""
-    note = app.tasks["note"]
     for number in itertools.count():
-        if number % 20 == 0:
-            result = chord([note.s(number + member, WORK_S) for member in range(MEMBERS)])(note.s())
-            expected[result.id] = str(sum(range(number, number + MEMBERS)))
-        elif number % 20 == 10:
-            expected[chain(note.s(number, WORK_S), note.s(), note.s())().id] = str(number)
-        else:
-            countdown = 3 if number % 5 == 1 else None
-            expected[note.apply_async((number, WORK_S), countdown=countdown).id] = str(number)
+        with contextlib.suppress(OperationalError, ConnectionError):  # not accepted, so it need not run
+            task_id, what = _publish_one(app.tasks["note"], number)
+            expected[task_id] = str(what)
         if end.wait(1 / per_s):
             return
+
+
+def _publish_one(note: Any, number: int) -> tuple[str, int]:
+    """Publish a task, chain or chord. Return the id of its last task, and the value that it must record."""
+    if number % 20 == 0:
+        numbers = range(number, number + MEMBERS)
+        return chord([note.s(member, WORK_S) for member in numbers])(note.s()).id, sum(numbers)
+    if number % 20 == 10:
+        return chain(note.s(number, WORK_S), note.s(), note.s())().id, number
+    return note.apply_async((number, WORK_S), countdown=3 if number % 5 == 1 else None).id, number
+
+
+def disrupt(fault: str, duration_s: float, rng: random.Random, cluster: LocalCluster) -> None:
+    """Pause the leader, kill all replicas or fill the store, and undo that after `duration_s`."""
+    if fault == "full store":
+        with Client(cluster.address, set_as_default=False) as client:
+            _keep_store_full(client, duration_s, exhausts_reserve=rng.random() < 0.5)
+        return
+    if fault == "paused leader":
+        cluster.pause(cluster.leader())
+    else:
+        for index in range(cluster.replicas):
+            cluster.kill(index)
+    time.sleep(duration_s)
+    cluster.heal()
+
+
+def _keep_store_full(client: Client, duration_s: float, *, exhausts_reserve: bool) -> None:
+    ballast: list[Variable[bytes]] = []
+
+    def fill() -> None:
+        with contextlib.suppress(StoreFull):
+            for _ in range(2 * STORE_BYTES_MAX // BALLAST_BYTES):
+                ballast.append(Variable(f"ballast/{len(ballast)}", client=client))
+                ballast[-1].set(bytes(BALLAST_BYTES))
+            raise RuntimeError(f"the store does not fill up: start the cluster with limits={LIMITS}")
+
+    with using_reserve() if exhausts_reserve else contextlib.nullcontext():
+        fill()
+    time.sleep(duration_s)
+    for variable in ballast:
+        variable.delete()
 
 
 def kill_and_restart(
@@ -126,10 +171,9 @@ def kill_and_restart(
 
 
 def run(broker: Broker, folder: Path, plan: Plan) -> list[str]:
-    """Run the load while killing processes, print a summary, and return the anomalies."""
+    """Run the load while injecting faults, print a summary, and return the anomalies."""
     assert broker.cluster is not None
     notes = folder / "notes"
-    rng = random.Random(plan.seed)
     end = threading.Event()
     expected: dict[str, str] = {}
     notes.touch()
@@ -152,11 +196,8 @@ def run(broker: Broker, folder: Path, plan: Plan) -> list[str]:
         )
         stack.callback(end.set)
         _wait_for_beat(notes)
-        began_s, kills = time.monotonic(), Counter[str]()
-        for victim in itertools.islice(itertools.cycle(VICTIMS), plan.kills):
-            time.sleep(rng.uniform(0, 2 * plan.pause_s))
-            kill_and_restart(victim, rng, broker.cluster.local, workers, beats)
-            kills[victim] += 1
+        began_s = time.monotonic()
+        injected = _inject_faults(plan, broker.cluster.local, workers, beats)
         minutes = (time.monotonic() - began_s) / 60
         end.set()
         publishing.result()
@@ -169,14 +210,31 @@ def run(broker: Broker, folder: Path, plan: Plan) -> list[str]:
     found = read_task_runs(notes)
     again = len(found) - len({note.task_id for note in found})
     print(
-        f"killed in {minutes:.1f} minutes:",
-        ", ".join(f"{victim} {count} times" for victim, count in kills.items()),
+        f"faults in {minutes:.1f} minutes:",
+        ", ".join(f"{fault} {count} times" for fault, count in injected.items()),
     )
     print(
         f"published {len(expected):,} tasks, chains and chords; {again} of {len(found):,} runs were "
         "duplicates"
     )
     return find_anomalies(found, expected)
+
+
+def _inject_faults(
+    plan: Plan, cluster: LocalCluster, workers: list[Program], beats: list[Program]
+) -> Counter[str]:
+    """Inject each kind of fault in turn, and return the counts. Raises if a worker exits by itself."""
+    rng, injected = random.Random(plan.seed), Counter[str]()
+    for fault in itertools.islice(itertools.cycle(FAULTS), plan.faults):
+        time.sleep(rng.uniform(0, 2 * plan.pause_s))
+        if fault in VICTIMS:
+            kill_and_restart(fault, rng, cluster, workers, beats)
+        else:
+            disrupt(fault, rng.uniform(0, 2 * plan.session_ttl_s), rng, cluster)
+        injected[fault] += 1
+        if any(worker.process.poll() is not None for worker in workers):
+            raise RuntimeError(f"a worker has exited; the last fault was: {fault}")
+    return injected
 
 
 def _wait_for_beat(notes: Path) -> None:
@@ -190,15 +248,16 @@ def main() -> None:
     """Run the crash test, and exit with 1 if it finds an anomaly."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--minutes", type=float, default=10)
-    parser.add_argument("--pause", type=float, default=2, help="mean seconds between crashes")
+    parser.add_argument("--pause", type=float, default=2, help="mean seconds between faults")
     parser.add_argument("--rate", type=float, default=20, help="tasks, chains and chords per second")
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))
     arguments = parser.parse_args()
     folder = Path(tempfile.mkdtemp(prefix="celery-crashes-"))
     print(f"seed {arguments.seed}; the logs are in {folder}", flush=True)
-    with raftcoord_broker(folder) as broker:
-        kills = round(arguments.minutes * 60 / arguments.pause)
-        faults = run(broker, folder, Plan(kills, arguments.pause, arguments.rate, seed=arguments.seed))
+    plan = Plan(0, arguments.pause, arguments.rate, seed=arguments.seed)
+    mean_s = plan.pause_s + plan.session_ttl_s * (1 - len(VICTIMS) / len(FAULTS))  # per fault
+    with raftcoord_broker(folder, limits=LIMITS) as broker:
+        faults = run(broker, folder, plan._replace(faults=round(arguments.minutes * 60 / mean_s)))
     print(*faults[:20], f"{len(faults)} anomalies" if faults else "no task was lost or stuck", sep="\n")
     sys.exit(bool(faults))
 

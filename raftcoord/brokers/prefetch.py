@@ -135,6 +135,10 @@ class Prefetcher:
         """Settle a claim and wait for the response. A rejection is raised by the next `take`."""
         self._run(self._settle(claim, action))
 
+    def settle_soon(self, claim: Claim, action: SettleAction) -> None:
+        """Like `settle`, without waiting for the response."""
+        _on_loop(lambda: self._start_settling(claim, action))
+
     def acknowledge_soon(self, claim: Claim) -> None:
         """Acknowledge a message within `LINGER_S`, without waiting for the response."""
         self._pending_acks.append(claim)

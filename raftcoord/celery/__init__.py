@@ -21,6 +21,7 @@ except ImportError as error:
     raise ImportError("raftcoord.celery requires Celery: pip install 'raftcoord[celery]'") from error
 
 from raftcoord.celery.publishing import pipeline
+from raftcoord.celery.quota import mark_main_loop
 
 __all__ = ["pipeline"]
 
@@ -44,3 +45,4 @@ def _prepare_worker(**_: Any) -> None:
 
 group.apply_async = _apply_group_in_pipeline
 signals.worker_init.connect(_prepare_worker)
+signals.worker_ready.connect(mark_main_loop)

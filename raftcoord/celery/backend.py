@@ -3,12 +3,13 @@
 Invariants:
   1. A SUCCESS result is never overwritten, even if two workers run the same task concurrently.
   2. Writes are retried during an outage according to the retry policy, so every write is idempotent.
+  3. A result that is too large for a variable is stored in chunks (`chunks.py`). Metadata never makes a task
+     fail, and a failure can always be stored.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from typing import Any, Final, TypeVar
 
@@ -17,11 +18,13 @@ from celery.backends.asynchronous import AsyncBackendMixin
 from celery.backends.base import BaseKeyValueStoreBackend
 from celery.exceptions import BackendStoreError
 from celery.utils.log import get_logger
+from kombu.exceptions import KombuError
 from kombu.utils.encoding import bytes_to_str
 from kombu.utils.functional import retry_over_time
 
 from raftcoord import UNSET, Client, aio
 from raftcoord.brokers.clients import SCHEME, client_for_config, parse_url, raise_outages_as, redact_url
+from raftcoord.celery import chunks, quota
 from raftcoord.celery.chords import Chord
 from raftcoord.celery.transport import NAMESPACE, with_transport_options
 from raftcoord.celery.waiting import ResultConsumer, StoredResult
@@ -30,6 +33,9 @@ from raftcoord.protocol.errors import StoreFull, ValueTooLarge
 logger = get_logger(__name__)
 
 RESULTS: Final = "results/"
+_CHUNKS: Final = "chunks/results/"
+_CHUNKS_EXTRA_TTL_S: Final = 60.0  # chunks are written first, and must outlast their result
+_BULKY_METADATA: Final = {"children": (), "args": None, "kwargs": None}  # with their replacements
 _READS_MAX: Final = 1000  # concurrent reads
 
 _T = TypeVar("_T")
@@ -82,7 +88,7 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
         """Call `write`, retrying during an outage until the retry policy is exhausted."""
 
         def attempt() -> _T:
-            with raise_outages_as():
+            with raise_outages_as(), quota.task_writes():
                 return write()
 
         def pause_s(error: Exception, pauses_s: Any, attempts: int) -> Any:
@@ -117,7 +123,9 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
         self._write(lambda: self.variable(key).set([None, value], ttl=self.expires or None))
 
     def delete(self, key: str) -> None:
+        (stored,) = self.with_retries(lambda: self._read([key]))
         self._write(self.variable(key).delete)
+        self._delete_chunks(stored)
 
     def expire(self, key: str, value: float | None) -> None:
         self._write(lambda: self.variable(key).touch(value or None))
@@ -140,13 +148,61 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
         meta["task_id"] = bytes_to_str(task_id)
         variable = self.variable(self.get_key_for_task(task_id))
-        stored = StoredResult(state, self.encode(meta))
-        ttl_s = self._failure_expires if state == states.FAILURE else self.expires
+        ttl_s = (self._failure_expires if state == states.FAILURE else self.expires) or None
         try:
-            self._write(lambda: _set_unless_succeeded(variable, stored, ttl_s or None))
+            stored = StoredResult(state, self._encode_meta(meta, ttl_s))
+            unused = self.with_retries(
+                lambda: self.client.run(_set_unless_succeeded(variable, stored, ttl_s))
+            )
         except (ValueTooLarge, StoreFull) as error:
             raise BackendStoreError(str(error), state=state, task_id=task_id) from error
+        self._delete_chunks(unused)
         return result
+
+    # Large results
+
+    def _encode_meta(self, meta: dict[str, Any], ttl_s: float | None) -> Any:
+        """Return a result's encoding, or a stub if it had to be stored in chunks (invariant 3)."""
+        encoded = self.encode(meta)
+        if chunks.size_of(encoded) <= chunks.INLINE_BYTES_MAX:
+            return encoded
+        brief = {key: _BULKY_METADATA.get(key, value) for key, value in meta.items()}
+        if chunks.is_too_large(encoded) and any(meta.get(key) for key in _BULKY_METADATA):
+            return self._encode_meta(brief, ttl_s)
+        if chunks.is_too_large(encoded) and meta["status"] in states.EXCEPTION_STATES:
+            return self.encode(self._with_error(brief, str(chunks.too_large_error(encoded))))
+        chunks_ttl_s = ttl_s and ttl_s + _CHUNKS_EXTRA_TTL_S
+        reference = self.with_retries(
+            lambda: chunks.write_chunks(self.client, _CHUNKS, encoded, chunks_ttl_s)
+        )
+        stub = {**brief, chunks.REFERENCE_KEY: list(reference)}
+        if chunks.size_of(encoded_stub := self.encode(stub)) <= chunks.INLINE_BYTES_MAX:
+            return encoded_stub
+        return self.encode(self._with_error(stub, chunks.unreadable_message("the result")))
+
+    def _with_error(self, meta: dict[str, Any], text: str) -> dict[str, Any]:
+        """Return `meta` with an error in place of its result. An unfinished task keeps its state."""
+        status = states.FAILURE if meta["status"] == states.SUCCESS else meta["status"]
+        error = self.prepare_exception(BackendStoreError(text)) if status in states.EXCEPTION_STATES else None
+        return {**meta, "status": status, "result": error, "traceback": None}
+
+    def decode_result(self, payload: Any) -> Any:
+        meta = self.decode(payload)
+        if (reference := meta.pop(chunks.REFERENCE_KEY, None)) is not None:
+            encoded = self.with_retries(lambda: chunks.Chunks(*reference).read(self.client))
+            meta = meta if encoded is None else self.decode(encoded)
+        return self.meta_from_decoded(meta)
+
+    def _delete_chunks(self, stored: StoredResult | None) -> None:
+        """Delete the chunks of a result that is no longer stored, if it has any."""
+        if stored is None or stored.state is None:
+            return
+        try:
+            reference = self.decode(stored.encoded).get(chunks.REFERENCE_KEY)
+        except KombuError:  # written with another serializer: any chunks are left to expire
+            return
+        if reference is not None:
+            self.with_retries(lambda: chunks.Chunks(*reference).delete(self.client))
 
     # Chords
 
@@ -177,22 +233,31 @@ async def _read_values(variables: list[aio.Variable[Any]]) -> list[Any]:
 
 async def _set_unless_succeeded(
     variable: aio.Variable[Any], stored: StoredResult, ttl_s: float | None
-) -> None:
-    """Store a result unless the task already succeeded (invariant 1).
+) -> StoredResult | None:
+    """Store a result unless the task already succeeded (invariant 1). The first write takes one round trip.
 
-    The first write takes one round trip.
+    Returns:
+        The result that was replaced or discarded, if any.
     """
     value = list(stored)
     if await variable.compare_and_set(UNSET, value, ttl=ttl_s):
-        return
+        return None
+    previous = stored
 
     def replace(current: Any) -> Any:
-        if StoredResult(*current).state == states.SUCCESS:
+        nonlocal previous
+        previous = StoredResult(*current)
+        if previous.state == states.SUCCESS:
             raise _AlreadySucceeded
         return value
 
-    with contextlib.suppress(_AlreadySucceeded):
+    try:
         await variable.update(replace, default=[None, None], ttl=ttl_s)
+    except _AlreadySucceeded:
+        unused = stored
+    else:
+        unused = previous
+    return None if previous == stored else unused  # equal if an earlier attempt took effect
 
 
 class _AlreadySucceeded(Exception):

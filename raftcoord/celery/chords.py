@@ -7,6 +7,7 @@ A chord's objects are under the prefix `chords/GROUP/`:
 | `parts` | queue | the result of each finished member, deduplicated by task id |
 | `size` | variable | the number of members sent |
 | `added` | queue | one item per dynamically added member, deduplicated by task id |
+| `chunks/…` | variables | the results that are too large for a queue item (`chunks.py`) |
 | `ending` | lock | held while a worker sends the callback |
 | `ended` | variable | set once the callback or its error has been sent |
 
@@ -15,13 +16,17 @@ Invariants:
   2. A member that is redelivered after a crash finishes what its first run left undone, so with `acks_late`
      no callback is lost. The callback is sent twice only if a worker crashes between sending it and setting
      `ended`.
-  3. Each finishing member renews the TTL of all the chord's objects, so a chord may run longer than the TTL.
+  3. Finishing members renew the TTL of the chord's objects, so a chord may run longer than the TTL. Each
+     process does so at most once per `_RENEWAL_FRACTION` of the TTL, so most members cost one write.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
+import time
+from collections import OrderedDict
 from typing import Any, Final
 
 from celery import states
@@ -32,10 +37,18 @@ from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
 
 from raftcoord import Lock, LockLost, Queue, ValueTooLarge, Variable, aio
+from raftcoord.brokers.clients import raise_outages_as
+from raftcoord.celery import chunks
+from raftcoord.objects.queue.operations import Put
+from raftcoord.protocol.values import pack_name
 
 logger = get_logger(__name__)
 
 _LAST_INDEX: Final = 2**62  # sorts members without a group index last
+_RENEWAL_FRACTION: Final = 0.01
+_RENEWALS_MAX: Final = 1000  # chords whose last renewal is remembered; the others are renewed again
+
+_renewed_at: Final[OrderedDict[tuple[aio.Client, str], float]] = OrderedDict()  # used on the loop thread only
 
 
 class Chord:
@@ -72,7 +85,7 @@ class Chord:
 
     def add_member(self, task_id: str) -> None:
         """Add a member that the callback must also wait for."""
-        self._client.run(self._put("added", None, task_id))
+        self._client.run(self._add_member(task_id))
 
     def record_part(self, request: Any, state: str, result: Any) -> None:
         """Record a finished member's result, and send the callback if the chord is complete."""
@@ -87,32 +100,72 @@ class Chord:
 
     def _store_part(self, task_id: str, index: int, state: str, result: Any) -> bool:
         encoded = self._backend.encode([task_id, state, self._backend.encode_result(result, state)])
+        if chunks.size_of(encoded) > chunks.INLINE_BYTES_MAX:
+            ttl_s = self._ttl_s and max(self._ttl_s, chunks.IN_TRANSIT_TTL_S)
+            reference = chunks.write_chunks(self._client, self._prefix + "chunks/", encoded, ttl_s)
+            error = self._backend.prepare_exception(ChordError(chunks.unreadable_message("the result")))
+            stub_id = {"id": task_id, chunks.REFERENCE_KEY: list(reference)}
+            encoded = self._backend.encode([stub_id, states.FAILURE, error])
         is_complete: bool = self._client.run(self._put_and_count([index, encoded], task_id))
         return is_complete
 
-    async def _put(self, name: str, item: Any, key: str) -> None:
-        queue = aio.Queue[Any](self._prefix + name, client=self._client.aio)
-        puts = [queue.put(item, 0, key=key)]
-        renewals = [] if self._ttl_s is None else [queue.configure(unused_ttl=self._ttl_s)]
-        await asyncio.gather(*puts, *renewals)
+    def _aio_variable(self, name: str) -> aio.Variable[Any]:
+        return aio.Variable(self._prefix + name, client=self._client.aio)
 
-    async def _put_and_count(self, item: Any, key: str) -> bool:
-        """Store a part and renew the TTLs. Return whether the chord may be complete or has already ended."""
-        client = self._client.aio
-        size_variable = aio.Variable[int](self._prefix + "size", client=client)
-        added_queue = aio.Queue[Any](self._prefix + "added", client=client)
-        await asyncio.gather(
-            self._put("parts", item, key), size_variable.touch(self._ttl_s), self._renew_header()
+    def _aio_queue(self, name: str) -> aio.Queue[Any]:
+        return aio.Queue(self._prefix + name, client=self._client.aio)
+
+    async def _add_member(self, task_id: str) -> None:
+        added = self._aio_queue("added")
+        await asyncio.gather(added.put(None, 0, key=task_id), self._renew_queue(added))
+
+    async def _put_and_count(self, item: Any, task_id: str) -> bool:
+        """Store a part. Return whether the chord may be complete or has already ended."""
+        parts = self._aio_queue("parts")
+        # Unlike `Queue.put`, the operation returns the queue's new length, or 0 for a duplicate.
+        put = Put(parts._key, [parts._pack(item)], key=pack_name(task_id), wait=False)
+        renewals = [self._renew()] if self._is_renewal_due() else []
+        count, size, *_ = await asyncio.gather(
+            parts._call(put, None), self._aio_variable("size").get(default=None), *renewals
         )
-        parts, added, size, ended = await asyncio.gather(
-            aio.Queue[Any](self._prefix + "parts", client=client).qsize(),
-            added_queue.qsize(),
-            size_variable.get(default=None),
-            aio.Variable[bool](self._prefix + "ended", client=client).get(default=False),
+        # A count of 1 is a new queue, which has no TTL yet, and may belong to a chord that has already ended.
+        if count <= 1 and not renewals:
+            await self._renew()
+        if size is not None and 1 < count < size:
+            return False
+        # Read the size again: it may have been set, and the last member counted, just before this put.
+        count, added, size, ended = await asyncio.gather(
+            parts.qsize(),
+            self._aio_queue("added").qsize(),
+            self._aio_variable("size").get(default=None),
+            self._aio_variable("ended").get(default=False),
         )
-        if added and self._ttl_s is not None:
-            await added_queue.configure(unused_ttl=self._ttl_s)
-        return bool(ended or (size is not None and parts >= size + added))
+        return bool(ended or (size is not None and count >= size + added))
+
+    def _is_renewal_due(self) -> bool:
+        renewed_at = _renewed_at.get((self._client.aio, self._group_id))
+        interval_s = (self._ttl_s or math.inf) * _RENEWAL_FRACTION
+        return renewed_at is None or time.monotonic() - renewed_at >= interval_s
+
+    async def _renew(self) -> None:
+        """Renew the TTL of the chord's objects (invariant 3)."""
+        now = time.monotonic()
+        added = self._aio_queue("added")
+        added_count, *_ = await asyncio.gather(
+            added.qsize(),
+            self._renew_queue(self._aio_queue("parts")),
+            self._aio_variable("size").touch(self._ttl_s),
+            self._renew_header(),
+        )
+        if added_count:
+            await self._renew_queue(added)
+        _renewed_at[self._client.aio, self._group_id] = now
+        if len(_renewed_at) > _RENEWALS_MAX:
+            _renewed_at.popitem(last=False)
+
+    async def _renew_queue(self, queue: aio.Queue[Any]) -> None:
+        if self._ttl_s is not None:
+            await queue.configure(unused_ttl=self._ttl_s)
 
     async def _renew_header(self) -> None:
         """Renew the TTL of the saved header, if any, so that it outlasts the chord and its results."""
@@ -135,6 +188,9 @@ class Chord:
             with self._client.pipeline() as writes:
                 writes.set(ended, True, ttl=self._ttl_s)
                 writes.delete(self._variable("size"))
+        with self._client.pipeline() as writes:
+            for chunk in self._client.names(self._prefix + "chunks/", kind="variable"):
+                writes.delete(Variable[bytes](chunk.name, client=self._client))
         parts.close()
         added.close()
 
@@ -161,6 +217,12 @@ class Chord:
 
     def _decode_part(self, part: Any) -> Any:
         task_id, state, result = self._backend.decode(part)
+        if isinstance(task_id, dict):  # a stub
+            with raise_outages_as():
+                encoded = chunks.Chunks(*task_id[chunks.REFERENCE_KEY]).read(self._client)
+            task_id, state, result = (
+                (task_id["id"], state, result) if encoded is None else self._backend.decode(encoded)
+            )
         if state in states.EXCEPTION_STATES:
             result = self._backend.exception_to_python(result)
         if state in states.PROPAGATE_STATES:

@@ -1,7 +1,7 @@
 """Converts between kombu messages and queue items.
 
 An item is `[envelope, body]`. The envelope holds the headers and properties as kombu JSON. The body is the
-serializer's output, and is never decoded here.
+serializer's output, and is never decoded here. A large body is stored in chunks (`chunks.py`).
 
 Invariants:
   1. A scheduled task's id depends only on its schedule and run time. Every delivery of a run has the same id,
@@ -17,7 +17,17 @@ from typing import Any, Final, TypeAlias
 
 from kombu.utils import json
 
+from raftcoord import Client
 from raftcoord.brokers.prefetch import Claim
+from raftcoord.celery.chunks import (
+    IN_TRANSIT_TTL_S,
+    INLINE_BYTES_MAX,
+    REFERENCE_KEY,
+    Chunks,
+    size_of,
+    unreadable_message,
+    write_chunks,
+)
 from raftcoord.objects.queue.operations import PRIORITY_MAX
 from raftcoord.objects.queue.options_handle import ItemOptions
 from raftcoord.protocol.operation import TTL_MS_MAX
@@ -33,6 +43,37 @@ def encode_message(payload: Payload) -> list[Any]:
     envelope = dict(payload)
     body = envelope.pop("body")
     return [json.dumps(envelope), body]
+
+
+def encode_task(client: Client, payload: Payload) -> list[Any]:
+    """Convert a task message to a queue item, after moving a body that is too large into chunks.
+
+    The stub names an unregistered task. A worker that cannot restore the body therefore marks the task as
+    failed, with that name as the reason, and does not run it.
+    """
+    item = encode_message(payload)
+    if sum(map(size_of, item)) <= INLINE_BYTES_MAX:
+        return item
+    headers = payload["headers"]
+    ttl_s = min(IN_TRANSIT_TTL_S + max(0.0, _delay_s(headers.get("eta"))), _SECONDS_MAX)
+    chunks = write_chunks(client, "chunks/messages/", payload["body"], ttl_s)
+    replaced = {name: headers.get(name) for name in ("task", "compression")}
+    reason = unreadable_message(f"the message for {headers['task']}")
+    stub_headers = {**headers, "task": reason, "compression": None}
+    return encode_message(
+        {**payload, "body": "", "headers": stub_headers, REFERENCE_KEY: [replaced, *chunks]}
+    )
+
+
+def restore_body(client: Client, payload: Payload) -> Chunks | None:
+    """Turn a stub back into its message, in place. Return the chunks, or None if there are none to read."""
+    match payload.pop(REFERENCE_KEY, None):
+        case [dict(replaced), str(prefix), int(length), bool(is_text)]:
+            chunks = Chunks(prefix, length, is_text)
+            if (body := chunks.read(client)) is not None:
+                payload.update(body=body, headers={**payload["headers"], **replaced})
+                return chunks
+    return None
 
 
 def decode_message(item: Any) -> Payload:

@@ -17,7 +17,8 @@ from kombu.exceptions import OperationalError
 
 from raftcoord import Client, Pipeline, Queue
 from raftcoord.brokers.clients import raise_outages_as
-from raftcoord.celery.messages import Payload, encode_message, put_options
+from raftcoord.celery import quota
+from raftcoord.celery.messages import Payload, encode_message, encode_task, is_task, put_options
 from raftcoord.celery.routing import Binding, Target, iter_bindings, queue_handle
 from raftcoord.client import forking
 from raftcoord.client.timeouts import Timeout
@@ -118,14 +119,18 @@ def pipeline() -> Iterator[None]:
     in order, and all are committed when the block exits. Groups and chords are pipelined automatically.
 
     Raises:
-        kombu.exceptions.OperationalError: no replica responded in time. A prefix of the tasks may have been
-            enqueued.
+        kombu.exceptions.OperationalError: no replica responded in time, or the store is full. A prefix of the
+            tasks may have been enqueued.
         RaftcoordError: the cluster rejected a task, and no later task was published.
     """
     if _thread_state.publisher is not _DIRECT_PUBLISHER:
         yield
         return
-    with contextlib.ExitStack() as exit_stack, _use_publisher(_PipelinePublisher(exit_stack)):
+    with (
+        quota.task_writes(),
+        contextlib.ExitStack() as exit_stack,
+        _use_publisher(_PipelinePublisher(exit_stack)),
+    ):
         yield
 
 
@@ -155,10 +160,15 @@ def matching_targets(client: Client, exchange: str, routing_key: str) -> list[Ta
 
 def publish(client: Client, payload: Payload, targets: list[Target], timeout: Timeout) -> None:
     """Publish a message to the target queues with the current thread's publisher."""
-    item = encode_message(payload)
+    # Results become the arguments of callbacks and chained tasks, so workers may publish large messages.
+    # Each copy has its own chunks, because they are deleted when it is acknowledged.
+    may_be_large = is_task(payload) and quota.is_in_worker()
     messages = [
         OutgoingMessage(
-            payload, queue_handle(client, target), item, put_options(payload, target.message_ttl_ms)
+            payload,
+            queue_handle(client, target),
+            encode_task(client, payload) if may_be_large else encode_message(payload),
+            put_options(payload, target.message_ttl_ms),
         )
         for target in targets
     ]

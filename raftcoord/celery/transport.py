@@ -35,8 +35,9 @@ from raftcoord.brokers.clients import (
     redact_url,
 )
 from raftcoord.brokers.prefetch import BUFFERED_MAX, Claim, Prefetcher, requeue_claim
-from raftcoord.celery import publishing, routing
-from raftcoord.celery.messages import Payload, delivered_payload
+from raftcoord.celery import publishing, quota, routing
+from raftcoord.celery.chunks import Chunks
+from raftcoord.celery.messages import Payload, delivered_payload, is_task, restore_body
 from raftcoord.celery.routing import QUEUES, TEMPORARY_MS, Binding, Target, queue_handle
 from raftcoord.client import forking
 from raftcoord.client.addresses import PORT_DEFAULT
@@ -76,6 +77,14 @@ class _Consumer(NamedTuple):
     callback: Callable[[Any], object]
 
 
+def _acknowledge(prefetcher: Prefetcher, claim: Claim, chunks: Chunks | None) -> None:
+    """Acknowledge a message without waiting, and delete its chunked body."""
+    if chunks is None:
+        prefetcher.acknowledge_soon(claim)
+    else:
+        prefetcher.settle_soon(claim, chunks.acknowledge_and_delete)
+
+
 class Channel(virtual.Channel):
     """A kombu channel. Only exchange declarations and the message format come from the base class."""
 
@@ -87,6 +96,7 @@ class Channel(virtual.Channel):
         self._prefetchers: dict[bool, Prefetcher] = {}
         self._dirty_prefetchers: set[bool] = set()  # prefetchers whose queue list is out of date
         self._unacknowledged: dict[int, Claim] = {}
+        self._chunks: dict[int, Chunks] = {}  # the bodies of large unacknowledged messages
 
     # Queues and bindings
 
@@ -99,7 +109,8 @@ class Channel(virtual.Channel):
         handle = queue_handle(self._client, target)
         with raise_outages_as():
             if target.unused_ttl_ms is not None and not passive:
-                handle.configure(unused_ttl=target.unused_ttl_ms / 1000)
+                with quota.control_writes():
+                    handle.configure(unused_ttl=target.unused_ttl_ms / 1000)
             return queue_declare_ok_t(name, handle.qsize(), 0)
 
     def queue_bind(self, queue: str, exchange: str | None = None, routing_key: str = "", **_: Any) -> None:
@@ -144,7 +155,7 @@ class Channel(virtual.Channel):
 
     def basic_publish(self, message: Payload, exchange: str, routing_key: str, **_: Any) -> None:
         message["properties"]["delivery_info"].update(exchange=exchange, routing_key=routing_key)
-        with raise_outages_as():
+        with raise_outages_as(), quota.message_writes(exchange or "", is_task=is_task(message)):
             if exchange:
                 targets = publishing.matching_targets(self._client, exchange, routing_key or "")
             else:
@@ -226,11 +237,15 @@ class Channel(virtual.Channel):
             logger.error("item_dropped queue=%r reason='not a kombu message'", claim.name)
             prefetcher.acknowledge_soon(claim)
             return None
+        with raise_outages_as():
+            chunks = restore_body(self._client, payload)
         payload["properties"]["delivery_tag"] = tag = next(_tags)
         if no_ack:
-            prefetcher.acknowledge_soon(claim)
+            _acknowledge(prefetcher, claim, chunks)
         else:
             self._unacknowledged[tag] = claim
+            if chunks is not None:
+                self._chunks[tag] = chunks
         return self.Message(payload, channel=self)
 
     def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
@@ -239,12 +254,13 @@ class Channel(virtual.Channel):
         )
         for tag in tags:
             if (claim := self._unacknowledged.pop(tag, None)) is not None:
-                self._prefetcher(no_ack=False).acknowledge_soon(claim)
+                _acknowledge(self._prefetcher(no_ack=False), claim, self._chunks.pop(tag, None))
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
         if not requeue:
             self.basic_ack(delivery_tag)
         elif (claim := self._unacknowledged.pop(delivery_tag, None)) is not None:
+            self._chunks.pop(delivery_tag, None)
             self._prefetcher(no_ack=False).settle(claim, requeue_claim)
 
     def basic_recover(self, requeue: bool = False) -> None:
@@ -254,6 +270,7 @@ class Channel(virtual.Channel):
     def close(self) -> None:
         self._by_tag.clear()
         self._unacknowledged.clear()
+        self._chunks.clear()
         for prefetcher in self._prefetchers.values():
             prefetcher.close()
         super().close()
@@ -300,10 +317,9 @@ class Transport(virtual.Transport):
     implements = virtual.Transport.implements.extend(
         asynchronous=True, batch_publish=True, exchange_type=_EXCHANGE_TYPES
     )
-    connection_errors = recoverable_connection_errors = (
-        *virtual.Transport.connection_errors,
-        ConnectionError,
-    )
+    recoverable_connection_errors = (*virtual.Transport.connection_errors, ConnectionError)
+    # A worker that cannot declare its queues starts over instead of exiting. A publisher does not retry.
+    connection_errors = (*recoverable_connection_errors, quota.BrokerFull)
     recoverable_channel_errors = ()
 
     raftcoord: Client
@@ -386,7 +402,7 @@ class Transport(virtual.Transport):
     def bind(self, binding: Binding) -> None:
         """Store a binding. A temporary queue's binding is tied to the session."""
         is_temporary = binding.target.name in self._temporary
-        with raise_outages_as():
+        with raise_outages_as(), quota.control_writes():
             if is_temporary:
                 self.listen()
             variable = routing.bind(self.raftcoord, binding, self._id if is_temporary else None)

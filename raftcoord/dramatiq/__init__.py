@@ -7,14 +7,19 @@ Invariants:
   1. A delivered message is a claim of the worker's session. If the worker crashes, the message is
      redelivered.
   2. One transaction acknowledges a failed message and adds it to the dead-letter queue.
-  3. If a message's retry cannot be enqueued, the message fails. It is never silently acknowledged.
+  3. If a message's retry or next pipeline step cannot be enqueued, the message fails. It is never silently
+     acknowledged.
+  4. What a worker enqueues while it processes a message uses the reserve above the store's quota, and then
+     waits for free space. The message stays claimed meanwhile.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import threading
 from collections.abc import Iterable, Iterator
+from contextvars import ContextVar
 from typing import Any, Final
 
 try:
@@ -26,6 +31,7 @@ except ImportError as error:
 from raftcoord import CallTimeout, Client, NotConnected, Queue, RaftcoordError, ValueTooLarge, aio
 from raftcoord.brokers.clients import SCHEME, client_for_config, parse_url, raise_outages_as
 from raftcoord.brokers.prefetch import Claim, Prefetcher, SettleAction, acknowledge, requeue_claim
+from raftcoord.brokers.quota import using_reserve
 from raftcoord.client.logs import get_logger
 from raftcoord.client.timeouts import Timeout, parse_duration
 
@@ -36,6 +42,7 @@ logger = get_logger(__name__)
 _QUEUE_PREFIX: Final = "queues/"
 _DEAD_LETTER_PREFIX: Final = "dead/"
 _translate_outages: Final = functools.partial(raise_outages_as, errors.ConnectionClosed)
+_current_delivery: Final[ContextVar[_Delivery | None]] = ContextVar("raftcoord_delivery", default=None)
 
 
 class Broker(dramatiq.Broker):
@@ -84,17 +91,29 @@ class Broker(dramatiq.Broker):
     def enqueue(self, message: dramatiq.Message[Any], *, delay: int | None = None) -> dramatiq.Message[Any]:
         """Enqueue a message, and return it once a quorum has stored it. `delay` is in milliseconds."""
         self.emit_before("enqueue", message, delay)
-        with _translate_outages():
+        delivery = _current_delivery.get()
+        quota_rules = contextlib.nullcontext() if delivery is None else using_reserve(lambda: True)
+        with _translate_outages(), quota_rules:
             try:
                 queue = self._queue(_QUEUE_PREFIX, message.queue_name)
                 queue.put(message.encode(), self._config.timeout, delay=max(delay or 0, 0) / 1000)
             except RaftcoordError:
-                # a retry: the worker only logs middleware errors (invariant 3)
-                if isinstance(message, _Delivery):
-                    message.fail()
+                # The worker only logs middleware errors (invariant 3).
+                if delivery is not None and delivery.is_processed:
+                    delivery.fail()
                 raise
         self.emit_after("enqueue", message, delay)
         return message
+
+    def emit_before(self, signal: str, *args: Any, **kwargs: Any) -> None:
+        if signal == "process_message" and isinstance(args[0], _Delivery):
+            _current_delivery.set(args[0])
+        super().emit_before(signal, *args, **kwargs)
+
+    def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
+        if signal == "process_message" and isinstance(args[0], _Delivery):
+            args[0].is_processed = True
+        super().emit_after(signal, *args, **kwargs)
 
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 30_000) -> dramatiq.Consumer:
         """Return a consumer for one queue. `timeout` is in milliseconds."""
@@ -166,8 +185,10 @@ class _Delivery(dramatiq.MessageProxy):
     def __init__(self, message: dramatiq.Message[Any], claim: Claim, prefetcher: Prefetcher) -> None:
         super().__init__(message)
         self._claim, self._prefetcher = claim, prefetcher
+        self.is_processed = False  # the actor has returned or raised
 
     def settle(self, action: SettleAction) -> None:
+        _current_delivery.set(None)
         self._prefetcher.settle(self._claim, action)
 
 
@@ -212,8 +233,9 @@ class _Consumer(dramatiq.Consumer):
                     transaction.put(self._dead_letters, claim.value, ttl=self._dead_letter_ttl_s)
 
             try:
-                await claim.client.transact(move)
-            except RaftcoordError as error:  # for example a full store: redeliver it later
+                with using_reserve():
+                    await claim.client.transact(move)
+            except RaftcoordError as error:  # for example an exhausted reserve: redeliver it later
                 logger.warning("dead_letter_not_stored queue=%r error=%r", claim.name, error)
                 await claim.nack()
 

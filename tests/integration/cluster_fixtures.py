@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from full_store import STORE_BYTES_MAX
 from processes import Result, Run
 
 from raftcoord import Client, LocalCluster
@@ -17,6 +18,13 @@ from raftcoord.cli.app import run
 def cluster() -> Iterator[LocalCluster]:
     """A single replica, which starts quickly. Tests that need three use `raftcoord_cluster`."""
     with LocalCluster(1) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def small_cluster() -> Iterator[LocalCluster]:
+    """A single replica whose store `full_store` can fill."""
+    with LocalCluster(1, limits={"store_bytes_max": STORE_BYTES_MAX}) as cluster:
         yield cluster
 
 

@@ -7,13 +7,14 @@ from types import SimpleNamespace
 import pytest
 from celery import Celery, group, states
 from celery.schedules import crontab
+from full_store import full_store
 from kombu import Exchange
 from kombu import Queue as KombuQueue
 from kombu.common import Broadcast
 from waiting import eventually
 
 from benchmarks.tasks.app import add
-from raftcoord import LocalCluster, Queue, StoreFull, Variable
+from raftcoord import Queue, StoreFull
 from raftcoord.celery.beat import RETRY_S, Scheduler
 
 pytest_plugins = ["cluster_fixtures"]
@@ -102,36 +103,14 @@ def test_a_chord_that_is_sent_again_counts_members_that_end_before_its_last_is_s
         assert waiting_in(app, "celery") == runs
 
 
-@pytest.fixture(scope="module")
-def small_cluster():
-    with LocalCluster(1, limits={"store_bytes_max": 1_000_000}) as cluster:
-        yield cluster
-
-
-@contextlib.contextmanager
-def full(app):
-    ballast, probe = (Variable(name, client=app.backend.client) for name in ("ballast", "probe"))
-
-    def is_full():
-        try:
-            probe.set(0)
-        except StoreFull:
-            return True
-        return False
-
-    ballast.set(bytes(1_020_000))
-    assert eventually(is_full)
-    try:
-        yield
-    finally:
-        ballast.delete()
-        assert eventually(lambda: not is_full())
+def full(app, **options):
+    return full_store(app.backend.client, **options)
 
 
 def test_a_new_consumer_can_empty_a_full_store(small_cluster):
     with app_at(small_cluster) as app:
         app.tasks["add"].delay(1, 2)
-        with full(app), app.connection() as connection:
+        with full(app, is_overfull=True), app.connection() as connection:
             with connection.SimpleQueue(app.amqp.queues["celery"]) as queue:
                 assert queue.get(timeout=60).headers["task"] == "add"
             with pytest.raises(StoreFull):  # otherwise its messages would be dropped

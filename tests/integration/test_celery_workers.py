@@ -1,6 +1,7 @@
 """Celery with real workers and beat: results, chords, delays, remote control, events and crashes."""
 
 import contextlib
+import random
 import signal
 import threading
 import uuid
@@ -75,8 +76,18 @@ def test_chains_groups_and_chords(served):
 
 
 def test_a_result_that_is_too_large_is_a_failure(served):
-    with pytest.raises(celery.exceptions.BackendStoreError):
-        chain(served.tasks["times"].s("x", 2**20))().get(WAIT_S)
+    with pytest.raises(celery.exceptions.BackendStoreError, match="16 MiB"):
+        chain(served.tasks["times"].s("x", 17 * 2**20))().get(WAIT_S)
+
+
+def test_large_results_pass_through_chains_and_chords(served):
+    times, add, text = served.tasks["times"], served.tasks["add"], random.Random(0).randbytes(300_000).hex()
+    assert chain(times.s(text, 3), add.s("!"))().get(WAIT_S) == 3 * text + "!"
+    joined = chord([times.s(text, 2), times.s(text, 1)], add.s([]).set(compression="zlib"))()
+    assert joined.get(WAIT_S) == [2 * text, text]
+    client = served.backend.client
+    assert eventually(lambda: not list(client.names("chunks/messages/")))
+    assert eventually(lambda: not any("/chunks/" in one.name for one in client.names("chords/")))
 
 
 def test_the_cluster_holds_a_delayed_task_and_inspect_shows_it(served):
@@ -232,8 +243,7 @@ def test_what_stays_with_beat_is_sent_once_for_all_beats(app):
         assert len(tasks_in(app)) == 4
 
 
-def test_nothing_is_lost_when_workers_beats_and_the_leader_are_killed(tmp_path):
-    with raftcoord_broker(tmp_path) as broker:
-        assert (
-            crashes.run(broker, tmp_path, crashes.Plan(kills=4, pause_s=1, per_s=10, session_ttl_s=2)) == []
-        )
+def test_nothing_is_lost_under_each_kind_of_fault(tmp_path):
+    plan = crashes.Plan(faults=len(crashes.FAULTS), pause_s=1, per_s=10, session_ttl_s=2)
+    with raftcoord_broker(tmp_path, limits=crashes.LIMITS) as broker:
+        assert crashes.run(broker, tmp_path, plan) == []

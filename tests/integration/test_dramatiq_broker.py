@@ -7,10 +7,11 @@ import uuid
 
 import dramatiq
 import pytest
-from dramatiq.middleware import Retries
+from dramatiq.middleware import Pipelines, Retries
+from full_store import full_store
 from waiting import eventually
 
-from raftcoord import Queue
+from raftcoord import Queue, StoreFull
 from raftcoord.dramatiq import Broker
 
 pytest_plugins = ["cluster_fixtures"]
@@ -90,6 +91,30 @@ def test_a_message_whose_retry_is_refused_is_a_dead_letter(broker):
     with working(broker):
         broker.join("default", timeout=WAIT_MS)
     assert ([letter.args for letter in broker.dead_letters()], tries) == ([(7,)], [7])
+
+
+def test_a_message_whose_next_step_is_refused_is_a_dead_letter(broker):
+    broker.add_middleware(Pipelines())
+    repeat = dramatiq.actor(lambda text: text * 2**20, actor_name="repeat", broker=broker)
+    dramatiq.pipeline([repeat.message("x"), repeat.message()], broker=broker).run()
+    with working(broker):
+        broker.join("default", timeout=WAIT_MS)
+    assert [letter.args for letter in broker.dead_letters()] == [("x",)]
+
+
+@pytest.mark.parametrize("is_overfull", [False, True])
+def test_a_pipeline_survives_a_full_store(small_cluster, caplog, is_overfull):
+    broker, done = Broker(f"raftcoord://{small_cluster.address}", middleware=[Pipelines()]), []
+    step = dramatiq.actor(lambda number: done.append(number) or number + 1, actor_name="step", broker=broker)
+    with contextlib.closing(broker.client), contextlib.ExitStack() as worker:
+        dramatiq.pipeline([step.message(1), step.message()], broker=broker).run()
+        with full_store(broker.client, is_overfull=is_overfull):
+            with pytest.raises(StoreFull):
+                step.send(0)
+            worker.enter_context(working(broker))
+            assert eventually(lambda: "waiting_for_quota" in caplog.text if is_overfull else done == [1, 2])
+        broker.join("default", timeout=WAIT_MS)
+    assert done == [1, 2]
 
 
 def test_a_worker_that_pauses_or_stops_keeps_nothing(broker):

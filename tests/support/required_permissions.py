@@ -91,6 +91,7 @@ NEEDED: list[tuple[Operation[Any], str]] = [
     (store.TimeOfDay(), "own"),
     (store.Changes(None, "a/", 0), "r a/"),
     (store.CommitInOrder([], [queue.Put(A, [b"v"], wait=False)] * 2), "w a/1"),
+    (store.UseReserve(queue.Put(A, [b"v"], OPTIONS, wait=False)), "w a/1 b/2"),
     (store.ReadTogether(A, [store.Is(B, None)]), "r a/1 b/2"),
     (store.Commit([store.Is(B, None), store.Holds(1)], [variable.Set(A, b"v")]), "r b/2 w a/1"),
     (barrier.Arrive(A, 2), "w a/1"),

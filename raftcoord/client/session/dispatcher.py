@@ -23,8 +23,9 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
-from typing import Any, Final
+from collections.abc import Awaitable, Callable, Iterable
+from contextvars import ContextVar
+from typing import Any, Final, TypeAlias
 from weakref import WeakKeyDictionary
 
 from raftcoord.client.logs import get_logger
@@ -64,7 +65,14 @@ _WAITING: Final = int(Code.WAITING)
 _BUSY: Final = int(Code.BUSY)
 _READ_AGAIN: Final = int(Code.READ_AGAIN)
 _LIMIT: Final = int(Code.LIMIT)
+_STORE_FULL: Final = int(Code.STORE_FULL)
 _NOT_FINAL: Final = frozenset({_WAITING, _BUSY, _LIMIT})
+
+Send: TypeAlias = Callable[[Operation[Any]], Awaitable[tuple[int, Any]]]
+# Takes over a request that the quota has rejected, and returns its final response (`brokers/quota.py`).
+store_full_handler: Final[ContextVar[Callable[[Operation[Any], Send], Awaitable[tuple[int, Any]]] | None]] = (
+    ContextVar("raftcoord_store_full_handler", default=None)
+)
 
 
 class Dispatcher:
@@ -174,6 +182,8 @@ class Dispatcher:
                     deadline = self._loop.time() + call.deadline - self._now()
                 grace_s = 0.0
             else:
+                if code == _STORE_FULL:
+                    return await self._on_store_full(operation, timeout_s, session)
                 if code != _READ_AGAIN:
                     return code, payload
                 grace_s = CANCEL_GRACE_S  # the wait ended in time, so the read gets a CANCEL's grace period
@@ -182,6 +192,18 @@ class Dispatcher:
                 if left_s <= -grace_s:
                     raise call.timeout_error(self._timeout_reason, had_session=True)
                 timeout_s, is_late = max(left_s, min(left_s + grace_s, grace_s)), left_s < grace_s
+
+    async def _on_store_full(
+        self, operation: Operation[Any], timeout_s: float | None, session: ClientSession | None
+    ) -> tuple[int, Any]:
+        """Pass a rejected request to the caller's `store_full_handler`. Each resend gets the full timeout."""
+        if (handler := store_full_handler.get()) is None:
+            return _STORE_FULL, None
+        token = store_full_handler.set(None)
+        try:
+            return await handler(operation, lambda resent: self.request(resent, timeout_s, session))
+        finally:
+            store_full_handler.reset(token)
 
     async def _hand_off_grant(self, call: Call, payload: Any, ended: int) -> None:
         """Hand a grant to its caller, or undo it if the caller has lost a hold meanwhile (invariant 8)."""

@@ -201,6 +201,41 @@ class CommitInOrder(Commit, tag=182):
     changes: Annotated[list[Change], Meta(max_length=PARTS_MAX)]
 
 
+ReserveWrite: TypeAlias = (
+    variable.Set
+    | variable.CompareAndSet
+    | variable.Add
+    | queue.Put
+    | queue.PutLabelled
+    | queue.PutTimed
+    | queue.Configure
+    | queue.ConfigureTimed
+    | Commit
+    | CommitInOrder
+)
+
+
+class UseReserve(WriteOperation[Any], tag=191):
+    """Apply a write even if the store is over quota, as long as new locks are accepted. Returns its result.
+
+    Task brokers use this to finish work that was accepted before the store filled up. The write cannot wait.
+    """
+
+    label: ClassVar[str] = "store_use_reserve"
+    needs: ClassVar[Needs] = Needs.OWN_SESSION  # the write is authorized separately
+    since: ClassVar[int] = 4
+    stores: ClassVar[Stores] = Stores.LITTLE
+    write: ReserveWrite
+
+    def __post_init__(self) -> None:
+        if self.write.waits:
+            raise ValueError("a write that uses the reserve cannot wait")
+
+    @property
+    def compared_bytes(self) -> int:
+        return self.write.compared_bytes
+
+
 def has_duplicate_targets(changes: Sequence[Change], repeated: tuple[type[Any], ...] = ()) -> bool:
     """Whether two changes have the same target, ignoring changes of the types in `repeated`."""
     single = [change for change in changes if not isinstance(change, repeated)]

@@ -42,6 +42,7 @@ from raftcoord.objects.store.operations import (
     List,
     ReadTogether,
     TimeOfDay,
+    UseReserve,
 )
 from raftcoord.objects.topic.operations import Publish
 from raftcoord.objects.variable.operations import Set
@@ -77,6 +78,7 @@ class Store(ObjectKind[Any]):
         self.on_read(ReadTogether, self._read_together)
         self.on(Commit, self._commit)
         self.on(CommitInOrder, self._commit)
+        self.on(UseReserve, self._use_reserve)
 
     def _list(self, operation: List) -> Result:
         kinds = [
@@ -217,6 +219,10 @@ class Store(ObjectKind[Any]):
         if schedule is not None:
             schedules.record_legacy_run(schedule)
         return OK, results
+
+    def _use_reserve(self, session: Session, sequence: int, operation: UseReserve) -> Result:
+        write = operation.write
+        return self._kinds_by_change()[type(write)].handlers[type(write)](session, sequence, write)
 
     def _kinds_by_change(self) -> dict[type[Any], ObjectKind[Any]]:
         if not self._kinds:

@@ -14,11 +14,12 @@ from random_operations import any_value, filled_in
 from raftcoord.objects.event import operations as event
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.queue import operations as queue
-from raftcoord.objects.store.operations import Commit, CommitInOrder, Holds, Is, ReadTogether
+from raftcoord.objects.store.operations import Commit, CommitInOrder, Holds, Is, ReadTogether, UseReserve
 from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
+from raftcoord.protocol.quota import QuotaState, SetFullness
 from raftcoord.protocol.requests import version_needed
 from raftcoord.protocol.sessions import Confirm
 from raftcoord.protocol.values import VERSION_MARKER, pack_value
@@ -39,9 +40,25 @@ def test_a_condition_that_is_not_met_is_named(client: Client) -> None:
 def test_what_makes_no_sense_is_refused() -> None:
     with pytest.raises(ValueError, match="cannot wait"):
         Commit([], [queue.Put(b"q", [ONE])])
+    with pytest.raises(ValueError, match="cannot wait"):
+        UseReserve(queue.Put(b"q", [ONE]))
     with pytest.raises(ValueError, match="more than one change"):
         Commit([], [variable.Set(b"v", ONE), variable.Delete(b"v")])
     Commit([], [variable.Set(b"v", ONE), event.Set(b"v")])
+
+
+@pytest.mark.parametrize(
+    "write",
+    [variable.Set(b"v", ONE), queue.Put(b"q", [ONE], wait=False), Commit([], [variable.Set(b"v", ONE)])],
+)
+def test_the_reserve_lasts_until_the_store_is_overfull(harness: Harness, client: Client, write: Any) -> None:
+    harness.apply(by_leader(SetFullness(QuotaState.OVERFULL)))
+    assert client.send(UseReserve(write)) == (Code.STORE_FULL, None)
+    harness.apply(by_leader(SetFullness(QuotaState.FULL)))
+    assert client.send(write) == (Code.STORE_FULL, None)
+    assert client.send(UseReserve(write))[0] == Code.OK
+    assert harness.machine.counts()["variables"] + harness.machine.counts()["queues"] == 1
+    assert version_needed(UseReserve(write)) == 4
 
 
 def test_a_newer_value_in_a_part_counts() -> None:

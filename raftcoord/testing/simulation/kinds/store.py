@@ -119,6 +119,11 @@ class Store(ObjectKind):
                 return Code.CONFLICT, None
         return Code.OK, [ANYTHING, *known.get(operation.variable, (None, None))]
 
+    def do_use_reserve(
+        self, session_id: int, sequence: int, operation: ops.UseReserve
+    ) -> OperationResult | None:
+        return self.store.attempt(session_id, sequence, operation.write)
+
     def do_commit(self, session_id: int, sequence: int, operation: ops.Commit) -> OperationResult:
         held = {
             hold.fence.value

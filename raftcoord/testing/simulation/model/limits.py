@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
 from raftcoord.objects.limit.operations import Take
-from raftcoord.objects.store.operations import Commit
+from raftcoord.objects.store.operations import Commit, UseReserve
 from raftcoord.objects.variable.operations import Reserve
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation, name_of
@@ -77,6 +77,8 @@ def rejection(
 
 def may_reject(model: Model, session_id: int, operation: Operation[Any]) -> bool:
     """Whether a limit that applies to this operation is reached."""
+    if isinstance(operation, UseReserve):
+        return may_reject(model, session_id, operation.write)
     if isinstance(operation, Commit):
         alone = any(may_reject(model, session_id, change) for change in operation.changes)
         return alone or _exceed_limit_together(model, session_id, operation.changes)

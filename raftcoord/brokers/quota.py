@@ -1,0 +1,66 @@
+"""Lets a worker finish accepted work while the store is over quota.
+
+Inside `using_reserve`, a write that the quota rejects is sent again as `UseReserve`, which the store accepts
+for as long as it accepts new locks. Beyond that, or before cluster version 4, the write can wait for free
+space.
+
+Invariants:
+  1. Only the rejected request is sent again, so a pipeline or a multi-step write never repeats a step.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from raftcoord.client.background import BACKOFF_INITIAL_S, BACKOFF_MAX_S
+from raftcoord.client.logs import get_logger
+from raftcoord.client.session.dispatcher import Send, store_full_handler
+from raftcoord.objects.store.operations import ReserveWrite, UseReserve
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.operation import Operation, name_of, without_waiting
+
+logger = get_logger(__name__)
+
+_NO_RESERVE: Final = frozenset({Code.STORE_FULL, Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION})
+
+
+@contextlib.contextmanager
+def using_reserve(should_wait: Callable[[], bool] = lambda: False) -> Iterator[None]:
+    """Let the calls in this block use the reserve above the quota.
+
+    Args:
+        should_wait: called on the loop thread while the reserve is exhausted. If it returns True, the call is
+            retried after a backoff. Otherwise the call raises `StoreFull`.
+    """
+    token = store_full_handler.set(functools.partial(_resend, should_wait))
+    try:
+        yield
+    finally:
+        store_full_handler.reset(token)
+
+
+async def _resend(should_wait: Callable[[], bool], operation: Operation[Any], send: Send) -> tuple[int, Any]:
+    delay_s = BACKOFF_INITIAL_S
+    while (response := await _send_to_reserve(operation, send)) is None:
+        if not should_wait():
+            return Code.STORE_FULL, None
+        if delay_s == BACKOFF_INITIAL_S:
+            logger.warning("waiting_for_quota call=%s reason='the store is full'", name_of(type(operation)))
+        await asyncio.sleep(delay_s)
+        delay_s = min(2 * delay_s, BACKOFF_MAX_S)
+        if (response := await send(operation))[0] != Code.STORE_FULL:
+            break
+    return response
+
+
+async def _send_to_reserve(operation: Operation[Any], send: Send) -> tuple[int, Any] | None:
+    """Return the response to a write into the reserve, or None if the reserve cannot take it now."""
+    write = without_waiting(operation)
+    if not isinstance(write, ReserveWrite):
+        return None
+    code, payload = await send(UseReserve(write))
+    return None if code in _NO_RESERVE or (code == Code.FULL and operation.waits) else (code, payload)

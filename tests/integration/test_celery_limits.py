@@ -1,0 +1,207 @@
+"""Celery at its limits: a full store, large results, and a chord member that dies after its result."""
+
+import contextlib
+import os
+import random
+import signal
+import threading
+import uuid
+from types import SimpleNamespace
+
+import pytest
+from celery import Celery, chain, chord, group, states
+from celery.exceptions import BackendStoreError, NotRegistered, TaskRevokedError
+from full_store import full_store
+from kombu.exceptions import OperationalError
+from waiting import eventually
+
+from benchmarks.tasks.brokers import Broker, Program
+from raftcoord import Queue, StoreFull, Variable
+from raftcoord.celery import quota
+from raftcoord.celery.backend import Backend
+from raftcoord.celery.messages import decode_message
+from raftcoord.client.session.dispatcher import Dispatcher
+
+pytest_plugins = ["cluster_fixtures"]
+
+WAIT_S = 60
+MIB = 2**20
+TEXT = random.Random(0).randbytes(MIB).hex()  # too large for one value even when compressed
+
+
+def make_app(url):
+    app = Celery("shop", broker=url, backend=url, set_as_current=False)
+    app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True)
+    app.conf.worker_deduplicate_successful_tasks = True
+
+    @app.task(name="same", bind=True, shared=False)
+    def same(task, value, *, retries=0):
+        if task.request.retries < retries:
+            raise task.retry(countdown=0)
+        return value
+
+    @app.task(name="die_before_reporting", bind=True, shared=False)
+    def die_before_reporting(task, *, with_worker):
+        victim = -os.getpgid(0) if with_worker else os.getpid()
+        Backend.on_chord_part_return = lambda *_: os.kill(victim, signal.SIGKILL)
+        return "stored"
+
+    return app
+
+
+app = make_app(os.environ.get("BROKER", "memory://"))  # for the worker processes
+app.conf.broker_transport_options = {"session_ttl": 3}
+
+
+@contextlib.contextmanager
+def app_at(cluster):
+    with make_app(f"raftcoord://{cluster.address}/{uuid.uuid4().hex}") as made:
+        made.set_current()
+        with contextlib.closing(made.backend.client):
+            yield made
+
+
+@pytest.fixture
+def shop(cluster):
+    with app_at(cluster) as made:
+        yield made
+
+
+@contextlib.contextmanager
+def worker_of(shop, log):
+    path = os.pathsep.join([os.path.dirname(__file__), os.path.join(os.path.dirname(__file__), "../support")])
+    broker = Broker(shop.conf.broker_url, "")
+    program = Program(broker, log, "--app", "test_celery_limits:app", "worker", "-c1", PYTHONPATH=path)
+    with contextlib.closing(program):
+        yield program
+
+
+def names_in(shop, prefix):
+    return [one.name for one in shop.backend.client.names(prefix)]
+
+
+def test_a_new_worker_finishes_accepted_work_in_a_full_store(small_cluster, tmp_path):
+    with app_at(small_cluster) as shop:
+        same = shop.tasks["same"]
+        expired = same.apply_async([0], expires=0.001)
+        results = [
+            same.delay(1, retries=1),
+            chain(same.s(2), same.s())(),
+            chain(same.s(3), group(same.s(), same.s()), same.s())(),
+        ]
+        with full_store(shop.backend.client), worker_of(shop, tmp_path / "log"):
+            for publish in (same.s(0), group(same.s(0), same.s(0)), chord([same.s(0)], same.s())):
+                with pytest.raises(OperationalError) as raised:
+                    publish.delay()
+                assert isinstance(raised.value, StoreFull)
+            assert [result.get(WAIT_S) for result in results] == [1, 2, [3, 3]]
+            assert isinstance(expired.get(WAIT_S, propagate=False), TaskRevokedError)
+            assert shop.control.ping(timeout=WAIT_S, limit=1)
+
+
+def test_a_worker_waits_once_the_reserve_is_exhausted(small_cluster, tmp_path):
+    log = tmp_path / "log"
+    with app_at(small_cluster) as shop, worker_of(shop, log) as worker:
+        same, client = shop.tasks["same"], shop.backend.client
+        assert same.delay(0).get(WAIT_S) == 0
+        os.killpg(worker.process.pid, signal.SIGSTOP)
+        result = chain(same.s(1, retries=1), same.s())()
+        with full_store(client, is_overfull=True):
+            os.killpg(worker.process.pid, signal.SIGCONT)
+            assert eventually(lambda: "waiting_for_quota" in log.read_text() or "is full" in log.read_text())
+        assert result.get(WAIT_S) == 1
+        assert worker.process.poll() is None
+
+
+def test_a_main_loop_that_waits_for_space_stops_at_shutdown(small_cluster, monkeypatch):
+    monkeypatch.setattr("celery.worker.state.should_stop", 0)
+    raised = []
+
+    def main_loop(backend):
+        quota.mark_main_loop()
+        try:
+            backend.mark_as_revoked("expired")
+        except SystemExit as error:
+            raised.append(error.code)
+
+    with app_at(small_cluster) as shop, full_store(shop.backend.client, is_overfull=True):
+        thread = threading.Thread(target=main_loop, args=[shop.backend])
+        thread.start()
+        thread.join(WAIT_S)
+    assert raised == [0]
+
+
+@pytest.mark.parametrize("with_worker", [False, True])
+def test_a_chord_ends_if_its_member_dies_after_storing_success(shop, tmp_path, with_worker):
+    member = shop.tasks["die_before_reporting"].s(with_worker=with_worker)
+    result = chord([member], shop.tasks["same"].s())()
+    with worker_of(shop, tmp_path / "log") as worker:
+        if with_worker:
+            worker.process.wait(WAIT_S)
+            worker.start()
+        assert result.get(WAIT_S) == ["stored"]
+
+
+def as_read_by_0_3(shop, task_id):
+    """Return a result without following its reference to chunks."""
+    _, encoded = Variable(f"results/celery-task-meta-{task_id}", client=shop.backend.client).get()
+    return shop.backend.meta_from_decoded(shop.backend.decode(encoded))
+
+
+@pytest.mark.parametrize("serializer", ["json", "pickle", "msgpack"])
+def test_a_large_result_is_stored_in_chunks_until_it_is_replaced_or_forgotten(cluster, serializer):
+    with make_app(f"raftcoord://{cluster.address}/{uuid.uuid4().hex}") as shop:
+        shop.conf.update(result_serializer=serializer, result_accept_content=[serializer])
+        with contextlib.closing(shop.backend.client):
+            shop.backend.store_result("1", TEXT, "PROGRESS")
+            assert (shop.AsyncResult("1").info, as_read_by_0_3(shop, "1")["status"]) == (TEXT, "PROGRESS")
+            shop.backend.mark_as_done("1", TEXT + "!")
+            shop.backend.mark_as_done("1", TEXT + "?")
+            assert shop.AsyncResult("1").get(WAIT_S) == TEXT + "!"
+            assert "raftcoord 0.4.0" in str(as_read_by_0_3(shop, "1")["result"])
+            shop.AsyncResult("1").forget()
+            assert names_in(shop, "") == []
+
+
+def test_a_result_may_have_16_mib_and_a_failure_is_always_stored(shop):
+    shop.backend.mark_as_done("1", "x" * 16 * MIB)
+    assert len(shop.AsyncResult("1").get(WAIT_S)) == 16 * MIB
+    shop.backend.mark_as_failure("2", KeyError("x" * 17 * MIB))
+    with pytest.raises(BackendStoreError, match="16 MiB"):
+        shop.AsyncResult("2").get(WAIT_S)
+
+
+@pytest.mark.parametrize(("argument_bytes", "is_kept"), [(2 * MIB, True), (17 * MIB, False)])
+def test_large_metadata_never_fails_a_task(shop, argument_bytes, is_kept):
+    shop.conf.result_extended = True
+    children = [shop.AsyncResult(str(number)) for number in range(3)]
+    request = SimpleNamespace(args=["x" * argument_bytes], children=children)
+    shop.backend.store_result("1", "sent", states.SUCCESS, request=request)
+    result = shop.AsyncResult("1")
+    assert result.get(WAIT_S) == as_read_by_0_3(shop, "1")["result"] == "sent"
+    assert (result.args, result.children or []) == ((request.args, children) if is_kept else (None, []))
+
+
+def test_a_message_whose_chunks_are_gone_fails_its_task(shop, tmp_path, monkeypatch):
+    monkeypatch.setattr(quota, "is_in_worker", lambda: True)
+    result, client = shop.tasks["same"].delay(TEXT), shop.backend.client
+    (item,) = Queue("queues/celery", client=client).items()
+    assert decode_message(item.value)["headers"]["id"] == result.id
+    Variable(names_in(shop, "chunks/")[-1], client=client).delete()
+    with worker_of(shop, tmp_path / "log"), pytest.raises(NotRegistered, match="exceeds 1 MiB"):
+        result.get(WAIT_S)
+
+
+def test_a_member_in_the_middle_of_a_chord_costs_one_write(shop, monkeypatch):
+    def end_member(number):
+        request = SimpleNamespace(id=f"m{number}", group="g", group_index=number, chord=None)
+        shop.backend.on_chord_part_return(request, states.SUCCESS, number)
+
+    shop.backend.set_chord_size("g", 3)
+    end_member(0)
+    sent, request = [], Dispatcher.request
+    monkeypatch.setattr(
+        Dispatcher, "request", lambda self, one, *rest: sent.append(one.label) or request(self, one, *rest)
+    )
+    end_member(1)
+    assert sent == ["queue_put", "variable_get"]
