@@ -230,6 +230,9 @@ class Player:
         """Return the template's operation, filled in with numbers that the store has issued so far."""
         fields = dict(template.fields)
         for name, value in template.fields:
+            if isinstance(value, Operation):
+                nested = tuple((field, getattr(value, field)) for field in value.__struct_fields__)
+                fields[name] = self.resolved(Template(type(value), nested), session, sequence)
             if isinstance(value, list) and kind_of(template.operation) == "store":
                 own = [number for number, holder, _ in self._numbers if holder == session]
                 fields[name] = filled_in(value, own[-1] if own else 0)

@@ -24,14 +24,26 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 from hypothesis_profiles import examples
-from machine_actions import FOCUSES, Fill, Focus, Open, Pass, Player, Restore, Step, steps_of, steps_of_seed
+from machine_actions import (
+    FOCUSES,
+    Act,
+    Fill,
+    Focus,
+    Open,
+    Pass,
+    Player,
+    Restore,
+    Step,
+    steps_of,
+    steps_of_seed,
+)
 from machine_harness import by_leader, entry, restored, snapshot
 from random_operations import Template, questions
 
 from raftcoord.machine import Applied, Machine
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.queue.operations import ALL, RETRY_DELAY_MS_MAX, Get
-from raftcoord.objects.store.operations import Commit
+from raftcoord.objects.store.operations import Commit, UseReserve
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.quota import QuotaState, SetFullness
@@ -90,7 +102,9 @@ class Comparison:
         assert len(applied.results) == len(commands)
         self.floor = self.last_number
         for command in commands:
-            self.is_transaction = isinstance(command.operation, Commit)
+            operation = command.operation
+            write = operation.write if isinstance(operation, UseReserve) else operation
+            self.is_transaction = isinstance(write, Commit)
             self._compare_command(command, sessions, applied)
         self._compare_effects(self.model.effects, applied.completed[len(by_time) :])
 
@@ -219,6 +233,8 @@ def test_what_a_full_store_accepts_leaves_nothing_behind(seed: int) -> None:
     is_over = (seed + seed // len(FOCUSES)) % 2  # alternates for each focus
     fullness = QuotaState.OVERFULL if is_over else QuotaState.FULL
     machine, log = both.machine, steps_of_seed(seed)
+    if not is_over:  # the reserve is the one way to add data to a full store
+        log = (step for step in log if not (isinstance(step, Act) and step.operation.operation is UseReserve))
 
     def work(count: int) -> int:
         """Run `count` steps, and return the data size in bytes after all sessions have ended."""

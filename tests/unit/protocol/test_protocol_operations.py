@@ -179,6 +179,9 @@ def edges(kind: inspect.Type) -> tuple[list[Any], list[Any]]:
         case inspect.UnionType(types=types):
             # A value is invalid for a union only if every member type rejects it.
             return [good for one in types for good in edges(one)[0]], [1.5, "n", {}]
+        case inspect.StructType(cls=nested) if issubclass(nested, Operation):
+            plain = with_field(nested, "wait", value=False)  # a nested operation cannot wait
+            return [plain], [None, 1, [1.5], [*plain, None]]
         case inspect.StructType(fields=fields):
             smallest, largest = ([edges(field.type)[0][place] for field in fields] for place in (0, -1))
             return [smallest, largest], [None, 1, [1.5], [*smallest, None]]
@@ -334,6 +337,7 @@ def test_a_refusal_costs_little() -> None:
 
 def value_of(kind: inspect.Type) -> Any:
     """Return a value of this type, as an application would pass it."""
+    kind = kind.types[0] if isinstance(kind, inspect.UnionType) else kind
     value = edges(kind)[0][0]
     return msgspec.convert(value, kind.cls) if isinstance(kind, inspect.StructType) else value
 
