@@ -47,8 +47,10 @@ class TestQuiet:
             views = [host.view for host in world.replicas.values() if host.view is not None]
             assert len(views) == replicas
             assert len({(view.term, view.commit_index, view.applied_index) for view in views}) == 1
-            no_ops = 1  # all replicas are restarted after the last command
-            assert views[0].commit_index == world.raft_checks.commit_index == world.oracle.index + no_ops
+            assert views[0].commit_index == world.raft_checks.commit_index
+            # All replicas restart after the last command. The log ends with the new term's no-op, which the
+            # oracle does not see, unless the leader then recorded the outage with `SetEpoch`.
+            assert world.raft_checks.commit_index - world.oracle.index in (0, 1)
             assert [view.is_leader for view in views].count(True) == 1
             assert world.oracle.model.sessions == {}
             assert len(world.records) == 2 * (11 + 11)  # holding a lock takes two calls

@@ -175,7 +175,7 @@ async def play_and_close(seed: int) -> None:
         network.step()
         await asyncio.sleep(0)
     network.is_closing = True
-    closing = asyncio.ensure_future(network.exchange.close(3600.0))
+    closing = asyncio.ensure_future(network.exchange.close(3600.0, list))
     for _ in range(10 * STEPS):
         if closing.done():
             break

@@ -207,7 +207,7 @@ def test_a_model_may_allow_several_states() -> None:
         assert is_linearizable(model, in_turn("flip", ("look", "heads"), ("look", side)))
     assert not is_linearizable(model, in_turn(flip, ("look", "tails"), ("look", "heads")))
     assert check(model, in_turn(flip)).states == ("heads", "tails")
-    assert "state after it: 'heads' or 'tails'" in check(model, in_turn(flip)).explain()
+    assert "resulting state: 'heads' or 'tails'" in check(model, in_turn(flip)).explain()
 
 
 def crowd(count: int, seen: int) -> list[Operation]:
@@ -224,7 +224,7 @@ def test_the_search_ends_at_its_bound() -> None:
         result = check(RegisterModel(), bad, steps_max=steps_max)
         assert (result.verdict, result.steps) == (Verdict.UNDECIDED, steps_max)
         assert "undecided" in result.explain()
-        assert "next to be placed:" in result.explain()
+        assert "next candidates:" in result.explain()
     found = check(RegisterModel(), good)
     assert found.verdict is Verdict.LINEARIZABLE
     assert check(RegisterModel(), good, steps_max=found.steps).verdict is Verdict.LINEARIZABLE
@@ -271,12 +271,12 @@ def test_a_result_explains_itself() -> None:
     assert result.longest == tuple(history[:3])
     assert result.blocked == (history[4], history[3])
     assert result.explain().splitlines() == [
-        f"not linearizable: 3 of 6 operations placed in {result.steps} steps",
-        "order of effect:",
+        f"not linearizable: 3 of 6 operations linearized in {result.steps} steps",
+        "longest linearization:",
         "  1. [0, 1] client 1: Set(value=1) -> None",
         "  2. [2, never] client 2: Set(value=2) -> UNKNOWN",
         "  3. [3, 4] client 3: Get() -> 2",
-        "state after it: RegisterState(value=2, revision=1, exact=False)",
+        "resulting state: RegisterState(value=2, revision=1, exact=False)",
         "one of these had to come next, and none could:",
         "  - [6, 7] client 5: Get() -> 3",
         "  - [5, 8] client 4: Get() -> 1",
@@ -294,7 +294,7 @@ def test_an_explanation_is_bounded() -> None:
 def test_a_good_history_is_explained_without_what_was_not_needed() -> None:
     result = check(RegisterModel(), [lost(0, Set(5)), *in_turn((Set(1), None), (Get(), 1))])
     assert (len(result.longest), result.blocked) == (2, ())
-    assert result.explain().startswith("linearizable: 2 of 3 operations placed")
+    assert result.explain().startswith("linearizable: 2 of 3 operations linearized")
     empty = check(RegisterModel(), [])
     assert (empty.verdict, empty.longest, empty.steps) == (Verdict.LINEARIZABLE, (), 0)
 
@@ -308,11 +308,11 @@ def test_inputs_need_not_be_hashable() -> None:
 
 
 def test_impossible_times_are_refused() -> None:
-    with pytest.raises(ValueError, match="cannot return at 1"):
+    with pytest.raises(ValueError, match=r"return_at \(1\) must not be earlier"):
         done(2, 1, Get(), 1)
-    with pytest.raises(ValueError, match="cannot return at nan"):
+    with pytest.raises(ValueError, match=r"return_at \(nan\) must not be earlier"):
         done(2, float("nan"), Get(), 1)
-    with pytest.raises(ValueError, match=r"returns at math\.inf"):
+    with pytest.raises(ValueError, match=r"must have return_at=math\.inf"):
         done(1, 2, Get(), UNKNOWN)
 
 
