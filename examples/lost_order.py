@@ -1,10 +1,10 @@
 """Fault injection finds a rare bug in seconds: the worker uses `get` instead of `claim`, and loses orders.
 
-The `raftcoord_accidents` fixture kills workers, crashes replicas, and reports what led to the failure.
+The `raftcoord_chaos` fixture kills workers, crashes replicas, and reports what led to the failure.
 
 Prints:
     …
-    Trace, reproduced with … faults:
+    Trace, reproduced with one …
     …
     … queue 'orders': get → …
     …
@@ -15,8 +15,6 @@ import subprocess
 import sys
 import time
 from typing import Any
-
-import pytest
 
 from raftcoord import Client, Queue, Variable
 
@@ -36,10 +34,9 @@ def all_done() -> bool:
     return all(Variable(("done", order)).get(default=False) for order in ORDERS)
 
 
-@pytest.mark.raftcoord_seeds(200)
-def test_no_order_is_lost(raftcoord_accidents: Any) -> None:
+def test_no_order_is_lost(raftcoord_chaos: Any) -> None:
     Queue("orders").put_many(ORDERS)
-    raftcoord_accidents.run(worker, worker, until=all_done)
+    raftcoord_chaos.run(worker, worker, until=all_done)
 
 
 if __name__ == "__main__":

@@ -6,7 +6,9 @@ until a test uses a fixture.
 
 from __future__ import annotations
 
+import argparse
 import contextlib
+import re
 import sys
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final
@@ -16,11 +18,11 @@ import pytest
 if TYPE_CHECKING:
     from raftcoord import Client
     from raftcoord.local.local_cluster import LocalCluster
-    from raftcoord.testing.accidents.run import Accidents
+    from raftcoord.testing.accidents.run import Chaos
 
-_ACCIDENTS: Final = "raftcoord_accidents"
+_CHAOS: Final = "raftcoord_chaos"
 _MARK: Final = "raftcoord_seeds"
-_ONE_RUN: Final = "raftcoord.testing.accidents.one_run"  # imported only in worker interpreters
+_ONE_RUN: Final = "raftcoord.testing.accidents.one_run"  # imported only in test interpreters
 
 
 @pytest.fixture(scope="session")
@@ -49,70 +51,106 @@ def raftcoord_client(raftcoord_cluster: LocalCluster) -> Iterator[Client]:
 
 
 @pytest.fixture
-def raftcoord_accidents() -> Accidents:
-    """Runs application code on simulated replicas with injected faults. The test runs once per seed."""
-    from raftcoord.testing.accidents.one_run import current_accidents
+def raftcoord_chaos() -> Chaos:
+    """Runs application code on simulated replicas with injected faults. The test runs many times."""
+    from raftcoord.testing.accidents.one_run import current_chaos
 
-    return current_accidents()
+    return current_chaos()
+
+
+@pytest.fixture
+def raftcoord_accidents(raftcoord_chaos: Chaos) -> Chaos:
+    """The former name of `raftcoord_chaos`."""
+    return raftcoord_chaos
+
+
+def _parse_fault(text: str) -> str:
+    if not re.fullmatch(r"none|(kill|pause)@[1-9][0-9]*", text):
+        raise argparse.ArgumentTypeError(f"expected kill@N, pause@N or none, not {text!r}")
+    return text
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the command-line options for `raftcoord_accidents`."""
+    """Add the command-line options for `raftcoord_chaos`."""
     group = parser.getgroup("raftcoord")
-    group.addoption(
-        "--raftcoord-seed", type=int, metavar="N", help=f"run {_ACCIDENTS} tests with only this seed"
-    )
+    group.addoption("--raftcoord-seed", type=int, metavar="N", help=f"run {_CHAOS} tests with only this seed")
     group.addoption(
         "--raftcoord-seeds",
         type=int,
         metavar="COUNT",
-        help=f"run {_ACCIDENTS} tests with COUNT seeds, overriding the {_MARK} marker",
+        help=f"run {_CHAOS} tests with COUNT seeds, overriding the {_MARK} marker",
+    )
+    group.addoption(
+        "--raftcoord-fault",
+        type=_parse_fault,
+        default=None,
+        metavar="FAULT",
+        help=f"replay one systematic fault from a {_CHAOS} failure report, such as kill@3",
     )
 
 
 def pytest_configure(config: pytest.Config) -> None:
     """Register the `raftcoord_seeds` marker."""
-    config.addinivalue_line("markers", f"{_MARK}(count): the number of seeds for a {_ACCIDENTS} test")
+    config.addinivalue_line("markers", f"{_MARK}(count): the number of seeds for a {_CHAOS} test")
 
 
 def _needs_seed_runs(item: pytest.Item) -> bool:
-    """Whether the test uses `raftcoord_accidents` and this is the parent pytest, not a worker."""
-    return _ACCIDENTS in getattr(item, "fixturenames", ()) and _ONE_RUN not in sys.modules
+    """Whether the test uses `raftcoord_chaos` and this is the parent pytest, not a test interpreter."""
+    return _CHAOS in getattr(item, "fixturenames", ()) and _ONE_RUN not in sys.modules
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: Any) -> None:
-    """Skip fixture setup for a simulated test; the workers set up its fixtures for each seed."""
+    """Skip fixture setup for a simulated test; the test interpreters set up its fixtures for each run."""
     if _needs_seed_runs(item):
-        item.fixturenames = [_ACCIDENTS]
-        item.funcargs[_ACCIDENTS] = None
+        item.fixturenames = [_CHAOS]
+        item.funcargs[_CHAOS] = None
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Run a simulated test in worker interpreters, once per seed."""
+    """Run a simulated test in test interpreters, once per systematic fault and seed."""
     if not _needs_seed_runs(pyfuncitem):
         return None
-    from raftcoord.testing.accidents.seeds import SEEDS_DEFAULT, run_seeds
+    from raftcoord.testing.accidents.interpreter import Task
+    from raftcoord.testing.accidents.seeds import SEEDS_DEFAULT, default_tasks, run_tasks
 
     config, mark = pyfuncitem.config, pyfuncitem.get_closest_marker(_MARK)
     count = config.getoption("--raftcoord-seeds") or (mark.args[0] if mark is not None else SEEDS_DEFAULT)
-    seed = config.getoption("--raftcoord-seed")
-    seeds = range(1, count + 1) if seed is None else [seed]
-    run_seeds(pyfuncitem, seeds, _progress(config, len(seeds)))
+    seed, fault = config.getoption("--raftcoord-seed"), config.getoption("--raftcoord-fault")
+    if seed is None and fault is None:
+        tasks = default_tasks(count)
+    else:
+        tasks = [Task(1 if seed is None else seed, fault=fault or "")]
+    # A user property also reaches the summary from a pytest-xdist worker.
+    pyfuncitem.user_properties.append((_CHAOS, run_tasks(pyfuncitem, tasks, _progress(config))))
     return True
 
 
-def _progress(config: pytest.Config, total: int) -> Callable[[int], object]:
-    """Return a callback that shows the number of passed seeds, if the output is a terminal."""
+def pytest_terminal_summary(terminalreporter: Any) -> None:
+    """Show what each passing chaos test has covered."""
+    lines = [
+        f"{report.nodeid}: {coverage}"
+        for report in terminalreporter.stats.get("passed", ())
+        for name, coverage in getattr(report, "user_properties", ())
+        if name == _CHAOS
+    ]
+    if lines:
+        terminalreporter.section(f"{_CHAOS} coverage")
+        for line in lines:
+            terminalreporter.line(line)
+
+
+def _progress(config: pytest.Config) -> Callable[[int, int], object]:
+    """Return a callback that shows the number of passed runs, if the output is a terminal."""
     reporter: Any = config.pluginmanager.get_plugin("terminalreporter")
     capture: Any = config.pluginmanager.get_plugin("capturemanager")
-    if reporter is None or not reporter.isatty or total == 1:
-        return lambda passed: None
-    width = len(f" {total}/{total} seeds ")
+    if reporter is None or not reporter.isatty:
+        return lambda passed, total: None
 
-    def show(passed: int) -> None:
-        text = f" {passed}/{total} seeds " if passed < total else ""
+    def show(passed: int, total: int) -> None:
+        width = len(f" {total}/{total} runs ")
+        text = f" {passed}/{total} runs " if passed < total else ""
         with contextlib.nullcontext() if capture is None else capture.global_and_fixture_disabled():
             reporter.write(text.ljust(width) + "\b" * width, flush=True)
 

@@ -1,4 +1,4 @@
-"""Deliberately failing tests, run by `test_failures.py`."""
+"""Tests, most of them deliberately failing, that are run by `test_failures.py`."""
 
 from __future__ import annotations
 
@@ -25,26 +25,36 @@ def worker() -> None:
             Variable(("done", order)).set(True)
 
 
-@pytest.mark.raftcoord_seeds(200)
-def test_an_order_is_lost(raftcoord_accidents: Any) -> None:
+def test_an_order_is_lost(raftcoord_chaos: Any) -> None:
     Queue("orders").put(7)
-    raftcoord_accidents.run(worker, until=lambda: Variable(("done", 7)).get(default=False), timeout="5s")
+    raftcoord_chaos.run(worker, until=lambda: Variable(("done", 7)).get(default=False), timeout="5s")
+
+
+def test_an_order_is_lost_in_a_deployment(raftcoord_chaos: Any) -> None:
+    Queue("orders").put(7)
+    is_done = Variable(("done", 7))
+    raftcoord_chaos.run(worker, until=lambda: is_done.get(default=False), kinds=["kill_all"], timeout="1s")
 
 
 @pytest.mark.raftcoord_seeds(1)
-def test_something_real_decides(raftcoord_accidents: Any) -> None:
+def test_passes(raftcoord_chaos: Any) -> None:
+    raftcoord_chaos.run(lambda: Variable("n").set(1), kinds=["kill"])
+
+
+@pytest.mark.raftcoord_seeds(1)
+def test_something_real_decides(raftcoord_chaos: Any) -> None:
     with open("/proc/self/stat" if os.path.exists("/proc/self/stat") else __file__) as file:
-        raftcoord_accidents.run(lambda: Variable("pid").set(int(file.read().split()[0])), kinds=())
+        raftcoord_chaos.run(lambda: Variable("pid").set(int(file.read().split()[0])), kinds=())
     pytest.fail("as it must")
 
 
 @pytest.mark.raftcoord_seeds(1)
-def test_nobody_puts_an_order(raftcoord_accidents: Any) -> None:
+def test_nobody_puts_an_order(raftcoord_chaos: Any) -> None:
     Queue("orders").get()
 
 
 @pytest.mark.raftcoord_seeds(1)
-def test_a_replica_stops(raftcoord_accidents: Any) -> None:
-    replica = raftcoord_accidents._world.replicas["r2"]
+def test_a_replica_stops(raftcoord_chaos: Any) -> None:
+    replica = raftcoord_chaos._world.replicas["r2"]
     replica.server._on_engine_failure(RuntimeError("as if it were broken"))
     time.sleep(1)

@@ -9,10 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from raftcoord.testing.accidents.report import TimelineEvent, abridge
+
 FAILING = Path(__file__).with_name("failing.py")
 
 
-def fail(test: str, *options: str) -> str:
+def fail(test: str, *options: str, code: int = 1) -> str:
     """Run one of the failing tests in a pytest subprocess, and return its output."""
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", f"{FAILING}::{test}", *options],
@@ -20,19 +22,37 @@ def fail(test: str, *options: str) -> str:
         text=True,
         check=False,
     )
-    assert done.returncode == 1, done.stdout + done.stderr
+    assert done.returncode == code, done.stdout + done.stderr
     return done.stdout
 
 
-def test_a_story_has_only_the_accidents_that_are_needed_and_repeats() -> None:
+def test_a_systematic_failure_names_its_fault_and_replays() -> None:
     first = fail("test_an_order_is_lost")
+    assert re.search(r"^Trace, reproduced with one (kill|pause) of worker .*:$", first, re.MULTILINE)
+    options = re.search(r'^Reproduce with: pytest ".*" (.* --raftcoord-fault \w+@\d)$', first, re.MULTILINE)
+    assert options is not None
+    assert trace_of(fail("test_an_order_is_lost", *options[1].split())) == trace_of(first) != []
+
+
+def test_a_passing_test_reports_its_coverage() -> None:
+    output = fail("test_passes", code=0)
+    assert re.search(r"::test_passes: runs: 4, faults injected: \d, injection points reached: 2 of 2", output)
+
+
+def test_an_abridged_trace_keeps_its_start() -> None:
+    events = [TimelineEvent(number, "worker", "set", is_fault=number == 50) for number in range(100)]
+    assert list(abridge(events))[:11] == [*map(str, events[:10]), f"{'…':>9}"]
+
+
+def test_a_story_has_only_the_accidents_that_are_needed_and_repeats() -> None:
+    first = fail("test_an_order_is_lost_in_a_deployment", "--raftcoord-seeds", "200")
     seed = re.search(r"^Seed (\d+) fails\.$", first, re.MULTILINE)
     assert seed is not None
     assert re.search(r"^Trace, reproduced with 1 of \d faults:$", first, re.MULTILINE)
     assert re.search(r"^ +[\d.]+ s  worker +queue 'orders': get → 7$", first, re.MULTILINE)
-    assert f'Reproduce with: pytest "{FAILING.relative_to(Path.cwd())}::test_an_order_is_lost" ' in first
+    assert f'pytest "{FAILING.relative_to(Path.cwd())}::test_an_order_is_lost_in_a_deployment" ' in first
     assert "is not deterministic" not in first
-    again = fail("test_an_order_is_lost", "--raftcoord-seed", seed[1])
+    again = fail("test_an_order_is_lost_in_a_deployment", "--raftcoord-seed", seed[1])
     assert trace_of(again) == trace_of(first)
 
 
@@ -58,5 +78,5 @@ def test_a_test_that_waits_for_ever_is_told_where() -> None:
 
 
 @pytest.mark.raftcoord_seeds(1)
-def test_a_test_may_be_skipped(raftcoord_accidents: object) -> None:
+def test_a_test_may_be_skipped(raftcoord_chaos: object) -> None:
     pytest.skip("because it can")

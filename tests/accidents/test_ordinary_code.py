@@ -20,14 +20,14 @@ from typing import Any
 
 import pytest
 
-from raftcoord import Client, Variable, aio
+from raftcoord import Client, Queue, Variable, aio
 from raftcoord.testing.simulation.faults.tokens import token_of
 
 pytestmark = pytest.mark.raftcoord_seeds(2)
 LONG_S = 50
 
 
-def test_clocks_dates_and_chance(raftcoord_accidents: Any) -> None:
+def test_clocks_dates_and_chance(raftcoord_chaos: Any) -> None:
     drawn = []
 
     def program() -> None:
@@ -49,11 +49,11 @@ def test_clocks_dates_and_chance(raftcoord_accidents: Any) -> None:
         drawn.extend([random.random(), random.Random().random(), uuid.uuid4(), uuid.uuid1()])
         drawn.extend([secrets.token_hex(), os.urandom(8)])
 
-    raftcoord_accidents.run(program, kinds=())
+    raftcoord_chaos.run(program, kinds=())
     assert len(set(drawn)) == 6
 
 
-def test_threads_locks_and_pools(raftcoord_accidents: Any) -> None:
+def test_threads_locks_and_pools(raftcoord_chaos: Any) -> None:
     number = Variable("n")
     lock_of_module = threading.Lock()
 
@@ -83,10 +83,10 @@ def test_threads_locks_and_pools(raftcoord_accidents: Any) -> None:
         with pytest.raises(queue.Empty):
             results.get(timeout=1)
 
-    raftcoord_accidents.run(program, kinds=())
+    raftcoord_chaos.run(program, kinds=())
 
 
-def test_asyncio(raftcoord_accidents: Any) -> None:
+def test_asyncio(raftcoord_chaos: Any) -> None:
     async def count() -> int:
         await asyncio.sleep(random.random())
         return await aio.Variable("n").add(1)
@@ -102,7 +102,7 @@ def test_asyncio(raftcoord_accidents: Any) -> None:
             assert await asyncio.to_thread(Variable("n").add, 1) == 6
             time.sleep(0.1)  # noqa: ASYNC251  # as some applications do
 
-    raftcoord_accidents.run(program, lambda: asyncio.run(asyncio.sleep(1)), kinds=())
+    raftcoord_chaos.run(program, lambda: asyncio.run(asyncio.sleep(1)), kinds=())
 
 
 @pytest.mark.parametrize(
@@ -113,15 +113,15 @@ def test_asyncio(raftcoord_accidents: Any) -> None:
         (lambda: os.fork(), "pass the function to `run`"),
     ],
 )
-def test_what_is_refused(raftcoord_accidents: Any, refused: Callable[[], object], instead: str) -> None:
+def test_what_is_refused(raftcoord_chaos: Any, refused: Callable[[], object], instead: str) -> None:
     with pytest.raises(RuntimeError, match=f"not simulated: .*{instead}"):
-        raftcoord_accidents.run(refused, kinds=())
+        raftcoord_chaos.run(refused, kinds=())
 
 
-def test_a_program_that_does_not_end(raftcoord_accidents: Any) -> None:
+def test_a_program_that_does_not_end(raftcoord_chaos: Any) -> None:
     with pytest.raises(AssertionError, match="sleeper did not finish within 5 s of the last fault"):
-        raftcoord_accidents.run(sleeper, kinds=(), timeout=5)
-    raftcoord_accidents.run(sleeper, until=lambda: True)
+        raftcoord_chaos.run(sleeper, kinds=(), timeout=5)
+    raftcoord_chaos.run(sleeper, until=lambda: True)
 
 
 def sleeper() -> None:
@@ -129,16 +129,16 @@ def sleeper() -> None:
         time.sleep(LONG_S)
 
 
-def test_addresses_and_tokens_of_production(raftcoord_accidents: Any) -> None:
+def test_addresses_and_tokens_of_production(raftcoord_chaos: Any) -> None:
     def program() -> None:
         with Client("db1.example:7400,db2.example:7400", token=token_of("web").text) as client:
             Variable("n", client=client).add(1)
 
-    raftcoord_accidents.run(program, kinds=())
+    raftcoord_chaos.run(program, kinds=())
     assert Variable("n").get() == 1
 
 
-def test_accidents_that_a_test_causes(raftcoord_accidents: Any) -> None:
+def test_accidents_that_a_test_causes(raftcoord_chaos: Any) -> None:
     starts = []
 
     def program() -> None:
@@ -147,10 +147,38 @@ def test_accidents_that_a_test_causes(raftcoord_accidents: Any) -> None:
             Variable("n").add(1)
             time.sleep(2)
 
-    raftcoord_accidents.cause("kill", after="variable 'n': add")
-    raftcoord_accidents.cause("kill", at="1s")
-    raftcoord_accidents.run(program, kinds=())
+    raftcoord_chaos.cause("kill", after="variable 'n': add")
+    raftcoord_chaos.cause("kill", at="1s")
+    raftcoord_chaos.run(program, kinds=())
     assert len(starts) == 3
     assert Variable("n").get() == 3
     with pytest.raises(ValueError, match="unknown fault kind 'flood': choose from 'kill', "):
-        raftcoord_accidents.cause("flood")
+        raftcoord_chaos.cause("flood")
+
+
+def test_cause_ignores_responses_before_at(raftcoord_chaos: Any) -> None:
+    seen = []
+
+    def worker() -> None:
+        while len(seen) < 3:
+            seen.append(Variable("n").add(1))
+            time.sleep(2)
+
+    Variable("n").set(0)
+    raftcoord_chaos.cause("kill", at="1s", after="add")
+    raftcoord_chaos.run(worker, kinds=())
+    assert seen == [1, 3, 4]
+
+
+def test_cause_refuses_an_unknown_target(raftcoord_chaos: Any) -> None:
+    raftcoord_chaos.cause("kill", program=sleeper)
+    with pytest.raises(ValueError, match="sleeper, is not a worker"):
+        raftcoord_chaos.run(lambda: None)
+
+
+def test_former_names_and_public_operation_names(raftcoord_accidents: Any) -> None:
+    Queue("orders").put(7)
+    raftcoord_accidents.cause("stand still", after="queue 'orders': claim → 7", lasts="3s")
+    start_s = time.monotonic()
+    raftcoord_accidents.run(lambda: Queue("orders").claim().ack(), kinds=())
+    assert time.monotonic() - start_s > 3

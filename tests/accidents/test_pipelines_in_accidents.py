@@ -40,8 +40,8 @@ async def with_asyncio() -> None:
 
 
 @pytest.mark.raftcoord_seeds(10)
-def test_writes_take_effect_once_and_without_a_gap(raftcoord_accidents: Any) -> None:
-    raftcoord_accidents.run(with_threads, with_asyncio)
+def test_writes_take_effect_once_and_without_a_gap(raftcoord_chaos: Any) -> None:
+    raftcoord_chaos.run(with_threads, with_asyncio)
     time.sleep(30)  # let the writes of killed processes arrive
     assert list(known.values()).count(3 * STEPS) >= 2
     for name, done in known.items():

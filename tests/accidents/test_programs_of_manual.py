@@ -34,7 +34,7 @@ def tutorial_script(page: str, file: str, folder: Path, *arguments: str) -> Call
 
 
 def test_the_worker_pool_loses_nothing(
-    raftcoord_accidents: Any, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+    raftcoord_chaos: Any, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     jobs = ["cat.jpg", "large.jpg", "dog.jpg"]
     Queue("thumbnails").put_many(jobs)
@@ -45,10 +45,10 @@ def test_the_worker_pool_loses_nothing(
         printed.append(capfd.readouterr().out)
         return all(f"done {job}" in "".join(printed) for job in jobs)
 
-    raftcoord_accidents.run(worker, worker, until=all_done, timeout="2m")
+    raftcoord_chaos.run(worker, worker, until=all_done, timeout="2m")
 
 
-def test_a_standby_always_takes_over(raftcoord_accidents: Any, tmp_path: Path) -> None:
+def test_a_standby_always_takes_over(raftcoord_chaos: Any, tmp_path: Path) -> None:
     importer = tutorial_script("tutorial-leader-election.md", "importer.py", tmp_path, "anna")
     imports = []
 
@@ -56,10 +56,10 @@ def test_a_standby_always_takes_over(raftcoord_accidents: Any, tmp_path: Path) -
         imports.append(Variable("last import").delete())  # the current leader sets it again
         return sum(imports) >= 20
 
-    raftcoord_accidents.run(importer, importer, until=look)
+    raftcoord_chaos.run(importer, importer, until=look)
 
 
-def test_pass_it_on(raftcoord_accidents: Any) -> None:
+def test_pass_it_on(raftcoord_chaos: Any) -> None:
     pass_on = example("pass_it_on")["pass_on"]
     Queue("names").put_many(["cat", "dog", "eel"])
 
@@ -69,13 +69,13 @@ def test_pass_it_on(raftcoord_accidents: Any) -> None:
                 with claim:
                     pass_on(client, claim, claim.value.upper())
 
-    raftcoord_accidents.run(worker, worker, until=lambda: Queue("pictures").qsize() >= 3)
+    raftcoord_chaos.run(worker, worker, until=lambda: Queue("pictures").qsize() >= 3)
     assert sorted(item.value for item in Queue("pictures").items()) == ["CAT", "DOG", "EEL"]
 
 
-def test_charge_once(raftcoord_accidents: Any) -> None:
+def test_charge_once(raftcoord_chaos: Any) -> None:
     shop = partial(example("charge_once")["order_payments"], crashes=False)
-    raftcoord_accidents.run(shop, shop)
+    raftcoord_chaos.run(shop, shop)
     assert sorted(Queue("payments").get(batch=True)) == [1, 2, 3]
 
 
@@ -87,43 +87,45 @@ def has_joined() -> bool:
     return True
 
 
-def test_wait_for_all(raftcoord_accidents: Any) -> None:
+def test_wait_for_all(raftcoord_chaos: Any) -> None:
     work = partial(example("wait_for_all")["work"], crashes=False)
     Queue("jobs to wait for").put_many(["a", "b", "c"])
-    raftcoord_accidents.run(work, work, until=has_joined)
+    raftcoord_chaos.run(work, work, until=has_joined)
     assert Variable("jobs done").get() >= 3
 
 
-def test_leader_with_standby(raftcoord_accidents: Any, capfd: pytest.CaptureFixture[str]) -> None:
+def test_leader_with_standby(raftcoord_chaos: Any, capfd: pytest.CaptureFixture[str]) -> None:
     program = example("leader_with_standby")["program"]
-    raftcoord_accidents.run(*(partial(program, name, crashes=False) for name in ("anna", "ben")))
+    raftcoord_chaos.run(*(partial(program, name, crashes=False) for name in ("anna", "ben")))
     output = capfd.readouterr().out
     assert "anna leads" in output
     assert "ben leads" in output
 
 
-def test_every_second(raftcoord_accidents: Any) -> None:
+def test_every_second(raftcoord_chaos: Any) -> None:
     work, jobs = example("every_second")["work"], Queue("every second")
-    raftcoord_accidents.run(work, work, work, until=lambda: jobs.qsize() >= 6)
+    raftcoord_chaos.run(work, work, work, until=lambda: jobs.qsize() >= 6)
     due = [item.value["due"] for item in jobs.items()]
     assert len(set(due)) == len(due)
 
 
-def test_compute_once(raftcoord_accidents: Any) -> None:
+def test_compute_once(raftcoord_chaos: Any) -> None:
     names = example("compute_once")
     answer, client = names["answer"], names["client"]
     Variable("answer").delete()
-    raftcoord_accidents.run(answer, answer, answer)
+    raftcoord_chaos.run(answer, answer, answer)
     assert Variable("answer").get() == 42
     client.close()
 
 
-def test_word_count(raftcoord_accidents: Any) -> None:
+def test_word_count(raftcoord_chaos: Any) -> None:
     add_words = example("word_count")["add_words"]
 
     def count() -> None:
         with Client(session_ttl=TTL):
             Variable("words").update(partial(add_words, "a rose"), default={})
 
-    raftcoord_accidents.run(count, count, kinds=("crash", "split", "power failure", "slow network"))
+    raftcoord_chaos.run(
+        count, count, kinds=("leader_crash", "leader_partition", "leader_power_loss", "slow_network")
+    )
     assert Variable("words").get() == {"a": 2, "rose": 2}

@@ -1,6 +1,6 @@
 """Fault injection finds realistic application bugs, and the fixed version of each program passes.
 
-A test marked with `finds` must fail under one of its seeds. pytest reports it as an expected failure.
+A test marked with `finds` must fail in one of its runs. pytest reports it as an expected failure.
 """
 
 from __future__ import annotations
@@ -18,9 +18,7 @@ STEPS: Final = 3
 TTL: Final = "2s"
 
 
-def finds(test: Any) -> Any:
-    """Mark a test of a buggy program."""
-    return pytest.mark.raftcoord_seeds(200)(pytest.mark.xfail(raises=pytest.fail.Exception)(test))
+finds: Final = pytest.mark.xfail(raises=pytest.fail.Exception, strict=True)
 
 
 # A counter.
@@ -48,13 +46,13 @@ def update() -> None:
 # A lock holder that pauses sets the variable too late, which is another reason to use `update`.
 @finds
 @pytest.mark.parametrize("change", [get_and_set, get_and_set_with_a_lock])
-def test_a_counter_that_is_read_and_written(raftcoord_accidents: Any, change: Any) -> None:
-    raftcoord_accidents.run(*[lambda: count(change)] * 3)
+def test_a_counter_that_is_read_and_written(raftcoord_chaos: Any, change: Any) -> None:
+    raftcoord_chaos.run(*[lambda: count(change)] * 3)
     assert Variable("n").get() >= 3 * STEPS
 
 
-def test_a_counter_that_is_updated(raftcoord_accidents: Any) -> None:
-    raftcoord_accidents.run(*[lambda: count(update)] * 3)
+def test_a_counter_that_is_updated(raftcoord_chaos: Any) -> None:
+    raftcoord_chaos.run(*[lambda: count(update)] * 3)
     assert Variable("n").get() >= 3 * STEPS
 
 
@@ -97,13 +95,13 @@ def missing() -> list[int]:
 
 
 @finds
-def test_orders_that_are_taken_with_get(raftcoord_accidents: Any) -> None:
-    raftcoord_accidents.run(put_orders, get_orders, get_orders, until=lambda: not missing())
+def test_orders_that_are_taken_with_get(raftcoord_chaos: Any) -> None:
+    raftcoord_chaos.run(put_orders, get_orders, get_orders, until=lambda: not missing())
 
 
 @pytest.mark.parametrize("worker", [claim_orders, claim_orders_with_asyncio])
-def test_orders_that_are_claimed(raftcoord_accidents: Any, worker: Any) -> None:
-    raftcoord_accidents.run(put_orders, worker, worker, until=lambda: not missing())
+def test_orders_that_are_claimed(raftcoord_chaos: Any, worker: Any) -> None:
+    raftcoord_chaos.run(put_orders, worker, worker, until=lambda: not missing())
 
 
 # A lock holder or leader that writes to a database.
@@ -134,16 +132,16 @@ def sell_one(table: Any, fence: int) -> None:
 
 @finds
 @pytest.mark.parametrize("lock", [Lock, Election])
-def test_a_holder_that_does_not_look_at_its_fence(raftcoord_accidents: Any, lock: Any) -> None:
-    table = raftcoord_accidents.table
-    raftcoord_accidents.run(*[lambda: sell(table, lambda: lock("shop"), is_fenced=False)] * 3)
+def test_a_holder_that_does_not_look_at_its_fence(raftcoord_chaos: Any, lock: Any) -> None:
+    table = raftcoord_chaos.table
+    raftcoord_chaos.run(*[lambda: sell(table, lambda: lock("shop"), is_fenced=False)] * 3)
     assert table["sold"] >= 3 * STEPS
 
 
 @pytest.mark.parametrize("lock", [Lock, Election])
-def test_a_holder_with_a_fence(raftcoord_accidents: Any, lock: Any) -> None:
-    table = raftcoord_accidents.table
-    raftcoord_accidents.run(*[lambda: sell(table, lambda: lock("shop"), is_fenced=True)] * 3)
+def test_a_holder_with_a_fence(raftcoord_chaos: Any, lock: Any) -> None:
+    table = raftcoord_chaos.table
+    raftcoord_chaos.run(*[lambda: sell(table, lambda: lock("shop"), is_fenced=True)] * 3)
     assert table["sold"][0] >= 3 * STEPS
 
 
@@ -172,9 +170,9 @@ def is_read() -> bool:
 
 
 @finds
-def test_a_message_that_was_read_and_not_handled(raftcoord_accidents: Any) -> None:
-    raftcoord_accidents.run(publish, lambda: read(is_handled_first=False), until=is_read)
+def test_a_message_that_was_read_and_not_handled(raftcoord_chaos: Any) -> None:
+    raftcoord_chaos.run(publish, lambda: read(is_handled_first=False), until=is_read)
 
 
-def test_a_message_that_is_handled_first(raftcoord_accidents: Any) -> None:
-    raftcoord_accidents.run(publish, lambda: read(is_handled_first=True), until=is_read)
+def test_a_message_that_is_handled_first(raftcoord_chaos: Any) -> None:
+    raftcoord_chaos.run(publish, lambda: read(is_handled_first=True), until=is_read)

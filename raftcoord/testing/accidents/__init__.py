@@ -1,15 +1,16 @@
-"""The `raftcoord_accidents` fixture: deterministic fault injection (chaos testing) for application code.
+"""The `raftcoord_chaos` fixture: deterministic fault injection (chaos testing) for application code.
 
-The public API calls faults *accidents*, and the application's functions *programs*.
+A *worker* is one of the application's functions, running as a simulated process.
 
-    seeds             in the user's pytest process: distributes seeds, shrinks and reports the first failure
-    worker, one_test  a separate interpreter that collects one test, and forks for each seed
-    one_run           builds the simulated world for one seed
-    checked_replica   replicas with Raft safety checks
-    run               the fixture object: starts programs and waits for them
-    program           a supervised process on a simulated host
-    shared_clients    per-process state for clients that programs share through a module
-    table             a simulated database
-    plan, injector    choose and inject the faults of a seed
-    calls, report     the responses that programs receive, and the trace of a run
+    seeds                  in the user's pytest process: distributes runs, shrinks and reports a failure
+    interpreter, one_test  a separate interpreter that collects one test, and forks for each run
+    one_run                builds the simulated world for one run
+    checked_replica        replicas with Raft safety checks
+    run                    the fixture object: starts workers and waits for them
+    program                a supervised worker on a simulated host
+    shared_clients         per-process state for clients that workers share through a module
+    table                  a simulated database
+    points, calls          injection points: client calls, sleeps and mock calls
+    plan, injector         choose and inject faults
+    report                 the trace of a run
 """

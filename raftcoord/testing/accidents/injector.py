@@ -1,11 +1,11 @@
-"""Injects faults into programs, replicas and the network."""
+"""Injects faults into workers, replicas and the network."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from raftcoord.testing.accidents.plan import PROGRAM_FAULTS, PlannedFault
+from raftcoord.testing.accidents.plan import WORKER_FAULTS
 from raftcoord.testing.accidents.program import EventLogger, ProgramHost
 from raftcoord.testing.world.accidents import ActiveFaults, both_directions
 from raftcoord.testing.world.hosts import ReplicaHost
@@ -14,7 +14,6 @@ from raftcoord.testing.world.world import World
 
 SLOW_NETWORK: Final = 50.0
 SLOW_DISK: Final = 100.0
-OUTAGE_S: Final = (0.1, 3.0)  # the range of durations for planned replica and network faults
 REPLICAS: Final = "replicas"  # the actor's name in the trace
 
 
@@ -22,26 +21,18 @@ class FaultInjector(ActiveFaults):
     """Injects the faults of one run, and records them in the trace."""
 
     def __init__(
-        self, world: World[ReplicaHost], programs: Sequence[ProgramHost], log_event: EventLogger
+        self, world: World[ReplicaHost], workers: Sequence[ProgramHost], log_event: EventLogger
     ) -> None:
         super().__init__(world)
-        self._world, self._programs, self._log_event = world, programs, log_event
+        self._world, self._workers, self._log_event = world, workers, log_event
         self._rng = seeded_rng(world.seed, "striking")
 
-    def inject(self, kind: str, program: ProgramHost, duration_s: float) -> None:
-        """Inject a fault now. `program` is the target if `kind` is in `PROGRAM_FAULTS`."""
-        if kind in PROGRAM_FAULTS:
-            _PROGRAM_INJECTORS[kind](self, program, duration_s)
+    def inject(self, kind: str, worker: ProgramHost, duration_s: float) -> None:
+        """Inject a fault now. `worker` is the target if `kind` is in `WORKER_FAULTS`."""
+        if kind in WORKER_FAULTS:
+            _WORKER_INJECTORS[kind](self, worker, duration_s)
         else:
             _REPLICA_INJECTORS[kind](self, duration_s)
-
-    def inject_planned(self, fault: PlannedFault, program: ProgramHost) -> None:
-        """Inject a planned fault. Only the duration of a program fault scales with the session TTL."""
-        if fault.kind in PROGRAM_FAULTS:
-            duration_s = fault.ttl_ratio * program.session_ttl_s
-        else:
-            duration_s = min(max(fault.ttl_ratio, OUTAGE_S[0]), OUTAGE_S[1])
-        self.inject(fault.kind, program, duration_s)
 
     def _schedule_undo(self, duration_s: float, actor: str, text: str, undo: Callable[[], None]) -> None:
         def end() -> None:
@@ -50,30 +41,30 @@ class FaultInjector(ActiveFaults):
 
         self.until(round(duration_s * 1000), end)
 
-    # Program faults.
+    # Worker faults.
 
-    def _kill(self, program: ProgramHost, _duration_s: float) -> None:
-        if program.process is not None:
-            self._log_event(program.name, "is killed", True)
-            program.process.kill()
+    def _kill(self, worker: ProgramHost, _duration_s: float) -> None:
+        if worker.process is not None:
+            self._log_event(worker.name, "is killed", True)
+            worker.process.kill()
 
-    def _pause(self, program: ProgramHost, duration_s: float) -> None:
-        process = program.process
+    def _pause(self, worker: ProgramHost, duration_s: float) -> None:
+        process = worker.process
         if process is not None and not process.is_paused:
-            self._log_event(program.name, f"pauses for {duration_s:.1f} s", True)
+            self._log_event(worker.name, f"pauses for {duration_s:.1f} s", True)
             process.pause()
-            self._schedule_undo(duration_s, program.name, "resumes", process.resume)
+            self._schedule_undo(duration_s, worker.name, "resumes", process.resume)
 
-    def _isolate(self, program: ProgramHost, duration_s: float) -> None:
-        self._log_event(program.name, f"is partitioned from the replicas for {duration_s:.1f} s", True)
-        directions = both_directions([program.name], self._world.replicas)
+    def _isolate(self, worker: ProgramHost, duration_s: float) -> None:
+        self._log_event(worker.name, f"is partitioned from the replicas for {duration_s:.1f} s", True)
+        directions = both_directions([worker.name], self._world.replicas)
         self.block(directions, round(duration_s * 1000))
 
-    def _restart_all(self, _program: ProgramHost, _duration_s: float) -> None:
-        self._log_event("programs", "are all killed and restarted, as in a deployment", True)
-        for program in self._programs:
-            if program.process is not None:
-                program.process.kill()
+    def _restart_all(self, _worker: ProgramHost, _duration_s: float) -> None:
+        self._log_event("workers", "are all killed and restarted, as in a deployment", True)
+        for worker in self._workers:
+            if worker.process is not None:
+                worker.process.kill()
 
     # Replica and network faults.
 
@@ -105,7 +96,7 @@ class FaultInjector(ActiveFaults):
 
     def _slow_network(self, duration_s: float) -> None:
         self._log_event("network", f"is {SLOW_NETWORK:.0f} times slower for {duration_s:.1f} s", True)
-        hosts = [*self._world.replicas, *(program.name for program in self._programs)]
+        hosts = [*self._world.replicas, *(worker.name for worker in self._workers)]
         directions = both_directions(self._world.replicas, hosts)
         self.slow_down(sorted(set(directions)), SLOW_NETWORK, round(duration_s * 1000))
 
@@ -116,17 +107,17 @@ class FaultInjector(ActiveFaults):
         self.until(round(duration_s * 1000), lambda: setattr(host.disk, "slow_factor", 1.0))
 
 
-_PROGRAM_INJECTORS: Final[dict[str, Callable[[FaultInjector, ProgramHost, float], None]]] = {
+_WORKER_INJECTORS: Final[dict[str, Callable[[FaultInjector, ProgramHost, float], None]]] = {
     "kill": FaultInjector._kill,
-    "stand still": FaultInjector._pause,
-    "cut off": FaultInjector._isolate,
-    "restart all": FaultInjector._restart_all,
+    "pause": FaultInjector._pause,
+    "partition": FaultInjector._isolate,
+    "kill_all": FaultInjector._restart_all,
 }
 _REPLICA_INJECTORS: Final[dict[str, Callable[[FaultInjector, float], None]]] = {
-    "crash": FaultInjector._crash,
-    "power failure": FaultInjector._power_failure,
-    "all lose power": FaultInjector._all_lose_power,
-    "split": FaultInjector._partition_leader,
-    "slow network": FaultInjector._slow_network,
-    "slow disk": FaultInjector._slow_disk,
+    "leader_crash": FaultInjector._crash,
+    "leader_power_loss": FaultInjector._power_failure,
+    "cluster_power_loss": FaultInjector._all_lose_power,
+    "leader_partition": FaultInjector._partition_leader,
+    "slow_network": FaultInjector._slow_network,
+    "slow_disk": FaultInjector._slow_disk,
 }

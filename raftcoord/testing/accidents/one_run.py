@@ -8,16 +8,18 @@ import traceback
 import warnings
 from typing import Any, Final
 
+import msgspec
 import pytest
 from _pytest.runner import runtestprotocol
 
 from raftcoord.testing.accidents.calls import watch_calls
 from raftcoord.testing.accidents.checked_replica import CheckedReplica
+from raftcoord.testing.accidents.interpreter import REPLICAS, Outcome, Task
+from raftcoord.testing.accidents.points import watch_application
 from raftcoord.testing.accidents.program import ProgramHost
 from raftcoord.testing.accidents.report import Timeline
-from raftcoord.testing.accidents.run import Accidents
+from raftcoord.testing.accidents.run import Chaos
 from raftcoord.testing.accidents.shared_clients import share_clients
-from raftcoord.testing.accidents.worker import REPLICAS, Outcome, Task
 from raftcoord.testing.raft_checks.safety import RaftChecks
 from raftcoord.testing.world import stdlib_patches
 from raftcoord.testing.world.hosts import ReplicaHost, server_config
@@ -30,10 +32,10 @@ IDLE_TIMEOUT_S: Final = 300.0  # simulated time after which an idle test counts 
 _HIDDEN_FRAME_PATHS: Final = ("/raftcoord/", "/_pytest/", "/pluggy/", "/threading.py")
 SEGMENT_BYTES: Final = 64 * 1024  # small, because each journal segment is preallocated
 
-_current: list[Accidents] = []
+_current: list[Chaos] = []
 
 
-def current_accidents() -> Accidents:
+def current_chaos() -> Chaos:
     """Return the fixture object of the current run."""
     return _current[0]
 
@@ -69,17 +71,30 @@ def run_item(item: Any, task: Task) -> Outcome:
     gc.disable()  # finalizers must run at deterministic points
     stdlib_patches.entropy.reseed(task.seed)
     world, timeline = new_world(task.seed), Timeline()
-    accidents = Accidents(world, timeline, frozenset(task.skipped))
-    _current[:] = [accidents]
-    watch_calls(accidents.on_response)
+    chaos = Chaos(world, timeline, task, waits_for_recovery="raftcoord_accidents" not in item.fixturenames)
+    _current[:] = [chaos]
+    watch_calls(chaos.on_point, chaos.on_response)
+    watch_application(chaos.on_point)
     share_clients()
+    return msgspec.structs.replace(
+        _run_test(item, world, chaos, timeline),
+        injected=chaos.injected,
+        fault_count=chaos.fault_count,
+        systematic_fault=chaos.systematic_fault,
+        seen=list(chaos.points.seen),
+        reached=chaos.points.reached,
+        candidates=chaos.points.candidates,
+    )
+
+
+def _run_test(item: Any, world: World[ReplicaHost], chaos: Chaos, timeline: Timeline) -> Outcome:
     reports: list[pytest.TestReport] = []
     test = ProgramHost(
         world,
         "the test",
         lambda: reports.extend(runtestprotocol(item, log=False, nextitem=None)),
         number=0,
-        log_event=accidents.log_event,
+        log_event=chaos.log_event,
         on_end=lambda: None,
     )
     with patch_for_programs(), warnings.catch_warnings():
@@ -89,16 +104,16 @@ def run_item(item: Any, task: Task) -> Outcome:
         try:
             while not test.is_done:
                 world.scheduler.run(world.scheduler.now + IDLE_TIMEOUT_S, lambda: test.is_done)
-                if not test.is_done and accidents.idle_s > IDLE_TIMEOUT_S:
-                    return _hang_outcome(test, accidents, timeline)
+                if not test.is_done and chaos.idle_s > IDLE_TIMEOUT_S:
+                    return _hang_outcome(test, timeline)
         except Violation as violation:
-            return _violation_outcome(violation, accidents, timeline)
+            return Outcome(failure=str(violation), kind="raftcoord", lines=timeline.as_data())
     if test.error is not None:
         raise test.error
-    return _outcome_from_reports(reports, accidents, timeline)
+    return _outcome_from_reports(reports, timeline)
 
 
-def _hang_outcome(test: ProgramHost, accidents: Accidents, timeline: Timeline) -> Outcome:
+def _hang_outcome(test: ProgramHost, timeline: Timeline) -> Outcome:
     """Return the failure for a hung test, with the stack at which it is blocked."""
     assert test.process is not None
     frame = sys._current_frames()[test.process.loop.program.main_thread.ident]
@@ -108,23 +123,11 @@ def _hang_outcome(test: ProgramHost, accidents: Accidents, timeline: Timeline) -
         failure=f"{place}\nThe test is blocked here: nothing has happened for {IDLE_TIMEOUT_S:g} simulated "
         "seconds.",
         kind="waits",
-        injected=accidents.injected,
         lines=timeline.as_data(),
     )
 
 
-def _violation_outcome(violation: Violation, accidents: Accidents, timeline: Timeline) -> Outcome:
-    return Outcome(
-        failure=str(violation),
-        kind="raftcoord",
-        injected=accidents.injected,
-        lines=timeline.as_data(),
-    )
-
-
-def _outcome_from_reports(
-    reports: list[pytest.TestReport], accidents: Accidents, timeline: Timeline
-) -> Outcome:
+def _outcome_from_reports(reports: list[pytest.TestReport], timeline: Timeline) -> Outcome:
     for report in reports:
         if report.skipped:
             reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else report.longreprtext
@@ -137,8 +140,7 @@ def _outcome_from_reports(
             return Outcome(
                 failure=report.longreprtext,
                 kind=message.partition(":")[0].partition("\n")[0],
-                injected=accidents.injected,
                 lines=timeline.as_data(),
                 output=report.capstdout + report.capstderr,
             )
-    return Outcome(injected=accidents.injected)
+    return Outcome()

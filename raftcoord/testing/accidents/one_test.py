@@ -1,4 +1,4 @@
-"""The pytest plugin that collects a single test inside a worker interpreter."""
+"""The pytest plugin that collects a single test inside a test interpreter."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import pytest
 
-# The worker inherits the user's command line. These options apply only to the parent pytest, so reset them.
+# The interpreter inherits the user's command line. These options apply only to the parent pytest.
 _OPTION_OVERRIDES: Final[dict[str, Any]] = {
     "keyword": "",
     "markexpr": "",
@@ -75,5 +75,5 @@ class SingleTestPlugin:
         """Pass the collected test to `run` instead of running it normally."""
         if session.items:
             self._run(session.items[0])
-        self.problem = self.problem or f"pytest cannot find {self._test} in the worker interpreter"
+        self.problem = self.problem or f"pytest cannot find {self._test} in the test interpreter"
         return True

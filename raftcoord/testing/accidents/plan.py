@@ -1,11 +1,11 @@
-"""Fault plans: the faults that a seed injects, as data.
+"""Fault plans: the random faults that a seed injects, as data.
 
 Most application bugs lie between receiving a response and acting on it, so each fault is triggered by a
-response: for example, the ninth that the second program receives. The number is drawn log-uniformly, so that
-short programs are hit as well as long ones.
+response: for example, the ninth that the second worker receives. The number is drawn log-uniformly, so that
+short workers are hit as well as long ones.
 
 Invariants:
-  1. The seed, the number of programs and the fault kinds determine the plan. Any subset of it can be skipped.
+  1. The seed, the number of workers and the fault kinds determine the plan. Any subset of it can be skipped.
 """
 
 from __future__ import annotations
@@ -22,19 +22,32 @@ from raftcoord.testing.world.scheduler import seeded_rng
 COUNT_MAX: Final = 5  # faults per plan
 RESPONSES_MAX: Final = 100  # the highest response number that can trigger a fault
 
-# Faults of the program that received the response, with their weights. See also `DURATION_TTL_RATIOS`.
-PROGRAM_FAULTS: Final = {"kill": 4, "stand still": 5, "cut off": 2, "restart all": 1}
+# Faults of the worker that received the response, with their weights. See also `DURATION_TTL_RATIOS`.
+WORKER_FAULTS: Final = {"kill": 4, "pause": 5, "partition": 2, "kill_all": 1}
 REPLICA_FAULTS: Final = {
-    "crash": 3,
-    "power failure": 1,
-    "all lose power": 1,
-    "split": 2,
-    "slow network": 1,
-    "slow disk": 1,
+    "leader_crash": 3,
+    "leader_power_loss": 1,
+    "cluster_power_loss": 1,
+    "leader_partition": 2,
+    "slow_network": 1,
+    "slow_disk": 1,
 }
-KINDS: Final = PROGRAM_FAULTS | REPLICA_FAULTS
-DELAYS_S: Final = (0.001, 1.0)  # some faults are delayed, to hit the program while it works
+KINDS: Final = WORKER_FAULTS | REPLICA_FAULTS
+# The names that releases up to 0.3.0 use.
+KIND_ALIASES: Final = {
+    "stand still": "pause",
+    "cut off": "partition",
+    "restart all": "kill_all",
+    "crash": "leader_crash",
+    "power failure": "leader_power_loss",
+    "all lose power": "cluster_power_loss",
+    "split": "leader_partition",
+    "slow network": "slow_network",
+    "slow disk": "slow_disk",
+}
+DELAYS_S: Final = (0.001, 1.0)  # some faults are delayed, to hit the worker while it works
 DELAY_PROBABILITY: Final = 0.4
+OUTAGE_S: Final = (0.1, 3.0)  # the range of durations for replica and network faults
 DURATION_TTL_RATIOS: Final = (0.05, 2.5)  # relative to the session TTL; longer faults expire the session
 
 
@@ -43,25 +56,31 @@ class PlannedFault(msgspec.Struct, frozen=True):
 
     Attributes:
         number: identifies the fault, so that shrinking can skip it.
-        program: the program whose response triggers the fault, counting from 1.
-        response_number: the triggering response, counting from 1 across the program's restarts.
+        worker: the worker whose response triggers the fault, counting from 1.
+        response_number: the triggering response, counting from 1 across the worker's restarts.
         delay_s: the time from that response to the fault.
         ttl_ratio: the fault's duration as a multiple of the session TTL; in seconds for replica faults.
     """
 
     number: int
     kind: str
-    program: int
+    worker: int
     response_number: int
     delay_s: float
     ttl_ratio: float
 
+    def duration_s(self, session_ttl_s: float) -> float:
+        """Return how long the fault lasts. Only worker faults scale with the session TTL."""
+        if self.kind in WORKER_FAULTS:
+            return self.ttl_ratio * session_ttl_s
+        return min(max(self.ttl_ratio, OUTAGE_S[0]), OUTAGE_S[1])
 
-def draw_plan(seed: int, run: int, programs: int, kinds: Sequence[str]) -> list[PlannedFault]:
+
+def draw_plan(seed: int, run: int, workers: int, kinds: Sequence[str]) -> list[PlannedFault]:
     """Return the fault plan for a seed.
 
     Args:
-        run: which call of `Accidents.run` in the test this is, counting from 1.
+        run: which call of `Chaos.run` in the test this is, counting from 1.
     """
     rng = seeded_rng(seed, "accidents", run)
     count = rng.randint(1, COUNT_MAX) if kinds else 0
@@ -71,7 +90,7 @@ def draw_plan(seed: int, run: int, programs: int, kinds: Sequence[str]) -> list[
         PlannedFault(
             number=number,
             kind=rng.choices(chosen, [KINDS[kind] for kind in chosen])[0],
-            program=rng.randint(1, programs),
+            worker=rng.randint(1, workers),
             response_number=round(_log_uniform(rng, 1, RESPONSES_MAX)),
             delay_s=_log_uniform(rng, *DELAYS_S) if rng.random() < DELAY_PROBABILITY else 0,
             ttl_ratio=_log_uniform(rng, *DURATION_TTL_RATIOS),

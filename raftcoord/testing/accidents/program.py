@@ -1,7 +1,7 @@
-"""A program under test: a supervised process on its own simulated host.
+"""A worker under test: a supervised process on its own simulated host.
 
 Invariants:
-  1. A program that is killed or raises a raftcoord error is restarted, as a production supervisor would do,
+  1. A worker that is killed or raises a raftcoord error is restarted, as a production supervisor would do,
      because faults cause both. Any other exception is a bug and ends the run.
 """
 
@@ -27,7 +27,7 @@ from raftcoord.testing.world.threads import SimThread, run_as
 from raftcoord.testing.world.world import World
 
 RESTART_S: Final = (0.1, 1.0)
-SESSION_TTL_S: Final = 10.0  # the default, assumed until the program receives a response
+SESSION_TTL_S: Final = 10.0  # the default, assumed until the worker receives a response
 
 EventLogger = Callable[[str, str, bool], None]
 
@@ -36,7 +36,7 @@ class UserLoop(ProgramLoop):
     """Executes the synchronous calls that the threads of one simulated process make.
 
     Attributes:
-        main_thread: the thread on which the program started.
+        main_thread: the thread on which the worker started.
         session_ttl_s: the TTL of the session that received the latest response.
     """
 
@@ -62,15 +62,15 @@ class UserLoop(ProgramLoop):
 
 
 class ProgramHost:
-    """A simulated host that runs and supervises one program.
+    """A simulated host that runs and supervises one worker.
 
     Args:
         log_event: records `(actor, text, is_fault)` in the trace.
-        on_end: called when the program has ended and will not be restarted.
+        on_end: called when the worker has ended and will not be restarted.
 
     Attributes:
-        response_count: the number of responses that the program has received, across restarts.
-        error: the unexpected exception that ended the program, or None.
+        response_count: the number of responses that the worker has received, across restarts.
+        error: the unexpected exception that ended the worker, or None.
     """
 
     def __init__(
@@ -97,7 +97,7 @@ class ProgramHost:
         return f"<ProgramHost {self.name}#{self._starts} {self.process!r}>"
 
     def start(self) -> None:
-        """Start the program in a new process, unless it is running or done."""
+        """Start the worker in a new process, unless it is running or done."""
         if self.is_done or self.process is not None:
             return
         self._starts += 1
@@ -157,7 +157,7 @@ class ProgramHost:
             self._world.scheduler.after(low_s + (high_s - low_s) * self._rng.random(), self.start)
 
     def end(self) -> None:
-        """Kill the program without restarting it."""
+        """Kill the worker without restarting it."""
         self.is_done = True
         if self.process is not None:
             self.process.kill()
@@ -166,7 +166,7 @@ class ProgramHost:
 
     @property
     def session_ttl_s(self) -> float:
-        """The TTL of the program's session."""
+        """The TTL of the worker's session."""
         program: UserLoop | None = None if self.process is None else self.process.loop.program
         return SESSION_TTL_S if program is None else program.session_ttl_s
 

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 LINES_MAX: Final = 40
 CONTEXT_LINES: Final = 3  # shown before and after each fault
+FIRST_LINES: Final = 10
 LAST_LINES: Final = 10
 
 
@@ -42,14 +43,15 @@ class Timeline:
 
 
 def abridge(lines: list[TimelineEvent]) -> Iterator[str]:
-    """Yield an abridged trace: the faults, the events around them, and the last events."""
+    """Yield an abridged trace: the first and last events, the faults, and the events around them."""
     special = [number for number, line in enumerate(lines) if line.is_fault]
     chosen = set(special)
     for distance in range(1, CONTEXT_LINES + 1):
         for number in special:
             if len(chosen) < LINES_MAX - LAST_LINES:
                 chosen |= {number - distance, number + distance} & set(range(len(lines)))
-    count = LAST_LINES if special else LINES_MAX
+    count = LAST_LINES if special else LINES_MAX - FIRST_LINES
+    chosen.update(range(min(FIRST_LINES, len(lines))))
     chosen.update(range(max(len(lines) - count, 0), len(lines)))
     before = -1
     for number in sorted(chosen):

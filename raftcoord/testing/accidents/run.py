@@ -1,4 +1,4 @@
-"""The object that the `raftcoord_accidents` fixture provides."""
+"""The object that the `raftcoord_chaos` fixture provides."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from typing import Final, NamedTuple
 
 from raftcoord.client.timeouts import Timeout, parse_duration, parse_timeout
 from raftcoord.testing.accidents.injector import FaultInjector
-from raftcoord.testing.accidents.plan import KINDS, PlannedFault, draw_plan
+from raftcoord.testing.accidents.interpreter import Task
+from raftcoord.testing.accidents.plan import KIND_ALIASES, KINDS, PlannedFault, draw_plan
+from raftcoord.testing.accidents.points import InjectionPoints
 from raftcoord.testing.accidents.program import ProgramHost
 from raftcoord.testing.accidents.report import Timeline
 from raftcoord.testing.accidents.table import Table
@@ -20,35 +22,50 @@ from raftcoord.testing.world.world import World
 
 POLL_INTERVAL_S: Final = 0.1  # between calls of `until`
 DEFAULT_TIMEOUT: Final = "60s"
+PAUSE_TTL_RATIO: Final = 1.5  # a systematic pause lasts this many session TTLs, plus `TAKEOVER_S`
+TAKEOVER_S: Final = 1.0  # the time that a worker gets to act after a session expires or a pause ends
 
 
 class NotEnded(AssertionError):
-    """The programs did not finish within the timeout after the last fault."""
+    """The workers did not finish within the timeout after the last fault."""
 
 
 class _ManualFault(NamedTuple):
-    """A fault that the test requested with `Accidents.cause`."""
+    """A fault that the test requested with `Chaos.cause`."""
 
     kind: str
     duration_s: float
     at_s: float
     after: str
-    program: Callable[[], object] | None
+    worker: Callable[[], object] | None
 
 
-class Accidents:
+class Chaos:
     """Runs application code against simulated replicas, and injects faults that the seed determines.
+
+    Args:
+        waits_for_recovery: whether `until` lets the workers recover from a systematic fault first.
 
     Attributes:
         seed: the seed that determines this run.
-        table: a simulated database that all programs share.
+        table: a simulated database that all workers share.
     """
 
-    def __init__(self, world: World[ReplicaHost], timeline: Timeline, skipped: frozenset[int]) -> None:
+    def __init__(
+        self, world: World[ReplicaHost], timeline: Timeline, task: Task, *, waits_for_recovery: bool
+    ) -> None:
         self.seed = world.seed
         self.injected: list[int] = []  # the numbers of the planned faults injected so far
-        self._world, self._timeline, self._skipped = world, timeline, skipped
-        self._programs: list[ProgramHost] = []
+        self.fault_count = 0
+        self.systematic_fault = ""  # its description, once it is injected
+        self.points = InjectionPoints(task.fault)
+        self._world, self._timeline, self._task = world, timeline, task
+        self._waits_for_recovery = waits_for_recovery
+        self._recovered_at_s = 0.0
+        self._kinds: Sequence[str] = ()
+        self._roles: dict[ProgramHost, str] = {}  # workers that run the same function share their points
+        self._armed: list[_ManualFault] = []  # manual faults that wait for a response
+        self._workers: list[ProgramHost] = []
         self._plan: list[PlannedFault] = []
         self._manual_faults: list[_ManualFault] = []
         self._injector: FaultInjector | None = None
@@ -59,7 +76,7 @@ class Accidents:
         self.table = Table(seeded_rng(world.seed, "table"), self.on_response)
 
     def __repr__(self) -> str:
-        return f"<Accidents seed={self.seed}>"
+        return f"<Chaos seed={self.seed}>"
 
     def cause(
         self,
@@ -73,20 +90,26 @@ class Accidents:
         """Inject a specific fault during the current `run`, or during the next one if none is active.
 
         Args:
-            kind: the fault type, such as "kill", "stand still" or "crash". The manual lists all types.
+            kind: the fault type, such as "kill", "pause" or "partition". The manual lists all types.
             at: the delay from the start of `run`, or from now if `run` is active.
             after: if given, inject right after the first response whose trace line contains this text, such
-                as "get".
-            program: the target, one of the functions passed to `run`. The default is the first program or,
-                with `after`, the program that receives the response.
+                as "get". With `at`, earlier responses are ignored.
+            program: the target, one of the functions passed to `run`. The default is the first worker or,
+                with `after`, the worker that receives the response.
             lasts: the duration of a temporary fault, such as a pause or partition.
+
+        Raises:
+            ValueError: `kind` is unknown, or `program` is not a worker. If no `run` is active, the next `run`
+                checks `program`.
         """
         (kind,) = _validate_kinds([kind])
         manual_fault = _ManualFault(
             kind, parse_duration(lasts, what="lasts"), parse_timeout(at) or 0, after, program
         )
-        self._manual_faults.append(manual_fault)
-        if self._injector is not None:
+        if self._injector is None:
+            self._manual_faults.append(manual_fault)
+        else:
+            _validate_target(manual_fault, [host.function for host in self._workers])
             self._schedule_manual(manual_fault)
 
     def run(
@@ -96,59 +119,69 @@ class Accidents:
         kinds: Iterable[str] = tuple(KINDS),
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> None:
-        """Run programs concurrently, each in its own simulated process, until all have returned.
+        """Run workers concurrently, each in its own simulated process, until all have returned.
 
-        A program that is killed or raises a raftcoord error is restarted.
+        A worker that is killed or raises a raftcoord error is restarted.
 
         Args:
-            programs: functions or `async def` functions without arguments.
-            until: a predicate; the programs are stopped as soon as it returns true.
+            programs: the workers: functions or `async def` functions without arguments.
+            until: a predicate; once it returns true, the workers are stopped. After a systematic fault, they
+                first get time to recover, so that a redelivery or a stale write can happen.
             kinds: the fault types to inject; all by default.
             timeout: the simulated time allowed after the last fault.
 
         Raises:
-            NotEnded: the programs did not finish within `timeout`.
-            Exception: any other exception that a program raised.
+            NotEnded: the workers did not finish within `timeout`.
+            Exception: any other exception that a worker raised.
         """
         __tracebackhide__ = True
-        timeout_s, chosen = parse_duration(timeout, what="timeout"), _validate_kinds(kinds)
+        timeout_s, self._kinds = parse_duration(timeout, what="timeout"), _validate_kinds(kinds)
         if not programs:
-            raise ValueError("run() needs at least one program, for example run(worker, worker)")
+            raise ValueError("run() needs at least one worker, for example run(worker, worker)")
+        manual_faults, self._manual_faults = self._manual_faults, []
+        for manual_fault in manual_faults:
+            _validate_target(manual_fault, programs)
         self._runs += 1
         first, names = 100 * self._runs, _names(programs)
-        self._programs = [
+        self._workers = [
             ProgramHost(
-                self._world, name, program, number=number, log_event=self.log_event, on_end=self._wake_test
+                self._world, name, worker, number=number, log_event=self.log_event, on_end=self._wake_test
             )
-            for number, (name, program) in enumerate(zip(names, programs, strict=True), start=first)
+            for number, (name, worker) in enumerate(zip(names, programs, strict=True), start=first)
         ]
-        plan = draw_plan(self.seed, self._runs, len(programs), chosen)
-        self._plan = [fault for fault in plan if fault.number not in self._skipped]
-        self._injector = FaultInjector(self._world, self._programs, self.log_event)
-        for host in self._programs:
+        suffix = f" (run {self._runs})" if self._runs > 1 else ""
+        self._roles = {host: names[programs.index(host.function)] + suffix for host in self._workers}
+        plan = [] if self._task.fault else draw_plan(self.seed, self._runs, len(programs), self._kinds)
+        self._plan = [fault for fault in plan if fault.number not in self._task.skipped]
+        self._injector = FaultInjector(self._world, self._workers, self.log_event)
+        for host in self._workers:
             host.start()
-        for manual_fault in self._manual_faults:
+        for manual_fault in manual_faults:
             self._schedule_manual(manual_fault)
         self._wait(until, timeout_s)
         self._injector.heal()
         self._injector = None
-        self._manual_faults.clear()
+        self._armed.clear()
         for replica in self._world.replicas.values():
             replica.start_soon()
-        for host in self._programs:
+        for host in self._workers:
             if host.error is not None:
                 raise host.error
 
     def _wait(self, until: Callable[[], object] | None, timeout_s: float) -> None:
-        """Wait until all programs finish, one fails or `until` is true; then stop the remaining ones."""
+        """Wait until all workers finish, one fails or `until` is true; then stop the remaining ones."""
         __tracebackhide__ = True
-        while not all(host.is_done for host in self._programs):
-            if any(host.error is not None for host in self._programs) or self._is_until_met(until):
+        is_met = False
+        while not all(host.is_done for host in self._workers):
+            if any(host.error is not None for host in self._workers):
                 break
-            if self._world.scheduler.now > self._last_fault_s + timeout_s:
+            is_met = is_met or self._is_until_met(until)
+            if is_met and self._world.scheduler.now >= self._recovered_at_s:
+                break
+            if not is_met and self._world.scheduler.now > self._last_fault_s + timeout_s:
                 raise NotEnded(self._timeout_message(until, timeout_s))
             pause(POLL_INTERVAL_S if until is not None else timeout_s / 10, self._register)
-        for host in self._programs:
+        for host in self._workers:
             if not host.is_done:
                 host.end()
 
@@ -160,19 +193,19 @@ class Accidents:
             self._is_evaluating_until = False
 
     def _timeout_message(self, until: Callable[[], object] | None, timeout_s: float) -> str:
-        late = ", ".join(host.name for host in self._programs if not host.is_done)
+        late = ", ".join(host.name for host in self._workers if not host.is_done)
         if until is not None:
             return f"`until=` was still false {timeout_s:g} s after the last fault"
         return (
             f"{late} did not finish within {timeout_s:g} s of the last fault: pass `until=` for "
-            "programs that run indefinitely, or a longer `timeout=` for slow ones"
+            "workers that run indefinitely, or a longer `timeout=` for slow ones"
         )
 
     def _register(self, gate: ThreadGate, end: object) -> None:
         self._waiting = gate, end
 
     def _wake_test(self) -> None:
-        """Wake the test's thread after a program has ended, so that it can check for completion."""
+        """Wake the test's thread after a worker has ended, so that it can check for completion."""
         if self._waiting is not None:
             (gate, end), self._waiting = self._waiting, None
             gate.process.loop.call_soon(gate.resume, end)
@@ -192,65 +225,95 @@ class Accidents:
         if is_fault:
             self._last_fault_s = self._world.scheduler.now
 
-    def _schedule_manual(self, manual_fault: _ManualFault) -> None:
-        """Schedule a fault that has a start time. `on_response` handles faults with `after`."""
-        if not manual_fault.after:
-            self._world.scheduler.after(manual_fault.at_s, self._inject_manual, manual_fault)
+    def _inject(self, kind: str, host: ProgramHost, duration_s: float, point: str = "") -> None:
+        assert self._injector is not None
+        self.fault_count += 1
+        if point:
+            self.points.reached.append(point)
+        self._injector.inject(kind, host, duration_s)
 
-    def _inject_manual(self, manual_fault: _ManualFault) -> None:
-        if self._injector is not None:
-            hosts = [host for host in self._programs if host.function is manual_fault.program]
-            self._injector.inject(manual_fault.kind, (hosts or self._programs)[0], manual_fault.duration_s)
+    def _schedule_manual(self, fault: _ManualFault) -> None:
+        assert self._injector is not None
+        if not fault.after:
+            host = next(host for host in self._workers if fault.worker in (None, host.function))
+            self._injector.later(fault.at_s, lambda: self._inject(fault.kind, host, fault.duration_s))
+        elif fault.at_s:
+            self._injector.later(fault.at_s, lambda: self._armed.append(fault))
+        else:
+            self._armed.append(fault)
 
-    def _inject_planned(self, fault: PlannedFault, host: ProgramHost) -> None:
+    def _inject_planned(self, fault: PlannedFault, host: ProgramHost, point: str = "") -> None:
         if self._injector is not None and not host.is_done:
             self.injected.append(fault.number)
-            self._injector.inject_planned(fault, host)
+            self._inject(fault.kind, host, fault.duration_s(host.session_ttl_s), point)
 
-    def on_response(self, process: Process, text: str) -> None:
-        """Record a response that a program is about to see, and inject the faults that it triggers."""
-        host = next((host for host in self._programs if host.process is process), None)
+    def _host_of(self, process: Process) -> ProgramHost | None:
+        return next((host for host in self._workers if host.process is process), None)
+
+    def on_point(self, process: Process, point: str) -> None:
+        """Record that a process passes an injection point, and inject the systematic fault if it is due."""
+        host = self._host_of(process)
+        if host is None or self._injector is None:
+            return
+        shared_point = f"{self._roles[host]} {point}"
+        kind = self.points.visit(shared_point, self._kinds)
+        if kind is not None:
+            self.systematic_fault = f"{kind} of {host.name} {point}"
+            duration_s = PAUSE_TTL_RATIO * host.session_ttl_s + TAKEOVER_S
+            if self._waits_for_recovery:
+                self._recovered_at_s = self._world.scheduler.now + duration_s + TAKEOVER_S
+            self._inject(kind, host, duration_s, shared_point)
+
+    def on_response(self, process: Process, point: str, text: str) -> None:
+        """Record a response that a worker is about to see, and inject the faults that it triggers."""
+        host = self._host_of(process)
         if host is not None or not self._is_evaluating_until:
             self.log_event(process.name, text)
         if host is None or self._injector is None:
             return
+        self.on_point(process, point)
+        point = f"{self._roles[host]} {point}"
         host.response_count += 1
-        number = self._programs.index(host) + 1
+        number = self._workers.index(host) + 1
         for fault in self._plan:
-            if (fault.program, fault.response_number) == (number, host.response_count):
+            if (fault.worker, fault.response_number) == (number, host.response_count):
                 if fault.delay_s:
                     self._world.scheduler.after(fault.delay_s, self._inject_planned, fault, host)
                 else:
-                    self._inject_planned(fault, host)
-        for manual_fault in self._manual_faults:
-            if (
-                manual_fault.after
-                and manual_fault.after in text
-                and manual_fault.program in (None, host.function)
-            ):
-                self._manual_faults.remove(manual_fault)
-                self._injector.inject(manual_fault.kind, host, manual_fault.duration_s)
+                    self._inject_planned(fault, host, point)
+        for manual_fault in self._armed:
+            if manual_fault.after in text and manual_fault.worker in (None, host.function):
+                self._armed.remove(manual_fault)
+                self._inject(manual_fault.kind, host, manual_fault.duration_s)
                 break
 
 
 def _validate_kinds(kinds: Iterable[str]) -> Sequence[str]:
-    chosen = [kinds] if isinstance(kinds, str) else list(kinds)
+    chosen = [KIND_ALIASES.get(kind, kind) for kind in ([kinds] if isinstance(kinds, str) else kinds)]
     unknown = [kind for kind in chosen if kind not in KINDS]
     if unknown:
         raise ValueError(f"unknown fault kind {unknown[0]!r}: choose from {', '.join(map(repr, KINDS))}")
     return chosen
 
 
-def _name_of(program: Callable[[], object]) -> str:
-    while isinstance(program, functools.partial):
-        program = program.func
-    name = getattr(program, "__name__", type(program).__name__)
-    return "program" if name == "<lambda>" else name
+def _validate_target(fault: _ManualFault, workers: Sequence[Callable[[], object]]) -> None:
+    if fault.worker is not None and fault.worker not in workers:
+        raise ValueError(
+            f"the target of cause({fault.kind!r}), {_name_of(fault.worker)}, is not a worker: pass the same "
+            f"object as to run(), one of {', '.join(_names(workers))}"
+        )
 
 
-def _names(programs: Sequence[Callable[[], object]]) -> list[str]:
-    """Return a name for each program, numbering the names that occur more than once."""
-    plain = [_name_of(program) for program in programs]
+def _name_of(worker: Callable[[], object]) -> str:
+    while isinstance(worker, functools.partial):
+        worker = worker.func
+    name = getattr(worker, "__name__", type(worker).__name__)
+    return "worker" if name == "<lambda>" else name
+
+
+def _names(workers: Sequence[Callable[[], object]]) -> list[str]:
+    """Return a name for each worker, numbering the names that occur more than once."""
+    plain = [_name_of(worker) for worker in workers]
     seen: dict[str, int] = {}
     names = []
     for name in plain:

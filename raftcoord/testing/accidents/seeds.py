@@ -1,4 +1,6 @@
-"""Runs a test with many seeds on all cores, stops at the first failure, and shrinks and reports it.
+"""Runs a test many times on all cores, stops at the first failure, and shrinks and reports it.
+
+The systematic search (see `points.py`) comes first, then the seeds with their random faults.
 
 Invariants:
   1. The test's code never runs in this process.
@@ -11,6 +13,7 @@ import os
 import subprocess
 import sys
 import threading
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
@@ -18,28 +21,29 @@ from typing import Final
 import msgspec
 import pytest
 
+from raftcoord.testing.accidents.interpreter import NO_RESPONSE, NOT_STARTED, InterpreterSpec, Outcome, Task
+from raftcoord.testing.accidents.points import NO_FAULT
 from raftcoord.testing.accidents.report import TimelineEvent, abridge
-from raftcoord.testing.accidents.worker import NO_RESPONSE, NOT_STARTED, Outcome, Task, WorkerSpec
 from raftcoord.version import __version__
 
 SEEDS_DEFAULT: Final = 10
 XDIST_COUNT: Final = "PYTEST_XDIST_WORKER_COUNT"
 
 
-class Worker:
-    """A handle to a worker interpreter that runs one test; see `worker.py`."""
+class Interpreter:
+    """A handle to a test interpreter that runs one test; see `interpreter.py`."""
 
     def __init__(self, item: pytest.Item) -> None:
         path, names = str(item.path), item.nodeid.split("::")[1:]
         arguments = [str(argument) for argument in item.config.invocation_params.args]
-        self._spec = WorkerSpec(arguments, "::".join([path, *names]))
+        self._spec = InterpreterSpec(arguments, "::".join([path, *names]))
         self._directory = item.config.invocation_params.dir
         self._process: subprocess.Popen[bytes] | None = None
 
     def _start(self) -> subprocess.Popen[bytes]:
         paths = os.pathsep.join(path or os.getcwd() for path in sys.path)
         process = subprocess.Popen(
-            [sys.executable, "-P", "-m", "raftcoord.testing.accidents.worker"],
+            [sys.executable, "-P", "-m", "raftcoord.testing.accidents.interpreter"],
             cwd=self._directory,
             env={**os.environ, "PYTHONPATH": paths, "PYTHONHASHSEED": "0"},
             stdin=subprocess.PIPE,
@@ -64,7 +68,7 @@ class Worker:
             if line:
                 return msgspec.json.decode(line, type=Outcome)
             self.close()
-        return Outcome(failure="the worker interpreter exited unexpectedly", kind=NOT_STARTED)
+        return Outcome(failure="the test interpreter exited unexpectedly", kind=NOT_STARTED)
 
     def stop(self) -> None:
         """Kill the interpreter, to unblock another thread that is inside `run`."""
@@ -80,52 +84,81 @@ class Worker:
 
 
 def available_cores() -> int:
-    """Return the number of workers to start: this pytest-xdist worker's share of the cores."""
+    """Return the number of interpreters to start: this pytest-xdist worker's share of the cores."""
     count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     return max(count // int(os.environ.get(XDIST_COUNT, "1")), 1)
 
 
-class SeedSearch:
-    """Searches for a failing seed in parallel.
+def default_tasks(seeds: int) -> list[Task]:
+    """Return the fault-free run, which adds the systematic runs, and a random run for each seed."""
+    return [Task(1, fault=NO_FAULT), *(Task(seed) for seed in range(1, seeds + 1))]
+
+
+class Search:
+    """Searches for a failing run in parallel.
 
     Args:
-        progress: called with the number of seeds that have passed.
+        progress: called with the number of runs that have passed, and the number of all runs.
     """
 
-    def __init__(self, item: pytest.Item, seeds: Sequence[int], progress: Callable[[int], object]) -> None:
-        self._item, self._seeds, self._progress = item, iter(seeds), progress
+    def __init__(
+        self, item: pytest.Item, tasks: Sequence[Task], progress: Callable[[int, int], object]
+    ) -> None:
+        self._tasks, self._progress = deque(tasks), progress
         self._lock = threading.Lock()
-        self._passed = 0
-        self._jobs = min(available_cores(), len(seeds))
-        self._workers = [Worker(item) for _ in range(self._jobs)]
-        self.failed: tuple[int, Outcome] | None = None
+        self._total = len(tasks)
+        self._passed = self._faults = 0
+        self._seen: set[str] = set()
+        self._reached: set[str] = set()
+        self._is_replay = len(tasks) == 1
+        self._interpreters = [Interpreter(item) for _ in range(1 if self._is_replay else available_cores())]
+        self.failed: tuple[Task, Outcome] | None = None
 
     def run(self) -> None:
-        """Run seeds until one fails or all have passed. A failure is stored in `failed`."""
+        """Run tasks until one fails or all have passed. A failure is stored in `failed`."""
         try:
-            with ThreadPoolExecutor(self._jobs) as pool:
-                for done in [pool.submit(self._work, worker) for worker in self._workers]:
+            self._run_task(self._interpreters[0], self._tasks.popleft())  # alone, because it may add tasks
+            with ThreadPoolExecutor(len(self._interpreters)) as pool:
+                for done in [pool.submit(self._work, interpreter) for interpreter in self._interpreters]:
                     done.result()
         finally:
-            for worker in self._workers:
-                worker.close()
+            for interpreter in self._interpreters:
+                interpreter.close()
 
-    def _work(self, worker: Worker) -> None:
-        while self.failed is None and (seed := self._next()) is not None:
-            outcome = worker.run(Task(seed))
-            with self._lock:
-                if outcome.failure and self.failed is None:
-                    self.failed = seed, outcome
-                    for other in self._workers:
-                        if other is not worker:
-                            other.stop()
-                elif self.failed is None:
-                    self._passed += 1
-                    self._progress(self._passed)
+    def coverage(self) -> str:
+        """Describe what the runs that passed have covered."""
+        return (
+            f"runs: {self._passed}, faults injected: {self._faults}, "
+            f"injection points reached: {len(self._reached)} of {len(self._seen)}"
+        )
 
-    def _next(self) -> int | None:
+    def _work(self, interpreter: Interpreter) -> None:
+        while (task := self._next()) is not None:
+            self._run_task(interpreter, task)
+
+    def _next(self) -> Task | None:
         with self._lock:
-            return next(self._seeds, None)
+            return self._tasks.popleft() if self._tasks and self.failed is None else None
+
+    def _run_task(self, interpreter: Interpreter, task: Task) -> None:
+        outcome = interpreter.run(task)
+        with self._lock:
+            if self.failed is not None:
+                return
+            if outcome.failure:
+                self.failed = task, outcome
+                for other in self._interpreters:
+                    if other is not interpreter:
+                        other.stop()
+                return
+            if task.fault == NO_FAULT and not self._is_replay:
+                self._tasks.extendleft(Task(task.seed, fault=fault) for fault in reversed(outcome.candidates))
+                self._total += len(outcome.candidates)
+            self._passed += 1
+            self._faults += outcome.fault_count
+            self._seen.update(outcome.seen)
+            self._reached.update(outcome.reached)
+            self._progress(self._passed, self._total)
 
 
 def shrink_candidates(parts: Sequence[int]) -> Iterator[list[int]]:
@@ -165,20 +198,33 @@ def first_difference(one: Outcome, other: Outcome) -> str:
     return "" if one.kind == other.kind else f"{one.kind or 'passed'}\n{other.kind or 'passed'}"
 
 
-def describe_failure(item: pytest.Item, seed: int, found: Outcome) -> str:
-    """Replay a failing seed in a new interpreter, shrink it, and return the failure report."""
+def _trace_heading(found: Outcome, minimal: Outcome) -> str:
+    if minimal.systematic_fault:
+        return f"Trace, reproduced with one {minimal.systematic_fault}:"
+    if minimal.injected:
+        return f"Trace, reproduced with {len(minimal.injected)} of {len(found.injected)} faults:"
+    if minimal.fault_count:
+        return "Trace, reproduced with only the faults from cause():"
+    return "Trace, reproduced without any faults:"
+
+
+def describe_failure(item: pytest.Item, task: Task, found: Outcome) -> str:
+    """Replay a failing run in a new interpreter, shrink it, and return the failure report."""
+    seed = task.seed
     file = os.path.relpath(item.path, item.config.invocation_params.dir)
     test = "::".join([file, *item.nodeid.split("::")[1:]])
     command = f'Reproduce with: pytest "{test}" --raftcoord-seed {seed}'
+    if task.fault:
+        command += f" --raftcoord-fault {task.fault}"
     if found.kind == NO_RESPONSE:
         return f"{found.failure}\n\n{command}"
-    worker = Worker(item)
+    interpreter = Interpreter(item)
     try:
-        rerun = worker.run(Task(seed))
+        rerun = interpreter.run(task)
         difference = first_difference(found, rerun)
-        minimal = found if difference else shrink(worker.run, seed, rerun)
+        minimal = found if difference else shrink(interpreter.run, seed, rerun)
     finally:
-        worker.close()
+        interpreter.close()
     parts = [f"Seed {seed} fails."]
     if found.kind == "raftcoord":
         parts = [
@@ -186,9 +232,7 @@ def describe_failure(item: pytest.Item, seed: int, found: Outcome) -> str:
             "bug in your code: please report it to the raftcoord developers, with the seed and the "
             "test."
         ]
-    count = len(minimal.injected)
-    kept = f"with {count} of {len(found.injected)} faults" if count else "without any faults"
-    parts.append(f"Trace, reproduced {kept}:" if not difference else "Trace:")
+    parts.append("Trace:" if difference else _trace_heading(found, minimal))
     parts += abridge([TimelineEvent(*line) for line in minimal.lines])
     parts += ["", minimal.failure]
     if minimal.output:
@@ -202,15 +246,15 @@ def describe_failure(item: pytest.Item, seed: int, found: Outcome) -> str:
     return "\n".join([*parts, "", command])
 
 
-def run_seeds(item: pytest.Item, seeds: Sequence[int], progress: Callable[[int], object]) -> None:
-    """Run a test with each seed, and report the result through `pytest.fail` or `pytest.skip`."""
-    search = SeedSearch(item, seeds, progress)
+def run_tasks(item: pytest.Item, tasks: Sequence[Task], progress: Callable[[int, int], object]) -> str:
+    """Run a test with each task, and return its coverage. Otherwise call `pytest.fail` or `pytest.skip`."""
+    search = Search(item, tasks, progress)
     search.run()
     if search.failed is None:
-        return
-    seed, outcome = search.failed
+        return search.coverage()
+    task, outcome = search.failed
     if outcome.kind == "skipped":
         pytest.skip(outcome.failure)
     if outcome.kind == NOT_STARTED:
-        raise RuntimeError(f"cannot run the test in a worker interpreter: {outcome.failure}")
-    pytest.fail(describe_failure(item, seed, outcome), pytrace=False)
+        raise RuntimeError(f"cannot run the test in a test interpreter: {outcome.failure}")
+    pytest.fail(describe_failure(item, task, outcome), pytrace=False)

@@ -17,16 +17,16 @@ _NOTHING: Final = object()
 
 
 class Table:
-    """A key-value table that all programs share, and that survives their crashes.
+    """A key-value table that all workers share, and that survives their crashes.
 
     `table[key]`, `get`, `table[key] = row`, `del` and `keys` work as on a dict. `change` is an atomic
     read-modify-write. Rows are copied in and out, as with a real database. Use `table.aio` in async code.
 
     Args:
-        on_access: called with `(process, description)` for each access, before the program continues.
+        on_access: called with `(process, injection point, trace line)` for each access.
     """
 
-    def __init__(self, rng: random.Random, on_access: Callable[[Process, str], None]) -> None:
+    def __init__(self, rng: random.Random, on_access: Callable[[Process, str, str], None]) -> None:
         self._rows: dict[Any, Any] = {}
         self._rng, self._on_access = rng, on_access
         self.aio = AioTable(self)
@@ -67,7 +67,7 @@ class Table:
         result, text = work()
         process = current_process()
         assert process is not None
-        self._on_access(process, f"table: {text}")
+        self._on_access(process, f"after table: {text.split()[0]}", f"table: {text}")
         sleep(self._rng.uniform(low_s, high_s))
         return result
 

@@ -38,7 +38,7 @@ _NODE: Final = 0x0200_0000_0001  # the MAC address for `uuid1`
 
 
 class NotSimulated(RuntimeError):
-    """A program attempted an operation that the simulation does not support."""
+    """The application attempted an operation that the simulation does not support."""
 
 
 def time_of_day() -> float:

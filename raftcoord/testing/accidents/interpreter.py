@@ -1,8 +1,8 @@
-"""The worker interpreter, which runs one test once for each seed that it receives.
+"""The test interpreter, which runs one test once for each task that it receives.
 
-The protocol is JSON lines: the worker reads a `WorkerSpec`, then one `Task` per run, and replies to each with
-an `Outcome`. Each run is forked, so that all start from the same module state. Without `fork`, each run needs
-a new interpreter.
+The protocol is JSON lines: the interpreter reads an `InterpreterSpec`, then one `Task` per run, and replies
+to each with an `Outcome`. Each run is forked, so that all start from the same module state. Without `fork`,
+each run needs a new interpreter.
 
 Invariants:
   1. The standard library is patched before any user code or pytest is imported.
@@ -17,6 +17,7 @@ from typing import IO, Any, Final, NoReturn
 
 import msgspec
 
+from raftcoord.testing.accidents import points
 from raftcoord.testing.world import stdlib_patches
 
 WALL_TIMEOUT_S: Final = 120.0  # per run; code that never waits would otherwise run indefinitely
@@ -29,8 +30,8 @@ NOT_STARTED: Final = "not begun"
 NO_RESPONSE: Final = "no answer"
 
 
-class WorkerSpec(msgspec.Struct):
-    """The test that a worker runs.
+class InterpreterSpec(msgspec.Struct):
+    """The test that an interpreter runs.
 
     Attributes:
         arguments: the command-line arguments of the user's pytest.
@@ -42,10 +43,16 @@ class WorkerSpec(msgspec.Struct):
 
 
 class Task(msgspec.Struct):
-    """One run: the seed, and the numbers of the planned faults to skip."""
+    """One run.
+
+    Attributes:
+        skipped: the numbers of the planned faults to skip.
+        fault: a systematic fault such as "kill@3", or `points.NO_FAULT`. It replaces the seed's random plan.
+    """
 
     seed: int
     skipped: list[int] = []
+    fault: str = ""
 
 
 class Outcome(msgspec.Struct):
@@ -58,6 +65,9 @@ class Outcome(msgspec.Struct):
         injected: the numbers of the planned faults that were injected.
         lines: the trace of a failed test; see `report.TimelineEvent`.
         output: the captured output of a failed test.
+        fault_count: the number of faults injected, whether planned, systematic or requested by the test.
+        systematic_fault: a description of the task's fault, if it was injected.
+        seen, reached, candidates: see `points.InjectionPoints`.
     """
 
     failure: str = ""
@@ -65,15 +75,21 @@ class Outcome(msgspec.Struct):
     injected: list[int] = []
     lines: list[tuple[float, str, str, bool]] = []
     output: str = ""
+    fault_count: int = 0
+    systematic_fault: str = ""
+    seen: list[str] = []
+    reached: list[str] = []
+    candidates: list[str] = []
 
 
 def main() -> None:
     """Serve the parent process over stdin and stdout."""
     stdlib_patches.install()
+    points.install()
     tasks, outcomes = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
     devnull = os.open(os.devnull, os.O_WRONLY)
     os.dup2(devnull, 1)
-    spec = msgspec.json.decode(tasks.readline(), type=WorkerSpec)
+    spec = msgspec.json.decode(tasks.readline(), type=InterpreterSpec)
     # Set up the environment before collection, because modules may create clients at import time.
     os.environ["RAFTCOORD_ADDRESS"] = ",".join(REPLICAS)
     for name in ("RAFTCOORD_TOKEN", "RAFTCOORD_TOKEN_FILE"):
