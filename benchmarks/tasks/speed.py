@@ -12,6 +12,7 @@ import multiprocessing
 import shutil
 import statistics
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
@@ -30,12 +31,30 @@ BROKERS: Final = {"raftcoord": raftcoord_broker, "Redis": redis_broker}
 
 
 @contextlib.contextmanager
-def _worker(broker: Broker, folder: Path, pool: str, size: int) -> Iterator[None]:
+def _worker(broker: Broker, folder: Path, pool: str, size: int, *extra: str) -> Iterator[None]:
     options = (f"--pool={pool}", f"--concurrency={size}", "--without-mingle", "--without-gossip")
-    with contextlib.closing(Program(broker, folder / "worker.log", "worker", *options)) as worker:
+    with contextlib.closing(Program(broker, folder / "worker.log", "worker", *options, *extra)) as worker:
         yield
         worker.process.terminate()  # a killed worker's pending claims would take the next tasks
         worker.process.wait(TIMEOUT_S)
+
+
+@contextlib.contextmanager
+def _monitor(app: Any) -> Iterator[None]:
+    """Receive all events, as Flower does."""
+    is_ready = threading.Event()
+    with app.connection() as connection:
+        receiver = app.events.Receiver(connection)
+        receiver.on_consume_ready = lambda *_, **__: is_ready.set()
+        thread = threading.Thread(target=receiver.capture, daemon=True)
+        thread.start()
+        try:
+            if not is_ready.wait(TIMEOUT_S):
+                raise RuntimeError("the event receiver did not start")
+            yield
+        finally:
+            receiver.should_stop = True
+            thread.join(TIMEOUT_S)
 
 
 def _per_second(count: int, publish: Callable[[], object]) -> float:
@@ -102,6 +121,9 @@ def measure(broker: Broker, folder: Path, count: int) -> dict[str, float]:
     for name, (pool, size) in POOLS.items():
         worker = _worker(broker, folder, pool, size)
         figures[f"no-op tasks, {name}, /s"] = _no_ops_per_second(app, worker, 2 * count)
+    with _monitor(app):
+        worker = _worker(broker, folder, *POOLS["2 processes"], "--task-events")
+        figures["no-op tasks with events, 2 processes, /s"] = _no_ops_per_second(app, worker, 2 * count)
     with _worker(broker, folder, *POOLS["2 processes"]):
         return figures | _with_results(app, count)
 

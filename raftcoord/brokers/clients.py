@@ -62,9 +62,9 @@ def parse_url(url: str, namespace: str) -> BrokerConfig:
 
 
 def redact_url(url: str, mask: str = "**") -> str:
-    """Return the URL with its token masked."""
-    _, has_token, rest = url.removeprefix(SCHEME).rpartition("@")
-    return f"{SCHEME}:{mask}@{rest}" if has_token else url
+    """Return the URL with its token masked. Several URLs may be separated by semicolons."""
+    parts = (one.rpartition("@") for one in url.removeprefix(SCHEME).split(f";{SCHEME}"))
+    return ";".join(f"{SCHEME}:{mask}@{rest}" if has_token else SCHEME + rest for _, has_token, rest in parts)
 
 
 _clients: Final[dict[BrokerConfig, Client]] = {}  # no lock: a forked child could inherit it locked

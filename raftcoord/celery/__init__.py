@@ -16,18 +16,26 @@ from typing import Any
 
 try:
     from celery import group, signals
+    from celery.app import utils as app_utils
+    from celery.backends.rpc import RPCBackend
     from kombu.transport import TRANSPORT_ALIASES
+    from kombu.utils import url as kombu_url
 except ImportError as error:
     raise ImportError("raftcoord.celery requires Celery: pip install 'raftcoord[celery]'") from error
 
+from raftcoord.brokers.clients import SCHEME, redact_url
+from raftcoord.celery.control import reply_queue_ttl_ms
 from raftcoord.celery.publishing import pipeline
 from raftcoord.celery.quota import mark_main_loop
+from raftcoord.celery.routing import TEMPORARY_MS
 
 __all__ = ["pipeline"]
 
 TRANSPORT_ALIASES["raftcoord"] = "raftcoord.celery.transport:Transport"
 
 _apply_group = group.apply_async
+_store_reply = RPCBackend.store_result
+_sanitize_url = kombu_url.sanitize_url
 
 
 @functools.wraps(_apply_group)
@@ -37,12 +45,30 @@ def _apply_group_in_pipeline(*args: Any, **kwargs: Any) -> Any:
         return _apply_group(*args, **kwargs)
 
 
-def _prepare_worker(**_: Any) -> None:
+@functools.wraps(_store_reply)
+def _store_expiring_reply(backend: Any, *args: Any, **kwargs: Any) -> Any:
+    """Give the reply queue an idle TTL. The worker does not declare it, and a late reply recreates it."""
+    token = reply_queue_ttl_ms.set(round(backend.expires * 1000) if backend.expires else TEMPORARY_MS)
+    try:
+        return _store_reply(backend, *args, **kwargs)
+    finally:
+        reply_queue_ttl_ms.reset(token)
+
+
+def _sanitize_any_url(url: Any, mask: str = "**") -> Any:
+    """Mask a URL's credentials. kombu's parser fails on several hosts, and shows `TOKEN@host`."""
+    is_ours = isinstance(url, str) and url.startswith(SCHEME)
+    return redact_url(url, mask) if is_ours else _sanitize_url(url, mask)
+
+
+def _prepare_worker(sender: Any, **_: Any) -> None:
     from raftcoord.celery.worker import prepare  # producers need not import Celery's worker
 
-    prepare()
+    prepare(sender.app)
 
 
 group.apply_async = _apply_group_in_pipeline
+RPCBackend.store_result = _store_expiring_reply
+kombu_url.sanitize_url = app_utils.sanitize_url = _sanitize_any_url
 signals.worker_init.connect(_prepare_worker)
 signals.worker_ready.connect(mark_main_loop)

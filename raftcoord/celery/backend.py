@@ -23,11 +23,12 @@ from kombu.utils.encoding import bytes_to_str
 from kombu.utils.functional import retry_over_time
 
 from raftcoord import UNSET, Client, aio
-from raftcoord.brokers.clients import SCHEME, client_for_config, parse_url, raise_outages_as, redact_url
+from raftcoord.brokers.clients import SCHEME, client_for_config, raise_outages_as, redact_url
 from raftcoord.celery import chunks, quota
 from raftcoord.celery.chords import Chord
-from raftcoord.celery.transport import NAMESPACE, with_transport_options
+from raftcoord.celery.settings import backend_settings
 from raftcoord.celery.waiting import ResultConsumer, StoredResult
+from raftcoord.client.timeouts import parse_timeout
 from raftcoord.protocol.errors import StoreFull, ValueTooLarge
 
 logger = get_logger(__name__)
@@ -36,6 +37,7 @@ RESULTS: Final = "results/"
 _CHUNKS: Final = "chunks/results/"
 _CHUNKS_EXTRA_TTL_S: Final = 60.0  # chunks are written first, and must outlast their result
 _BULKY_METADATA: Final = {"children": (), "args": None, "kwargs": None}  # with their replacements
+READ_TIMEOUT_S: Final = 5.0  # for `ready()` and `state`, which take no timeout
 _READS_MAX: Final = 1000  # concurrent reads
 
 _T = TypeVar("_T")
@@ -54,12 +56,8 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
     def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
         super().__init__(app=app, url=url or SCHEME, **kwargs)
         conf = app.conf
-        url = self.url
-        options = {}
-        if url in (SCHEME, conf.broker_url) and str(conf.broker_url).startswith(SCHEME):
-            url, options = conf.broker_url.partition(";")[0], conf.broker_transport_options
-        options = {**options, **conf.result_backend_transport_options}
-        self._config = with_transport_options(parse_url(url, NAMESPACE), options)
+        self._config, options = backend_settings(conf, self.url)
+        self._read_timeout_s = parse_timeout(options.get("timeout", READ_TIMEOUT_S))
         self._retry_policy = {**self.retry_policy, **options.get("retry_policy", {})}
         self._failure_expires = self.prepare_expires(conf.get("result_failure_expires"))
         self.result_consumer = ResultConsumer(
@@ -103,15 +101,21 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
 
     # Key-value interface
 
-    def _read(self, keys: Iterable[str]) -> list[StoredResult | None]:
+    def _read(self, keys: Iterable[str], timeout_s: float | None = None) -> list[StoredResult | None]:
         variables = [self.variable(key) for key in keys]
-        with raise_outages_as():
-            values = self.client.run(_read_values(variables)) if variables else []
+        timeout_s = timeout_s or self._read_timeout_s or None
+        try:
+            with raise_outages_as():
+                values = self.client.run(_read_values(variables, timeout_s)) if variables else []
+        except TimeoutError:
+            raise ConnectionError(f"the result backend did not respond within {timeout_s:g} s") from None
         return [None if value is None else StoredResult(*value) for value in values]
 
-    def read_results(self, task_ids: Iterable[str]) -> list[StoredResult | None]:
+    def read_results(
+        self, task_ids: Iterable[str], timeout_s: float | None = None
+    ) -> list[StoredResult | None]:
         """Return the stored result of each task, or None for a task that has none."""
-        return self._read(map(self.get_key_for_task, task_ids))
+        return self._read(map(self.get_key_for_task, task_ids), timeout_s)
 
     def get(self, key: str) -> Any:
         return self.mget([key])[0]
@@ -220,14 +224,13 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
             self.with_retries(lambda: Chord(self, request.group).record_part(request, state, result))
 
 
-async def _read_values(variables: list[aio.Variable[Any]]) -> list[Any]:
-    if len(variables) == 1:
-        return [await variables[0].get(default=None)]
+async def _read_values(variables: list[aio.Variable[Any]], timeout_s: float | None) -> list[Any]:
+    """Read the variables. The timeout applies to each round of concurrent reads."""
     values = []
     for first in range(0, len(variables), _READS_MAX):
-        values += await asyncio.gather(
-            *(variable.get(default=None) for variable in variables[first : first + _READS_MAX])
-        )
+        reads = [variable.get(default=None) for variable in variables[first : first + _READS_MAX]]
+        async with asyncio.timeout(timeout_s):
+            values += [await reads[0]] if len(reads) == 1 else await asyncio.gather(*reads)
     return values
 
 

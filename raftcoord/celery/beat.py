@@ -12,7 +12,9 @@ Invariants:
 
 from __future__ import annotations
 
+import hashlib
 import itertools
+import re
 from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Any, Final
@@ -34,7 +36,7 @@ from raftcoord import (
     Transaction,
     Variable,
 )
-from raftcoord.celery.messages import is_task
+from raftcoord.celery.messages import Payload, encode_message, is_task
 from raftcoord.celery.publishing import OutgoingMessage, collect_messages
 from raftcoord.celery.transport import Transport
 
@@ -44,6 +46,10 @@ RETRY_S: Final = 1.0
 _TRANSIENT_ERRORS: Final = (ConnectionError, OperationalError, NotApplied, Indeterminate, StoreFull)
 _PER_RUN_OPTIONS: Final = frozenset({"countdown", "eta", "task_id"})  # specific to a single run
 _TEMPLATE_ID: Final = "of each turn"  # a fixed placeholder, so that every beat stores the same item
+_TRACE_HEADER: Final = re.compile(
+    r"(traceparent|tracestate|baggage|b3|uber-trace-id|x-amzn-trace-id|(sentry|x-b3|x-datadog)-.*)",
+    re.IGNORECASE,
+)
 _FIELDS: Final = {
     "minute": range(60),
     "hour": range(24),
@@ -102,6 +108,27 @@ def _copy_entry(entry: Any) -> Any:
     return type(entry)(**dict(entry))
 
 
+def _entry_to_send(entry: Any, **options: Any) -> Any:
+    """Copy an entry with the options for `apply_async`. Instrumentation may modify the copy's headers."""
+    entry = _copy_entry(entry)
+    entry.options = {name: value for name, value in entry.options.items() if name != "missed"} | options
+    entry.options["headers"] = dict(entry.options.get("headers") or {})
+    return entry
+
+
+def _without_trace_headers(payload: Payload) -> Payload:
+    """Return a message without its trace context, which would put all runs of a schedule in one trace."""
+
+    def strip(headers: dict[str, Any]) -> dict[str, Any]:
+        return {
+            name: strip(value) if name == "headers" and isinstance(value, dict) else value  # Sentry's copy
+            for name, value in headers.items()
+            if not _TRACE_HEADER.fullmatch(name)
+        }
+
+    return {**payload, "headers": strip(payload["headers"])}
+
+
 class Scheduler(beat.Scheduler):
     """The beat scheduler.
 
@@ -111,6 +138,7 @@ class Scheduler(beat.Scheduler):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._synced_entries: dict[str, Any] | None = None  # the entries at the last sync
         self._local_entries: dict[str, float | None] = {}  # the cached last run time of each local entry
+        self._outage: BaseException | None = None  # why the last `apply_async` failed, if it can be retried
         super().__init__(*args, **kwargs)
 
     @property
@@ -120,13 +148,21 @@ class Scheduler(beat.Scheduler):
     def _prefix(self, top: str) -> str:
         return f"{top}/{quote(self.app.main or 'celery', safe='')}/"
 
-    def _stored_names(self, top: str, kind: str) -> set[str]:
-        """Return the names of this app's entries that have an object of `kind` under the prefix `top`."""
-        prefix = self._prefix(top)
-        return {str(info.name).removeprefix(prefix) for info in self._client.names(prefix, kind=kind)}
+    def _object_name(self, top: str, entry_name: str) -> str:
+        """Return the name of an entry's schedule or variable. A name that is too long ends in a hash."""
+        name = self._prefix(top) + entry_name
+        try:
+            self._client.aio.key_of(name)
+        except ValueError:
+            return (
+                f"{self._prefix(top)}{entry_name[:48]}-{hashlib.sha256(entry_name.encode()).hexdigest()[:32]}"
+            )
+        return name
 
-    def _last_run_variable(self, name: str) -> Variable[float]:
-        return Variable(self._prefix("sent") + name, client=self._client)
+    def _obsolete_names(self, top: str, kind: str, entry_names: Iterable[str]) -> set[str]:
+        """Return this app's objects of `kind` under the prefix `top` that belong to none of the entries."""
+        stored = {str(info.name) for info in self._client.names(self._prefix(top), kind=kind)}
+        return stored - {self._object_name(top, name) for name in entry_names}
 
     @property
     def _client(self) -> Client:
@@ -164,15 +200,17 @@ class Scheduler(beat.Scheduler):
             except NotSchedulable as reason:
                 logger.info("beat: %s requires a running beat process, because %s.", name, reason)
                 local_entries[name] = None
-        for name in self._stored_names("beat", "schedule") - (self.schedule.keys() - local_entries.keys()):
-            Schedule(self._prefix("beat") + name, client=self._client).stop()
-        for name in self._stored_names("sent", "variable") - local_entries.keys():
-            self._last_run_variable(name).delete()
+        for name in self._obsolete_names("beat", "schedule", self.schedule.keys() - local_entries.keys()):
+            Schedule(name, client=self._client).stop()
+        for name in self._obsolete_names("sent", "variable", local_entries):
+            Variable[float](name, client=self._client).delete()
         self._local_entries = local_entries
         self._synced_entries = {name: _copy_entry(entry) for name, entry in self.schedule.items()}
 
     def _make_schedule(self, entry: Any) -> Schedule:
         """Build the cluster schedule for an entry. Raise NotSchedulable if the entry must stay local."""
+        if not self.app.conf.get("beat_cluster_schedules", True):
+            raise NotSchedulable("beat_cluster_schedules is off")
         times = schedule_arguments(entry.schedule, self.app)
         arguments = (*(entry.args or ()), *entry.kwargs.values())
         if any(isinstance(argument, beat.BeatLazyFunc) for argument in arguments):
@@ -181,11 +219,7 @@ class Scheduler(beat.Scheduler):
             entry.options.get("expires"), datetime | str
         ):
             raise NotSchedulable("its options specify a time or a task id")
-        messages = [
-            candidate
-            for candidate in self._collect_messages(entry, task_id=_TEMPLATE_ID)
-            if is_task(candidate.payload)
-        ]
+        messages = [candidate for candidate in self._collect_template(entry) if is_task(candidate.payload)]
         if len(messages) != 1 or messages[0].options.keys() != {"priority"}:
             raise NotSchedulable("it does not send exactly one plain task to one queue")
         message, missed = messages[0], entry.options.get("missed", "last")
@@ -194,9 +228,9 @@ class Scheduler(beat.Scheduler):
             raise NotSchedulable("it is routed through an exchange, whose bindings may change")
         try:
             return Schedule(
-                self._prefix("beat") + entry.name,
+                self._object_name("beat", entry.name),
                 message.queue,
-                item=message.item,
+                item=encode_message(_without_trace_headers(message.payload)),
                 priority=message.options["priority"],
                 missed=missed,
                 client=self._client,
@@ -205,20 +239,38 @@ class Scheduler(beat.Scheduler):
         except ValueError as error:
             raise NotSchedulable(f"it is not a valid cluster schedule: {error}") from error
 
-    def _collect_messages(self, entry: Any, **options: Any) -> list[OutgoingMessage]:
-        """Return the messages that Celery would publish for an entry.
+    def apply_async(self, *args: Any, **kwargs: Any) -> Any:
+        """Publish an entry's task, and record an outage, because `apply_entry` only logs errors."""
+        self._outage = None
+        try:
+            return super().apply_async(*args, **kwargs)
+        except beat.SchedulingError as error:
+            if isinstance(error.__context__, _TRANSIENT_ERRORS):
+                self._outage = error.__context__
+            raise
 
-        An invalid entry is logged and has none.
+    def _collect_template(self, entry: Any) -> list[OutgoingMessage]:
+        """Return the messages to store for an entry. An invalid entry is logged and has none.
+
+        This bypasses `apply_entry`, which monitoring tools would count as a run.
         """
-        entry = _copy_entry(entry)
-        entry.options = {name: value for name, value in entry.options.items() if name != "missed"} | options
         with collect_messages() as messages:
             try:
-                self.apply_async(entry, producer=self.producer, advance=False)
+                template = _entry_to_send(entry, task_id=_TEMPLATE_ID)
+                self.apply_async(template, producer=self.producer, advance=False)
             except beat.SchedulingError as error:
-                if isinstance(error.__context__, _TRANSIENT_ERRORS):
-                    raise error.__context__ from None
+                if self._outage is not None:
+                    raise self._outage from None
                 logger.error("beat: %s", error)
+        return messages
+
+    def _collect_messages(self, entry: Any) -> list[OutgoingMessage]:
+        """Return the messages for one run of a local entry. An invalid entry is logged and has none."""
+        self._outage = None
+        with collect_messages() as messages:
+            self.apply_entry(_entry_to_send(entry), producer=self.producer)
+        if self._outage is not None:
+            raise self._outage
         return messages
 
     def _tick_entry(self, name: str) -> float:
@@ -231,7 +283,7 @@ class Scheduler(beat.Scheduler):
             return RETRY_S
 
     def _send_if_due(self, entry: Any) -> float:
-        last = self._last_run_variable(entry.name)
+        last = Variable[float](self._object_name("sent", entry.name), client=self._client)
         last_s = self._local_entries[entry.name]
         if last_s is None:  # also after an error, such as another beat deleting the variable
             last.compare_and_set(UNSET, entry.last_run_at.timestamp())  # the first beat sets the baseline
@@ -256,7 +308,6 @@ class Scheduler(beat.Scheduler):
         except Conflict:
             self._local_entries[entry.name] = last.get(0)
         else:
-            logger.info("Scheduler: Sending due task %s (%s)", entry.name, entry.task)
             self._local_entries[entry.name] = now_s
             entry.total_run_count += 1
         return 0.0

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
-from raftcoord import Client, Queue, StoreFull, Variable
+from raftcoord import Client, Queue, StoreFull, Variable, aio
 
 QUEUES: Final = "queues/"
 TEMPORARY_MS: Final = 3_600_000  # idle TTL of a temporary queue that has no `expires`
@@ -98,5 +98,14 @@ def iter_bindings(client: Client, exchange: str | None = None) -> Iterator[tuple
     prefix = _BINDINGS if exchange is None else _exchange_prefix(exchange)
     for info in client.names(prefix, kind="variable", values=True):
         if info.revision:
-            bound_exchange, exchange_type, routing_key, *target = info.value
-            yield info.name, Binding(bound_exchange, exchange_type, routing_key, Target(*target))
+            yield info.name, _decode_binding(*info.value)
+
+
+async def read_bindings(client: aio.Client, exchange: str) -> list[Binding]:
+    """Return the bindings of an exchange, on the loop thread."""
+    infos = client.names(_exchange_prefix(exchange), kind="variable", values=True)
+    return [_decode_binding(*info.value) async for info in infos if info.revision]
+
+
+def _decode_binding(exchange: str, exchange_type: str, routing_key: str, *target: Any) -> Binding:
+    return Binding(exchange, exchange_type, routing_key, Target(*target))

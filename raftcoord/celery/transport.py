@@ -9,6 +9,7 @@ Invariants:
   2. If the session ends, a consuming connection raises `ConnectionError` before it delivers anything else.
      Celery then drops its reserved tasks and rebinds its temporary queues.
   3. Closing an inherited connection in a forked child has no effect on the cluster.
+  4. Each connection has its own command queue, so workers that share a node name all receive every command.
 """
 
 from __future__ import annotations
@@ -30,49 +31,30 @@ from raftcoord.brokers.clients import (
     SCHEME,
     BrokerConfig,
     client_for_config,
-    parse_url,
     raise_outages_as,
     redact_url,
 )
-from raftcoord.brokers.prefetch import BUFFERED_MAX, Claim, Prefetcher, requeue_claim
-from raftcoord.celery import publishing, quota, routing
+from raftcoord.brokers.prefetch import Claim, Prefetcher, requeue_claim
+from raftcoord.celery import control, events, publishing, quota, routing
 from raftcoord.celery.chunks import Chunks
 from raftcoord.celery.messages import Payload, delivered_payload, is_task, restore_body
 from raftcoord.celery.routing import QUEUES, TEMPORARY_MS, Binding, Target, queue_handle
+from raftcoord.celery.settings import check_connection, connection_config
 from raftcoord.client import forking
 from raftcoord.client.addresses import PORT_DEFAULT
 from raftcoord.client.logs import get_logger
-from raftcoord.protocol.addresses import join_address
 from raftcoord.protocol.errors import RaftcoordError, UnsupportedVersion
 from raftcoord.sync.loop_thread import is_exiting
 
 logger = get_logger(__name__)
 
-NAMESPACE: Final = "celery"
 CLUSTER_VERSION_MIN: Final = 3
 _EXCHANGE_TYPES: Final = frozenset({"direct", "topic", "fanout"})
 _tags: Final = itertools.count(1)
 
 
-def with_transport_options(config: BrokerConfig, options: dict[str, Any]) -> BrokerConfig:
-    """Return `config` with the `session_ttl` and `timeout` transport options applied."""
-    return config._replace(**{name: options[name] for name in ("session_ttl", "timeout") if name in options})
-
-
-def connection_config(connection: Any) -> BrokerConfig:
-    """Return the broker configuration of a `kombu.Connection`. Raise ValueError if its URL is invalid."""
-    url = connection.hostname or SCHEME
-    if "://" in url:
-        config = parse_url(url, NAMESPACE)
-    else:  # one of several failover URLs, which kombu has already parsed
-        address = join_address(url, connection.port or PORT_DEFAULT)
-        namespace = connection.virtual_host.strip("/") or NAMESPACE
-        config = BrokerConfig(address, namespace, connection.password or connection.userid)
-    return with_transport_options(config, connection.transport_options)
-
-
 class _Consumer(NamedTuple):
-    queue: str
+    queue: str  # the name in the cluster
     no_ack: bool
     callback: Callable[[Any], object]
 
@@ -92,6 +74,7 @@ class Channel(virtual.Channel):
         super().__init__(connection, **kwargs)
         self._transport, self._client = connection, connection.raftcoord
         self._by_tag: dict[str, _Consumer] = {}
+        self._event_senders: dict[str, events.EventSender] = {}  # by exchange
         # Keyed by `no_ack`, because the prefetch limit does not apply to consumers that never acknowledge.
         self._prefetchers: dict[bool, Prefetcher] = {}
         self._dirty_prefetchers: set[bool] = set()  # prefetchers whose queue list is out of date
@@ -123,7 +106,7 @@ class Channel(virtual.Channel):
         )
 
     def queue_unbind(self, queue: str, exchange: str | None = None, routing_key: str = "", **_: Any) -> None:
-        wanted = queue, routing_key or ""
+        wanted = self._transport.declared(queue).name, routing_key or ""
         self._transport.unbind(
             exchange or "amq.direct", lambda binding: (binding.target.name, binding.routing_key) == wanted
         )
@@ -140,21 +123,29 @@ class Channel(virtual.Channel):
             ]
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
-        handle = queue_handle(self._client, Target(queue))
+        name = self._transport.declared(queue).name
+        handle = queue_handle(self._client, Target(name))
         with raise_outages_as():
             if not (if_empty and handle.qsize()):
-                self._transport.unbind(None, lambda binding: binding.target.name == queue)
+                self._transport.unbind(None, lambda binding: binding.target.name == name)
                 self._transport.forget(queue)
                 handle.close()
 
     def queue_purge(self, queue: str, **_: Any) -> int:
         with raise_outages_as():
-            return queue_handle(self._client, Target(queue)).clear()
+            return queue_handle(self._client, Target(self._transport.declared(queue).name)).clear()
 
     # Publishing
 
     def basic_publish(self, message: Payload, exchange: str, routing_key: str, **_: Any) -> None:
         message["properties"]["delivery_info"].update(exchange=exchange, routing_key=routing_key)
+        message["properties"].pop("body_encoding", None)  # `celery migrate` copies it with the decoded body
+        if exchange in events.worker_exchanges:
+            if exchange not in self._event_senders:
+                self._event_senders[exchange] = events.EventSender(self._client, exchange)
+            self._event_senders[exchange].send(message)
+            return
+        message = control.compress_if_large(message, exchange or "")
         with raise_outages_as(), quota.message_writes(exchange or "", is_task=is_task(message)):
             if exchange:
                 targets = publishing.matching_targets(self._client, exchange, routing_key or "")
@@ -180,7 +171,7 @@ class Channel(virtual.Channel):
         self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **options: Any
     ) -> None:
         self._transport.listen()
-        self._by_tag[consumer_tag] = _Consumer(queue, bool(no_ack), callback)
+        self._by_tag[consumer_tag] = _Consumer(self._transport.declared(queue).name, bool(no_ack), callback)
         if options.get("nowait"):  # defer: a queue that is added next may hold a higher priority
             self._dirty_prefetchers.add(bool(no_ack))
             self._transport.wake()
@@ -222,8 +213,9 @@ class Channel(virtual.Channel):
         return False
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
+        name = QUEUES + self._transport.declared(queue).name
         with raise_outages_as():
-            while (claim := self._prefetcher(no_ack=bool(no_ack)).take_now(QUEUES + queue)) is not None:
+            while (claim := self._prefetcher(no_ack=bool(no_ack)).take_now(name)) is not None:
                 if (message := self._make_message(claim, no_ack=bool(no_ack))) is not None:
                     return message
         return None
@@ -273,6 +265,8 @@ class Channel(virtual.Channel):
         self._chunks.clear()
         for prefetcher in self._prefetchers.values():
             prefetcher.close()
+        for sender in self._event_senders.values():
+            sender.flush()
         super().close()
 
 
@@ -350,6 +344,7 @@ class Transport(virtual.Transport):
         return uri if include_password else redact_url(uri, mask)
 
     def establish_connection(self) -> Any:
+        check_connection(self.client)
         self.config = connection_config(self.client)
         self.raftcoord = client_for_config(self.config)
         with raise_outages_as():
@@ -384,20 +379,21 @@ class Transport(virtual.Transport):
         """Record a queue's declaration on this connection, and return it."""
         arguments = declared.get("arguments") or {}
         is_temporary = declared.get("auto_delete") or declared.get("exclusive")
+        name = f"{queue}.{self._id}" if is_temporary and control.is_command_queue(queue) else queue
         if is_temporary:
-            self._temporary.add(queue)
+            self._temporary.add(name)
         unused_ttl_ms = arguments.get("x-expires") or (TEMPORARY_MS if is_temporary else None)
-        target = self._declared[queue] = Target(queue, arguments.get("x-message-ttl"), unused_ttl_ms)
+        target = self._declared[queue] = Target(name, arguments.get("x-message-ttl"), unused_ttl_ms)
         return target
 
     def declared(self, queue: str) -> Target:
         """Return this connection's declaration of a queue, or the defaults if it has none."""
-        return self._declared.get(queue) or Target(queue)
+        return self._declared.get(queue) or Target(queue, unused_ttl_ms=control.reply_queue_ttl_ms.get())
 
     def forget(self, queue: str) -> None:
         """Discard the declaration of a deleted queue."""
+        self._temporary.discard(self.declared(queue).name)
         self._declared.pop(queue, None)
-        self._temporary.discard(queue)
 
     def bind(self, binding: Binding) -> None:
         """Store a binding. A temporary queue's binding is tied to the session."""
@@ -483,12 +479,17 @@ class Transport(virtual.Transport):
         self._hub = None
 
     def _on_readable(self) -> None:
+        """Deliver at most one message.
+
+        The solo pool runs the task during delivery. The hub must then send its acknowledgement and check for
+        shutdown before the next task starts.
+        """
+        if self._deliver_one():
+            return  # the socket is still readable, so the hub calls again
         self._wait(0)
+        is_idle = False
         try:
-            for _ in range(BUFFERED_MAX):  # bounded: the hub also serves timers and pool results
-                if not self._deliver_one():
-                    return
-        except BaseException:
-            self.wake()
-            raise
-        self.wake()
+            is_idle = not self._deliver_one()  # a message may have arrived just before the socket was drained
+        finally:
+            if not is_idle:
+                self.wake()

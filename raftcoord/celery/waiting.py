@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 from celery import states
 from celery.backends.asynchronous import BaseResultConsumer
 from celery.exceptions import BackendError
+from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import ResultSet
 
 from raftcoord import UNSET, aio
@@ -102,7 +103,14 @@ class ResultConsumer(BaseResultConsumer):
             self._watch(result.id, is_time_sliced=False)
             if timeout is None or timeout >= _READ_FIRST_BELOW_S:
                 return
-        for task_id, stored in zip(task_ids, self.backend.read_results(task_ids), strict=True):
+        read_timeout_s = None if timeout is None else max(timeout, _READ_FIRST_BELOW_S)
+        try:
+            results = self.backend.read_results(task_ids, read_timeout_s)
+        except ConnectionError as error:
+            if timeout is None:
+                return  # the watches outlast the outage
+            raise ResultTimeout(str(error)) from error
+        for task_id, stored in zip(task_ids, results, strict=True):
             if stored is not None and stored.is_ready:
                 self._report_state(task_id, stored)
 

@@ -7,16 +7,25 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from celery import signals, states
+from celery.utils.log import get_logger
 from celery.worker import control
+from celery.worker.consumer.connection import Connection
 from celery.worker.consumer.mingle import Mingle
 from celery.worker.request import Request
 from kombu.serialization import prepare_accept_content
 
-from raftcoord.brokers.clients import raise_outages_as
+from raftcoord import ValueTooLarge
+from raftcoord.brokers.clients import SCHEME, raise_outages_as, redact_url
+from raftcoord.celery import events
 from raftcoord.celery.backend import Backend
 from raftcoord.celery.messages import decode_message, is_task
 from raftcoord.celery.routing import Target, queue_handle
 from raftcoord.celery.transport import Transport
+
+logger = get_logger(__name__)
+
+_send_hello: Final = Mingle.send_hello
+_connection_info: Final = Connection.info
 
 LISTED_MAX: Final = 1000  # delayed tasks per reply
 LISTED_BYTES_MAX: Final = 256 * 1024  # the reply is itself a message of limited size
@@ -24,8 +33,11 @@ _ETA_PRIORITY: Final = 6  # the priority that Celery's own timer gives ETA tasks
 _success_was_stored: Final = getattr(Request, "_success_was_stored", None)  # since Celery 5.7
 
 
-def prepare() -> None:
+def prepare(app: Any) -> None:
     """Patch this process's worker. Workers that use another broker are not affected."""
+    events.worker_exchanges.add(app.conf.event_exchange)
+    Connection.info = _redacted_connection_info
+    Mingle.send_hello = _send_hello_that_fits
     # Enable mingle: a new worker must learn the revoked task ids, because it may receive a delayed task.
     Mingle.compatible_transports = {*Mingle.compatible_transports, Transport.driver_type}
     control.inspect_command(name="scheduled", alias="dump_schedule")(_scheduled)
@@ -57,6 +69,27 @@ def _check_redelivered_task(request: Any, **_: Any) -> None:
 def _is_chord_member(request: Any) -> bool:
     """Return whether the task is in a chord on our backend, which counts a repeated report only once."""
     return isinstance(request.task.backend, Backend) and bool(request.chord)
+
+
+def _redacted_connection_info(step: Any, consumer: Any) -> Any:
+    """Return the broker section of `inspect stats`. kombu's `hostname` is our whole URL, with the token."""
+    info = _connection_info(step, consumer)
+    if consumer.connection and isinstance(consumer.connection.transport, Transport):
+        broker = info["broker"]
+        if (broker["hostname"] or "").startswith(SCHEME):
+            broker["hostname"] = redact_url(broker["hostname"])
+        broker["userid"] = broker["userid"] and "**"
+    return info
+
+
+def _send_hello_that_fits(step: Any, consumer: Any) -> Any:
+    """Exchange revoked ids with other workers. If ours do not fit in a message, only ask for theirs."""
+    try:
+        return _send_hello(step, consumer)
+    except ValueTooLarge as error:
+        logger.warning("mingle: Cannot send this worker's revoked task ids to the other workers: %s", error)
+    inspect = consumer.app.control.inspect(timeout=1.0, connection=consumer.connection)
+    return inspect.hello(consumer.hostname) or {}
 
 
 def _scheduled(state: Any, **options: Any) -> list[dict[str, Any]]:

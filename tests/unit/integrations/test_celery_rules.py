@@ -1,5 +1,6 @@
 """The pure parts of the brokers: URLs, topics, messages, beat entries and the crash test checker."""
 
+import json
 import re
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
@@ -12,10 +13,11 @@ from kombu import Connection
 
 from benchmarks.tasks.crashes import TaskRun, find_anomalies
 from raftcoord.brokers.clients import BrokerConfig, parse_url, redact_url
+from raftcoord.celery import events
 from raftcoord.celery.beat import NotSchedulable, schedule_arguments
 from raftcoord.celery.messages import decode_message, delivered_payload, encode_message, put_options
 from raftcoord.celery.routing import Binding, Target
-from raftcoord.celery.transport import connection_config
+from raftcoord.celery.settings import backend_settings, check_connection, connection_config
 from raftcoord.protocol.cron import Cron
 
 
@@ -41,6 +43,54 @@ def test_one_of_several_urls_means_the_same():
     connection.maybe_switch_next()
     assert connection_config(connection) == BrokerConfig("b:2", "shop", "secret", timeout=3)
     assert connection.as_uri() == "raftcoord://:**@b:2/shop"
+
+
+@pytest.mark.parametrize("setting", ["broker_url", "broker_write_url", "broker_read_url"])
+@pytest.mark.parametrize("urls", [["raftcoord://a/x", "raftcoord://b/x"], "raftcoord://a/x;raftcoord://b/x"])
+def test_several_urls_share_one_client_with_the_backend(setting, urls):
+    app, expected = Celery(set_as_current=False), BrokerConfig("a:7400,b:7400", "x")
+    app.conf[setting] = urls
+    connection = Connection(urls)
+    assert connection_config(connection) == backend_settings(app.conf, "raftcoord://")[0] == expected
+    connection.maybe_switch_next()
+    assert connection_config(connection) == expected
+
+
+@pytest.mark.parametrize(
+    "url",
+    ["raftcoord://s3cr3t@a", "raftcoord://:s3cr3t@a:1,b:2", "raftcoord://:s3cr3t@a;raftcoord://:s3cr3t@b"],
+)
+def test_reports_mask_the_token(url):
+    app = Celery(broker=url, backend=url, set_as_current=False)
+    assert "s3cr3t" not in app.bugreport() + repr(app.conf.table()) + app.backend.as_uri()
+
+
+@pytest.mark.parametrize(
+    ("settings", "replacement"),
+    [({"transport_options": {"global_keyprefix": "a:"}}, "namespace"), ({"ssl": True}, "RAFTCOORD_TOKEN")],
+)
+def test_options_that_are_unsafe_to_ignore_are_refused(settings, replacement):
+    with pytest.raises(ValueError, match=replacement):
+        check_connection(Connection("raftcoord://", **settings))
+
+
+def test_an_unknown_option_is_logged_once(caplog):
+    for _ in range(2):
+        check_connection(Connection("raftcoord://", transport_options={"sesion_ttl": 1, "max_retries": 1}))
+    (warning,) = caplog.messages
+    assert "sesion_ttl" in warning
+
+
+def test_adjacent_event_lists_are_merged_in_order(monkeypatch):
+    def event(key, body):
+        payload = message(delivery_info={"routing_key": key})
+        return {**payload, "body": json.dumps(body), "content-type": "application/json"}
+
+    monkeypatch.setattr(events, "MERGED_LENGTH_MAX", 25)
+    a, b, c, d, beat = ({"n": number} for number in range(5))
+    lists = [event("task.multi", [one]) for one in (a, b, c, d)]
+    merged = events.merge_events([*lists[:3], event("worker.heartbeat", beat), lists[3]])
+    assert [json.loads(payload["body"]) for payload in merged] == [[a, b], [c], beat, [d]]
 
 
 @pytest.mark.parametrize("url", ["redis://:secret@a", "raftcoord://a:secret", "raftcoord://a?token=secret"])

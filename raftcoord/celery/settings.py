@@ -1,0 +1,109 @@
+"""Translates Celery's URLs and transport options into a `BrokerConfig`, and checks the options.
+
+Invariants:
+  1. URLs with the same namespace and token name replicas of one cluster. They share one client, which fails
+     over among them.
+  2. An option that separates or encrypts traffic on another broker is never silently ignored.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterable
+from typing import Any, Final
+
+from raftcoord.brokers.clients import SCHEME, BrokerConfig, parse_url
+from raftcoord.client.addresses import PORT_DEFAULT
+from raftcoord.client.logs import get_logger
+from raftcoord.protocol.addresses import join_address
+
+logger = get_logger(__name__)
+
+NAMESPACE: Final = "celery"
+_CLIENT_OPTIONS: Final = ("session_ttl", "timeout")
+_BACKEND_OPTIONS: Final = frozenset({*_CLIENT_OPTIONS, "retry_policy", "global_keyprefix"})
+_BROKER_OPTIONS: Final = _BACKEND_OPTIONS | {  # kombu itself applies these when it connects
+    "callback",
+    "connect_retries_timeout",
+    "errback",
+    "interval_max",
+    "interval_start",
+    "interval_step",
+    "max_retries",
+}
+_PRIORITY_ADVICE: Final = "priorities are 0 to 9, and 9 is first, whereas 0 is first on Redis"
+_ADVICE: Final = {
+    "visibility_timeout": "a task is redelivered only when its worker's session ends; see session_ttl",
+    "priority_steps": _PRIORITY_ADVICE,
+    "queue_order_strategy": _PRIORITY_ADVICE,
+    "socket_timeout": "use timeout",
+    "socket_connect_timeout": "use broker_connection_timeout",
+    "confirm_publish": "every publish is confirmed",
+}
+
+
+def connection_config(connection: Any) -> BrokerConfig:
+    """Return the broker configuration of a `kombu.Connection`. Raise ValueError if its URL is invalid."""
+    url = connection.hostname or SCHEME
+    if "://" in url:
+        config = parse_url(url, NAMESPACE)
+    else:  # one of several failover URLs, which kombu has already parsed
+        address = join_address(url, connection.port or PORT_DEFAULT)
+        namespace = connection.virtual_host.strip("/") or NAMESPACE
+        config = BrokerConfig(address, namespace, connection.password or connection.userid)
+    return _with_options(_with_alternates(config, connection.alt), connection.transport_options)
+
+
+def backend_settings(conf: Any, url: str) -> tuple[BrokerConfig, dict[str, Any]]:
+    """Return the configuration and transport options of a result backend. A bare URL means the broker's."""
+    _warn_about_unknown(conf.result_backend_transport_options, _BACKEND_OPTIONS)
+    urls, options = _split(url), conf.result_backend_transport_options
+    for broker_urls in map(_split, (conf.broker_url, conf.broker_write_url, conf.broker_read_url)):
+        if urls in ([SCHEME], broker_urls) and broker_urls[0].startswith(SCHEME):
+            urls, options = broker_urls, {**conf.broker_transport_options, **options}
+            break
+    return _with_options(_with_alternates(parse_url(urls[0], NAMESPACE), urls), options), options
+
+
+def check_connection(connection: Any) -> None:
+    """Raise ValueError for a setting that is unsafe to ignore (invariant 2). Warn about unknown options."""
+    if connection.transport_options.get("global_keyprefix"):
+        raise ValueError(
+            "the raftcoord broker does not support global_keyprefix: remove it, and give each app its own "
+            f"namespace, as in {SCHEME}host:7400/staging"
+        )
+    if connection.ssl:
+        raise ValueError(
+            "the raftcoord broker does not support broker_use_ssl: remove it, and set RAFTCOORD_TOKEN, which "
+            "enables TLS"
+        )
+    _warn_about_unknown(connection.transport_options, _BROKER_OPTIONS)
+
+
+def _split(urls: str | Iterable[str] | None) -> list[str]:
+    urls = urls or ""
+    return urls.split(";") if isinstance(urls, str) else list(urls)
+
+
+def _with_alternates(config: BrokerConfig, urls: Iterable[str]) -> BrokerConfig:
+    """Add the addresses of the URLs that differ from `config` only in their hosts (invariant 1)."""
+    others = [parse_url(url, NAMESPACE) for url in urls if url.startswith(SCHEME)]
+    same = [other for other in (*others, config) if other._replace(address=config.address) == config]
+    addresses = dict.fromkeys(address for other in same for address in other.address.split(",") if address)
+    return config._replace(address=",".join(addresses)) if config.address else config
+
+
+def _with_options(config: BrokerConfig, options: dict[str, Any]) -> BrokerConfig:
+    return config._replace(**{name: options[name] for name in _CLIENT_OPTIONS if name in options})
+
+
+def _warn_about_unknown(options: Iterable[str], known: frozenset[str]) -> None:
+    for name in options:
+        if name not in known:
+            _warn_once(name)
+
+
+@functools.cache
+def _warn_once(name: str) -> None:
+    advice = _ADVICE.get(name, "raftcoord's options are session_ttl and timeout")
+    logger.warning("transport_option_ignored option=%r text=%r", name, advice)
