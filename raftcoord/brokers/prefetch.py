@@ -64,6 +64,11 @@ async def requeue_claim(claim: Claim) -> None:
     await claim._requeue()
 
 
+def is_lost(claim: Claim) -> bool:
+    """Return whether a claim's session has ended, so that another worker may have its message."""
+    return claim._hold is not None and not claim._hold.is_alive()
+
+
 class Prefetcher:
     """Claims and buffers messages for one consumer. Call its methods from any thread except the loop thread.
 

@@ -11,6 +11,8 @@ Invariants:
      acknowledged.
   4. What a worker enqueues while it processes a message uses the reserve above the store's quota, and then
      waits for free space. The message stays claimed meanwhile.
+  5. A prefetched message whose claim is known to be lost is never started. Middleware does not see it as
+     processed or skipped.
 """
 
 from __future__ import annotations
@@ -30,12 +32,13 @@ except ImportError as error:
 
 from raftcoord import CallTimeout, Client, NotConnected, Queue, RaftcoordError, ValueTooLarge, aio
 from raftcoord.brokers.clients import SCHEME, client_for_config, parse_url, raise_outages_as
-from raftcoord.brokers.prefetch import Claim, Prefetcher, SettleAction, acknowledge, requeue_claim
+from raftcoord.brokers.prefetch import Claim, Prefetcher, SettleAction, acknowledge, is_lost, requeue_claim
 from raftcoord.brokers.quota import using_reserve
 from raftcoord.client.logs import get_logger
 from raftcoord.client.timeouts import Timeout, parse_duration
+from raftcoord.dramatiq.backends import RateLimiterBackend, ResultBackend
 
-__all__ = ["Broker"]
+__all__ = ["Broker", "RateLimiterBackend", "ResultBackend"]
 
 logger = get_logger(__name__)
 
@@ -91,28 +94,39 @@ class Broker(dramatiq.Broker):
     def enqueue(self, message: dramatiq.Message[Any], *, delay: int | None = None) -> dramatiq.Message[Any]:
         """Enqueue a message, and return it once a quorum has stored it. `delay` is in milliseconds."""
         self.emit_before("enqueue", message, delay)
+        with self._calling():
+            queue = self._queue(_QUEUE_PREFIX, message.queue_name)
+            queue.put(message.encode(), self._config.timeout, delay=max(delay or 0, 0) / 1000)
+        self.emit_after("enqueue", message, delay)
+        return message
+
+    @contextlib.contextmanager
+    def _calling(self) -> Iterator[Client]:
+        """Yield the client for calls that may be part of processing a message (invariants 3 and 4)."""
         delivery = _current_delivery.get()
         quota_rules = contextlib.nullcontext() if delivery is None else using_reserve(lambda: True)
         with _translate_outages(), quota_rules:
             try:
-                queue = self._queue(_QUEUE_PREFIX, message.queue_name)
-                queue.put(message.encode(), self._config.timeout, delay=max(delay or 0, 0) / 1000)
+                yield self.client
             except RaftcoordError:
-                # The worker only logs middleware errors (invariant 3).
+                # The worker only logs middleware errors.
                 if delivery is not None and delivery.is_processed:
                     delivery.fail()
                 raise
-        self.emit_after("enqueue", message, delay)
-        return message
 
     def emit_before(self, signal: str, *args: Any, **kwargs: Any) -> None:
         if signal == "process_message" and isinstance(args[0], _Delivery):
+            if is_lost(args[0]._claim):
+                args[0].is_abandoned = True
+                raise dramatiq.middleware.SkipMessage("the worker's session has ended")
             _current_delivery.set(args[0])
         super().emit_before(signal, *args, **kwargs)
 
     def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
         if signal == "process_message" and isinstance(args[0], _Delivery):
             args[0].is_processed = True
+        if signal == "skip_message" and isinstance(args[0], _Delivery) and args[0].is_abandoned:
+            return  # the Results middleware would store None
         super().emit_after(signal, *args, **kwargs)
 
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 30_000) -> dramatiq.Consumer:
@@ -186,10 +200,11 @@ class _Delivery(dramatiq.MessageProxy):
         super().__init__(message)
         self._claim, self._prefetcher = claim, prefetcher
         self.is_processed = False  # the actor has returned or raised
+        self.is_abandoned = False  # its claim was lost before it started
 
     def settle(self, action: SettleAction) -> None:
         _current_delivery.set(None)
-        self._prefetcher.settle(self._claim, action)
+        self._prefetcher.settle(self._claim, requeue_claim if self.is_abandoned else action)
 
 
 class _Consumer(dramatiq.Consumer):

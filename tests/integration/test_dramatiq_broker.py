@@ -4,15 +4,18 @@ import contextlib
 import subprocess
 import sys
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 
 import dramatiq
 import pytest
-from dramatiq.middleware import Pipelines, Retries
+from dramatiq.middleware import GroupCallbacks, Pipelines, Retries
+from dramatiq.rate_limits import Barrier, ConcurrentRateLimiter, WindowRateLimiter
+from dramatiq.results import ResultFailure, ResultMissing, Results, ResultTimeout
 from full_store import full_store
 from waiting import eventually
 
-from raftcoord import Queue, StoreFull
-from raftcoord.dramatiq import Broker
+from raftcoord import Admin, Queue, StoreFull
+from raftcoord.dramatiq import Broker, RateLimiterBackend, ResultBackend
 
 pytest_plugins = ["cluster_fixtures"]
 
@@ -130,6 +133,72 @@ def test_a_worker_that_pauses_or_stops_keeps_nothing(broker):
         assert queue.qsize() == 10 - worker.queue_prefetch
     # Each message is requeued once: a stopping worker does not reclaim what it has returned.
     assert [item.deliveries for item in queue.items()] == [1] * 4 + [0] * 6
+
+
+def test_a_prefetched_message_whose_claim_is_lost_is_not_started(broker, cluster):
+    runs, skipped = [], []
+
+    class Watcher(dramatiq.Middleware):
+        def after_skip_message(self, broker, message):
+            skipped.append(message)
+
+    broker.add_middleware(Watcher())
+    note = dramatiq.actor(lambda: runs.append(1), actor_name="note", broker=broker)
+    with working(broker) as worker:
+        for thread in worker.workers:
+            thread.pause()
+            thread.paused_event.wait()
+        note.send()
+        assert eventually(lambda: worker.work_queue.qsize() == 1)
+        Admin(cluster.address).end_session(broker.client.session_id)
+        assert eventually(lambda: worker.work_queue.qsize() == 2)  # redelivered in a new session
+        for thread in worker.workers:
+            thread.resume()
+        worker.join()
+        broker.join("default", timeout=WAIT_MS)
+    assert (runs, skipped) == ([1], [])
+
+
+def test_results_and_group_callbacks(broker):
+    broker.add_middleware(Results(backend=(backend := ResultBackend(broker)), store_results=True))
+    broker.add_middleware(GroupCallbacks(RateLimiterBackend(broker)))
+    done = []
+    invert = dramatiq.actor(lambda number: 1 / number, actor_name="invert", broker=broker)
+    finish = dramatiq.actor(lambda: done.append(1), actor_name="finish", broker=broker)
+    failing = invert.send(0)
+    with pytest.raises(ResultMissing):
+        failing.get_result(backend=backend)
+    with pytest.raises(ResultTimeout):
+        failing.get_result(backend=backend, block=True, timeout=10)
+    members = [invert.message(number) for number in (1, 2, 4)]
+    group = dramatiq.group(members, broker=broker)
+    group.add_completion_callback(finish.message())
+    group.run()
+    with working(broker):
+        results = [member.get_result(backend=backend, block=True, timeout=WAIT_MS) for member in members]
+        with pytest.raises(ResultFailure, match="ZeroDivisionError"):
+            failing.get_result(backend=backend, block=True, timeout=WAIT_MS)
+        broker.join("default", timeout=WAIT_MS)
+    assert (results, done) == ([1, 0.5, 0.25], [1])
+
+
+def test_rate_limiters_keep_their_limits(broker):
+    backend = RateLimiterBackend(broker)
+    concurrent = ConcurrentRateLimiter(backend, "concurrent", limit=3)
+    with ThreadPoolExecutor(8) as threads:
+        assert sum(threads.map(lambda _: concurrent._acquire(), range(8))) == 3
+    assert [concurrent._release() for _ in range(4)] == [True, True, True, False]
+    window = WindowRateLimiter(backend, "window", limit=3, window=100)
+    assert backend.add(window._get_keys()[10], 1, WAIT_MS)
+    assert [window._acquire() for _ in range(3)] == [True, True, False]
+
+
+def test_a_barrier_wakes_its_waiters(broker):
+    barrier = Barrier(RateLimiterBackend(broker), "barrier")
+    assert (barrier.create(3), barrier.create(3)) == (True, False)
+    assert not barrier.wait(timeout=10)
+    with ThreadPoolExecutor(2) as threads:
+        assert all(threads.map(lambda timeout: barrier.wait(timeout=timeout), (None, WAIT_MS)))
 
 
 _CRASHING = """
