@@ -1,7 +1,7 @@
 """Serialization of typed values: `Variable("limit", type=int)`, `Queue("jobs", type=Job)`.
 
-Dataclasses, enums, named tuples and `msgspec.Struct` instances are stored as dicts, lists and plain values,
-so untyped handles can read them too.
+Dataclasses, enums, named tuples, `msgspec.Struct` instances and pydantic models are stored as dicts, lists
+and plain values, so untyped handles can read them too.
 
 Invariants:
   1. A value round-trips: it is read back equal, with the same type or with the declared type that it is a
@@ -17,6 +17,7 @@ import dataclasses
 import datetime
 import decimal
 import enum
+import sys
 import uuid
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_args, get_type_hints
@@ -102,14 +103,14 @@ class _TypedCodec:
         self._kind = kind
         self._what = what
         try:
-            self._convert(None)
+            msgspec.convert(None, kind, builtin_types=_STORABLE)
         except msgspec.ValidationError:
             pass  # the type is supported; None is just not a valid value
         except TypeError as error:
             raise TypeError(f"{what}: type={_type_name(kind)} is not supported: {error}") from None
 
     def _convert(self, plain: Any) -> Any:
-        return msgspec.convert(plain, self._kind, builtin_types=_STORABLE)
+        return msgspec.convert(plain, self._kind, builtin_types=_STORABLE, dec_hook=_validate_model)
 
     def pack(self, value: Any) -> bytes:
         """Serialize a value. Raises TypeError if it does not round-trip, and the errors of `pack_value`."""
@@ -158,10 +159,35 @@ class _TypedCodec:
             raise wrong_type from None
 
 
+def _is_model(kind: Any) -> bool:
+    """Whether `kind` is a pydantic model class. If it is, the application has already imported pydantic."""
+    base = getattr(sys.modules.get("pydantic.main"), "BaseModel", None)
+    return base is not None and base in getattr(kind, "__mro__", ())
+
+
+def _validate_model(kind: Any, plain: Any) -> Any:
+    """Build a pydantic model for msgspec. For any other class, let msgspec report the mismatch."""
+    if not _is_model(kind):
+        return plain
+    # Strict mode would reject the stored form of values such as enums and URLs.
+    return kind.model_validate(plain, strict=False, by_alias=False, by_name=True)
+
+
+def _dump_model(model: Any) -> Any:
+    """Convert a pydantic model to plain values. Use its JSON form if a field, such as a URL, needs that."""
+    options = {"by_alias": False, "round_trip": True, "warnings": False}
+    try:
+        plain = _to_plain(model.model_dump(**options))
+        pack_value(plain)
+    except TypeError:
+        return model.model_dump(mode="json", **options)
+    return plain
+
+
 def _type_name(kind: Any) -> str:
     if isinstance(kind, str):
         return repr(kind)
-    return kind.__qualname__ if type(kind) in (type, enum.EnumMeta) else str(kind)
+    return kind.__qualname__ if type(kind) in (type, enum.EnumMeta) or _is_model(kind) else str(kind)
 
 
 def _full_name(kind: type) -> str:
@@ -196,14 +222,16 @@ def _classes_named_by(kind: Any) -> set[type]:
 
 
 def _fields_by_name(value: Any) -> dict[str, Any] | None:
-    """Return the fields of a dataclass or Struct, keyed by their stored names. Return None for other
-    values.
+    """Return the fields of a dataclass, Struct or pydantic model, keyed by their stored names. Return None
+    for other values.
     """
     if isinstance(value, msgspec.Struct):
         names = zip(value.__struct_encode_fields__, value.__struct_fields__, strict=True)
         return {stored: getattr(value, name) for stored, name in names}
     if dataclasses.is_dataclass(value):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    if _is_model(type(value)):
+        return dict(iter(value))
     return None
 
 
@@ -220,6 +248,8 @@ def _to_plain(value: Any) -> Any:
         return kind(map(_to_plain, value))
     if kind is tuple or hasattr(kind, "_fields"):
         return tuple(map(_to_plain, value))
+    if _is_model(kind):
+        return _dump_model(value)
     fields = _fields_by_name(value)
     if fields is None:
         plain = to_base_type(value)

@@ -29,7 +29,7 @@ _HINTS_BY_TYPE: Final = {  # the first match in the value's MRO wins
     "raftcoord.SyncHandle": "store value.name",
     "raftcoord.Unset": "call delete() to unset a variable",
     "torch.Tensor": "store value.tolist()",
-    "pydantic.BaseModel": "store value.model_dump()",
+    "pydantic.BaseModel": "store value.model_dump(), or pass the model as type= when you create the object",
     "_io._IOBase": "store its path, or its content",
     "pathlib.PurePath": "store str(value)",
     "fractions.Fraction": "store str(value)",
