@@ -110,3 +110,81 @@ def test_a_lost_lock_changes_nothing(cluster: LocalCluster, client: Client) -> N
 async def _lose(client: Client) -> None:
     core = client.aio.core
     core.on_session_lost(core.session, "a test")
+
+
+@pytest.mark.parametrize("kind", [None, int])
+@pytest.mark.parametrize(
+    ("steps", "expected"),
+    [
+        ("add add", 14),
+        ("add get add get", 14),
+        ("get add add get", 14),
+        ("set add get", 102),
+        ("add set get", 100),
+        ("get delete add get add", 4),
+    ],
+)
+def test_add_combines_with_other_calls(client: Client, kind: Any, steps: str, expected: int) -> None:
+    counter = Variable(client=client, type=kind)
+    counter.set(10)
+
+    def run(transaction: raftcoord.Transaction) -> None:
+        model = 10
+        for step in steps.split():
+            if step == "add":
+                transaction.add(counter, 2)
+                model += 2
+            elif step == "set":
+                transaction.set(counter, model := 100)
+            elif step == "delete":
+                transaction.delete(counter)
+                model = 0
+            else:
+                assert transaction.get(counter) == model
+
+    client.transact(run)
+    assert counter.get() == expected
+
+
+def test_add_does_not_conflict_with_a_concurrent_write(client: Client) -> None:
+    counter, created = Variable(client=client), Variable(client=client)
+
+    def run(transaction: raftcoord.Transaction) -> None:
+        transaction.add(counter)
+        transaction.add(created, 0.5, ttl="1h")
+        counter.add(10)
+
+    client.transact(run)
+    assert (counter.get(), created.get()) == (11, 0.5)
+    assert created.ttl() is not None
+
+
+@pytest.mark.parametrize(
+    ("value", "error"), [("a", raftcoord.WrongType), (2**63 - 1, raftcoord.NumberOverflow)]
+)
+@pytest.mark.parametrize("reads_first", [False, True])
+def test_a_failed_add_changes_nothing(
+    client: Client, value: Any, error: type[Exception], reads_first: bool
+) -> None:
+    counter, other = Variable(client=client), Variable(client=client)
+    counter.set(value)
+
+    def run(transaction: raftcoord.Transaction) -> None:
+        transaction.set(other, 1)
+        if reads_first:
+            transaction.get(counter)
+        transaction.add(counter)
+
+    with pytest.raises(error):
+        client.transact(run)
+    assert (counter.get(), other.get(default=None)) == (value, None)
+
+
+def test_add_in_asyncio(cluster: LocalCluster) -> None:
+    async def main() -> None:
+        async with raftcoord.aio.Client(cluster.address) as client:
+            counter = raftcoord.aio.Variable(client=client, type=int)
+            await client.transact(lambda transaction: transaction.add(counter, 3))
+            assert await counter.get() == 3
+
+    asyncio.run(main())

@@ -13,7 +13,7 @@ from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import D, T
 from raftcoord.objects.queue.options_handle import ItemOptions, ItemsOptions
 from raftcoord.objects.store import transaction_handle
-from raftcoord.objects.variable.handle import NOT_GIVEN, Unset
+from raftcoord.objects.variable.handle import NOT_GIVEN, Unset, checked_number
 from raftcoord.protocol.public import public
 
 if TYPE_CHECKING:
@@ -69,6 +69,11 @@ class Transaction:
     def set(self, variable: Variable[T], value: T, *, ttl: Timeout = None, ephemeral: bool = False) -> None:
         """Set a variable, with the same options as `Variable.set`."""
         self._aio.set(aio_of(variable, "set"), variable._stored(value), ttl=ttl, ephemeral=ephemeral)
+
+    def add(self, variable: Variable[Any], n: float = 1, *, ttl: Timeout = None) -> None:
+        """Add a number to a variable, like `Variable.add`. It does not read, so it causes no retries."""
+        aio = aio_of(variable, "add")
+        self._aio._add_packed(aio, aio._pack(variable._stored(checked_number(n))), ttl)
 
     def delete(self, variable: Variable[Any]) -> None:
         """Delete a variable."""

@@ -49,10 +49,12 @@ from raftcoord.objects.store.operations import (
 from raftcoord.objects.topic.handle import Pub
 from raftcoord.objects.topic.operations import Publish
 from raftcoord.objects.variable import operations as variable_operations
-from raftcoord.objects.variable.handle import NOT_GIVEN, UNSET, Unset, Variable, parse_ttl_ms
+from raftcoord.objects.variable.handle import NOT_GIVEN, UNSET, Unset, Variable, checked_number, parse_ttl_ms
+from raftcoord.objects.variable.packed import add_blobs
 from raftcoord.protocol.errors import Code, Conflict, SessionLost, UnsupportedVersion, exception_for
 from raftcoord.protocol.operation import SEQUENCE_MAX
 from raftcoord.protocol.public import public
+from raftcoord.protocol.versions import SIGNED_ADD_SINCE
 
 _R = TypeVar("_R")
 _NOT_READ: Final = object()
@@ -101,6 +103,7 @@ class Transaction:
         self._conditions: list[_Part] = []
         self._changes: list[_Part] = []
         self._values: dict[bytes, Any] = {}  # variables read or written in this attempt
+        self._read_blobs: dict[bytes, bytes | None] = {}  # the stored values of the variables read
         self._claims: list[tuple[Claim[Any], Hold]] = []
         self._required_hold: tuple[LeaseHandle, Hold] | None = (
             None  # the commit must be sent in this hold's session
@@ -135,6 +138,9 @@ class Transaction:
             if variable._key in self._values:  # another task of the function read or wrote it meanwhile
                 return await self.get(variable, default)
             self._add_condition(_Part(Is(variable._key, revision), variable, was_read=True))
+            self._read_blobs[variable._key] = blob
+            if isinstance(pending := self._pending_change(variable), variable_operations.Add):
+                blob = _packed_sum(variable, blob, pending.delta)
             value = UNSET if blob is None else variable._unpack(blob)
             self._values[variable._key] = value
         if value is not UNSET:
@@ -217,6 +223,36 @@ class Transaction:
         )
         self._add_change(operation, variable)
         self._values[variable._key] = value
+
+    def add(self, variable: Variable[Any], n: float = 1, *, ttl: Timeout = None) -> None:
+        """Add a number to a variable, like `Variable.add`. It does not read, so it causes no retries."""
+        check_handle_type(variable, "add")
+        self._add_packed(variable, variable._pack(checked_number(n)), ttl)
+
+    def _add_packed(self, variable: Variable[Any], delta: bytes, ttl: Timeout) -> None:
+        """Merge an addition into the variable's pending change, because a variable has only one."""
+        key, ttl_ms = variable._key, parse_ttl_ms(ttl)
+        pending = self._pending_change(variable)
+        change: variable_operations.Set | variable_operations.Add
+        if isinstance(pending, variable_operations.Set):
+            change = replace(pending, value=_packed_sum(variable, pending.value, delta))
+        elif isinstance(pending, variable_operations.Add):
+            change = replace(pending, delta=_packed_sum(variable, pending.delta, delta))
+        elif isinstance(pending, variable_operations.Delete):
+            change = variable_operations.Set(key, delta, ttl_ms)
+        else:
+            change = variable_operations.Add(key, delta, ttl_ms)
+        total = change.value if isinstance(change, variable_operations.Set) else None
+        if isinstance(change, variable_operations.Add) and key in self._read_blobs:
+            total = _packed_sum(variable, self._read_blobs[key], change.delta)
+        value = _NOT_READ if total is None else variable._unpack(total)
+        self._add_change(change, variable)
+        if value is not _NOT_READ:
+            self._values[key] = value
+
+    def _pending_change(self, variable: Variable[Any]) -> Condition | Change | None:
+        changes = (part.operation for part in self._changes if _is_same_variable(part.handle, variable))
+        return next(changes, None)
 
     def delete(self, variable: Variable[Any]) -> None:
         """Delete a variable."""
@@ -359,6 +395,14 @@ class Transaction:
         if isinstance(part.operation, Is):
             raise Conflict(f"{part.handle._what} does not have the value that the transaction requires")
         part.handle._raise_for_code(Code.NOT_HOLDER if isinstance(part.operation, Holds) else code, reason)
+
+
+def _packed_sum(variable: Variable[Any], current: bytes | None, delta: bytes) -> bytes:
+    """Add two packed numbers as the cluster would. Raises WrongType or NumberOverflow."""
+    total = add_blobs(current, delta, SIGNED_ADD_SINCE)
+    if isinstance(total, Code):
+        variable._raise_for_code(total, None)
+    return total
 
 
 def _check_capacity(parts: list[_Part], what: str, handle: Handle) -> None:
