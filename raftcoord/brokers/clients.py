@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 from raftcoord import Client
-from raftcoord.client.addresses import address_from_environment, parse_addresses
+from raftcoord.client.addresses import address_from_environment, is_address_required, parse_addresses
 from raftcoord.client.timeouts import Timeout
 from raftcoord.protocol.errors import Indeterminate, NotApplied
 
@@ -94,7 +94,13 @@ def client_for_config(config: BrokerConfig) -> Client:
 def _default_address() -> str:
     from raftcoord.local.shared_cluster import find_cluster
 
-    address = address_from_environment() or find_cluster()
+    address = address_from_environment()
+    if address is None and is_address_required():
+        raise ConnectionError(
+            "the broker URL has no host, and RAFTCOORD_REQUIRE_ADDRESS forbids using a local cluster: "
+            f"use {_URL_FORMAT} or set RAFTCOORD_ADDRESS"
+        )
+    address = address or find_cluster()
     if address is None:
         raise ConnectionError(
             f"the broker URL has no host: use {_URL_FORMAT}, set RAFTCOORD_ADDRESS, or run `raftcoord up`"

@@ -1,6 +1,6 @@
 """Replica addresses: parses "host:port,host:port" lists, and tracks the addresses that replicas advertise.
 
-This module does no I/O, apart from reading one environment variable.
+This module does no I/O, apart from reading environment variables.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from raftcoord.protocol.addresses import join_address, parse_address
 Addresses: TypeAlias = tuple[str, ...]
 
 ADDRESS_ENVIRONMENT: Final = "RAFTCOORD_ADDRESS"
+REQUIRE_ADDRESS_ENVIRONMENT: Final = "RAFTCOORD_REQUIRE_ADDRESS"
 PORT_DEFAULT: Final = 7400
 ADDRESSES_MAX: Final = 100
 
@@ -159,3 +160,9 @@ class KnownReplicas:
 def address_from_environment() -> str | None:
     """Return the value of RAFTCOORD_ADDRESS, or None if it is unset or blank."""
     return os.environ.get(ADDRESS_ENVIRONMENT, "").strip() or None
+
+
+def is_address_required() -> bool:
+    """Whether RAFTCOORD_REQUIRE_ADDRESS forbids using a local cluster. A misspelled value also forbids it."""
+    value = os.environ.get(REQUIRE_ADDRESS_ENVIRONMENT, "").strip().lower()
+    return value not in ("", "0", "false", "no", "off")

@@ -23,6 +23,7 @@ from raftcoord.client.addresses import (
     KnownReplicas,
     Learned,
     address_from_environment,
+    is_address_required,
     parse_addresses,
 )
 from raftcoord.client.callbacks import Callback, callback_name, wrap_callback
@@ -60,6 +61,7 @@ class Client:
         timeout: Timeout = "30s",
         token: str | None = None,
         read_from_followers: bool = False,
+        require_address: bool = False,
         set_as_default: bool = True,
         runtime: Runtime | None = None,
     ) -> None:
@@ -77,6 +79,7 @@ class Client:
         self._timeout_s = parse_duration(timeout, what="timeout")
         self._token = TokenSource(token)
         self._reads_from_followers = read_from_followers
+        self._requires_address = require_address
         self._runtime = runtime or Runtime()
         self._listeners: list[tuple[Listener, Callback]] = []
         self._core: Core | None = None
@@ -328,6 +331,12 @@ class Client:
             if inherited and inherited[0] != shared_cluster.find_cluster():
                 self._replicas = KnownReplicas(parse_addresses(inherited[0]))
                 return
+            if self._requires_address or is_address_required():
+                switch = "require_address=True" if self._requires_address else "RAFTCOORD_REQUIRE_ADDRESS"
+                raise RuntimeError(
+                    f"the client has no address, and {switch} forbids using a local cluster: pass "
+                    "address= or set RAFTCOORD_ADDRESS=host:port,…"
+                )
             if not self._token.is_given:
                 # a token in the environment is meant for another cluster
                 self._token = TokenSource(environment={})

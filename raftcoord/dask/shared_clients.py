@@ -17,7 +17,13 @@ from dask import config as dask_config
 
 import raftcoord
 from raftcoord.client import forking
-from raftcoord.client.addresses import NOTHING_LEARNED, Addresses, Learned, parse_addresses
+from raftcoord.client.addresses import (
+    NOTHING_LEARNED,
+    Addresses,
+    Learned,
+    is_address_required,
+    parse_addresses,
+)
 from raftcoord.client.timeouts import Timeout
 from raftcoord.sync import client as sync_client
 from raftcoord.sync.client import Client
@@ -70,6 +76,11 @@ class SharedClients:
         )
         with contextlib.suppress(RuntimeError):  # no default client
             resolved = resolved or sync_client.get_client().addresses
+        if resolved is None and is_address_required():
+            raise RuntimeError(
+                "no raftcoord address is known, and RAFTCOORD_REQUIRE_ADDRESS forbids using a local cluster: "
+                "set raftcoord.addresses in the Dask configuration or RAFTCOORD_ADDRESS, or pass address="
+            )
         if resolved is None:
             resolved = self._discovered = _local_cluster_addresses()
         if resolved is None:

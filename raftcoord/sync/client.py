@@ -45,6 +45,7 @@ class Client:
         timeout: Timeout = "30s",
         token: str | None = None,
         read_from_followers: bool = False,
+        require_address: bool = False,
         set_as_default: bool = True,
     ) -> None:
         self._aio = self._AIO(
@@ -55,6 +56,7 @@ class Client:
             timeout=timeout,
             token=token,
             read_from_followers=read_from_followers,
+            require_address=require_address,
             set_as_default=False,
         )
         if self._aio.addresses is None:

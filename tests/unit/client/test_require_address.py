@@ -1,0 +1,55 @@
+"""`require_address` and RAFTCOORD_REQUIRE_ADDRESS forbid finding or starting a local cluster."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftcoord import Client, aio
+from raftcoord.brokers.clients import _default_address
+from raftcoord.dask.shared_clients import SharedClients
+from raftcoord.local import shared_cluster
+
+LOCAL, CONFIGURED = "127.0.0.1:1", "127.0.0.1:2"  # never connected to
+
+
+@pytest.fixture(autouse=True)
+def local_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("RAFTCOORD_ADDRESS", raising=False)
+    monkeypatch.setenv("RAFTCOORD_REQUIRE_ADDRESS", "1")
+    monkeypatch.setattr(shared_cluster, "find_cluster", lambda: LOCAL)
+
+
+@pytest.mark.parametrize("value", ["1", "true", "ture"])
+def test_the_variable_forbids_a_local_cluster(monkeypatch: pytest.MonkeyPatch, value: str) -> None:
+    monkeypatch.setenv("RAFTCOORD_REQUIRE_ADDRESS", value)
+    with pytest.raises(RuntimeError, match="RAFTCOORD_REQUIRE_ADDRESS forbids"):
+        Client()
+    with pytest.raises(RuntimeError, match="RAFTCOORD_REQUIRE_ADDRESS forbids"):
+        asyncio.run(aio.Client(set_as_default=False).connect())
+
+
+@pytest.mark.parametrize("value", ["", "0", "False"])
+def test_the_argument_forbids_a_local_cluster(monkeypatch: pytest.MonkeyPatch, value: str) -> None:
+    monkeypatch.setenv("RAFTCOORD_REQUIRE_ADDRESS", value)
+    assert Client(set_as_default=False).address == LOCAL
+    with pytest.raises(RuntimeError, match="require_address=True forbids"):
+        Client(require_address=True)
+
+
+def test_a_configured_address_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert Client(CONFIGURED, require_address=True, set_as_default=False).address == CONFIGURED
+    monkeypatch.setenv("RAFTCOORD_ADDRESS", CONFIGURED)
+    assert Client(require_address=True, set_as_default=False).address == CONFIGURED
+    assert _default_address() == CONFIGURED
+
+
+def test_celery_and_dramatiq_honor_the_variable() -> None:
+    with pytest.raises(ConnectionError, match="RAFTCOORD_REQUIRE_ADDRESS forbids"):
+        _default_address()
+
+
+def test_dask_honors_the_variable() -> None:
+    with pytest.raises(RuntimeError, match="RAFTCOORD_REQUIRE_ADDRESS forbids"):
+        SharedClients().addresses(None, None)
