@@ -131,8 +131,6 @@ NOT_DRAWN = {
     "raftcoord.objects.queue.operations.DELIVERIES_MAX": _WIRE,
     "raftcoord.objects.topic.operations.MESSAGES_MAX": _WIRE,
     "raftcoord.objects.topic.operations.BYTES_MAX": _WIRE,
-    "raftcoord.objects.variable.packed._INT_MAX": "the largest integer, not a resource limit",
-    "raftcoord.objects.variable.packed._UNSIGNED_MAX": "the largest integer in version 1",
     "raftcoord.server.admin.backup.BACKUPS_MAX": "the operator takes one backup at a time",
     "raftcoord.server.config.settings.NAME_LENGTH_MAX": _ARGUMENT,
     "raftcoord.server.config.settings.MEMBERS_MAX": _ARGUMENT,

@@ -50,7 +50,7 @@ from raftcoord.objects.topic.handle import Pub
 from raftcoord.objects.topic.operations import Publish
 from raftcoord.objects.variable import operations as variable_operations
 from raftcoord.objects.variable.handle import NOT_GIVEN, UNSET, Unset, Variable, checked_number, parse_ttl_ms
-from raftcoord.objects.variable.packed import add_blobs
+from raftcoord.protocol.arithmetic import add_blobs
 from raftcoord.protocol.errors import Code, Conflict, SessionLost, UnsupportedVersion, exception_for
 from raftcoord.protocol.operation import SEQUENCE_MAX
 from raftcoord.protocol.public import public

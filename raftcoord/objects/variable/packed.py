@@ -1,4 +1,4 @@
-"""Arithmetic and comparison on serialized values, for `add` and `compare_and_set` on the replicas.
+"""Comparison of serialized values, for `compare_and_set` on the replicas.
 
 Invariants:
   1. Total: any input bytes produce a result, never an exception.
@@ -9,14 +9,13 @@ Invariants:
 from __future__ import annotations
 
 import decimal
-import math
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import msgpack
 from msgspec import Struct
 
-from raftcoord.protocol.errors import BadRequest, Code
+from raftcoord.protocol.errors import BadRequest
 from raftcoord.protocol.frames import PartCounter, TooManyParts
 from raftcoord.protocol.values import (
     DEPTH_MAX,
@@ -24,10 +23,9 @@ from raftcoord.protocol.values import (
     UNPACK_ERRORS,
     VERSION_MARKER,
     decode_scalar_extension,
-    pack_value,
     unpack_for_replica,
 )
-from raftcoord.protocol.versions import BOUNDED_COMPARISON_SINCE, SIGNED_ADD_SINCE
+from raftcoord.protocol.versions import BOUNDED_COMPARISON_SINCE
 
 PARTS_MAX: Final = 400_000  # the decoding budget per command, half for each operand
 _TUPLE_COSTS: Final = range(8)  # a tuple takes as long to decode as this many parts
@@ -35,42 +33,7 @@ _SINGLE_COSTS: Final = range(50)
 _SMALL_BYTES: Final = 256
 _SIZE_RATIO_MAX: Final = 10  # equal values can differ in size: a float takes 9 bytes, a small int 1
 
-_INT_MIN: Final = -(2**63)
-_INT_MAX: Final = 2**63 - 1
-_UNSIGNED_MAX: Final = 2**64 - 1  # the largest sum in cluster version 1
-_ZERO: Final = b"\x00"
-_LONGEST_NUMBER_BYTES: Final = 16  # a packed number takes at most 9 bytes, plus a version marker
 _NUMBERS: Final = frozenset({bool, int, float, decimal.Decimal})
-
-
-def unpack_number(blob: bytes) -> int | float | None:
-    """Decode a packed int or float. Return None for any other value."""
-    if len(blob) > _LONGEST_NUMBER_BYTES:  # do not make every replica decode a large value
-        return None
-    try:
-        value = unpack_for_replica(blob)
-    except BadRequest:
-        return None
-    return value if type(value) in (int, float) else None
-
-
-def add_blobs(current: bytes | None, delta: bytes, version: int) -> bytes | Code:
-    """Return the packed sum of two packed numbers, or an error code. A `current` of None counts as 0.
-
-    Args:
-        version: the cluster version.
-    """
-    left, right = unpack_number(_ZERO if current is None else current), unpack_number(delta)
-    if left is None or right is None:
-        return Code.WRONG_TYPE
-    total = left + right
-    if type(total) is int and not _INT_MIN <= total <= (
-        _INT_MAX if version >= SIGNED_ADD_SINCE else _UNSIGNED_MAX
-    ):
-        return Code.OVERFLOW
-    if total != total:
-        total = math.nan  # canonicalize, because a NaN's bit pattern depends on the CPU
-    return pack_value(total)
 
 
 class ValueComparator:

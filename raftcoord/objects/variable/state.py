@@ -35,7 +35,8 @@ from raftcoord.objects.variable.operations import (
     Ttl,
     Watch,
 )
-from raftcoord.objects.variable.packed import ValueComparator, add_blobs, unpack_number
+from raftcoord.objects.variable.packed import ValueComparator
+from raftcoord.protocol.arithmetic import add_blobs, unpack_number
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import SEQUENCE_MAX
 from raftcoord.protocol.values import pack_value

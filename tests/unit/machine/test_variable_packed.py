@@ -11,7 +11,8 @@ from typing import Any
 import msgpack
 import pytest
 
-from raftcoord.objects.variable.packed import ValueComparator, add_blobs
+from raftcoord.objects.variable.packed import ValueComparator
+from raftcoord.protocol.arithmetic import add_blobs
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.values import pack_value
 
