@@ -47,6 +47,7 @@ def summarize(results: dict[str, dict[str, Any] | ObserveError]) -> dict[str, An
     is_applied = leader is not None or (bool(most_advanced) and _has_applied(most_advanced))
     if not is_applied:
         most_advanced = {}  # its figures would predate the entries in its log
+    is_formed = any(status["formed"] for status in statuses.values())
     commit = max((status["commit_index"] for status in statuses.values()), default=0)
     versions = [status["cluster_version"] for status in statuses.values() if is_applied]
     return {
@@ -65,7 +66,7 @@ def summarize(results: dict[str, dict[str, Any] | ObserveError]) -> dict[str, An
             (replica["founders"] for replica in statuses.values() if replica.get("founders")), {}
         ),
         "cluster_version": max(versions, default=None),
-        "upgrade": upgrade_hint(results) if is_applied else None,
+        "upgrade": upgrade_hint(results) if is_applied and is_formed else None,
         "access": most_advanced.get("access"),  # this and the next are absent before 0.3.0
         "observed_for_s": most_advanced.get("observed_for_s"),
         "store_bytes": most_advanced.get("store_bytes", 0),

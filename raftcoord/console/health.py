@@ -28,11 +28,13 @@ class Problem(NamedTuple):
     Attributes:
         is_urgent: whether it blocks clients or causes their requests to be rejected.
         command: a suggested next command, or "" if there is none.
+        is_advisory: whether the cluster counts as healthy despite it.
     """
 
     text: str
     is_urgent: bool
     command: str = ""
+    is_advisory: bool = False
 
     def __str__(self) -> str:
         return f"{self.text}  →  {self.command}" if self.command else self.text
@@ -41,6 +43,15 @@ class Problem(NamedTuple):
 def find_problems(summary: dict[str, Any], commands: CommandFormatter) -> list[Problem]:
     """Return the problems in a status summary, urgent problems first."""
     return sorted(_iter_problems(summary, commands), key=lambda problem: not problem.is_urgent)
+
+
+def verdict_line(summary: dict[str, Any], problems: Iterable[Problem]) -> str:
+    """Return HEALTHY, DEGRADED or UNAVAILABLE, with the first sentence of the most urgent problem."""
+    fault = next((problem for problem in problems if not problem.is_advisory), None)
+    if fault is None:
+        return f"HEALTHY: {summary['leader']} is the leader, and all replicas are reachable"
+    state = "UNAVAILABLE" if summary["leader"] is None else "DEGRADED"
+    return f"{state}: {fault.text.partition('. ')[0]}"
 
 
 def replica_label(row: dict[str, Any], rows: Iterable[dict[str, Any]]) -> str:
@@ -85,9 +96,36 @@ def _has_lost_quorum(summary: dict[str, Any]) -> bool:
     empty = {row["name"] for row in rows if not row["formed"]}
     for row in rows:
         voters = [peer["name"] for peer in row["peers"] if peer["standing"] == "voter"]
-        if row["standing"] == "voter" and 2 * len(empty.intersection(voters)) > len(voters) + 1:
+        is_voter = row["formed"] and row["standing"] == "voter"
+        if is_voter and 2 * len(empty.intersection(voters)) > len(voters) + 1:
             return summary["leader"] is None
     return False
+
+
+def _leader_peers(summary: dict[str, Any]) -> list[dict[str, Any]] | None:
+    """Return the other members as the leader reports them, or None if no leader responded."""
+    leaders = (row for row in summary["replicas"] if row["reachable"] and row.get("role") == "leader")
+    return next((row["peers"] for row in leaders if row["name"] == summary["leader"]), None)
+
+
+def _is_stale_address(summary: dict[str, Any], row: dict[str, Any]) -> bool:
+    """Return whether nothing responds at the row's address, and every voter is known by another one."""
+    peers = _leader_peers(summary)
+    if peers is None or row["name"] or row["runs"]:
+        return False
+    names = {each["name"] for each in summary["replicas"]}
+    return all(peer["name"] in names for peer in peers if peer["standing"] == "voter")
+
+
+def _membership_problems(summary: dict[str, Any], commands: CommandFormatter) -> Iterator[Problem]:
+    peers = _leader_peers(summary) or []
+    for peer in peers:
+        if peer["standing"] != "voter" and not (peer["connected"] or peer["client_address"]):
+            text = f"{peer['name']} was added but has not joined. Start it at {peer['address']}"
+            yield Problem(text, False, commands("member", "list"))
+    if sum(peer["standing"] == "voter" for peer in peers) == 1:
+        text = "The cluster has two voters, so it is unavailable if either fails. Add a third"
+        yield Problem(text, False, is_advisory=True)
 
 
 def _iter_problems(summary: dict[str, Any], commands: CommandFormatter) -> Iterator[Problem]:
@@ -116,6 +154,7 @@ def _iter_problems(summary: dict[str, Any], commands: CommandFormatter) -> Itera
     for row in rows:
         if row["reachable"]:
             yield from _replica_problems(row, replica_label(row, rows), commands)
+    yield from _membership_problems(summary, commands)
     for name, fits_bytes in summary["store_outgrown"].items():
         text = f"{name}: the store has outgrown this replica's memory or disk, which allow {fits_bytes:,} B"
         yield Problem(text, False)
@@ -128,7 +167,8 @@ def _iter_problems(summary: dict[str, Any], commands: CommandFormatter) -> Itera
     elif summary["store_bytes_max"] and summary["store_bytes"] > 0.8 * summary["store_bytes_max"]:
         yield Problem("The store is more than 80 % full", False, commands("ls"))
     if summary["upgrade"] and _support_same_version(rows):
-        yield Problem("All replicas run a new release. Finalize the upgrade", False, commands("upgrade"))
+        text = "All replicas run a new release. Finalize the upgrade"
+        yield Problem(text, False, commands("upgrade"), is_advisory=True)
 
 
 def _support_same_version(rows: list[dict[str, Any]]) -> bool:
@@ -149,6 +189,9 @@ def _unreachable_problems(
         label, error = row["name"] or f"The replica at {row['address']}", row["error"]
         if row["refused"]:
             yield Problem(f"{label} denied access ({error})", False)
+        elif _is_stale_address(summary, row):
+            text = f"{row['address']} is not a member's address. Remove it from your address list"
+            yield Problem(text, False, is_advisory=True)
         elif row["reached_by"]:
             others = " and ".join(row["reached_by"])
             yield Problem(

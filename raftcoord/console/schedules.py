@@ -13,7 +13,7 @@ from raftcoord.console.texts import jsonable, name_text
 from raftcoord.protocol.sanitize import escape_controls
 from raftcoord.protocol.values import Name
 
-COLUMNS: Final = ("schedule", "due", "into", "next", "last", "missed", "")
+COLUMNS: Final = ("schedule", "due", "queue", "next run", "last run", "missed", "")
 _LATE_AFTER: Final = timedelta(minutes=1)  # tolerate a queue that is briefly full
 
 

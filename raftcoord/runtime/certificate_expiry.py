@@ -1,4 +1,4 @@
-"""Finds when the configured TLS certificates expire.
+"""Finds when the configured TLS certificates expire, and which key usages they lack.
 
 Invariants:
   1. Only the chain of this replica's own certificate counts, because a large CA bundle always has some
@@ -42,6 +42,19 @@ def expiry_times(cert: bytes, ca: bytes) -> tuple[float | None, float | None]:
         ),
         default=None,
     ), ca_expiry
+
+
+def missing_key_usages(cert: bytes) -> list[str]:
+    """Return the extended key usages that mutual TLS needs and the first certificate in `cert` rules out."""
+    from cryptography import x509
+
+    try:
+        allowed = _parse_certificates(cert)[0].extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+    except (IndexError, ValueError, x509.ExtensionNotFound, x509.DuplicateExtension):
+        return []  # without the extension, every usage is allowed
+    oids = x509.oid.ExtendedKeyUsageOID
+    needed = {"serverAuth": oids.SERVER_AUTH, "clientAuth": oids.CLIENT_AUTH}
+    return [name for name, oid in needed.items() if oid not in allowed]
 
 
 def _parse_certificates(pem: bytes) -> list[Certificate]:

@@ -30,7 +30,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftcoord.runtime.certificate_expiry import expiry_times
+from raftcoord.runtime.certificate_expiry import expiry_times, missing_key_usages
 from raftcoord.runtime.clock import Clock
 
 logger = logging.getLogger(__name__)
@@ -206,6 +206,11 @@ def _build_contexts(cert: bytes, key: bytes, ca: bytes) -> tuple[ssl.SSLContext,
         for context in (server, client):
             context.load_cert_chain(path, password=lambda: b"")  # never prompt for a passphrase
     if ca:
+        if missing := missing_key_usages(cert):
+            raise ValueError(
+                f"the certificate's extended key usage lacks {' and '.join(missing)}; with tls_ca, replicas "
+                "connect to each other, so reissue it with both serverAuth and clientAuth"
+            )
         for context in (server, client):
             context.load_verify_locations(cadata=ca.decode("ascii", "ignore"))
             context.verify_mode = ssl.CERT_REQUIRED

@@ -20,8 +20,8 @@ def test_a_schedule_is_added_seen_run_and_removed(cli: Run, client: Client) -> N
     assert (made.code, made.out[:10]) == (0, "next run: ")
     listed = cli("schedule", "ls")
     head, line = listed.out.splitlines()
-    assert head.split() == ["schedule", "due", "into", "next", "last", "missed"]
-    assert line.startswith("report    0 6 * * mon-fri Europe/Zurich  jobs  2")
+    assert head.split() == ["schedule", "due", "queue", "next", "run", "last", "run", "missed"]
+    assert line.startswith("report    0 6 * * mon-fri Europe/Zurich  jobs   2")
     assert line in cli("top").out
     [seen] = map(json.loads, cli("schedule", "ls", "--json").out.splitlines())
     assert (seen["name"], seen["is_kept"], seen["last"], seen["missed"]) == ("report", True, None, 0)

@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, TypeAlias, cast
 
@@ -45,6 +46,7 @@ _TOKEN_EXPOSED: Final = (
     "a token was sent in plaintext and may have been intercepted: rotate it, and use https"
 )
 _END_OF_HEAD: Final = b"\r\n\r\n"
+_SCHEME_AND_HOST: Final = re.compile(rb"^https?://[^/?]*", re.IGNORECASE)  # a target in absolute form
 _REASONS: Final = {
     200: "OK",
     400: "Bad Request",
@@ -119,7 +121,7 @@ class OpsServer:
             return Response(400, b"not an HTTP request")
         if not is_private and any(each.lower().startswith(b"authorization:") for each in headers):
             return _json(400, {"reason": _TOKEN_EXPOSED})
-        page = self._pages.get(target.partition(b"?")[0].decode("latin-1"))
+        page = self._pages.get(_SCHEME_AND_HOST.sub(b"", target).partition(b"?")[0].decode("latin-1"))
         if page is None:
             return Response(404, f"not found; available paths: {', '.join(self._pages)}".encode())
         return page() if method in (b"GET", b"HEAD") else Response(405, b"use GET")
@@ -145,7 +147,7 @@ class _HttpConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._has_responded:
             return
-        self._received += data
+        self._received += data if self._received else data.lstrip(b"\r\n")  # RFC 9112, section 2.2
         head, end, _ = self._received.partition(_END_OF_HEAD)
         if end:
             is_private = bool(channel_binding(self._transport)) or is_loopback(self.host)

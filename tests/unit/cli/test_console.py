@@ -19,7 +19,7 @@ from raftcoord import Admin, ClientInfo, ObjectInfo, aio
 from raftcoord.admin.admin import LastRefusal
 from raftcoord.console.api import NAMES_MAX, Api
 from raftcoord.console.commands import DEFAULT_FORMATTER, CommandFormatter
-from raftcoord.console.health import find_problems
+from raftcoord.console.health import find_problems, verdict_line
 from raftcoord.console.overview import sort_by_contention
 from raftcoord.console.texts import json_text, name_text
 from raftcoord.console.viewer import ROWS_MAX, Listing, Scope, Viewer, permitted_scope
@@ -365,3 +365,33 @@ async def test_a_refusal_is_asked_for_once(tmp_path: Path, caplog: pytest.LogCap
         assert answers[0]["refusal"] == "Authentication is disabled."
         assert answers[0] == answers[1] == answers[2]
     assert caplog.text.count("token_list") == 1
+
+
+def test_a_cluster_that_never_formed_has_not_lost_data() -> None:
+    rows = [
+        replica(name=f"r{own}", formed=False, peers=[voter(other) for other in range(3) if other != own])
+        for own in range(3)
+    ]
+    found = find_problems({**WELL, "leader": None, "replicas": rows}, DEFAULT_FORMATTER)
+    assert [problem.command for problem in found] == [""]
+
+
+JOINING = {"name": "r4", "standing": "learner", "connected": False, "client_address": "", "address": "p:4"}
+STALE = {**SILENT, "name": None, "peer_address": None}
+
+
+@pytest.mark.parametrize(
+    ("peers", "others", "verdict", "advice"),
+    [
+        ([], [STALE], "HEALTHY: r1 is the leader", "h:1 is not a member's address"),
+        ([voter(2), voter(3)], [STALE], "DEGRADED: The replica at h:1 is not running", "Start it"),
+        ([JOINING], [], "DEGRADED: r4 was added but has not joined", "Start it at p:4"),
+        ([voter(2)], [], "HEALTHY", "two voters"),
+    ],
+)
+def test_membership_is_diagnosed(peers: list[Any], others: list[Any], verdict: str, advice: str) -> None:
+    summary = {**WELL, "replicas": [replica(role="leader", peers=peers), *others]}
+    [problem] = find_problems(summary, DEFAULT_FORMATTER)
+    assert advice in problem.text
+    assert verdict_line(summary, [problem]).startswith(verdict)
+    assert verdict_line({**summary, "leader": None}, [problem._replace(is_advisory=False)]).startswith("UNAV")

@@ -117,6 +117,8 @@ async def test_metrics_show_no_name_of_a_user(server: ReplicaServer) -> None:
     [
         (b"GET /healthz HTTP/1.0\r\n\r\n", 200),
         (b"GET /healthz?x=1 HTTP/1.1\r\n\r\n", 200),
+        (b"GET http://r1:7402/healthz?x=1 HTTP/1.1\r\n\r\n", 200),
+        (b"\r\n\r\nGET /healthz HTTP/1.1\r\n\r\n", 200),
         (b"GET /healthz/ HTTP/1.1\r\n\r\n", 404),
         (b"POST /healthz HTTP/1.1\r\n\r\n", 405),
         (b"hello\r\n\r\n", 400),
