@@ -483,5 +483,5 @@ def config_warnings(config: ServerConfig) -> list[str]:
             "runs that release"
         )
     elif config.secret_old:
-        warnings.append("secret_old: is still accepted; remove it once all replicas have the new secret")
+        warnings.append("secret_old: is accepted too; remove it once all replicas have the new secret")
     return warnings
