@@ -12,7 +12,7 @@ from raftcoord.cli.output import echo
 from raftcoord.cli.tables import make_table, table_console
 from raftcoord.console.texts import json_text
 
-_COLUMNS = ("replica", "standing", "peer address", "client address", "behind", "problem")
+_COLUMNS = ("replica", "standing", "peer address", "client address", "lag", "problem")
 peer_option = click.option(
     "--peer",
     metavar="HOST:PORT",

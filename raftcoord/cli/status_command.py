@@ -12,8 +12,8 @@ from raftcoord.cli.operator import make_admin, make_command_formatter, operator_
 from raftcoord.cli.output import echo
 from raftcoord.cli.tables import make_table, table_console
 from raftcoord.console.commands import DEFAULT_FORMATTER, CommandFormatter
-from raftcoord.console.health import find_problems, replica_label, replica_role
-from raftcoord.console.texts import json_text
+from raftcoord.console.health import find_problems, replica_label, replica_role, verdict_line
+from raftcoord.console.texts import count_text, json_text, size_text, uptime_text
 from raftcoord.protocol.cluster_identity import describe_cluster
 from raftcoord.protocol.sanitize import escape_controls
 
@@ -21,7 +21,7 @@ _QUOTA_NOTES = {
     "full": ", full: new data is rejected",
     "overfull": ", overfull: new data, locks, leases, waits and events are rejected",
 }
-_COLUMNS = ("replica", "address", "role", "term", "commit", "lag", "log", "uptime")
+_COLUMNS = ("replica", "address", "role", "lag", "log", "uptime")
 
 
 @click.command(epilog="\b\nExamples:\n  raftcoord status\n  raftcoord status --json | jq .leader")
@@ -29,6 +29,8 @@ _COLUMNS = ("replica", "address", "role", "term", "commit", "lag", "log", "uptim
 @operator_options
 def status(as_json: bool) -> int:
     """Show the leader and the health of each replica.
+
+    The first line is the verdict: HEALTHY, DEGRADED or UNAVAILABLE, with the reason.
 
     One address is enough, because a replica reports its peers. If the addresses belong to several clusters,
     each cluster is shown separately.
@@ -42,7 +44,9 @@ def status(as_json: bool) -> int:
     if as_json:
         echo(json_text(summary))
     else:
-        _print_clusters(summary, make_command_formatter())
+        commands = make_command_formatter()
+        echo(escape_controls(verdict_line(summary, find_problems(summary, commands))))
+        _print_clusters(summary, commands)
     if not summary["reachable"]:
         return Exit.UNREACHABLE
     return Exit.OK if summary["leader"] is not None else Exit.NO
@@ -50,9 +54,9 @@ def status(as_json: bool) -> int:
 
 def _store_line(summary: dict[str, Any]) -> str:
     used, limit = summary["store_bytes"], summary["store_bytes_max"]
-    line = f"store: {used:,} B"
+    line = f"store: {size_text(used)}"
     if limit:
-        line += f" of {limit:,} B ({100 * used // limit} %)"
+        line += f" of {size_text(limit)} ({100 * used // limit} %)"
         if summary["store_limit_of"]:
             line += f", limited by {', '.join(summary['store_limit_of'])}"
     return line + _QUOTA_NOTES.get(summary["fullness"], "")
@@ -81,8 +85,7 @@ def _print_summary(summary: dict[str, Any], commands: CommandFormatter = DEFAULT
     for row in rows:
         cells = [replica_label(row, rows), row["address"], replica_role(row)]
         if row["reachable"]:
-            cells += [str(row[key]) for key in ("term", "commit_index", "lag")]
-            cells += [f"{row['log_bytes']:,} B", f"{row['uptime_s']:,.0f} s"]
+            cells += [f"{row['lag']:,}", size_text(row["log_bytes"]), uptime_text(row["uptime_s"])]
         table.add_row(*cells, *[""] * (len(_COLUMNS) - len(cells)))
     console = table_console()
     console.print(table)
@@ -96,7 +99,8 @@ def _format_summary(summary: dict[str, Any]) -> str:
     """Format the cluster-wide summary, as reported by the reachable replicas."""
     lines = [f"leader: {summary['leader'] or 'none'}   term: {summary['term']}"]
     if summary["is_applied"]:
-        objects = ", ".join(f"{count} {kind}" for kind, count in summary["objects"].items()) or "none"
+        counts = [count_text(count, kind) for kind, count in summary["objects"].items() if count]
+        objects = ", ".join(counts) or "none"
         lines[0] += f"   sessions: {summary['sessions']}   objects: {objects}"
     if summary["founders"]:
         lines.append(f"cluster: {describe_cluster(summary['founders'])}")
@@ -106,7 +110,7 @@ def _format_summary(summary: dict[str, Any]) -> str:
     else:
         lines.append("store: unknown until a leader is elected")
     checked = [
-        f"{replica_label(row, summary['replicas'])} {row['disk_checked_ago_s'] / 3600:.0f} h ago"
+        f"{replica_label(row, summary['replicas'])} {uptime_text(row['disk_checked_ago_s'])} ago"
         for row in summary["replicas"]
         if row.get("disk_checked_ago_s") is not None  # not reported by release 0.1.0
     ]

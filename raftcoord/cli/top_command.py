@@ -16,6 +16,7 @@ from raftcoord.cli.operator import open_viewer, operator_options
 from raftcoord.cli.options import Duration
 from raftcoord.cli.output import echo
 from raftcoord.cli.tables import make_table, table_console
+from raftcoord.console.health import verdict_line
 from raftcoord.console.overview import Overview, fetch_overview
 from raftcoord.console.rows import clients_text, held_for_text, waits_text
 from raftcoord.console.schedules import COLUMNS as SCHEDULE_COLUMNS
@@ -24,7 +25,7 @@ from raftcoord.protocol.sanitize import escape_controls
 
 _COLUMNS: Final = ("object", "kind", "length", "held by", "for", "waiting", "waiters")
 _INTERVAL_S_MIN: Final = 0.5
-_RESERVED_LINES: Final = 4  # the headline, the table header and spacing
+_RESERVED_LINES: Final = 5  # the verdict, the headline, the table header and spacing
 _LINES_BETWEEN: Final = 2  # a blank line and the header of the schedule table
 _SCHEDULES_MIN: Final = 3  # rows shown even on a full screen
 
@@ -88,6 +89,7 @@ def _render(overview: Overview, *, rows_max: int | None) -> RenderableType:
     ]
     below = () if schedules is None else (Text(), schedules)
     return Group(
+        Text(escape_controls(verdict_line(overview.summary, overview.problems)), style="bold"),
         Text(overview.headline),
         *problems,
         Text(),

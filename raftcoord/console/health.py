@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
 from raftcoord.console.commands import CommandFormatter
-from raftcoord.console.texts import duration_text
+from raftcoord.console.texts import duration_text, size_text
 from raftcoord.protocol.addresses import is_local
 
 _LAG_MAX: Final = 10_000  # log entries; a replica this far behind needs seconds to take over as leader
@@ -156,7 +156,8 @@ def _iter_problems(summary: dict[str, Any], commands: CommandFormatter) -> Itera
             yield from _replica_problems(row, replica_label(row, rows), commands)
     yield from _membership_problems(summary, commands)
     for name, fits_bytes in summary["store_outgrown"].items():
-        text = f"{name}: the store has outgrown this replica's memory or disk, which allow {fits_bytes:,} B"
+        limit = size_text(fits_bytes)
+        text = f"{name}: the store has outgrown this replica's memory or disk, which allow {limit}"
         yield Problem(text, False)
     if summary["access"] == "observed":
         yield Problem(_permissive_mode_text(summary), False, commands("auth", "on"))

@@ -52,6 +52,32 @@ def duration_text(seconds: float) -> str:
     return f"{int(seconds)} s"
 
 
+def uptime_text(seconds: float) -> str:
+    """Format a duration in its two largest units, such as "1d 2h"."""
+    minutes, secs = divmod(int(seconds), 60)
+    hours, minutes = divmod(minutes, 60)
+    days, hours = divmod(hours, 24)
+    if days:
+        return f"{days}d {hours}h"
+    if hours:
+        return f"{hours}h {minutes}m"
+    return f"{minutes}m {secs}s" if minutes else f"{secs}s"
+
+
+def count_text(count: int, noun: str) -> str:
+    """Format a count with its noun, such as "1 lock" or "2 latches"."""
+    suffix = "" if count == 1 else "es" if noun.endswith("ch") else "s"
+    return f"{count:,} {noun}{suffix}"
+
+
+def size_text(size_bytes: int) -> str:
+    """Format a size in binary units, such as "5.9 GiB"."""
+    for unit, power in (("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)):
+        if size_bytes >= 2**power:
+            return f"{size_bytes / 2**power:,.1f} {unit}"
+    return f"{size_bytes} B"
+
+
 def name_text(name: Any) -> str:
     """Format an object name: verbatim if it is a non-empty printable string, otherwise as JSON."""
     return name if isinstance(name, str) and name and not CONTROL_CHARS.search(name) else json_text(name)

@@ -304,6 +304,7 @@ def test_status_shows_every_replica_and_exit_codes_tell_the_state(
     cluster.leader()
     degraded = raftcoord("status", address=cluster.address)
     assert degraded.code == 0
+    assert degraded.out.startswith("DEGRADED: ")
     assert "unreachable" in degraded.out
 
     cluster.kill(cluster.leader())

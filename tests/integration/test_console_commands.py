@@ -30,7 +30,8 @@ def test_top_shows_who_waits_for_whom(cli: Run, cluster: LocalCluster, client: C
         asked = cli("top", "--json")
         lock.release()
         waiting.join()
-    head, _, _, first, second = shown.out.splitlines()
+    verdict, head, _, _, first, second = shown.out.splitlines()
+    assert verdict.startswith("HEALTHY: ")
     assert "replicas: 1 of 1" in head
     assert re.sub(r"\d+ s", "… s", " ".join(first.split())) == (
         '"a\\u001b[2J" lock tester … s 1 for … s next [red]'
