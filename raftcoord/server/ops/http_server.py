@@ -23,10 +23,12 @@ import logging
 import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, TypeAlias, cast
+from wsgiref.handlers import format_date_time
 
 from raftcoord.protocol.addresses import is_loopback, parse_address
 from raftcoord.protocol.quota import QuotaState
 from raftcoord.runtime import Network
+from raftcoord.runtime.clock import wall_clock_ms
 from raftcoord.runtime.load_shedding import from_busiest_host, peer_host
 from raftcoord.runtime.tls import Certificate, channel_binding
 from raftcoord.server.host.fd_limit import OPS_BOUNDS, OPS_REQUESTS_MAX
@@ -162,6 +164,7 @@ class _HttpConnection(asyncio.Protocol):
         allow = "Allow: GET, HEAD\r\n" if response.status == 405 else ""
         head = (
             f"HTTP/1.1 {response.status} {_REASONS[response.status]}\r\n{allow}"
+            f"Date: {format_date_time(wall_clock_ms() / 1000)}\r\n"
             f"Content-Type: {response.content_type}\r\n"
             f"Content-Length: {len(response.body)}\r\nConnection: close\r\n\r\n"
         )

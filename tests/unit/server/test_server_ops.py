@@ -130,6 +130,13 @@ async def test_a_request_gets_one_answer(server: ReplicaServer, request_: bytes,
     assert (await ask(server, request_))[0] == status
 
 
+async def test_a_response_has_a_date(server: ReplicaServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftcoord.server.ops.http_server.wall_clock_ms", lambda: 86_400_000)
+    reader, writer = await open_http(server)
+    writer.write(b"GET /healthz HTTP/1.1\r\n\r\n")
+    assert b"\r\nDate: Fri, 02 Jan 1970 00:00:00 GMT\r\n" in await read_response(reader)
+
+
 async def test_only_the_head_is_sent_if_only_that_is_asked_for(server: ReplicaServer) -> None:
     assert await ask(server, b"HEAD /metrics HTTP/1.1\r\n\r\n") == (200, "")
 

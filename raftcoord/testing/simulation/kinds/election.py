@@ -21,6 +21,7 @@ from raftcoord.objects.variable.operations import Delete, Set
 from raftcoord.protocol.errors import SessionLost
 from raftcoord.protocol.values import pack_value
 from raftcoord.server import gateway
+from raftcoord.server.ops import http_server
 from raftcoord.testing.simulation.caller import Caller, step_timeout_s
 from raftcoord.testing.simulation.checks.mutual_exclusion import hold_and_release, record_grant
 from raftcoord.testing.simulation.kind import Call
@@ -55,7 +56,8 @@ class HostTime:
 def with_host_clocks() -> Iterator[None]:
     """Make schedules and replicas use the simulated wall clocks for the duration of the block."""
     leaders_clock = mock.patch.object(gateway, "wall_clock_ms", HostTime.time_ms)
-    with mock.patch.object(compat_handle, "time", HostTime), leaders_clock:
+    http_clock = mock.patch.object(http_server, "wall_clock_ms", HostTime.time_ms)
+    with mock.patch.object(compat_handle, "time", HostTime), leaders_clock, http_clock:
         yield
 
 
