@@ -1,6 +1,6 @@
 """`make screenshot`: captures `raftcoord ui` for the manual, shortly after the leader was killed.
 
-Workers share a queue and a lock while a real browser shows the UI. The PNG embeds a digest of the UI's files,
+Workers share queues and locks while a real browser shows the UI. The PNG embeds a digest of the UI's files,
 so that `make lint` can detect an outdated screenshot.
 """
 
@@ -18,27 +18,30 @@ import tempfile
 import threading
 import time
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
+
+from raftcoord import Client, LocalCluster, Lock, Queue, RaftcoordError, Variable
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 PICTURE: Final = ROOT / "docs/_static/page.png"
 PAGE: Final = ROOT / "raftcoord/console/page"
 KEY: Final = b"Digest of raftcoord/console/page"
-WIDTH: Final = 960
-WORKERS: Final = 5
-BEFORE_S, AFTER_S = 45, 12  # before and after the leader is killed
+WIDTH: Final = 1200
+BEFORE_S, AFTER_S = 45, 15  # before and after the leader is killed
 
-# True while a worker waits for the lock and others hold claims.
+# True while clients wait for a lock and a queue has dead letters.
 BUSY: Final = """
-document.querySelector("#held td:nth-child(5) div") && document.querySelector("#queues td:nth-child(4) div")
+document.querySelector("#contended .waiters") && document.querySelector("#deepest button .badge")
 """
 # Frame the page and make its surroundings transparent, so that it suits any background.
 FRAME: Final = """
 const {style} = document.body;
 document.documentElement.style.background = "transparent";
-const height = Math.ceil(document.querySelector("#clients").offsetTop);
+const height = Math.ceil(document.querySelector(".events").offsetTop);
+document.querySelector("header").style.position = "static"; // keeps the frame's rounded corners
 Object.assign(style, {border: "1px solid #9aa1ab", borderRadius: "12px"});
 Object.assign(style, {height: `${height}px`, overflow: "hidden"});
 height;
@@ -109,33 +112,56 @@ def png_of(width: int, height: int, colours: list[list[int]], pixels: bytes) -> 
     )
 
 
+def produce(client: Client, chance: random.Random) -> None:
+    """Enqueue one second's work. Thumbnails arrive faster than their workers finish them."""
+    for name, count in (("thumbnails", chance.randrange(8, 30)), ("emails", chance.randrange(4))):
+        for _ in range(count):
+            work_queue(client, name).put({"order": chance.randrange(10_000)}, headers={"source": "checkout"})
+    work_queue(client, "emails").put({"reminder": chance.randrange(10_000)}, delay=600)
+    if chance.random() < 0.3:
+        work_queue(client, "webhooks").put({"event": "order.paid"})
+    Variable(f"carts/{chance.randrange(10_000)}", client=client).set({"items": [1, 2, 3]}, ttl=900)
+    time.sleep(1)
+
+
+def consume(name: str, failure_rate: float, client: Client, chance: random.Random) -> None:
+    with work_queue(client, name).claim(timeout=1):
+        time.sleep(chance.uniform(0.1, 0.5))
+        if chance.random() < failure_rate:
+            raise ValueError("cannot process the item")
+
+
+def hold(name: str, hold_s: float, client: Client, chance: random.Random) -> None:
+    with Lock(name, client=client):
+        time.sleep(hold_s)
+
+
+def work_queue(client: Client, name: str) -> Queue[Any]:
+    return Queue(name, client=client, deliveries_max=1, dead_letter=f"{name}.failed")
+
+
+STEPS: Final[dict[str, Callable[[Client, random.Random], None]]] = {  # by client name
+    "web": produce,
+    **{f"resizer-{number}": partial(consume, "thumbnails", 0.03) for number in (1, 2, 3)},
+    **{f"mailer-{number}": partial(consume, "emails", 0) for number in (1, 2)},
+    **{f"billing-{number}": partial(hold, "invoices", 4) for number in (1, 2, 3)},
+    **{f"indexer-{number}": partial(hold, "search-index", 7) for number in (1, 2)},
+}
+
+
 @contextlib.contextmanager
 def at_work(address: str) -> Iterator[None]:
-    """Run a producer and several workers in threads for the duration of the block."""
-    from raftcoord import Client, Lock, Queue, RaftcoordError
-
+    """Repeat each client's step in its own thread for the duration of the block."""
     ended = threading.Event()
 
-    def run(name: str, seed: int) -> None:
-        chance = random.Random(seed)
+    def run(name: str) -> None:
+        chance = random.Random(name)
         with Client(address, name=name, set_as_default=False) as client:
-            jobs = Queue("jobs", client=client, deliveries_max=2, dead_letter="failed jobs")
-            while not ended.wait(0.1):
+            while not ended.is_set():
                 with contextlib.suppress(RaftcoordError, ValueError):
-                    if name == "web":
-                        jobs.put_many([f"{chance.randrange(10_000)}.jpg" for _ in range(chance.randrange(9))])
-                        time.sleep(1)
-                        continue
-                    with jobs.claim(timeout=1):
-                        time.sleep(chance.uniform(0.1, 0.7))
-                        if chance.random() < 0.03:
-                            raise ValueError("cannot decode the image")
-                    if chance.random() < 0.2:
-                        with Lock("report", client=client):
-                            time.sleep(1)
+                    STEPS[name](client, chance)
 
-    names = ["web", *(f"worker-{number}" for number in range(1, WORKERS + 1))]
-    threads = [threading.Thread(target=run, args=(name, seed)) for seed, name in enumerate(names)]
+    threads = [threading.Thread(target=run, args=(name,)) for name in STEPS]
     for thread in threads:
         thread.start()
     try:
@@ -150,8 +176,6 @@ def take() -> bytes:
     """Take a new screenshot and return it as a PNG."""
     sys.path.insert(0, str(ROOT / "tests/integration"))
     from browser import CHROMIUM, Browser
-
-    from raftcoord import LocalCluster
 
     if CHROMIUM is None:
         raise SystemExit("Chromium was not found: install it to take the screenshot")
@@ -173,7 +197,7 @@ def take() -> bytes:
 
 
 def picture_of(browser: Any) -> bytes:
-    """Capture the browser's page from the top to the end of the queue table."""
+    """Capture the browser's page from the top to the end of the queue and lock panels."""
     height = browser.run(FRAME)
     browser("Emulation.setDefaultBackgroundColorOverride", color={"r": 0, "g": 0, "b": 0, "a": 0})
     browser(

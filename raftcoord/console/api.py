@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import contextlib
 import functools
 import shlex
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
@@ -19,12 +18,14 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from raftcoord import ClientInfo, ObjectInfo, aio
+from raftcoord import ClientInfo, ObjectInfo, QueueItem, aio
 from raftcoord.admin.admin import LastRefusal
 from raftcoord.console.health import replica_label, replica_role
 from raftcoord.console.overview import Overview, fetch_overview
-from raftcoord.console.rows import held_for_text, item_notes
+from raftcoord.console.queue_counts import count_items
+from raftcoord.console.rows import item_notes
 from raftcoord.console.schedules import ScheduleView, removal_command, time_text
+from raftcoord.console.tasks import find_task
 from raftcoord.console.texts import (
     duration_text,
     json_lines,
@@ -34,6 +35,7 @@ from raftcoord.console.texts import (
     parse_json,
 )
 from raftcoord.console.viewer import Cursor, Viewer
+from raftcoord.objects.queue.operations import Clear
 from raftcoord.objects.queue.operations import Place as ItemPlace
 from raftcoord.objects.store.names_handle import KINDS
 from raftcoord.protocol.errors import AccessDenied, Conflict, RaftcoordError, UnsupportedVersion
@@ -45,7 +47,11 @@ SUBSCRIBERS_MAX: Final = 10  # per topic
 NAMES_MAX: Final = 20  # object names per client
 SEARCH_ROWS_MAX: Final = 20  # per page of search results
 ITEMS_MAX: Final = 20  # per page of queue items
-ITEM_CHARS_MAX: Final = 1000  # longer items are truncated
+ITEM_CHARS_MAX: Final = 4000  # longer items are truncated
+QUEUE_ROWS_MAX: Final = 50  # each takes up to four reads
+QUEUES_SCANNED_MAX: Final = 20_000
+PREVIEW_BYTES_MAX: Final = 4096  # larger variables are listed without their value
+PREVIEW_CHARS_MAX: Final = 120
 ApiHandler: TypeAlias = Callable[..., Coroutine[Any, Any, dict[str, Any]]]
 _HELD_KINDS: Final = ("lock", "semaphore", "latch", "barrier", "limit")
 
@@ -63,18 +69,23 @@ class Api:
         self._admin_denial = ""  # cached, so that polling does not record more denials
         self.read_handlers: Mapping[str, ApiHandler] = {
             "overview": self._overview,
+            "queues": self._queues,
+            "variables": self._variables,
             "clients": self._clients,
             "find": self._find,
             "object": self._object,
             "items": self._items,
             "access": self._access,
         }
-        self.write_handlers: Mapping[str, ApiHandler] = {"set": self._set, "put_back": self._requeue}
+        self.write_handlers: Mapping[str, ApiHandler] = {
+            "set": self._set,
+            "put_back": self._requeue,
+            "purge": self._purge,
+        }
 
     async def _overview(self) -> dict[str, Any]:
         overview = await fetch_overview(self._viewer)
         return {
-            "head": overview.headline,
             "status": overview.summary,
             "replicas": _replica_rows(overview.summary),
             "problems": [
@@ -84,13 +95,54 @@ class Api:
             "is_whole": overview.is_complete,
             "age_s": overview.age_s,
             "held": self._table(overview, _HELD_KINDS),
-            "queues": await self._queues(overview),
             "topics": await self._topics(overview),
             "schedules": {
                 "rows": [self._schedule_row(view) for view in overview.schedules],
                 "count": overview.schedule_count,
             },
         }
+
+    async def _queues(self, contains: str) -> dict[str, Any]:
+        """Return the deepest queues whose name contains this text. Dead letters count towards the depth."""
+        listing = await self._viewer.objects(kind="queue", rows_max=QUEUES_SCANNED_MAX)
+        lengths = {info.name: info.length or 0 for info in listing.objects}
+        dead = {info.dead_letters for info in listing.objects if info.dead_letters is not None}
+        if listing.next_cursor is not None:
+            lengths |= await self._queue_lengths(dead - lengths.keys())
+
+        def rank(info: ObjectInfo) -> tuple[int, bool]:
+            dead_letters = 0 if info.dead_letters is None else lengths.get(info.dead_letters, 0)
+            return -(lengths[info.name] + dead_letters), not (info.holders or info.waiting)
+
+        wanted = contains.casefold()
+        found = sorted(
+            (info for info in listing.objects if wanted in name_text(info.name).casefold()), key=rank
+        )
+        shown = found[:QUEUE_ROWS_MAX]
+        rows = await asyncio.gather(*(self._queue_row(info, lengths) for info in shown))
+        for info, row in zip(shown, rows, strict=True):
+            row["is_dead_letter_queue"] = info.name in dead
+        return {
+            "rows": rows,
+            "count": len(found),
+            "is_whole": listing.next_cursor is None,
+            "age_s": listing.age_s,
+            "size_bytes": sum(row["read_bytes"] for row in rows),
+        }
+
+    async def _variables(self, begin: str, place: str) -> dict[str, Any]:
+        """Return a page of the variables and longer prefixes directly under the prefix `begin`."""
+        prefixes, found, cursor = await self._viewer.browse(begin, _decode_cursor(place), SEARCH_ROWS_MAX)
+        small = await self._viewer.get_by_names(
+            info.name for info in found if info.size_bytes <= PREVIEW_BYTES_MAX
+        )
+        values = {info.name: json_text(info.value) for info in small if info.kind == "variable"}
+        ttls_s = await asyncio.gather(*(self._viewer.ttl_s(self._client.key_of(info.name)) for info in found))
+        rows: list[dict[str, Any]] = [{"prefix": prefix, "name": name_text(prefix)} for prefix in prefixes]
+        for info, ttl_s in zip(found, ttls_s, strict=True):
+            value = _truncate(values.get(info.name, ""), PREVIEW_CHARS_MAX)
+            rows.append({**self._row(info), "value": value, "ttl_s": ttl_s})
+        return {"rows": rows, "rest": _encode_cursor(cursor)}
 
     async def _clients(self) -> dict[str, Any]:
         """Return what each client holds and waits for. This scans all variables, so it can take seconds."""
@@ -100,22 +152,17 @@ class Api:
 
     async def _find(self, begin: str, place: str) -> dict[str, Any]:
         """Return a page of objects with the prefix `begin`. `place` is the previous page's `rest` cursor."""
-        area, _, after = place.partition(":")
-        start = Cursor(int(area), _decode_key(after) or None) if place else None
-        found = await self._viewer.objects(begin, cursor=start, rows_max=SEARCH_ROWS_MAX)
-        next_cursor = (
-            found.next_cursor and f"{found.next_cursor.area}:{_encode_key(found.next_cursor.after or b'')}"
-        )
+        found = await self._viewer.objects(begin, cursor=_decode_cursor(place), rows_max=SEARCH_ROWS_MAX)
         return {
             "rows": [self._row(info) for info in found.objects],
-            "rest": next_cursor,
+            "rest": _encode_cursor(found.next_cursor),
             "age_s": found.age_s,
         }
 
     async def _object(self, key: str) -> dict[str, Any]:
         """Return the objects of every kind that have this name, with their values."""
         found = await self._viewer.get_by_key(_decode_key(key))
-        rows = [self._detail_row(info) for info in found.objects]
+        rows = [await self._detail_row(info) for info in found.objects]
         for row in rows:
             status = await self._viewer.schedule(_decode_key(key)) if row["kind"] == "schedule" else None
             row["schedule"] = status and self._schedule_row(ScheduleView(self._name(key), status))
@@ -126,16 +173,13 @@ class Api:
         """Return a page of a queue's waiting items. `place` is the previous page's `rest` cursor."""
         after = msgspec.msgpack.decode(_decode_key(place), type=ItemPlace) if place else None
         page, _ = await self._viewer.items(_decode_key(key), after, ITEMS_MAX)
-        texts = [json_text(item.plain) for item in page.items]
-        rows = [
-            {
-                "value": text if len(text) <= ITEM_CHARS_MAX else f"{text[:ITEM_CHARS_MAX]}…",
-                "notes": ", ".join(item_notes(item)),
-            }
-            for text, item in zip(texts, page.items, strict=True)
-        ]
         next_cursor = None if page.cursor is None else _encode_key(msgspec.msgpack.encode(page.cursor))
-        return {"rows": rows, "rest": next_cursor, "size_bytes": sum(map(len, texts))}
+        size_bytes = sum(len(json_text(item.plain)) for item in page.items)
+        return {
+            "rows": [_item_row(item) for item in page.items],
+            "rest": next_cursor,
+            "size_bytes": size_bytes,
+        }
 
     async def _access(self) -> dict[str, Any]:
         """Return the tokens and recent denials, or the reason why they cannot be shown."""
@@ -176,18 +220,21 @@ class Api:
             return ""
         return self._viewer.commands("token", "grant", denial.token, *grant)
 
-    async def _set(self, key: str, revision: int, text: str) -> dict[str, Any]:
+    async def _set(self, key: str, revision: str, text: str) -> dict[str, Any]:
         found = await self._viewer.get_by_key(_decode_key(key))
         info = next((info for info in found.objects if info.kind == "variable"), None)
         if info is None:
             raise ValueError("the variable is no longer set")
         if reason := read_only_reason(info):
             raise ValueError(reason)
-        await set_variable(self._client, info.name, revision, text)
+        await set_variable(self._client, info.name, int(revision), text)
         return {}
 
     async def _requeue(self, source: str, target: str) -> dict[str, Any]:
         return {"moved": await requeue(self._client, self._name(source), self._name(target))}
+
+    async def _purge(self, key: str) -> dict[str, Any]:
+        return {"removed": await aio.Queue[Any](self._name(key), client=self._client).clear()}
 
     # Table rows
 
@@ -208,18 +255,23 @@ class Api:
             "holders": _client_rows(info.holders),
             "waiting": info.waiting,
             "waiters": _client_rows(info.waiters),
-            "held_for": held_for_text(info),
-            "waiting_for": "" if info.waiting_for_s is None else duration_text(info.waiting_for_s),
+            "revision": str(info.revision or ""),  # can exceed JavaScript's exact integers
+            "changed_ago_s": info.changed_ago_s,
+            "waiting_for_s": info.waiting_for_s,
         }
 
-    def _detail_row(self, info: ObjectInfo) -> dict[str, Any]:
+    async def _detail_row(self, info: ObjectInfo) -> dict[str, Any]:
         is_variable = info.kind == "variable"
+        row = self._row(info)
+        if info.kind == "queue":
+            dead = [] if info.dead_letters is None else [info.dead_letters]
+            row = await self._queue_row(info, await self._queue_lengths(dead))
+        denial = None if await self._may_write(info.name) else "Read-only: your token lacks write permission"
         return {
-            **self._row(info),
-            "revision": info.revision,
-            "dead_letters": None if info.dead_letters is None else name_text(info.dead_letters),
+            **row,
             "value": json_lines(info.value) if is_variable else None,
-            "why_not_editable": read_only_reason(info),
+            "ttl_s": await self._viewer.ttl_s(self._client.key_of(info.name)) if is_variable else None,
+            "why_not_editable": read_only_reason(info) or denial,
             "ending": [
                 {
                     "name": escape_controls(holder.name),
@@ -238,6 +290,7 @@ class Api:
             "times": escape_controls(status.times),
             "into": {"key": self._key(status.into), "name": name_text(status.into), "kind": "queue of"},
             "next": time_text(status.next),
+            "next_at": status.next and status.next.timestamp(),
             "last": time_text(status.last),
             "missed": status.missed,
             "notes": escape_controls(view.notes),
@@ -264,28 +317,32 @@ class Api:
             row["subscribers"], row["subscriber_count"] = found[:SUBSCRIBERS_MAX], len(found)
         return table
 
-    async def _queues(self, overview: Overview) -> dict[str, Any]:
-        """Return the queue table, with the queues that have the most dead letters first."""
-        queues = [info for info in overview.objects if info.kind == "queue"]
-        lengths = {info.name: info.length for info in queues}
-        if not overview.is_complete:
-            dead = {info.dead_letters for info in queues if info.dead_letters is not None}
-            with contextlib.suppress(RaftcoordError):
-                found = await self._viewer.get_by_names(dead - lengths.keys())
-                lengths |= {info.name: info.length for info in found if info.kind == "queue"}
-        rows = []
-        for info in queues:
-            row = self._row(info)
-            if info.dead_letters is not None:
-                length = lengths.get(info.dead_letters, 0)
-                row["dead_letters"] = {
-                    "key": self._key(info.dead_letters),
-                    "name": name_text(info.dead_letters),
-                    "length": length,
-                }
-            rows.append(row)
-        rows.sort(key=lambda row: -((row.get("dead_letters") or {}).get("length") or 0))
-        return {"rows": rows[:TABLE_ROWS_MAX], "count": _count(overview, ("queue",), queues)}
+    async def _queue_row(self, info: ObjectInfo, lengths: Mapping[Name, int]) -> dict[str, Any]:
+        """Return a queue's row with its item counts. `lengths` has the length of its dead-letter queue."""
+        counts = await count_items(self._viewer, info)
+        row = {
+            **self._row(info),
+            **counts._asdict(),
+            "read_bytes": counts.listed * info.size_bytes // (info.length or 1),
+            "may_write": await self._may_write(info.name),
+            "dead_letters": None,
+        }
+        if info.dead_letters is not None:
+            row["dead_letters"] = {
+                "key": self._key(info.dead_letters),
+                "name": name_text(info.dead_letters),
+                "length": lengths.get(info.dead_letters, 0),
+                "may_write": await self._may_write(info.dead_letters),
+            }
+        return row
+
+    async def _queue_lengths(self, names: Iterable[Name]) -> dict[Name, int]:
+        found = await self._viewer.get_by_names(names)
+        return {info.name: info.length or 0 for info in found if info.kind == "queue"}
+
+    async def _may_write(self, name: Name) -> bool:
+        """Return whether the token may write to this name. The replicas still authorize each write."""
+        return (await self._viewer.rights()).missing_permission(Clear(self._client.key_of(name), 1)) is None
 
     # Names and keys
 
@@ -311,10 +368,31 @@ def _replica_rows(summary: dict[str, Any]) -> list[dict[str, Any]]:
             "role": replica_role(row),
             "lag": row.get("lag"),
             "version": row.get("version", ""),
+            "uptime_s": row.get("uptime_s"),
+            "counters": row.get("counters", {}),
+            "is_reachable": row["reachable"],
+            "error": escape_controls(row.get("error") or row.get("problem") or ""),
         }
         for cluster in summary["clusters"] or [summary]
         for row in cluster["replicas"]
     ]
+
+
+def _item_row(item: QueueItem[Any]) -> dict[str, Any]:
+    task = find_task(item.plain)
+    return {
+        "value": _truncate(task.message if task else json_lines(item.plain), ITEM_CHARS_MAX),
+        "task": task
+        and {
+            part: escape_controls(_truncate(getattr(task, part), ITEM_CHARS_MAX))
+            for part in ("name", "id", "arguments")
+        },
+        "notes": item_notes(item),
+    }
+
+
+def _truncate(text: str, chars_max: int) -> str:
+    return text if len(text) <= chars_max else f"{text[:chars_max]}…"
 
 
 def _count(overview: Overview, kinds: Iterable[str], found: Sequence[ObjectInfo]) -> int:
@@ -349,6 +427,15 @@ def _client_table(objects: Iterable[ObjectInfo]) -> dict[str, Any]:
         for role in ("holds", "waits"):
             row[f"{role}_count"], row[role] = len(row[role]), row[role][:NAMES_MAX]
     return {"rows": rows[:TABLE_ROWS_MAX], "count": len(rows)}
+
+
+def _encode_cursor(cursor: Cursor | None) -> str | None:
+    return None if cursor is None else f"{cursor.area}:{_encode_key(cursor.after or b'')}"
+
+
+def _decode_cursor(place: str) -> Cursor | None:
+    area, _, after = place.partition(":")
+    return Cursor(int(area), _decode_key(after) or None) if place else None
 
 
 def _encode_key(key: bytes) -> str:

@@ -10,6 +10,8 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import sys
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
@@ -22,12 +24,13 @@ from raftcoord.client.stale_reads import request_any_replica, stale_read
 from raftcoord.console.commands import DEFAULT_FORMATTER, CommandFormatter
 from raftcoord.console.schedules import ScheduleView
 from raftcoord.objects.queue.listed_handle import LISTING_UNSUPPORTED, ItemPage, decode_page
-from raftcoord.objects.queue.operations import PAGE_ITEMS_MAX, Items
+from raftcoord.objects.queue.operations import PAGE_ITEMS_MAX, Items, Size, Unfinished
 from raftcoord.objects.queue.operations import Place as ItemPlace
 from raftcoord.objects.schedule.handle import decode_status
 from raftcoord.objects.schedule.operations import Look
 from raftcoord.objects.store.names_handle import NameListing, NameScope, strip_namespace, to_object_info
 from raftcoord.objects.store.operations import PAGE_NAMES_MAX, Entry, Find
+from raftcoord.objects.variable.operations import Ttl
 from raftcoord.protocol.errors import CallTimeout, Code, Indeterminate, NotConnected, exception_for
 from raftcoord.protocol.permissions import WILDCARD, Permissions
 from raftcoord.protocol.values import Name, unpack_value
@@ -181,20 +184,63 @@ class Viewer:
         return (await self._find(permitted[:PAGE_NAMES_MAX]))[0] if permitted else []
 
     async def items(
-        self, queue: bytes, after: ItemPlace | None = None, items_max: int = PAGE_ITEMS_MAX
+        self,
+        queue: bytes,
+        after: ItemPlace | None = None,
+        items_max: int = PAGE_ITEMS_MAX,
+        *,
+        delayed: bool = False,
     ) -> tuple[ItemPage[Any], float | None]:
         """Return a page of a queue's waiting items, as in `Queue.items`, and its maximum age in seconds.
 
         Args:
             queue: the queue's key.
             after: the `cursor` of the previous page.
+            delayed: list only delayed items.
         """
-        operation = Items(queue, items_max, after)
+        operation = Items(queue, items_max, after, delayed)
         code, payload, age_s = await stale_read(self.client, operation, self._deadline("the queue items"))
         if code:
             is_old = code in (Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION)
             raise exception_for(code, f"the items {LISTING_UNSUPPORTED if is_old else payload}")
         return decode_page(payload, unpack_value), age_s
+
+    async def in_flight(self, queue: bytes) -> int | None:
+        """Return about how many of a queue's items are claimed, or None if the replica cannot tell."""
+        size, unfinished = await asyncio.gather(
+            *(stale_read(self.client, read(queue), self._deadline("a queue")) for read in (Size, Unfinished))
+        )
+        return None if size.code or unfinished.code else max(0, int(unfinished.payload - size.payload))
+
+    async def ttl_s(self, variable: bytes) -> float | None:
+        """Return a variable's remaining TTL, or None if it has no TTL or is unset."""
+        code, left_ms, _ = await stale_read(self.client, Ttl(variable), self._deadline("a variable's TTL"))
+        return None if code or not left_ms else left_ms / 1000
+
+    async def browse(
+        self, prefix: str, cursor: Cursor | None, rows_max: int
+    ) -> tuple[list[str], list[ObjectInfo], Cursor | None]:
+        """Return a page of one level of the variable tree: longer prefixes, variables, and the next cursor.
+
+        The listing skips over the names under each longer prefix, so their number does not affect the cost.
+        """
+        prefixes: dict[str, None] = {}
+        variables: list[ObjectInfo] = []
+        for _ in range(rows_max):
+            wanted = rows_max - len(prefixes) - len(variables)
+            found, _, cursor = await self.objects(prefix, kind="variable", cursor=cursor, rows_max=wanted)
+            longer = None
+            for info in found:
+                if (longer := _longer_prefix(info.name, prefix)) is None:
+                    variables.append(info)
+                else:
+                    prefixes[longer] = None
+            if cursor and cursor.after and longer is not None:
+                with contextlib.suppress(ValueError):  # a name that is too long cannot be a cursor
+                    cursor = Cursor(cursor.area, self.client.key_of(longer + chr(sys.maxunicode)))
+            if cursor is None or len(found) < wanted or len(prefixes) + len(variables) >= rows_max:
+                break
+        return list(prefixes), variables, cursor
 
     async def schedules(self) -> tuple[list[ScheduleView], bool]:
         """Return up to `SCHEDULES_MAX` schedules, sorted by rank, and whether the list is complete."""
@@ -253,6 +299,13 @@ class Viewer:
 
     def _deadline(self, what: str) -> Deadline:
         return Deadline(READ_TIMEOUT_S, asyncio.get_running_loop().time, what)
+
+
+def _longer_prefix(name: Name, prefix: str) -> str | None:
+    """Return `name` up to the first slash after `prefix`, or None if there is no such slash."""
+    if not isinstance(name, str) or (slash := name.find("/", len(prefix))) < 0:
+        return None
+    return name[: slash + 1]
 
 
 def _max_age_s(ages: list[float | None]) -> float | None:

@@ -59,6 +59,7 @@ class WebServer(ThreadingHTTPServer):
     """Serves the web UI until `shutdown` is called. `run` executes a coroutine on the client's event loop."""
 
     daemon_threads = True
+    request_queue_size = 64  # a browser opens several connections at once to load the modules
 
     def __init__(self, api: Api, run: Run, port: int = 0) -> None:
         super().__init__((_LOOPBACK, port), _Handler)
@@ -100,6 +101,9 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         self._respond(self._handle_get)
 
+    def do_HEAD(self) -> None:
+        self._respond(self._handle_get)
+
     def do_POST(self) -> None:
         self._respond(self._handle_post)
 
@@ -111,15 +115,18 @@ class _Handler(BaseHTTPRequestHandler):
             status, (kind, content) = http_error.status, _json({"error": str(http_error)})
         except (RaftcoordError, ValueError, TypeError, RecursionError) as error:
             status, (kind, content) = HTTPStatus.BAD_REQUEST, _json({"error": escape_controls(str(error))})
-        if status is not HTTPStatus.OK:
-            self.close_connection = True  # the request body may be unread
         self.send_response(status)
+        has_body = "Transfer-Encoding" in self.headers or self.headers.get("Content-Length", "0") != "0"
+        # An unread request body would be taken for the next request.
+        if status is not HTTPStatus.OK or self.close_connection or (has_body and self.command != "POST"):
+            self.send_header("Connection", "close")  # also makes the base class close the connection
         for name, value in _HEADERS.items():
             self.send_header(name, value)
         self.send_header("Content-Type", f"{kind}; charset=utf-8")
         self.send_header("Content-Length", str(len(content)))
         self.end_headers()
-        self.wfile.write(content)
+        if self.command != "HEAD":
+            self.wfile.write(content)
 
     def _handle_get(self, path: str) -> tuple[str, bytes]:
         if path.startswith(_API):

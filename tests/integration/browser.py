@@ -98,7 +98,7 @@ class Browser:
 
     def open(self, url: str) -> None:
         self("Page.navigate", url=url)
-        self.until(f"location.href === {json.dumps(url)} && document.readyState === 'complete'")
+        self.until(f"location.href.startsWith({json.dumps(url)}) && document.readyState === 'complete'")
 
     def run(self, script: str) -> Any:
         """Evaluate JavaScript in the page and return its value."""

@@ -59,18 +59,31 @@ def test_somebody_uses_the_page_with_the_keyboard(
     with page_of(cluster) as url, Browser(tmp_path / "profile") as browser:
         browser.open(url)
         # Lock names are rendered as text, never as HTML.
-        browser.until(f"document.querySelector('#held').innerText.includes({json.dumps(hostile)})")
+        show_view(browser, "Locks")
+        browser.until(f"document.querySelector('#locks').innerText.includes({json.dumps(hostile)})")
         assert browser.run("document.querySelectorAll('main img').length") == 0
         # Requeue the dead letters.
-        browser.run("document.querySelector('#queues [data-focus^=back]').focus()")
-        browser.press("Enter", "\r")
-        browser.until("document.querySelector('#queues').innerText.includes('0 in dead')")
+        show_view(browser, "Queues")
+        for selector in (
+            "#queues [aria-label='2 dead letters of ui jobs']",
+            "#queue [data-focus^=Requeue]",
+            "#confirm[open] .primary",
+        ):
+            browser.until(f"document.querySelector({json.dumps(selector)})")
+            assert jobs.qsize() == 0
+            browser.run(f"document.querySelector({json.dumps(selector)}).focus()")
+            browser.press("Enter", "\r")
+        browser.until(f"{text_of('#object')}.includes('2 items requeued')")
+        browser.until(f"{text_of('#queue')}.includes('No dead letters')")
+        browser.press("Escape")
         assert jobs.qsize() == 2
         with jobs.claim() as claim:
             assert claim.headers == {"from": "web"}
+        show_view(browser, "Topics")
         browser.until("document.querySelector('#topics').innerText.includes('tester')")
         assert "(lag " in browser.run("document.querySelector('#topics').innerText")
         # Start a search with "/", then open and edit a variable.
+        show_view(browser, "Overview")
         browser.press("/", "/")
         for letter in "ui l":
             browser.press(letter, letter)
@@ -78,20 +91,17 @@ def test_somebody_uses_the_page_with_the_keyboard(
         browser.run("document.querySelector('#search tbody button').click()")
         browser.until("document.querySelector('dialog[open] pre')")
         assert str(2**60 + 1) in browser.run("document.querySelector('dialog pre').innerText")
-        click = (
-            "[...document.querySelectorAll('dialog button')].find((one) => one.innerText === '{}').click()"
-        )
-        browser.run(click.format("Edit"))
+        click(browser, "dialog button", "Edit")
         browser.run("document.querySelector('textarea').value = '{\"cpu\": 5}'")
         limits.set("newer")
-        browser.run(click.format("Save"))
+        click(browser, "dialog button", "Save")
         browser.until("document.querySelector('dialog [role=alert]').innerText.includes('another client')")
         assert limits.get() == "newer"
-        browser.run(click.format("Cancel"))
+        click(browser, "dialog button", "Cancel")
         browser.until("document.querySelector('dialog pre')?.innerText === '\"newer\"'")
-        browser.run(click.format("Edit"))
+        click(browser, "dialog button", "Edit")
         browser.run("document.querySelector('textarea').value = '{\"cpu\": 5}'")
-        browser.run(click.format("Save"))
+        click(browser, "dialog button", "Save")
         browser.until("document.querySelector('dialog pre')?.innerText.includes('5')")
         assert limits.get() == {"cpu": 5}
         browser.press("Escape")
@@ -110,6 +120,19 @@ def text_of(selector: str) -> str:
     return f"document.querySelector({json.dumps(selector)}).innerText"
 
 
+def click(browser: Browser, selector: str, text: str) -> None:
+    """Wait for a visible element with this text, and click it."""
+    found = f"[...document.querySelectorAll({json.dumps(selector)})]"
+    match = f"{found}.find((one) => one.checkVisibility() && one.innerText === {json.dumps(text)})"
+    browser.until(match)
+    browser.run(f"{match}.click()")
+
+
+def show_view(browser: Browser, title: str) -> None:
+    click(browser, "header nav a", title)
+    browser.until(f"!document.querySelector('#{title.lower()}').hidden")
+
+
 def labels_of(selector: str) -> str:
     """Return a JavaScript expression for the accessible labels of the sparklines in an element."""
     found = f"[...document.querySelectorAll({json.dumps(selector + ' [role=img]')})]"
@@ -124,7 +147,7 @@ def test_what_was_found_and_what_is_open_stay_up_to_date(
     shown = Variable("live/00", client=client)
     with page_of(cluster) as url, Browser(tmp_path / "profile") as browser:
         browser.open(url)
-        browser.until("document.activeElement")
+        show_view(browser, "Search")
         browser.run("document.querySelector('#begin').focus()")
         for letter in "live/":
             browser.press(letter, letter)
@@ -161,26 +184,23 @@ def test_it_shows_what_waits_in_a_queue_and_its_dead_letters(
     with contextlib.suppress(RuntimeError), failing.claim(timeout=60):
         raise RuntimeError
     failing.put_many([f"photo {number}" for number in range(30)], headers={"from": "web"})
-    press = (
-        "[...document.querySelectorAll('dialog .items button')].find((one) => one.innerText === '{}').click()"
-    )
     with page_of(cluster) as url, Browser(tmp_path / "profile") as browser:
         browser.open(url)
-        name = "[...document.querySelectorAll('#queues button.name')].find((one) => one.innerText === '{}')"
-        browser.until(name.format("items"))
-        browser.run(name.format("items") + ".click()")
+        show_view(browser, "Queues")
+        click(browser, "#queues button.name", "items")
+        browser.until(f"{text_of('dialog .dead')}.includes({json.dumps(hostile)})")
         browser.until(f"{text_of('dialog .items')}.includes('photo 19')")
         shown = browser.run(text_of("dialog .items"))
         assert '{"from": "web"}' in shown
         assert "photo 20" not in shown
-        browser.run(press.format("Next"))
+        click(browser, "dialog .items button", "Next")
         browser.until(f"{text_of('dialog .items')}.includes('photo 29')")
         assert failing.qsize() == 30
         failing.put("photo 30")  # appears without a reload
         browser.until(f"{text_of('dialog .items')}.includes('photo 30')")
         browser.press("Escape")
         browser.until("!document.querySelector('dialog[open]')")
-        browser.run(name.format("items that failed") + ".click()")
+        click(browser, "#queues button.name", "items that failed")
         browser.until(f"{text_of('dialog .items')}.includes({json.dumps(hostile)})")
         assert browser.run("document.title") == "raftcoord"
 
@@ -195,17 +215,22 @@ def test_lines_show_how_numbers_went_and_where_nobody_has_looked(tmp_path: Path)
         jobs = Queue("jobs", client=client)
         jobs.put_many(range(7))
         browser.open(url)
-        browser.until(f"{labels_of('#queues')}.includes('items in jobs in the last 1 min: 7, now 7')")
+        show_view(browser, "Queues")
+        browser.until(f"{labels_of('#queues')}.includes('Items in jobs in the last 1 min: 7, now 7')")
         jobs.put_many(range(5))
         browser.until(f"{labels_of('#queues')}.includes('7 to 12, now 12')")
-        assert "7 to 12" in browser.run(text_of("#queues"))
+        assert "No consumers" in browser.run(text_of("#queues"))
+        show_view(browser, "Overview")
         jobs.put_many(range(5))
-        browser.until(f"/writes\\/s in the last 1 min: 0 to [0-9.]*[1-9]/.test({labels_of('#health')})")
-        assert "waiters in the last 1 min: 0, now 0" in browser.run(labels_of("#health"))
+        browser.until(f"/writes\\/s. in the last 1 min: 0 to [0-9.]*[1-9]/.test({labels_of('#health')})")
+        browser.until(f"/latency .mean. in the last 1 min: [0-9]/.test({labels_of('#health')})")
+        assert "Waiting calls in the last 1 min: 0, now 0" in browser.run(labels_of("#health"))
+        show_view(browser, "Queues")
         pieces = "document.querySelector('#queues path').getAttribute('d').split('M').length - 1"
         assert browser.run(pieces) == 1
         cluster.kill(0)
-        browser.until(f"{text_of('#health')}.includes('0 of 1 replicas are reachable')")
+        browser.until(f"{text_of('#verdict')} === 'Unavailable'")
+        assert "0 of 1 replicas are reachable" in browser.run(text_of("#health"))
         cluster.restart(0)
         browser.until(f"{pieces} === 2")
 
@@ -220,7 +245,7 @@ def test_nobody_reads_of_services_if_the_cluster_is_local(tmp_path: Path) -> Non
             cluster.kill(cluster.leader())
         browser.open(url)
         browser.until(f"{text_of('#health')}.includes('1 of 3 replicas are reachable')")
-        browser.until(f"{text_of('#health')}.includes('`raftcoord up` restarts it automatically')")
+        browser.until(f"{text_of('#health')}.includes('raftcoord up restarts it automatically')")
         assert "systemctl" not in browser.run("document.body.innerText")
 
 
@@ -245,7 +270,7 @@ def test_everybody_reads_that_a_closed_cluster_is_observed_and_what_to_type(
             assert "because clients would be denied" in typed.stderr, command  # the UI itself has no token
             admin.access("on")
             browser.until(f"{text_of('#health')}.includes('Access denied')")
-            assert "Queues" not in browser.run(text_of("main"))
+            assert "queues" not in browser.run(text_of("body")).lower()
 
 
 def test_on_a_phone_nothing_stands_behind_long_lists(
@@ -259,10 +284,16 @@ def test_on_a_phone_nothing_stands_behind_long_lists(
         Browser(tmp_path / "profile", width=390, height=800) as browser,
     ):
         browser.open(url)
-        browser.until(f"{text_of('#clients')}.includes('tester')")
-        browser.until("document.querySelectorAll('#search tbody tr').length > 9")
-        assert browser.run("document.querySelector('#clients').offsetTop") < 3 * 800
-        assert browser.run("document.documentElement.scrollWidth") == 390
+        for title, text in (
+            ("Variables", "phone/"),
+            ("Search", "Next"),
+            ("Clients", "tester"),
+            ("Locks", "tester"),
+        ):
+            show_view(browser, title)
+            browser.until(f"{text_of('main')}.includes({json.dumps(text)})")
+            assert browser.run("document.documentElement.scrollWidth") == 390
+            assert browser.run(f"document.querySelector('#{title.lower()}').offsetTop") < 800 / 3
 
 
 def test_somebody_follows_a_schedule_until_it_is_removed(
@@ -272,6 +303,7 @@ def test_somebody_follows_a_schedule_until_it_is_removed(
     schedule.start()
     with page_of(cluster) as url, Browser(tmp_path / "profile") as browser:
         browser.open(url)
+        show_view(browser, "Schedules")
         browser.until(f"{text_of('#schedules')}.includes('every 1d')")
         browser.run("document.querySelector('#schedules tbody button').click()")
         browser.until(f'{text_of("dialog")}.includes("raftcoord --address")')
@@ -281,3 +313,40 @@ def test_somebody_follows_a_schedule_until_it_is_removed(
         assert schedule.stop()
         browser.until(f"{text_of('dialog')}.includes('no longer exists')")
         browser.until(f"{text_of('#schedules')}.includes('No schedules')")
+
+
+def test_queues_are_sorted_filtered_and_purged_only_after_confirmation(
+    cluster: LocalCluster, client: Client, tmp_path: Path
+) -> None:
+    short, long = (Queue(f"purge/{name}", client=client) for name in "ab")
+    short.put(1)
+    long.put_many(range(3))
+    names = "[...document.querySelectorAll('#queues td.name')].map((one) => one.innerText).join()"
+    with page_of(cluster) as url, Browser(tmp_path / "profile") as browser:
+        browser.open(f"{url}#/queues")
+        for letter in "/urge":
+            browser.press(letter, letter)
+        browser.until(f"{names} === 'purge/b,purge/a'")
+        click(browser, "#queues th button", "Name")
+        assert browser.run(names) == "purge/a,purge/b"
+        click(browser, "#queues button.name", "purge/b")
+        click(browser, "#queue .items-title button", "Purge")
+        click(browser, "#confirm button", "Cancel")
+        assert long.qsize() == 3
+        click(browser, "#queue .items-title button", "Purge")
+        click(browser, "#confirm button", "Purge")
+        browser.until(f"{text_of('#object')}.includes('3 items deleted')")
+        assert (short.qsize(), long.qsize()) == (1, 0)
+
+
+def test_a_failover_shows_which_replica_is_down(tmp_path: Path) -> None:
+    with LocalCluster() as cluster, page_of(cluster) as url, Browser(tmp_path / "profile") as browser:
+        browser.open(url)
+        browser.until(f"{text_of('#verdict')} === 'Healthy'")
+        leader = cluster.leader()
+        cluster.kill(leader)
+        browser.until(f"{text_of('#verdict')} === 'Degraded'")
+        browser.until(f"{text_of('#events')}.includes('became the leader')")
+        assert f"replica-{leader} became unreachable" in browser.run(text_of("#events"))
+        assert browser.run(text_of(".replicas [data-tone=bad] h3")) == f"replica-{leader}"
+        assert browser.run("document.querySelector('.chart .marks').getAttribute('d')")

@@ -113,7 +113,12 @@ def status_map(observation: Observation) -> dict[str, Any]:
         "ends_with_owner": observation.ends_with_owner,
         "connections": observation.connections,
         "uptime_s": observation.uptime_s,
-        "counters": {**engine_status.counters, **observation.metrics.as_counters()},
+        "counters": {
+            **engine_status.counters,
+            **observation.metrics.as_counters(),
+            "commits": observation.metrics.commit_latency_s.count,
+            "commit_seconds": observation.metrics.commit_latency_s.total,
+        },
     }
 
 

@@ -313,11 +313,12 @@ async def test_what_is_waited_for_and_dead_letters_are_found_among_many_names(tm
             await aio.Lock("z", client=client).acquire()
             waiting = asyncio.ensure_future(aio.Lock("z", client=other).acquire())
             await until(lambda: server._machine.counts()["waiters"] == 1)
-            seen = await Api(Viewer(client, Admin(address))).read_handlers["overview"]()
+            api = Api(Viewer(client, Admin(address)))
+            seen = await api.read_handlers["overview"]()
             assert (seen["is_whole"], seen["held"]["count"]) == (False, ROWS_MAX + 1)
             first = seen["held"]["rows"][0]
             assert (first["name"], [one["name"] for one in first["waiters"]]) == ("z", ["next"])
-            assert seen["queues"]["rows"][0]["dead_letters"]["length"] == 3
+            assert (await api.read_handlers["queues"](""))["rows"][0]["dead_letters"]["length"] == 3
             waiting.cancel()
 
 

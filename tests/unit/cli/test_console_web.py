@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import json
+import socket
 import threading
 from collections.abc import Iterator
 from typing import Any, cast
@@ -11,7 +13,7 @@ from typing import Any, cast
 import pytest
 
 from raftcoord.console.api import Api
-from raftcoord.console.web import BODY_BYTES_MAX, WebServer
+from raftcoord.console.web import _PAGE, BODY_BYTES_MAX, WebServer
 
 
 class Recorder:
@@ -94,7 +96,7 @@ def test_the_page_gets_its_files_and_answers(server: WebServer) -> None:
     assert (status, b"<!doctype html>" in content) == (200, True)
     assert "default-src 'none'" in headers["Content-Security-Policy"]
     assert headers["Referrer-Policy"] == "no-referrer"
-    for file in ("app.js", "lines.js", "style.css", "icon.svg"):
+    for file in (path.name for path in _PAGE.iterdir()):
         assert answer(server, file)[0] == 200
         assert b"//" not in answer(server, file)[1].replace(b"http://www.w3.org/2000/svg", b"").replace(
             b"// ", b""
@@ -102,6 +104,37 @@ def test_the_page_gets_its_files_and_answers(server: WebServer) -> None:
     assert answer(server, "api/find?begin=a%2F&place=")[:2] == (200, {"rows": []})
     assert answer(server, "api/set", headers_of_the_page(server), body=CHANGE)[:2] == (200, {})
     assert asked_of(server) == [("a/", ""), ("a", 3, "1")]
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "closes"), [("", None, False), ("nothing", None, True), ("", "unread", True)]
+)
+@pytest.mark.parametrize("method", ["GET", "HEAD"])
+def test_a_connection_is_reusable_or_says_that_it_closes(
+    server: WebServer, method: str, path: str, body: str | None, closes: bool
+) -> None:
+    with contextlib.closing(
+        http.client.HTTPConnection("127.0.0.1", server.server_port, timeout=60)
+    ) as connection:
+        connection.request(method, f"/{server.secret}/{path}", body)
+        response = connection.getresponse()
+        response.read()
+        assert response.headers["Connection"] == ("close" if closes else None)
+        connection.request("GET", f"/{server.secret}/")
+        assert connection.getresponse().read() == answer(server, "")[1]
+
+
+def test_head_has_the_headers_of_get_and_no_body(server: WebServer) -> None:
+    host = f"localhost:{server.server_port}"
+    request = f"HEAD /{server.secret}/ HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"
+    with (
+        socket.create_connection(("127.0.0.1", server.server_port), 60) as connection,
+        connection.makefile("rb") as file,
+    ):
+        connection.sendall(request.encode())
+        head, _, body = file.read().partition(b"\r\n\r\n")
+    assert (head.split()[1], body) == (b"200", b"")
+    assert b"Content-Length: %d" % len(answer(server, "")[1]) in head
 
 
 def test_nobody_without_the_secret_learns_anything(server: WebServer) -> None:

@@ -1,0 +1,42 @@
+// The Access view: tokens and recently denied requests.
+
+import { badge, command, empty, find, listed, show, written } from "./dom.js";
+import { get, poller, showFailure } from "./polling.js";
+import { isShown } from "./route.js";
+import { filtered, numeric, sortable } from "./table.js";
+
+let refusal = ""; // why the tokens cannot be shown
+
+const showTokens = filtered(
+  find("#access"),
+  [
+    { title: "Token", cell: (row) => written(row.name), sort: (row) => row.name, kind: "name" },
+    { title: "Read", cell: (row) => listed(row.read) },
+    { title: "Write", cell: (row) => listed(row.write) },
+    { title: "Admin", cell: (row) => row.admin && badge("info", "admin"), sort: (row) => -row.admin },
+    numeric("Sessions", (row) => row.sessions),
+  ],
+  () => (refusal ? empty("No tokens to show", refusal) : empty("No tokens", "Create one with `raftcoord token add`.")),
+);
+
+const denialTable = sortable([
+  { title: "Client", cell: (row) => written(row.who), sort: (row) => row.who, kind: "name" },
+  { title: "Last denied", cell: (row) => `${row.ago} ago` },
+  numeric("Count", (row) => row.times),
+  { title: "Request", cell: (row) => written(row.what), sort: (row) => row.what },
+  { title: "How to allow", cell: (row) => (row.command ? command(row.command) : written(row.missing)) },
+]);
+
+poller(
+  () => isShown("access"),
+  async (signal) => {
+    const seen = await get("access", {}, signal);
+    refusal = seen.refusal;
+    showTokens({ rows: seen.tokens, refusal });
+    find("#access .denials").hidden = Boolean(refusal);
+    show(find("#denials"), seen.refusals, (rows) =>
+      rows.length ? denialTable(rows) : empty("No denied requests", "Each denial appears here with the permission that it lacked."),
+    );
+  },
+  showFailure(find("#access .content")),
+);

@@ -1,0 +1,58 @@
+// The Locks view, the Overview's lock panel, and the details of anything that clients hold or wait for.
+
+import { clientName, clientsOf, command, empty, facts, find, make, note, quiet, show, written } from "./dom.js";
+import { duration, number } from "./format.js";
+import { filtered, KIND, NAME, numeric, table } from "./table.js";
+
+const PANEL_ROWS = 5;
+
+const heldFor = (row) => (row.holders.length ? row.changed_ago_s : null);
+
+const waitQueue = (row) =>
+  row.waiting > 0 && [
+    make("ol", { class: "waiters" }, row.waiters.map((client) => make("li", { class: "written" }, clientName(client)))),
+    row.waiting > row.waiters.length && quiet(`and ${number(row.waiting - row.waiters.length)} more`),
+  ];
+
+const HOLDER = { title: "Holder", cell: (row) => clientsOf(row.holders), sort: (row) => row.holders.map(clientName).join() };
+const HELD_FOR = numeric("Held for", heldFor, duration);
+const WAITERS = { title: "Wait queue", cell: waitQueue, sort: (row) => -row.waiting };
+const nothing = () => empty("No holders or waiters", "Locks, semaphores, latches and barriers appear here while they are in use.");
+
+const showTable = filtered(
+  find("#locks"),
+  [
+    NAME,
+    KIND,
+    HOLDER,
+    HELD_FOR,
+    { title: "Fencing token", cell: (row) => row.revision, sort: (row) => row.revision, kind: "number" },
+    WAITERS,
+    numeric("Longest wait", (row) => row.waiting_for_s, duration),
+  ],
+  nothing,
+  (row) => [row.name, ...[...row.holders, ...row.waiters].map(clientName)],
+);
+
+export function showLocks(held) {
+  showTable(held);
+  show(find("#contended"), held.rows.slice(0, PANEL_ROWS), (rows) => (rows.length ? table([NAME, HOLDER, HELD_FOR, WAITERS], rows) : nothing()));
+}
+
+export const holdDetails = (row) => [
+  facts(
+    [
+      ["Holder", row.holders.length ? clientsOf(row.holders) : "None"],
+      ["Held for", duration(heldFor(row))],
+      ["Fencing token", row.revision || "–"],
+      ["Longest wait", duration(row.waiting_for_s)],
+    ],
+    "tiles",
+  ),
+  make("h3", {}, "Wait queue"),
+  waitQueue(row) || note("No client is waiting."),
+  row.ending.map((client) => [
+    note("If ", written(client.name || "this client"), " is stuck, end its session to release everything it holds:"),
+    command(client.command),
+  ]),
+];
