@@ -54,9 +54,9 @@ class Overview:
         if summary["is_applied"]:
             limit = summary["store_bytes_max"]
             used = f"{100 * summary['store_bytes'] / limit:.0f} %" if limit else "?"
-            line += (
-                f"   sessions: {summary['sessions']:,}   waiters: {summary['waiters']:,}   store: {used} full"
-            )
+            line += "".join(f"   {key}: {summary[key]:,}" for key in ("sessions", "waiters") if summary[key])
+            if used != "0 %":
+                line += f"   store: {used} full"
         if self.read_error:
             return line
         age = "of unknown age" if self.age_s is None else f"{self.age_s:.0f} s old" if self.age_s >= 2 else ""

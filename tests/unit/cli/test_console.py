@@ -20,7 +20,7 @@ from raftcoord.admin.admin import LastRefusal
 from raftcoord.console.api import NAMES_MAX, Api
 from raftcoord.console.commands import DEFAULT_FORMATTER, CommandFormatter
 from raftcoord.console.health import find_problems, verdict_line
-from raftcoord.console.overview import sort_by_contention
+from raftcoord.console.overview import Overview, sort_by_contention
 from raftcoord.console.texts import json_text, name_text
 from raftcoord.console.viewer import ROWS_MAX, Listing, Scope, Viewer, permitted_scope
 from raftcoord.objects.store.names_handle import NameScope
@@ -396,3 +396,18 @@ def test_membership_is_diagnosed(peers: list[Any], others: list[Any], verdict: s
     assert advice in problem.text
     assert verdict_line(summary, [problem]).startswith(verdict)
     assert verdict_line({**summary, "leader": None}, [problem._replace(is_advisory=False)]).startswith("UNAV")
+
+
+@pytest.mark.parametrize(
+    ("counts", "shown"),
+    [
+        ({}, ""),
+        ({"sessions": 1200}, "   sessions: 1,200"),
+        ({"sessions": 2, "waiters": 1, "store_bytes": 10}, "   sessions: 2   waiters: 1   store: 10 % full"),
+    ],
+)
+def test_the_headline_omits_zero_counts(counts: dict[str, int], shown: str) -> None:
+    idle = {"sessions": 0, "waiters": 0, "store_bytes": 0, "store_bytes_max": 100}
+    cluster = {"leader": "r1", "reachable": 1, "replicas": [{}], "is_applied": True}
+    overview = Overview(cluster | idle | counts, [], [], 0.0, True, "", [], 0)
+    assert overview.headline == f"leader: r1   replicas: 1 of 1{shown}"
