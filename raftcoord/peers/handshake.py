@@ -374,9 +374,12 @@ class Handshake:
         dialled, and learns of its removal.
         """
         if hello.receiver not in ("", self.id) and hello.identity not in self._membership_log.removed:
-            raise PeerRejected(
-                f"this is replica {self.id!r}, not {hello.receiver!r}: check the peer addresses"
+            advice = (
+                "the name is the same but the data directory is not, which is expected during a replacement"
+                if name_of(hello.receiver) == self._name
+                else "check the peer addresses"
             )
+            raise PeerRejected(f"this is replica {self.id!r}, not {hello.receiver!r}: {advice}")
         if hello.sender == self.id:
             raise PeerRejected(f"replica {hello.sender!r} connected to itself: check the peer addresses")
         rejection_reason = self._admission.rejection_reason(hello)

@@ -180,6 +180,12 @@ def test_a_profile_that_does_not_fit_is_refused(change: dict[str, object], reaso
         b.handshake.check_hello(replace(hello, **change))  # type: ignore[arg-type]
 
 
+@pytest.mark.parametrize(("receiver", "joins"), [("b", True), ("b~0123", True), ("b~0123", False)])
+def test_a_replacement_does_not_blame_the_peer_addresses(receiver: str, joins: bool) -> None:
+    with pytest.raises(PeerRejected, match=r"expected during a replacement$"):
+        Side("b", joins=joins).handshake.check_hello(Side("a").hello(receiver))
+
+
 def test_another_version_is_refused_with_a_reason() -> None:
     fields = msgpack.unpackb(Side("a").handshake.make_hello("b")[0])
     with pytest.raises(PeerRejected, match="version 1"):
