@@ -35,6 +35,7 @@ import asyncio
 import contextlib
 import logging
 import socket
+import ssl
 import sys
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
@@ -131,6 +132,7 @@ class Listener(asyncio.AbstractServer):
         self._pause_timer: asyncio.TimerHandle | None = None
         self._is_accepting = False
         self._log_throttle = LogThrottle(self._loop.time)
+        self._refusal_throttle = LogThrottle(self._loop.time)  # separate, so that a flood hides no errors
         self._start_accepting()
 
     def __repr__(self) -> str:
@@ -412,7 +414,12 @@ class Listener(asyncio.AbstractServer):
         except TlsError as error:
             if self._log_throttle.should_log(str(error)):
                 logger.error("tls_failed text=%r", str(error))
-        except OSError as error:  # includes ssl.SSLError
+        except ssl.SSLError as error:
+            # Only OpenSSL's reason code: the full message may describe what the peer sent.
+            reason = getattr(error, "reason", None) or "UNKNOWN"
+            if self._refusal_throttle.should_log(f"{pending.host} {reason}"):
+                logger.warning("tls_handshake_refused peer=%s reason=%s", pending.host, reason)
+        except OSError as error:
             logger.debug("handshake_failed peer=%s error=%s", pending.host, error)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:

@@ -6,14 +6,17 @@ import asyncio
 import errno
 import os
 import socket
+import ssl
 from pathlib import Path
 from typing import Any
 
 import pytest
 from server_harness import free_address, make_config, serving
 
-from raftcoord.runtime import LoopNetwork
+from raftcoord.runtime import LoopNetwork, MonotonicClock
+from raftcoord.runtime.listener import Listener, ListenerLimits
 from raftcoord.runtime.network import bind_any_port
+from raftcoord.runtime.tls import NO_FILES, Certificate
 from raftcoord.server.config.settings import ConfigError
 
 pytestmark = pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
@@ -115,3 +118,25 @@ async def test_a_connection_that_takes_no_options_any_more_disturbs_nobody(
     listener.close()
     await listener.wait_closed()
     assert reported == []
+
+
+async def test_refused_tls_handshakes_are_logged_once_with_host_and_reason(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    listening = socket.create_server(("127.0.0.1", 0))
+    listening.setblocking(False)
+    certificate = Certificate(NO_FILES, MonotonicClock())
+    listener = Listener([listening], asyncio.Protocol, certificate, ListenerLimits())
+    outdated = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    outdated.maximum_version = ssl.TLSVersion.TLSv1_2
+    for _ in range(3):
+        with pytest.raises(ssl.SSLError):
+            await asyncio.open_connection(*listening.getsockname(), ssl=outdated, server_hostname="chosen")
+    listener.close()
+    await listener.wait_closed()
+    logged = [
+        record.message
+        for record in caplog.records
+        if record.levelname == "WARNING" and record.name.startswith("raftcoord")
+    ]
+    assert logged == ["tls_handshake_refused peer=127.0.0.1 reason=UNSUPPORTED_PROTOCOL"]
