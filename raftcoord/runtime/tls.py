@@ -98,6 +98,7 @@ class Certificate:
         self._contents: tuple[bytes, ...] | None = None
         self._contexts: tuple[ssl.SSLContext, ssl.SSLContext] | None = None
         self._expiries: tuple[CertificateExpiry, ...] = ()
+        self._missing_usages: list[str] = []
         self.problem = ""
         self._lock = threading.Lock()
 
@@ -115,11 +116,28 @@ class Certificate:
             contents = self._read()
             if contents != self._contents:
                 self._contexts = _build_contexts(*contents)
-                self._contents = contents
+                is_reload, self._contents = self._contents is not None, contents
                 self._expiries = self._find_expiries(*contents)
+                self._missing_usages = missing_key_usages(contents[0]) if self.has_ca else []
+                if is_reload:
+                    self.log_missing_usages()
         except (OSError, ValueError) as error:
             reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
             raise TlsError(f"cannot load tls_cert, tls_key and tls_ca: {reason}") from None
+
+    def log_missing_usages(self) -> None:
+        """Warn if the loaded certificate lacks an extended key usage that mTLS needs.
+
+        Such a certificate is still used, because a replica may have no peers, or connect in one direction.
+        A reload warns automatically. The first load does not, because it may precede the logging setup.
+        """
+        if self._missing_usages:
+            logger.warning(
+                "tls_key_usage_missing text=%r",
+                f"the extended key usage of {self._files.cert} lacks {' and '.join(self._missing_usages)}; "
+                "with tls_ca, connections between replicas can fail: reissue the certificate with both "
+                "serverAuth and clientAuth",
+            )
 
     async def ensure_loaded(self) -> None:
         """Do the first `load` in a thread, because importing `cryptography` would block the event loop.
@@ -206,11 +224,6 @@ def _build_contexts(cert: bytes, key: bytes, ca: bytes) -> tuple[ssl.SSLContext,
         for context in (server, client):
             context.load_cert_chain(path, password=lambda: b"")  # never prompt for a passphrase
     if ca:
-        if missing := missing_key_usages(cert):
-            raise ValueError(
-                f"the certificate's extended key usage lacks {' and '.join(missing)}; with tls_ca, replicas "
-                "connect to each other, so reissue it with both serverAuth and clientAuth"
-            )
         for context in (server, client):
             context.load_verify_locations(cadata=ca.decode("ascii", "ignore"))
             context.verify_mode = ssl.CERT_REQUIRED

@@ -79,7 +79,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         loaded = load_config(parsed)
         _check_bootstrap_secret(loaded.config)
-        _prepare_tls(loaded.config)
+        certificate = _prepare_tls(loaded.config)
     except (ConfigError, TlsError) as error:
         return _fail(f"configuration: {error}", ExitCode.CONFIG)
     config = loaded.config
@@ -87,6 +87,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     logging.captureWarnings(True)
     for warning in loaded.warnings:
         logger.warning("config_warning text=%r", warning)
+    certificate.log_missing_usages()
     if parsed.lifeline is not None:
         _watch_lifeline(parsed.lifeline)
     restrict_file_modes(config.data_dir)
@@ -143,10 +144,12 @@ def _check_bootstrap_secret(config: ServerConfig) -> None:
     check_bootstrap_secret(config, is_new=is_new, has_bootstrapped=has_bootstrapped)
 
 
-def _prepare_tls(config: ServerConfig) -> None:
+def _prepare_tls(config: ServerConfig) -> Certificate:
     """Load the TLS files, or the library that generates a certificate. Raises TlsError."""
+    certificate = Certificate(TlsFiles(config.tls_cert, config.tls_key, config.tls_ca), MonotonicClock())
     if config.tls_cert or not config.is_on_loopback:  # on loopback, TLS may never be used
-        Certificate(TlsFiles(config.tls_cert, config.tls_key, config.tls_ca), MonotonicClock()).load()
+        certificate.load()
+    return certificate
 
 
 async def _run(config: ServerConfig, make_server: Callable[[], ReplicaServer]) -> int:
