@@ -22,7 +22,7 @@ const isDenied = (status) => !status.reachable && status.replicas.some((row) => 
 function verdictOf({ status, problems }) {
   if (isDenied(status)) return ["bad", "Access denied"];
   if (status.leader === null) return ["bad", "Unavailable"];
-  return problems.length ? ["warn", "Degraded"] : ["good", "Healthy"];
+  return problems.some((problem) => !problem.is_advisory) ? ["warn", "Degraded"] : ["good", "Healthy"];
 }
 
 function summaryOf(status, replicas) {
