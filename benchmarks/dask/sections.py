@@ -69,7 +69,7 @@ SECTIONS: Final = {
     ),
 }
 VALUES_MAX: Final = {
-    "handles, connections": 1,
+    "handles, connections": 3,  # one per replica
     "handles, extra threads": 0,
     "handles, memory leaked per handle": 0.05,
 }

@@ -26,10 +26,10 @@ pytest_plugins = ["dask_fixtures"]
 
 
 def connections_of(pid: int, cluster: LocalCluster) -> int:
-    """Count a process's established connections to the replicas."""
-    ports = {int(address.rpartition(":")[2]) for address in cluster.addresses}
+    """Count a process's connections to the leader, where each client has one; the others are standbys."""
+    port = int(cluster.addresses[cluster.leader()].rpartition(":")[2])
     found = psutil.Process(pid).net_connections(kind="tcp")
-    return sum(1 for one in found if one.raddr and one.raddr.port in ports and one.status == "ESTABLISHED")
+    return sum(1 for one in found if one.raddr and one.raddr.port == port and one.status == "ESTABLISHED")
 
 
 def use_many(names: list[str]) -> tuple[int, int]:

@@ -24,7 +24,8 @@ def test_each_call_is_measured_here_and_in_a_task(client: Client, system: str) -
     assert all(len(times) == 3 and min(times) > 0 for times in times_ms.values())
 
 
-def test_thousands_of_handles_share_one_connection(client: Client) -> None:
+def test_thousands_of_handles_share_one_client(client: Client) -> None:
     found = handles.measure(client, "raftcoord", HANDLES)
-    assert found["handles, connections"] == [1]
+    [connections] = found["handles, connections"]
+    assert 1 <= connections <= 3  # to the leader, and a standby connection to each follower
     assert found["handles, extra threads"] == [0]

@@ -19,6 +19,7 @@ from jepsen_tests.releases import PUBLISHED, is_in_git_history, unpack
 from jepsen_tests.settings import Settings
 from jepsen_tests.snapshots import compare_states
 from raftcoord.admin.admin import Admin, Comparison
+from raftcoord import aio
 from raftcoord.local.lifeline import Lifeline
 
 FIRST = next(iter(PUBLISHED))
@@ -35,6 +36,9 @@ async def carry_out(
     scene = FaultContext(cluster, crowd, Random(1), duration_s=0)
     try:
         await cluster.heal()
+        if code != ROOT:  # a later release would bootstrap an unused cluster at its own version
+            async with aio.Client([replica.address for replica in cluster.replicas]) as client:
+                await aio.Variable("used", client=client).set(True)
         texts = [await FAMILIES[family].faults[fault](scene) for family, fault in faults]
         await verify(cluster)
         await cluster.heal()

@@ -56,7 +56,11 @@ SOON = {  # by profile: the first seed that catches each variant
         "truncate_on_match": 4,
         "older_snapshot_installed": 1,
     },
-    "long_tails": {"chunk_commits_unverified": 3, "lost_batches_keep_their_room": 1, "term_check_skipped": 14},
+    "long_tails": {
+        "chunk_commits_unverified": 3,
+        "lost_batches_keep_their_room": 1,
+        "term_check_skipped": 14,
+    },
     "half_joined": {"learners_refuse_their_vote": 3},
     "damages": {
         "given_up_state_stays": 8,
