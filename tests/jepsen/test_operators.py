@@ -18,8 +18,8 @@ from jepsen_tests.nemesis.operator import verify
 from jepsen_tests.releases import PUBLISHED, is_in_git_history, unpack
 from jepsen_tests.settings import Settings
 from jepsen_tests.snapshots import compare_states
-from raftcoord.admin.admin import Admin, Comparison
 from raftcoord import aio
+from raftcoord.admin.admin import Admin, Comparison
 from raftcoord.local.lifeline import Lifeline
 
 FIRST = next(iter(PUBLISHED))
