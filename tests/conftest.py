@@ -40,6 +40,7 @@ SLOW: Final = frozenset(
         "integration/test_celery_limits.py",
         "integration/test_celery_operations.py",
         "integration/test_celery_workers.py",
+        "integration/test_console_page.py",
         "integration/test_first_release.py",
         "integration/test_haproxy.py",
         "integration/test_other_systems.py",
