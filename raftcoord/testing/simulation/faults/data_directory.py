@@ -80,6 +80,8 @@ def _restore_old_copy(nemesis: Nemesis, host: CheckedHost, copy: dict[str, bytes
     if host.is_corrupt:  # the copy would hide the corruption, allowing a second disk to be corrupted
         return
     heals = bool(fault.options.get("heals"))
+    if heals and (host.join or "~" in host.replica_id):
+        return  # the checkers recognize a rejoin by its join marker, which this copy already has
     if heals and not (can_auto_heal(nemesis.world, host) and _has_recorded_location(copy, host.replica_id)):
         return
     nemesis.world.trace("fault", f"{host.name} is rolled back to an old data directory")
