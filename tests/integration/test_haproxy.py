@@ -36,7 +36,7 @@ class Balanced(Replicas):
 
     def start_haproxy(self) -> None:
         assert HAPROXY is not None
-        (config,) = re.findall(r"```haproxy\n(.*?)```", PAGE.read_text("utf-8"), re.DOTALL)
+        (config,) = re.findall(r"```text\n(.*?)```", PAGE.read_text("utf-8"), re.DOTALL)
         config = config.replace("10.0.0.100:7400", self.balancer)
         for number, name in enumerate(NAMES, 1):
             server = f"{self.clients[name]} port {self._http[name].rpartition(':')[2]}"
