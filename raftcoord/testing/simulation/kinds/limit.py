@@ -195,7 +195,9 @@ class Limits(ObjectKind):
             first = limit.wait_queue[0]
             if first.is_legacy or (first.session, first.sequence) != own or limit.first_us() > self._now_us:
                 return None
-            return Code.OK, self._charge_first(limit)
+            empty_us = self._charge_first(limit)
+            self._release_legacy_waiters(name)  # a faster rate can make the waiters behind it due as well
+            return Code.OK, empty_us
         limit = self._open(operation)
         wait_ms = limit.wait_ms(operation.cost, self._now_us)
         if not wait_ms:
