@@ -1,53 +1,31 @@
 """Celery edge cases: late bindings, long-running and resent chords, and a full store."""
 
-import contextlib
-import uuid
 from types import SimpleNamespace
 
 import pytest
-from celery import Celery, group, states
+from celery import group, states
 from celery.schedules import crontab
+from celery_apps import app_at, beat_of, names_in
 from full_store import full_store
 from kombu import Exchange
 from kombu import Queue as KombuQueue
 from kombu.common import Broadcast
 from waiting import eventually
 
-from benchmarks.tasks.app import add
 from raftcoord import Queue, StoreFull
-from raftcoord.celery.beat import RETRY_S, Scheduler
+from raftcoord.celery.beat import RETRY_S
 
 pytest_plugins = ["cluster_fixtures"]
 
 
-@contextlib.contextmanager
-def app_at(cluster):
-    url = f"raftcoord://{cluster.address}/{uuid.uuid4().hex}"
-    with Celery("shop", broker=url, backend="raftcoord://", set_as_current=False) as app:
-        app.task(name="add", shared=False)(add)
-        with contextlib.closing(app.backend.client):
-            yield app
-
-
 @pytest.fixture
 def app(cluster):
-    with app_at(cluster) as app:
+    with app_at(cluster.address) as app:
         yield app
 
 
 def waiting_in(app, queue):
     return Queue(f"queues/{queue}", client=app.backend.client).qsize()
-
-
-def names_in(app, folder):
-    return sorted({one.name for one in app.backend.client.names(folder)})
-
-
-def beat_of(app, **entries):
-    app.conf.beat_schedule = {
-        name: {"task": "add", "args": (0, 0), **entry} for name, entry in entries.items()
-    }
-    return contextlib.closing(Scheduler(app))
 
 
 def end_member(app, number):
@@ -108,7 +86,7 @@ def full(app, **options):
 
 
 def test_a_new_consumer_can_empty_a_full_store(small_cluster):
-    with app_at(small_cluster) as app:
+    with app_at(small_cluster.address) as app:
         app.tasks["add"].delay(1, 2)
         with full(app, is_overfull=True), app.connection() as connection:
             with connection.SimpleQueue(app.amqp.queues["celery"]) as queue:
@@ -119,7 +97,7 @@ def test_a_new_consumer_can_empty_a_full_store(small_cluster):
 
 def test_beat_waits_for_room_in_a_full_store(small_cluster):
     entry = {"schedule": 3600, "options": {"queue": "first"}}
-    with app_at(small_cluster) as app:
+    with app_at(small_cluster.address) as app:
         with beat_of(app, prices=entry) as beat:
             beat.tick()
         with beat_of(app, prices={**entry, "options": {"queue": "second"}}) as beat:

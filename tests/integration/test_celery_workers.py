@@ -4,7 +4,6 @@ import contextlib
 import random
 import signal
 import threading
-import uuid
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
@@ -12,6 +11,7 @@ import celery.exceptions
 import pytest
 from celery import chain, chord, group, states
 from celery.beat import BeatLazyFunc
+from celery_apps import app_at, beat_of
 from waiting import eventually
 
 from benchmarks.tasks import crashes
@@ -19,7 +19,6 @@ from benchmarks.tasks.app import make_app
 from benchmarks.tasks.brokers import Broker, Program, raftcoord_broker
 from raftcoord import Queue, Schedule
 from raftcoord.celery import waiting
-from raftcoord.celery.beat import Scheduler
 from raftcoord.celery.messages import decode_message
 
 pytest_plugins = ["cluster_fixtures"]
@@ -27,19 +26,11 @@ pytest_plugins = ["cluster_fixtures"]
 WAIT_S = 60
 
 
-@contextlib.contextmanager
-def app_at(cluster):
-    with make_app(f"raftcoord://{cluster.address}/{uuid.uuid4().hex}") as app:
-        app.conf.result_backend = "raftcoord://"
-        yield app
-        app.backend.client.close()
-
-
 @pytest.fixture(scope="module")
 def served(cluster, tmp_path_factory, no_client_is_left):
     """An app with one prefork worker."""
     folder = tmp_path_factory.mktemp("celery")
-    with app_at(cluster) as app:
+    with app_at(cluster.address, make_app) as app:
         broker, options = Broker(app.conf.broker_url, cluster.address), ("-c2", "-nw@test", "--task-events")
         program = Program(broker, folder / "log", "worker", *options, NOTES=str(folder / "notes"))
         with contextlib.closing(program):
@@ -52,7 +43,7 @@ def served(cluster, tmp_path_factory, no_client_is_left):
 @pytest.fixture
 def app(cluster):
     """An app without a worker."""
-    with app_at(cluster) as app:
+    with app_at(cluster.address, make_app) as app:
         yield app
 
 
@@ -194,13 +185,6 @@ def test_a_member_that_runs_again_counts_once_and_completes_its_chord(app, monke
     with ThreadPoolExecutor(4) as threads:
         list(threads.map(again, (0, 0, 1, 2)))
     assert tasks_in(app) == ["([0, 1, 2], [])"]
-
-
-def beat_of(app, **entries):
-    app.conf.beat_schedule = {
-        name: {"task": "add", "args": (0, 0), **entry} for name, entry in entries.items()
-    }
-    return contextlib.closing(Scheduler(app))
 
 
 def test_the_cluster_runs_entries_without_beat_and_the_newest_beat_decides(app, caplog):
