@@ -38,6 +38,7 @@ SLOW: Final = frozenset(
         "integration/test_alerts_fire.py",
         "integration/test_backup.py",
         "integration/test_celery_limits.py",
+        "integration/test_celery_main_loop.py",
         "integration/test_celery_operations.py",
         "integration/test_celery_workers.py",
         "integration/test_console_page.py",

@@ -46,6 +46,7 @@ HELD_MAX: Final = 10_000  # hard limit on unsettled messages, whatever the prefe
 # Acknowledgements linger this long, or until half of the prefetch limit is reached. They then share one log
 # entry with the next claim: for short tasks, an fsync on three replicas would cost more than the work.
 LINGER_S: Final = 0.005
+FLUSH_TIMEOUT_S: Final = 5.0  # an outage must not delay a shutdown; the calls continue in the background
 
 Claim = aio.Claim[Any]
 SettleAction = Callable[[Claim], Coroutine[Any, Any, object]]
@@ -154,12 +155,12 @@ class Prefetcher:
             _on_loop(self._schedule_acks)
 
     def flush(self) -> None:
-        """Send lingering acknowledgements, and wait for all responses."""
+        """Send lingering acknowledgements, and wait up to `FLUSH_TIMEOUT_S` for all responses."""
         if self._pending_acks or self._settle_tasks:
             self._run(self._flush())
 
     def close(self) -> None:
-        """Stop claiming, requeue all unsettled messages, and wait for all responses."""
+        """Stop claiming, requeue all unsettled messages, and wait as `flush` does."""
         self.consume(())
         self._run(self._requeue_all())
 
@@ -272,7 +273,7 @@ class Prefetcher:
     async def _flush(self) -> None:
         self._send_pending_acks()
         if self._settle_tasks:
-            await asyncio.wait(self._settle_tasks)
+            await asyncio.wait(self._settle_tasks, timeout=FLUSH_TIMEOUT_S)
 
     def _fail(self, error: RaftcoordError) -> None:
         self._failure = error

@@ -18,6 +18,7 @@ try:
     from celery import group, signals
     from celery.app import utils as app_utils
     from celery.backends.rpc import RPCBackend
+    from celery.result import ResultSet
     from kombu.transport import TRANSPORT_ALIASES
     from kombu.utils import url as kombu_url
 except ImportError as error:
@@ -28,6 +29,7 @@ from raftcoord.celery.control import reply_queue_ttl_ms
 from raftcoord.celery.publishing import pipeline
 from raftcoord.celery.quota import mark_main_loop
 from raftcoord.celery.routing import TEMPORARY_MS
+from raftcoord.celery.waiting import throw_if_any_failed
 
 __all__ = ["pipeline"]
 
@@ -35,6 +37,7 @@ TRANSPORT_ALIASES["raftcoord"] = "raftcoord.celery.transport:Transport"
 
 _apply_group = group.apply_async
 _store_reply = RPCBackend.store_result
+_maybe_throw = ResultSet.maybe_throw
 _sanitize_url = kombu_url.sanitize_url
 
 
@@ -55,6 +58,13 @@ def _store_expiring_reply(backend: Any, *args: Any, **kwargs: Any) -> Any:
         reply_queue_ttl_ms.reset(token)
 
 
+@functools.wraps(_maybe_throw)
+def _maybe_throw_in_one_read(results: Any, callback: Any = None, propagate: bool = True) -> None:
+    """Check a group for failures. While it waits for a chord, Celery would read each member in turn."""
+    if callback is not None or not throw_if_any_failed(results, propagate=propagate):
+        _maybe_throw(results, callback, propagate)
+
+
 def _sanitize_any_url(url: Any, mask: str = "**") -> Any:
     """Mask a URL's credentials. kombu's parser fails on several hosts, and shows `TOKEN@host`."""
     is_ours = isinstance(url, str) and url.startswith(SCHEME)
@@ -69,6 +79,7 @@ def _prepare_worker(sender: Any, **_: Any) -> None:
 
 group.apply_async = _apply_group_in_pipeline
 RPCBackend.store_result = _store_expiring_reply
+ResultSet.maybe_throw = _maybe_throw_in_one_read
 kombu_url.sanitize_url = app_utils.sanitize_url = _sanitize_any_url
 signals.worker_init.connect(_prepare_worker)
 signals.worker_ready.connect(mark_main_loop)

@@ -3,20 +3,24 @@
 Invariants:
   1. A SUCCESS result is never overwritten, even if two workers run the same task concurrently.
   2. Writes are retried during an outage according to the retry policy, so every write is idempotent.
-  3. A result that is too large for a variable is stored in chunks (`chunks.py`). Metadata never makes a task
-     fail, and a failure can always be stored.
+  3. A result or saved group that is too large for a variable is stored in chunks (`chunks.py`). Metadata
+     never makes a task fail, and a failure can always be stored.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import functools
 from collections.abc import Callable, Coroutine, Iterable, Iterator
+from contextvars import ContextVar
 from typing import Any, Final, TypeVar
 
 from celery import states
 from celery.backends.asynchronous import AsyncBackendMixin
 from celery.backends.base import BaseKeyValueStoreBackend
 from celery.exceptions import BackendStoreError
+from celery.result import result_from_tuple
 from celery.utils.log import get_logger
 from kombu.exceptions import KombuError
 from kombu.utils.encoding import bytes_to_str
@@ -25,22 +29,38 @@ from kombu.utils.functional import retry_over_time
 from raftcoord import UNSET, Client, aio
 from raftcoord.brokers.clients import SCHEME, client_for_config, raise_outages_as, redact_url
 from raftcoord.celery import chunks, quota
-from raftcoord.celery.chords import Chord
+from raftcoord.celery.chords import JOINT_BYTES_MAX, Chord
 from raftcoord.celery.settings import backend_settings
 from raftcoord.celery.waiting import ResultConsumer, StoredResult
 from raftcoord.client.timeouts import parse_timeout
-from raftcoord.protocol.errors import StoreFull, ValueTooLarge
+from raftcoord.protocol.errors import NoAnswer, StoreFull, ValueTooLarge
 
 logger = get_logger(__name__)
 
 RESULTS: Final = "results/"
 _CHUNKS: Final = "chunks/results/"
-_CHUNKS_EXTRA_TTL_S: Final = 60.0  # chunks are written first, and must outlast their result
+_GROUP_CHUNKS: Final = "chunks/groups/"
+CHUNKS_EXTRA_TTL_S: Final = 60.0  # chunks are written first, and must outlast their result
 _BULKY_METADATA: Final = {"children": (), "args": None, "kwargs": None}  # with their replacements
 READ_TIMEOUT_S: Final = 5.0  # for `ready()` and `state`, which take no timeout
 _READS_MAX: Final = 1000  # concurrent reads
 
 _T = TypeVar("_T")
+
+
+class _EndingMember:
+    """A chord member that is being marked as done.
+
+    Attributes:
+        is_complete: None until its part is stored with its result; then, whether its chord may be complete.
+    """
+
+    def __init__(self, request: Any) -> None:
+        self.request = request
+        self.is_complete: bool | None = None
+
+
+_ending_member: Final[ContextVar[_EndingMember | None]] = ContextVar("raftcoord_member", default=None)
 
 
 class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
@@ -104,11 +124,8 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
     def _read(self, keys: Iterable[str], timeout_s: float | None = None) -> list[StoredResult | None]:
         variables = [self.variable(key) for key in keys]
         timeout_s = timeout_s or self._read_timeout_s or None
-        try:
-            with raise_outages_as():
-                values = self.client.run(_read_values(variables, timeout_s)) if variables else []
-        except TimeoutError:
-            raise ConnectionError(f"the result backend did not respond within {timeout_s:g} s") from None
+        with raise_outages_as():
+            values = self.client.run(_read_values(variables, timeout_s)) if variables else []
         return [None if value is None else StoredResult(*value) for value in values]
 
     def read_results(
@@ -146,6 +163,20 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
             yield task_id, meta
         yield from ((task_id, member._cache) for task_id, member in remaining.items() if member._cache)
 
+    def mark_as_done(self, task_id: str, result: Any, request: Any = None, *args: Any, **kwargs: Any) -> None:
+        is_member = request and request.chord and request.group and request.id == task_id
+        token = _ending_member.set(_EndingMember(request) if is_member else None)
+        try:
+            super().mark_as_done(task_id, result, request, *args, **kwargs)
+        finally:
+            _ending_member.reset(token)
+
+    def mark_as_failure(self, task_id: str, *args: Any, **kwargs: Any) -> None:
+        # If storing a result fails, Celery stores that failure after it has cleared the current task.
+        is_running = getattr(kwargs.get("request"), "called_directly", True) is False
+        with quota.finishing_task() if is_running else contextlib.nullcontext():
+            super().mark_as_failure(task_id, *args, **kwargs)
+
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **_: Any
     ) -> Any:
@@ -155,9 +186,16 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
         ttl_s = (self._failure_expires if state == states.FAILURE else self.expires) or None
         try:
             stored = StoredResult(state, self._encode_meta(meta, ttl_s))
-            unused = self.with_retries(
-                lambda: self.client.run(_set_unless_succeeded(variable, stored, ttl_s))
-            )
+            store = _set_unless_succeeded
+            if (member := _member_of(request)) is not None and _can_share_write(stored):
+                chord = Chord(self, request.group)
+                member.is_complete = self.with_retries(
+                    lambda: chord.store_with_result(request, result, variable, list(stored), ttl_s)
+                )
+                if member.is_complete is not None:
+                    return result
+                store = _replace_unless_succeeded
+            unused = self.with_retries(lambda: self.client.run(store(variable, stored, ttl_s)))
         except (ValueTooLarge, StoreFull) as error:
             raise BackendStoreError(str(error), state=state, task_id=task_id) from error
         self._delete_chunks(unused)
@@ -175,14 +213,15 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
             return self._encode_meta(brief, ttl_s)
         if chunks.is_too_large(encoded) and meta["status"] in states.EXCEPTION_STATES:
             return self.encode(self._with_error(brief, str(chunks.too_large_error(encoded))))
-        chunks_ttl_s = ttl_s and ttl_s + _CHUNKS_EXTRA_TTL_S
-        reference = self.with_retries(
-            lambda: chunks.write_chunks(self.client, _CHUNKS, encoded, chunks_ttl_s)
-        )
-        stub = {**brief, chunks.REFERENCE_KEY: list(reference)}
+        stub = {**brief, **self._write_chunks(_CHUNKS, encoded, ttl_s)}
         if chunks.size_of(encoded_stub := self.encode(stub)) <= chunks.INLINE_BYTES_MAX:
             return encoded_stub
         return self.encode(self._with_error(stub, chunks.unreadable_message("the result")))
+
+    def _write_chunks(self, prefix: str, encoded: Any, ttl_s: float | None) -> dict[str, Any]:
+        """Store chunks for a variable with this TTL, and return the part of the stub that refers to them."""
+        write = functools.partial(chunks.write_chunks, self.client, prefix, encoded, _chunks_ttl_s(ttl_s))
+        return {chunks.REFERENCE_KEY: list(self.with_retries(write))}
 
     def _with_error(self, meta: dict[str, Any], text: str) -> dict[str, Any]:
         """Return `meta` with an error in place of its result. An unfinished task keeps its state."""
@@ -190,23 +229,58 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
         error = self.prepare_exception(BackendStoreError(text)) if status in states.EXCEPTION_STATES else None
         return {**meta, "status": status, "result": error, "traceback": None}
 
-    def decode_result(self, payload: Any) -> Any:
+    def _decode_whole(self, payload: Any) -> Any:
+        """Decode a stored value. If it is a stub, return the data of its chunks, unless they are gone."""
         meta = self.decode(payload)
         if (reference := meta.pop(chunks.REFERENCE_KEY, None)) is not None:
             encoded = self.with_retries(lambda: chunks.Chunks(*reference).read(self.client))
             meta = meta if encoded is None else self.decode(encoded)
-        return self.meta_from_decoded(meta)
+        return meta
+
+    def decode_result(self, payload: Any) -> Any:
+        return self.meta_from_decoded(self._decode_whole(payload))
 
     def _delete_chunks(self, stored: StoredResult | None) -> None:
-        """Delete the chunks of a result that is no longer stored, if it has any."""
-        if stored is None or stored.state is None:
+        """Delete the chunks of a result or group that is no longer stored, if it has any."""
+        if stored is None or stored.encoded is None:
             return
         try:
-            reference = self.decode(stored.encoded).get(chunks.REFERENCE_KEY)
+            meta = self.decode(stored.encoded)
         except KombuError:  # written with another serializer: any chunks are left to expire
             return
-        if reference is not None:
+        if isinstance(meta, dict) and (reference := meta.get(chunks.REFERENCE_KEY)) is not None:
             self.with_retries(lambda: chunks.Chunks(*reference).delete(self.client))
+
+    # Saved groups
+
+    def _save_group(self, group_id: str, result: Any) -> Any:
+        key, encoded = self.get_key_for_group(group_id), self.encode({"result": result.as_tuple()})
+        if chunks.is_too_large(encoded):
+            raise BackendStoreError(f"cannot save group {group_id}: {chunks.too_large_error(encoded)}")
+        if chunks.size_of(encoded) > chunks.INLINE_BYTES_MAX:
+            # The stub has no "result", so release 0.3.0 fails instead of restoring an empty group.
+            prefix = f"{_GROUP_CHUNKS}{group_id}/"
+            encoded = self.encode(self._write_chunks(prefix, encoded, self.expires or None))
+        (replaced,) = self.with_retries(lambda: self._read([key]))
+        self.set(key, encoded)
+        self._delete_chunks(replaced)
+        return result
+
+    def _restore_group(self, group_id: str) -> Any:
+        tried = None
+        # If the chunks are gone, read again: the group may have been saved again meanwhile.
+        while (encoded := self.get(self.get_key_for_group(group_id))) and encoded != tried:
+            meta, tried = self._decode_whole(encoded), encoded
+            if "result" in meta:
+                return {**meta, "result": result_from_tuple(meta["result"], self.app)}
+        return None
+
+    async def touch_group(self, group_id: str, ttl_s: float | None) -> None:
+        """Set the TTL of a saved group and its chunks, if it exists."""
+        variable = self.variable(self.get_key_for_group(group_id))
+        if await variable.touch(ttl_s):
+            async for chunk in variable.client.names(f"{_GROUP_CHUNKS}{group_id}/", kind="variable"):
+                await aio.Variable[bytes](chunk.name, client=variable.client).touch(_chunks_ttl_s(ttl_s))
 
     # Chords
 
@@ -220,8 +294,24 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
         self.with_retries(lambda: Chord(self, group_id).add_member(result.id))
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
-        if request.group and request.id:
+        if (member := _member_of(request)) is not None and member.is_complete is not None:
+            if member.is_complete:
+                self.with_retries(lambda: Chord(self, request.group).finish(request))
+        elif request.group and request.id:
             self.with_retries(lambda: Chord(self, request.group).record_part(request, state, result))
+
+
+def _member_of(request: Any) -> _EndingMember | None:
+    member = _ending_member.get()
+    return member if member is not None and member.request is request else None
+
+
+def _can_share_write(stored: StoredResult) -> bool:
+    return stored.state == states.SUCCESS and chunks.size_of(stored.encoded) <= JOINT_BYTES_MAX
+
+
+def _chunks_ttl_s(ttl_s: float | None) -> float | None:
+    return ttl_s and ttl_s + CHUNKS_EXTRA_TTL_S
 
 
 async def _read_values(variables: list[aio.Variable[Any]], timeout_s: float | None) -> list[Any]:
@@ -229,8 +319,13 @@ async def _read_values(variables: list[aio.Variable[Any]], timeout_s: float | No
     values = []
     for first in range(0, len(variables), _READS_MAX):
         reads = [variable.get(default=None) for variable in variables[first : first + _READS_MAX]]
-        async with asyncio.timeout(timeout_s):
-            values += [await reads[0]] if len(reads) == 1 else await asyncio.gather(*reads)
+        try:
+            async with asyncio.timeout(timeout_s) as limit:
+                values += [await reads[0]] if len(reads) == 1 else await asyncio.gather(*reads)
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            raise NoAnswer(f"the result backend did not respond within {timeout_s:g} s") from None
     return values
 
 
@@ -242,10 +337,16 @@ async def _set_unless_succeeded(
     Returns:
         The result that was replaced or discarded, if any.
     """
-    value = list(stored)
-    if await variable.compare_and_set(UNSET, value, ttl=ttl_s):
+    if await variable.compare_and_set(UNSET, list(stored), ttl=ttl_s):
         return None
-    previous = stored
+    return await _replace_unless_succeeded(variable, stored, ttl_s)
+
+
+async def _replace_unless_succeeded(
+    variable: aio.Variable[Any], stored: StoredResult, ttl_s: float | None
+) -> StoredResult | None:
+    """Like `_set_unless_succeeded`, for a variable that is probably set."""
+    value, previous = list(stored), stored
 
     def replace(current: Any) -> Any:
         nonlocal previous

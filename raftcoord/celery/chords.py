@@ -18,6 +18,7 @@ Invariants:
      `ended`.
   3. Finishing members renew the TTL of the chord's objects, so a chord may run longer than the TTL. Each
      process does so at most once per `_RENEWAL_FRACTION` of the TTL, so most members cost one write.
+  4. That write also stores the member's result, if the result is small and the task had no state yet.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ import contextlib
 import math
 import time
 from collections import OrderedDict
+from collections.abc import Awaitable
 from typing import Any, Final
 
 from celery import states
@@ -40,11 +42,15 @@ from raftcoord import Lock, LockLost, Queue, ValueTooLarge, Variable, aio
 from raftcoord.brokers.clients import raise_outages_as
 from raftcoord.celery import chunks
 from raftcoord.objects.queue.operations import Put
+from raftcoord.objects.store.operations import Commit, Is
+from raftcoord.objects.variable.handle import parse_ttl_ms
+from raftcoord.objects.variable.operations import Set
 from raftcoord.protocol.values import pack_name
 
 logger = get_logger(__name__)
 
 _LAST_INDEX: Final = 2**62  # sorts members without a group index last
+JOINT_BYTES_MAX: Final = 64 * 1024  # the largest result that shares a transaction with its part
 _RENEWAL_FRACTION: Final = 0.01
 _RENEWALS_MAX: Final = 1000  # chords whose last renewal is remembered; the others are renewed again
 
@@ -89,25 +95,55 @@ class Chord:
 
     def record_part(self, request: Any, state: str, result: Any) -> None:
         """Record a finished member's result, and send the callback if the chord is complete."""
-        index = _LAST_INDEX if request.group_index is None else request.group_index
         try:
-            is_complete = self._store_part(request.id, index, state, result)
+            is_complete = self._store_part(request, state, result)
         except ValueTooLarge as error:  # record a failure, or the callback would never be sent
-            is_complete = self._store_part(request.id, index, states.FAILURE, ChordError(str(error)))
+            is_complete = self._store_part(request, states.FAILURE, ChordError(str(error)))
         if is_complete:
-            with contextlib.suppress(LockLost), Lock(self._prefix + "ending", client=self._client):
-                self._complete(maybe_signature(request.chord, app=self._backend.app))
+            self.finish(request)
 
-    def _store_part(self, task_id: str, index: int, state: str, result: Any) -> bool:
-        encoded = self._backend.encode([task_id, state, self._backend.encode_result(result, state)])
+    def store_with_result(
+        self, request: Any, result: Any, variable: aio.Variable[Any], value: Any, ttl_s: float | None
+    ) -> bool | None:
+        """Store a successful member's part and set its result variable, in one transaction (invariant 4).
+
+        Returns:
+            Whether to call `finish`, or None if nothing was stored, as when the variable is already set.
+        """
+        encoded = self._backend.encode([request.id, states.SUCCESS, result])
+        if chunks.size_of(encoded) > JOINT_BYTES_MAX:
+            return None
+        store = Set(variable._key, variable._pack(value), parse_ttl_ms(ttl_s))
+        commit = Commit([Is(variable._key, None)], [store, self._put_operation(request, encoded)])
+
+        async def put() -> int | None:  # unlike `transact`, the operation returns each change's result
+            code, results = await self._client.aio.request(commit, None)
+            return None if code else results[1]
+
+        is_complete: bool | None = self._client.run(self._put_and_count(put()))
+        return is_complete
+
+    def finish(self, request: Any) -> None:
+        """Send the callback and delete the chord's objects, if the chord is complete."""
+        with contextlib.suppress(LockLost), Lock(self._prefix + "ending", client=self._client):
+            self._complete(maybe_signature(request.chord, app=self._backend.app))
+
+    def _store_part(self, request: Any, state: str, result: Any) -> bool:
+        encoded = self._backend.encode([request.id, state, self._backend.encode_result(result, state)])
         if chunks.size_of(encoded) > chunks.INLINE_BYTES_MAX:
             ttl_s = self._ttl_s and max(self._ttl_s, chunks.IN_TRANSIT_TTL_S)
             reference = chunks.write_chunks(self._client, self._prefix + "chunks/", encoded, ttl_s)
             error = self._backend.prepare_exception(ChordError(chunks.unreadable_message("the result")))
-            stub_id = {"id": task_id, chunks.REFERENCE_KEY: list(reference)}
+            stub_id = {"id": request.id, chunks.REFERENCE_KEY: list(reference)}
             encoded = self._backend.encode([stub_id, states.FAILURE, error])
-        is_complete: bool = self._client.run(self._put_and_count([index, encoded], task_id))
-        return is_complete
+        put = self._aio_queue("parts")._call(self._put_operation(request, encoded), None)
+        return bool(self._client.run(self._put_and_count(put)))
+
+    def _put_operation(self, request: Any, encoded: Any) -> Put:
+        """Return the put of a part. Its result is the queue's new length, or 0 for a duplicate."""
+        parts = self._aio_queue("parts")
+        index = _LAST_INDEX if request.group_index is None else request.group_index
+        return Put(parts._key, [parts._pack([index, encoded])], key=pack_name(request.id), wait=False)
 
     def _aio_variable(self, name: str) -> aio.Variable[Any]:
         return aio.Variable(self._prefix + name, client=self._client.aio)
@@ -119,25 +155,25 @@ class Chord:
         added = self._aio_queue("added")
         await asyncio.gather(added.put(None, 0, key=task_id), self._renew_queue(added))
 
-    async def _put_and_count(self, item: Any, task_id: str) -> bool:
-        """Store a part. Return whether the chord may be complete or has already ended."""
-        parts = self._aio_queue("parts")
-        # Unlike `Queue.put`, the operation returns the queue's new length, or 0 for a duplicate.
-        put = Put(parts._key, [parts._pack(item)], key=pack_name(task_id), wait=False)
+    async def _put_and_count(self, put: Awaitable[int | None]) -> bool | None:
+        """Store a part. Return whether the chord may be complete or has ended, or None if `put` does."""
+        size_variable = self._aio_variable("size")
         renewals = [self._renew()] if self._is_renewal_due() else []
-        count, size, *_ = await asyncio.gather(
-            parts._call(put, None), self._aio_variable("size").get(default=None), *renewals
-        )
+        count, size, *_ = await asyncio.gather(put, size_variable.get(default=None), *renewals)
+        if count is None:
+            return None
         # A count of 1 is a new queue, which has no TTL yet, and may belong to a chord that has already ended.
         if count <= 1 and not renewals:
             await self._renew()
-        if size is not None and 1 < count < size:
-            return False
-        # Read the size again: it may have been set, and the last member counted, just before this put.
+        if count > 1:
+            if size is None:  # it may have been set, and the last member counted, just before this put
+                size = await size_variable.get(default=None)
+            if size is None or count < size:
+                return False
         count, added, size, ended = await asyncio.gather(
-            parts.qsize(),
+            self._aio_queue("parts").qsize(),
             self._aio_queue("added").qsize(),
-            self._aio_variable("size").get(default=None),
+            size_variable.get(default=None),
             self._aio_variable("ended").get(default=False),
         )
         return bool(ended or (size is not None and count >= size + added))
@@ -171,7 +207,7 @@ class Chord:
         """Renew the TTL of the saved header, if any, so that it outlasts the chord and its results."""
         backend = self._backend
         ttl_s = max(self._ttl_s, backend.expires) if self._ttl_s and backend.expires else None
-        await backend.variable(backend.get_key_for_group(self._group_id)).touch(ttl_s)
+        await backend.touch_group(self._group_id, ttl_s)
 
     def _complete(self, callback: Any) -> None:
         ended = self._variable("ended")

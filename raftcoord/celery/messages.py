@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import time
 import uuid
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from kombu.utils import json
 
@@ -45,23 +46,37 @@ def encode_message(payload: Payload) -> list[Any]:
     return [json.dumps(envelope), body]
 
 
-def encode_task(client: Client, payload: Payload) -> list[Any]:
-    """Convert a task message to a queue item, after moving a body that is too large into chunks.
+class Stub(NamedTuple):
+    """What a message contains in place of a chunked body. A consumer that cannot restore the body sees it.
 
-    The stub names an unregistered task. A worker that cannot restore the body therefore marks the task as
-    failed, with that name as the reason, and does not run it.
+    Attributes:
+        headers: the headers that differ from the message's.
+        ttl_s: how long the chunks are kept if the message is never acknowledged.
     """
+
+    body: str | bytes
+    headers: dict[str, Any]
+    ttl_s: float
+
+
+def task_stub(payload: Payload) -> Stub:
+    """Return a stub that names an unregistered task, which a worker fails with that name as the reason."""
+    headers = payload["headers"]
+    ttl_s = min(IN_TRANSIT_TTL_S + max(0.0, _delay_s(headers.get("eta"))), _SECONDS_MAX)
+    return Stub("", {"task": unreadable_message(f"the message for {headers['task']}")}, ttl_s)
+
+
+def encode_in_chunks(client: Client, payload: Payload, stub_of: Callable[[Payload], Stub]) -> list[Any]:
+    """Convert a message to a queue item, after moving a body that is too large into chunks."""
     item = encode_message(payload)
     if sum(map(size_of, item)) <= INLINE_BYTES_MAX:
         return item
-    headers = payload["headers"]
-    ttl_s = min(IN_TRANSIT_TTL_S + max(0.0, _delay_s(headers.get("eta"))), _SECONDS_MAX)
-    chunks = write_chunks(client, "chunks/messages/", payload["body"], ttl_s)
-    replaced = {name: headers.get(name) for name in ("task", "compression")}
-    reason = unreadable_message(f"the message for {headers['task']}")
-    stub_headers = {**headers, "task": reason, "compression": None}
+    stub = stub_of(payload)
+    chunks = write_chunks(client, "chunks/messages/", payload["body"], stub.ttl_s)
+    headers, changed = payload["headers"], {**stub.headers, "compression": None}
+    reference = [{name: headers.get(name) for name in changed}, *chunks]
     return encode_message(
-        {**payload, "body": "", "headers": stub_headers, REFERENCE_KEY: [replaced, *chunks]}
+        {**payload, "body": stub.body, "headers": headers | changed, REFERENCE_KEY: reference}
     )
 
 
@@ -112,6 +127,12 @@ def _stamp_scheduled_run(payload: Payload, schedule: str, due: str) -> None:
 def is_task(payload: Payload) -> bool:
     """Return whether a message is a task in Celery's protocol 2, the default since Celery 4."""
     return "task" in payload["headers"] and "id" in payload["headers"]
+
+
+def task_id_of(payload: Payload) -> str | None:
+    """Return the id of a message's task, in either protocol."""
+    task_id = payload["headers"].get("id") or payload["properties"].get("correlation_id")
+    return task_id if isinstance(task_id, str) else None
 
 
 def put_options(payload: Payload, queue_ttl_ms: int | None) -> ItemOptions:

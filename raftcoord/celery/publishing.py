@@ -17,8 +17,15 @@ from kombu.exceptions import OperationalError
 
 from raftcoord import Client, Pipeline, Queue
 from raftcoord.brokers.clients import raise_outages_as
-from raftcoord.celery import quota
-from raftcoord.celery.messages import Payload, encode_message, encode_task, is_task, put_options
+from raftcoord.celery import control, quota
+from raftcoord.celery.messages import (
+    Payload,
+    encode_in_chunks,
+    encode_message,
+    is_task,
+    put_options,
+    task_stub,
+)
 from raftcoord.celery.routing import Binding, Target, iter_bindings, queue_handle
 from raftcoord.client import forking
 from raftcoord.client.timeouts import Timeout
@@ -160,14 +167,18 @@ def matching_targets(client: Client, exchange: str, routing_key: str) -> list[Ta
 
 def publish(client: Client, payload: Payload, targets: list[Target], timeout: Timeout) -> None:
     """Publish a message to the target queues with the current thread's publisher."""
-    # Results become the arguments of callbacks and chained tasks, so workers may publish large messages.
+    exchange = payload["properties"]["delivery_info"]["exchange"] or ""
+    stub = None
+    if control.is_control_exchange(exchange):
+        payload, stub = control.compress_if_large(payload), control.stub_of
+    elif is_task(payload) and quota.is_in_worker():  # results become the arguments of callbacks and chains
+        stub = task_stub
     # Each copy has its own chunks, because they are deleted when it is acknowledged.
-    may_be_large = is_task(payload) and quota.is_in_worker()
     messages = [
         OutgoingMessage(
             payload,
             queue_handle(client, target),
-            encode_task(client, payload) if may_be_large else encode_message(payload),
+            encode_message(payload) if stub is None else encode_in_chunks(client, payload, stub),
             put_options(payload, target.message_ttl_ms),
         )
         for target in targets

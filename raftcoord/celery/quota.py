@@ -3,7 +3,8 @@
 Invariants:
   1. A result, chord part or message that a worker writes for a task is never rejected for lack of space. The
      write uses the reserve, and then waits. The task's message stays claimed meanwhile.
-  2. A worker's main loop stops waiting at shutdown, without acknowledging the task.
+  2. The main loop leaves its writes to another thread (`main_loop.py`). A write that it still makes itself,
+     in a user's signal handler, stops waiting at shutdown.
   3. Other publishers get `BrokerFull`, so new work cannot exhaust the reserve.
 """
 
@@ -12,6 +13,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 from contextvars import ContextVar
+from enum import Enum, auto
 from typing import Final
 
 from celery._state import get_current_worker_task
@@ -19,9 +21,25 @@ from kombu.exceptions import OperationalError
 
 from raftcoord import StoreFull
 from raftcoord.brokers.quota import using_reserve
+from raftcoord.celery.control import is_control_exchange
+from raftcoord.client import forking
 
-# The main loop writes for tasks that are revoked, expired, timed out or lost with their process.
-_is_main_loop: Final = ContextVar("raftcoord_is_main_loop", default=False)
+
+class _Role(Enum):
+    """What a worker's thread does while it runs no task."""
+
+    MAIN_LOOP = auto()
+    FINISHING_TASK = auto()
+
+
+_role: Final[ContextVar[_Role | None]] = ContextVar("raftcoord_role", default=None)
+
+
+def _forget_role() -> None:
+    _role.set(None)
+
+
+forking.call_in_child(_forget_role)  # the main loop forks the replacement for a pool process
 
 
 class BrokerFull(StoreFull, OperationalError):
@@ -30,17 +48,49 @@ class BrokerFull(StoreFull, OperationalError):
 
 def mark_main_loop(**_: object) -> None:
     """Record that the current thread runs a worker's main loop."""
-    _is_main_loop.set(True)
+    _role.set(_Role.MAIN_LOOP)
+
+
+@contextlib.contextmanager
+def _in_role(role: _Role) -> Iterator[None]:
+    token = _role.set(role)
+    try:
+        yield
+    finally:
+        _role.reset(token)
+
+
+def as_main_loop() -> contextlib.AbstractContextManager[None]:
+    """Treat this block as part of a worker's main loop, whichever thread runs it."""
+    return _in_role(_Role.MAIN_LOOP)
+
+
+def finishing_task() -> contextlib.AbstractContextManager[None]:
+    """Treat this block as part of an accepted task, although Celery has no current task."""
+    return _in_role(_Role.FINISHING_TASK)
 
 
 def _is_in_task() -> bool:
     task = get_current_worker_task()
-    return task is not None and not task.request.is_eager
+    return (task is not None and not task.request.is_eager) or _role.get() is _Role.FINISHING_TASK
+
+
+def is_main_loop() -> bool:
+    """Return whether the current thread runs a worker's main loop, and not a task of the solo pool."""
+    return _role.get() is _Role.MAIN_LOOP and not _is_in_task()
 
 
 def is_in_worker() -> bool:
     """Return whether the current thread runs a task for a worker, or a worker's main loop."""
-    return _is_in_task() or _is_main_loop.get()
+    return _is_in_task() or is_main_loop()
+
+
+def is_stopping() -> bool:
+    """Return whether this process's worker was told to shut down."""
+    from celery.worker import state  # producers need not import Celery's worker
+
+    # A flag holds the exit code once it is set, which may be 0.
+    return any(flag is not None and flag is not False for flag in (state.should_stop, state.should_terminate))
 
 
 @contextlib.contextmanager
@@ -60,7 +110,7 @@ def task_writes() -> Iterator[None]:
         if _is_in_task():
             with using_reserve(should_wait=lambda: True):
                 yield
-        elif _is_main_loop.get():
+        elif is_main_loop():
             with _waiting_until_shutdown():
                 yield
         else:
@@ -69,13 +119,10 @@ def task_writes() -> Iterator[None]:
 
 @contextlib.contextmanager
 def _waiting_until_shutdown() -> Iterator[None]:
-    from celery.worker import state  # producers need not import Celery's worker
-
-    def is_running() -> bool:  # a flag holds the exit code once it is set, which may be 0
-        return all(flag is None or flag is False for flag in (state.should_stop, state.should_terminate))
+    from celery.worker import state
 
     try:
-        with using_reserve(should_wait=is_running):
+        with using_reserve(should_wait=lambda: not is_stopping()):
             yield
     except StoreFull:
         state.maybe_shutdown()
@@ -91,6 +138,6 @@ def control_writes() -> Iterator[None]:
 
 def message_writes(exchange: str, *, is_task: bool) -> contextlib.AbstractContextManager[None]:
     """Return the quota rules for a message to this exchange."""
-    if exchange.endswith(".pidbox"):
+    if is_control_exchange(exchange):
         return control_writes()
     return task_writes() if is_task or _is_in_task() else _raise_broker_full()

@@ -15,6 +15,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import socket
 import time
@@ -34,10 +35,11 @@ from raftcoord.brokers.clients import (
     raise_outages_as,
     redact_url,
 )
-from raftcoord.brokers.prefetch import Claim, Prefetcher, requeue_claim
+from raftcoord.brokers.prefetch import FLUSH_TIMEOUT_S, Claim, Prefetcher, requeue_claim
 from raftcoord.celery import control, events, publishing, quota, routing
+from raftcoord.celery.background import task_states
 from raftcoord.celery.chunks import Chunks
-from raftcoord.celery.messages import Payload, delivered_payload, is_task, restore_body
+from raftcoord.celery.messages import Payload, delivered_payload, is_task, restore_body, task_id_of
 from raftcoord.celery.routing import QUEUES, TEMPORARY_MS, Binding, Target, queue_handle
 from raftcoord.celery.settings import check_connection, connection_config
 from raftcoord.client import forking
@@ -59,6 +61,14 @@ class _Consumer(NamedTuple):
     callback: Callable[[Any], object]
 
 
+class _Delivery(NamedTuple):
+    """An unacknowledged message."""
+
+    claim: Claim
+    chunks: Chunks | None  # its body, if it is large
+    task_id: str | None
+
+
 def _acknowledge(prefetcher: Prefetcher, claim: Claim, chunks: Chunks | None) -> None:
     """Acknowledge a message without waiting, and delete its chunked body."""
     if chunks is None:
@@ -78,8 +88,7 @@ class Channel(virtual.Channel):
         # Keyed by `no_ack`, because the prefetch limit does not apply to consumers that never acknowledge.
         self._prefetchers: dict[bool, Prefetcher] = {}
         self._dirty_prefetchers: set[bool] = set()  # prefetchers whose queue list is out of date
-        self._unacknowledged: dict[int, Claim] = {}
-        self._chunks: dict[int, Chunks] = {}  # the bodies of large unacknowledged messages
+        self._unacknowledged: dict[int, _Delivery] = {}
 
     # Queues and bindings
 
@@ -145,7 +154,6 @@ class Channel(virtual.Channel):
                 self._event_senders[exchange] = events.EventSender(self._client, exchange)
             self._event_senders[exchange].send(message)
             return
-        message = control.compress_if_large(message, exchange or "")
         with raise_outages_as(), quota.message_writes(exchange or "", is_task=is_task(message)):
             if exchange:
                 targets = publishing.matching_targets(self._client, exchange, routing_key or "")
@@ -235,9 +243,7 @@ class Channel(virtual.Channel):
         if no_ack:
             _acknowledge(prefetcher, claim, chunks)
         else:
-            self._unacknowledged[tag] = claim
-            if chunks is not None:
-                self._chunks[tag] = chunks
+            self._unacknowledged[tag] = _Delivery(claim, chunks, task_id_of(payload))
         return self.Message(payload, channel=self)
 
     def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
@@ -245,15 +251,18 @@ class Channel(virtual.Channel):
             [tag for tag in list(self._unacknowledged) if tag <= delivery_tag] if multiple else [delivery_tag]
         )
         for tag in tags:
-            if (claim := self._unacknowledged.pop(tag, None)) is not None:
-                _acknowledge(self._prefetcher(no_ack=False), claim, self._chunks.pop(tag, None))
+            if (delivery := self._unacknowledged.pop(tag, None)) is not None:
+                claim, chunks, task_id = delivery
+                prefetcher = self._prefetcher(no_ack=False)
+                task_states.after(task_id, functools.partial(_acknowledge, prefetcher, claim, chunks))
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
         if not requeue:
             self.basic_ack(delivery_tag)
-        elif (claim := self._unacknowledged.pop(delivery_tag, None)) is not None:
-            self._chunks.pop(delivery_tag, None)
-            self._prefetcher(no_ack=False).settle(claim, requeue_claim)
+        elif (delivery := self._unacknowledged.pop(delivery_tag, None)) is not None:
+            prefetcher = self._prefetcher(no_ack=False)
+            settle = prefetcher.settle_soon if quota.is_main_loop() else prefetcher.settle
+            task_states.after(delivery.task_id, functools.partial(settle, delivery.claim, requeue_claim))
 
     def basic_recover(self, requeue: bool = False) -> None:
         for tag in list(self._unacknowledged):
@@ -262,7 +271,6 @@ class Channel(virtual.Channel):
     def close(self) -> None:
         self._by_tag.clear()
         self._unacknowledged.clear()
-        self._chunks.clear()
         for prefetcher in self._prefetchers.values():
             prefetcher.close()
         for sender in self._event_senders.values():
@@ -371,7 +379,7 @@ class Transport(virtual.Transport):
         self._sockets = None
         if bindings and self.raftcoord.state is ClientState.CONNECTED and not is_exiting():
             with contextlib.suppress(RaftcoordError):  # otherwise they expire with the session
-                self._delete(bindings)
+                self._delete(bindings, FLUSH_TIMEOUT_S)
 
     # Queues and bindings
 
@@ -417,8 +425,8 @@ class Transport(virtual.Transport):
             self._delete(names)
         self._temporary_bindings -= names
 
-    def _delete(self, names: set[Any]) -> None:
-        with self.raftcoord.pipeline() as writes:
+    def _delete(self, names: set[Any], timeout_s: float | None = None) -> None:
+        with self.raftcoord.pipeline(timeout_s) as writes:
             for name in names:
                 writes.delete(Variable[Any](name, client=self.raftcoord))
 

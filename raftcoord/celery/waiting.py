@@ -21,7 +21,7 @@ from celery import states
 from celery.backends.asynchronous import BaseResultConsumer
 from celery.exceptions import BackendError
 from celery.exceptions import TimeoutError as ResultTimeout
-from celery.result import ResultSet
+from celery.result import AsyncResult, ResultSet
 
 from raftcoord import UNSET, aio
 from raftcoord.client import forking
@@ -91,6 +91,7 @@ class ResultConsumer(BaseResultConsumer):
     def on_wait_for_pending(self, result: Any, timeout: float | None = None, **_: Any) -> None:
         """Report results that are already available, which a wait with a very short timeout would miss."""
         self._check_fork()
+        self._thread_state.seen = self._changes  # Celery checks for earlier results before it waits
         members = [member for member in _members(result) if not member.on_ready.ready]
         for member in members:
             if member.backend is not self.backend:  # a group waits on the current thread's backend
@@ -98,7 +99,6 @@ class ResultConsumer(BaseResultConsumer):
                     self.backend.remove_pending_result
                 )
         task_ids = [member.id for member in members]
-        self._wanted.update(dict.fromkeys(task_ids))  # an earlier wait may have failed and removed them
         if task_ids and not isinstance(result, ResultSet):
             self._watch(result.id, is_time_sliced=False)
             if timeout is None or timeout >= _READ_FIRST_BELOW_S:
@@ -107,12 +107,25 @@ class ResultConsumer(BaseResultConsumer):
         try:
             results = self.backend.read_results(task_ids, read_timeout_s)
         except ConnectionError as error:
-            if timeout is None:
-                return  # the watches outlast the outage
-            raise ResultTimeout(str(error)) from error
+            if timeout is not None:
+                raise ResultTimeout(str(error)) from error
+            results = [None] * len(task_ids)  # the watches outlast the outage
         for task_id, stored in zip(task_ids, results, strict=True):
             if stored is not None and stored.is_ready:
                 self._report_state(task_id, stored)
+            else:
+                self._watch(task_id, is_time_sliced=True)
+
+    def check_members(self, members: list[Any]) -> None:
+        """Read the results of a group's members concurrently, and cache those that are ready.
+
+        Celery repeats this check for as long as it waits for a chord, so the members need no watches.
+        """
+        task_ids = [member.id for member in members]
+        for member, stored in zip(members, self.backend.read_results(task_ids), strict=True):
+            self._wanted.pop(member.id, None)
+            if stored is not None and stored.is_ready:
+                member._maybe_set_cache(self.backend.decode_result(stored.encoded))
 
     def drain_events(self, timeout: float | None = None) -> None:
         self._check_fork()
@@ -188,6 +201,22 @@ class ResultConsumer(BaseResultConsumer):
                 return
         self._updates.append((task_id, None))
         self._notify_threads()
+
+
+def throw_if_any_failed(group: Any, *, propagate: bool) -> bool:
+    """Do the work of `ResultSet.maybe_throw` in one round trip. Return False if it has another backend."""
+    members = list(_members(group))
+    if not all(isinstance(member, AsyncResult) for member in members):
+        return False
+    backends = {member.backend for member in members if member._cache is None}
+    consumer = getattr(backends.pop(), "result_consumer", None) if len(backends) == 1 else None
+    if not isinstance(consumer, ResultConsumer):
+        return False
+    consumer.check_members([member for member in members if member._cache is None])
+    for member in members:
+        if member._cache is not None:
+            member.maybe_throw(propagate=propagate)
+    return True
 
 
 def _members(result: Any) -> Iterator[Any]:

@@ -6,7 +6,6 @@ import itertools
 from collections.abc import Iterator
 from typing import Any, Final
 
-from celery import signals, states
 from celery.utils.log import get_logger
 from celery.worker import control
 from celery.worker.consumer.connection import Connection
@@ -16,8 +15,7 @@ from kombu.serialization import prepare_accept_content
 
 from raftcoord import ValueTooLarge
 from raftcoord.brokers.clients import SCHEME, raise_outages_as, redact_url
-from raftcoord.celery import events
-from raftcoord.celery.backend import Backend
+from raftcoord.celery import events, main_loop
 from raftcoord.celery.messages import decode_message, is_task
 from raftcoord.celery.routing import Target, queue_handle
 from raftcoord.celery.transport import Transport
@@ -30,7 +28,6 @@ _connection_info: Final = Connection.info
 LISTED_MAX: Final = 1000  # delayed tasks per reply
 LISTED_BYTES_MAX: Final = 256 * 1024  # the reply is itself a message of limited size
 _ETA_PRIORITY: Final = 6  # the priority that Celery's own timer gives ETA tasks
-_success_was_stored: Final = getattr(Request, "_success_was_stored", None)  # since Celery 5.7
 
 
 def prepare(app: Any) -> None:
@@ -41,34 +38,7 @@ def prepare(app: Any) -> None:
     # Enable mingle: a new worker must learn the revoked task ids, because it may receive a delayed task.
     Mingle.compatible_transports = {*Mingle.compatible_transports, Transport.driver_type}
     control.inspect_command(name="scheduled", alias="dump_schedule")(_scheduled)
-    # Celery stores a chord member's result first, and reports to the chord afterwards. If the process dies in
-    # between, two code paths acknowledge the task because its result says SUCCESS.
-    if _success_was_stored is not None:
-        Request._success_was_stored = _check_lost_task
-    signals.task_received.connect(_check_redelivered_task)
-
-
-def _check_lost_task(request: Any) -> Any:
-    """Return the stored result if the task of a lost pool process succeeded, after reporting to its chord."""
-    assert _success_was_stored is not None
-    meta = _success_was_stored(request)
-    if meta and _is_chord_member(request):
-        request.task.backend.on_chord_part_return(request._context, states.SUCCESS, meta["result"])
-    return meta
-
-
-def _check_redelivered_task(request: Any, **_: Any) -> None:
-    """Report a redelivered chord member that `worker_deduplicate_successful_tasks` is going to skip."""
-    is_redelivered = (request.delivery_info or {}).get("redelivered")
-    if is_redelivered and request.app.conf.worker_deduplicate_successful_tasks and _is_chord_member(request):
-        meta = request.task.backend.get_task_meta(request.id)
-        if meta["status"] == states.SUCCESS:
-            request.task.backend.on_chord_part_return(request._context, states.SUCCESS, meta["result"])
-
-
-def _is_chord_member(request: Any) -> bool:
-    """Return whether the task is in a chord on our backend, which counts a repeated report only once."""
-    return isinstance(request.task.backend, Backend) and bool(request.chord)
+    main_loop.install()
 
 
 def _redacted_connection_info(step: Any, consumer: Any) -> Any:

@@ -10,12 +10,13 @@ from types import SimpleNamespace
 
 import pytest
 from celery import Celery, chain, chord, group, states
+from celery.app.task import Context
 from celery.exceptions import BackendStoreError, NotRegistered, TaskRevokedError
+from celery_apps import app_at, names_in, worker_of
 from full_store import full_store
 from kombu.exceptions import OperationalError
 from waiting import eventually
 
-from benchmarks.tasks.brokers import Broker, Program
 from raftcoord import Queue, StoreFull, Variable
 from raftcoord.celery import quota
 from raftcoord.celery.backend import Backend
@@ -54,34 +55,24 @@ app.conf.broker_transport_options = {"session_ttl": 3}
 
 
 @contextlib.contextmanager
-def app_at(cluster):
-    with make_app(f"raftcoord://{cluster.address}/{uuid.uuid4().hex}") as made:
+def shop_at(cluster):
+    with app_at(cluster.address, make_app) as made:
         made.set_current()
-        with contextlib.closing(made.backend.client):
-            yield made
+        yield made
 
 
 @pytest.fixture
 def shop(cluster):
-    with app_at(cluster) as made:
+    with shop_at(cluster) as made:
         yield made
 
 
-@contextlib.contextmanager
-def worker_of(shop, log):
-    path = os.pathsep.join([os.path.dirname(__file__), os.path.join(os.path.dirname(__file__), "../support")])
-    broker = Broker(shop.conf.broker_url, "")
-    program = Program(broker, log, "--app", "test_celery_limits:app", "worker", "-c1", PYTHONPATH=path)
-    with contextlib.closing(program):
-        yield program
-
-
-def names_in(shop, prefix):
-    return [one.name for one in shop.backend.client.names(prefix)]
+def worker_for(shop, log):
+    return worker_of(shop, "test_celery_limits", log, "-c1")
 
 
 def test_a_new_worker_finishes_accepted_work_in_a_full_store(small_cluster, tmp_path):
-    with app_at(small_cluster) as shop:
+    with shop_at(small_cluster) as shop:
         same = shop.tasks["same"]
         expired = same.apply_async([0], expires=0.001)
         results = [
@@ -89,7 +80,7 @@ def test_a_new_worker_finishes_accepted_work_in_a_full_store(small_cluster, tmp_
             chain(same.s(2), same.s())(),
             chain(same.s(3), group(same.s(), same.s()), same.s())(),
         ]
-        with full_store(shop.backend.client), worker_of(shop, tmp_path / "log"):
+        with full_store(shop.backend.client), worker_for(shop, tmp_path / "log"):
             for publish in (same.s(0), group(same.s(0), same.s(0)), chord([same.s(0)], same.s())):
                 with pytest.raises(OperationalError) as raised:
                     publish.delay()
@@ -101,7 +92,7 @@ def test_a_new_worker_finishes_accepted_work_in_a_full_store(small_cluster, tmp_
 
 def test_a_worker_waits_once_the_reserve_is_exhausted(small_cluster, tmp_path):
     log = tmp_path / "log"
-    with app_at(small_cluster) as shop, worker_of(shop, log) as worker:
+    with shop_at(small_cluster) as shop, worker_for(shop, log) as worker:
         same, client = shop.tasks["same"], shop.backend.client
         assert same.delay(0).get(WAIT_S) == 0
         os.killpg(worker.process.pid, signal.SIGSTOP)
@@ -124,7 +115,7 @@ def test_a_main_loop_that_waits_for_space_stops_at_shutdown(small_cluster, monke
         except SystemExit as error:
             raised.append(error.code)
 
-    with app_at(small_cluster) as shop, full_store(shop.backend.client, is_overfull=True):
+    with shop_at(small_cluster) as shop, full_store(shop.backend.client, is_overfull=True):
         thread = threading.Thread(target=main_loop, args=[shop.backend])
         thread.start()
         thread.join(WAIT_S)
@@ -135,7 +126,7 @@ def test_a_main_loop_that_waits_for_space_stops_at_shutdown(small_cluster, monke
 def test_a_chord_ends_if_its_member_dies_after_storing_success(shop, tmp_path, with_worker):
     member = shop.tasks["die_before_reporting"].s(with_worker=with_worker)
     result = chord([member], shop.tasks["same"].s())()
-    with worker_of(shop, tmp_path / "log") as worker:
+    with worker_for(shop, tmp_path / "log") as worker:
         if with_worker:
             worker.process.wait(WAIT_S)
             worker.start()
@@ -188,20 +179,93 @@ def test_a_message_whose_chunks_are_gone_fails_its_task(shop, tmp_path, monkeypa
     (item,) = Queue("queues/celery", client=client).items()
     assert decode_message(item.value)["headers"]["id"] == result.id
     Variable(names_in(shop, "chunks/")[-1], client=client).delete()
-    with worker_of(shop, tmp_path / "log"), pytest.raises(NotRegistered, match="exceeds 1 MiB"):
+    with worker_for(shop, tmp_path / "log"), pytest.raises(NotRegistered, match="exceeds 1 MiB"):
         result.get(WAIT_S)
 
 
-def test_a_member_in_the_middle_of_a_chord_costs_one_write(shop, monkeypatch):
-    def end_member(number):
-        request = SimpleNamespace(id=f"m{number}", group="g", group_index=number, chord=None)
-        shop.backend.on_chord_part_return(request, states.SUCCESS, number)
+def test_a_large_group_is_stored_in_chunks_until_it_is_replaced_or_deleted(shop):
+    def save(task_id):
+        shop.GroupResult("g", [shop.AsyncResult(task_id)]).save()
 
-    shop.backend.set_chord_size("g", 3)
-    end_member(0)
-    sent, request = [], Dispatcher.request
+    def restored():
+        return [member.id for member in shop.GroupResult.restore("g", backend=shop.backend)]
+
+    for task_id in (TEXT, "small", "x" * 16 * MIB):
+        save(task_id)
+        assert restored() == [task_id]
+        assert bool(names_in(shop, "chunks/")) == (task_id != "small")
+    with pytest.raises(BackendStoreError, match="the limit is 16 MiB"):
+        save("y" * 17 * MIB)
+    assert restored() == [task_id]
+    shop.backend.delete_group("g")
+    assert names_in(shop, "") == []
+
+
+def test_a_chord_renews_the_chunks_of_its_header(shop, monkeypatch):
+    monkeypatch.setattr("raftcoord.celery.backend.CHUNKS_EXTRA_TTL_S", 0)
+    shop.backend.apply_chord(("g", [shop.GroupResult("inner", [shop.AsyncResult(TEXT)])]), None)
+    assert names_in(shop, "chunks/")
+    shop.backend.expires = 1  # shorter, to make the change observable
+    request = SimpleNamespace(id="m0", group="g", group_index=0, chord=None)
+    shop.backend.on_chord_part_return(request, states.SUCCESS, 0)
+    assert eventually(lambda: names_in(shop, "") == [])
+
+
+@pytest.fixture
+def sent(monkeypatch):
+    """The labels of this process's requests."""
+    labels, request = [], Dispatcher.request
     monkeypatch.setattr(
-        Dispatcher, "request", lambda self, one, *rest: sent.append(one.label) or request(self, one, *rest)
+        Dispatcher, "request", lambda self, one, *rest: labels.append(one.label) or request(self, one, *rest)
     )
-    end_member(1)
-    assert sent == ["queue_put", "variable_get"]
+    return labels
+
+
+def end_member(shop, number):
+    request = Context(id=f"m{number}", group="g", group_index=number, chord=shop.tasks["same"].s())
+    shop.backend.mark_as_done(request.id, number, request)
+
+
+def test_a_member_in_the_middle_of_a_chord_costs_one_write(shop, sent):
+    end_member(shop, 0)
+    sent.clear()
+    end_member(shop, 1)  # while the chord is still being sent
+    assert sorted(sent) == ["store_commit", "variable_get", "variable_get"]
+    shop.backend.set_chord_size("g", 4)
+    sent.clear()
+    end_member(shop, 2)
+    assert sorted(sent) == ["store_commit", "variable_get"]
+
+
+def test_members_count_once_whatever_state_they_had(shop):
+    shop.backend.set_chord_size("g", 3)
+    shop.backend.mark_as_started("m1")
+    shop.backend.mark_as_done("m2", 2)  # its first run died before reporting
+    for number in (0, 1, 0, 1, 2, 2):
+        end_member(shop, number)
+    assert [shop.AsyncResult(f"m{number}").get(WAIT_S) for number in range(3)] == [0, 1, 2]
+    (callback,) = Queue("queues/celery", client=shop.backend.client).items()
+    assert decode_message(callback.value)["headers"]["argsrepr"] == "([0, 1, 2],)"
+
+
+def test_a_caller_of_a_chord_checks_its_members_together_and_watches_none(shop, sent, monkeypatch):
+    result = chord([shop.tasks["same"].s(number) for number in range(20)], shop.tasks["same"].s())()
+    reads, read = [], Backend._read
+    monkeypatch.setattr(Backend, "_read", lambda *arguments: reads.append(0) or read(*arguments))
+    members, checks = result.parent.results, []
+
+    def fail_a_member(*_):
+        checks.append(0)
+        shop.backend.mark_as_done(members[0].id, 0)
+        shop.backend.mark_as_failure(members[-1].id, KeyError())
+
+    with pytest.raises(KeyError):
+        result.get(WAIT_S, on_interval=fail_a_member)
+    assert len(reads) == len(checks) + 2
+    assert sent.count("variable_watch") == 1
+    assert result.parent.get(WAIT_S, propagate=False, on_interval=lambda *_: finish(shop, members))[0] == 0
+
+
+def finish(shop, members):
+    for member in members:
+        shop.backend.mark_as_done(member.id, 1)

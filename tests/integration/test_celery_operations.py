@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import uuid
 from types import SimpleNamespace
 
@@ -12,15 +13,15 @@ from celery import Celery, signals
 from celery.contrib.migrate import migrate_task
 from celery.utils.collections import LimitedSet
 from celery.worker.consumer.connection import Connection as ConnectionStep
+from celery_apps import app_at, beat_of, names_in
 from kombu import Consumer, Producer
 from kombu import Queue as KombuQueue
 from kombu.asynchronous import Hub
 from waiting import eventually
 
-from benchmarks.tasks.app import add
-from raftcoord import LocalCluster, Queue
+from raftcoord import LocalCluster, Queue, Variable
 from raftcoord.celery import events, worker
-from raftcoord.celery.beat import RETRY_S, Scheduler
+from raftcoord.celery.beat import RETRY_S
 from raftcoord.celery.messages import decode_message
 
 pytest_plugins = ["cluster_fixtures"]
@@ -28,23 +29,10 @@ pytest_plugins = ["cluster_fixtures"]
 WAIT_S = 60
 
 
-@contextlib.contextmanager
-def app_at(address):
-    url = f"raftcoord://{address}/{uuid.uuid4().hex}"
-    with Celery("shop", broker=url, backend="raftcoord://", set_as_current=False) as app:
-        app.task(name="add", shared=False)(add)
-        with contextlib.closing(app.backend.client):
-            yield app
-
-
 @pytest.fixture
 def app(cluster):
     with app_at(cluster.address) as app:
         yield app
-
-
-def names_in(app, prefix, **filters):
-    return sorted({info.name for info in app.backend.client.names(prefix, **filters)})
 
 
 @pytest.fixture
@@ -135,8 +123,29 @@ def test_a_command_holds_all_revoked_ids_that_celery_keeps(app):
     assert seen == revoked
 
 
+@pytest.mark.parametrize("serializer", ["json", "msgpack"])
+def test_a_command_that_does_not_fit_when_compressed_is_split(app, serializer):
+    app.conf.update(task_serializer=serializer, accept_content=[serializer])
+    text, seen = os.urandom(2**20 + 1).hex(), []
+    handlers = {"note": lambda _, text: seen.append(text)}
+    with node_of(app, handlers) as first, node_of(app, handlers) as second:
+        app.control.broadcast("note", {"text": text})
+        for connection in (first, second):
+            connection.drain_events(timeout=WAIT_S)
+    assert seen == [text, text]
+    assert eventually(lambda: not names_in(app, "chunks/"))
+
+
+def test_a_command_whose_chunks_are_gone_is_logged_as_in_release_0_3(app, caplog):
+    with node_of(app, {}) as connection:
+        app.control.broadcast("note", {"text": os.urandom(2**20 + 1).hex()})
+        Variable(names_in(app, "chunks/")[0], client=app.backend.client).delete()
+        connection.drain_events(timeout=WAIT_S)
+    assert "requires raftcoord 0.4.0" in caplog.text
+
+
 def test_mingle_continues_if_the_revoked_ids_do_not_fit(app, caplog):
-    revoked = [str(uuid.uuid4()) for _ in range(80_000)]
+    revoked = [str(number) * 2**20 for number in range(17)]
     state = SimpleNamespace(revoked=LimitedSet(data=revoked))
     with node_of(app, {}), app.connection() as connection:
         consumer = SimpleNamespace(
@@ -169,13 +178,6 @@ def test_a_task_migrates_from_a_broker_that_encodes_bodies(app):
         assert destination.default_channel.basic_get("celery", no_ack=True).payload[0] == [1, 2]
 
 
-def beat_of(app, entries):
-    app.conf.beat_schedule = {
-        name: {"task": "add", "args": (0, 0), **entry} for name, entry in entries.items()
-    }
-    return contextlib.closing(Scheduler(app))
-
-
 def test_a_local_entry_goes_through_apply_entry_and_survives_an_outage(app, monkeypatch):
     now, applied, apply_entry = [app.now()], [], celery.beat.Scheduler.apply_entry
 
@@ -189,7 +191,7 @@ def test_a_local_entry_goes_through_apply_entry_and_survives_an_outage(app, monk
     monkeypatch.setattr(celery.beat.Scheduler, "apply_entry", monitored)
     app.now = lambda: now[0]
     app.conf.beat_cluster_schedules = False
-    with beat_of(app, {"hourly": {"schedule": 3600}}) as beat:
+    with beat_of(app, hourly={"schedule": 3600}) as beat:
         beat.tick()
         assert (names_in(app, "beat/"), applied) == ([], [])
         now[0] += beat.schedule["hourly"].schedule.run_every
@@ -207,7 +209,7 @@ def test_scheduled_runs_share_no_trace(app):
 
     signals.before_task_publish.connect(trace)
     try:
-        with beat_of(app, {"often": {"schedule": 1}}) as beat:
+        with beat_of(app, often={"schedule": 1}) as beat:
             beat.tick()
     finally:
         signals.before_task_publish.disconnect(trace)
@@ -220,6 +222,6 @@ def test_long_entry_names_are_shortened(app):
     long, local = "ü" * 300, {"schedule": 3600, "options": {"countdown": 1}}
     entries = {f"{long}1": {"schedule": 3600}, f"{long}2": {"schedule": 3600}, f"{long}3": local}
     for kept, counts in ((entries, (2, 1)), (entries, (2, 1)), ({}, (0, 0))):
-        with beat_of(app, kept) as beat:
+        with beat_of(app, **kept) as beat:
             beat.tick()
         assert (len(names_in(app, "beat/", kind="schedule")), len(names_in(app, "sent/"))) == counts

@@ -1,0 +1,135 @@
+"""Runs the blocking calls of a worker's main loop on other threads.
+
+The main loop handles signals and enforces time limits, so it must not wait for an unavailable cluster or a
+full store. It does wait briefly, which keeps Celery's order of events while the cluster is healthy.
+
+Invariants:
+  1. The jobs of one queue run in order. A caller waits at most `WAIT_S`, and not at all behind another job.
+  2. A task's message is settled only after the task's jobs have finished (`JobQueue.after`). If the worker
+     stops first, the message is requeued.
+  3. A queue holds at most `JOBS_MAX` jobs. Beyond that, the caller waits for a free slot or for shutdown.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+import contextvars
+import queue
+import threading
+import time
+from collections.abc import Callable
+from typing import Final, TypeAlias, TypeVar
+
+from raftcoord.celery import quota
+from raftcoord.client import forking
+from raftcoord.client.logs import get_logger
+from raftcoord.protocol.errors import (
+    AccessDenied,
+    AuthenticationFailed,
+    Indeterminate,
+    LimitReached,
+    NotApplied,
+)
+
+logger = get_logger(__name__)
+
+WAIT_S: Final = 0.5
+JOBS_MAX: Final = 10_000
+RETRY_S: Final = 0.5
+_RETRY_S_MAX: Final = 10.0
+# Outages, and rejections that an operator can resolve. Giving up would acknowledge a task without its state.
+_RECOVERABLE: Final = (NotApplied, Indeterminate, AccessDenied, AuthenticationFailed, LimitReached)
+_CAUSES_MAX: Final = 10  # the depth to which `_is_recoverable` follows an error's causes
+
+_T = TypeVar("_T")
+_Done: TypeAlias = concurrent.futures.Future[None]
+
+
+class JobQueue:
+    """Jobs that run in order on a daemon thread, which starts with the first job."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._reset()
+        forking.call_in_child(self._reset)
+
+    def _reset(self) -> None:
+        self._lock = threading.RLock()  # the signal handler for a cold shutdown submits jobs too
+        self._jobs: queue.SimpleQueue[tuple[Callable[[], object], str | None, _Done]] = queue.SimpleQueue()
+        self._last: _Done | None = None
+        self._last_by_task: dict[str | None, _Done] = {}  # unfinished jobs only
+        self._thread: threading.Thread | None = None
+
+    def run(self, job: Callable[[], object], task_id: str | None = None) -> None:
+        """Run a job (invariant 1). Its errors are logged. A job that another job submits runs at once."""
+        if threading.current_thread() is self._thread:
+            job()
+            return
+        while self._jobs.qsize() >= JOBS_MAX and not quota.is_stopping():
+            time.sleep(WAIT_S)
+        done, context = _Done(), contextvars.copy_context()
+        with self._lock:
+            is_first = self._last is None or self._last.done()
+            self._last = self._last_by_task[task_id] = done
+            self._jobs.put((lambda: context.run(_run_job, job), task_id, done))
+            if self._thread is None:
+                self._thread = threading.Thread(target=self._work, name=self._name, daemon=True)
+                self._thread.start()
+        if is_first:
+            self.wait(WAIT_S)
+
+    def after(self, task_id: str | None, action: Callable[[], object]) -> None:
+        """Call `action` once the task has no unfinished job: immediately, or on the job thread."""
+        if task_id is None or (done := self._last_by_task.get(task_id)) is None:
+            action()
+        else:  # check again then: the task may have another job by that time
+            done.add_done_callback(lambda _: self.after(task_id, action))
+
+    def wait(self, timeout_s: float) -> None:
+        """Wait until the jobs that were submitted so far have finished, or the timeout passes."""
+        if (last := self._last) is not None:
+            concurrent.futures.wait([last], timeout_s)
+
+    def _work(self) -> None:
+        while True:
+            job, task_id, done = self._jobs.get()
+            job()
+            with self._lock:
+                if self._last_by_task.get(task_id) is done:
+                    del self._last_by_task[task_id]
+            done.set_result(None)
+
+
+def _run_job(job: Callable[[], object]) -> None:
+    try:
+        with quota.finishing_task():
+            job()
+    except BaseException:  # user callbacks run here too, and must not stop later jobs
+        logger.exception("job_failed")
+
+
+task_states: Final = JobQueue("raftcoord-task-states")
+replies: Final = JobQueue("raftcoord-replies")  # separate, so that remote control works in a full store
+
+
+def _is_recoverable(error: BaseException | None) -> bool:
+    """Return whether an error may go away, however kombu and Celery have wrapped it."""
+    for _ in range(_CAUSES_MAX):
+        if error is None or isinstance(error, _RECOVERABLE):
+            return error is not None
+        error = error.__cause__ or error.__context__
+    return False
+
+
+def keep_trying(call: Callable[[], _T]) -> _T:
+    """Call a function until the cluster is available and accepts it. Other errors propagate."""
+    pause_s = RETRY_S
+    while True:
+        try:
+            return call()
+        except Exception as error:
+            if not _is_recoverable(error):
+                raise
+            logger.warning("job_will_retry error=%r", error)
+        time.sleep(pause_s)
+        pause_s = min(2 * pause_s, _RETRY_S_MAX)

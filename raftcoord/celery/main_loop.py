@@ -1,0 +1,196 @@
+"""Moves a worker's writes for failed and revoked tasks, and its control replies, off its main loop.
+
+The main loop stores the state of a task that is revoked, expired, timed out, unknown or lost with its pool
+process. Celery has no hook for these writes, so this module wraps the methods that make them.
+
+Invariants:
+  1. While the worker runs, such a state is eventually stored, however long an outage or a full store lasts.
+  2. A chord member whose SUCCESS was stored is reported to its chord before its message is acknowledged.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Any, Final
+
+from celery import signals, states
+from celery.backends.rpc import RPCBackend
+from celery.exceptions import WorkerLostError
+from celery.worker import control
+from celery.worker.request import Request
+from kombu.pidbox import Node
+
+from raftcoord import ValueTooLarge
+from raftcoord.brokers.clients import SCHEME
+from raftcoord.celery import quota
+from raftcoord.celery.backend import Backend
+from raftcoord.celery.background import keep_trying, replies, task_states
+from raftcoord.celery.transport import Channel
+
+SHUTDOWN_WAIT_S: Final = 5.0  # for task states that are not stored yet
+_NOT_STARTED: Final = frozenset({states.PENDING, states.RECEIVED, states.RETRY, states.REJECTED})
+_COMMANDS_THAT_READ: Final = ("scheduled", "dump_schedule")
+
+# Set during a `revoke` command: the backend and id of each task that Celery wants to mark as revoked.
+_to_revoke: Final[ContextVar[list[tuple[Any, str]] | None]] = ContextVar("raftcoord_to_revoke", default=None)
+
+
+@functools.cache
+def install() -> None:
+    """Patch this process, once. Apps that use neither our broker nor our backend are not affected."""
+    for backend in (Backend, RPCBackend):
+        for name in ("mark_as_failure", "mark_as_retry", "mark_as_revoked"):
+            _wrap(backend, name, _mark)
+        _wrap(backend, "get_state", _get_state)
+    _wrap(control, "_revoke", _revoke)
+    _wrap(Request, "on_timeout", _on_timeout)
+    _wrap(Request, "on_failure", _on_failure)
+    _wrap(Node, "dispatch", _dispatch)
+    _wrap(Node, "reply", _reply)
+    # Celery stores a chord member's result first, and reports to the chord afterwards. If the process dies in
+    # between, two code paths acknowledge the task because its result says SUCCESS.
+    if hasattr(Request, "_success_was_stored"):  # since Celery 5.7
+        _wrap(Request, "_success_was_stored", _check_lost_task)
+    signals.task_received.connect(_check_redelivered_task)
+    signals.worker_shutdown.connect(_wait_for_task_states)
+
+
+def _wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+    """Replace a function with `wrapper`, which receives the original as its first argument."""
+    original = getattr(owner, name)
+    setattr(
+        owner, name, functools.wraps(original)(lambda *args, **kwargs: wrapper(original, *args, **kwargs))
+    )
+
+
+def _has_our_broker(app: Any) -> bool:
+    return SCHEME in str(app.conf.broker_write_url)  # one URL or a list; the default is `broker_url`
+
+
+def _is_deferred(backend: Any) -> bool:
+    return quota.is_main_loop() and (isinstance(backend, Backend) or _has_our_broker(backend.app))
+
+
+def _run_for_task(app: Any, task_id: str | None, job: Callable[[], object]) -> None:
+    def run() -> None:
+        app.set_current()  # errbacks and signal handlers expect it
+        job()
+
+    task_states.run(run, task_id)
+
+
+def _wait_for_task_states(**_: Any) -> None:
+    task_states.wait(SHUTDOWN_WAIT_S)
+
+
+# Task states
+
+
+def _mark(mark: Callable[..., Any], backend: Any, task_id: str, *args: Any, **kwargs: Any) -> Any:
+    call = functools.partial(mark, backend, task_id, *args, **kwargs)
+    if not _is_deferred(backend):
+        return call()
+    if (to_revoke := _to_revoke.get()) is not None and kwargs.get("request") is None:
+        to_revoke.append((backend, task_id))
+    else:
+        _run_for_task(backend.app, task_id, lambda: keep_trying(call))
+    return None
+
+
+def _get_state(get_state: Callable[..., Any], backend: Any, task_id: str) -> Any:
+    is_revoking = _to_revoke.get() is not None and _is_deferred(backend)
+    return states.PENDING if is_revoking else get_state(backend, task_id)  # `_revoke_if_not_started` reads it
+
+
+def _revoke(revoke: Callable[..., Any], state: Any, *args: Any, **kwargs: Any) -> Any:
+    """Handle a `revoke` command, and store the states of all its tasks in one job."""
+
+    def store() -> None:
+        for backend, task_id in to_revoke:
+            keep_trying(functools.partial(_revoke_if_not_started, backend, task_id))
+
+    to_revoke: list[tuple[Any, str]] = []
+    token = _to_revoke.set(to_revoke)
+    try:
+        return revoke(state, *args, **kwargs)
+    finally:
+        _to_revoke.reset(token)
+        if to_revoke:
+            _run_for_task(state.app, None, store)
+
+
+def _revoke_if_not_started(backend: Any, task_id: str) -> None:
+    if backend.get_state(task_id) in _NOT_STARTED:
+        backend.mark_as_revoked(task_id, reason="revoked")
+
+
+def _on_timeout(on_timeout: Callable[..., Any], request: Any, *args: Any, **kwargs: Any) -> Any:
+    with quota.as_main_loop():  # during a warm shutdown, another thread enforces the time limits
+        return on_timeout(request, *args, **kwargs)
+
+
+def _on_failure(on_failure: Callable[..., Any], request: Any, info: Any, *args: Any, **kwargs: Any) -> Any:
+    """Handle a task's failure. For a lost pool process, Celery reads the result and may publish a retry."""
+    call = functools.partial(on_failure, request, info, *args, **kwargs)
+    error = getattr(info.exception, "exc", info.exception)  # billiard wraps some exceptions
+    is_lost = isinstance(error, WorkerLostError | SystemExit | KeyboardInterrupt)
+    if is_lost and (_has_our_broker(request.app) or isinstance(request.task.backend, Backend)):
+        return _run_for_task(request.app, request.id, call)
+    with quota.as_main_loop():
+        return call()
+
+
+def _check_lost_task(success_was_stored: Callable[..., Any], request: Any) -> Any:
+    """Return the stored result if the task of a lost pool process succeeded (invariant 2)."""
+    backend = request.task.backend
+    if not isinstance(backend, Backend) or request.ignore_result:
+        return success_was_stored(request)
+    return keep_trying(lambda: _report_success(request))  # Celery would take an outage for a failure
+
+
+def _check_redelivered_task(request: Any, **_: Any) -> None:
+    """Report a redelivered chord member that `worker_deduplicate_successful_tasks` is going to skip."""
+    is_redelivered = (request.delivery_info or {}).get("redelivered")
+    may_be_skipped = is_redelivered and request.app.conf.worker_deduplicate_successful_tasks
+    if may_be_skipped and isinstance(request.task.backend, Backend) and request.chord:
+        _run_for_task(request.app, request.id, lambda: keep_trying(lambda: _report_success(request)))
+
+
+def _report_success(request: Any) -> Any:
+    """Return the task's result if it is SUCCESS, and report it to its chord, which counts a member once."""
+    backend = request.task.backend
+    meta = backend.get_task_meta(request.id, cache=False)
+    if meta["status"] != states.SUCCESS:
+        return False
+    if request.chord:
+        backend.on_chord_part_return(request._context, states.SUCCESS, meta["result"])
+    return meta
+
+
+# Remote control
+
+
+def _is_our_worker(node: Any) -> bool:
+    return quota.is_main_loop() and isinstance(node.channel, Channel)
+
+
+def _dispatch(dispatch: Callable[..., Any], node: Any, method: str, *args: Any, **kwargs: Any) -> Any:
+    call = functools.partial(dispatch, node, method, *args, **kwargs)
+    return replies.run(call) if method in _COMMANDS_THAT_READ and _is_our_worker(node) else call()
+
+
+def _reply(reply: Callable[..., Any], node: Any, data: Any, *args: Any, **kwargs: Any) -> None:
+    """Reply to a command. kombu retries a reply indefinitely."""
+
+    def send() -> None:
+        try:
+            reply(node, data, *args, **kwargs)
+        except ValueTooLarge as error:
+            reply(node, {node.hostname: {"error": f"the reply is too large: {error}"}}, *args, **kwargs)
+
+    if _is_our_worker(node):
+        replies.run(send)
+    else:
+        send()

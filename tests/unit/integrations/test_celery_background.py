@@ -1,0 +1,63 @@
+"""The job queue behind a Celery worker's main loop."""
+
+import threading
+
+import pytest
+from kombu.exceptions import OperationalError
+
+from raftcoord import AccessDenied, NoAnswer, ValueTooLarge
+from raftcoord.celery import background
+
+WAIT_S = 60
+
+
+@pytest.fixture
+def jobs(monkeypatch):
+    monkeypatch.setattr(background, "WAIT_S", 0.001)
+    return background.JobQueue("test")
+
+
+def test_an_action_waits_for_all_jobs_of_its_task_and_for_no_others(jobs):
+    done, gates, is_settled = [], [threading.Event(), threading.Event()], threading.Event()
+    jobs.run(lambda: gates[0].wait(WAIT_S), "a")
+    jobs.after("a", lambda: (done.append("settled a"), is_settled.set()))
+    jobs.run(gates[1].set, "b")
+    jobs.run(lambda: done.append("second job of a"), "a")
+    jobs.after("c", lambda: done.append("settled c"))
+    gates[0].set()
+    assert is_settled.wait(WAIT_S)
+    assert done == ["settled c", "second job of a", "settled a"]
+    assert not jobs._last_by_task
+
+
+def test_a_failed_job_does_not_stop_the_next(jobs, caplog):
+    done = []
+    jobs.run(lambda: 1 / 0)
+    jobs.run(lambda: jobs.run(lambda: done.append("nested")))
+    jobs.wait(WAIT_S)
+    assert done == ["nested"]
+    assert "ZeroDivisionError" in caplog.text
+
+
+def test_a_full_queue_holds_its_caller_until_shutdown(jobs, monkeypatch):
+    monkeypatch.setattr(background, "JOBS_MAX", 1)
+    has_started, gate, answers = threading.Event(), threading.Event(), [True, False, False]
+    monkeypatch.setattr(background.quota, "is_stopping", answers.pop)
+    jobs.run(lambda: (has_started.set(), gate.wait(WAIT_S)))
+    assert has_started.wait(WAIT_S)
+    jobs.run(int)
+    jobs.run(int)
+    gate.set()
+    assert answers == []
+
+
+def test_only_outages_and_resolvable_rejections_are_retried(monkeypatch):
+    monkeypatch.setattr(background, "RETRY_S", 0)
+    causes = [ValueTooLarge("final"), AccessDenied("token"), NoAnswer("outage")]
+
+    def fail():
+        raise OperationalError from causes.pop()
+
+    with pytest.raises(OperationalError):
+        background.keep_trying(fail)
+    assert causes == []
