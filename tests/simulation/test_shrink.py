@@ -101,7 +101,10 @@ def test_a_scenario_that_does_not_fail_stays_as_it_is(monkeypatch: pytest.Monkey
     assert stand_in.tried
 
 
-@pytest.mark.parametrize("kind", ["kill_client", "pause_client", "cut_client", "jump_clock"])
+@pytest.mark.parametrize(
+    "kind",
+    ["kill_client", "pause_client", "cut_client", "fade_client", "break_call", "cancel_tasks", "jump_clock"],
+)
 def test_a_fault_may_outlive_its_client(kind: str) -> None:
     one = scenario(fault(kind, "c2", at_ms=50, last_ms=50), clients=1, heal_ms=300)
     assert simulate(one).violation is None

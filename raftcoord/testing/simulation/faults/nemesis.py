@@ -529,7 +529,9 @@ class Nemesis(ActiveFaults, ReleaseFaults):
             client.kill()
 
     def cancel_tasks(self, fault: Fault) -> None:
-        self._world.clients[fault.target].cancel_tasks()
+        client = self._world.clients.get(fault.target)
+        if client is not None:
+            client.cancel_tasks()
 
     def pause_client(self, fault: Fault) -> None:
         client = self._world.clients.get(fault.target)
