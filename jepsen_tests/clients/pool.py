@@ -98,9 +98,10 @@ class ClientPool:
                 process.kill()
                 process.wait()
                 self.failures.append(f"client {name} did not exit within {EXIT_TIMEOUT_S:g} s")
-                continue
-            if code:
-                self.failures.append(f"client {name} exited with code {code}; see {name}.log")
+            else:
+                if code:
+                    self.failures.append(f"client {name} exited with code {code}; see {name}.log")
+            self._lifeline.forget(process.pid)  # or the reaper would kill the next owner of this id
         self._running.clear()
 
     async def final_read(self, keys: dict[str, list[str]]) -> None:
