@@ -6,10 +6,12 @@ No item is dequeued before the final read, so the queue records every run.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 import threading
 import time
 from collections.abc import Iterable, Sequence
+from datetime import datetime
 from itertools import pairwise
 from typing import Any, Final
 from unittest import mock
@@ -18,7 +20,7 @@ from jepsen_tests.clients.worker import Worker
 from jepsen_tests.history import Call
 from jepsen_tests.workloads.queue import drain
 from jepsen_tests.workloads.workload import Finding, Problem, group_by_key
-from raftcoord.protocol.errors import RaftcoordError
+from raftcoord.protocol.errors import RaftcoordError, UnsupportedVersion
 
 EVERY_MS: Final = 100
 JUMPS_S: Final = (-30.0, -1.0, -0.2, 0.0, 0.0, 0.2, 1.0)  # offsets from the true time
@@ -54,10 +56,7 @@ class Schedule:
             self._clock.offset_s = worker.rng.choice(JUMPS_S)
         running = worker.state.get(key)
         if running is None or running.done():  # it also stops when the client's token is revoked
-            schedule = await worker.objects.make_handle(
-                "Schedule", key, f"{key}.items", every=EVERY_MS / 1000, missed="all"
-            )
-            worker.state[key] = _run(schedule)
+            worker.state[key] = _run(await _schedule(worker, key))
         await _read(worker, key)
 
     async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
@@ -112,8 +111,25 @@ async def _until_refused(running: Any) -> None:
 
 async def _read(worker: Worker, key: str) -> None:
     """Read the time of the schedule's last run, if any."""
+    schedule = await _schedule(worker, key)
     variable = await worker.objects.make_handle("Variable", key)
-    await worker.call(_LAST, key, None, worker.objects.invoke(variable.get, timeout=0))
+
+    async def last_ms() -> int:
+        with contextlib.suppress(UnsupportedVersion):
+            status = await worker.objects.invoke(schedule.status)
+            if status is not None and status.last is not None:
+                due: datetime = status.last
+                return round(due.timestamp() * 1000)
+        # On cluster version 2, the clients keep that time in a variable.
+        return int(await worker.objects.invoke(variable.get, timeout=0))
+
+    await worker.call(_LAST, key, None, last_ms())
+
+
+async def _schedule(worker: Worker, key: str) -> Any:
+    return await worker.objects.make_handle(
+        "Schedule", key, f"{key}.items", every=EVERY_MS / 1000, missed="all"
+    )
 
 
 async def _take_all(worker: Worker, key: str) -> list[int]:
