@@ -16,7 +16,11 @@ from raftcoord.protocol.values import pack_name, pack_value
 
 RESPONSE_TIMEOUT_S: Final = 10.0
 NEXT_RELEASE: Final = "--next-release"  # an option of `hosts/launcher.py`
-PUBLISHED: Final = {"0.1.0": "d775e5939333b322016d91706570721d1f639a0c"}  # oldest first
+PUBLISHED: Final = {  # oldest first
+    "0.1.0": "d775e5939333b322016d91706570721d1f639a0c",
+    "0.2.0": "8725c7db4ec4446d9a4e57df2ff144c8610c8f90",
+    "0.3.0": "44f7fc9098b9e61cdea976add9652f607ae33eba",
+}
 
 
 def is_in_git_history(release: str) -> bool:

@@ -12,6 +12,7 @@ from random import Random
 from typing import Final
 
 from jepsen_tests.hosts.replica import Replica
+from jepsen_tests.log_messages import CORRUPTION_FOUND, MUST_BE_REPLACED
 from jepsen_tests.nemesis.family import FaultAction, FaultContext, FaultFamily, NoEffect
 from jepsen_tests.nemesis.operator import (
     replace_data_dir,
@@ -22,9 +23,6 @@ from jepsen_tests.nemesis.operator import (
 from raftcoord.runtime import RealDisk
 from raftcoord.storage.journal.batch_format import PLAIN
 from raftcoord.storage.journal.segment import HEADER_BYTES, StoredSegment, segment_number
-
-_NOTICED: Final = "damage"  # appears in the events that a replica logs when it heals
-_REFUSED: Final = "replace this replica"
 
 
 def _flip(*, newest: bool, late: bool = False) -> FaultAction:
@@ -60,7 +58,7 @@ def _flip(*, newest: bool, late: bool = False) -> FaultAction:
             for replica in replicas:
                 replica.start()
             victim.allow_exit(for_s=0)
-        if not refused and _NOTICED not in victim.log_text()[log_offset:]:
+        if not refused and CORRUPTION_FOUND not in victim.log_text()[log_offset:]:
             raise NoEffect(f"{victim.name} did not detect the corruption in {location}")
         return f"{victim.name} {'was replaced' if refused else 'healed'} after corruption in {location}"
 
@@ -71,7 +69,7 @@ async def _wait_for_repair_or_refusal(context: FaultContext, victim: Replica, lo
     """Wait until a corrupt replica is a voter again or refuses to start. Return True if it refuses."""
 
     def refuses() -> bool:
-        return victim.pid is None and _REFUSED in victim.log_text()[log_offset:]
+        return victim.pid is None and MUST_BE_REPLACED in victim.log_text()[log_offset:]
 
     async def has_decided() -> bool:
         status = await victim.status()

@@ -15,6 +15,13 @@ from random import Random
 from typing import Final
 
 from jepsen_tests.hosts.replica import Replica
+from jepsen_tests.log_messages import (
+    CAUGHT_UP,
+    DIRECTORY_GIVEN_UP,
+    DIRECTORY_OPENED,
+    MUST_BE_REPLACED,
+    REJOIN_ALLOWED,
+)
 from jepsen_tests.nemesis.family import FaultAction, FaultContext, FaultFamily
 from jepsen_tests.nemesis.operator import (
     TIMEOUT_S,
@@ -25,8 +32,7 @@ from jepsen_tests.nemesis.operator import (
     wait_until,
 )
 
-_HEALED: Final = ("caught_up_after_damage", "folder_given_up")
-_REFUSED: Final = "corrupt"
+_HEALED: Final = (CAUGHT_UP, DIRECTORY_GIVEN_UP)
 _GARBAGE: Final = b"\xa5" * 16
 
 
@@ -55,9 +61,23 @@ async def _deleted(context: FaultContext) -> str:
     return f"{victim.name} lost its data directory and rejoined"
 
 
+async def _reset_rejoin_backoff(context: FaultContext, victim: Replica) -> None:
+    """Restart each replica that has already let `victim` rejoin, then wait until all replicas are up.
+
+    A leader delays a member's second rejoin by a minute, and each further rejoin by longer.
+    """
+    for replica in context.cluster.replicas:
+        since_start = replica.log_text().rpartition(DIRECTORY_OPENED)[2]
+        if REJOIN_ALLOWED + victim.member in since_start:
+            await replica.stop()
+            replica.start()
+            await replica.wait_for_leader()
+    await wait_for_all_up(context.cluster)
+
+
 async def _expect_rejoin(context: FaultContext, victim: Replica, corrupt: Callable[[], None]) -> None:
     """Kill a replica, call `corrupt`, and wait for the replica to rejoin as a new member."""
-    await wait_for_all_up(context.cluster)
+    await _reset_rejoin_backoff(context, victim)
     before = await victim.status(timeout_s=TIMEOUT_S)
     assert before is not None, f"{victim.name} is running but unreachable"
     victim.kill()
@@ -113,7 +133,7 @@ async def corrupt_and_recover(context: FaultContext, victim: Replica, corrupt: C
 
     If the replica refuses to start instead, it must log the reason. It is then replaced.
     """
-    await wait_for_all_up(context.cluster)
+    await _reset_rejoin_backoff(context, victim)
     victim.kill()
     victim.allow_exit()
     try:
@@ -125,12 +145,14 @@ async def corrupt_and_recover(context: FaultContext, victim: Replica, corrupt: C
             return any(each in text for each in _HEALED)
 
         async def has_refused() -> bool:
-            has_logged = _REFUSED in victim.log_text()[log_offset:] and victim.pid is None
+            has_logged = MUST_BE_REPLACED in victim.log_text()[log_offset:] and victim.pid is None
             return has_logged or has_healed()
 
         victim.start()
-        await wait_until(has_refused, f"{victim.name} heals or logs {_REFUSED!r} after {what}")
+        await wait_until(has_refused, f"{victim.name} heals or logs {MUST_BE_REPLACED!r} after {what}")
         if has_healed():
+            # The membership still looks stable until the leader notices that the victim is rejoining.
+            await wait_for_all_up(context.cluster)
             await wait_for_stable_membership(context.cluster)
             return f"{victim.name} healed after {what}"
         await replace_data_dir(context.cluster, victim)

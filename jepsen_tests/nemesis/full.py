@@ -9,6 +9,7 @@ from typing import Final
 
 import raftcoord
 from jepsen_tests.hosts.replica import Replica
+from jepsen_tests.log_messages import DISK_FULL
 from jepsen_tests.nemesis.family import FaultAction, FaultContext, FaultFamily, InvariantViolated, NoEffect
 from jepsen_tests.nemesis.kill import names_of
 from jepsen_tests.nemesis.operator import wait_until
@@ -17,21 +18,17 @@ from raftcoord.protocol.errors import RaftcoordError
 FILLED_WITHIN_S: Final = 15.0
 _VALUE: Final = bytes(256 * 1024)
 _WRITE_EVERY_S: Final = 0.1
-_DISK_FULL_EVENT: Final = "waiting_for_room"
 
 
 def _fill(count: int | None, *, restarts: bool = False) -> FaultAction:
     async def inject(context: FaultContext) -> str:
         victims = await context.victims(0, count)
         majority = len(context.cluster.replicas) // 2 + 1
-        before = {victim: victim.log_text().count(_DISK_FULL_EVENT) for victim in victims}
+        before = {victim: victim.log_text().count(DISK_FULL) for victim in victims}
 
         async def is_quorum_blocked() -> bool:
             # The remaining replicas may never fill up, because writes stop without a quorum.
-            return (
-                sum(victim.log_text().count(_DISK_FULL_EVENT) > before[victim] for victim in victims)
-                >= majority
-            )
+            return sum(victim.log_text().count(DISK_FULL) > before[victim] for victim in victims) >= majority
 
         small_disks = [victim.small_disk for victim in victims if victim.small_disk is not None]
         try:

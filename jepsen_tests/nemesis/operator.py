@@ -13,6 +13,7 @@ from typing import Final
 from jepsen_tests.command_line import CommandResult, run_command
 from jepsen_tests.hosts.cluster import BackupRecord, Cluster
 from jepsen_tests.hosts.replica import POLL_INTERVAL_S, Replica
+from jepsen_tests.log_messages import REMOVED
 from jepsen_tests.nemesis.family import InvariantViolated, NoEffect
 from raftcoord.admin.admin import Admin
 from raftcoord.protocol.errors import RaftcoordError
@@ -134,7 +135,7 @@ async def wait_for_exit(replica: Replica) -> None:
         return replica.pid is None
 
     await wait_until(has_ended, f"the removed replica {replica.name} exits")
-    if "was removed from its cluster" not in replica.log_text():
+    if REMOVED not in replica.log_text():
         raise InvariantViolated(f"{replica.name} exited without logging that it was removed")
 
 

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from jepsen_tests.hosts.cluster import Cluster
 from jepsen_tests.hosts.replica import ROOT, Replica
-from jepsen_tests.nemesis.family import FaultContext, FaultFamily, InvariantViolated
+from jepsen_tests.nemesis.family import FaultContext, FaultFamily, InvariantViolated, Script
 from jepsen_tests.nemesis.operator import (
     add,
     remove,
@@ -21,6 +21,7 @@ from jepsen_tests.nemesis.operator import (
     wait_until,
 )
 from jepsen_tests.releases import PUBLISHED, unpack
+from jepsen_tests.settings import REPLICAS
 
 _FIRST, *_LATER = PUBLISHED
 
@@ -85,8 +86,7 @@ FAMILY: Final = FaultFamily(
     description="a cluster of the first release is upgraded to each later one, during membership changes",
     faults={"one after the other": _upgrade_through_releases},
     seconds=(0.5, 1.0),
-    heals_within_s=25.0,
     is_exclusive=True,
-    final_fault="one after the other",
+    script=Script(replicas=REPLICAS, seconds=100.0),  # so that the clients outlast the last upgrade
     initial_release=_FIRST,
 )

@@ -10,14 +10,13 @@ import contextlib
 from typing import Final
 
 from jepsen_tests.hosts.replica import Replica
+from jepsen_tests.log_messages import TOO_OLD
 from jepsen_tests.nemesis.family import FaultContext, FaultFamily, InvariantViolated
 from jepsen_tests.nemesis.kill import names_of
 from jepsen_tests.nemesis.operator import command, retry_command, wait_until
 from jepsen_tests.releases import NEXT_RELEASE, call_new_operation
 from raftcoord.admin.admin import Admin
 from raftcoord.protocol.errors import Code, RaftcoordError
-
-_TOO_OLD: Final = "or newer on this host, and start the replica again"
 
 
 def _with_release(options: list[str], *, newer: bool) -> list[str]:
@@ -73,7 +72,7 @@ async def _upgrade(context: FaultContext) -> str:
     log_offset = len(downgraded.log_text())
 
     async def has_refused() -> bool:
-        return downgraded.pid is None and _TOO_OLD in downgraded.log_text()[log_offset:]
+        return downgraded.pid is None and TOO_OLD in downgraded.log_text()[log_offset:]
 
     downgraded.allow_exit()
     try:

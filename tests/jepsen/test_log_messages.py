@@ -1,0 +1,44 @@
+"""The texts that the suite searches for are still in the package, and in the releases that it runs."""
+
+from __future__ import annotations
+
+import ast
+from pathlib import Path
+
+import pytest
+
+from jepsen_tests import log_messages
+from jepsen_tests.hosts.replica import ROOT
+from jepsen_tests.releases import PUBLISHED, is_in_git_history, unpack
+from raftcoord.protocol.versions import THIS_RELEASE
+
+pytestmark = pytest.mark.slow
+
+
+def missing_from(code: Path, texts: list[str]) -> list[str]:
+    """Return the texts that are in no string literal of the replica, not counting docstrings."""
+    literals = []
+    for path in (code / "raftcoord").rglob("*.py"):
+        if path.relative_to(code).parts[1] not in ("testing", "cli", "objects", "client"):
+            nodes = list(ast.walk(ast.parse(path.read_bytes())))
+            docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+            literals += [
+                str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings
+            ]
+    return [text for text in texts if not any(text in literal for literal in literals)]
+
+
+def test_the_package_logs_each_text() -> None:
+    texts = [text for name, text in vars(log_messages).items() if name.isupper()]
+    assert missing_from(ROOT, [*texts, "a reworded message"]) == ["a reworded message"]
+
+
+@pytest.mark.parametrize("release", PUBLISHED)
+def test_published_releases_log_their_removal(release: str, tmp_path: Path) -> None:
+    if not is_in_git_history(release):
+        pytest.skip("needs the Git history")
+    assert not missing_from(unpack(release, tmp_path), [log_messages.REMOVED])
+
+
+def test_every_earlier_cluster_version_has_its_release() -> None:
+    assert set(THIS_RELEASE.first_releases[:-1]) <= PUBLISHED.keys()
