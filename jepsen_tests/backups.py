@@ -70,6 +70,8 @@ def truncate_history(calls: Iterable[Call], backup: Backup) -> list[Call]:
                 # it had no effect; a refused wait is kept, because it may have been granted for a while
                 continue
             call = replace(call, type="info", result=None, returned_at=None, error=None)
+        elif call.type == "info" and (call.ended_at or 0) > backup.begun_at:
+            call = replace(call, result=None)  # the progress that it reported may be newer than the backup
         kept.append(call)
     ends = {
         call.client: replace(

@@ -13,6 +13,7 @@ CLIENTS: Final = 5
 SESSION_TTLS_S: Final = (1.0, 2.0, 6.0)
 CALL_TIMEOUT_S: Final = 5.0
 FINAL_TIMEOUT_S: Final = 15.0  # the final client's call timeout
+CLOCK_DRIFT_MAX: Final = 0.05  # how much faster or slower than the history's clock a replica's clock may run
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

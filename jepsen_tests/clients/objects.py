@@ -39,6 +39,9 @@ class Objects(Protocol):
     async def transact(self, function: Callable[[Any], Coroutine[Any, Any, Any]]) -> Any:
         """Run `function` as a transaction. It may await only the transaction's own methods."""
 
+    def pipeline(self, timeout_s: float) -> Any:
+        """Return a new pipeline. Call its methods with `invoke`."""
+
 
 class AioObjects:
     """Adapter for `raftcoord.aio`. All workers in the process share the client."""
@@ -64,6 +67,9 @@ class AioObjects:
 
     async def transact(self, function: Callable[[Any], Coroutine[Any, Any, Any]]) -> Any:
         return await self._client.transact(function)
+
+    def pipeline(self, timeout_s: float) -> Any:
+        return self._client.pipeline(timeout_s)
 
 
 class SyncObjects:
@@ -94,6 +100,9 @@ class SyncObjects:
             self._client.transact,
             lambda transaction: _run_synchronously(function(_AwaitableTransaction(transaction))),
         )
+
+    def pipeline(self, timeout_s: float) -> Any:
+        return self._client.pipeline(timeout_s)
 
 
 class _AwaitableTransaction:

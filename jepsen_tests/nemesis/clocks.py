@@ -14,10 +14,11 @@ from typing import Final
 
 from jepsen_tests.hosts.replica import Replica
 from jepsen_tests.nemesis.family import FaultAction, FaultContext, FaultFamily, NoEffect
+from jepsen_tests.settings import CLOCK_DRIFT_MAX
 
 LIBRARY: Final = "/usr/lib/*/faketime/libfaketimeMT.so.1"
-FAST: Final = 1.05
-SLOW: Final = 0.95
+FAST: Final = 1 + CLOCK_DRIFT_MAX
+SLOW: Final = 1 - CLOCK_DRIFT_MAX
 
 
 async def _rate(replica: Replica, for_s: float) -> float | None:

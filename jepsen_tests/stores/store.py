@@ -62,6 +62,9 @@ class StoreObjects:
     async def transact(self, function: Callable[[Any], Any]) -> Any:
         raise ValueError("other stores have no transactions; use --workload register")
 
+    def pipeline(self, timeout_s: float) -> Any:
+        raise ValueError("other stores have no pipelines; use --workload register")
+
 
 def connect_to_store(store: Store, address: str, number: int) -> ClientSession:
     """Return a session for client `number`. Consecutive clients prefer different replicas."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from graphlib import CycleError, TopologicalSorter
-from itertools import chain, islice, pairwise
+from itertools import chain, groupby, islice, pairwise
 from typing import Any, Final, TypeAlias
 
 from jepsen_tests.clients.worker import Worker
@@ -70,12 +70,17 @@ async def _transact(worker: Worker, steps: Steps) -> Steps:
     return result
 
 
+def _appends(steps: Steps, name: str) -> list[Any]:
+    return [value for f, target, value in steps if f == "append" and target == name]
+
+
 class _Group:
     """The checker for all transactions on one group of lists."""
 
     def __init__(self, name: str, calls: Sequence[Call]) -> None:
         self._name, self._calls = name, calls
         self._writers = {step[2]: call for call in calls for step in call.value if step[0] == "append"}
+        self._lists = {step[2]: step[1] for call in calls for step in call.value if step[0] == "append"}
         self._reads = [
             (call, step[1], step[2])
             for call in calls
@@ -90,7 +95,8 @@ class _Group:
 
     def problems(self) -> Iterator[Problem]:
         """Yield the first problem, if any. Reads are checked first, because the cycle check trusts them."""
-        yield from islice(chain(self._wrong_reads(), self._lost_appends(), self._cycles()), 1)
+        checks = self._wrong_reads(), self._internal_reads(), self._lost_appends(), self._cycles()
+        yield from islice(chain(*checks), 1)
 
     def _wrong_reads(self) -> Iterator[Problem]:
         for name, values in self._longest.items():
@@ -101,8 +107,24 @@ class _Group:
                 yield self._problem(f"incompatible reads of {name}: {values} and {self._longest[name]}", call)
             for value in values:
                 writer = self._writers.get(value)
-                if writer is None or writer.type == "fail":
-                    yield self._problem(f"{name} contains {value}, which was never appended", call)
+                if writer is None or writer.type == "fail" or self._lists[value] != name:
+                    yield self._problem(f"{name} contains {value}, which was never appended to it", call)
+            for _, run in groupby(values, key=lambda value: id(self._writers[value])):
+                seen = [*run]
+                writer = self._writers[seen[0]]
+                if writer is not call and seen != (appended := _appends(writer.value, name)):
+                    text = f"{name} shows {seen} of a transaction that appended {appended}"
+                    yield self._problem(text, writer, call)
+
+    def _internal_reads(self) -> Iterator[Problem]:
+        """Check that a read ends with its transaction's earlier appends, and lacks the later appends."""
+        for call in (call for call in self._calls if call.type == "ok"):
+            for place, (f, name, values) in enumerate(call.result):
+                if f == "r":
+                    earlier = _appends(call.result[:place], name)
+                    if values != [one for one in values if self._writers[one] is not call] + earlier:
+                        text = f"a transaction appended {earlier} to {name}, and then read {values}"
+                        yield self._problem(text, call)
 
     def _lost_appends(self) -> Iterator[Problem]:
         """Yield a problem for each acknowledged append that a later transaction did not see."""
@@ -144,6 +166,13 @@ class _Group:
             following = self._longest[name][len(values) : len(values) + 1]
             if following:
                 yield call, self._writers[following[0]]
+        # One visible append proves that its transaction committed, even if the outcome was unknown. An append
+        # of that transaction that no read shows must then follow every read of its list.
+        visible = set(chain(*self._longest.values()))
+        committed = {id(self._writers[value]) for value in visible}
+        for value, writer in self._writers.items():
+            if value not in visible and id(writer) in committed:
+                yield from ((call, writer) for call, name, _ in self._reads if name == self._lists[value])
 
     def _realtime_dependencies(self) -> Iterator[tuple[Call, Call]]:
         """Yield enough (earlier, later) pairs that their transitive closure is the real-time order."""
