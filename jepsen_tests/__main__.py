@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Final
 
 from jepsen_tests.hosts.network import enter_namespaces
-from jepsen_tests.matrix import run_all
+from jepsen_tests.matrix import run_all, run_matrix
 from jepsen_tests.nemesis import FAMILIES
 from jepsen_tests.planted_bugs import planted_runs
+from jepsen_tests.report.manual import MANUAL_PAGE, publish
 from jepsen_tests.report.page import write_index
 from jepsen_tests.run import analyze, run
 from jepsen_tests.schedule import CLIENT_FAMILY
@@ -35,7 +36,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.command == "matrix":
         return _run_matrix(options)
     if options.command == "planted":
-        return 0 if run_all(planted_runs(), options.folder or RUNS_DIR, _print_line, INVALID) else 1
+        _, are_caught = run_all(planted_runs(), options.folder or RUNS_DIR, _print_line, INVALID)
+        return 0 if are_caught else 1
+    if options.command == "page":
+        return _publish(options.folder)
     return _run(options)
 
 
@@ -82,7 +86,30 @@ def _run_matrix(options: argparse.Namespace) -> int:
         )
         for number, (workload, family) in enumerate(pairs)
     ]
-    return 0 if run_all(runs, options.folder or RUNS_DIR, _print_line) else 1
+    runs_dir = options.folder or RUNS_DIR
+    is_valid = run_matrix(runs, runs_dir, _print_line, _matrix_command(options))
+    return (options.page and _publish(runs_dir)) or (0 if is_valid else 1)
+
+
+def _matrix_command(options: argparse.Namespace) -> str:
+    """Return the command that repeats a matrix, without the options that only select its output."""
+    words = ["python -m jepsen_tests matrix"]
+    words += [f"--workloads {options.workloads}"] if options.workloads else []
+    words += [f"--nemeses {options.nemeses}"] if options.nemeses else []
+    words += ["--diagonal"] if options.diagonal else []
+    return " ".join(
+        [*words, f"--time-limit {options.time_limit:g} --seed {options.seed} --rate {options.rate:g}"]
+    )
+
+
+def _publish(runs_dir: Path) -> int:
+    try:
+        publish(runs_dir, MANUAL_PAGE)
+    except ValueError as error:
+        print(f"cannot update the manual: {error}", file=sys.stderr)
+        return 2
+    _print_line(f"updated {MANUAL_PAGE}")
+    return 0
 
 
 def _print_line(line: str) -> None:
@@ -139,6 +166,9 @@ def _parser() -> argparse.ArgumentParser:
     matrix.add_argument("--seed", type=int, default=1, help="seed of the first run, incremented for each run")
     matrix.add_argument("--rate", type=float, default=300.0, help="target request rate, in calls/s")
     matrix.add_argument("--folder", type=Path, help="output directory")
+    matrix.add_argument("--page", action="store_true", help="afterwards, write the results into the manual")
+    page = commands.add_parser("page", help="write the results of a finished matrix into the manual")
+    page.add_argument("folder", type=Path, nargs="?", default=RUNS_DIR, help="the matrix's output directory")
     planted = commands.add_parser("planted", help="plant known bugs and verify that every run is INVALID")
     planted.add_argument("--folder", type=Path, help="output directory")
     analyze_parser = commands.add_parser("analyze", help="recheck the recorded history of a run")

@@ -118,6 +118,7 @@ def _chart(
     parts += [
         f'<text x="{LEFT + second * scale:.1f}" y="{HEIGHT - 6}">{second:g} s</text>'
         for second in _round_ticks(end_s)
+        if LEFT + second * scale + len(f"{second:g} s") * LETTER_PX <= WIDTH
     ]
     legend = " ".join(
         f'<span class="key line{number}">{name}</span>' for number, (name, _) in enumerate(lines)

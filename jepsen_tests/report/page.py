@@ -108,7 +108,7 @@ def _faults(analysis: Analysis) -> str:
             f"{fault.text} ({fault.error})" if fault.error else fault.text,
             f"{fault.outage_s:.2f} s",
         )
-        for fault in analysis.faults
+        for fault in sorted(analysis.faults, key=lambda fault: fault.start_s)
     ]
     return _table(("when", "fault", "details", "longest outage"), rows)
 
