@@ -471,6 +471,10 @@ class Machine:
                     session.id, session.ttl_ms, session.client_name, session.nonce, session.token
                 )
 
+    def has_session_with(self, nonce: bytes) -> bool:
+        """Whether a live session was opened with this nonce."""
+        return nonce in self._by_nonce
+
     def token_of(self, session: int) -> str | None:
         """Return the name of the token that opened a session, or None if there is no such session."""
         stored_session = self._context.sessions.get(session)

@@ -69,6 +69,7 @@ PERMITS_KEPT_SINCE: Final = 4  # changing a rate limit keeps the permits taken b
 FIRED_RUNS_SINCE: Final = 4  # a schedule skips runs that have fired, even if the clock is set back
 OWN_BACKLOG_SINCE: Final = 4  # only a schedule's own items hold it back, not retries or other producers
 LAZY_MARKER_SINCE: Final = 4  # a schedule writes its variable only once a 0.2.0 client has run it
+DETACH_SINCE: Final = 4  # a client connection can leave its session and serve another one
 
 
 class Release(msgspec.Struct, frozen=True):

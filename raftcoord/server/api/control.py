@@ -1,6 +1,6 @@
 """Control requests: `[id, name, *arguments]` with a negative id, outside a session's sequence of commands.
 
-They cover keep-alives, status, stale reads, long polls and the admin API.
+They cover keep-alives, leaving a session, status, stale reads, long polls and the admin API.
 
 Invariants:
   1. A keep-alive succeeds only after a read barrier requested after it arrived, and only if the session's
@@ -22,7 +22,9 @@ from raftcoord.machine import Machine
 from raftcoord.protocol.errors import Code, RequestImpossible
 from raftcoord.protocol.operation import SEQUENCE_MAX, Operation, name_of
 from raftcoord.protocol.permissions import MissingPermission
-from raftcoord.protocol.requests import Operations, operation_converter, validate_operation
+from raftcoord.protocol.requests import Command, Operations, operation_converter, validate_operation
+from raftcoord.protocol.sessions import CloseSession
+from raftcoord.protocol.versions import DETACH_SINCE
 from raftcoord.raft.interface import Engine, NotLeaderError
 from raftcoord.server.admin.dispatch import READ_ONLY_REQUESTS, AdminApi, validate_arguments
 from raftcoord.server.api.read_barrier import ReadBarrier
@@ -36,6 +38,7 @@ from raftcoord.server.net.connection import (
     Connection,
     ConnectionState,
     ProtocolViolation,
+    reject_early_message,
     short_repr,
 )
 from raftcoord.server.net.connection_table import Connections
@@ -92,6 +95,7 @@ class Control:
         self._is_stopping = False
         self._requests: dict[str, tuple[Callable[..., None], int]] = {  # handler, argument count
             "keep_alive": (self._handle_keep_alive, 0),
+            "detach": (self._handle_detach, 1),
             "status": (self._handle_status, 0),
             "rights": (self._handle_rights, 0),
             "subscribers": (self._handle_subscribers, 0),
@@ -162,6 +166,35 @@ class Control:
             return None
         connection.announced_replicas = replicas
         return list(replicas)
+
+    def _handle_detach(self, connection: Connection, request_id: int, close: Any) -> None:
+        """Leave the session and become a standby connection. Unless `close` is 0, first end the session with
+        a `CloseSession` of that sequence number. Fails with BUSY while another request has no response.
+        """
+        if connection.state is not ConnectionState.SESSION:
+            connection.respond(request_id, Code.MALFORMED, "this request needs a session")
+        elif type(close) is not int or not 0 <= close <= SEQUENCE_MAX:
+            connection.respond(request_id, Code.MALFORMED, "close must be 0 or a sequence number")
+        elif self._machine.version < DETACH_SINCE:
+            text = f"detach needs cluster version {DETACH_SINCE}: run `raftcoord upgrade`"
+            connection.respond(request_id, Code.UPGRADE_NEEDED, text)
+        elif connection.unanswered_count != 1:
+            # The next session would take that response for its own, since sequence numbers start again.
+            connection.respond(
+                request_id, Code.BUSY, "another request on this connection has no response yet"
+            )
+        elif not close:
+            self._session_expirer.detach(connection)
+            _finish_detach(connection, request_id, close, Code.OK, None)
+        elif self._batcher.submit(
+            functools.partial(_finish_detach, connection, request_id),
+            Command(connection.session, close, 0, CloseSession()),
+            principal=connection.principal,
+        ):
+            self._session_expirer.detach(connection)  # or the end of the session would close the connection
+            connection.handler = reject_early_message
+        else:
+            connection.respond(request_id, Code.BUSY, TOO_MUCH_WORK)
 
     def _handle_status(self, connection: Connection, request_id: int) -> None:
         """Return the status of this replica."""
@@ -325,6 +358,12 @@ class Control:
             self._authorizer.audit.record_admin_request(
                 connection.principal, connection.peer, name, arguments, outcome
             )
+
+
+def _finish_detach(connection: Connection, request_id: int, sequence: int, code: int, payload: Any) -> None:
+    """Send the last message of the connection's session."""
+    connection.respond(request_id, code, payload)
+    connection.leave_session()
 
 
 def _summarize_arguments(arguments: list[Any]) -> str:

@@ -41,19 +41,20 @@ from raftcoord.protocol.operation import SEQUENCE_MAX
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, NONCE_BYTES, OpenSession
 from raftcoord.protocol.tokens import ANONYMOUS
+from raftcoord.protocol.versions import DETACH_SINCE
 from raftcoord.raft.interface import Engine
 from raftcoord.server.api.dispatch import Requests
 from raftcoord.server.api.read_barrier import ReadBarrier
 from raftcoord.server.auth.authenticator import Authenticator
 from raftcoord.server.auth.authorizer import ADMIN_PERMISSION, NO_AUTH_STATE, TOKEN_NEEDED, Authorizer
 from raftcoord.server.config.settings import Limits
-from raftcoord.server.leader.session_expiry import SessionEntry, SessionExpirer
+from raftcoord.server.leader.session_expiry import SessionEntry, SessionExpirer, SessionShare
 from raftcoord.server.net.connection import (
     TOO_MUCH_WORK,
     Connection,
     ConnectionState,
-    ProtocolViolation,
     refuse,
+    reject_early_message,
     short_repr,
 )
 from raftcoord.server.net.connection_table import Connections
@@ -187,7 +188,7 @@ class HelloHandler:
             self._authenticator.refuse_unknown_token, connection, unknown_token
         ):
             connection.state = ConnectionState.ATTACHING
-            connection.handler = _handle_early_message
+            connection.handler = reject_early_message
         else:
             self._refuse_temporarily(connection, f"does not know the token {unknown_token!r} yet")
 
@@ -232,21 +233,33 @@ class HelloHandler:
         if isinstance(options, str):
             self._connections.count_rejection(connection, "hello", options)
             refuse(connection, Code.MALFORMED, options)
-        elif not self._batcher.is_leading:
-            if message[3].get("stays") is True and not connection.is_over_limit:
-                connection.allow_standby(self.handle)
+        else:
+            self._admit_to_session(connection, message, options)
+
+    def _admit_to_session(self, connection: Connection, message: list[Any], options: SessionOptions) -> None:
+        connection.is_pooled = message[3].get("pooled") is True and self._machine.version >= DETACH_SINCE
+        is_staying = message[3].get("stays") is True and not self._batcher.is_leading
+        if (is_staying or connection.is_pooled) and not connection.is_over_limit:
+            connection.allow_standby(self.handle)
+        is_optional = connection.is_pooled and message[3].get("optional") is True
+        share = SessionShare.OPTIONAL if is_optional else SessionShare.ALL
+        if not self._batcher.is_leading:
             self._redirect_or_hold(connection, message)
         elif connection.principal != ANONYMOUS and self._machine.version < OpenTokenSession.since:
             text = f"tokens need cluster version {OpenTokenSession.since}: run `raftcoord upgrade`"
             refuse(connection, Code.UPGRADE_NEEDED, text)
         elif self._machine.identity is None and message[3].get("cluster"):  # cannot check invariant 4 yet
             refuse(connection, Code.BUSY, "this cluster is still bootstrapping")
-        elif not (options.session or self._session_expirer.has_room_for(connection.principal)):
+        elif not (
+            options.session
+            or self._session_expirer.has_room_for(connection.principal, share)
+            or (connection.is_pooled and self._machine.has_session_with(options.nonce))  # opens no session
+        ):
             text = f"token {connection.principal!r} has too many sessions: close some, or let them expire"
             refuse(connection, Code.LIMIT, text)
         else:
             connection.state = ConnectionState.ATTACHING
-            connection.handler = _handle_early_message
+            connection.handler = reject_early_message
             start = self._begin_attach if options.session else self._begin_open
             if not start(connection, options):
                 refuse(connection, Code.BUSY, TOO_MUCH_WORK)
@@ -257,7 +270,7 @@ class HelloHandler:
             refuse(connection, Code.NOT_LEADER, self._engine.leader_hint())
             return
         connection.state = ConnectionState.ATTACHING
-        connection.handler = _handle_early_message
+        connection.handler = reject_early_message
         self._held.append((connection, message))
         if self._held_timer is None:
             self._held_timer = asyncio.get_running_loop().call_later(HELLO_HOLD_S, self.release_held)
@@ -362,6 +375,9 @@ class HelloHandler:
         }
         if connection.wants_leader_notices:
             payload |= {**self._leader_notice(), "members": self._engine.member_count}
+        if connection.is_pooled:
+            has_room = self._session_expirer.has_room_for(connection.principal, SessionShare.UNCROWDED)
+            payload["crowded"] = not has_room
         connection.send_at_once((MAGIC, PROTOCOL_VERSION, int(Code.OK), payload))
 
 
@@ -370,11 +386,6 @@ def _client_label(connection: Connection, options: Any) -> str:
     name = options.get("name") if type(options) is dict else None
     host = connection.peer.rpartition(":")[0]
     return f"{name:.{CLIENT_NAME_BYTES_MAX}} at {host}" if type(name) is str and name else host
-
-
-def _handle_early_message(connection: Connection, message: Any) -> None:
-    """Reject a message that arrives before the handshake is complete."""
-    raise ProtocolViolation("early", "a request arrived before the handshake was complete")
 
 
 def _parse_options(options: Any) -> SessionOptions | str:

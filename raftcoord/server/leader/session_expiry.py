@@ -8,12 +8,15 @@ Invariants:
   2. Once its expiry is proposed, a session is `expiring`, and no response confirms that it is alive.
      Otherwise a client could rely on a lock that the log is about to release.
   3. Renewal is free: the connection records the time of the last message anyway.
-  4. A token never holds more sessions than it leaves free.
+  4. A token never holds more sessions than it leaves free. Optional sessions follow the same rule within half
+     of the table, so they never use up the sessions that any token's other clients need.
 """
 
 from __future__ import annotations
 
 import logging
+from collections import Counter
+from enum import Enum
 from typing import Any, Final
 
 from raftcoord.machine import Machine, SessionView
@@ -29,6 +32,14 @@ from raftcoord.server.timer_heap import TimerHeap
 logger = logging.getLogger(__name__)
 
 EXPIRIES_PER_COMMAND_MAX: Final = 1000
+
+
+class SessionShare(Enum):
+    """The fraction of the session table within which a token must leave as many sessions free as it holds."""
+
+    ALL = 1.0
+    OPTIONAL = 0.5  # for a hello with the option `optional`
+    UNCROWDED = 0.2  # beyond this, the response to a pooled hello says `crowded`
 
 
 class SessionEntry:
@@ -72,7 +83,7 @@ class SessionEntry:
 class SessionExpirer:
     """Tracks live sessions and proposes their expiry."""
 
-    __slots__ = ("_batcher", "_clock", "_deadlines", "_machine", "entries")
+    __slots__ = ("_batcher", "_clock", "_count_by_token", "_deadlines", "_machine", "entries")
 
     def __init__(self, *, machine: Machine, batcher: Batcher, clock: Clock) -> None:
         self._machine = machine
@@ -80,6 +91,7 @@ class SessionExpirer:
         self._clock = clock
         self._deadlines: TimerHeap[SessionEntry] = TimerHeap(clock, SessionEntry.deadline, self._expire)
         self.entries: dict[int, SessionEntry] = {}
+        self._count_by_token: Counter[str] = Counter()  # each token's share of `entries`
 
     def __repr__(self) -> str:
         return f"<SessionExpirer sessions={len(self.entries)} {self._deadlines!r}>"
@@ -99,6 +111,7 @@ class SessionExpirer:
     def demote(self) -> None:
         """Stop tracking all sessions."""
         self.entries.clear()
+        self._count_by_token.clear()
         self._deadlines.clear()
 
     def on_opened(self, view: SessionView) -> None:
@@ -111,6 +124,9 @@ class SessionExpirer:
         entry = self.entries.pop(session_id, None)
         if entry is not None:
             entry.ended = True
+            self._count_by_token[entry.token] -= 1
+            if not self._count_by_token[entry.token]:
+                del self._count_by_token[entry.token]
         return entry
 
     def find_live(self, session_id: int) -> SessionEntry | None:
@@ -118,12 +134,11 @@ class SessionExpirer:
         entry = self.entries.get(session_id)
         return None if entry is None or entry.expiring else entry
 
-    def has_room_for(self, principal: str) -> bool:
+    def has_room_for(self, principal: str, share: SessionShare = SessionShare.ALL) -> bool:
         """Whether `principal` may open another session (invariant 4)."""
-        free = SESSIONS_MAX - len(self.entries)
-        if principal == ANONYMOUS or len(self.entries) < free:  # avoid the linear scan
+        if principal == ANONYMOUS and share is SessionShare.ALL:
             return True
-        return sum(entry.token == principal for entry in self.entries.values()) < free
+        return self._count_by_token[principal] < SESSIONS_MAX * share.value - len(self.entries)
 
     def attach(self, entry: SessionEntry, connection: Connection) -> None:
         """Attach a connection to a session, and close the session's previous connection."""
@@ -134,7 +149,7 @@ class SessionExpirer:
             previous.close()
 
     def detach(self, connection: Connection) -> None:
-        """Detach a closed connection. Its session lives for one TTL after the client's last message."""
+        """Detach a connection from its session, which lives for one TTL after the client's last message."""
         entry = self.entries.get(connection.session)
         if entry is not None and entry.connection is connection:
             entry.connection = None
@@ -142,6 +157,7 @@ class SessionExpirer:
 
     def _track(self, view: SessionView, now: float) -> None:
         entry = self.entries[view.id] = SessionEntry(view, now)
+        self._count_by_token[entry.token] += 1
         self._deadlines.add(entry)
 
     def _expire(self, due: list[SessionEntry]) -> None:

@@ -12,6 +12,8 @@ Invariants:
      one message and `WRITE_BUFFER_HIGH_BYTES`, and a slow link does not cost a client its session.
   4. Bad input never raises out of this module: a protocol violation is counted and logged, and closes only
      this connection.
+  5. A connection leaves its session only once every request has its response. So no response or queued work
+     of one session reaches the connection's next session.
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ from raftcoord.protocol.frames import (
     PROTOCOL_VERSION,
     FrameDecoder,
     FrameError,
+    decode_payload,
 )
 from raftcoord.protocol.tokens import ANONYMOUS
 from raftcoord.runtime import Clock
@@ -61,6 +64,7 @@ TOO_MANY_REQUESTS: Final = "too many requests are in flight; wait for responses"
 TOO_MUCH_WORK: Final = "this replica is overloaded; try again later"
 
 _encode: Final = msgspec.msgpack.Encoder().encode
+_POOLED_STANDBY_CODES: Final = STANDBY_CODES | {Code.SESSION_LOST, Code.LIMIT}
 _SHOWABLE: Final = frozenset({type(None), bool, int, float, str, bytes})
 
 
@@ -137,6 +141,7 @@ class Connection(asyncio.Protocol):
 
     __slots__ = (
         "_decoder",
+        "_hello_handler",
         "_needs_flush",
         "_out",
         "_out_bytes",
@@ -156,6 +161,7 @@ class Connection(asyncio.Protocol):
         "handler",
         "in_flight",
         "is_over_limit",
+        "is_pooled",
         "last_received_at",
         "offsets",
         "peer",
@@ -163,6 +169,7 @@ class Connection(asyncio.Protocol):
         "session",
         "state",
         "ttl_ms",
+        "unanswered_count",
         "wants_leader_notices",
     )
 
@@ -179,13 +186,14 @@ class Connection(asyncio.Protocol):
         self._unread_bytes = 0
         self.state = ConnectionState.HELLO
         self.closed = False  # mirrors state CLOSED, for the hot path
-        self.handler = handler
+        self.handler = self._hello_handler = handler
         self.session = 0
         self.ttl_ms = 0
         self.announced_replicas: tuple[str, ...] = ()  # the addresses last sent to the client
         self.announced_version = 0  # the cluster version last sent to the client
         self.wants_leader_notices = False  # whether its hello had the option `notify`
         self.is_over_limit = False  # accepted beyond the connection limit
+        self.is_pooled = False  # whether its hello had the option `pooled`
         self.peer = "?"
         self.principal = ANONYMOUS
         self.client_label = ""
@@ -194,6 +202,8 @@ class Connection(asyncio.Protocol):
         self.greeted: asyncio.Future[None] | None = None
         self.connected_at = self.last_received_at = shared.clock.now()
         self.in_flight: set[int] = set()  # sequences with no response yet; bounded by in_flight_max
+        # Unlike `in_flight`, this includes long polls, and requests that reuse a pending sequence number.
+        self.unanswered_count = 0
 
     def __repr__(self) -> str:
         return (
@@ -221,6 +231,7 @@ class Connection(asyncio.Protocol):
         self.last_received_at = shared.clock.now()
         try:
             messages = self._decoder.feed(data)
+            self.unanswered_count += len(messages)
             for message in messages:
                 if self.closed:  # the previous message closed it
                     return
@@ -274,6 +285,20 @@ class Connection(asyncio.Protocol):
         self.state = state
         self.handler = handler
         self._decoder.frame_bytes_max = self._shared.limits.frame_bytes_max
+        self.unanswered_count = 0
+
+    def leave_session(self) -> None:
+        """Become a standby that waits for the next hello. The connection keeps its principal.
+
+        The caller has checked invariant 5, and has detached the connection from the session's entry.
+        """
+        if self.is_over_limit or self.closed:
+            self.close()
+            return
+        self.session = self.ttl_ms = 0
+        self.offsets.clear()
+        self._decoder.decode, self._decoder.frame_bytes_max = decode_payload, HELLO_BYTES_MAX
+        self.enter_standby(self._hello_handler)
 
     def enter_standby(self, handler: Handler) -> None:
         """Keep an authenticated connection open in case this replica becomes the leader.
@@ -342,6 +367,7 @@ class Connection(asyncio.Protocol):
 
     def respond(self, sequence: int, code: int, payload: Any) -> None:
         """Respond to a request. After a WAITING response, use `send` for the final one."""
+        self.unanswered_count -= 1
         self.in_flight.discard(sequence)
         if self._reading_paused:
             self._apply_backpressure()
@@ -526,7 +552,13 @@ class Connection(asyncio.Protocol):
 def refuse(connection: Connection, code: Code, payload: Any) -> None:
     """Refuse a hello, and close the connection unless it becomes a standby."""
     connection.send((MAGIC, PROTOCOL_VERSION, int(code), payload))
-    if code in STANDBY_CODES and (handler := connection.standby_handler) is not None:
+    standby_codes = _POOLED_STANDBY_CODES if connection.is_pooled else STANDBY_CODES
+    if code in standby_codes and (handler := connection.standby_handler) is not None:
         connection.enter_standby(handler)
     else:
         connection.close()
+
+
+def reject_early_message(connection: Connection, message: Any) -> None:
+    """The handler while the client must wait for the response to its hello or `detach`."""
+    raise ProtocolViolation("early", "a request arrived before the handshake was complete")
