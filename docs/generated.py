@@ -19,7 +19,7 @@ import inspect
 import json
 import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from inspect import cleandoc
 from pathlib import Path
@@ -33,6 +33,8 @@ from class_reference import asyncio_classes, classes
 import raftcoord
 from raftcoord import RaftcoordError
 from raftcoord.cli.app import cli
+from raftcoord.http_api.metrics import HttpMetrics
+from raftcoord.http_api.openapi import document_text
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
 from raftcoord.protocol.operation import Operation
@@ -227,8 +229,17 @@ def metrics() -> str:
         seen.engine, disk_checked_ago_s=0.0, counters=dict.fromkeys(ENGINE_COUNTERS, 0.0)
     )
     seen = msgspec.structs.replace(seen, engine=engine)
+    return _metrics_table(ReplicaCollector(lambda: seen, str(HERE)).collect())
+
+
+def http_metrics() -> str:
+    """Return the table of the HTTP gateway's metrics."""
+    return _metrics_table(HttpMetrics(lambda name: 0).collect())
+
+
+def _metrics_table(families: Iterable[Any]) -> str:
     rows = []
-    for family in ReplicaCollector(lambda: seen, str(HERE)).collect():
+    for family in families:
         name = f"{family.name}_total" if family.type == "counter" else family.name
         labels = " and ".join(f"`{label}`" for label in vars(family)["_labelnames"])
         by = f" by {labels}" if labels else ""
@@ -244,6 +255,7 @@ PARTS: dict[str, Callable[..., str]] = {
         classes,
         commands,
         errors,
+        http_metrics,
         metrics,
         operations,
         promises,
@@ -267,9 +279,9 @@ def main(options: list[str], folder: Path = HERE) -> None:
     parser = argparse.ArgumentParser(description="Update the generated parts of the manual.")
     parser.add_argument("--check", action="store_true", help="do not write; fail if a page is out of date")
     is_check = parser.parse_args(options).check
-    for path in sorted(folder.rglob("*.md")):
+    for path in sorted([*folder.rglob("*.md"), *folder.glob("reference/openapi.json")]):
         text = path.read_text("utf-8")
-        fresh = written(text)
+        fresh = written(text) if path.suffix == ".md" else document_text()
         if fresh == text:
             continue
         name = path.relative_to(folder.parent)

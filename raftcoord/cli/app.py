@@ -52,6 +52,7 @@ _SECTIONS: Final = {
     },
     "Cluster commands": {
         "serve": "cluster_commands",
+        "http": "http_command",
         "status": "status_command",
         "top": "top_command",
         "ui": "ui_command",

@@ -24,6 +24,7 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
 from raftcoord.protocol.tokens import SECRET_PRINCIPAL
 
+TOKEN_EXPOSED: Final = "a token was sent in plaintext and may have been intercepted: rotate it, and use https"
 PROVE: Final = "prove"
 NONCE_BYTES: Final = 32
 KEYS_MAX: Final = 8  # keys of one token that are valid at the same time

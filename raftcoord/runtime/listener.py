@@ -138,6 +138,11 @@ class Listener(asyncio.AbstractServer):
     def __repr__(self) -> str:
         return f"<Listener sockets={len(self._sockets)} pending={len(self._pending)}>"
 
+    @property
+    def addresses(self) -> list[tuple[str, int]]:
+        """The IP address and port of each listening socket."""
+        return [listening.getsockname()[:2] for listening in self._sockets]
+
     def get_loop(self) -> asyncio.AbstractEventLoop:
         return self._loop
 

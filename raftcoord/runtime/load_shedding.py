@@ -1,9 +1,10 @@
-"""Load shedding: when there are too many connections, the host with the most loses its own first."""
+"""Load shedding: which connections to drop when there are too many, and a cache for expensive pages."""
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Protocol, TypeVar
 
 
@@ -13,6 +14,7 @@ class _FromHost(Protocol):
 
 
 _F = TypeVar("_F", bound=_FromHost)
+_T = TypeVar("_T")
 
 
 def from_busiest_host(connections: Iterable[_F]) -> list[_F]:
@@ -26,3 +28,16 @@ def peer_host(transport: Any) -> str:
     """Return the remote IP address of a transport, or "" if it is unknown."""
     address = None if transport is None else transport.get_extra_info("peername")
     return str(address[0]) if isinstance(address, tuple) else ""
+
+
+def cached(render: Callable[[], _T], for_s: float) -> Callable[[], _T]:
+    """Wrap a function so that it runs at most once per `for_s`, however often clients ask for its result."""
+    cache: list[tuple[float, _T]] = []
+
+    def render_cached() -> _T:
+        now = asyncio.get_running_loop().time()
+        if not cache or now - cache[0][0] >= for_s:
+            cache[:] = [(now, render())]
+        return cache[0][1]
+
+    return render_cached

@@ -46,6 +46,14 @@ def peer_uid(client: Any, server: Any) -> int | None:
     return None if lookup is None else lookup([_parse_endpoint(client), _parse_endpoint(server)])
 
 
+def process_owner_uids() -> frozenset[int]:
+    """Return the uids that own this process: the effective user, the user who ran `sudo`, and root."""
+    if not hasattr(os, "geteuid"):  # Windows, where replicas do not run
+        return frozenset()
+    sudo_uid = os.environ.get("SUDO_UID", "") if os.geteuid() == 0 else ""
+    return frozenset({0, os.geteuid(), *([int(sudo_uid)] if sudo_uid.isdecimal() else [])})
+
+
 def _parse_endpoint(address: Any) -> tuple[Any, int]:
     host = ipaddress.ip_address(address[0].partition("%")[0])
     return getattr(host, "ipv4_mapped", None) or host, address[1]

@@ -55,7 +55,7 @@ SOURCE_DIRECTORIES = (PACKAGE, ".ci", "benchmarks", "docs", "examples", "jepsen_
 PACKAGES = frozenset(
     {"admin", "backup", "protocol", "machine", "runtime", "storage", "members", "peers", "raft", "server"}
     | {"client", "sync", "local", "testing", "cli", "console", "demo", "dask", "objects"}
-    | {"brokers", "celery", "dramatiq"}
+    | {"brokers", "celery", "dramatiq", "http_api"}
 )
 # Each package in `objects` holds one kind of object. Its import rules depend on the file name.
 OPERATIONS, STATE, KINDS = "objects: operations", "objects: state", "objects: kinds"
@@ -86,7 +86,8 @@ MAY_IMPORT: dict[str, frozenset[str]] = {
     "dramatiq": frozenset({"brokers", "client", "protocol", TOP}),
     "console": frozenset({"admin", "client", HANDLE, OPERATIONS, "protocol", TOP}),
     "cli": frozenset({"admin", "backup", "console", "server", "client", "local", "protocol", "runtime"})
-    | {"demo", HANDLE, OPERATIONS, TOP},
+    | {"demo", "http_api", HANDLE, OPERATIONS, TOP},
+    "http_api": frozenset({"console", "client", HANDLE, OPERATIONS, "protocol", "runtime"}),
     "demo": frozenset({"client", "local", "protocol", TOP}),
     "testing": EVERYTHING,
     TOP: frozenset({"admin", "backup", "client", "sync", HANDLE, SYNC_HANDLE, "protocol"}),
@@ -120,6 +121,18 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "session",
         "net",
         "addresses deadline timeouts typed_values token_source ownership forking logs states limit_errors",
+    ),
+    "http_api": (
+        "__init__ server",
+        "connections metrics openapi",
+        "executor",
+        "sessions",
+        "token_clients",
+        "links",
+        "decoding",
+        "routes",
+        "capacity leases responses",
+        "errors",
     ),
     "storage": (
         "__init__ boot_history vote_floor repair data_directory rejoin eligibility",
@@ -167,7 +180,8 @@ HOME_OF_LIBRARY = {
     "dramatiq": frozenset({"dramatiq"}),
     "click": frozenset({"cli", "testing"}),
     "rich": frozenset({"cli", "demo", "testing"}),
-    "prometheus_client": frozenset({"server"}),
+    "prometheus_client": frozenset({"server", "http_api"}),
+    "aiohttp": frozenset({"http_api"}),
     "pytest": frozenset({"testing"}),
     "grpc": frozenset[str](),
 }

@@ -21,7 +21,6 @@ Invariants:
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Iterable
 from typing import Any, Final
 
@@ -30,7 +29,7 @@ from raftcoord.protocol.authorization import Access
 from raftcoord.protocol.operation import Needs, Operation
 from raftcoord.protocol.permissions import ALL_PERMISSIONS, MissingPermission, Permissions
 from raftcoord.protocol.tokens import ANONYMOUS, SECRET_PRINCIPAL
-from raftcoord.runtime.socket_owner import CLOSED, peer_uid
+from raftcoord.runtime.socket_owner import CLOSED, peer_uid, process_owner_uids
 from raftcoord.server.auth.audit import Audit
 from raftcoord.server.config.settings import ServerConfig
 from raftcoord.server.net.connection import Connection
@@ -45,14 +44,6 @@ OWNED_BY_ANOTHER_USER: Final = (
 NO_AUTH_STATE: Final = "has not loaded the tokens yet: try another replica, or authenticate with the `secret`"
 
 logger = logging.getLogger(__name__)
-
-
-def process_owner_uids() -> frozenset[int]:
-    """Return the uids that own this process: the effective user, the user who ran `sudo`, and root."""
-    if not hasattr(os, "geteuid"):  # Windows, where replicas do not run
-        return frozenset()
-    sudo_uid = os.environ.get("SUDO_UID", "") if os.geteuid() == 0 else ""
-    return frozenset({0, os.geteuid(), *([int(sudo_uid)] if sudo_uid.isdecimal() else [])})
 
 
 class Authorizer:

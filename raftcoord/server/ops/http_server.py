@@ -26,10 +26,11 @@ from typing import Any, Final, NamedTuple, TypeAlias, cast
 from wsgiref.handlers import format_date_time
 
 from raftcoord.protocol.addresses import is_loopback, parse_address
+from raftcoord.protocol.authentication import TOKEN_EXPOSED
 from raftcoord.protocol.quota import QuotaState
 from raftcoord.runtime import Network
 from raftcoord.runtime.clock import wall_clock_ms
-from raftcoord.runtime.load_shedding import from_busiest_host, peer_host
+from raftcoord.runtime.load_shedding import cached, from_busiest_host, peer_host
 from raftcoord.runtime.tls import Certificate, channel_binding
 from raftcoord.server.host.fd_limit import OPS_BOUNDS, OPS_REQUESTS_MAX
 from raftcoord.server.ops.status import Observation, unready_reason
@@ -44,9 +45,6 @@ _QUOTA_WARNINGS: Final = {
     QuotaState.OVERFULL: "the store is far over quota and refuses new data, locks, leases, waits and "
     "events; reads, deletes and releases work",
 }
-_TOKEN_EXPOSED: Final = (
-    "a token was sent in plaintext and may have been intercepted: rotate it, and use https"
-)
 _END_OF_HEAD: Final = b"\r\n\r\n"
 _SCHEME_AND_HOST: Final = re.compile(rb"^https?://[^/?]*", re.IGNORECASE)  # a target in absolute form
 _REASONS: Final = {
@@ -122,7 +120,7 @@ class OpsServer:
         if not version.startswith(b"HTTP/1."):
             return Response(400, b"not an HTTP request")
         if not is_private and any(each.lower().startswith(b"authorization:") for each in headers):
-            return _json(400, {"reason": _TOKEN_EXPOSED})
+            return _json(400, {"reason": TOKEN_EXPOSED})
         page = self._pages.get(_SCHEME_AND_HOST.sub(b"", target).partition(b"?")[0].decode("latin-1"))
         if page is None:
             return Response(404, f"not found; available paths: {', '.join(self._pages)}".encode())
@@ -233,22 +231,9 @@ async def start_ops(
     def metrics() -> Response:
         return Response(200, generate_latest(registry), CONTENT_TYPE_LATEST)
 
-    server = OpsServer({"/healthz": healthz, "/readyz": readyz, "/metrics": _cached(metrics)})
+    server = OpsServer({"/healthz": healthz, "/readyz": readyz, "/metrics": cached(metrics, METRICS_CACHE_S)})
     await server.start(network, address, certificate)
     return server
-
-
-def _cached(page: Page) -> Page:
-    """Wrap a page so that it is rendered at most once per `METRICS_CACHE_S`."""
-    cache: list[tuple[float, Response]] = []
-
-    def cached_page() -> Response:
-        now = asyncio.get_running_loop().time()
-        if not cache or now - cache[0][0] >= METRICS_CACHE_S:
-            cache[:] = [(now, page())]
-        return cache[0][1]
-
-    return cached_page
 
 
 def _json(status: int, body: dict[str, Any]) -> Response:

@@ -14,9 +14,9 @@ from server_harness import LoopClock, RawClient, make_config
 
 from raftcoord.protocol.errors import Code
 from raftcoord.runtime import Runtime, socket_owner
-from raftcoord.runtime.socket_owner import CLOSED, peer_uid
+from raftcoord.runtime.socket_owner import CLOSED, peer_uid, process_owner_uids
 from raftcoord.server.auth import authorizer
-from raftcoord.server.auth.authorizer import OWNED_BY_ANOTHER_USER, process_owner_uids
+from raftcoord.server.auth.authorizer import OWNED_BY_ANOTHER_USER
 from raftcoord.server.replica import ReplicaServer
 
 OTHER = 4321

@@ -1,0 +1,168 @@
+"""`raftcoord http`: serves the HTTP API. aiohttp is imported only when the command runs."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import signal
+from collections.abc import Callable
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from raftcoord.cli.exits import CommandError, Exit, reject_on_windows
+from raftcoord.cli.options import address_option, cluster_addresses, root_option
+from raftcoord.cli.output import echo_best_effort
+from raftcoord.client.addresses import KnownReplicas, address_from_environment
+from raftcoord.local.shared_cluster import find_cluster, is_port_of_other_user
+from raftcoord.protocol.addresses import is_loopback, join_address, parse_address
+
+if TYPE_CHECKING:
+    from raftcoord.http_api.server import HttpConfig
+    from raftcoord.runtime.tls import Certificate
+
+LISTEN_DEFAULT: Final = "127.0.0.1:7403"
+CONNECTIONS_DEFAULT: Final = 4096
+_EXTRA_MODULES: Final = ("aiohttp", "prometheus_client")
+_EPILOG: Final = """\b
+Examples:
+  raftcoord http
+  curl -f -d '{"name": "jobs", "value": "a.jpg"}' http://127.0.0.1:7403/v1/queue/put
+  raftcoord http --listen 0.0.0.0:7403 --tls-cert cert.pem --tls-key key.pem
+"""
+
+
+def _setting(flag: str, text: str, **options: Any) -> Callable[[Any], Any]:
+    """Return an option that an environment variable can also set."""
+    variable = "RAFTCOORD_HTTP_" + flag.removeprefix("--").replace("-", "_").upper()
+    default = f"; default: {options['default']}" if "default" in options else ""
+    return click.option(flag, envvar=variable, help=f"{text}  [env: {variable}{default}]", **options)
+
+
+@click.command(epilog=_EPILOG)
+@_setting(
+    "--listen", "Address to listen on; port 0 picks a free port.", default=LISTEN_DEFAULT, metavar="HOST:PORT"
+)
+@_setting("--tls-cert", "Certificate file for HTTPS, reloaded when it changes.", metavar="PATH")
+@_setting("--tls-key", "Private key file for --tls-cert.", metavar="PATH")
+@_setting("--behind-proxy", "Accept plaintext from other machines: a proxy terminates TLS.", is_flag=True)
+@_setting(
+    "--connections-max",
+    "Maximum number of HTTP connections.",
+    default=CONNECTIONS_DEFAULT,
+    type=click.IntRange(1, 1_000_000),
+    metavar="COUNT",
+)
+@_setting(
+    "--log-level",
+    "Minimum log level.",
+    default="info",
+    type=click.Choice(["debug", "info", "warning", "error"]),
+)
+@_setting("--log-format", "Log format.", default="text", type=click.Choice(["text", "json"]))
+@address_option
+def http(
+    listen: str,
+    tls_cert: str | None,
+    tls_key: str | None,
+    behind_proxy: bool,
+    connections_max: int,
+    log_level: str,
+    log_format: str,
+) -> None:
+    """Serve the HTTP API, for programs in other languages.
+
+    The gateway is stateless, so you can run several behind a load balancer. It has no token of its own: each
+    call uses the caller's bearer token. /openapi.json describes the routes. SIGTERM ends waiting requests
+    and finishes the others.
+    """
+    reject_on_windows("the HTTP gateway runs")
+    if not all(map(find_spec, _EXTRA_MODULES)):
+        hint = 'the HTTP API needs extra packages: run pip install ".[http]" in a clone of raftcoord'
+        raise CommandError(hint, Exit.USAGE)
+    if root_option("namespace") is not None:
+        raise click.UsageError("the gateway has no namespace: callers add ?namespace=TEXT to the URL")
+    host, port = _parse_listen(listen)
+    certificate = _load_certificate(tls_cert, tls_key)
+    if not (is_loopback(host) or certificate or behind_proxy):
+        raise click.UsageError(
+            f"tokens would cross the network in plaintext on {listen}: pass --tls-cert and --tls-key, or "
+            "--behind-proxy if a proxy terminates TLS"
+        )
+    from raftcoord.http_api.server import HttpConfig
+
+    config = HttpConfig(
+        host=host,
+        port=port,
+        make_replicas=_replica_source(),
+        certificate=certificate,
+        is_behind_proxy=behind_proxy,
+        connections_max=connections_max,
+    )
+    _run(config, log_level, log_format)
+
+
+def _parse_listen(text: str) -> tuple[str, int]:
+    try:
+        return (
+            (parse_address(text.removesuffix(":0"), 1)[0], 0) if text.endswith(":0") else parse_address(text)
+        )
+    except ValueError as error:
+        raise click.UsageError(f"--listen: {error}") from None
+
+
+def _load_certificate(cert: str | None, key: str | None) -> Certificate | None:
+    from raftcoord.runtime import MonotonicClock
+    from raftcoord.runtime.tls import Certificate, TlsError, TlsFiles
+
+    if not (cert and key):
+        if cert or key:
+            raise click.UsageError("--tls-cert and --tls-key must be given together")
+        return None
+    certificate = Certificate(TlsFiles(cert, key, ""), MonotonicClock())
+    try:
+        certificate.load()
+    except TlsError as error:
+        reason = str(error).partition(": ")[2]
+        raise CommandError(f"cannot load --tls-cert and --tls-key: {reason}", Exit.USAGE) from None
+    return certificate
+
+
+def _replica_source() -> Callable[[], KnownReplicas]:
+    """Return a source of the cluster's addresses, which follows a `raftcoord up` to other ports."""
+    seeds = cluster_addresses()
+    if root_option("address") or address_from_environment():
+        return lambda: KnownReplicas(seeds)
+    return lambda: KnownReplicas(seeds, find_cluster, is_port_of_other_user)
+
+
+def _run(config: HttpConfig, log_level: str, log_format: str) -> None:
+    import uvloop
+
+    from raftcoord.http_api.capacity import LINKS_MAX
+    from raftcoord.server.host.fd_limit import raise_file_limit
+    from raftcoord.server.logs import configure_logging
+
+    configure_logging(log_level, log_format)
+    raise_file_limit(config.connections_max + LINKS_MAX)
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        runner.run(_serve(config))
+
+
+async def _serve(config: HttpConfig) -> None:
+    from raftcoord.http_api.server import HttpServer
+
+    stopping = asyncio.Event()
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(signal_number, stopping.set)
+    server = HttpServer(config)
+    try:
+        url = await server.start()
+    except OSError as error:
+        address = join_address(config.host, config.port)
+        raise CommandError(f"cannot listen on {address}: {error.strerror}; pass another --listen") from None
+    gc.freeze()  # full collections need not scan what the imports created
+    echo_best_effort(f"The HTTP API is at {url}")
+    await stopping.wait()
+    await server.stop()

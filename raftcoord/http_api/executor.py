@@ -1,0 +1,399 @@
+"""Runs the calls of the HTTP API, each in the cheapest session that gives it its guarantees.
+
+| call | session |
+|---|---|
+| reads, and writes without an idempotency key | the token's shared session |
+| a write that has to wait | a new session, so that its wait can be cancelled exactly |
+| a write with an idempotency key | the session whose nonce is derived from the key |
+| acquire or claim | a new session, or the key's. That session is the lease |
+| a call with a lease | the lease's session |
+
+Invariants:
+  1. A response other than an error means that the call took effect.
+  2. After a refused grant, the session is closed before the response, so that the same key can try again.
+     After a refused write, it is kept, so that a late duplicate cannot succeed.
+  3. A grant whose response is not sent is undone, unless the call has a key: that caller may come back.
+  4. A claim's session outlives its ack or nack, to answer retries. A release ends the session.
+  5. Requests at one gateway use a session one after the other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Any, Final
+
+import msgspec
+from msgspec import UNSET, Struct
+
+from raftcoord.http_api import responses, routes
+from raftcoord.http_api.capacity import LEADER_TIMEOUT_S, shutting_down
+from raftcoord.http_api.errors import ApiError, from_status
+from raftcoord.http_api.leases import Lease, LeaseKind, idempotency_nonce, parse_lease
+from raftcoord.http_api.responses import json_value
+from raftcoord.http_api.routes import Call, GrantCall, Namespace
+from raftcoord.http_api.sessions import (
+    ACK,
+    CALL,
+    CANCEL,
+    HASHED_SEQUENCES,
+    NACK,
+    UNDO,
+    CallerSession,
+    Response,
+    SessionEnded,
+    too_many_keys,
+)
+from raftcoord.http_api.token_clients import TokenClient
+from raftcoord.objects.queue import operations as queue
+from raftcoord.objects.store import operations as store
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.operation import Operation, without_waiting
+from raftcoord.protocol.sessions import NONCE_BYTES, Cancel
+
+IDEMPOTENCY_TTL_MS: Final = 60_000  # how long a key is remembered after the last request with it
+WAIT_TTL_MS: Final = 10_000  # the session of a waiting write without a key
+WITHDRAWALS_MAX: Final = 1024  # concurrent; further abandoned grants end with their TTL
+_POLL_PAUSE_S: Final = 0.05
+_CALL_NAME: Final = "http call"
+
+
+class Context(Struct, gc=False):
+    """What a request consists of besides its body.
+
+    Attributes:
+        key: the idempotency key.
+        started_at: when the request arrived, on the client's clock.
+    """
+
+    client: TokenClient
+    namespace: Namespace
+    key: str | None
+    started_at: float
+
+    def nonce(self, call: Call) -> bytes:
+        if self.key is None:
+            return os.urandom(NONCE_BYTES)
+        return idempotency_nonce(self.client.principal, self.namespace.text, self.key, call.path, call)
+
+    def wait_ends_at(self, call: Call) -> float:
+        wait_ms: int = getattr(call, "wait_ms", 0)
+        return self.started_at + wait_ms / 1000
+
+    def wait_left_s(self, call: Call) -> float:
+        return self.wait_ends_at(call) - self.client.runtime.clock.now()
+
+    def valid_ms(self, session: CallerSession) -> int:
+        """Count from the request's arrival, the latest time that the caller knows to be after its sending."""
+        return int((session.valid_until - self.started_at) * 1000)
+
+
+class Executor:
+    """Runs calls.
+
+    Attributes:
+        handlers: the method that runs each route. It raises ApiError, or ValueError for invalid input.
+        withdrawals: the tasks that undo abandoned calls.
+    """
+
+    def __init__(self) -> None:
+        self.withdrawals: set[asyncio.Task[None]] = set()
+        special: dict[type[Call], Callable[[Any, Context], Awaitable[Struct]]] = {
+            routes.PrefixList: _list_prefix,
+            routes.PrefixWatch: _watch_prefix,
+            routes.LeaseRenew: _renew,
+            routes.LeaseRelease: _release,
+            routes.ClaimAck: _settle_claim,
+            routes.ClaimNack: _settle_claim,
+            routes.Transaction: self._transaction,
+            **dict.fromkeys((routes.LockAcquire, routes.SemaphoreAcquire, routes.QueueClaim), self._grant),
+        }
+        self.handlers = {
+            route: special.get(route, _read if route.is_read else self._write) for route in routes.ROUTES
+        }
+
+    async def _transaction(self, call: routes.Transaction, context: Context) -> Struct:
+        if call.lease is UNSET:
+            return await self._write(call, context)
+        lease = parse_lease(call.lease)
+        operation = call.operation(context.namespace, lease)
+        async with _lease_session(lease, context) as session:
+            code, payload = await session.request(_hashed_sequence(context.nonce(call)), operation)
+            if call.ack and not code:
+                await _close_if_crowded(session)
+        return call.respond(code, payload)
+
+    async def _write(self, call: Call, context: Context) -> Struct:
+        operation, client = call.operation(context.namespace), context.client
+        if context.key is None:
+            code, payload = await client.request(without_waiting(operation))
+            if not (operation.waits and code in routes.NOT_READY):
+                return call.respond(code, payload)
+        elif not (client.pool.can_detach or client.may_retain_session(IDEMPOTENCY_TTL_MS / 1000)):
+            raise too_many_keys()
+        has_key = context.key is not None
+        session = CallerSession(
+            client,
+            context.nonce(call),
+            ttl_ms=IDEMPOTENCY_TTL_MS if has_key else WAIT_TTL_MS,
+            name=_CALL_NAME,
+            is_optional=has_key,
+        )
+        async with self._new_call(session, call, operation, context):
+            code, payload = await _call_and_wait(session, call, operation, context)
+            if not has_key or (code and operation.grants):  # invariant 2
+                await _close_quietly(session)
+        return call.respond(code, payload)
+
+    async def _grant(self, call: GrantCall, context: Context) -> Struct:
+        if call.keep_position and context.key is None:
+            raise ValueError("`keep_position` needs an Idempotency-Key header")
+        operation, client = call.operation(context.namespace), context.client
+        session = CallerSession(client, context.nonce(call), ttl_ms=call.ttl_ms, name=call.holder)
+        async with self._new_call(session, call, operation, context):
+            code, payload = await _call_and_wait(session, call, operation, context)
+            if code:
+                await _close_quietly(session)  # invariant 2
+            elif session.valid_until - client.runtime.clock.now() < session.ttl_s / 2:
+                await session.renew()  # the response was slow, and the lease may even have ended
+        if code:
+            return call.otherwise(code, payload)
+        name, fence = context.namespace.pack(call.name), call.fence(payload)
+        lease = Lease(call.kind, client.replicas.cluster, session.id, session.nonce, fence, name)
+        return call.grant(lease, context.valid_ms(session), payload)
+
+    @contextlib.asynccontextmanager
+    async def _new_call(
+        self, session: CallerSession, call: Call, operation: Operation[Any], context: Context
+    ) -> AsyncIterator[None]:
+        """Use a session that exists for this call, and withdraw the call if it fails (invariant 3)."""
+        try:
+            async with _exclusive(session, context.wait_left_s(call) if operation.waits else None):
+                yield
+        except SessionEnded:
+            ended = ApiError("unavailable", "the call's session ended before its response: retry the request")
+            raise ended.after_sending() if session.was_sent else ended from None
+        except (ApiError, asyncio.CancelledError):
+            if context.key is None and session.may_be_open and len(self.withdrawals) < WITHDRAWALS_MAX:
+                withdrawal = asyncio.create_task(_withdraw(session, operation))
+                self.withdrawals.add(withdrawal)
+                withdrawal.add_done_callback(self.withdrawals.discard)
+            raise
+
+
+@contextlib.asynccontextmanager
+async def _exclusive(session: CallerSession, wait_s: float | None = None) -> AsyncIterator[None]:
+    """Reserve a session (invariant 5) and a share of the connections, and leave the session afterwards.
+
+    Args:
+        wait_s: how long the call may wait in the cluster; None if it does not wait.
+    """
+    client, capacity, key = session.client, session.client.capacity, (session.nonce, session.id)
+    if key in client.sessions_in_use:
+        with contextlib.suppress(TimeoutError):
+            async with capacity.timeout(max(wait_s or 0, 0) + LEADER_TIMEOUT_S):
+                while key in client.sessions_in_use:
+                    await client.sessions_in_use[key].wait()
+        if key in client.sessions_in_use:
+            message = "an earlier request with this lease or key is still in progress: retry later"
+            raise ApiError("outcome_unknown", message, may_be_applied=True)
+    released = client.sessions_in_use[key] = asyncio.Event()
+    try:
+        if wait_s is None:
+            await capacity.start_short_call()
+            try:
+                yield
+            finally:
+                capacity.end_short_call()
+        else:
+            with capacity.waiting_call(client.principal):
+                yield
+    finally:
+        session.leave()
+        del client.sessions_in_use[key]
+        released.set()
+
+
+async def _call_and_wait(
+    session: CallerSession, call: Call, operation: Operation[Any], context: Context
+) -> Response:
+    """Return the final response of a session's only call. Its wait is cancelled after `wait_ms`."""
+    code, payload = await session.request(CALL, operation)
+    if code == Code.WAITING:
+        code, payload = await session.await_result(operation, context.wait_ends_at(call))
+    if code != Code.WAITING:
+        return code, payload
+    if isinstance(call, GrantCall) and call.keep_position:
+        raise ApiError("waiting", "still waiting: repeat the request with the same key", may_be_applied=True)
+    is_cut_short = context.wait_left_s(call) > 0
+    code, payload = await _cancel(session)
+    if code == Code.CANCELLED and is_cut_short:
+        await _close_quietly(session)  # a retry with the same key must not get this result
+        raise shutting_down()
+    return code, payload
+
+
+async def _cancel(session: CallerSession) -> Response:
+    """Cancel the session's call, and return its final response, which may have come just before."""
+    code, payload = await session.request(CANCEL, Cancel(CALL))
+    if code:
+        raise from_status(code, payload).after_sending()
+    return payload[0], payload[1]
+
+
+async def _close_quietly(session: CallerSession) -> None:
+    """End a session whose outcome is known. If that fails, the session expires."""
+    with contextlib.suppress(ApiError, SessionEnded):
+        await session.close()
+
+
+async def _withdraw(session: CallerSession, operation: Operation[Any]) -> None:
+    """Undo a call whose response nobody will get. An item returns without counting as a delivery."""
+    with contextlib.suppress(ApiError, SessionEnded):
+        async with _exclusive(session):
+            code, payload = await _cancel(session)
+            if code == Code.OK and operation.grants:
+                await session.request(UNDO, operation.undo(CALL, payload))
+            await session.close()
+
+
+# Reads
+
+
+async def _read(call: Call, context: Context) -> Struct:
+    operation, client = call.operation(context.namespace), context.client
+    if operation.waits:
+        with contextlib.suppress(TimeoutError):
+            async with client.capacity.timeout(context.wait_left_s(call)):
+                return call.respond(*await client.request(operation))
+        if client.capacity.is_draining:
+            raise shutting_down()
+    # After a wait, this read tells "nothing changed" from "no leader".
+    return call.respond(*await client.request(without_waiting(operation)))
+
+
+async def _list_prefix(call: routes.PrefixList, context: Context) -> Struct:
+    operation, namespace = call.operation(context.namespace), context.namespace
+    while True:
+        code, payload = await context.client.request(operation)
+        if code:
+            return call.otherwise(code, payload)
+        revision, last, entries = payload
+        if entries is not None:
+            break
+        if context.client.runtime.clock.now() > context.started_at + LEADER_TIMEOUT_S:
+            raise ApiError("unavailable", "the leader is still building its name index: retry later")
+        await asyncio.sleep(_POLL_PAUSE_S)
+    variables = [
+        responses.NamedVariable(namespace.unpack(entry.name), json_value(entry.value), entry.revision)
+        for entry in map(store.Entry._make, entries)
+    ]
+    return responses.PrefixPage(variables, revision, None if last is None else namespace.unpack(last))
+
+
+async def _watch_prefix(call: routes.PrefixWatch, context: Context) -> Struct:
+    """Any replica reports that something has changed, and the leader then says what."""
+    operation, client = call.operation(context.namespace), context.client
+    while True:
+        code, payload = await client.request(operation)
+        if code:
+            return call.otherwise(code, payload)
+        revision, changes = payload
+        if changes is None:
+            message = "the changes since this revision are no longer known: list the prefix again"
+            raise ApiError("revision_too_old", message)
+        if changes or context.wait_left_s(call) <= 0 or client.capacity.is_draining:
+            break
+        operation = msgspec.structs.replace(operation, seen=revision)
+        with contextlib.suppress(TimeoutError):
+            async with client.capacity.timeout(context.wait_left_s(call)):
+                news = await client.core.follower_reads.read("follow", operation)
+                if news is None or news[0] != Code.OK or news[1][1] is None:
+                    await asyncio.sleep(
+                        _POLL_PAUSE_S
+                    )  # a replica that cannot serve the poll may say so at once
+    variables = [
+        responses.NamedVariable(context.namespace.unpack(name), json_value(blob), number if blob else 0)
+        for name, blob, number in changes
+    ]
+    return responses.PrefixChanges(variables, revision)
+
+
+# Calls with a lease
+
+
+def _hashed_sequence(nonce: bytes) -> int:
+    return HASHED_SEQUENCES + int.from_bytes(nonce[:7], "big")
+
+
+@contextlib.asynccontextmanager
+async def _lease_session(
+    lease: Lease, context: Context, *, writes: bool = True
+) -> AsyncIterator[CallerSession]:
+    """Use the session of a lease.
+
+    Args:
+        writes: an earlier copy of the request may have taken effect, and its stored response is gone once
+            the session has ended.
+    """
+    if lease.cluster != context.client.replicas.cluster:
+        raise ApiError("lease_lost", "the lease is from another cluster")
+    session = CallerSession(context.client, lease.nonce, lease.session)
+    try:
+        async with _exclusive(session):
+            yield session
+    except SessionEnded:
+        message = "the lease has expired, was released, or belongs to another token"
+        raise ApiError("lease_lost", message, may_be_applied=writes) from None
+
+
+async def _renew(call: routes.LeaseRenew, context: Context) -> Struct:
+    lease = parse_lease(call.lease)
+    async with _lease_session(lease, context, writes=False) as session:
+        if lease.kind is LeaseKind.CLAIM:  # a live session does not prove the claim (invariant 4)
+            sequence = _hashed_sequence(os.urandom(NONCE_BYTES))
+            code, payload = await session.request(sequence, store.Commit([store.Holds(lease.fence)], []))
+            if code:
+                raise ApiError("lease_lost") if code == Code.CONFLICT else from_status(code, payload)
+        else:
+            await session.renew()
+    return responses.Renewal(context.valid_ms(session))
+
+
+async def _release(call: routes.LeaseRelease, context: Context) -> Struct:
+    lease = parse_lease(call.lease)
+    if lease.kind is LeaseKind.CLAIM:
+        raise ValueError("this lease belongs to a claim: end it with `claim/ack` or `claim/nack`")
+    async with _lease_session(lease, context) as session:
+        try:
+            await session.close()
+        except SessionEnded:
+            if not session.was_sent:  # otherwise only the response was lost
+                raise
+    return responses.Empty()
+
+
+async def _settle_claim(call: routes.ClaimAck | routes.ClaimNack, context: Context) -> Struct:
+    lease = parse_lease(call.lease)
+    if lease.kind is not LeaseKind.CLAIM:
+        raise ValueError("this lease does not belong to a claim: end it with `lease/release`")
+    operation: Operation[Any]
+    if isinstance(call, routes.ClaimNack):
+        delay_ms = None if call.delay_ms is UNSET else call.delay_ms
+        sequence, operation = NACK, queue.Nack(lease.name, lease.fence, delay_ms)
+    else:
+        sequence, operation = ACK, queue.Ack(lease.name, lease.fence)
+    async with _lease_session(lease, context) as session:
+        code, payload = await session.request(sequence, operation)
+        if not code:
+            await _close_if_crowded(session)
+    return call.respond(code, payload)
+
+
+async def _close_if_crowded(session: CallerSession) -> None:
+    """End the session of a finished claim if the token has too many sessions to keep it for retries."""
+    client = session.client
+    if session.is_crowded or not (client.pool.can_detach or client.may_retain_session(session.ttl_s)):
+        await _close_quietly(session)

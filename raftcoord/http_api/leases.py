@@ -1,0 +1,95 @@
+"""Leases and idempotency keys: how a request names a session on the replicas.
+
+Invariants:
+  1. A lease needs no signature. Replicas attach a session only for its nonce and its token, so a caller who
+     edits a lease can affect only its own session.
+  2. The same token name, idempotency key and call give the same nonce at every gateway and in every release,
+     also after the token is rotated.
+"""
+
+from __future__ import annotations
+
+import base64
+import functools
+import hashlib
+from enum import IntEnum
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec import Meta
+
+from raftcoord.http_api.errors import ApiError
+from raftcoord.protocol.operation import SEQUENCE_MAX, Counter, Name
+from raftcoord.protocol.sessions import NONCE_BYTES, Nonce
+
+# A retry may wait for a different time, or give up its position.
+_RETRY_FIELDS: Final = frozenset({"wait_ms", "keep_position"})
+
+
+class LeaseKind(IntEnum):
+    LOCK = 1
+    SEMAPHORE = 2
+    CLAIM = 3
+
+
+class Lease(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
+    """A session that holds one lock, semaphore lease or claim.
+
+    Attributes:
+        cluster: the id of the cluster that granted it.
+        name: the packed name of the object.
+    """
+
+    kind: LeaseKind
+    cluster: str
+    session: Annotated[int, Meta(ge=1, le=SEQUENCE_MAX)]  # 0 would open a new session
+    nonce: Nonce
+    fence: Counter
+    name: Name
+
+    @property
+    def text(self) -> str:
+        """The opaque string that the caller gets."""
+        return base64.urlsafe_b64encode(msgspec.msgpack.encode(self)).rstrip(b"=").decode()
+
+
+_decode_lease: Final = msgspec.msgpack.Decoder(Lease).decode
+
+
+def parse_lease(text: str) -> Lease:
+    """Parse `Lease.text`. Raises ApiError."""
+    try:
+        return _decode_lease(base64.b64decode(text + "=" * (-len(text) % 4), b"-_", validate=True))
+    except ValueError:
+        raise ApiError("bad_request", "invalid lease: pass the `lease` of a response unchanged") from None
+
+
+def idempotency_nonce(
+    principal: str, namespace: str | None, key: str, path: str, call: msgspec.Struct
+) -> bytes:
+    """Return the session nonce of a call that has an idempotency key (invariant 2).
+
+    Fields with their default value are left out, so that a release can add fields.
+    """
+    identity = msgspec.json.encode([principal, namespace, key, path, _given_fields(call)], order="sorted")
+    return hashlib.sha256(identity).digest()[:NONCE_BYTES]
+
+
+def _given_fields(body: msgspec.Struct) -> dict[str, Any]:
+    """Return the fields that identify a call. msgspec's `omit_defaults` compares by identity, not value."""
+    fields = {}
+    for name, default in _defaults(type(body)):
+        value = getattr(body, name)
+        if type(value) is list and value and isinstance(value[0], msgspec.Struct):
+            fields[name] = [_given_fields(part) for part in value]
+        elif name not in _RETRY_FIELDS and (type(value) is not type(default) or value != default):
+            fields[name] = value
+    return fields
+
+
+@functools.cache
+def _defaults(kind: type[msgspec.Struct]) -> list[tuple[str, Any]]:
+    return [
+        (field.name, field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory())
+        for field in msgspec.structs.fields(kind)
+    ]

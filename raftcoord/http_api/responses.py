@@ -1,0 +1,145 @@
+"""The response bodies of the HTTP API. Their names, fields and docstrings appear in the OpenAPI document.
+
+Invariants:
+  1. A field is never removed or renamed, and never becomes optional (`tests/http_api/test_openapi.py`).
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final, TypeAlias
+
+from msgspec import Meta, Struct
+
+from raftcoord.console.texts import jsonable
+from raftcoord.protocol.errors import RaftcoordError
+from raftcoord.protocol.values import unpack_value
+
+_JSON_SCALARS: Final = frozenset({type(None), bool, int, float, str})
+
+Value: TypeAlias = Annotated[Any, Meta(description="Any JSON value.")]
+Revision: TypeAlias = Annotated[int, Meta(description="Grows with each change; 0 if the variable is unset.")]
+ValidMs: TypeAlias = Annotated[
+    int, Meta(description="The lease is valid for this long, counted from when you *sent* the request.")
+]
+
+
+def json_value(blob: bytes | None) -> Any:
+    """Convert a stored value to JSON types. A value that this process cannot decode is given as bytes."""
+    if blob is None:
+        return None
+    try:
+        value = unpack_value(blob)
+    except RaftcoordError:  # failing instead would block a queue or a listing
+        value = blob
+    return value if type(value) in _JSON_SCALARS else jsonable(value)
+
+
+class Empty(Struct):
+    """The call took effect."""
+
+
+class VariableState(Struct):
+    """A variable's value and revision. An unset variable has the value null and revision 0."""
+
+    value: Value
+    revision: Revision
+
+
+class SetResult(Struct):
+    """The variable's new revision."""
+
+    revision: Revision
+
+
+class DeleteResult(Struct):
+    """The variable is unset."""
+
+    deleted: Annotated[bool, Meta(description="False if it was already unset.")]
+
+
+class NamedVariable(Struct):
+    """A variable under a prefix. A deleted variable has the value null and revision 0."""
+
+    name: str
+    value: Value
+    revision: Revision
+
+
+class PrefixPage(Struct):
+    """One page of variables, in name order."""
+
+    variables: list[NamedVariable]
+    revision: Annotated[int, Meta(description="Pass the first page's revision to `prefix/watch`.")]
+    next_after: Annotated[str | None, Meta(description="`after` for the next page; null on the last page.")]
+
+
+class PrefixChanges(Struct):
+    """The latest change of each variable, oldest first. The list is empty if nothing changed in time."""
+
+    changes: list[NamedVariable]
+    revision: Annotated[int, Meta(description="Pass this to the next `prefix/watch`.")]
+
+
+class PutResult(Struct):
+    """The item is in the queue, unless it is a duplicate."""
+
+    enqueued: Annotated[bool, Meta(description="False if an earlier item has its `deduplication_key`.")]
+
+
+class SizeResult(Struct):
+    """The size of a queue."""
+
+    size: Annotated[int, Meta(description="The number of ready and delayed items.")]
+
+
+class Grant(Struct):
+    """A lock or a semaphore lease. Renew it with `lease/renew`, and end it with `lease/release`."""
+
+    lease: Annotated[str, Meta(description="An opaque string that identifies this grant. Keep it secret.")]
+    fencing_token: Annotated[int, Meta(description="Grows with each grant. Send it with guarded writes.")]
+    valid_ms: ValidMs
+
+
+class Claim(Grant):
+    """A claimed item. Renew it with `lease/renew`, and end it with `claim/ack` or `claim/nack`."""
+
+    value: Value
+    deliveries: Annotated[int, Meta(description="How often the item was claimed, including this time.")]
+    headers: dict[str, str]
+
+
+class Renewal(Struct):
+    """The lease is still held."""
+
+    valid_ms: ValidMs
+
+
+class PublishResult(Struct):
+    """The position of the new message."""
+
+    offset: int
+
+
+class Messages(Struct):
+    """Consecutive messages of a topic. The list is empty if none arrived in time."""
+
+    messages: list[Value]
+    next_offset: Annotated[int, Meta(description="Pass this as `offset` to continue.")]
+    missed: Annotated[int, Meta(description="How many messages the retention limits had already dropped.")]
+
+
+class TopicRange(Struct):
+    """The offsets of a topic's retained messages. Both are 0 if the topic does not exist."""
+
+    first_offset: int
+    next_offset: Annotated[int, Meta(description="Read from here to get only new messages.")]
+
+
+class TransactionResult(Struct):
+    """The result of each change, in the order of the request's lists."""
+
+    set: list[SetResult]
+    add: list[VariableState]
+    delete: list[DeleteResult]
+    put: list[PutResult]
+    publish: list[PublishResult]
