@@ -57,6 +57,12 @@ class SortedList(Generic[_T]):
 
     def add(self, value: _T) -> None:
         """Insert a value unless it is already present."""
+        if self._blocks:
+            block = self._writable_block(-1) if self._frozen_ids else self._blocks[-1]
+            if len(block) < BLOCK_VALUES_MAX and block[-1] < value:  # type: ignore[operator]
+                block.append(value)  # the common case for deadlines, which mostly arrive in order
+                self._length += 1
+                return
         self.update((value,))
 
     def update(self, values: Iterable[_T]) -> None:
@@ -99,6 +105,17 @@ class SortedList(Generic[_T]):
             del self._blocks[block_index], self._first_values[block_index]
         elif position == 0:
             self._first_values[block_index] = block[0]
+
+    def pop_first(self) -> _T:
+        """Remove and return the smallest value."""
+        block = self._writable_block(0)
+        value = block.pop(0)
+        self._length -= 1
+        if block:
+            self._first_values[0] = block[0]
+        else:
+            del self._blocks[0], self._first_values[0]
+        return value
 
     def frozen(self) -> list[Part]:
         """Return the values in order, as parts that later changes do not affect."""

@@ -20,6 +20,7 @@ from raftcoord.machine.sharded_dict import ShardedDict
 from raftcoord.objects.queue import chunked_deque
 from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.queue.chunked_deque import ChunkedDeque
+from raftcoord.objects.queue.queue import DedupKeys
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 
@@ -103,6 +104,18 @@ def test_no_dict_holds_a_large_share_of_the_keys() -> None:
     assert max(map(len, [sharded._tail, *sharded._chunks.values()])) <= sharded_dict.CHUNK_KEYS_MAX
     assert max(map(len, [*sharded._shards, *deadlines._shards])) < count / 100
     assert len(sharded) == deadlines.count == count
+
+
+def test_no_dict_holds_a_large_share_of_the_deduplication_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    use_tiny_parts(monkeypatch, 10)
+    keys = [b"%d" % number for number in range(1000)]
+    dedup = DedupKeys(keys, [])
+    before = dedup.fields()
+    for number, key in enumerate(keys[:500]):
+        dedup.finish(key, number)
+    for table in dedup._pending, dedup._done:
+        assert max(map(len, [table._tail, *table._chunks.values()])) <= 10
+    assert (list(before[0]), list(dedup.fields()[0])) == (keys, keys[500:])
 
 
 def test_a_chunk_with_few_survivors_releases_its_memory(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -148,7 +148,7 @@ SOON = {  # by profile: the first seed that catches each variant
         "calls_that_give_up_keep_their_turn": 19,
         "second_refusal_ignored": 7,
         "restored_twice_with_other_offsets": 20,
-        "older_deadlines_forgotten": 58,
+        "replaced_deadlines_stay": 1,
         "late_party_breaks_nothing": 60,
     },
     "power_cuts": {"torn_write_taken_for_damage": 1},

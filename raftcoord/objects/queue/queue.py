@@ -192,8 +192,7 @@ class Queue(Struct, eq=False):
     def pop_due(self) -> DelayedItem:
         """Remove and return the delayed item with the earliest due time."""
         assert self.delayed
-        delayed = self.delayed.first
-        self.delayed.discard(delayed)
+        delayed = self.delayed.pop_first()
         self.count_keys((delayed.item,), -1)
         return delayed
 
@@ -248,9 +247,13 @@ class DedupKeys:
     __slots__ = ("_done", "_expiries", "_pending")
 
     def __init__(self, unfinished: list[bytes], expiries: list[tuple[int, bytes]]) -> None:
-        self._pending = dict.fromkeys(unfinished)
+        self._pending: ShardedDict[bytes] = ShardedDict()  # each value is its key, for `frozen_values`
+        self._done: ShardedDict[None] = ShardedDict()
         self._expiries = expiries  # min-heap of (expiry time, key)
-        self._done = {key for _, key in expiries}
+        for key in unfinished:
+            self._pending.put(key, key)
+        for _, key in expiries:
+            self._done.put(key, None)
 
     def __len__(self) -> int:
         return len(self._pending) + len(self._done)
@@ -272,27 +275,27 @@ class DedupKeys:
 
     def add(self, key: bytes) -> int:
         """Reserve the key of a newly enqueued item."""
-        self._pending[key] = None
+        self._pending.put(key, key)
         return SLOT_BYTES + len(key)
 
     def finish(self, key: bytes, until_ms: int) -> int:
         """Mark the key's item as done, and keep the key reserved until `until_ms`."""
-        del self._pending[key]
-        self._done.add(key)
+        self._pending.pop(key)
+        self._done.put(key, None)
         heapq.heappush(self._expiries, (until_ms, key))
         return 2 * SLOT_BYTES
 
     def discard(self, key: bytes) -> int:
         """Release the key of an item that was dropped or dead-lettered."""
-        del self._pending[key]
+        self._pending.pop(key)
         return -SLOT_BYTES - len(key)
 
     def expire_next(self) -> int:
         """Release the key with the earliest expiry."""
         _, key = heapq.heappop(self._expiries)
-        self._done.remove(key)
+        self._done.pop(key)
         return -3 * SLOT_BYTES - len(key)
 
     def fields(self) -> list[Any]:
         """Return the snapshot encoding. The heap has the same layout on every replica."""
-        return [list(self._pending), list(self._expiries)]
+        return [join_parts(self._pending.frozen_values()), list(self._expiries)]

@@ -477,11 +477,11 @@ def answerable_subscriptions(server: ReplicaServer) -> list[object]:
 
 
 def untracked_deadlines(machine: Machine) -> list[object]:
-    """Return the objects whose TTL deadline is missing from the expiry heaps."""
+    """Return the objects whose deadline differs between the index by name and the order of expiry."""
     untracked: list[object] = []
     for deadlines in (machine._context.deadlines, machine._context.delays):
-        known = {id(entry) for heap in (deadlines._heap, deadlines._old_heap) for entry in heap}
-        untracked += [place for place, (_, _, entry) in deadlines._items() if id(entry) not in known]
+        by_name = {entry for shard in filter(None, deadlines._shards) for entry in shard.values()}
+        untracked += [key for _, _, key in by_name.symmetric_difference(deadlines._entries)]
     return untracked
 
 

@@ -253,13 +253,15 @@ def transaction_overwrites() -> Iterator[None]:
 
 
 @variant
-def older_deadlines_forgotten() -> Iterator[None]:
-    """When the deadline heap is rebuilt, deadlines that are only in the old heap never fire."""
+def replaced_deadlines_stay() -> Iterator[None]:
+    """When an object's deadline changes, its old entry stays in the order of expiry."""
     set_deadline = Deadlines.set
 
     def broken(self: Any, kind: Any, name: bytes, deadline_ms: int, number: int) -> None:
+        previous = self._shard_of(name).get((kind.tag, name))
         set_deadline(self, kind, name, deadline_ms, number)
-        self._old_heap = []
+        if previous is not None:
+            self._entries.add(previous)
 
     with patched(Deadlines, set=broken):
         yield

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import random
-from itertools import pairwise
+import sys
 
 import pytest
 from machine_harness import Client, Harness
 
-from raftcoord.machine import deadlines, machine
+from raftcoord.machine import machine, sorted_list
 from raftcoord.machine.context import Context
 from raftcoord.machine.deadlines import Deadlines
 from raftcoord.objects.variable.operations import Add, Get, Set
@@ -64,65 +64,51 @@ def test_the_largest_times_fit(harness: Harness) -> None:
     assert harness.machine.next_deadline_ms() == TIME_MS_MAX + TTL_MS_MAX
 
 
-def test_deadlines_that_were_moved_do_not_pile_up(
-    harness: Harness, client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(deadlines, "_STALE_MAX", 10)
-    for number in range(200):
-        client.send(Set(b"%d" % (number % 3), V, ttl_ms=1000 - number))
-    held = harness.machine._context.deadlines
-    assert len(held._heap) + len(held._old_heap) <= 2 * (2 * 3 + 10)
-    assert harness.machine.next_deadline_ms() == 801
-
-
 @pytest.mark.parametrize("seed", range(20))
-def test_the_heap_is_as_good_as_looking_at_all(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(deadlines, "_STALE_MAX", 2)
+def test_deadlines_behave_like_a_sorted_dict(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sorted_list, "BLOCK_VALUES_MAX", 2)
     rng = random.Random(seed)
     kind = Variables(Context())
-    heap = Deadlines()
+    held = Deadlines()
     all_of_them: dict[bytes, tuple[int, int]] = {}
     for number in range(400):
         name = b"%d" % rng.randrange(8)
         chance = rng.random()
         if chance < 0.6:
             all_of_them[name] = (rng.randrange(100), number)
-            heap.set(kind, name, *all_of_them[name])
+            held.set(kind, name, *all_of_them[name])
         elif chance < 0.8:
             all_of_them.pop(name, None)
-            heap.clear(kind, name)
+            held.clear(kind, name)
         else:
             now_ms = rng.randrange(100)
             due = []
-            while (taken := heap.pop_due(now_ms)) is not None:
+            while (taken := held.pop_due(now_ms)) is not None:
                 assert taken[0] is kind
                 due.append(taken[1])
             expected = sorted((when, one) for one, when in all_of_them.items() if when[0] <= now_ms)
             assert due == [one for _, one in expected]
             for one in due:
                 del all_of_them[one]
-        assert heap.next_ms() == min((when for when, _ in all_of_them.values()), default=None)
+        assert held.next_ms() == min((when for when, _ in all_of_them.values()), default=None)
 
 
-def test_no_change_goes_through_all_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(deadlines, "_STALE_MAX", 10)
-    kind, heap = Variables(Context()), Deadlines()
-    for number in range(1000):
-        heap.set(kind, b"%d" % number, 5000 + number, number)
-    sizes = []
-    for _ in range(5000):
-        heap.set(kind, b"short", 100, 1)
-        heap.clear(kind, b"short")
-        sizes.append(len(heap._old_heap))
-    assert max(sizes) > 1000, "the test never forced stale entries to be dropped"
-    assert min(sizes) == 0
-    assert all(after > before - 5 for before, after in pairwise(sizes))
-    assert heap.next_ms() == 5000
-
-
-def test_a_deadline_that_is_postponed_again_and_again_is_held_once() -> None:
-    kind, heap = Variables(Context()), Deadlines()
+@pytest.mark.parametrize("change", ["postponed", "cleared"])
+def test_an_expiry_does_not_go_through_the_deadlines_that_changed_behind_it(change: str) -> None:
+    kind, held = Variables(Context()), Deadlines()
     for number in range(5000):
-        heap.set(kind, b"%d" % (number % 10), 100 + number, number)
-    assert len(heap._heap) == 10
-    assert heap.next_ms() == 100 + 4990
+        held.set(kind, b"%d" % number, 100 + number, number)
+    for number in range(1, 5000):
+        if change == "postponed":
+            held.set(kind, b"%d" % number, 10_000 + number, number)
+        else:
+            held.clear(kind, b"%d" % number)
+    calls = []
+    previous = sys.getprofile()
+    sys.setprofile(lambda *event: calls.append(event[1]))
+    try:
+        taken, next_ms = held.pop_due(100), held.next_ms()
+    finally:
+        sys.setprofile(previous)
+    assert (taken, next_ms) == ((kind, b"0"), 10_001 if change == "postponed" else None)
+    assert len(calls) < 100

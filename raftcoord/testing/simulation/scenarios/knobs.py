@@ -21,7 +21,6 @@ from raftcoord.client.net import connection as client_link
 from raftcoord.client.session import dispatcher, keepalive, send_queue, state
 from raftcoord.machine import (
     context,
-    deadlines,
     frozen_list,
     machine,
     object_kind,
@@ -89,7 +88,6 @@ BOUNDS: Final[dict[str, Bound]] = {
     "released_per_batch": Bound(session_cleanup, "RELEASED_PER_BATCH_MAX", (1, 2), (model,)),
     "large_answer_bytes": Bound(context, "LARGE_ANSWER_BYTES", (1, 100), (limits,)),
     "readers_room_bytes": Bound(reader_quota, "ROOM_BYTES_MIN", (1, 5000)),
-    "stale_deadlines": Bound(deadlines, "_STALE_MAX", (1, 3)),
     "retry_delay": Bound(queue_operations, "RETRY_DELAY_MS_MAX", (1, 100, 1500), (limits,)),
     "snapshot_slice_parts": Bound(snapshot, "_PARTS_PER_SLICE_MAX", (1, 5)),
     "run_block_values": Bound(sorted_list, "BLOCK_VALUES_MAX", (2, 5)),
