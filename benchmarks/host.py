@@ -31,8 +31,12 @@ def reaped_cpu_s() -> float:
 
 
 def written_bytes(pid: int) -> int:
-    """Return the bytes that a process has sent to storage."""
-    return int(Path(f"/proc/{pid}/io").read_text().partition("\nwrite_bytes:")[2].split()[0])
+    """Return the bytes that a process has passed to `write` and `pwrite`, including those for sockets.
+
+    The kernel's `write_bytes` would overstate disk writes: it counts a whole page-cache folio, up to 2 MiB,
+    whenever a write dirties part of it, although only the dirty blocks reach the disk.
+    """
+    return int(Path(f"/proc/{pid}/io").read_text().partition("\nwchar:")[2].split()[0])
 
 
 def busy_s() -> float:
