@@ -307,9 +307,9 @@ class Core:
         if not self._next_check_at or now - self._next_check_at < _STALL_TTL_FRACTION * self.session.ttl_s:
             return ""
         return (
-            f"the event loop was stalled for {now - self._checked_at:.1f} s, and the session TTL is "
-            f"{self.session.ttl_s:g} s: a call blocked the loop, or the process was suspended. In "
-            "asyncio, run blocking calls with `await asyncio.to_thread(function)`"
+            f"the client's event loop was stalled for {now - self._checked_at:.1f} s, and the session TTL is "
+            f"{self.session.ttl_s:g} s: the process was paused, or a call blocked the loop or held the GIL. "
+            "In asyncio, run blocking calls with `await asyncio.to_thread(function)`"
         )
 
     def _end_session(self, reason: str, error: SessionLost) -> None:

@@ -124,7 +124,8 @@ class _TypedCodec:
         except msgspec.ValidationError as error:
             raise self._mismatch_error(value, str(error)) from None
         if not _is_same(value, decoded):
-            raise self._mismatch_error(value, f"{value!r:.200} would be read back as {decoded!r:.200}")
+            reason = f"{value!r:.200} would be read back as {decoded!r:.200}; pass the value in that form"
+            raise self._mismatch_error(value, reason)
         return blob
 
     def _mismatch_error(self, value: Any, reason: str) -> TypeError:

@@ -77,7 +77,7 @@ def cluster_address() -> str:
             register_cluster(own_process[0], cluster.address)
         print(
             f"raftcoord: started {cluster.replicas} replicas as a private cluster, which stops when "
-            "this process exits. Child processes find it automatically; other processes need "
+            "this process exits. A Client() in a child process finds it; other processes need "
             f"RAFTCOORD_ADDRESS={cluster.address}",
             file=sys.stderr,
             flush=True,

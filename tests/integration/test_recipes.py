@@ -51,8 +51,10 @@ def test_a_queue_is_joined_when_all_is_done(cluster: LocalCluster, flavour: Any)
         claim = await claim if hasattr(claim, "__await__") else claim
         with pytest.raises(CallTimeout, match="did not finish all its items"):
             await done(jobs.join(timeout=0))
+        assert await done(jobs.qsize()) == 0 < await done(jobs.unfinished())
         await done(claim.ack())
         await done(jobs.join(timeout=60))
+        assert await done(jobs.unfinished()) == 0
         await done(jobs.put(2))
         assert await done(jobs.get_nowait()) == 2
 

@@ -336,7 +336,7 @@ class Queue(TypedHandle[T]):
             CallTimeout: items were still unfinished when the timeout expired.
         """
         deadline, pause_s = self._deadline(timeout), _JOIN_PAUSE_S
-        while await self._call(Unfinished(self._key), deadline.left_s()):
+        while await self.unfinished(deadline.left_s()):
             left_s = deadline.left_s()
             if left_s == 0:
                 raise self._timeout_error("did not finish all its items", timeout)
@@ -458,6 +458,13 @@ class Queue(TypedHandle[T]):
     async def qsize(self, timeout: Timeout = None) -> int:
         """Return the number of waiting and delayed items. Claimed items are not counted."""
         return await self._call(Size(self._key), timeout)
+
+    async def unfinished(self, timeout: Timeout = None) -> int:
+        """Return the number of waiting, delayed and claimed items. `join` waits until this is 0.
+
+        A recent `get` or `claim` counts as one more item until its client has confirmed the response.
+        """
+        return await self._call(Unfinished(self._key), timeout)
 
     async def items(self, timeout: Timeout = None, *, delayed: bool = False) -> AsyncIterator[QueueItem[T]]:
         """Iterate over the waiting items in delivery order, without consuming them.

@@ -456,6 +456,13 @@ class Queue(SyncQueue, Generic[T]):
         """Return the number of waiting and delayed items. Claimed items are not counted."""
         return self._client.run(self._aio.qsize(timeout))
 
+    def unfinished(self, timeout: Timeout = None) -> int:
+        """Return the number of waiting, delayed and claimed items. `join` waits until this is 0.
+
+        A recent `get` or `claim` counts as one more item until its client has confirmed the response.
+        """
+        return self._client.run(self._aio.unfinished(timeout))
+
     def items(self, timeout: Timeout = None, *, delayed: bool = False) -> Iterator[QueueItem[T]]:
         """Iterate over the waiting items in delivery order, without consuming them.
 
