@@ -20,7 +20,14 @@ from raftcoord.testing.simulation.scenarios import rare_cases
 from raftcoord.testing.simulation.scenarios.directed import DIRECTED, directed
 from raftcoord.testing.simulation.scenarios.directed_clients import with_one_theme
 from raftcoord.testing.simulation.scenarios.generate import generate, generate_mixed
-from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, decode, encode
+from raftcoord.testing.simulation.scenarios.scenario import (
+    ClientPlan,
+    Fault,
+    Scenario,
+    Settings,
+    decode,
+    encode,
+)
 from raftcoord.testing.simulation.simulation import validate_scenario
 from raftcoord.testing.world.disk import FAILPOINTS
 
@@ -72,7 +79,9 @@ def test_a_seed_is_one_scenario(scenarios: list[Scenario]) -> None:
 
 
 def test_the_summary_counts(scenarios: list[Scenario]) -> None:
-    assert scenario(fault("crash")).summary() == "seed 1: 3 replicas, 2 clients, 40 calls, 1 faults in 1.0 s"
+    assert scenario(fault("crash")).summary() == "seed 1: 3 replicas, 2 clients, 40 calls, 1 fault in 1.0 s"
+    alone = Scenario(seed=1, settings=Settings(replicas=1), clients=())
+    assert alone.summary() == "seed 1: 1 replica, 0 clients, 0 calls, 0 faults in 5.0 s"
     assert all("\n" not in one.summary() for one in scenarios)
 
 

@@ -17,6 +17,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from raftcoord.cli.exits import EXPECTED_ERRORS, Exit, report_error
+from raftcoord.console.texts import count_text
 from raftcoord.testing.simulation.batch import load_patch, run_batch
 from raftcoord.testing.simulation.checks.invariants import INVARIANTS
 from raftcoord.testing.simulation.same_as import commit_of, compare
@@ -141,8 +142,9 @@ def run_seeds(seeds: list[int], jobs: int | None, patch: str | None) -> int:
             _show_failure(generate(failed.seed), source, failed)
         return Exit.NO
     print(
-        f"{len(seeds)} seeds, no violations: {simulated_s:,.0f} simulated seconds, {calls:,} calls, "
-        f"in {elapsed_s:,.0f} s ({simulated_s / cpu_s:.0f} simulated seconds per CPU second, "
+        f"{count_text(len(seeds), 'seed')}, no violations: {simulated_s:,.0f} simulated seconds, "
+        f"{count_text(calls, 'call')}, in {elapsed_s:,.0f} s "
+        f"({simulated_s / cpu_s:.0f} simulated seconds per CPU second, "
         f"{3600 * len(seeds) / elapsed_s:,.0f} seeds per hour)"
     )
     return Exit.OK
@@ -157,7 +159,7 @@ def compare_seeds(seeds: list[int], jobs: int | None, commit: str) -> int:
                 differing.append(run[0])
             next(advance)
     if not differing:
-        print(f"{len(seeds)} seeds: every run is the same as at {commit[:10]}")
+        print(f"{count_text(len(seeds), 'seed')}: every run is the same as at {commit[:10]}")
         return Exit.OK
     print(f"{len(differing)} of {len(seeds)} seeds differ from {commit[:10]}: {sorted(differing)}")
     return Exit.NO

@@ -10,6 +10,8 @@ from typing import Any, Final
 
 import msgspec
 
+from raftcoord.console.texts import count_text
+
 OPS_PORT: Final = 7402
 
 
@@ -141,10 +143,9 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def summary(self) -> str:
         """Return a one-line summary."""
         calls = sum(len(thread) for plan in self.clients for thread in plan.threads)
-        return (
-            f"seed {self.seed}: {self.settings.replicas} replicas, {len(self.clients)} clients, "
-            f"{calls} calls, {len(self.faults)} faults in {self.heal_ms / 1000:.1f} s"
-        )
+        counts = (self.settings.replicas, len(self.clients), calls, len(self.faults))
+        parts = map(count_text, counts, ("replica", "client", "call", "fault"))
+        return f"seed {self.seed}: {', '.join(parts)} in {self.heal_ms / 1000:.1f} s"
 
 
 def encode(scenario: Scenario) -> bytes:
