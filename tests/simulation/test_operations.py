@@ -14,7 +14,7 @@ from little_scenarios import calling
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.queue.operations import Claim
-from raftcoord.objects.store.operations import TimeOfDay, UseReserve
+from raftcoord.objects.store.operations import TimeOfDay
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.sessions import ClientNames
 from raftcoord.testing.simulation.checks.oracle import Oracle
@@ -28,7 +28,6 @@ NOT_HERE = {
     Claim,  # sent only to clusters of version 1
     TimeOfDay,  # sent only by clients that run a schedule in an older cluster, or beside a newer client
     ClientNames,  # sent only if an object has a holder or waiter at the moment it is listed
-    UseReserve,  # sent only by task brokers, to a full store; `test_machine_model.py` checks it
 }
 
 
@@ -66,6 +65,11 @@ def test_every_operation_is_sent(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(Oracle, "check_response", watched)
     one = msgspec.structs.replace(calling(), clients=tuple(map(_plan, THEMES)))
-    for scenario in (one, PROFILES["recipes"](2), PROFILES["changes_together"](1)):
+    for scenario in (
+        one,
+        PROFILES["recipes"](2),
+        PROFILES["changes_together"](1),
+        PROFILES["reserve_writes"](1),
+    ):
         assert simulate(scenario).violation is None
     assert sent | NOT_HERE == Machine(KINDS).requests

@@ -33,7 +33,9 @@ from raftcoord.testing.world.violation import Violation
 
 DEFAULT_TIMEOUT_MS_MIN: Final = 3000  # lower bound for the timeout of a call that sets none
 # These calls set a shorter timeout themselves.
-_SHORT_TIMEOUT_CALLS: Final = frozenset({"ttl", "join", "pass_on", "watch_folder"})
+_SHORT_TIMEOUT_CALLS: Final = frozenset(
+    {"ttl", "join", "pass_on", "watch_folder", "reserve_enqueue", "reserve_transact"}
+)
 _WAITS_FOR_GRANTS: Final = frozenset(
     {"acquire", "acquire_read", "acquire_write", "acquire_many", "acquire_lease", "claim", "take"}
 )

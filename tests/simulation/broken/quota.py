@@ -6,9 +6,12 @@ from collections.abc import Iterator
 from typing import Any
 
 from broken.registry import patched, variant
+from raftcoord.brokers import quota as broker_quota
 from raftcoord.machine import Machine
 from raftcoord.machine.object_kind import ObjectKind
+from raftcoord.objects.store.operations import UseReserve
 from raftcoord.protocol.errors import Code
+from raftcoord.protocol.operation import Stores
 from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.requests import UndecodedRequest
 from raftcoord.raft.compaction import Compaction
@@ -44,6 +47,33 @@ def full_for_ever() -> Iterator[None]:
         return max(fullness(self), before)
 
     with patched(Quota, _fullness=broken):
+        yield
+
+
+@variant
+def reserve_has_no_limit() -> Iterator[None]:
+    """A store accepts writes into the reserve, however far it is over quota."""
+    with patched(UseReserve, stores=Stores.NOTHING):
+        yield
+
+
+@variant
+def reserve_stays_closed() -> Iterator[None]:
+    """A full store rejects writes into the reserve like any other write."""
+    with patched(UseReserve, stores=Stores.DATA):
+        yield
+
+
+@variant
+def reserve_write_sent_twice() -> Iterator[None]:
+    """A client repeats a write that the reserve has accepted."""
+    send_to_reserve = broker_quota._send_to_reserve
+
+    async def broken(operation: Any, send: Any) -> Any:
+        await send_to_reserve(operation, send)
+        return await send_to_reserve(operation, send)
+
+    with patched(broker_quota, _send_to_reserve=broken):
         yield
 
 

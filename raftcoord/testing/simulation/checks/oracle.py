@@ -20,7 +20,7 @@ from raftcoord.machine import Applied, Machine
 from raftcoord.machine.outcome import Completed
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.schedule.operations import TakeTurns
-from raftcoord.objects.store.operations import Commit
+from raftcoord.objects.store.operations import Commit, UseReserve
 from raftcoord.protocol.authorization import OpenTokenSession
 from raftcoord.protocol.cluster import SetEpoch
 from raftcoord.protocol.errors import Code
@@ -126,7 +126,9 @@ class Oracle:
         self.model.advance(now_ms)
         served = self._compare_effects(self.model.effects, applied.completed)
         for command, result in zip(commands, applied.results, strict=True):
-            self._floor = self.last_number if isinstance(command.operation, Commit) else None
+            operation = command.operation
+            write = operation.write if isinstance(operation, UseReserve) else operation
+            self._floor = self.last_number if isinstance(write, Commit) else None
             self._apply_command(command, result, ended)
             served += self._compare_effects(self.model.effects, applied.completed[served:])
         self._floor = None

@@ -29,6 +29,7 @@ from raftcoord.testing.simulation.kinds import (
     outages,
     pipelines,
     read_only_clients,
+    reserve,
     schedule,
     services,
     stale_reads,
@@ -58,6 +59,7 @@ EXTRA_CALL_MODULES: Final = (
     services,
     multi_change,
     pipelines,
+    reserve,
 )
 CALLS: Final[dict[str, Call]] = {
     call.name: call

@@ -15,6 +15,7 @@ from raftcoord.objects.store.operations import Commit, UseReserve
 from raftcoord.objects.variable.operations import Reserve
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation, name_of
+from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.sessions import CloseSession
 
 if TYPE_CHECKING:
@@ -70,7 +71,11 @@ def rejection(
 
     `limit` is the limit error that the real store returned, if any. It is accepted only if justified.
     """
-    if model.fullness.rejects(operation.stores):
+    if isinstance(operation, UseReserve):
+        is_over_quota = model.fullness is QuotaState.OVERFULL
+    else:
+        is_over_quota = model.fullness.rejects(operation.stores)
+    if is_over_quota:
         return Code.STORE_FULL, None
     return limit if limit is not None and may_reject(model, session_id, operation) else None
 

@@ -34,6 +34,7 @@ from raftcoord.testing.simulation.scenarios.directed_clients import (
     writer,
 )
 from raftcoord.testing.simulation.scenarios.directed_pipelines import busy_pipelines
+from raftcoord.testing.simulation.scenarios.directed_quota import lost_internal_entries, reserve_writes
 from raftcoord.testing.simulation.scenarios.directed_readers import (
     followers_read,
     many_names,
@@ -45,6 +46,7 @@ from raftcoord.testing.simulation.scenarios.directed_readers import (
     stale_reads_during_outage,
 )
 from raftcoord.testing.simulation.scenarios.directed_startup import (
+    broken_handshakes,
     faults_during_bootstrap,
     idle_connection_floods,
     interrupted_session_cleanups,
@@ -515,42 +517,6 @@ def probes(seed: int) -> Scenario:
     return replace(base, settings=replace(base.settings, has_http=True), clients=clients)
 
 
-def isolations_on_internal_entries(rng: random.Random, heal_ms: int, last_ms: int) -> list[Fault]:
-    """Return faults that isolate successive leaders, each with an entry of its own in flight."""
-    return [
-        Fault(at_ms=at_ms, kind="cut_at_own", target="leader", last_ms=last_ms, options={"nth": nth})
-        for at_ms in range(rng.randrange(300, 500), heal_ms, last_ms + 150)
-        for nth in (rng.choice((1, 1, 2, 3)),)
-    ]
-
-
-def lost_internal_entries(seed: int) -> Scenario:
-    """Leaders are isolated with an entry of their own in flight, and are re-elected later.
-
-    The entry is overwritten, so they must propose it again: a quota change, a session expiry or a corruption
-    check.
-    """
-    rng = seeded_rng(seed, "lost orders")
-    fills = tuple(
-        Step(kind=kind, name=name, size=2500 if kind == "set" else 0, think_ms=rng.choice((10, 30, 60)))
-        for _ in range(25)
-        for kind, name in (("set", "v1"), ("set", "v2"), ("delete", "v1"), ("delete", "v2"))
-    )
-    return Scenario(
-        seed=seed,
-        settings=Settings(
-            latency_ms=1,
-            election_timeout_ms=150,
-            heartbeat_ms=30,
-            store_bytes_max=4000,
-            verify_every_ms=rng.choice((0, 300)),
-        ),
-        clients=(ClientPlan(ttl_ms=3000, threads=(fills,)),),
-        faults=tuple(isolations_on_internal_entries(rng, 5000, last_ms=500)),
-        heal_ms=5500,
-    )
-
-
 def silent_links(seed: int) -> Scenario:
     """Peer connections are repeatedly blackholed, without any error from the OS."""
     rng = seeded_rng(seed, "silent links")
@@ -789,6 +755,8 @@ DIRECTED: Final[dict[str, Callable[[int], Scenario]]] = {
     "dask_programs": dask_programs,
     "guests": read_only_clients,
     "punctual": punctual,
+    "reserve_writes": reserve_writes,
+    "broken_handshakes": broken_handshakes,
 }
 
 

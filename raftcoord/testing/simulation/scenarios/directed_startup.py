@@ -98,3 +98,19 @@ def idle_connection_floods(seed: int) -> Scenario:
         faults=tuple(faults),
         heal_ms=3500,
     )
+
+
+def broken_handshakes(seed: int) -> Scenario:
+    """Restarted clients lose their connection at some message of the handshake, and say hello again."""
+    rng = seeded_rng(seed, "broken handshakes")
+    faults = (
+        fault
+        for at_ms in range(600, 4000, 700)
+        for target in ("c1", "c2", "c3")
+        for fault in (
+            Fault(at_ms=at_ms, kind="kill_client", target=target),
+            Fault(at_ms=at_ms + 5, kind="break_call", target=target, options={"nth": rng.randrange(10)}),
+        )
+    )
+    clients = (writer(30, 150),) * 3
+    return Scenario(seed=seed, settings=QUICK, clients=clients, faults=sort_faults(faults), heal_ms=4000)

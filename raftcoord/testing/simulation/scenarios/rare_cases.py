@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from raftcoord.storage.journal.segment import SEGMENT_BYTES_MIN
-from raftcoord.testing.simulation.scenarios.directed import isolations_on_internal_entries
+from raftcoord.testing.simulation.scenarios.directed_quota import isolations_on_internal_entries
 from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, sort_faults
 from raftcoord.testing.simulation.scenarios.small_limits import small_bounds, small_store, ttl_bound
 from raftcoord.testing.simulation.workload import (
