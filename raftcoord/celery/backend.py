@@ -33,7 +33,9 @@ from raftcoord.celery.chords import JOINT_BYTES_MAX, Chord
 from raftcoord.celery.settings import backend_settings
 from raftcoord.celery.waiting import ResultConsumer, StoredResult
 from raftcoord.client.timeouts import parse_timeout
+from raftcoord.objects.store.operations import PAGE_NAMES_MAX, Entry, Find
 from raftcoord.protocol.errors import NoAnswer, StoreFull, ValueTooLarge
+from raftcoord.protocol.operation import RESULT_BYTES_MAX
 
 logger = get_logger(__name__)
 
@@ -43,7 +45,6 @@ _GROUP_CHUNKS: Final = "chunks/groups/"
 CHUNKS_EXTRA_TTL_S: Final = 60.0  # chunks are written first, and must outlast their result
 _BULKY_METADATA: Final = {"children": (), "args": None, "kwargs": None}  # with their replacements
 READ_TIMEOUT_S: Final = 5.0  # for `ready()` and `state`, which take no timeout
-_READS_MAX: Final = 1000  # concurrent reads
 
 _T = TypeVar("_T")
 
@@ -315,18 +316,29 @@ def _chunks_ttl_s(ttl_s: float | None) -> float | None:
 
 
 async def _read_values(variables: list[aio.Variable[Any]], timeout_s: float | None) -> list[Any]:
-    """Read the variables. The timeout applies to each round of concurrent reads."""
-    values = []
-    for first in range(0, len(variables), _READS_MAX):
-        reads = [variable.get(default=None) for variable in variables[first : first + _READS_MAX]]
+    """Read the variables, with None for an unset variable. The timeout applies to each request."""
+    values: list[Any] = []
+    while len(values) < len(variables):
         try:
             async with asyncio.timeout(timeout_s) as limit:
-                values += [await reads[0]] if len(reads) == 1 else await asyncio.gather(*reads)
+                values += await _read_page(variables[len(values) : len(values) + PAGE_NAMES_MAX])
         except TimeoutError:
             if not limit.expired():
                 raise
             raise NoAnswer(f"the result backend did not respond within {timeout_s:g} s") from None
     return values
+
+
+async def _read_page(variables: list[aio.Variable[Any]]) -> list[Any]:
+    """Return the values of as many of the variables as fit in one response, in order."""
+    first, keys = variables[0], [variable._key for variable in variables]
+    if len(keys) == 1:
+        return [await first.get(default=None)]
+    entries = [Entry(*entry) for entry in await first._call(Find(keys), None)]
+    if sum(len(entry.value or b"") for entry in entries) > RESULT_BYTES_MAX:  # the response was cut off
+        del keys[keys.index(entries[-1].name) + 1 :]
+    blobs = {entry.name: entry.value for entry in entries if entry.value is not None}
+    return [first._unpack(blobs[key]) if key in blobs else None for key in keys]
 
 
 async def _set_unless_succeeded(

@@ -117,7 +117,7 @@ class ResultConsumer(BaseResultConsumer):
                 self._watch(task_id, is_time_sliced=True)
 
     def check_members(self, members: list[Any]) -> None:
-        """Read the results of a group's members concurrently, and cache those that are ready.
+        """Read the results of a group's members together, and cache those that are ready.
 
         Celery repeats this check for as long as it waits for a chord, so the members need no watches.
         """

@@ -237,6 +237,19 @@ def test_a_member_in_the_middle_of_a_chord_costs_one_write(shop, sent):
     assert sorted(sent) == ["store_commit", "variable_get"]
 
 
+def test_results_are_read_together_even_if_they_exceed_one_response(shop, sent):
+    expected = dict.fromkeys(map(str, range(1200)))
+    for number in (*range(0, 24, 2), 1199):
+        expected[str(number)] = f"{number}" + "x" * 900_000
+        shop.backend.mark_as_done(str(number), expected[str(number)])
+    sent.clear()
+    results = [
+        one and shop.backend.decode(one.encoded)["result"] for one in shop.backend.read_results(expected)
+    ]
+    assert results == list(expected.values())
+    assert sent == ["store_find"] * 4
+
+
 def test_members_count_once_whatever_state_they_had(shop):
     shop.backend.set_chord_size("g", 3)
     shop.backend.mark_as_started("m1")

@@ -4,6 +4,7 @@ import contextlib
 import random
 import signal
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
@@ -17,7 +18,7 @@ from waiting import eventually
 from benchmarks.tasks import crashes
 from benchmarks.tasks.app import make_app
 from benchmarks.tasks.brokers import Broker, Program, raftcoord_broker
-from raftcoord import Queue, Schedule
+from raftcoord import LocalCluster, Queue, Schedule
 from raftcoord.celery import waiting
 from raftcoord.celery.messages import decode_message
 
@@ -225,6 +226,40 @@ def test_what_stays_with_beat_is_sent_once_for_all_beats(app):
         ]  # the second beat runs between the first beat's read and its send
         first.tick()
         assert len(tasks_in(app)) == 4
+
+
+def notes_of(app, cluster, folder):
+    """Run a worker with one process. Return it, and a function that lists what its tasks have noted."""
+    (folder / "notes").touch()
+    broker, options = Broker(app.conf.broker_url, cluster.address), ("-c1", "--without-mingle")
+    program = Program(broker, folder / "log", "worker", *options, NOTES=str(folder / "notes"))
+    return contextlib.closing(program), lambda: [run.what for run in crashes.read_task_runs(folder / "notes")]
+
+
+def test_a_countdown_keeps_running_during_an_outage(tmp_path):
+    with LocalCluster(1) as cluster, app_at(cluster.address, make_app) as app:
+        worker, notes = notes_of(app, cluster, tmp_path)
+        with worker:
+            app.tasks["note"].apply_async(["overdue"], countdown=8)
+            cluster.kill(0)
+            time.sleep(8)
+            cluster.restart(0)
+            app.tasks["note"].apply_async(["new"], countdown=1)
+            assert eventually(lambda: len(notes()) == 2)
+    assert notes() == ["overdue", "new"]
+
+
+def test_beat_keeps_running_behind_many_countdown_tasks(app, cluster, tmp_path):
+    app.tasks["nothing"].apply_async(countdown=3600)
+    queue = Queue("queues/celery", client=app.backend.client)
+    (item,) = queue.items(delayed=True)
+    for _ in range(22):
+        queue.put_many([item.value] * 500, delay=3600)
+    with beat_of(app, tick={"task": "note", "args": ["tick"], "schedule": 1}) as beat:
+        beat.tick()
+    worker, notes = notes_of(app, cluster, tmp_path)
+    with worker:
+        assert eventually(lambda: len(notes()) >= 3)
 
 
 def test_nothing_is_lost_under_each_kind_of_fault(tmp_path):
