@@ -17,6 +17,7 @@ from typing import Final
 from benchmarks import (
     big_state,
     failover,
+    http_api,
     outages,
     page,
     pauses,
@@ -25,6 +26,7 @@ from benchmarks import (
     round_trips,
     scale,
     side_by_side,
+    sizing,
     targets,
 )
 from benchmarks.cases import CASES, client_cases
@@ -44,6 +46,8 @@ SECTIONS: Final = {
     "news": "notification latency to one watcher, and to 1, 10 and 100 subscribers",
     "large": "latency of reading a 1 MB value, with both clients in Python",
     "fanout": "notification latency to 1,000 watchers, with both clients in Python",
+    "http": "writes and reads through the HTTP API, beside etcd's JSON gateway",
+    "http-cpu": "CPU per call through the HTTP API, for idempotency keys, locks and claims",
     "zones": "writes, reads, locks and failover with a round-trip time of 0, 1 and 5 ms between servers",
     "trips": "round trips per call, to the leader and to the followers",
     "failover": "write pause when the leader is killed",
@@ -56,9 +60,11 @@ SECTIONS: Final = {
     "members": "write pause while a replica is added and replaced, with 200,000 variables",
     "idle": "leader CPU with 1,000 idle clients",
     "watchers": "elections and replica CPU with 1,000 idle watchers and 5,000 unrelated writes/s",
-    "growth": "elections and longest step while filling to 3 million keys, then in a backup and a failover",
+    "growth": "elections and longest step while filling to 3 million keys, then backup, failover and restart",
     "installs": "follower memory after five installed snapshots",
     "amplification": "bytes written to disk per byte of data, with a 1.5 GB store",
+    "objects": "memory and quota usage per variable, queue item and topic message",
+    "gil": "latency of a blocking call beside a CPU-bound thread",
 }
 
 
@@ -100,7 +106,7 @@ def _arguments() -> argparse.Namespace:
         "--variables",
         type=int,
         default=big_state.VARIABLES,
-        help="store size for the backup, verify and members sections (default %(default)s)",
+        help="store size for the backup, verify, members and objects sections (default %(default)s)",
     )
     _add_sizes(parser)
     parser.add_argument(
@@ -155,7 +161,11 @@ def _measure(options: argparse.Namespace, systems: Collection[System], folder: P
         figures += outages.measure(
             systems, rounds=options.rounds, ttls=ttls, timeout_s=sizes.outage_s, folder=folder, say=say
         )
+    figures += http_api.measure(
+        sections, systems, rounds=options.rounds, seconds=options.seconds, folder=folder, say=say
+    )
     figures += scale.measure(sections, sizes, folder=folder, say=say)
+    figures += sizing.measure(sections, count=options.variables, folder=folder, say=say)
     figures += failover.measure(
         sections, repetitions=options.repetitions or failover.REPETITIONS, folder=folder, say=say
     )

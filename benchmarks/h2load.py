@@ -1,4 +1,4 @@
-"""Drives etcd with `h2load`, which posts raw gRPC messages and uses far less CPU than Python's gRPC.
+"""Runs `h2load`. It drives etcd with raw gRPC messages, using far less CPU than Python's gRPC.
 
 Invariants:
   1. As in `generator.py`, each connection has one request in flight. Unlike there, all connections use the
@@ -12,6 +12,7 @@ import asyncio
 import re
 import subprocess
 import tempfile
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -43,6 +44,34 @@ def parse_load(summary: str, log: str, *, seconds: float, response_bytes: int, c
     )
 
 
+def start(
+    url: str, folder: Path, connections: int, warmup_s: float, seconds: float, options: Iterable[str]
+) -> subprocess.Popen[str]:
+    """Start posting the file `body` in `folder` to `url`."""
+    command = [
+        "h2load",
+        f"--clients={connections}",
+        f"--warm-up-time={1000 * warmup_s:.0f}ms",
+        f"--duration={1000 * seconds:.0f}ms",
+        f"--data={folder / 'body'}",
+        f"--log-file={folder / 'log'}",
+        *options,
+        url,
+    ]
+    return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+
+
+def finish(
+    process: subprocess.Popen[str], folder: Path, warmup_s: float, seconds: float, *, response_bytes: int
+) -> Load:
+    """Wait for a process from `start`, and return its load."""
+    before_s = reaped_cpu_s()
+    summary, _ = process.communicate(timeout=PROCESS_TIMEOUT_S)
+    cpu = (reaped_cpu_s() - before_s) / (warmup_s + seconds)
+    log = (folder / "log").read_text("ascii")
+    return parse_load(summary, log, seconds=seconds, response_bytes=response_bytes, cpu=cpu)
+
+
 class H2load:
     """Controls an `h2load` process, with the interface of `Generator`."""
 
@@ -50,14 +79,14 @@ class H2load:
         self._job = job
         self._leader = job.address.partition(",")[0]
         self._folder = tempfile.TemporaryDirectory(prefix="h2load-")
-        self._body, self._log = (Path(self._folder.name, name) for name in ("body", "log"))
+        self._path = Path(self._folder.name)
         self._response_bytes = 0
         self._process: subprocess.Popen[str] | None = None
 
     def wait_ready(self) -> None:
         key, value = self._job.key_prefix.encode(), b"x" * self._job.value_bytes
         message = encode({1: key, 2: value} if self._job.measure == "set" else {1: key})
-        self._body.write_bytes(len(message).to_bytes(_PREFIX_BYTES) + message)
+        (self._path / "body").write_bytes(len(message).to_bytes(_PREFIX_BYTES) + message)
         self._response_bytes = _PREFIX_BYTES + len(asyncio.run(self._first_response(key, value)))
 
     async def _first_response(self, key: bytes, value: bytes) -> bytes:
@@ -73,27 +102,20 @@ class H2load:
 
     def start(self) -> None:
         job = self._job
-        command = [
-            "h2load",
-            f"--clients={job.connections}",
+        url = f"http://{self._leader}/etcdserverpb.KV/{METHODS[job.measure]}"
+        options = (
             f"--max-concurrent-streams={job.in_flight}",
-            f"--warm-up-time={1000 * job.warmup_s:.0f}ms",
-            f"--duration={1000 * job.seconds:.0f}ms",
-            f"--data={self._body}",
-            f"--log-file={self._log}",
             "--header=content-type: application/grpc",
             "--header=te: trailers",
-            f"http://{self._leader}/etcdserverpb.KV/{METHODS[job.measure]}",
-        ]
-        self._process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+        )
+        self._process = start(url, self._path, job.connections, job.warmup_s, job.seconds, options)
 
     def result(self) -> Load:
         assert self._process is not None
-        job, before_s = self._job, reaped_cpu_s()
-        summary, _ = self._process.communicate(timeout=PROCESS_TIMEOUT_S)
-        cpu = (reaped_cpu_s() - before_s) / (job.warmup_s + job.seconds)
-        log = self._log.read_text("ascii")
-        return parse_load(summary, log, seconds=job.seconds, response_bytes=self._response_bytes, cpu=cpu)
+        job = self._job
+        return finish(
+            self._process, self._path, job.warmup_s, job.seconds, response_bytes=self._response_bytes
+        )
 
     def kill(self) -> None:
         """Kill the process if it is still running, and delete its files."""

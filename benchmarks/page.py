@@ -24,10 +24,16 @@ from benchmarks import plot, round_trips
 from benchmarks.cases import REAL_ROUND_TRIP, ROUND_TRIPS_MS, SYNC, distance_title
 from benchmarks.figures import OWN, Figure, Series
 from benchmarks.report import number
+from benchmarks.sizing import QUOTA
 
 DOCS: Final = Path(__file__).resolve().parents[1] / "docs"
 PAGE: Final = DOCS / "reference" / "benchmarks.md"
-PAGES: Final = (PAGE, DOCS / "internals" / "latency-bounds.md")
+PAGES: Final = (
+    PAGE,
+    DOCS / "internals" / "latency-bounds.md",
+    DOCS / "operations" / "sizing.md",
+    DOCS / "operations" / "tuning.md",
+)
 PLOT: Final = "../_static/zones.svg"  # relative to the first page
 PART: Final = re.compile(
     r"(?P<begin><!-- `python -m benchmarks.page` writes this: (?P<name>[\w-]+) -->\n)"
@@ -73,6 +79,11 @@ def _pairs(heading: str, figures: Figures) -> str:
     """Return a table of raftcoord beside one other system."""
     rows = ((figure.name, *_cells(figure, figure.systems), *_ratio(figure)) for figure in figures)
     return _table((heading, *figures[0].systems, "ratio"), rows)
+
+
+def _objects(figures: Figures) -> str:
+    rows = ((figure.name, *_cells(figure, figure.systems)) for figure in figures)
+    return _table(("object", "resident memory", *figures[0].others), rows)
 
 
 def _side_by_side(figures: Figures) -> str:
@@ -133,6 +144,10 @@ PARTS: Final[dict[str, tuple[tuple[str, ...], Callable[[Figures], str]]]] = {
     "growth": (("growth",), partial(_plain, "figure")),
     "installs": (("installs",), partial(_plain, "figure")),
     "amplification": (("amplification",), partial(_plain, "figure")),
+    "http": (("http",), partial(_pairs, "median")),
+    "http-cpu": (("http-cpu",), partial(_plain, "server CPU")),
+    "objects": (("objects",), _objects),
+    "gil": (("gil",), partial(_plain, "median latency")),
     "operators": (("backup", "members"), _pauses),
     "memory": (("memory",), partial(_plain, "200,000 variables")),
     "restart": (("restart",), partial(_plain, "figure")),
@@ -171,7 +186,7 @@ def _source(about: About, figures: Figures) -> str:
     if "Dask" in names:
         versions.append(f"Dask {about['old_dask' if figures[0].section == 'topics' else 'dask']}")
     facts = [f"{about['cores']} cores", about["file_system"], f"Python {about['python']}", *versions]
-    rounds = f"; medians of {len(figures[0].values)} rounds" if names else ""
+    rounds = f"; medians of {len(figures[0].values)} rounds" if names - {QUOTA} else ""
     return f"Measured on {about['measured_at'][:10]} with {', '.join(facts)}{rounds}."
 
 
@@ -212,7 +227,7 @@ def main() -> None:
         left = write(parser.parse_args().files)
     except (OSError, ValueError, KeyError) as error:
         sys.exit(f"Cannot update the pages: {error!r}. Pass result files from benchmarks/results/.")
-    print("Updated", " and ".join(map(str, PAGES)))
+    print("Updated", ", ".join(map(str, PAGES)))
     if left:
         print("No new figures for:", ", ".join(left))
 

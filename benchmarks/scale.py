@@ -30,7 +30,8 @@ from benchmarks.figures import OWN, Figure
 from benchmarks.generator import CONNECT_AT_A_TIME
 from benchmarks.host import cpu_s, resident_bytes, written_bytes
 from benchmarks.systems.raftcoord_replicas import MEMBERS, run_replicas
-from benchmarks.systems.zones import Zones, in_zones
+from benchmarks.systems.servers import Servers
+from benchmarks.systems.zones import Addresses, Zones, in_zones
 from raftcoord import Admin, Client, LocalCluster, Variable, aio
 from raftcoord.admin.observer import ReplicaConnection
 
@@ -71,7 +72,7 @@ async def _term(address: str) -> int:
     return max(int(status["term"]) for status in await asyncio.to_thread(_statuses, address))
 
 
-def _snapshot(address: str) -> None:
+def take_snapshot(address: str) -> None:
     with ReplicaConnection(address) as connection:
         connection.ask("snapshot", timeout_s=TIMEOUT_S)
 
@@ -210,11 +211,32 @@ async def _growth_rows(cluster: Zones, keys: int, steps: Path) -> Rows:
     ]
 
 
+async def _restart_rows(address: str, start: Callable[[], None]) -> Rows:
+    began = time.perf_counter()
+    start()
+    async with aio.Client(address, timeout=TIMEOUT_S) as client:
+        await aio.Variable("restarted", client=client).set(True)
+        restart_s, listing_ms = time.perf_counter() - began, await _listing_ms(client)
+    return [
+        ("SIGKILL of all replicas to the first write", restart_s, "s"),
+        ("listing right after that restart", listing_ms / 1000, "s"),
+    ]
+
+
 def _growth(sizes: Sizes, folder: Path) -> Rows:
-    steps = folder / "steps"
-    members = replace(MEMBERS, run=partial(run_replicas, program=("-P", TIMED_REPLICA, steps)))
-    with in_zones(OWN, members, folder) as cluster:
+    steps, starts = folder / "steps", []
+
+    def run(servers: Servers, clients: Addresses, peers: Addresses, far: Addresses) -> None:
+        starts.append(partial(run_replicas, servers, clients, peers, far, ("-P", TIMED_REPLICA, steps)))
+        starts[0]()
+
+    with in_zones(OWN, replace(MEMBERS, run=run), folder) as cluster:
         rows = uvloop.run(_growth_rows(cluster, sizes.keys, steps))
+        for pid in cluster.pids:
+            with contextlib.suppress(ProcessLookupError, ChildProcessError):  # the old leader is gone
+                os.kill(pid, signal.SIGKILL)
+                os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+        rows += uvloop.run(_restart_rows(cluster.address, starts[0]))
     return [(f"{sizes.keys:,} keys: {name}", value, unit) for name, value, unit in rows]
 
 
@@ -248,7 +270,7 @@ def _installs(sizes: Sizes, folder: Path) -> Rows:
                 # Once the leader is sending a snapshot it retains its log, so write enough beforehand.
                 _burst(client)
                 _burst(client)
-                _snapshot(local.addresses[leader])
+                take_snapshot(local.addresses[leader])
             local.resume(late)
             _catch_up(cluster, late)
             Variable("hot", client=client).set(0)  # its acknowledgment releases the leader's retained log
@@ -257,7 +279,7 @@ def _installs(sizes: Sizes, folder: Path) -> Rows:
         if installed < sizes.installs:
             raise AssertionError(f"the follower installed {installed} snapshots instead of {sizes.installs}")
         for index in late, other:  # so that neither holds more log entries than the other
-            _snapshot(local.addresses[index])
+            take_snapshot(local.addresses[index])
         used, usual = (resident_bytes(cluster.pid(index)) for index in (late, other))
     title = f"{installed} installed snapshots of {sizes.install_mb:,} MB"
     return [
@@ -270,7 +292,7 @@ def _amplification(sizes: Sizes, folder: Path) -> Rows:
     """Measure whole snapshot cycles. Every replica writes the same, so one is enough."""
     with LocalCluster(1, folder) as local, Client(local.address, timeout=TIMEOUT_S) as client:
         _fill_megabytes(local.address, sizes.store_mb)
-        _snapshot(local.address)
+        take_snapshot(local.address)
         pid = local.pid(0)
         assert pid is not None
 

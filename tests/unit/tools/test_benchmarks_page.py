@@ -82,7 +82,7 @@ def test_the_plot_link_resolves() -> None:
 def test_a_table_on_the_second_page_is_updated(tmp_path: Path, copies: list[Path]) -> None:
     step = Figure(name="a step", unit="ms", section="steps", values=(3,))
     page.write([saved(tmp_path / "a", 1, step)], copies)
-    assert ["| a step | 3 ms |" in each.read_text("utf-8") for each in copies] == [False, True]
+    assert ["| a step | 3 ms |" in each.read_text("utf-8") for each in copies] == [False, True, False, False]
 
 
 def test_the_newest_figures_are_written_and_all_else_stays(tmp_path: Path, copies: list[Path]) -> None:

@@ -1,0 +1,173 @@
+"""The HTTP API: throughput beside etcd's JSON gateway, and the CPU cost of calls that use a session.
+
+Invariants:
+  1. Both systems get the same load from `h2load`: HTTP/1.1, one key, and one request in flight on each
+     connection. Neither uses TLS or authentication, and etcd is called on its leader.
+  2. Only the system being measured is running, on a new cluster in each round.
+  3. CPU per call is the sum of the gateway and all replicas. Those calls use a token, because a token makes
+     the gateway's connections to the replicas use TLS.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import itertools
+import json
+import secrets
+import sys
+import tempfile
+import urllib.request
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from pathlib import Path
+from typing import Any, Final, TypeAlias
+
+import aiohttp
+import uvloop
+
+from benchmarks import h2load
+from benchmarks.clusters import raftcoord_cluster
+from benchmarks.figures import OWN, Figure, Load, Series
+from benchmarks.host import cpu_s
+from benchmarks.systems.servers import HOST, Servers, free_ports, is_listening
+from benchmarks.systems.system import System
+from raftcoord import Admin, Client, Queue
+
+SECTIONS: Final = ("http", "http-cpu")
+CONNECTIONS: Final = (100, 1)
+CALLERS: Final = 16
+CALLS_PER_CALLER: Final = 100
+WARM_UP_S: Final = 0.5
+_VALUE: Final = "x" * 256
+_ETCD_KEY: Final = {"key": base64.b64encode(b"key").decode()}
+# By system and measure: the path and the body. The write comes first, since it creates the key.
+_REQUESTS: Final[dict[str, dict[str, tuple[str, dict[str, str]]]]] = {
+    OWN: {
+        "256 B writes": ("/v1/variable/set", {"name": "key", "value": _VALUE}),
+        "linearizable reads": ("/v1/variable/get", {"name": "key"}),
+    },
+    "etcd": {
+        "256 B writes": ("/v3/kv/put", _ETCD_KEY | {"value": base64.b64encode(_VALUE.encode()).decode()}),
+        "linearizable reads": ("/v3/kv/range", _ETCD_KEY),
+    },
+}
+
+Post: TypeAlias = Callable[..., Awaitable[Any]]  # route, idempotency key, fields
+
+
+@contextlib.contextmanager
+def _gateway(address: str, folder: Path) -> Iterator[Servers]:
+    [port] = free_ports(1)
+    with Servers("gateway", folder) as gateway:
+        flags = "--address", address, "--listen", f"{HOST}:{port}"
+        gateway.run(sys.executable, "-m", "raftcoord.cli", "http", *flags)
+        gateway.wait_for(lambda: f"{HOST}:{port}" if is_listening(port) else None)
+        yield gateway
+
+
+def _load(url: str, body: dict[str, str], connections: int, seconds: float) -> Load:
+    data = json.dumps(body).encode()
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, data) as response:
+        response.read()  # raises unless the request is valid
+    with tempfile.TemporaryDirectory(prefix="h2load-") as folder:
+        Path(folder, "body").write_bytes(data)
+        options = "--h1", "--header=content-type: application/json"
+        process = h2load.start(url, Path(folder), connections, WARM_UP_S, seconds, options)
+        return h2load.finish(process, Path(folder), WARM_UP_S, seconds, response_bytes=0)
+
+
+def _throughput(systems: Iterable[System], rounds: int, seconds: float, folder: Path) -> Iterator[Figure]:
+    results: dict[tuple[str, str], dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
+    for _, system in itertools.product(range(rounds), [each for each in systems if each.name in _REQUESTS]):
+        with contextlib.ExitStack() as stack:
+            address = stack.enter_context(system.start(folder)).address
+            if system.name == OWN:
+                address = stack.enter_context(_gateway(address, folder)).address
+            for (title, (path, body)), count in itertools.product(
+                _REQUESTS[system.name].items(), CONNECTIONS
+            ):
+                load = _load(f"http://{address.partition(',')[0]}{path}", body, count, seconds)
+                if count == 1:
+                    results[f"{title}, 1 connection, median", "ms"][system.name].append(load.median_ms)
+                else:
+                    results[f"{title}, {count} connections", "/s"][system.name].append(load.per_second)
+                    results[f"{title}, {count} connections, p99", "ms"][system.name].append(load.p99_ms)
+    for (name, unit), values in results.items():
+        others = {other: Series(values=tuple(values[other])) for other in values if other != OWN}
+        yield Figure(name=name, unit=unit, section="http", values=tuple(values[OWN]), others=others)
+
+
+async def _set(post: Post, name: str) -> None:
+    await post("variable/set", name=name, value=_VALUE)
+
+
+async def _set_with_key(post: Post, name: str) -> None:
+    await post("variable/set", secrets.token_hex(16), name=name, value=_VALUE)
+
+
+async def _acquire_and_release(post: Post, name: str) -> None:
+    await post("lease/release", lease=(await post("lock/acquire", name=name))["lease"])
+
+
+async def _claim_and_ack(post: Post, name: str) -> None:
+    await post("claim/ack", lease=(await post("queue/claim", name="jobs"))["lease"])
+
+
+_CYCLES: Final = {
+    "set": _set,
+    "set with an idempotency key": _set_with_key,
+    "lock acquire and release": _acquire_and_release,
+    "claim and ack": _claim_and_ack,
+}
+
+
+async def _cpu_us(address: str, token: str, pids: list[int]) -> dict[str, float]:
+    async with aiohttp.ClientSession(f"http://{address}", raise_for_status=True) as session:
+
+        async def post(route: str, key: str | None = None, **fields: Any) -> Any:
+            headers = {"Authorization": f"Bearer {token}"} | ({"Idempotency-Key": key} if key else {})
+            async with session.post(f"/v1/{route}", json=fields, headers=headers) as response:
+                return await response.json()
+
+        async def repeat(cycle: Callable[[Post, str], Awaitable[None]], name: str, count: int) -> None:
+            for _ in range(count):
+                await cycle(post, name)
+
+        costs = {}
+        for (title, cycle), count in itertools.product(_CYCLES.items(), (1, CALLS_PER_CALLER)):  # 1 warms up
+            before_s = cpu_s(pids)
+            await asyncio.gather(*(repeat(cycle, f"caller/{number}", count) for number in range(CALLERS)))
+            costs[title] = 1e6 * (cpu_s(pids) - before_s) / (CALLERS * count)
+        return costs
+
+
+def _cpu(rounds: int, folder: Path) -> Iterator[Figure]:
+    results = []
+    for _ in range(rounds):
+        with raftcoord_cluster(folder) as cluster, _gateway(cluster.address, folder) as gateway:
+            admin = Admin(cluster.address, secret=cluster.settings["secret"])
+            token = admin.add_token("callers", write=["*"])
+            with Client(cluster.address, token=token, set_as_default=False) as client:
+                Queue("jobs", client=client).put_many([_VALUE] * CALLERS * (CALLS_PER_CALLER + 1))
+            results.append(uvloop.run(_cpu_us(gateway.address, token, cluster.pids + gateway.pids)))
+    for title in _CYCLES:
+        yield Figure(name=title, unit="µs", section="http-cpu", values=tuple(each[title] for each in results))
+
+
+def measure(
+    sections: set[str],
+    systems: Iterable[System],
+    *,
+    rounds: int,
+    seconds: float,
+    folder: Path,
+    say: Callable[[str], None],
+) -> Iterator[Figure]:
+    """Run the scenarios that are in `sections`, and yield their figures."""
+    scenarios = _throughput(systems, rounds, seconds, folder), _cpu(rounds, folder)
+    for section, figures in zip(SECTIONS, scenarios, strict=True):
+        for figure in figures if section in sections else ():
+            say(f"{figure.name}: {figure.value:,.2f} {figure.unit}")
+            yield figure
