@@ -174,7 +174,8 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
 
     def mark_as_failure(self, task_id: str, *args: Any, **kwargs: Any) -> None:
         # If storing a result fails, Celery stores that failure after it has cleared the current task.
-        is_running = getattr(kwargs.get("request"), "called_directly", True) is False
+        request: Any = kwargs.get("request")
+        is_running = getattr(request, "called_directly", True) is False and not request.is_eager
         with quota.finishing_task() if is_running else contextlib.nullcontext():
             super().mark_as_failure(task_id, *args, **kwargs)
 

@@ -30,6 +30,7 @@ from raftcoord.protocol.errors import (
     LimitReached,
     NotApplied,
 )
+from raftcoord.sync.loop_thread import is_exiting
 
 logger = get_logger(__name__)
 
@@ -94,6 +95,8 @@ class JobQueue:
         while True:
             job, task_id, done = self._jobs.get()
             job()
+            if is_exiting():  # the job may have been cut short, so its task must not be acknowledged
+                return
             with self._lock:
                 if self._last_by_task.get(task_id) is done:
                     del self._last_by_task[task_id]
@@ -105,7 +108,8 @@ def _run_job(job: Callable[[], object]) -> None:
         with quota.finishing_task():
             job()
     except BaseException:  # user callbacks run here too, and must not stop later jobs
-        logger.exception("job_failed")
+        if not is_exiting():
+            logger.exception("job_failed")
 
 
 task_states: Final = JobQueue("raftcoord-task-states")

@@ -45,6 +45,7 @@ def install() -> None:
             _wrap(backend, name, _mark)
         _wrap(backend, "get_state", _get_state)
     _wrap(control, "_revoke", _revoke)
+    _wrap(Request, "terminate", _terminate)
     _wrap(Request, "on_timeout", _on_timeout)
     _wrap(Request, "on_failure", _on_failure)
     _wrap(Node, "dispatch", _dispatch)
@@ -92,7 +93,7 @@ def _mark(mark: Callable[..., Any], backend: Any, task_id: str, *args: Any, **kw
     call = functools.partial(mark, backend, task_id, *args, **kwargs)
     if not _is_deferred(backend):
         return call()
-    if (to_revoke := _to_revoke.get()) is not None and kwargs.get("request") is None:
+    if (to_revoke := _to_revoke.get()) is not None:
         to_revoke.append((backend, task_id))
     else:
         _run_for_task(backend.app, task_id, lambda: keep_trying(call))
@@ -119,6 +120,14 @@ def _revoke(revoke: Callable[..., Any], state: Any, *args: Any, **kwargs: Any) -
         _to_revoke.reset(token)
         if to_revoke:
             _run_for_task(state.app, None, store)
+
+
+def _terminate(terminate: Callable[..., Any], request: Any, *args: Any, **kwargs: Any) -> Any:
+    token = _to_revoke.set(None)  # this runs signal handlers, whose backend calls are not part of the command
+    try:
+        return terminate(request, *args, **kwargs)
+    finally:
+        _to_revoke.reset(token)
 
 
 def _revoke_if_not_started(backend: Any, task_id: str) -> None:

@@ -104,6 +104,12 @@ def test_a_worker_waits_once_the_reserve_is_exhausted(small_cluster, tmp_path):
         assert worker.process.poll() is None
 
 
+def test_an_eager_task_does_not_use_the_reserve(small_cluster):
+    request = Context(id="eager", called_directly=False, is_eager=True)
+    with shop_at(small_cluster) as shop, full_store(shop.backend.client), pytest.raises(BackendStoreError):
+        shop.backend.mark_as_failure("eager", KeyError(), request=request)
+
+
 def test_a_main_loop_that_waits_for_space_stops_at_shutdown(small_cluster, monkeypatch):
     monkeypatch.setattr("celery.worker.state.should_stop", 0)
     raised = []

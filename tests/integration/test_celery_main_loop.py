@@ -57,6 +57,10 @@ if "FILES" in os.environ:
 
         sender.timer.call_repeatedly(0.05, tick)
 
+    @signals.task_revoked.connect
+    def fail_another_task(sender, **_):
+        sender.backend.mark_as_failure("dependent", KeyError())
+
     @control.control_command()
     def in_an_outage(state, replica, command, arguments):
         """Pause the replica, and then handle another command."""
@@ -172,6 +176,7 @@ def test_a_revoke_and_its_reply_wait_for_the_cluster_in_the_background(cluster, 
             finally:
                 os.kill(cluster.pid(0), signal.SIGCONT)
         assert eventually(lambda: running.state == worker.app.AsyncResult("queued").state == states.REVOKED)
+        assert worker.app.AsyncResult("dependent").state == states.FAILURE
         assert worker.app.AsyncResult("elsewhere").state == states.STARTED
 
 

@@ -1,5 +1,6 @@
 """The job queue behind a Celery worker's main loop."""
 
+import sys
 import threading
 
 import pytest
@@ -37,6 +38,16 @@ def test_a_failed_job_does_not_stop_the_next(jobs, caplog):
     jobs.wait(WAIT_S)
     assert done == ["nested"]
     assert "ZeroDivisionError" in caplog.text
+
+
+def test_a_job_that_the_exit_interrupts_settles_no_task(jobs, monkeypatch):
+    settled, gate = [], threading.Event()
+    monkeypatch.setattr(background, "is_exiting", gate.is_set)
+    jobs.run(lambda: gate.wait(WAIT_S) and sys.exit(), "a")
+    jobs.after("a", lambda: settled.append("a"))
+    gate.set()
+    jobs._thread.join(WAIT_S)
+    assert settled == []
 
 
 def test_a_full_queue_holds_its_caller_until_shutdown(jobs, monkeypatch):
