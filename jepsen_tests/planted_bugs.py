@@ -29,7 +29,7 @@ DETECTED_BUGS: Final = (  # (bug, workload, nemeses, seconds, seed)
     ("waiting_calls_take_nothing", "limit", (), 8, 1),
     ("offset_moves_before_the_message", "topic", (), 8, 1),
     ("transaction_overwrites", "lists", (), 8, 1),
-    ("transaction_overwrites", "schedule", (), 8, 1),
+    ("fired_runs_forgotten", "schedule", ("kill",), 12, 5),
     ("fences_come_again", "election", (), 8, 1),
     ("reader_beside_writer", "mixed", (), 15, 1),
     ("backup_of_any_snapshot", "register", ("backups",), 15, 1),

@@ -80,7 +80,8 @@ class Schedule:
             last = max(
                 (call.result for call in key_calls if call.f == _LAST and call.type == "ok"), default=0
             )
-            if due and due[-1] != last:
+            is_outdated = any(call.f == _LAST and call.is_final and call.type != "ok" for call in key_calls)
+            if due and (due[-1] < last or (due[-1] > last and not is_outdated)):
                 text = f"the last item is for {due[-1]} ms, but the schedule reported a run at {last} ms"
                 yield Problem(what=key, text=text, calls=left)
 

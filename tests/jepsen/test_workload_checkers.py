@@ -249,3 +249,9 @@ class TestLists:
     def test_a_transaction_reads_its_earlier_appends(self, read: list[int], problem: str | None) -> None:
         steps = [["append", "a", 1], ["r", "a", read], ["append", "a", 2]]
         assert_problem("lists", History().call("txn", steps, steps), problem)
+
+
+@pytest.mark.parametrize(("kind", "problem"), [("ok", "the last item"), ("fail", None)])
+def test_only_a_successful_final_read_bounds_a_schedule(kind: str, problem: str | None) -> None:
+    history = History().call("last_due", None, 100).call("last_due", None, 100, kind=kind, client="9:final")
+    assert_problem("schedule", history.call("drain_schedule_finally", None, [100, 200]), problem)
