@@ -57,6 +57,7 @@ IDEMPOTENCY_TTL_MS: Final = 60_000  # how long a key is remembered after the las
 WAIT_TTL_MS: Final = 10_000  # the session of a waiting write without a key
 WITHDRAWALS_MAX: Final = 1024  # concurrent; further abandoned grants end with their TTL
 _POLL_PAUSE_S: Final = 0.05
+_SESSION_FULL: Final = "too many unconfirmed sequences in this session"  # the state machine never rewords it
 _CALL_NAME: Final = "http call"
 
 
@@ -120,7 +121,7 @@ class Executor:
         lease = parse_lease(call.lease)
         operation = call.operation(context.namespace, lease)
         async with _lease_session(lease, context) as session:
-            code, payload = await session.request(_hashed_sequence(context.nonce(call)), operation)
+            code, payload = await _request_under_lease(session, context.nonce(call), operation)
             if call.ack and not code:
                 await _close_if_crowded(session)
         return call.respond(code, payload)
@@ -154,9 +155,12 @@ class Executor:
         session = CallerSession(client, context.nonce(call), ttl_ms=call.ttl_ms, name=call.holder)
         async with self._new_call(session, call, operation, context):
             code, payload = await _call_and_wait(session, call, operation, context)
-            if code:
+            # A denial is not the stored response. If authentication was enforced between a grant and its late
+            # duplicate, closing the session would take the lock from a caller who relies on it.
+            is_held = code == Code.DENIED and (await _cancel(session))[0] == Code.OK
+            if code and not is_held:
                 await _close_quietly(session)  # invariant 2
-            elif session.valid_until - client.runtime.clock.now() < session.ttl_s / 2:
+            elif not code and session.valid_until - client.runtime.clock.now() < session.ttl_s / 2:
                 await session.renew()  # the response was slow, and the lease may even have ended
         if code:
             return call.otherwise(code, payload)
@@ -324,8 +328,13 @@ async def _watch_prefix(call: routes.PrefixWatch, context: Context) -> Struct:
 # Calls with a lease
 
 
-def _hashed_sequence(nonce: bytes) -> int:
-    return HASHED_SEQUENCES + int.from_bytes(nonce[:7], "big")
+async def _request_under_lease(session: CallerSession, nonce: bytes, operation: Operation[Any]) -> Response:
+    """Run a transaction in the session of a lease, which stores every response for as long as it lives."""
+    code, payload = await session.request(HASHED_SEQUENCES + int.from_bytes(nonce[:7], "big"), operation)
+    if code == Code.LIMIT and payload == _SESSION_FULL:
+        message = "this lease has had its 100,000 transactions and claim renewals: end it, and get a new one"
+        raise ApiError("limit_reached", message)
+    return code, payload
 
 
 @contextlib.asynccontextmanager
@@ -353,8 +362,8 @@ async def _renew(call: routes.LeaseRenew, context: Context) -> Struct:
     lease = parse_lease(call.lease)
     async with _lease_session(lease, context, writes=False) as session:
         if lease.kind is LeaseKind.CLAIM:  # a live session does not prove the claim (invariant 4)
-            sequence = _hashed_sequence(os.urandom(NONCE_BYTES))
-            code, payload = await session.request(sequence, store.Commit([store.Holds(lease.fence)], []))
+            check = store.Commit([store.Holds(lease.fence)], [])
+            code, payload = await _request_under_lease(session, os.urandom(NONCE_BYTES), check)
             if code:
                 raise ApiError("lease_lost") if code == Code.CONFLICT else from_status(code, payload)
         else:

@@ -24,7 +24,9 @@ _WRITE_ERRORS: Final = ("outcome_unknown", "store_full")
 _DESCRIPTION: Final = (
     "The variables, queues, locks, semaphores, topics and rate limits of a raftcoord cluster. Status 200 "
     "means that the call took effect. Every other response has an `Error` body, whose `applied` says whether "
-    "the call may have taken effect."
+    "the call may have taken effect. Python values that JSON lacks are converted one way: dates become "
+    'strings, and bytes become `{"base64": …}`. JavaScript rounds stored integers above 2^53, but revisions, '
+    "offsets and fencing tokens are smaller."
 )
 _PARAMETERS: Final = {
     "Namespace": {

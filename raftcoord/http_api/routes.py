@@ -23,7 +23,7 @@ from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.queue.options_handle import put_operation
 from raftcoord.objects.semaphore import operations as semaphore
 from raftcoord.objects.store import operations as store
-from raftcoord.objects.store.names_handle import strip_namespace
+from raftcoord.objects.store.names_handle import checked_prefix, strip_namespace
 from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.topic.handle import RETENTION_BYTES, RETENTION_COUNT
 from raftcoord.objects.variable import operations as variable
@@ -245,9 +245,9 @@ class PrefixList(Call):
     count: PageSize = PAGE_SIZE_MAX
 
     def operation(self, namespace: Namespace) -> store.List:
-        namespace.pack(self.prefix)  # checks the length
+        prefix = checked_prefix(self.prefix)
         after = None if self.after is None else namespace.pack(self.after)
-        return store.List(namespace.packed, self.prefix, after, "variables", self.count, with_values=True)
+        return store.List(namespace.packed, prefix, after, "variables", self.count, with_values=True)
 
 
 class PrefixWatch(Call):
@@ -264,8 +264,7 @@ class PrefixWatch(Call):
     wait_ms: Wait = WATCH_MS_DEFAULT
 
     def operation(self, namespace: Namespace) -> store.Changes:
-        namespace.pack(self.prefix)  # checks the length
-        return store.Changes(namespace.packed, self.prefix, self.revision)
+        return store.Changes(namespace.packed, checked_prefix(self.prefix), self.revision)
 
 
 # Queues, topics and rate limits
@@ -457,7 +456,8 @@ class GrantCall(Call, kw_only=True):
 class LockAcquire(GrantCall):
     """Acquire a lock.
 
-    This is the Python `Lock`, `RLock` or `RWLock` of the same name. It is not reentrant.
+    This is the Python `Lock`, `RLock` or `RWLock` of the same name. It is not reentrant. It publishes no
+    value, so `Election.leader()` returns None while you hold it.
     """
 
     path, kind, not_ready, conflicts = "lock/acquire", LeaseKind.LOCK, "held", ("waiting",)
@@ -516,7 +516,10 @@ class LeaseCall(Call):
 
 
 class LeaseRenew(LeaseCall):
-    """Extend a lock, semaphore lease or claim by its `ttl_ms`."""
+    """Extend a lock, semaphore lease or claim by its `ttl_ms`.
+
+    Each renewal of a claim counts as one of the 100,000 transactions that a lease allows.
+    """
 
     path, returns = "lease/renew", responses.Renewal
 
@@ -566,7 +569,8 @@ class Transaction(Call):
     """Apply several changes atomically, if all conditions hold.
 
     A transaction has at most 64 conditions and 64 changes, including `lease` and `ack`. It may change each
-    variable only once. A transaction with a `lease` also renews that lease, which allows 100,000 of them.
+    variable only once. A transaction with a `lease` also renews the lease. One lease allows 100,000
+    transactions.
     """
 
     path, returns = "transaction", responses.TransactionResult

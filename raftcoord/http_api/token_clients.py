@@ -32,6 +32,7 @@ from raftcoord.protocol.errors import AuthenticationFailed, RaftcoordError
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.tokens import ANONYMOUS, Token
 from raftcoord.runtime import Runtime
+from raftcoord.runtime.log_throttle import LogThrottle
 
 logger = logging.getLogger(__name__)
 
@@ -153,6 +154,7 @@ class TokenClients:
         self._closing: set[asyncio.Task[None]] = set()
         self._probe: asyncio.Task[bool] | None = None
         self._probed_at = 0.0
+        self._log_throttle = LogThrottle(runtime.clock.now)
         self._background = BackgroundTasks()
         self._background.start(self._sweep())
 
@@ -200,7 +202,8 @@ class TokenClients:
             return ApiError("unauthenticated", message)
         except (RaftcoordError, TimeoutError):
             # The details name the replicas, which a caller may learn only after authenticating.
-            logger.warning("http_no_leader text=%r", client.core.timeout_reason(was_sent=False))
+            if self._log_throttle.should_log(reason := client.core.timeout_reason(was_sent=False)):
+                logger.warning("http_no_leader text=%r", reason)
             return ApiError("unavailable", "the gateway cannot reach the cluster's leader: see its log")
         except ApiError as error:
             return error

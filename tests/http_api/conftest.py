@@ -1,4 +1,4 @@
-"""A cluster with two gateways and a Python client, shared by the tests of a file."""
+"""A cluster with two gateways and a Python client, shared by the tests of this directory."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from raftcoord import Client, LocalCluster
 FRESH_METRICS = {"METRICS_CACHE_S": 0}
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def cluster():
     with LocalCluster(1) as cluster:
         yield cluster
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def gateway(cluster):
     with GatewayProcess(cluster.address, constants=FRESH_METRICS) as gateway:
         yield gateway
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def second_gateway(cluster):
     with GatewayProcess(cluster.address, constants=FRESH_METRICS) as gateway:
         yield gateway

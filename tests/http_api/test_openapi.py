@@ -104,7 +104,7 @@ def incompatibilities(old, new):
 
 def test_the_api_keeps_its_promises(rewrite):
     current = promises(document())
-    current |= {f"error code {code}": {"name": status} for code, (status, _) in ERROR_CODES.items()}
+    current |= {f"error:{code}": {"name": status} for code, (status, _) in ERROR_CODES.items()}
     baseline = dict(map(json.loads, BASELINE.read_text().splitlines()))
     assert not list(incompatibilities(baseline, current))
     if rewrite:

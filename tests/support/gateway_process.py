@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import json
 import os
@@ -26,7 +27,8 @@ if constants := json.loads(sys.argv.pop(1)):
         owners = [module for module in modules if hasattr(module, name)]
         assert owners, name
         for module in owners:
-            setattr(module, name, value)
+            is_function = callable(getattr(module, name))
+            setattr(module, name, (lambda *_, value=value: value) if is_function else value)
 main()
 """
 
@@ -74,7 +76,8 @@ class GatewayProcess:
     Args:
         address: the cluster's address; None lets the gateway find a local cluster.
         flags: further arguments, which may override `--listen`.
-        constants: module constants of `raftcoord.http_api` to replace, such as limits.
+        constants: module constants of `raftcoord.http_api` to replace, such as limits. A function is
+            replaced by one that returns the value.
         environment: further environment variables.
 
     Attributes:
@@ -128,6 +131,15 @@ class GatewayProcess:
     def kill(self) -> None:
         self.process.kill()
         self.process.wait()
+
+    @contextlib.contextmanager
+    def paused(self):
+        self.process.send_signal(signal.SIGSTOP)
+        try:
+            os.waitid(os.P_PID, self.process.pid, os.WSTOPPED)
+            yield
+        finally:
+            self.process.send_signal(signal.SIGCONT)
 
     def close(self) -> None:
         self.kill()

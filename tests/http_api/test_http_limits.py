@@ -1,0 +1,211 @@
+"""Bad input and every limit get a quick, clear refusal, and change nothing."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import socket
+import subprocess
+import sys
+
+import pytest
+from gateway_process import TIMEOUT_S, GatewayProcess, PendingRequest, read_reply
+from waiting import eventually
+
+from raftcoord import Lock
+from raftcoord.cli import http_command
+from raftcoord.cli.app import run
+from raftcoord.http_api.server import BODY_BYTES_MAX
+
+BAD, LARGE = (400, "bad_request", "no"), (413, "too_large", "no")
+SET = {"name": "refused", "value": 1}
+HEAD = b"POST /v1/variable/set HTTP/1.1\r\nHost: gateway\r\n"
+
+
+def nested(depth):
+    return b'{"name": "refused", "value": ' + b"[" * depth + b"]" * depth + b"}"
+
+
+@contextlib.contextmanager
+def raw(gateway, data=b""):
+    with socket.create_connection((gateway.host, gateway.port), TIMEOUT_S) as connection:
+        connection.sendall(data)
+        with connection.makefile("rb") as responses:
+            yield connection, responses
+
+
+def raw_error(responses):
+    """Read a response after which the gateway closes the connection."""
+    head, _, body = responses.read().partition(b"\r\n\r\n")
+    return int(head.split()[1]), json.loads(body)["error"]
+
+
+REFUSALS = {
+    "empty body": ("variable/set", b"", BAD),
+    "not JSON": ("variable/set", b"name=refused", BAD),
+    "not an object": ("variable/set", b"[]", BAD),
+    "invalid UTF-8": ("variable/set", b'{"name": "refused", "value": "\xff"}', BAD),
+    "lone surrogate": ("variable/set", b'{"name": "\\ud800", "value": 1}', BAD),
+    "NaN": ("variable/set", b'{"name": "refused", "value": NaN}', BAD),
+    "huge float": ("variable/set", b'{"name": "refused", "value": 1e999}', BAD),
+    "huge integer": ("variable/set", {**SET, "value": 2**64}, BAD),
+    "missing field": ("variable/set", {"name": "refused"}, BAD),
+    "unknown field": ("variable/set", {**SET, "ttl": 1}, BAD),
+    "empty name": ("variable/set", {**SET, "name": ""}, BAD),
+    "name of many characters": ("variable/set", {**SET, "name": "n" * 510}, BAD),
+    "name of many bytes": ("variable/set", {**SET, "name": "é" * 300}, LARGE),
+    "prefix of many bytes": ("prefix/list", {"prefix": "é" * 300 + "/"}, LARGE),
+    "prefix without slash": ("prefix/list", {"prefix": "jobs"}, BAD),
+    "prefix with newline": ("prefix/watch", {"prefix": "jobs/\n", "revision": 0}, BAD),
+    "long namespace": (f"variable/set?namespace={'n' * 600}", SET, LARGE),
+    "empty namespace": ("variable/set?namespace=", SET, BAD),
+    "two namespaces": ("variable/set?namespace=a&namespace=b", SET, BAD),
+    "misspelled namespace": ("variable/set?namspace=a", SET, BAD),
+    "deep value": ("variable/set", nested(65), BAD),
+    "very deep value": ("variable/set", nested(200_000), BAD),
+    "large value": ("variable/set", {**SET, "value": "x" * 2**20}, LARGE),
+    "large body": ("variable/set", json.dumps(SET).encode() + b" " * BODY_BYTES_MAX, LARGE),
+    "large headers": ("queue/put", {**SET, "headers": {"a": "x" * 20_000}}, LARGE),
+    "ack without lease": ("transaction", {"set": [SET], "ack": True}, BAD),
+    "window without key": ("queue/put", {**SET, "deduplication_window_ms": 1}, BAD),
+    "long wait": ("lock/acquire", {"name": "refused", "wait_ms": 50_001}, BAD),
+    "short TTL": ("lock/acquire", {"name": "refused", "ttl_ms": 999}, BAD),
+    "cost above limit": ("rate-limit/acquire", {"name": "refused", "limit": 1, "per_ms": 1, "cost": 2}, BAD),
+    "two changes of a variable": ("transaction", {"set": [SET, SET]}, BAD),
+    "many changes": ("transaction", {"set": [SET], "put": [SET] * 64}, BAD),
+    "unknown route": ("variable/sett", SET, (404, "not_found", "no")),
+}
+
+
+@pytest.mark.parametrize("case", REFUSALS)
+@pytest.mark.parametrize("key", [None, "key"])
+def test_bad_requests(gateway, case, key):
+    route, body, error = REFUSALS[case]
+    assert gateway.post(route, body, key=key).error == error
+    assert gateway.ok("variable/get", {"name": "refused"})["revision"] == 0
+
+
+def test_the_largest_requests_are_accepted(gateway, name):
+    gateway.ok("variable/set", nested(64).replace(b"refused", name.encode()))
+    gateway.ok("variable/set", {"name": "n" * 509, "value": "x" * (2**20 - 5)}, key="k" * 255)
+
+
+def test_bad_headers_and_methods(gateway):
+    for key in ("k" * 256, "two words", "é"):
+        assert gateway.post("variable/set", SET, key=key).error == BAD
+    for origin in ("https://example.com", "null"):
+        assert gateway.post("variable/set", SET, headers={"Origin": origin}).error[:2] == (
+            403,
+            "permission_denied",
+        )
+        assert gateway.get("/metrics", {"Origin": origin}).status == 403
+    reply = gateway.get("/v1/variable/set")
+    assert (reply.error, reply.headers["Allow"]) == ((405, "method_not_allowed", "no"), "POST")
+    assert gateway.get("/").error == (404, "not_found", "no")
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b"\x00\x00\x00\x05secret\r\n\r\n",
+        HEAD + b"Authorization Bearer secret\r\n\r\n",
+        HEAD + b"Authorization: Bearer secret" + b"x" * 9000 + b"\r\n\r\n",
+        HEAD + b"Content-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\nsecret",
+        HEAD + b"Transfer-Encoding: chunked\r\n\r\nsecret\r\n",
+    ],
+    ids=["binary", "no colon", "long header", "two lengths", "bad chunk"],
+)
+def test_malformed_http_gets_json_and_is_not_logged(gateway, data):
+    with raw(gateway, data) as (_, responses):
+        assert raw_error(responses) == BAD[:2]
+    assert "secret" not in gateway.log
+
+
+def test_bodies_that_arrive_in_parts(gateway, name):
+    body = json.dumps({"name": name, "value": 1}).encode()
+    expecting = HEAD + b"Expect: 100-continue\r\nConnection: close\r\nTransfer-Encoding: chunked\r\n\r\n"
+    with raw(gateway, expecting) as (connection, responses):
+        assert responses.readline() + responses.readline() == b"HTTP/1.1 100 Continue\r\n\r\n"
+        connection.sendall(b"%x\r\n%s\r\n0\r\n\r\n" % (len(body), body))
+        assert responses.read().startswith(b"HTTP/1.1 200 ")
+    endless = gateway.connect()
+    endless.request("POST", "/v1/variable/set", iter([b" " * 2**20] * 5))
+    assert PendingRequest(endless).reply().error == LARGE
+
+
+@pytest.fixture(scope="module")
+def small(cluster):
+    limits = {"BODY_TIMEOUT_S": 1, "BODIES_BYTES_MAX": 150_000, "WAITING_CALLS_MAX": 4, "SHORT_CALLS_MAX": 1}
+    constants = {**limits, "LINGER_S": 0.1, "EVICTION_GRACE_S": 0, "METRICS_CACHE_S": 0}
+    with GatewayProcess(cluster.address, "--connections-max", 8, constants=constants) as gateway:
+        yield gateway
+
+
+def test_a_body_must_arrive_in_time(small):
+    with raw(small, HEAD + b"Content-Length: 100\r\n\r\n{") as (_, responses):
+        assert raw_error(responses) == (408, "request_timeout")
+
+
+def test_the_bodies_in_progress_are_bounded(small, name):
+    watch = json.dumps({"name": name, "revision": 0, "wait_ms": 50_000}).encode().ljust(100_000)
+    first = small.send("variable/watch", watch)
+    small.await_requests(1)
+    assert small.post("variable/watch", watch).error == (503, "unavailable", "no")
+    small.ok("variable/set", {"name": name, "value": 1})
+    assert first.reply().status == small.post("variable/watch", watch).status == 200
+
+
+def test_waiting_calls_are_bounded_and_do_not_block_a_release(small, client, name):
+    body = {"name": name, "wait_ms": 50_000, "shared": True}
+    lease = small.ok("lock/acquire", {"name": name})["lease"]
+    waits = [small.send("lock/acquire", body) for _ in range(2)]
+    assert eventually(lambda: len(Lock(name, client).waiters()) == 2)
+    assert small.post("lock/acquire", body).error == (429, "limit_reached", "no")
+    waits += [small.send("variable/add", {"name": name}, key=f"{number}") for number in range(3)]
+    small.ok("lease/release", {"lease": lease})
+    assert [wait.reply().status for wait in waits] == [200] * 5
+
+
+def test_connections_are_bounded_and_unauthenticated_ones_make_room(small):
+    def connect():
+        connection = stack.enter_context(contextlib.closing(small.connect()))
+        connection.request("POST", "/v1/variable/get", b'{"name": "a"}')
+        return read_reply(connection)
+
+    with contextlib.ExitStack() as stack:
+        for _ in range(8):
+            stack.enter_context(raw(small, HEAD))
+        assert eventually(lambda: small.metric("raftcoord_http_connections") == 8)
+        assert [connect().status for _ in range(8)] == [200] * 8
+        refused = connect()
+        assert (refused.error, refused.headers["Connection"]) == ((503, "unavailable", "no"), "close")
+        assert small.get("/healthz").status == 200
+    assert eventually(lambda: small.post("variable/get", {"name": "a"}).status == 200)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "advice"),
+    [
+        (["http", "--listen", "0.0.0.0:0"], "--behind-proxy"),
+        (["http", "--listen", "7403"], "expected host:port"),
+        (["http", "--tls-cert", "cert.pem"], "together"),
+        (["http", "--tls-cert", "missing.pem", "--tls-key", "missing.pem"], "missing.pem"),
+        (["--namespace", "shop", "http"], "?namespace="),
+    ],
+)
+def test_the_command_refuses_bad_options(capsys, monkeypatch, nobody, arguments, advice):
+    monkeypatch.setattr(http_command, "_run", lambda *_: pytest.fail("the gateway was started"))
+    assert run([*arguments, "--address", nobody]) == 2
+    assert advice in capsys.readouterr().err
+
+
+def test_help_needs_no_aiohttp_and_the_command_says_how_to_install_it(nobody):
+    program = f"""
+import sys
+sys.modules["aiohttp"] = None
+from raftcoord.cli.app import run
+assert run(["--help"]) == run(["http", "--help"]) == 0
+sys.exit(run(["http", "--listen", "127.0.0.1:0", "--address", "{nobody}"]))
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=TIMEOUT_S)
+    assert (done.returncode, 'pip install ".[http]"' in done.stderr) == (2, True)

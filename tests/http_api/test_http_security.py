@@ -1,0 +1,235 @@
+"""Tokens, permissions, TLS, and the user of a local cluster."""
+
+from __future__ import annotations
+
+import os
+import ssl
+import uuid
+
+import pytest
+from gateway_process import GatewayProcess
+
+from raftcoord import Admin, Client, LocalCluster
+from raftcoord.client import core
+from raftcoord.client.session.state import ClientSession
+from raftcoord.http_api.leases import idempotency_nonce
+from raftcoord.http_api.routes import ROUTES, VariableAdd
+from raftcoord.protocol.tokens import Token
+from raftcoord.runtime.socket_owner import supports_peer_uid
+from raftcoord.runtime.tls import _generate_self_signed
+
+GET = "variable/get", {"name": "a/1"}
+A, B = {"name": "a/1"}, {"name": "b/2"}
+# Every route with its required permissions: "own" if the caller needs only its lease, otherwise `r` or `w`.
+NEEDED = [
+    ("variable/get", A, "r a/"),
+    ("variable/watch", {**A, "revision": 0, "wait_ms": 1}, "r a/"),
+    ("variable/set", {**A, "value": 1}, "w a/"),
+    ("variable/compare-and-set", {**A, "value": 1, "expected_revision": 0}, "w a/"),
+    ("variable/add", A, "w a/"),
+    ("variable/delete", A, "w a/"),
+    ("prefix/list", {"prefix": "a/"}, "r a/"),
+    ("prefix/watch", {"prefix": "a/", "revision": 0, "wait_ms": 1}, "r a/"),
+    ("queue/put", {**A, "value": 1}, "w a/"),
+    ("queue/size", A, "r a/"),
+    ("queue/claim", A, "w a/"),
+    ("lock/acquire", {**A, "shared": True}, "w a/"),
+    ("semaphore/acquire", {**A, "max_leases": 9}, "w a/"),
+    ("topic/publish", {**A, "value": 1}, "w a/"),
+    ("topic/read", A, "r a/"),
+    ("topic/status", A, "r a/"),
+    ("rate-limit/acquire", {**A, "limit": 9, "per_ms": 1}, "w a/"),
+    ("transaction", {"conditions": [{**A, "revision": 0}]}, "r a/"),
+    ("transaction", {"add": [A]}, "w a/"),
+    ("transaction", {"delete": [A]}, "w a/"),
+    *(("transaction", {part: [{**A, "value": 1}]}, "w a/") for part in ("set", "put", "publish")),
+    *(
+        (route, {}, "own")
+        for route in ("lease/renew", "lease/release", "claim/ack", "claim/nack", "transaction")
+    ),
+]
+
+
+@pytest.fixture(scope="module")
+def secured():
+    with LocalCluster(1) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def admin(secured):
+    return Admin(secured.address, secret=secured.secret)
+
+
+@pytest.fixture(scope="module")
+def tokens(admin):
+    permissions = {
+        "none": {"write": ["b/"]},
+        "r": {"read": ["a/"]},
+        "w": {"write": ["a/"]},
+        "all": {"write": ["*"]},
+    }
+    return {name: admin.add_token(name, **given) for name, given in permissions.items()}
+
+
+@pytest.fixture(scope="module")
+def gateway(secured, tokens):
+    """A gateway whose environment has a token, which it must not use."""
+    environment, constants = {"RAFTCOORD_TOKEN": tokens["all"]}, {"METRICS_CACHE_S": 0}
+    with GatewayProcess(secured.address, environment=environment, constants=constants) as gateway:
+        yield gateway
+        assert not [token for token in tokens.values() if token in gateway.log]
+
+
+def unknown_token():
+    return Token("w", os.urandom(32)).text
+
+
+def test_no_route_is_missing_from_the_table_of_permissions():
+    assert {route for route, _, _ in NEEDED} == {route.path for route in ROUTES}
+
+
+@pytest.mark.parametrize(("route", "body", "needed"), NEEDED)
+def test_each_route_needs_its_permission(gateway, tokens, route, body, needed):
+    if needed == "own":
+        own = {"name": f"a/{uuid.uuid4()}"}
+        gateway.ok("queue/put", {**own, "value": 1}, token=tokens["w"])
+        granting = "queue/claim" if route.startswith("claim/") else "lock/acquire"
+        body = {"lease": gateway.ok(granting, own, token=tokens["w"])["lease"]}
+        assert gateway.post(route, body, token=tokens["all"]).error[:2] == (410, "lease_lost")
+    assert gateway.post(route, body).error == (401, "unauthenticated", "no")
+    for key in (None, str(uuid.uuid4())):
+        for name in {"own": [], "r a/": ["none"], "w a/": ["none", "r"]}[needed]:
+            assert gateway.post(route, body, token=tokens[name], key=key).error == (
+                403,
+                "permission_denied",
+                "no",
+            )
+    if needed == "own":
+        gateway.ok(route, body, token=tokens["w"])
+    else:
+        assert gateway.post(route, body, token=tokens[needed[0]]).status in (200, 409)
+        assert gateway.post(f"{route}?namespace=b", body, token=tokens[needed[0]]).status == 403
+
+
+def test_a_lease_gives_no_permission(gateway, tokens):
+    lease = gateway.ok("lock/acquire", B, token=tokens["none"])["lease"]
+    reply = gateway.post("transaction", {"lease": lease, "add": [A]}, token=tokens["none"])
+    assert reply.error == (403, "permission_denied", "no")
+
+
+def test_invalid_credentials(gateway, tokens):
+    for header in ("Basic dXNlcg==", "Bearer", "Bearer nonsense", f"Bearer {tokens['w'][:-1]}", tokens["w"]):
+        reply = gateway.post(*GET, headers={"Authorization": header})
+        assert (reply.error, reply.headers["WWW-Authenticate"]) == ((401, "unauthenticated", "no"), "Bearer")
+        assert tokens["w"][-20:-1] not in reply.body["message"]
+    gateway.ok(*GET, headers={"Authorization": f"bearer  {tokens['w']}"})
+    assert gateway.post(*GET, token=unknown_token()).status == 401  # although a token of this name is cached
+
+
+def test_keys_belong_to_their_token(gateway, secured, tokens, name, monkeypatch):
+    body = {"name": f"a/{name}"}
+    assert [
+        gateway.ok("variable/add", body, token=tokens[each], key="k")["value"] for each in ("w", "all")
+    ] == [1, 2]
+    nonce = idempotency_nonce("w", None, "guessed", "variable/add", VariableAdd(**body))
+    monkeypatch.setattr(core, "ClientSession", lambda _, ttl_s: ClientSession(nonce, ttl_s))
+    with Client(secured.address, token=tokens["none"]):
+        reply = gateway.post("variable/add", body, token=tokens["w"], key="guessed")
+        assert reply.error == (409, "idempotency_key_in_use", "no")
+
+
+def test_rotation_keeps_leases_and_keys(gateway, admin, name):
+    old, body = admin.add_token(f"t{name[:8]}", write=["*"]), {"name": name}
+    lease = {"lease": gateway.ok("lock/acquire", body, token=old)["lease"]}
+    gateway.ok("variable/add", body, token=old, key="k")
+    overlapping = admin.rotate_token(f"t{name[:8]}", keep_old="1h")
+    for token in (old, overlapping):
+        gateway.ok("lease/renew", lease, token=token)
+    new = admin.rotate_token(f"t{name[:8]}")
+    for token in (old, overlapping):
+        assert gateway.post("lease/renew", lease, token=token).error[:2] == (401, "unauthenticated")
+        assert gateway.post(*GET, token=token).error == (401, "unauthenticated", "no")
+    assert gateway.ok("variable/add", body, token=new, key="k")["value"] == 1
+    gateway.ok("lease/release", lease, token=new)
+
+
+def test_removing_a_token_ends_its_leases_and_its_waits(gateway, admin, tokens, name):
+    token, body = admin.add_token(f"t{name[:8]}", write=["*"]), {"name": name, "wait_ms": 50_000}
+    gateway.ok("lock/acquire", {**body, "ttl_ms": 3_600_000}, token=token)
+    revision = gateway.ok("prefix/list", {"prefix": "a/"}, token=token)["revision"]
+    cached = gateway.metric("raftcoord_http_tokens")
+    waits = [
+        gateway.send("queue/claim", body, token=token),
+        gateway.send("variable/watch", {**body, "revision": 0}, token=token),
+        gateway.send("prefix/watch", {"prefix": "a/", "revision": revision, "wait_ms": 50_000}, token=token),
+    ]
+    gateway.await_requests(3)
+    admin.remove_token(f"t{name[:8]}")
+    assert [wait.reply().error[:2] for wait in waits] == [(401, "unauthenticated")] * 3
+    assert gateway.metric("raftcoord_http_tokens") == cached - 1
+    gateway.ok("lock/acquire", {"name": name}, token=tokens["all"])
+
+
+def test_cached_tokens_and_attempts_with_bad_tokens_are_bounded(secured, admin, tokens):
+    limits = {"TOKENS_MAX": 2, "REJECTIONS_PER_HOST_MAX": 3, "REJECTION_WINDOW_S": 600, "METRICS_CACHE_S": 0}
+    with GatewayProcess(secured.address, constants=limits) as gateway:
+        for name in ("r", "w", "all"):
+            gateway.ok(*GET, token=tokens[name])
+        assert gateway.metric("raftcoord_http_tokens") == 2
+        watch = {"name": "a/never", "revision": 0, "wait_ms": 50_000}
+        waits = [gateway.send("variable/watch", watch, token=tokens[name]) for name in ("w", "all")]
+        gateway.await_requests(2)
+        assert gateway.post(*GET, token=tokens["r"]).error == (429, "limit_reached", "no")
+        for wait in waits:
+            wait.hang_up()
+        repeated = unknown_token()
+        assert [gateway.post(*GET, token=repeated).status for _ in range(5)] == [401] * 5  # one attempt
+        assert [gateway.post(*GET, token=unknown_token()).status for _ in range(4)] == [401, 401, 429, 429]
+        gateway.ok(*GET, token=tokens["w"])
+
+
+def test_a_late_duplicate_that_is_denied_does_not_release_the_lock(gateway, secured, admin, tokens, name):
+    body = {"name": name}
+    admin.access("observe")
+    try:
+        lease = gateway.ok("lock/acquire", body, token=tokens["w"], key="k")["lease"]
+    finally:
+        admin.access("on")
+    assert gateway.post("lock/acquire", body, token=tokens["w"], key="k").status == 403
+    gateway.ok("lease/renew", {"lease": lease}, token=tokens["w"])
+
+
+def test_tls_is_required_of_other_machines(secured, tokens, tmp_path):
+    for file, content in zip(("cert", "key"), _generate_self_signed(), strict=True):
+        (tmp_path / file).write_bytes(content)
+    flags = "--tls-cert", tmp_path / "cert", "--tls-key", tmp_path / "key"
+    with GatewayProcess(secured.address, *flags, constants={"is_loopback": False}) as gateway:
+        assert gateway.url.startswith("https://")
+        exposed = gateway.post(*GET, token=tokens["r"])
+        assert (exposed.error, "rotate it" in exposed.body["message"]) == ((400, "bad_request", "no"), True)
+        assert "use https" in gateway.post(*GET).body["message"]
+        assert gateway.get("/readyz").status == 200  # for probes
+        gateway.tls = ssl.create_default_context(cafile=tmp_path / "cert")
+        gateway.tls.check_hostname, gateway.tls.verify_flags = False, ssl.VERIFY_X509_PARTIAL_CHAIN
+        large = {"name": "a/large", "value": "x" * 1_000_000}
+        gateway.ok("variable/set", large, token=tokens["w"])
+        assert gateway.ok("variable/get", {"name": "a/large"}, token=tokens["r"])["value"] == large["value"]
+
+
+@pytest.mark.slow
+def test_behind_a_proxy_plaintext_is_accepted_but_a_local_cluster_needs_a_token():
+    with LocalCluster(1) as cluster:
+        proxied = {"environment": {"RAFTCOORD_HTTP_BEHIND_PROXY": "1"}}
+        with GatewayProcess(cluster.address, **proxied) as gateway:
+            assert gateway.post(*GET).error == (401, "unauthenticated", "no")  # the proxy may run as root
+        token = Admin(cluster.address, secret=cluster.secret).add_token("reader", read=["*"])
+        with GatewayProcess(cluster.address, **proxied, constants={"is_loopback": False}) as gateway:
+            gateway.ok(*GET, token=token)
+
+
+@pytest.mark.skipif(not supports_peer_uid(), reason="this system does not reveal who owns a socket")
+def test_a_local_cluster_admits_only_its_user(cluster):
+    with GatewayProcess(cluster.address, constants={"process_owner_uids": [os.geteuid() + 1]}) as gateway:
+        reply = gateway.post(*GET)
+        assert (reply.error, "user" in reply.body["message"]) == ((401, "unauthenticated", "no"), True)
