@@ -51,7 +51,7 @@ pins: $(VENV)/.created ## Update the pinned dependencies of the container image
 simulate: $(VENV)/.installed ## Deterministic simulation with fresh seeds and all regression seeds (SEEDS=1000 runs more)
 	$(BIN)/raftcoord-sim --seeds $(SEEDS) --also tests/simulation/seeds.txt $(SIMULATE_ARGS)
 
-jepsen: $(VENV)/.installed ## Jepsen-style suite: 21 runs of about 50 s on real replicas (JEPSEN_ARGS="--time-limit 10" is quicker)
+jepsen: $(VENV)/.installed ## Jepsen-style suite: 24 runs of about 50 s on real replicas (JEPSEN_ARGS="--time-limit 10" is quicker)
 	$(BIN)/python -m jepsen_tests matrix --diagonal --time-limit 50 $(JEPSEN_ARGS)
 
 mutate: $(VENV)/.installed ## Mutation testing (MUTATE_ARGS="--changed main" covers only your change)

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from jepsen_tests.hosts.network import enter_namespaces
+from jepsen_tests.http_calls import HTTP_WORKLOADS
 from jepsen_tests.matrix import run_all, run_matrix
 from jepsen_tests.nemesis import FAMILIES
 from jepsen_tests.planted_bugs import planted_runs
@@ -18,7 +19,7 @@ from jepsen_tests.report.manual import MANUAL_PAGE, publish
 from jepsen_tests.report.page import write_index
 from jepsen_tests.run import analyze, run
 from jepsen_tests.schedule import CLIENT_FAMILY
-from jepsen_tests.settings import CLIENTS, RAFTCOORD, REPLICAS, Settings
+from jepsen_tests.settings import CLIENTS, GATEWAY_FAMILY, RAFTCOORD, REPLICAS, Settings
 from jepsen_tests.stores import STORES
 from jepsen_tests.verdict import INVALID, VALID, Analysis
 from jepsen_tests.workloads import WORKLOADS
@@ -26,6 +27,12 @@ from jepsen_tests.workloads import WORKLOADS
 RUNS_DIR: Final = Path("jepsen_runs")
 # Combinations of fault families that the matrix runs in addition to each family alone.
 COMBINED_FAMILIES: Final = ("members+partition+kill", "power+pause", "tokens+kill")
+# The runs with HTTP clients, which support only some workloads.
+HTTP_RUNS: Final = (
+    ("register", "gateways+kill+tokens"),
+    ("lock", "gateways+kill+pause"),
+    ("queue", "gateways+kill+partition"),
+)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -59,6 +66,12 @@ def _run(options: argparse.Namespace) -> int:
     if unknown:
         print(f"unknown nemesis: {', '.join(sorted(unknown))} (see `run --help`)", file=sys.stderr)
         return 2
+    if settings.has_http and (settings.workload not in HTTP_WORKLOADS or settings.store != RAFTCOORD):
+        print(
+            f"`gateways` needs raftcoord and one of these workloads: {', '.join(HTTP_WORKLOADS)}",
+            file=sys.stderr,
+        )
+        return 2
     for script in filter(None, (FAMILIES[name].script for name in settings.nemesis)):
         time_limit_s = max(settings.time_limit_s, script.seconds)
         settings = replace(settings, replicas=script.replicas, time_limit_s=time_limit_s)
@@ -71,11 +84,14 @@ def _run(options: argparse.Namespace) -> int:
 
 def _run_matrix(options: argparse.Namespace) -> int:
     workloads = options.workloads.split(",") if options.workloads else sorted(WORKLOADS)
-    families = options.nemeses.split(",") if options.nemeses else [*_families(), *COMBINED_FAMILIES]
+    alone = [name for name in _families() if name != GATEWAY_FAMILY]
+    families = options.nemeses.split(",") if options.nemeses else [*alone, *COMBINED_FAMILIES]
     pairs = [(workload, family) for workload in workloads for family in families]
     if options.diagonal:  # cover each workload and each family at least once
         count = max(len(workloads), len(families))
         pairs = [(workloads[n % len(workloads)], families[n % len(families)]) for n in range(count)]
+    if not options.nemeses:
+        pairs += [(workload, family) for workload, family in HTTP_RUNS if workload in workloads]
     runs = [
         Settings(
             workload=workload,

@@ -25,6 +25,7 @@ from raftcoord.testing.simulation.records import Outcome, Record
 HISTORY: Final = "history.jsonl"
 NEMESIS: Final = "nemesis"
 FINAL: Final = "final"  # suffix of the final client's name
+HTTP: Final = "http"  # suffix of an HTTP client's name
 THREADS_MAX: Final = 100_000  # a worker's process numbers are all equal modulo this
 REFUSED: Final = "Refused"  # prefix of the error recorded for a negative response
 _OUTCOMES: Final = {"ok": Outcome.OK, "fail": Outcome.FAILED, "info": Outcome.UNKNOWN}
@@ -85,6 +86,11 @@ class Call:
     def is_final(self) -> bool:
         """Whether the final client made the call, after all faults and all other sessions had ended."""
         return self.client.endswith(f":{FINAL}")
+
+    @property
+    def is_http(self) -> bool:
+        """Whether the call went through an HTTP gateway."""
+        return self.client.endswith(f":{HTTP}")
 
     @property
     def is_refused(self) -> bool:

@@ -26,6 +26,7 @@ from jepsen_tests.disaster_recovery import check_disaster_recovery
 from jepsen_tests.external_checkers import run_external_checkers, write_checker_inputs
 from jepsen_tests.history import HISTORY, Recorder, calls_of, merge, read_events
 from jepsen_tests.hosts.cluster import Cluster
+from jepsen_tests.hosts.gateways import start_gateways, stop_gateways
 from jepsen_tests.hosts.network import Network
 from jepsen_tests.hosts.replica import ROOT
 from jepsen_tests.nemesis import FAMILIES
@@ -35,7 +36,7 @@ from jepsen_tests.releases import is_in_git_history, unpack
 from jepsen_tests.report.page import write_page
 from jepsen_tests.restore_check import read_restored
 from jepsen_tests.schedule import CLIENT_FAMILY, check_fault_coverage, inject_faults, plan_faults
-from jepsen_tests.settings import RAFTCOORD, Settings
+from jepsen_tests.settings import GATEWAYS, RAFTCOORD, Settings
 from jepsen_tests.snapshots import compare_states
 from jepsen_tests.stores import STORES
 from jepsen_tests.verdict import Analysis, check_history, summary
@@ -118,6 +119,7 @@ def analyze(directory: Path) -> Analysis:
         settings.time_limit_s,
         restored,
         run_external_checkers(directory),
+        has_http=settings.has_http,
     )
     results = {**stored, "command": settings.command, **summary(analysis)}
     (directory / RESULTS).write_text(
@@ -169,7 +171,11 @@ class _Run:
             await self.cluster.heal()
             if self.network is not None and self.settings.store == RAFTCOORD:
                 await asyncio.to_thread(self.cluster.issue_tokens, self.client_pool.slots)
+            for _ in range(GATEWAYS * self.settings.has_http):
+                self.cluster.add_gateway()
+            await start_gateways(self.cluster, self.cluster.gateways)
             await self._run_faults()
+            self.notes.findings += await stop_gateways(self.cluster.gateways)
             self.report_progress("cluster healed; running the final read")
             await self.cluster.heal(without_sessions=True)
             await self.client_pool.final_read(self._keys())

@@ -8,6 +8,9 @@ from typing import Any, Final
 RAFTCOORD: Final = "raftcoord"
 REPLICAS: Final = 3
 CLIENTS: Final = 5
+GATEWAYS: Final = 2
+GATEWAY_FAMILY: Final = "gateways"  # the nemesis that adds gateways and HTTP clients to a run
+NO_IDEMPOTENCY_KEYS: Final = "no_idempotency_keys"  # a planted bug: HTTP clients retry without keys
 # Clients use different session TTLs, so that some are still connected to a deposed leader after others have
 # moved on.
 SESSION_TTLS_S: Final = (1.0, 2.0, 6.0)
@@ -27,7 +30,7 @@ class Settings:
         clients: the number of client processes. Each has one worker per object group.
         groups: the number of object groups in use at a time.
         rate: the target rate of all clients together, in calls per second. Slow responses lower it.
-        variant: the name of a bug to plant, from tests/simulation/broken.
+        variant: the name of a bug to plant, from tests/simulation/broken, or `NO_IDEMPOTENCY_KEYS`.
         store: the system under test: raftcoord, or a module in `stores`.
     """
 
@@ -46,6 +49,11 @@ class Settings:
     def from_dict(cls, stored: dict[str, Any]) -> Settings:
         """Build settings from their JSON form."""
         return cls(**{**stored, "nemesis": tuple(stored["nemesis"])})
+
+    @property
+    def has_http(self) -> bool:
+        """Whether the run has gateways and HTTP clients."""
+        return GATEWAY_FAMILY in self.nemesis
 
     @property
     def name(self) -> str:

@@ -21,6 +21,7 @@ from jepsen_tests.backups import Backup, check_backup
 from jepsen_tests.external_checkers import HOLDS, NOT_INSTALLED, REFUTED
 from jepsen_tests.final_calls import check_locks_released, final_read_failures
 from jepsen_tests.history import NEMESIS, Call, Event, calls_of
+from jepsen_tests.http_calls import check_contract, check_http_coverage
 from jepsen_tests.workloads import WORKLOADS
 from jepsen_tests.workloads.workload import Problem, resolve_findings
 
@@ -88,6 +89,8 @@ def check_history(
     time_limit_s: float = math.inf,
     restored: Iterable[tuple[Backup, Sequence[Call]]] = (),
     external_verdicts: Mapping[str, str] | None = None,
+    *,
+    has_http: bool = False,
 ) -> Analysis:
     """Check the history of a run whose workload lasted `time_limit_s`.
 
@@ -96,6 +99,7 @@ def check_history(
         doubts: reasons why the run is inconclusive. Any doubt keeps it from being VALID.
         restored: each backup, with the calls to the cluster restored from it.
         external_verdicts: the result of `run_external_checkers`.
+        has_http: whether the run had HTTP clients, which must then have done their share.
     """
     start, external_verdicts = time.monotonic(), external_verdicts or {}
     calls = calls_of(events)
@@ -107,7 +111,7 @@ def check_history(
     ]
     problems += resolve_findings(WORKLOADS[workload].check(calls))
     problems += _find_stranded_clients(calls)
-    problems += check_locks_released(calls)
+    problems += [*check_locks_released(calls), *check_contract(calls)]
     for backup, answers in restored:
         problems += check_backup(workload, calls, backup, answers)
     problems += [Problem(what=fault.name, text=fault.text) for fault in faults if fault.error == "broken"]
@@ -120,12 +124,9 @@ def check_history(
         f"{backup.name}: {doubt}" for backup, answers in restored for doubt in final_read_failures(answers)
     ]
     all_doubts += [f"{one.name} had no effect: {one.text}" for one in faults if _had_no_effect(one, faults)]
-    all_doubts += [
-        f"{name}: {output}"
-        for name, output in external_verdicts.items()
-        if output not in (HOLDS, NOT_INSTALLED) and REFUTED not in output
-    ]
+    all_doubts += _undecided(external_verdicts)
     all_doubts += [f"{f} never succeeded" for f, kinds in counts.items() if not kinds.get("ok")]
+    all_doubts += _check_http_share(calls, time_limit_s) if has_http else ()
     if any(problem.is_proven for problem in problems):
         verdict = INVALID
     else:
@@ -140,6 +141,13 @@ def check_history(
         external_verdicts=external_verdicts,
         checked_in_s=time.monotonic() - start,
     )
+
+
+def _undecided(external_verdicts: Mapping[str, str]) -> Iterable[str]:
+    """Yield a doubt for each external checker that ran without reaching a verdict."""
+    for name, output in external_verdicts.items():
+        if output not in (HOLDS, NOT_INSTALLED) and REFUTED not in output:
+            yield f"{name}: {output}"
 
 
 def _check_availability(calls: Sequence[Call], time_limit_s: float) -> Iterable[str]:
@@ -160,6 +168,13 @@ def _check_availability(calls: Sequence[Call], time_limit_s: float) -> Iterable[
         yield f"calls succeeded in only {served} of {length_s:.0f} seconds"
     elif is_known and len(times) < SUCCEEDED_PER_S_MIN * length_s:
         yield f"only {len(times)} calls succeeded in {length_s:g} s"
+
+
+def _check_http_share(calls: Sequence[Call], time_limit_s: float) -> Iterable[str]:
+    """Yield a doubt if the HTTP clients did too little for the run to say anything about the gateways."""
+    http = [call for call in calls if call.is_http]
+    yield from (f"HTTP clients: {doubt}" for doubt in _check_availability(http, time_limit_s))
+    yield from check_http_coverage(calls)
 
 
 def _find_stranded_clients(calls: Sequence[Call]) -> Iterable[Problem]:
@@ -234,6 +249,7 @@ def summary(analysis: Analysis) -> dict[str, Any]:
         "verdict": analysis.verdict,
         "operations": len(analysis.calls),
         "counts": analysis.counts,
+        "http_counts": Counter(call.type for call in analysis.calls if call.is_http),
         "problems": [
             {"what": problem.what, "text": problem.text, "proven": problem.is_proven}
             for problem in analysis.problems

@@ -165,6 +165,8 @@ class ClientPool:
             "begin": str(self._start_time_file),
             **more,
         }
+        if self._settings.has_http and phase != FINAL and slot % 2 == 0:
+            spec["gateways"] = [gateway.address for gateway in self._cluster.gateways]
         plan = self._directory / f"{name}.json"
         plan.write_text(json.dumps(spec), encoding="utf-8")
         command = [sys.executable, "-m", "jepsen_tests.clients.process", str(plan)]

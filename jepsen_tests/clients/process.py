@@ -13,7 +13,7 @@ from typing import Any
 
 from jepsen_tests.clients.objects import FLAVOURS, connect
 from jepsen_tests.clients.worker import Worker
-from jepsen_tests.history import FINAL, Recorder
+from jepsen_tests.history import FINAL, HTTP, Recorder
 from jepsen_tests.planted_bugs import plant_bug
 from jepsen_tests.settings import CALL_TIMEOUT_S, FINAL_TIMEOUT_S, RAFTCOORD, SESSION_TTLS_S, Settings
 from jepsen_tests.stores import STORES
@@ -29,7 +29,7 @@ async def main(plan: dict[str, Any]) -> None:
     number = plan["number"]
     is_final = plan["phase"] == FINAL
     rng = Random(f"{settings.seed} {number}")
-    flavour = rng.choice(FLAVOURS)
+    flavour = HTTP if "gateways" in plan else rng.choice(FLAVOURS)
     ttl_s = rng.choice(SESSION_TTLS_S)
     timeout_s = CALL_TIMEOUT_S
     if is_final:  # the final read happens only once, so it must not time out on a slow machine
@@ -37,7 +37,11 @@ async def main(plan: dict[str, Any]) -> None:
         ttl_s = max(SESSION_TTLS_S)
         timeout_s = FINAL_TIMEOUT_S
     client = f"{number}:{FINAL if is_final else flavour}"
-    if settings.store == RAFTCOORD:
+    if flavour == HTTP:
+        from jepsen_tests.clients.http import connect_to_gateways  # aiohttp would slow every client's start
+
+        connected = connect_to_gateways(settings, plan["gateways"], ttl_s, rng)
+    elif settings.store == RAFTCOORD:
         connected = await connect(flavour, plan["address"], client, ttl_s, timeout_s)
     else:
         connected = connect_to_store(STORES[settings.store], plan["address"], number)

@@ -27,7 +27,9 @@ from raftcoord.protocol.tokens import SECRET_PRINCIPAL
 CLIENT_PORT: Final = 7400
 PEER_PORT: Final = 7401
 READY_WAIT_S: Final = 60.0
+IDEMPOTENCY_KEY_TTL_S: Final = 60.0  # each key is a session, which outlives its HTTP client
 EXITS_MAX: Final = 5
+_FIRST_GATEWAY_HOST: Final = 201
 # Restored clusters share the secret, because their tokens depend on it.
 _SECRET: Final = secrets.token_hex(16)
 # Small segments and frequent snapshots, so that even a short run exercises both.
@@ -54,6 +56,7 @@ class Cluster:
     Attributes:
         replicas: current and joining members, oldest first.
         removed: former members.
+        gateways: the processes of the HTTP gateways; see `gateways.py`.
         backups: backups to restore and check after the run.
         code, options: the `LaunchOptions` values for new replicas.
     """
@@ -81,6 +84,7 @@ class Cluster:
         self._hosts = self._moves = self._data_dir_count = 0
         self.backups: list[BackupRecord] = []
         self.removed: list[Replica] = []
+        self.gateways: list[Replica] = []
         self.replicas: list[Replica] = []
         for _ in range(count):
             self.replicas.append(self._new_replica())
@@ -106,6 +110,15 @@ class Cluster:
         replica.settings["join"] = ",".join(self.peers.values())
         self.replicas.append(replica)
         return replica
+
+    def add_gateway(self) -> None:
+        """Add an HTTP gateway on a new host, without starting it."""
+        name, number = f"g{len(self.gateways) + 1}", _FIRST_GATEWAY_HOST + len(self.gateways)
+        host = Host(name) if self.network is None else self.network.host(name, number)
+        settings = {"listen": self._addresses(host, 0)[0]}
+        self.gateways.append(
+            Replica(host, settings, self.directory, self._logs / f"{name}.log", self._lifeline)
+        )
 
     def remove(self, replica: Replica) -> None:
         """Stop tracking `replica` as a member, and allow its process to exit."""
@@ -236,7 +249,7 @@ class Cluster:
         Raises:
             TimeoutError: the replicas did not converge in time, or keep crashing.
         """
-        deadline, exits = time.monotonic() + READY_WAIT_S, 0
+        deadline, exits = time.monotonic() + READY_WAIT_S + IDEMPOTENCY_KEY_TTL_S * without_sessions, 0
         while True:
             for replica in self.replicas:
                 exits += replica.poll_exit()
@@ -255,16 +268,16 @@ class Cluster:
             await asyncio.sleep(0.2)
 
     def crashes(self) -> list[str]:
-        """Return a message for each unexpected exit of a replica."""
+        """Return a message for each unexpected exit of a replica or gateway."""
         return [
             f"{replica.name} exited unexpectedly with code {code}"
-            for replica in (*self.replicas, *self.removed)
+            for replica in (*self.replicas, *self.removed, *self.gateways)
             for code in replica.crashes
         ]
 
     def close(self) -> None:
-        """Kill all replicas and release their ports."""
-        for replica in (*self.replicas, *self.removed):
+        """Kill all replicas and gateways, and release their ports."""
+        for replica in (*self.replicas, *self.removed, *self.gateways):
             replica.kill()
         for port in self._ports:
             port.close()

@@ -9,13 +9,16 @@ have rejected any of its accesses.
 from __future__ import annotations
 
 import fcntl
+import math
 import os
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 from jepsen_tests.clients.worker import Refused, Worker
 from jepsen_tests.history import Call
+from jepsen_tests.settings import CLOCK_DRIFT_MAX, SESSION_TTLS_S
 from jepsen_tests.workloads.holding import acquire, check_releases, check_shares, hold, records_of, release
 from jepsen_tests.workloads.workload import Finding, Problem, group_by_key, run_check
 from raftcoord.testing.simulation.kinds import lock as checks
@@ -82,6 +85,7 @@ class Lock:
                 continue  # this lock belongs to another workload
             yield from _check_file(key, key_calls)
             records = records_of(call for call in key_calls if call.f != "write_file")
+            records += records_of(_lapsed_grants(key_calls))
             yield from run_check(key_calls, checks.check_locks, records)
 
 
@@ -90,6 +94,18 @@ async def _write(worker: Worker, key: str, fence: int) -> int:
     number = file.access(fence)
     await hold(worker)
     return file.access(fence, number + 1)
+
+
+def _lapsed_grants(calls: Iterable[Call]) -> Iterable[Call]:
+    """Yield a second acquire, with an unknown outcome, for each HTTP acquire that may have outlasted a lease.
+
+    An idempotency key lives only as long as its lease. If the response to a grant is lost and the lease
+    expires, the retry is a new acquire, and others may have found the lock held in between.
+    """
+    ttl_ns = min(SESSION_TTLS_S) * (1 - CLOCK_DRIFT_MAX) * 1e9
+    for call in calls:
+        if call.is_http and call.f == "acquire" and (call.ended_at or math.inf) - call.called_at > ttl_ns:
+            yield replace(call, type="info", result=None, returned_at=None, error=None)
 
 
 def _check_file(key: str, calls: Sequence[Call]) -> Iterable[Problem]:

@@ -45,7 +45,7 @@ class Queue:
             await _put(worker, queue, key)
         elif claims:
             await _claim(worker, queue, key)
-        elif choice < 0.95:
+        elif choice < 0.95 and hasattr(queue, "get"):  # the HTTP API has no `get`
             await worker.call("take", key, 1, worker.objects.invoke(queue.get, timeout=WAIT_S))
         else:
             await worker.call("qsize", key, None, worker.objects.invoke(queue.qsize))

@@ -32,6 +32,13 @@ RUNS: Final = {
         "--workload=register --nemesis=kill --replicas=1 --clients=1 --time-limit=600",
     ),
 }
+_HTTP: Final = "--time-limit=9 --rate=150 --seed=293"
+HTTP_RUNS: Final = {
+    "lock": f"--workload=lock --nemesis=gateways,kill {_HTTP}",
+    "register": f"--workload=register --nemesis=gateways --replicas=1 {_HTTP}",
+    "queue": f"--workload=queue --nemesis=gateways --replicas=1 --no-network {_HTTP}",
+    "planted": f"--workload=register --nemesis=gateways --replicas=1 --variant=no_idempotency_keys {_HTTP}",
+}
 
 
 class Run:
@@ -65,15 +72,31 @@ class Run:
 
 @pytest.fixture(scope="module")
 def runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Run]]:
+    yield from _started(RUNS, tmp_path_factory)
+
+
+@pytest.fixture(scope="module")
+def http_runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Run]]:
+    yield from _started(HTTP_RUNS, tmp_path_factory)
+
+
+def _started(runs: dict[str, str], tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Run]]:
     """Start all runs concurrently, because they mostly sleep."""
-    started = {name: Run(tmp_path_factory.mktemp("run"), arguments) for name, arguments in RUNS.items()}
+    started = {name: Run(tmp_path_factory.mktemp("run"), arguments) for name, arguments in runs.items()}
     yield started
     for one in started.values():
         one.close()
 
 
+def test_http_retries_without_idempotency_keys_are_caught(http_runs: dict[str, Run]) -> None:
+    """This test starts the HTTP runs, so that their idempotency keys expire during the tests below."""
+    found = http_runs["planted"].results()
+    assert found["verdict"] == "INVALID"
+    assert any(problem["text"].startswith("not linearizable") for problem in found["problems"]), found
+
+
 def test_nothing_is_left_of_a_run_that_is_stopped(runs: dict[str, Run]) -> None:
-    """This test comes first, so that it overlaps with the other runs."""
+    """This test starts `runs`, so that it overlaps with the others."""
     stopped = [runs[name] for name in ("SIGINT", "SIGKILL")]
     for number, one in zip((signal.SIGINT, signal.SIGKILL), stopped, strict=True):
         assert one.process.stdout is not None
@@ -109,6 +132,14 @@ def test_clients_that_could_not_begin_prove_nothing(tmp_path: Path, monkeypatch:
     analysis = run(settings, tmp_path, with_network=False, report_progress=lambda line: None)
     assert analysis.verdict == "UNKNOWN"
     assert "not all clients connected" in analysis.doubts
+
+
+@pytest.mark.parametrize("workload", ["lock", "register", "queue"])
+def test_http_and_python_clients_share_objects(http_runs: dict[str, Run], workload: str) -> None:
+    found = http_runs[workload].results()
+    assert found["verdict"] == "VALID", (found["problems"], found["doubts"])
+    assert 0 < found["http_counts"]["ok"] < found["operations"]
+    assert "gateways: kill one" in {fault["name"] for fault in found["faults"]}
 
 
 def left_of(folder: Path) -> list[str]:

@@ -1,0 +1,162 @@
+"""How the HTTP client records responses that short runs rarely produce, and the verdicts that follow."""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+
+import pytest
+from aiohttp import web
+from recorded import History
+
+from jepsen_tests import __main__ as command_line
+from jepsen_tests.clients import http
+from jepsen_tests.clients.worker import Worker
+from jepsen_tests.history import Recorder, calls_of, read_events
+from jepsen_tests.settings import Settings
+
+LOST = None  # the connection breaks before the response
+OK = 200, {"revision": 1}
+VALID_LEASE = 200, {"lease": "a", "fencing_token": 1, "valid_ms": 3_600_000}
+EXPIRED_LEASE = 200, {"lease": "a", "fencing_token": 1, "valid_ms": 0}
+
+
+def error(status, code, applied):
+    return status, {"error": code, "message": "", "applied": applied}
+
+
+UNAVAILABLE = error(503, "unavailable", "no")
+LEASE_LOST = error(410, "lease_lost", "unknown")
+
+
+@pytest.fixture
+def record(tmp_path, monkeypatch):
+    """Return a function that records one call to two scripted gateways, and returns it with the requests."""
+    monkeypatch.setattr(http, "DROPPED_SHARE", 0)
+    monkeypatch.setattr(http, "CALL_TIMEOUT_S", 600)
+
+    async def run(work, responses):
+        requests = []
+
+        async def respond(request):
+            requests.append((request.host, request.headers.get("Idempotency-Key"), await request.read()))
+            response = responses[len(requests) - 1]
+            if response is LOST:
+                request.transport.abort()
+                return web.Response()
+            return web.json_response(response[1], status=response[0])
+
+        settings, recorder = Settings(workload="register"), Recorder(tmp_path / "history")
+        runner = web.ServerRunner(web.Server(respond))
+        await runner.setup()
+        for _ in range(2):
+            await web.TCPSite(runner, "127.0.0.1", 0).start()
+        objects = http.HttpObjects(
+            settings, [f"{host}:{port}" for host, port in runner.addresses], 1, Random(1)
+        )
+        await Worker(settings, "0:http", 0, 0, objects, recorder, tmp_path).call("f", "x", 1, work(objects))
+        await objects.close()
+        await runner.cleanup()
+        recorder.close()
+        assert len(requests) == len(responses)
+        return calls_of(read_events(tmp_path / "history"))[0], requests
+
+    return lambda work, responses: asyncio.run(run(work, responses))
+
+
+async def write(objects):
+    await (await objects.make_handle("Variable", "x")).set(1)
+
+
+async def acquire_and_release(objects):
+    lock = await objects.make_handle("Lock", "x")
+    assert await lock.acquire(0)
+    await lock.release()
+
+
+@pytest.mark.parametrize(
+    ("work", "responses", "outcome", "exception"),
+    [
+        (write, [UNAVAILABLE], "fail", "NotApplied"),
+        (write, [LOST, UNAVAILABLE], "info", "OutcomeUnknown"),
+        (write, [error(504, "outcome_unknown", "unknown"), UNAVAILABLE], "info", "OutcomeUnknown"),
+        (write, [error(504, "outcome_unknown", "unknown"), OK], "ok", ""),
+        (write, [error(500, "internal", "unknown")], "info", "ContractViolated"),
+        (write, [error(409, "held", "no")], "info", "ContractViolated"),
+        (write, [(503, {})], "info", "ContractViolated"),
+        (acquire_and_release, [VALID_LEASE, LEASE_LOST], "info", "ContractViolated"),
+        (acquire_and_release, [VALID_LEASE, LOST, LEASE_LOST], "ok", ""),
+        (acquire_and_release, [EXPIRED_LEASE, LOST, LEASE_LOST], "info", "OutcomeUnknown"),
+    ],
+)
+def test_responses_decide_the_outcome(record, work, responses, outcome, exception):
+    call, _ = record(work, responses)
+    assert (call.type, (call.error or "").partition(":")[0]) == (outcome, exception)
+
+
+def test_a_retry_goes_to_the_other_gateway_with_the_same_key_and_body(record):
+    _, [(gateway, key, body), (other_gateway, *repeated)] = record(write, [LOST, OK])
+    assert key
+    assert repeated == [key, body]
+    assert gateway != other_gateway
+
+
+def shared_register(http_key="x"):
+    history = History()
+    for value in range(10):
+        history.call("write", value, value, process=2, key=http_key, client="2:http")
+        history.call("write", value, value).call("read", None, value)
+    return history
+
+
+@pytest.mark.parametrize(
+    ("kind", "text", "verdict"),
+    [
+        ("info", "OutcomeUnknown", "VALID"),
+        ("fail", "NotApplied", "INVALID"),
+        ("info", "ContractViolated", "INVALID"),
+    ],
+)
+def test_a_write_that_took_effect_must_not_have_failed(kind, text, verdict):
+    history = shared_register().call("write", 77, 77, process=2, client="2:http", kind=kind, error=text)
+    assert history.call("read", None, 77).judged("register", has_http=True) == verdict
+
+
+def test_http_clients_must_do_their_share():
+    assert shared_register().judged("register", has_http=True) == "VALID"
+    python_only = History()
+    for value in range(30):
+        python_only.call("write", value, value)
+    assert python_only.judged("register") == "VALID"
+    assert python_only.judged("register", has_http=True) == "UNKNOWN"
+    one_call = python_only.call("write", 77, 77, process=2, client="2:http")
+    assert one_call.judged("register", has_http=True) == "UNKNOWN"
+    assert shared_register(http_key="y").judged("register", has_http=True) == "UNKNOWN"
+    no_read = shared_register()
+    for _ in range(10):
+        no_read.call("read", None, process=2, client="2:http", kind="fail", error="NotApplied")
+    assert no_read.judged("register", has_http=True) == "UNKNOWN"
+
+
+@pytest.mark.parametrize(
+    ("client", "end_s", "verdict"),
+    [("2:http", 3, "VALID"), ("2:http", 1.5, "INVALID"), ("2:aio", 3, "INVALID")],
+)
+def test_only_a_slow_http_acquire_may_have_held_the_lock_twice(client, end_s, verdict):
+    """The lock is held, then granted to another client, and only then granted to the slow call."""
+    history = History().call("acquire", True, 9, process=2, client=client, at=(1, end_s))
+    history.call("acquire", False, False, kind="fail", error="Refused: it is held", at=(1.1, 1.15))
+    history.call("acquire", False, 8, at=(1.2, 1.25)).call("release", 8, 8, at=(1.3, 1.35))
+    assert history.judged("lock") == verdict
+
+
+def test_the_matrix_has_one_http_run_for_each_workload_that_supports_it(monkeypatch):
+    planned = []
+    monkeypatch.setattr(command_line, "run_matrix", lambda runs, *_: planned.extend(runs))
+    command_line.main(["matrix", "--diagonal"])
+    assert sorted(run.workload for run in planned if run.has_http) == ["lock", "queue", "register"]
+
+
+def test_other_workloads_are_refused(capsys):
+    assert command_line.main(["run", "--workload", "topic", "--nemesis", "gateways"]) == 2
+    assert "lock, queue, register" in capsys.readouterr().err
