@@ -22,7 +22,6 @@ from raftcoord.machine.sizes import size_of_stored
 from raftcoord.machine.snapshot import SnapshotObject
 from raftcoord.protocol.authorization import (
     ACCESS_KEY,
-    KEYS_MAX,
     Access,
     AddToken,
     GrantRights,
@@ -36,7 +35,7 @@ from raftcoord.protocol.authorization import (
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.permissions import PATTERNS_MAX, Permissions
-from raftcoord.protocol.tokens import ANONYMOUS, SECRET_PRINCIPAL
+from raftcoord.protocol.tokens import ANONYMOUS, KEYS_MAX, SECRET_PRINCIPAL
 
 TOKENS_MAX: Final = 10_000
 _NO_TOKEN: Final[Result] = (int(Code.UNSET), None)

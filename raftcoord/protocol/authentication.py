@@ -22,12 +22,11 @@ from typing import Any, Final
 
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
-from raftcoord.protocol.tokens import SECRET_PRINCIPAL
+from raftcoord.protocol.tokens import KEYS_MAX, SECRET_PRINCIPAL
 
 TOKEN_EXPOSED: Final = "a token was sent in plaintext and may have been intercepted: rotate it, and use https"
 PROVE: Final = "prove"
 NONCE_BYTES: Final = 32
-KEYS_MAX: Final = 8  # keys of one token that are valid at the same time
 _REPLICA_LABEL: Final = b"raftcoord client port: replica"
 _CLIENT_LABEL: Final = b"raftcoord client port: client"
 # The only statuses that a client accepts from an unauthenticated server. It must not trust such a server's

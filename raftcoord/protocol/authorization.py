@@ -17,7 +17,6 @@ from raftcoord.protocol.tokens import NAME_LENGTH_MAX, SEAL_BYTES
 
 ACCESS_KEY: Final = "access"  # key of the authentication mode in the cluster metadata
 SECRETS_MAX: Final = 2  # the old and the new cluster secret, during a rotation
-KEYS_MAX: Final = 8  # keys of one token, during rotations
 
 TokenName: TypeAlias = Annotated[str, Meta(min_length=1, max_length=NAME_LENGTH_MAX)]
 Seal: TypeAlias = Annotated[bytes, Meta(min_length=SEAL_BYTES, max_length=SEAL_BYTES)]

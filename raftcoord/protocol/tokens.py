@@ -24,6 +24,7 @@ from typing import Final, NoReturn
 from raftcoord.protocol.sanitize import redact_tokens
 
 PREFIX: Final = "raftcoord_"
+KEYS_MAX: Final = 8  # keys of one token that are valid at the same time, during rotations
 NAME_LENGTH_MAX: Final = 64
 SECRET_BYTES: Final = 32
 SEAL_BYTES: Final = 2 * SECRET_BYTES
