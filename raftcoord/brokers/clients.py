@@ -31,7 +31,7 @@ class BrokerConfig(NamedTuple):
     """
 
     address: str
-    namespace: str
+    namespace: str | None
     token: str | None = None
     session_ttl: Timeout = "10s"
     timeout: Timeout = "30s"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 from collections.abc import Iterator
 from typing import Any, Final
@@ -14,11 +15,13 @@ from celery.worker.request import Request
 from kombu.serialization import prepare_accept_content
 
 from raftcoord import ValueTooLarge
-from raftcoord.brokers.clients import SCHEME, raise_outages_as, redact_url
+from raftcoord.brokers.clients import SCHEME, client_for_config, raise_outages_as, redact_url
 from raftcoord.celery import events, main_loop
 from raftcoord.celery.messages import decode_message, is_task
 from raftcoord.celery.routing import Target, queue_handle
+from raftcoord.celery.settings import connection_config
 from raftcoord.celery.transport import Transport
+from raftcoord.sync.client import registry
 
 logger = get_logger(__name__)
 
@@ -39,6 +42,16 @@ def prepare(app: Any) -> None:
     Mingle.compatible_transports = {*Mingle.compatible_transports, Transport.driver_type}
     control.inspect_command(name="scheduled", alias="dump_schedule")(_scheduled)
     main_loop.install()
+    _offer_cluster_to_tasks(app)
+
+
+def _offer_cluster_to_tasks(app: Any) -> None:
+    """Let objects in tasks use the broker's cluster, outside its namespace, if they find no other."""
+    with app.connection_for_write() as connection:  # does not connect
+        if not issubclass(connection.get_transport_cls(), Transport):
+            return
+        config = connection_config(connection)._replace(namespace=None)
+    registry.fallback = functools.partial(client_for_config, config)
 
 
 def _redacted_connection_info(step: Any, consumer: Any) -> Any:

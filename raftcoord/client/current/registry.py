@@ -60,6 +60,9 @@ class Registry(Generic[_C]):
         kind: "sync" or "aio"; the key for scopes and for `multiprocessing` workers.
         create_hint: for the "no client" error: what the application should create.
         other_kind_hint: for the same error: why the other kind of client does not help.
+
+    Attributes:
+        fallback: returns the client to use when nothing else names a cluster.
     """
 
     def __init__(
@@ -84,6 +87,7 @@ class Registry(Generic[_C]):
         self._scopes: tuple[Scope, ...] = ()  # newest last
         self._undecided: dict[_C, tuple[int, float]] = {}  # the creating thread, and the deadline
         self._shared: dict[tuple[Addresses, str | None], _C] = {}
+        self.fallback: Callable[[], _C] | None = None
 
     def __repr__(self) -> str:
         return f"<Registry clients={self.clients} shared={list(self._shared)}>"
@@ -175,8 +179,7 @@ class Registry(Generic[_C]):
         return addresses, namespace, tuple(learned)
 
     def current(self) -> _C:
-        """Return the current client. Fall back to the parent process's cluster, and then to
-        RAFTCOORD_ADDRESS.
+        """Return the current client. Otherwise try the parent's cluster, RAFTCOORD_ADDRESS and `fallback`.
 
         Raises:
             RuntimeError: there is no client and no address, or the caller's block has ended.
@@ -192,6 +195,8 @@ class Registry(Generic[_C]):
                     "no client: the `with Client(…)` block that started this task, thread or callback has "
                     "ended. Finish the work inside the block, open another block for it, or pass client="
                 )
+        if address is None and self.fallback is not None:
+            return self.fallback()
         if address is None:
             raise RuntimeError(
                 f"no client: pass client=, set {ADDRESS_ENVIRONMENT}=host:port,…, or first create "

@@ -1,0 +1,38 @@
+"""Which cluster the raftcoord objects in a Celery task use."""
+
+import os
+
+import pytest
+from celery import Celery
+from celery_apps import app_at, worker_of
+
+from raftcoord import Client, LocalCluster, Lock, Variable
+
+pytest_plugins = ["cluster_fixtures"]
+pytestmark = pytest.mark.slow
+
+
+def make_app(url):
+    app = Celery("shop", broker=url, backend=url, set_as_current=False)
+
+    @app.task(name="count", shared=False)
+    def count(name):
+        with Lock(name):
+            return Variable(name).add()
+
+    return app
+
+
+app = make_app(os.environ.get("BROKER", "memory://"))  # for the worker processes
+
+
+@pytest.mark.parametrize("has_address", [False, True])
+def test_objects_use_the_address_in_the_environment_or_else_the_brokers(cluster, tmp_path, has_address):
+    name = f"counted in a task {has_address}"
+    with LocalCluster(1) as other, app_at(cluster.address, make_app) as app:
+        environment = {"RAFTCOORD_ADDRESS": other.address if has_address else ""}
+        with worker_of(app, __name__, tmp_path / "log", "--concurrency", "1", **environment):
+            assert app.tasks["count"].delay(name).get(timeout=120) == 1
+        for address, expected in (cluster.address, not has_address), (other.address, has_address):
+            with Client(address):
+                assert Variable(name).get(default=0) == expected
