@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 LISTEN_DEFAULT: Final = "127.0.0.1:7403"
 CONNECTIONS_DEFAULT: Final = 4096
+GC_THRESHOLD: Final = 50_000  # with the default, each collection would scan the requests in progress again
 _EXTRA_MODULES: Final = ("aiohttp", "prometheus_client")
 _EPILOG: Final = """\b
 Examples:
@@ -163,6 +164,7 @@ async def _serve(config: HttpConfig) -> None:
         address = join_address(config.host, config.port)
         raise CommandError(f"cannot listen on {address}: {error.strerror}; pass another --listen") from None
     gc.freeze()  # full collections need not scan what the imports created
+    gc.set_threshold(GC_THRESHOLD)
     echo_best_effort(f"The HTTP API is at {url}")
     await stopping.wait()
     await server.stop()

@@ -57,7 +57,8 @@ class Link:
         self._pool = pool
         self._inbox: deque[Any] = deque()
         self._reader: asyncio.Future[None] | None = None
-        connection.on_message, connection.on_closed = self._on_message, self._on_closed
+        if connection.is_open:  # a new `on_closed` would make a closed connection look open
+            connection.on_message, connection.on_closed = self._on_message, self._on_closed
 
     def send(self, frame: bytes) -> None:
         """Send a request. The caller clears `quiet_ticks` when its response arrives."""
