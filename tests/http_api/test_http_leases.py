@@ -205,6 +205,7 @@ def test_calls_reuse_their_connections_to_the_leader(cluster, name):
         assert len(accepted) < 10  # without reuse, 90
 
 
+@pytest.mark.slow
 def test_without_detach_each_call_has_its_own_connection_and_the_gateway_bounds_sessions(cluster, name):
     older = {"DETACH_SINCE": 99, "RETAINED_SESSIONS_MAX": 4}
     with (

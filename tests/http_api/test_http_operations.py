@@ -43,6 +43,7 @@ def test_a_gateway_without_a_cluster_is_healthy_but_not_ready(nobody):
         assert nobody in gateway.log
 
 
+@pytest.mark.slow
 def test_a_port_in_use_is_reported(cluster, gateway):
     listen = ["--listen", f"{gateway.host}:{gateway.port}", "--address", cluster.address]
     command = [sys.executable, "-m", "raftcoord.cli", "http", *listen]
@@ -77,6 +78,7 @@ def test_sigterm_ends_waits_and_leaves_leases_alone(cluster, gateway, client, na
     gateway.ok("lock/acquire", {"name": name}, key="kept")
 
 
+@pytest.mark.slow
 def test_sigterm_finishes_a_write_in_progress(cluster, name):
     with GatewayProcess(cluster.address, constants={"METRICS_CACHE_S": 0}) as gateway:
         gateway.ok("variable/add", {"name": name})
