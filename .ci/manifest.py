@@ -48,6 +48,16 @@ ALL = {
     "volumeMounts": [{"name": "more", "mountPath": "/more"}],
     "settings": {"limits_store_bytes_max": LARGE, "data_dir": "/var/lib/raftcoord/restored"},
 }
+PROXY = {"podSelector": {"matchLabels": {"app": "ingress"}}}
+HTTP = {
+    "replicas": 3,
+    "tlsSecret": "http-certificate",
+    "allowFrom": [PROXY],
+    "settings": {"connections_max": 1_000_000},
+    "nodeSelector": {"pool": "web"},
+    "tolerations": [{"key": "web", "operator": "Exists"}],
+    "affinity": {"nodeAffinity": {}},
+}
 
 
 def rendered(values: dict[str, Any], *, is_older: bool = False) -> str:
@@ -60,9 +70,13 @@ def rendered(values: dict[str, Any], *, is_older: bool = False) -> str:
     return HEAD + "---\n".join(texts)
 
 
-def objects(text: str) -> dict[str, Any]:
-    """Return the `spec` of each object in a manifest, by kind."""
-    return {each["kind"]: each["spec"] for each in yaml.safe_load_all(text)}
+def objects(text: str, *, of_gateways: bool = False) -> dict[str, Any]:
+    """Return the `spec` of the replicas' or the HTTP gateways' objects in a manifest, by kind."""
+    return {
+        each["kind"]: each["spec"]
+        for each in yaml.safe_load_all(text)
+        if each["metadata"]["name"].endswith("-http") == of_gateways
+    }
 
 
 def problems_of_all(found: dict[str, Any]) -> Iterator[str]:
@@ -93,6 +107,40 @@ def problems_of_all(found: dict[str, Any]) -> Iterator[str]:
             yield f"{name} is {settings.get(name)}"
 
 
+def problems_of_gateways(text: str) -> Iterator[str]:
+    """Yield the problems in a manifest that was rendered with `HTTP` and the monitoring namespace `watch`."""
+    found = objects(text, of_gateways=True)
+    template = found["Deployment"]["template"]
+    labels, pod = template["metadata"]["labels"], template["spec"]
+    (container,) = pod["containers"]
+    monitoring = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "watch"}}}
+    for what, (actual, expected) in {
+        "the Service's selector": (found["Service"]["selector"], labels),
+        "the disruption budget's selector": (found["PodDisruptionBudget"]["selector"]["matchLabels"], labels),
+        "the network policy's selector": (found["NetworkPolicy"]["podSelector"]["matchLabels"], labels),
+        "selected as replicas": (objects(text)["Service"]["selector"].items() <= labels.items(), False),
+        "ingress": (
+            found["NetworkPolicy"]["ingress"],
+            [{"ports": [{"port": 7403}], "from": [PROXY, monitoring]}],
+        ),
+        "volumes": ([each["name"] for each in pod["volumes"]], ["tmp", "tls"]),  # no backups
+        "certificate": (pod["volumes"][-1]["secret"]["secretName"], HTTP["tlsSecret"]),
+        "imagePullSecrets": (pod.get("imagePullSecrets"), ALL["imagePullSecrets"]),
+        **{field: (pod.get(field), HTTP[field]) for field in ("nodeSelector", "tolerations", "affinity")},
+        "environment": (
+            {each["name"].removeprefix("RAFTCOORD_"): each.get("value") for each in container["env"]},
+            {
+                "ADDRESS": "raftcoord:7400",
+                "HTTP_TLS_CERT": "/tls/tls.crt",
+                "HTTP_TLS_KEY": "/tls/tls.key",
+                "HTTP_CONNECTIONS_MAX": "1000000",
+            },
+        ),
+    }.items():
+        if actual != expected:
+            yield f"the HTTP gateways: {what} is {actual}, not {expected}"
+
+
 def refusal(values: dict[str, Any]) -> str:
     """Return the error with which the chart rejects `values`, or "" if it accepts them."""
     try:
@@ -106,10 +154,19 @@ def check(folder: Path) -> Iterator[str]:
     """Yield the chart's problems, and write the test manifests to `folder`."""
     if MANIFEST.read_text("utf-8") != rendered(IMAGE):
         yield f"{MANIFEST} is out of date: run python .ci/manifest.py"
-    manifests = {"all": rendered(IMAGE | ALL), "older": rendered(IMAGE | OLDER, is_older=True)}
+    manifests = {
+        "all": rendered(IMAGE | ALL | {"http": HTTP, "monitoring": "watch"}),
+        "older": rendered(IMAGE | OLDER, is_older=True),
+        "proxy": rendered(IMAGE | OLDER | {"http": {"replicas": 2, "behindProxy": True}}, is_older=True),
+    }
     for name, text in manifests.items():
         (folder / f"{name}.yaml").write_text(text, "utf-8")
     yield from problems_of_all(objects(manifests["all"]))
+    yield from problems_of_gateways(manifests["all"])
+    if '{name: RAFTCOORD_HTTP_BEHIND_PROXY, value: "true"}' not in manifests["proxy"]:
+        yield "http.behindProxy has no effect"
+    if "http.tlsSecret" not in refusal({**IMAGE, "http": {"replicas": 2}}):
+        yield "the chart accepts HTTP gateways with neither TLS nor a proxy"
     if objects(manifests["older"])["StatefulSet"]["replicas"] != 3:
         yield "the chart no longer works with the values of older charts"
     if "add --reuse-values" not in refusal({"replicas": 5}):

@@ -1,4 +1,4 @@
-# Image for one replica. Build from the repository root: docker build -f cluster/Dockerfile -t raftcoord .
+# Image for a replica or an HTTP gateway. In the repository root: docker build -f cluster/Dockerfile -t raftcoord .
 ARG BASE=python:3.13-slim
 
 FROM ${BASE} AS build
@@ -15,12 +15,13 @@ COPY --from=build /opt/raftcoord /opt/raftcoord
 RUN install -d -o 10001 -g 10001 -m 750 /var/lib/raftcoord /backups
 USER 10001:10001
 VOLUME /var/lib/raftcoord
-EXPOSE 7400 7401 7402
+EXPOSE 7400 7401 7402 7403
 ENV PATH=/opt/raftcoord/bin:$PATH \
     RAFTCOORD_DATA_DIR=/var/lib/raftcoord \
     RAFTCOORD_LISTEN=[::]:7400 \
     RAFTCOORD_PEER_LISTEN=[::]:7401 \
-    RAFTCOORD_OPS_LISTEN=[::]:7402
+    RAFTCOORD_OPS_LISTEN=[::]:7402 \
+    RAFTCOORD_HTTP_LISTEN=[::]:7403
 # A replica responds only after loading its data. The check ignores proxy settings that Docker injects.
 HEALTHCHECK --interval=30s --timeout=5s --start-period=30m \
     CMD ["python3", "-c", "from urllib.request import ProxyHandler, build_opener; build_opener(ProxyHandler({})).open('http://127.0.0.1:7402/healthz', timeout=4)"]

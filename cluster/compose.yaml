@@ -1,4 +1,4 @@
-# Three replicas, Prometheus and Grafana on one machine, for evaluation:
+# Three replicas, the HTTP API, Prometheus and Grafana on one machine, for evaluation:
 #   echo "RAFTCOORD_SECRET=$(openssl rand -hex 32)" > .env && docker compose up --build
 name: raftcoord
 
@@ -30,6 +30,24 @@ services:
     <<: *replica
     hostname: raftcoord-2
     volumes: ["data-2:/var/lib/raftcoord", "backups:/backups"]
+
+  http:
+    image: raftcoord
+    pull_policy: never
+    command: [http]
+    restart: unless-stopped
+    stop_grace_period: 30s
+    ulimits: {core: 0} # a core dump would contain the callers' tokens
+    ports: ["127.0.0.1:7403:7403"]
+    environment:
+      RAFTCOORD_ADDRESS: "raftcoord-0:7400,raftcoord-1:7400,raftcoord-2:7400"
+      RAFTCOORD_HTTP_BEHIND_PROXY: "true" # accepts tokens in plaintext: set up TLS before you expose the port
+    healthcheck: # the image's own check is for replicas
+      test:
+        - CMD
+        - python3
+        - -c
+        - from urllib.request import ProxyHandler, build_opener; build_opener(ProxyHandler({})).open('http://127.0.0.1:7403/healthz', timeout=4)
 
   prometheus:
     image: prom/prometheus:v3.5.0

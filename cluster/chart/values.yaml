@@ -29,3 +29,21 @@ tolerations: []
 affinity: {}
 volumes: []
 volumeMounts: []
+# The HTTP API, served by the Service RELEASE-http on port 7403.
+http:
+  # The number of gateways. 0 turns the API off; use at least 2 in production.
+  replicas: 0
+  # One of these two is required: a Secret with tls.crt and tls.key, or an ingress or mesh that terminates TLS.
+  tlsSecret: ""
+  behindProxy: false
+  # NetworkPolicy peers. If set, only these and the `monitoring` namespace can reach the gateways.
+  allowFrom: []
+  # Per gateway. A gateway uses at most one core.
+  memory: 1Gi
+  cpu: 250m
+  # Additional options of `raftcoord http`, such as {log_format: json, connections_max: 10000}.
+  settings: {}
+  # Passed through to the gateways' pod spec.
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}

@@ -24,6 +24,7 @@ import yaml
 FOLDER: Final = Path("/cluster")  # manifest, pods, secrets, and volumes by claim
 SOURCE: Final = Path("/opt/source/cluster")
 NETWORK: Final = "10.9.0"
+FIRST_ADDRESSES: Final = {"raftcoord": 10, "raftcoord-http": 50}  # by Service
 WAIT_S: Final = 90.0
 POLL_EVERY_S: Final = 0.1
 USER: Final = 10001  # also the group that owns the volumes
@@ -36,9 +37,9 @@ exec setpriv --reuid "$user" --regid "$user" --clear-groups --no-new-privs "$@"
 
 
 def address_of(pod: str) -> str:
-    """Return a pod's address. Pods that are not replicas share one."""
-    number = pod.rpartition("-")[2]
-    return f"{NETWORK}.{10 + int(number) if number.isdigit() else 100}"
+    """Return a pod's address. Pods without a number share one."""
+    service, _, number = pod.rpartition("-")
+    return f"{NETWORK}.{FIRST_ADDRESSES[service] + int(number) if number.isdigit() else 100}"
 
 
 def until(condition: Callable[[], Any], what: str) -> None:
@@ -60,6 +61,8 @@ def desired_pods() -> dict[str, Any]:
         name, spec = each["metadata"]["name"], each["spec"]
         if each["kind"] == "Pod":
             found[name] = spec
+        elif each["kind"] == "Deployment":
+            found |= {f"{name}-{number}": spec["template"]["spec"] for number in range(spec["replicas"])}
         elif each["kind"] == "StatefulSet":
             for number in range(spec["replicas"]):
                 claim = {"claimName": f"data-{name}-{number}"}
@@ -114,7 +117,7 @@ def start(pod: str, spec: dict[str, Any]) -> subprocess.Popen[bytes]:
         mounts += [str(volume_path(volumes[each["name"]], pod)), each["mountPath"]]
     variables = environment(container)
     (FOLDER / "pods" / f"{pod}.env").write_text(json.dumps(variables), "utf-8")
-    command = container.get("command", ["raftcoord", "serve"])
+    command = container.get("command", ["raftcoord", *container.get("args", ["serve"])])
     settings = [f"{name}={value}" for name, value in variables.items()]
     user = str(spec["securityContext"]["runAsUser"])
     with (FOLDER / "pods" / f"{pod}.log").open("ab") as log:
@@ -145,12 +148,14 @@ def create_network(pod: str) -> None:
 
 def is_ready(pod: str, spec: dict[str, Any]) -> bool:
     """Run the container's readiness probe."""
-    probe = spec["containers"][0].get("readinessProbe")
+    (container,) = spec["containers"]
+    probe = container.get("readinessProbe")
     if probe is None:
         return (FOLDER / "pods" / f"{pod}.pid").exists()
+    port = {each["name"]: each["containerPort"] for each in container["ports"]}[probe["httpGet"]["port"]]
     try:
         with build_opener(ProxyHandler({})).open(
-            f"http://{address_of(pod)}:7402{probe['httpGet']['path']}", timeout=1
+            f"http://{address_of(pod)}:{port}{probe['httpGet']['path']}", timeout=1
         ):
             return True
     except OSError:
@@ -205,8 +210,12 @@ def reconcile(running: dict[str, tuple[subprocess.Popen[bytes], Any]], specs: di
 
 
 def publish_dns(pods: list[str]) -> None:
-    """Publish DNS names for each pod and for the service, like a headless Service."""
-    lines = [f"{address_of(pod)} {pod}.raftcoord {pod}\n{address_of(pod)} raftcoord\n" for pod in pods]
+    """Publish DNS names for each pod and for its service, like a headless Service."""
+    lines = [
+        f"{address_of(pod)} {pod}.{service} {pod}\n{address_of(pod)} {service}\n"
+        for pod in pods
+        for service in [pod.rpartition("-")[0]]
+    ]
     text = "127.0.0.1 localhost\n" + "".join(lines)
     if Path("/etc/hosts").read_text("utf-8") != text:
         Path("/etc/hosts").write_text(text, "utf-8")

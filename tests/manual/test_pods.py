@@ -32,6 +32,7 @@ done
 for each in "serve" "member list" "variable get"; do raftcoord $each --help; done > /dev/null  # compiles
 PYTHONPATH=/opt/packages $PYTHON $MANUAL/pods.py node > /srv/node.log 2>&1 &
 openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=raftcoord -keyout tls.key -out tls.crt 2> /dev/null
+openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=raftcoord-http -keyout http.key -out http.crt 2> /dev/null
 type() {
     echo "\$ $*" >&2
     "$@" || { echo "FAILED: $*"; cat /srv/node.log; tail -n 5 /cluster/pods/*.log; exit 1; } >&2
@@ -47,6 +48,17 @@ for _ in $(seq 60); do
     sleep 0.5
 done
 echo "{name}: $voters voters, $found"
+"""
+
+
+# A gateway must serve the first write over TLS, refuse a caller without a token, and export metrics.
+CHECK_HTTP = r"""
+URL=https://raftcoord-http:7403
+get() { curl -s -m 20 --cacert http.crt -d '{"name": "kept"}' "$@" $URL/v1/variable/get; }
+for _ in $(seq 60); do get -f --oauth2-bearer "$TOKEN" > /dev/null && break; sleep 0.5; done
+get --oauth2-bearer "$TOKEN" > response; type grep '"value":"data"' response
+get > response; type grep '"error":"unauthenticated"' response
+curl -s http://raftcoord-http:7403/metrics > response; type grep ^raftcoord_http_connections response
 """
 
 
@@ -74,9 +86,12 @@ def script_of(block: Block) -> str:
 def follow(blocks: list[Block], folder: Path) -> dict[str, str]:
     """Run the blocks; return the cluster's state after each, by heading."""
     script, voters = BEGIN.replace("$PYTHON", os.path.realpath(sys.executable)), "3"
+    has_gateways = False
     for block in blocks:
         voters = (re.findall(r"--set replicas=(\d)", block.text) or [voters])[-1]
-        script += script_of(block) + CHECK.replace("{voters}", voters).replace("{name}", name_of(block))
+        has_gateways |= "http.replicas" in block.text
+        script += script_of(block) + CHECK_HTTP * has_gateways
+        script += CHECK.replace("{voters}", voters).replace("{name}", name_of(block))
     output = run_on_machine(script, folder)
     print(output)
     return dict(re.findall(r"^(.+): (\d voters, .*)$", output, re.MULTILINE))

@@ -1,5 +1,5 @@
-{{- /* Shared by the replica pods and the maintenance pod. Callers may append to the volume list. */}}
-{{- define "pod" -}}
+{{- /* Shared by all pods. */}}
+{{- define "podSecurity" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false # their RAFTCOORD_* variables would be read as settings
 securityContext:
@@ -9,6 +9,18 @@ securityContext:
   fsGroup: 10001
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
+{{- end }}
+
+{{- define "containerSecurity" -}}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+{{- end }}
+
+{{- /* Shared by the replica pods and the maintenance pod. Callers may append to the volume list. */}}
+{{- define "pod" -}}
+{{ include "podSecurity" . }}
 {{- range $field := list "imagePullSecrets" "nodeSelector" "tolerations" "affinity" }}
 {{- with get $.Values $field }}
 {{ $field }}: {{ toJson . }}
@@ -28,10 +40,7 @@ volumes:
 {{- end }}
 
 {{- define "container" -}}
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: {drop: [ALL]}
+{{ include "containerSecurity" . }}
 volumeMounts:
   - {name: data, mountPath: /var/lib/raftcoord}
   - {name: tmp, mountPath: /tmp}

@@ -141,13 +141,14 @@ def test_the_chart_is_of_this_release_and_has_a_schema_for_each_value(container:
     assert chart["version"] == chart["appVersion"] == raftcoord.__version__
     assert container["image"].endswith(f":{raftcoord.__version__}")
     assert schema["properties"].keys() == {*values, "global"}
+    assert schema["properties"]["http"]["properties"].keys() == values["http"].keys()
     assert values["image"] == ""  # otherwise `helm upgrade --set replicas=5` would replace the image
 
 
 def replicas_of_compose() -> Iterator[tuple[str, dict[str, Any]]]:
     text = (CLUSTER / "compose.yaml").read_text("utf-8")
     found = yaml.safe_load(re.sub(r"\$\{\w+:-([^}]*)\}", r"\1", text))  # substitute the defaults
-    return ((name, each) for name, each in found["services"].items() if each["image"] == "raftcoord")
+    return ((name, each) for name, each in found["services"].items() if name.startswith("raftcoord-"))
 
 
 def test_containers_form_a_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -177,7 +178,8 @@ def test_the_image_checks_the_port_for_http() -> None:
 
 def test_prometheus_asks_all_replicas() -> None:
     found = yaml.safe_load((CLUSTER / "prometheus.yml").read_text("utf-8"))
-    (job,) = found["scrape_configs"]
+    job, gateways = found["scrape_configs"]
+    assert gateways["static_configs"] == [{"targets": ["http:7403"]}]
     (group,) = job["static_configs"]
     assert group["targets"] == [f"{name}:{PORTS['http']}" for name, _ in replicas_of_compose()]
 
