@@ -24,7 +24,8 @@ PLACES = {  # repository file -> the site page that includes it
 PICTURE = re.compile(r"(!\[[^]]*\])\(([^():\s]+)\)")
 LINK = re.compile(r"(?<!!)\[([^]]+)\]\(([^():\s#]+)(#[^)\s]+)?\)")
 TABLE_HEADER = re.compile(r"^\|.+\|\n\|[-:| ]+\|\n", re.MULTILINE)
-EXAMPLE_ROW = re.compile(r"^\| `?(\w+)\.py`? \| (.+) \|$", re.MULTILINE)
+EXAMPLE_ROW = re.compile(r"^\| `?([\w/]+)\.(py|go|mjs|ts)`? \| (.+) \|$", re.MULTILINE)
+LEXERS = {"py": "python", "go": "go", "mjs": "javascript", "ts": "typescript"}
 
 
 def with_links(text: str, folder: Path) -> str:
@@ -78,10 +79,12 @@ def programs(path: str) -> str:
     heading = "###" if "\n## " in text else "##"
 
     def section(found: re.Match[str]) -> str:
-        name, summary = found.groups()
+        name, suffix, summary = found.groups()
+        title, path = Path(name).name.replace("_", " ").capitalize(), f"{name}.{suffix}"
         return (
-            f"{heading} {name.replace('_', ' ').capitalize()}\n\n{summary[0].upper()}{summary[1:]}:\n\n"
-            f"```{{literalinclude}} ../../examples/{name}.py\n:language: python\n:caption: {name}.py\n```\n"
+            f"{heading} {title}\n\n{summary[0].upper()}{summary[1:]}:\n\n"
+            f"```{{literalinclude}} ../../examples/{path}\n"
+            f":language: {LEXERS[suffix]}\n:caption: {path}\n```\n"
         )
 
     return EXAMPLE_ROW.sub(section, text)

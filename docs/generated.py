@@ -33,8 +33,10 @@ from class_reference import asyncio_classes, classes
 import raftcoord
 from raftcoord import RaftcoordError
 from raftcoord.cli.app import cli
+from raftcoord.http_api.errors import ERROR_CODES
 from raftcoord.http_api.metrics import HttpMetrics
 from raftcoord.http_api.openapi import document_text
+from raftcoord.http_api.routes import ROUTES
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
 from raftcoord.protocol.operation import Operation
@@ -237,6 +239,38 @@ def http_metrics() -> str:
     return _metrics_table(HttpMetrics(lambda name: 0).collect())
 
 
+def http_routes() -> str:
+    """Return the table of the HTTP API's routes."""
+    rows = ["| `/v1/…` | Purpose | Request (required in bold) | Response |", "|---|---|---|---|"]
+    for route in ROUTES:
+        summary = cleandoc(route.__doc__ or "").partition("\n")[0].removesuffix(".")
+        fields = sorted(
+            msgspec.structs.fields(route), key=lambda field: (not field.required, field.name != "name")
+        )
+        request = ", ".join(f"**`{each.name}`**" if each.required else f"`{each.name}`" for each in fields)
+        response = ", ".join(f"`{name}`" for name in route.returns.__struct_fields__)
+        rows.append(f"| `{route.path}` | {summary} | {request} | {response} |")
+    return "\n".join(rows)
+
+
+def http_errors() -> str:
+    """Return the table of the HTTP API's error codes."""
+    rows = [f"| {status} | `{code}` | {meaning} |" for code, (status, meaning) in ERROR_CODES.items()]
+    return "\n".join(["| Status | `error` | Meaning |", "|---|---|---|", *rows])
+
+
+def excerpt(source: str) -> str:
+    """Return part of an example: the functions in `FILE.go:NAME,…`, or `FILE.mjs` after its imports."""
+    file, _, names = source.partition(":")
+    text = (HERE.parent / "examples" / file).read_text("utf-8")
+    if file.endswith(".mjs"):
+        return "```javascript\n" + re.split(r"(?m)^import .+\n\n", text)[-1] + "```"
+    functions = {
+        name: code for code, name in re.findall(r"(?ms)^(// (\w+) [^\n]+\n(?://[^\n]+\n)*func .+?^}\n)", text)
+    }
+    return "```go\n" + "\n".join(functions[name] for name in names.split(",")) + "```"
+
+
 def _metrics_table(families: Iterable[Any]) -> str:
     rows = []
     for family in families:
@@ -255,7 +289,10 @@ PARTS: dict[str, Callable[..., str]] = {
         classes,
         commands,
         errors,
+        excerpt,
+        http_errors,
         http_metrics,
+        http_routes,
         metrics,
         operations,
         promises,

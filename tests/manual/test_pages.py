@@ -6,6 +6,7 @@ import contextlib
 import importlib.util
 import random
 import re
+import shutil
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -21,6 +22,7 @@ ROOT = Path(__file__).resolve().parents[2]
 MANUAL_ADDRESS = "127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"
 # The openssl example builds its ports by appending the replica's number to these prefixes.
 PORT_PREFIXES = ("127.0.0.1:750", "127.0.0.1:751")
+GATEWAY_ADDRESS = "127.0.0.1:7403"
 UP = "$ raftcoord up\n"
 PATTERNS = (
     "README.md",
@@ -62,12 +64,20 @@ def free_ports(page: str) -> Iterator[dict[str, str]]:
             port.close()
 
 
+@pytest.fixture
+def gateway_address() -> Iterator[str]:
+    """A free address in place of the default of `raftcoord http`."""
+    with contextlib.closing(ReservedPort()) as port:
+        yield port.address
+
+
 @pytest.mark.parametrize("page", PAGES)
 def test_a_page_does_what_it_says(
     page: str,
     up: str,
     address: str,
     free_ports: Mapping[str, str],
+    gateway_address: str,
     environment: Mapping[str, str],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -76,6 +86,10 @@ def test_a_page_does_what_it_says(
     for module in re.findall(r"^<!-- needs: (\w+) -->$", text, flags=re.MULTILINE):
         if importlib.util.find_spec(module) is None:
             pytest.skip(f"{module} is not installed")
+    for program in " ".join(re.findall(r"^<!-- needs programs: (.+) -->$", text, flags=re.MULTILINE)).split():
+        if shutil.which(program) is None:
+            pytest.skip(f"{program} is not installed")
+    environment = {**environment, "RAFTCOORD_HTTP_LISTEN": gateway_address}
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv(ADDRESS_ENVIRONMENT, address)
     if UP in text:  # the page's clients must discover the cluster, or the page must export its address
@@ -84,7 +98,8 @@ def test_a_page_does_what_it_says(
         text = text.replace(UP + shown, "")
     else:
         environment = {**environment, ADDRESS_ENVIRONMENT: address}
-    Reader(tmp_path, environment, {**free_ports, MANUAL_ADDRESS: address}).follow(text)
+    replacements = {**free_ports, MANUAL_ADDRESS: address, GATEWAY_ADDRESS: gateway_address}
+    Reader(tmp_path, environment, replacements).follow(text)
 
 
 @pytest.mark.parametrize(

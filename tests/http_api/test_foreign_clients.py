@@ -1,0 +1,340 @@
+"""Runs curl and the programs in `examples/http` beside a Python client, on a cluster that requires tokens."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+from http.client import HTTPException
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+import yaml
+from gateway_process import TIMEOUT_S, GatewayProcess
+from waiting import eventually
+
+from raftcoord import Admin, Client, LocalCluster, Lock, Queue, Variable
+from raftcoord.objects.variable.history import CHANGES_MAX
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).resolve().parents[2]
+EXAMPLES = ROOT / "examples" / "http"
+LONGER_THAN_TTL_S = 12  # the examples' leases have a TTL of 10 s
+
+
+def needs(*programs):
+    missing = [program for program in programs if shutil.which(program) is None]
+    return pytest.mark.skipif(bool(missing), reason=f"needs {' and '.join(missing)}")
+
+
+class LossyBalancer(ThreadingHTTPServer):
+    """Passes requests to the gateways in turn. It responds 502 for a dead gateway, as real balancers do.
+
+    Attributes:
+        lose_next: the routes whose next successful response is lost.
+        forwards_keys: False removes the idempotency keys.
+        errors: the error codes that callers have received.
+    """
+
+    def __init__(self, gateways):
+        super().__init__(("127.0.0.1", 0), Forwarder)
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.gateways = gateways
+        self.turns = itertools.cycle(gateways)
+        self.lose_next, self.forwards_keys, self.errors = set(), True, []
+
+
+class Forwarder(BaseHTTPRequestHandler):
+    def do_POST(self):
+        balancer, route = self.server, self.path.removeprefix("/v1/")
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        key = self.headers["Idempotency-Key"] if balancer.forwards_keys else None
+        headers = {"Authorization": self.headers["Authorization"]}
+        try:
+            reply = next(balancer.turns).post(route, body, key=key, headers=headers)
+            status, data = reply.status, json.dumps(reply.body).encode()
+        except (OSError, HTTPException):
+            status, data = 502, b"Bad Gateway"
+        if status == 200 and route in balancer.lose_next:
+            balancer.lose_next.discard(route)
+            return
+        if status not in (200, 502):
+            balancer.errors.append(reply.body["error"])
+        with contextlib.suppress(OSError):  # the caller may have gone
+            self.send_response(status)
+            self.send_header("Content-Length", str(len(data)))
+            self.end_headers()
+            self.wfile.write(data)
+
+    def log_message(self, *arguments):
+        pass
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster(3) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def token(cluster):
+    return Admin(cluster.address, secret=cluster.secret).add_token("examples", write=["*"])
+
+
+@pytest.fixture(scope="module")
+def gateway(cluster):
+    with GatewayProcess(cluster.address) as gateway:
+        yield gateway
+
+
+@pytest.fixture(autouse=True)
+def client(cluster, token):
+    with Client(cluster.address, token=token, name="python", session_ttl="1m") as client:
+        yield client
+
+
+@pytest.fixture
+def balancer(cluster, gateway):
+    with GatewayProcess(cluster.address) as doomed, LossyBalancer([doomed, gateway]) as balancer:
+        threading.Thread(target=balancer.serve_forever, daemon=True).start()
+        yield balancer
+        balancer.shutdown()
+
+
+@pytest.fixture
+def start(token, tmp_path):
+    """Start a program that calls a URL. It is killed after the test."""
+    with contextlib.ExitStack() as stack:
+
+        def start(url, *command):
+            environment = {**os.environ, "GATEWAY_URL": url, "RAFTCOORD_TOKEN": token}
+            process = subprocess.Popen(
+                list(map(str, command)), cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True
+            )
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            return process
+
+        yield start
+
+
+def kill_gateway_and_leader(balancer, cluster):
+    balancer.gateways[0].kill()
+    leader = cluster.leader(TIMEOUT_S)
+    cluster.kill(leader)
+    cluster.restart(leader, wait=False)
+
+
+# curl
+
+
+def curl(url, token, route, body, *flags):
+    command = ["curl", "-sS", "--noproxy", "*", "--fail-with-body", "--oauth2-bearer", token, *flags]
+    done = subprocess.run(
+        [*command, "--data-binary", "@-", f"{url}/v1/{route}"],
+        input=json.dumps(body),
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT_S,
+    )
+    return done.returncode, json.loads(done.stdout)
+
+
+@needs("curl")
+def test_curl_shares_objects_with_python_and_fails_unless_the_call_took_effect(gateway, token, name):
+    large = "x" * (1024 * 1024 - 8)  # the body exceeds 1 MiB, so curl sends `Expect: 100-continue`
+    assert curl(gateway.url, token, "variable/set", {"name": name, "value": large})[0] == 0
+    assert Variable(name).get() == large
+    with Lock(name) as lock:
+        code, refusal = curl(gateway.url, token, "lock/acquire", {"name": name})
+        assert (code, refusal["error"], refusal["applied"]) == (22, "held", "no")
+        fence = lock.fence
+    code, grant = curl(gateway.url, token, "lock/acquire", {"name": name, "ttl_ms": 600_000})
+    assert code == 0
+    assert grant["fencing_token"] > fence
+    assert not Lock(name).acquire(blocking=False)
+    assert curl(gateway.url, token, "lease/release", {"lease": grant["lease"]}) == (0, {})
+    assert not Lock(name).locked()
+
+
+@needs("curl")
+@pytest.mark.parametrize(("forwards_keys", "total"), [(True, 1), (False, 2)])
+def test_a_retry_by_curl_counts_once_only_with_its_key(balancer, token, name, forwards_keys, total):
+    balancer.lose_next, balancer.forwards_keys = {"variable/add"}, forwards_keys
+    flags = "--retry", "5", "--retry-all-errors", "-H", f"Idempotency-Key: {name}"
+    assert curl(balancer.url, token, "variable/add", {"name": name}, *flags)[0] == 0
+    assert Variable(name).get() == total
+
+
+# Go
+
+
+@pytest.fixture(scope="module")
+def worker(tmp_path_factory):
+    program = tmp_path_factory.mktemp("go") / "worker"
+    environment = {**os.environ, "CGO_ENABLED": "0", "GOPROXY": "off"}
+    subprocess.run(["go", "build", "-o", program, "worker.go"], cwd=EXAMPLES, env=environment, check=True)
+    return program
+
+
+def results(count):
+    """Return the next results, and check that no job or result remains."""
+    found = [Queue("results").get(timeout=TIMEOUT_S) for _ in range(count)]
+    assert (Queue("jobs").unfinished(), Queue("results").unfinished()) == (0, 0)
+    return sorted(found)
+
+
+@needs("go")
+def test_go_workers_finish_each_job_once_through_faults(worker, balancer, cluster, start):
+    jobs = [f"job {number:02}" for number in range(40)]
+    balancer.lose_next = {"queue/claim", "transaction"}
+    workers = [start(balancer.url, worker) for _ in range(2)]
+    Queue("jobs").put_many(jobs[:30])
+    assert eventually(lambda: Queue("results").qsize() >= 5)
+    kill_gateway_and_leader(balancer, cluster)
+    Queue("jobs").put_many(jobs[30:])
+    assert results(len(jobs)) == [job.upper() for job in jobs]
+    assert not balancer.lose_next
+    assert [each.poll() for each in workers] == [None, None]
+
+
+@needs("go")
+def test_a_go_worker_renews_its_claim(worker, balancer, start):
+    balancer.lose_next = {"lease/renew"}
+    Queue("jobs").put("slow")
+    start(balancer.url, worker, f"-job-time={LONGER_THAN_TTL_S}s")
+    assert results(1) == ["SLOW"]
+    assert not balancer.lose_next
+    assert "lease_lost" not in balancer.errors
+
+
+# Node
+
+
+def started_report(process):
+    """Return the number and the fencing token that `lock.mjs` prints once it has the lock."""
+    number, fence = (int(word) for word in process.stdout.readline().split() if word.isdigit())
+    return number, fence
+
+
+@needs("node")
+def test_node_keeps_its_lock_through_faults(balancer, cluster, start, tmp_path):
+    Variable("reports").set(0)
+    balancer.lose_next = {"lock/acquire", "lease/renew", "transaction", "lease/release"}
+    node = start(balancer.url, "node", EXAMPLES / "lock.mjs", LONGER_THAN_TTL_S)
+    number, fence = started_report(node)
+    kill_gateway_and_leader(balancer, cluster)
+    with Lock("report") as lock:
+        assert Variable("reports").get() == number == 1
+        assert lock.fence > fence
+    assert node.wait(TIMEOUT_S) == 0
+    assert (tmp_path / f"report-{fence}.txt").read_text() == "report 1\n"
+    assert not balancer.lose_next
+
+
+@needs("node")
+@pytest.mark.parametrize("work_s", [3, 3600], ids=["work ends in the pause", "work is aborted"])
+def test_a_paused_node_process_cannot_overwrite_the_next_holder(gateway, start, work_s):
+    node = start(gateway.url, "node", EXAMPLES / "lock.mjs", work_s)
+    started_report(node)
+    node.send_signal(signal.SIGSTOP)
+    with Lock("report"):
+        Variable("reports").set(-1)
+    node.send_signal(signal.SIGCONT)
+    assert node.wait(TIMEOUT_S) == 1
+    assert Variable("reports").get() == -1
+
+
+@needs("node")
+def test_node_follows_a_prefix_and_lists_it_again_after_a_gap(balancer, client, start):
+    def shows(expected):
+        return any(json.loads(line) == expected for line in node.stdout)
+
+    Variable("config/a").set(1)
+    node = start(balancer.url, "node", EXAMPLES / "watch.mjs")
+    assert shows({"config/a": 1})
+    Variable("config/b").set(None)
+    Variable("config/a").delete()
+    assert shows({"config/b": None})
+
+    node.send_signal(signal.SIGSTOP)
+    Variable("config/b").set(2)  # ends the watch that is in progress
+    Variable("config/b").delete()
+    # Several pages, and too many changes even if that watch responds late and includes some of them.
+    many = {f"config/{number}": number for number in range(2 * CHANGES_MAX + 1)}
+    with client.pipeline() as pipeline:
+        for name, value in many.items():
+            pipeline.set(Variable(name), value)
+    node.send_signal(signal.SIGCONT)
+    assert shows(many)
+    assert "revision_too_old" in balancer.errors
+
+
+# TypeScript
+
+
+@pytest.fixture(scope="module")
+def typed(tmp_path_factory):
+    """A copy of the TypeScript example, with its packages and generated types."""
+    root = tmp_path_factory.mktemp("typed")
+    (root / "docs").symlink_to(ROOT / "docs")
+    folder = root / "examples" / "http" / "typed"
+    shutil.copytree(EXAMPLES / "typed", folder, ignore=shutil.ignore_patterns("node_modules"))
+    for arguments in ("install --ignore-scripts --no-audit --no-fund --prefer-offline", "run types"):
+        done = npm(folder, arguments)
+        assert done.returncode == 0, done.stdout + done.stderr
+    return folder
+
+
+def npm(folder, arguments):
+    return subprocess.run(["npm", *arguments.split()], cwd=folder, capture_output=True, text=True)
+
+
+@needs("node", "npm")
+def test_a_client_with_generated_types_exchanges_jobs_with_python(typed, gateway, start):
+    build = npm(typed, "run build")
+    assert build.returncode == 0, build.stdout
+    node = start(gateway.url, "node", typed / "producer.js")
+    Queue("results").put(Queue("jobs").get(timeout=TIMEOUT_S).upper())
+    assert node.communicate(timeout=TIMEOUT_S)[0] == "HELLO, delivery 1\n"
+    assert (node.returncode, Queue("results").unfinished()) == (0, 0)
+
+
+@needs("node", "npm")
+def test_misspelled_routes_and_fields_do_not_compile(typed):
+    source = (typed / "producer.ts").read_text()
+    typos = {"priority": "priorty", "deliveries": "deliverys", "claim/ack": "claim/akc"}
+    for number, (right, wrong) in enumerate(typos.items()):
+        (typed / f"typo{number}.ts").write_text(source.replace(right, wrong))
+    build = npm(typed, "run build -- --noEmit typo0.ts typo1.ts typo2.ts")
+    assert build.returncode != 0
+    for number, wrong in enumerate(typos.values()):
+        errors = [line for line in build.stdout.splitlines() if line.startswith(f"typo{number}.ts")]
+        assert any(wrong in line for line in errors), build.stdout
+
+
+# Compose
+
+
+def test_the_compose_service_serves_callers_and_passes_its_health_check(cluster, token, name):
+    service = yaml.safe_load((ROOT / "cluster" / "compose.yaml").read_text())["services"]["http"]
+    image = dict(re.findall(r"(RAFTCOORD_\w+)=(\S+)", (ROOT / "cluster" / "Dockerfile").read_text()))
+    assert (service["command"], service["ports"]) == (["http"], ["127.0.0.1:7403:7403"])
+    assert image.pop("RAFTCOORD_HTTP_LISTEN") == "[::]:7403"
+    environment = {**image, **service["environment"], "RAFTCOORD_ADDRESS": cluster.address}
+    with GatewayProcess(None, environment=environment) as gateway:
+        gateway.ok("variable/set", {"name": name, "value": 1}, token=token)
+        assert Variable(name).get() == 1
+        *runner, script = service["healthcheck"]["test"]
+        assert runner == ["CMD", "python3", "-c"]
+        check = [sys.executable, "-c", script.replace(":7403/", f":{gateway.port}/")]
+        assert subprocess.run(check).returncode == 0
