@@ -34,7 +34,7 @@ unit-tests: $(VENV)/.installed
 test: $(VENV)/.installed ## The quick suite, including real processes and a killed leader (TEST_ARGS="tests/unit -k frames" selects)
 	$(BIN)/python -m pytest $(or $(TEST_ARGS),$(IN_PARALLEL) -m "not slow")
 
-test-slow: $(VENV)/.installed
+test-slow: $(VENV)/.installed $(VENV)/.installed-schemathesis
 	$(BIN)/python -m pytest $(IN_PARALLEL) -m slow
 
 test-all: test test-slow ## The quick suite, then broken variants, Jepsen-style runs, runbooks and other slow suites
@@ -111,6 +111,12 @@ $(VENV)/.installed: $(VENV)/.created pyproject.toml
 
 $(VENV)/.installed-docs: $(VENV)/.installed
 	$(PIP) install --editable ".[docs]"
+	@touch $@
+
+# A separate environment: its pytest plugin would slow down every pytest process, and pins keep its cases the same.
+$(VENV)/.installed-schemathesis: $(VENV)/.created tests/http_api/schemathesis_requirements.txt
+	$(BIN)/python -m venv $(VENV)/schemathesis
+	$(VENV)/schemathesis/bin/pip --disable-pip-version-check --quiet install -r tests/http_api/schemathesis_requirements.txt
 	@touch $@
 
 $(VENV)/.installed-bench: $(VENV)/.installed
