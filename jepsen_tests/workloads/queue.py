@@ -70,7 +70,7 @@ class Queue:
             ]
             known = checks.KnownQueues(
                 left={key: Counter(last[0].result)},
-                given_back=_possible_redeliveries(key_calls, last[0].result, calls),
+                given_back=_possible_redeliveries(key_calls, last[0], calls),
                 expired=expired,
                 unrecorded={key: sum(call.f == "take" and _was_killed_in_flight(call) for call in key_calls)},
             )
@@ -224,7 +224,7 @@ def _last_commands(calls: Iterable[Call]) -> dict[tuple[str, int | None], int]:
 
 
 def _possible_redeliveries(
-    key_calls: Iterable[Call], left: Iterable[Any], calls: Sequence[Call]
+    key_calls: Iterable[Call], final_drain: Call, calls: Sequence[Call]
 ) -> Counter[Any]:
     """Return how often each item may have been redelivered because its consumer went silent.
 
@@ -237,7 +237,9 @@ def _possible_redeliveries(
         if call.f == "take" and call.type == "ok":
             is_confirmed = commands[call.client, call.session] > (call.returned_at or 0)
             seen.setdefault(call.result, []).append(not is_confirmed)
-    for value in left:
+    # The drain gets an item back only if it loses its own session. Otherwise the queue held the item twice.
+    kept_session = final_drain.session_before in (None, final_drain.session)
+    for value in set(final_drain.result) if kept_session else final_drain.result:
         seen.setdefault(value, []).append(True)
     return Counter({value: sum(some[:-1]) for value, some in seen.items() if any(some[:-1])})
 

@@ -291,6 +291,14 @@ class TestWorkloads:
             history.call("qsize", None, 1).call("drain_finally", None, left)
             assert history.judged("queue") == verdict
 
+    @pytest.mark.parametrize(("session_before", "verdict"), [(11, INVALID), (10, VALID)])
+    def test_an_item_is_drained_twice_only_after_a_lost_session(
+        self, session_before: int, verdict: str
+    ) -> None:
+        history = History().call("put_later", [1], [1]).call("drain_finally", None, [1, 1])
+        history.events[-2]["session"] = session_before
+        assert history.judged("queue") == verdict
+
     def test_items_for_later_and_items_that_were_not_put(self) -> None:
         for left, verdict in (([1, 2], VALID), ([1], INVALID), ([1, 2, 3], VALID), ([1, 2, 9], INVALID)):
             history = History().call("put_later", [1], [1]).call("put_once", [2], True)
