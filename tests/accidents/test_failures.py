@@ -39,6 +39,12 @@ def test_a_passing_test_reports_its_coverage() -> None:
     assert re.search(r"::test_passes: runs: 4, faults injected: \d, injection points reached: 2 of 2", output)
 
 
+def test_random_seeds_inject_faults_into_a_short_test() -> None:
+    found = re.search(r"faults injected: (\d+)", fail("test_passes", "--raftcoord-seeds", "12", code=0))
+    assert found is not None
+    assert int(found[1]) > 12
+
+
 def test_an_abridged_trace_keeps_its_start() -> None:
     events = [TimelineEvent(number, "worker", "set", is_fault=number == 50) for number in range(100)]
     assert list(abridge(events))[:11] == [*map(str, events[:10]), f"{'…':>9}"]

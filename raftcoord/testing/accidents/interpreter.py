@@ -42,17 +42,24 @@ class InterpreterSpec(msgspec.Struct):
     test: str
 
 
+def uses_former_name(item: Any) -> bool:
+    """Whether a test uses `raftcoord_accidents`, whose seeds behave as in releases up to 0.3.0."""
+    return "raftcoord_accidents" in item.fixturenames
+
+
 class Task(msgspec.Struct):
     """One run.
 
     Attributes:
         skipped: the numbers of the planned faults to skip.
         fault: a systematic fault such as "kill@3", or `points.NO_FAULT`. It replaces the seed's random plan.
+        responses: the fault-free run's `Outcome.responses`, to which the seed's plan is scaled.
     """
 
     seed: int
     skipped: list[int] = []
     fault: str = ""
+    responses: list[list[int]] = []
 
 
 class Outcome(msgspec.Struct):
@@ -67,6 +74,7 @@ class Outcome(msgspec.Struct):
         output: the captured output of a failed test.
         fault_count: the number of faults injected, whether planned, systematic or requested by the test.
         systematic_fault: a description of the task's fault, if it was injected.
+        responses: for each call of `Chaos.run`, how many responses each worker received.
         seen, reached, candidates: see `points.InjectionPoints`.
     """
 
@@ -77,6 +85,7 @@ class Outcome(msgspec.Struct):
     output: str = ""
     fault_count: int = 0
     systematic_fault: str = ""
+    responses: list[list[int]] = []
     seen: list[str] = []
     reached: list[str] = []
     candidates: list[str] = []

@@ -14,7 +14,7 @@ from _pytest.runner import runtestprotocol
 
 from raftcoord.testing.accidents.calls import watch_calls
 from raftcoord.testing.accidents.checked_replica import CheckedReplica
-from raftcoord.testing.accidents.interpreter import REPLICAS, Outcome, Task
+from raftcoord.testing.accidents.interpreter import REPLICAS, Outcome, Task, uses_former_name
 from raftcoord.testing.accidents.points import watch_application
 from raftcoord.testing.accidents.program import ProgramHost
 from raftcoord.testing.accidents.report import Timeline
@@ -71,7 +71,7 @@ def run_item(item: Any, task: Task) -> Outcome:
     gc.disable()  # finalizers must run at deterministic points
     stdlib_patches.entropy.reseed(task.seed)
     world, timeline = new_world(task.seed), Timeline()
-    chaos = Chaos(world, timeline, task, waits_for_recovery="raftcoord_accidents" not in item.fixturenames)
+    chaos = Chaos(world, timeline, task, waits_for_recovery=not uses_former_name(item))
     _current[:] = [chaos]
     watch_calls(chaos.on_point, chaos.on_response)
     watch_application(chaos.on_point)
@@ -81,6 +81,7 @@ def run_item(item: Any, task: Task) -> Outcome:
         injected=chaos.injected,
         fault_count=chaos.fault_count,
         systematic_fault=chaos.systematic_fault,
+        responses=chaos.responses,
         seen=list(chaos.points.seen),
         reached=chaos.points.reached,
         candidates=chaos.points.candidates,

@@ -1,11 +1,11 @@
 """Fault plans: the random faults that a seed injects, as data.
 
 Most application bugs lie between receiving a response and acting on it, so each fault is triggered by a
-response: for example, the ninth that the second worker receives. The number is drawn log-uniformly, so that
-short workers are hit as well as long ones.
+response: for example, the ninth that the second worker receives. The number is drawn log-uniformly, up to the
+number of responses that the worker received in the fault-free run, so that few faults come too late.
 
 Invariants:
-  1. The seed, the number of workers and the fault kinds determine the plan. Any subset of it can be skipped.
+  1. The seed, the workers' response counts and the fault kinds determine the plan. Any subset can be skipped.
 """
 
 from __future__ import annotations
@@ -76,11 +76,12 @@ class PlannedFault(msgspec.Struct, frozen=True):
         return min(max(self.ttl_ratio, OUTAGE_S[0]), OUTAGE_S[1])
 
 
-def draw_plan(seed: int, run: int, workers: int, kinds: Sequence[str]) -> list[PlannedFault]:
+def draw_plan(seed: int, run: int, responses: Sequence[int], kinds: Sequence[str]) -> list[PlannedFault]:
     """Return the fault plan for a seed.
 
     Args:
         run: which call of `Chaos.run` in the test this is, counting from 1.
+        responses: how many responses each worker is expected to receive.
     """
     rng = seeded_rng(seed, "accidents", run)
     count = rng.randint(1, COUNT_MAX) if kinds else 0
@@ -90,8 +91,8 @@ def draw_plan(seed: int, run: int, workers: int, kinds: Sequence[str]) -> list[P
         PlannedFault(
             number=number,
             kind=rng.choices(chosen, [KINDS[kind] for kind in chosen])[0],
-            worker=rng.randint(1, workers),
-            response_number=round(_log_uniform(rng, 1, RESPONSES_MAX)),
+            worker=(worker := rng.randint(1, len(responses))),
+            response_number=round(_log_uniform(rng, 1, min(responses[worker - 1], RESPONSES_MAX) or 1)),
             delay_s=_log_uniform(rng, *DELAYS_S) if rng.random() < DELAY_PROBABILITY else 0,
             ttl_ratio=_log_uniform(rng, *DURATION_TTL_RATIOS),
         )

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from raftcoord.client.timeouts import Timeout, parse_duration, parse_timeout
 from raftcoord.testing.accidents.injector import FaultInjector
 from raftcoord.testing.accidents.interpreter import Task
-from raftcoord.testing.accidents.plan import KIND_ALIASES, KINDS, PlannedFault, draw_plan
+from raftcoord.testing.accidents.plan import KIND_ALIASES, KINDS, RESPONSES_MAX, PlannedFault, draw_plan
 from raftcoord.testing.accidents.points import InjectionPoints
 from raftcoord.testing.accidents.program import ProgramHost
 from raftcoord.testing.accidents.report import Timeline
@@ -58,6 +58,7 @@ class Chaos:
         self.injected: list[int] = []  # the numbers of the planned faults injected so far
         self.fault_count = 0
         self.systematic_fault = ""  # its description, once it is injected
+        self.responses: list[list[int]] = []  # see `Outcome`
         self.points = InjectionPoints(task.fault)
         self._world, self._timeline, self._task = world, timeline, task
         self._waits_for_recovery = waits_for_recovery
@@ -151,14 +152,14 @@ class Chaos:
         ]
         suffix = f" (run {self._runs})" if self._runs > 1 else ""
         self._roles = {host: names[programs.index(host.function)] + suffix for host in self._workers}
-        plan = [] if self._task.fault else draw_plan(self.seed, self._runs, len(programs), self._kinds)
-        self._plan = [fault for fault in plan if fault.number not in self._task.skipped]
+        self._plan = [] if self._task.fault else self._draw_plan()
         self._injector = FaultInjector(self._world, self._workers, self.log_event)
         for host in self._workers:
             host.start()
         for manual_fault in manual_faults:
             self._schedule_manual(manual_fault)
         self._wait(until, timeout_s)
+        self.responses.append([host.response_count for host in self._workers])
         self._injector.heal()
         self._injector = None
         self._armed.clear()
@@ -167,6 +168,13 @@ class Chaos:
         for host in self._workers:
             if host.error is not None:
                 raise host.error
+
+    def _draw_plan(self) -> list[PlannedFault]:
+        expected = self._task.responses[self._runs - 1] if self._runs <= len(self._task.responses) else []
+        if len(expected) != len(self._workers):  # unknown, or the test's workers depend on the seed
+            expected = [RESPONSES_MAX] * len(self._workers)
+        plan = draw_plan(self.seed, self._runs, expected, self._kinds)
+        return [fault for fault in plan if fault.number not in self._task.skipped]
 
     def _wait(self, until: Callable[[], object] | None, timeout_s: float) -> None:
         """Wait until all workers finish, one fails or `until` is true; then stop the remaining ones."""

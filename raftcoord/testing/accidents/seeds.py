@@ -21,12 +21,20 @@ from typing import Final
 import msgspec
 import pytest
 
-from raftcoord.testing.accidents.interpreter import NO_RESPONSE, NOT_STARTED, InterpreterSpec, Outcome, Task
+from raftcoord.testing.accidents.interpreter import (
+    NO_RESPONSE,
+    NOT_STARTED,
+    InterpreterSpec,
+    Outcome,
+    Task,
+    uses_former_name,
+)
 from raftcoord.testing.accidents.points import NO_FAULT
 from raftcoord.testing.accidents.report import TimelineEvent, abridge
 from raftcoord.version import __version__
 
 SEEDS_DEFAULT: Final = 10
+FAULT_FREE: Final = Task(1, fault=NO_FAULT)
 XDIST_COUNT: Final = "PYTEST_XDIST_WORKER_COUNT"
 
 
@@ -91,7 +99,7 @@ def available_cores() -> int:
 
 def default_tasks(seeds: int) -> list[Task]:
     """Return the fault-free run, which adds the systematic runs, and a random run for each seed."""
-    return [Task(1, fault=NO_FAULT), *(Task(seed) for seed in range(1, seeds + 1))]
+    return [FAULT_FREE, *(Task(seed) for seed in range(1, seeds + 1))]
 
 
 class Search:
@@ -111,12 +119,16 @@ class Search:
         self._seen: set[str] = set()
         self._reached: set[str] = set()
         self._is_replay = len(tasks) == 1
+        self._scales_plans = not uses_former_name(item)
+        self._responses: list[list[int]] = []  # of the fault-free run
         self._interpreters = [Interpreter(item) for _ in range(1 if self._is_replay else available_cores())]
         self.failed: tuple[Task, Outcome] | None = None
 
     def run(self) -> None:
         """Run tasks until one fails or all have passed. A failure is stored in `failed`."""
         try:
+            if self._is_replay and self._scales_plans and not self._tasks[0].fault:
+                self._responses = self._interpreters[0].run(FAULT_FREE).responses
             self._run_task(self._interpreters[0], self._tasks.popleft())  # alone, because it may add tasks
             with ThreadPoolExecutor(len(self._interpreters)) as pool:
                 for done in [pool.submit(self._work, interpreter) for interpreter in self._interpreters]:
@@ -141,6 +153,7 @@ class Search:
             return self._tasks.popleft() if self._tasks and self.failed is None else None
 
     def _run_task(self, interpreter: Interpreter, task: Task) -> None:
+        task = msgspec.structs.replace(task, responses=self._responses)
         outcome = interpreter.run(task)
         with self._lock:
             if self.failed is not None:
@@ -154,6 +167,7 @@ class Search:
             if task.fault == NO_FAULT and not self._is_replay:
                 self._tasks.extendleft(Task(task.seed, fault=fault) for fault in reversed(outcome.candidates))
                 self._total += len(outcome.candidates)
+                self._responses = outcome.responses if self._scales_plans else []
             self._passed += 1
             self._faults += outcome.fault_count
             self._seen.update(outcome.seen)
@@ -170,7 +184,7 @@ def shrink_candidates(parts: Sequence[int]) -> Iterator[list[int]]:
         size //= 2
 
 
-def shrink(run: Callable[[Task], Outcome], seed: int, outcome: Outcome) -> Outcome:
+def shrink(run: Callable[[Task], Outcome], task: Task, outcome: Outcome) -> Outcome:
     """Skip as many faults as possible while the test fails in the same way; return that outcome."""
     skipped: list[int] = []
     is_smaller = True
@@ -178,7 +192,7 @@ def shrink(run: Callable[[Task], Outcome], seed: int, outcome: Outcome) -> Outco
         is_smaller = False
         for kept in shrink_candidates(outcome.injected):
             without = [*skipped, *(number for number in outcome.injected if number not in kept)]
-            rerun = run(Task(seed, without))
+            rerun = run(msgspec.structs.replace(task, skipped=without))
             if rerun.kind == outcome.kind and len(rerun.injected) < len(outcome.injected):
                 skipped, outcome, is_smaller = without, rerun, True
                 break
@@ -222,7 +236,7 @@ def describe_failure(item: pytest.Item, task: Task, found: Outcome) -> str:
     try:
         rerun = interpreter.run(task)
         difference = first_difference(found, rerun)
-        minimal = found if difference else shrink(interpreter.run, seed, rerun)
+        minimal = found if difference else shrink(interpreter.run, task, rerun)
     finally:
         interpreter.close()
     parts = [f"Seed {seed} fails."]
