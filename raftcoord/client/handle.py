@@ -230,17 +230,23 @@ def full_name(client: object) -> str:
     return f"{type(client).__module__}.{type(client).__qualname__}"
 
 
+def count_and_name(first: int | str, second: Name | None) -> tuple[Any, Name | None]:
+    """Accept `("db", 5)` as well as Dask's order, `(5, "db")`, since other classes take the name first."""
+    is_name_first = isinstance(first, str) and not first.isdigit() and type(second) is int
+    return (second, first) if is_name_first else (first, second)
+
+
 def checked_count(count: Any, count_max: int, what: str, kind: str = "") -> int:
     """Validate that `count` is an int from 1 to `count_max`. Raises TypeError or ValueError.
 
     Args:
         what: the name of the argument.
-        kind: the class name, if its constructor takes the count before the name. Used to hint at swapped
-            arguments.
+        kind: the class name, if its constructor takes the count before the name. Used to hint at a missing
+            count.
     """
     if type(count) is not int:
         is_name = kind and isinstance(count, str) and not count.isdigit()
-        order = f": the name is the second argument, as in {kind}(5, {count!r:.50})" if is_name else ""
+        order = f": pass a number and a name, as in {kind}(5, {count!r:.50})" if is_name else ""
         raise TypeError(f"{what} must be an int, not {type(count).__qualname__}{order}")
     if not 1 <= count <= count_max:
         raise ValueError(f"{what} must be between 1 and {count_max}, not {count}")

@@ -30,7 +30,7 @@ class Barrier(SyncHandle):
 
     _aio: handle.Barrier
 
-    def __init__(self, parties: int, name: Name | None = None, client: Client | None = None) -> None:
+    def __init__(self, parties: int | str, name: Name | None = None, client: Client | None = None) -> None:
         client = given_or_current(client)
         aio = handle.Barrier(parties, name, client.aio)
         SyncHandle.__init__(self, client, aio)

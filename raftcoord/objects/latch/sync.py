@@ -25,7 +25,7 @@ class Latch(SyncHandle):
 
     _aio: handle.Latch
 
-    def __init__(self, count: int, name: Name | None = None, client: Client | None = None) -> None:
+    def __init__(self, count: int | str, name: Name | None = None, client: Client | None = None) -> None:
         client = given_or_current(client)
         aio = handle.Latch(count, name, client.aio)
         SyncHandle.__init__(self, client, aio)

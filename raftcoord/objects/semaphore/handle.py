@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, ClassVar, NamedTuple
 
 from raftcoord.client.client import Client
-from raftcoord.client.handle import Errors, checked_count
+from raftcoord.client.handle import Errors, checked_count, count_and_name
 from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import LeaseBlock, acquires
 from raftcoord.client.ownership import owned_by_caller
@@ -77,13 +77,14 @@ class Semaphore(LeaseBlock):
 
     def __init__(
         self,
-        max_leases: int = 1,
+        max_leases: int | str = 1,
         name: Name | None = None,
         client: Client | None = None,
         *,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
-        self._max_leases = check_max_leases(max_leases)
+        number, name = count_and_name(max_leases, name)
+        self._max_leases = check_max_leases(number)
         super().__init__(name, client, on_lost=on_lost)
         self._is_closed = False
         self._closes_in_flight = 0

@@ -35,7 +35,7 @@ class Semaphore(SyncLeaseBlock):
 
     def __init__(
         self,
-        max_leases: int = 1,
+        max_leases: int | str = 1,
         name: Name | None = None,
         client: Client | None = None,
         *,

@@ -330,7 +330,9 @@ def parse_ttl_ms(ttl: Timeout) -> int:
 def checked_number(n: float) -> float:
     """Return `n` if it is an int or a float. Raises TypeError otherwise."""
     if type(n) not in (int, float):
-        raise TypeError(f"add takes an int or a float, not {type(n).__qualname__}")
+        kind = type(n).__qualname__
+        hint = ": count whole units, such as cents, or read and write the value in `update` or `transact`"
+        raise TypeError(f"add takes an int or a float, not {kind}{hint if kind == 'Decimal' else ''}")
     return n
 
 

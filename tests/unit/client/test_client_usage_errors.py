@@ -9,6 +9,7 @@ import datetime
 import logging
 import re
 from collections.abc import Awaitable, Callable, Iterator
+from decimal import Decimal
 from typing import Any
 
 import pytest
@@ -180,14 +181,12 @@ rc: Any = raftcoord  # these calls deliberately fail type checking
         (lambda c: rc.Queue("q", client=c).put_many(5), "iterable of values, .* single int; use `put`"),
         (lambda c: rc.aio.Queue("q", c.aio), "maxsize must be an int; pass the client as client="),
         (
-            lambda c: rc.Semaphore("s", 5, c),
-            r"not str: the name is the second argument, as in Semaphore\(5, 's'\)",
+            lambda c: rc.Semaphore("s", client=c),
+            r"not str: pass a number and a name, as in Semaphore\(5, 's'\)",
         ),
-        (lambda c: rc.Latch("s", 5, c), r"not str: the name is the second argument, as in Latch\(5, 's'\)"),
-        (
-            lambda c: rc.Barrier("s", 5, c),
-            r"not str: the name is the second argument, as in Barrier\(5, 's'\)",
-        ),
+        (lambda c: rc.Latch("s", "5", c), r"not str: pass a number and a name, as in Latch\(5, 's'\)"),
+        (lambda c: rc.Barrier("5", 7, c), "parties must be an int, not str$"),
+        (lambda c: rc.Variable("v", c).add(Decimal(1)), "not Decimal: count whole units, such as cents"),
         (
             lambda c: rc.Queue("q", client=c).put_nowait(5),
             r"no attribute 'put_nowait': use `put\(value, timeout=0\)`",
@@ -227,6 +226,16 @@ def test_what_people_type_first_is_told_as_it_is_called_here(
 ) -> None:
     with pytest.raises((TypeError, ValueError, AttributeError), match=text):
         call(offline_client)
+
+
+@pytest.mark.parametrize(
+    ("kind", "option"), [("Semaphore", "max_leases"), ("Barrier", "parties"), ("Latch", "count")]
+)
+def test_the_name_may_come_before_the_count(offline_client: raftcoord.Client, kind: str, option: str) -> None:
+    make = getattr(raftcoord.aio, kind)
+    for arguments, name in ((5, "s"), "s"), (("s", 5), "s"), ((5, 7), 7):
+        made = make(*arguments, offline_client.aio)
+        assert (made.name, made._options()[option]) == (name, 5)
 
 
 def test_objects_can_be_copied_and_asked_for_what_they_lack(offline_client: raftcoord.Client) -> None:
