@@ -41,6 +41,7 @@ class LossyBalancer(ThreadingHTTPServer):
 
     Attributes:
         lose_next: the routes whose next successful response is lost.
+        lost_keys: the idempotency keys of the lost responses, until a retry with that key arrives.
         forwards_keys: False removes the idempotency keys.
         errors: the error codes that callers have received.
     """
@@ -50,7 +51,11 @@ class LossyBalancer(ThreadingHTTPServer):
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.gateways = gateways
         self.turns = itertools.cycle(gateways)
-        self.lose_next, self.forwards_keys, self.errors = set(), True, []
+        self.lose_next, self.lost_keys = set(), set()
+        self.forwards_keys, self.errors = True, []
+
+    def is_every_loss_retried(self):
+        return eventually(lambda: not self.lose_next and not self.lost_keys)
 
 
 class Forwarder(BaseHTTPRequestHandler):
@@ -58,6 +63,7 @@ class Forwarder(BaseHTTPRequestHandler):
         balancer, route = self.server, self.path.removeprefix("/v1/")
         body = self.rfile.read(int(self.headers["Content-Length"]))
         key = self.headers["Idempotency-Key"] if balancer.forwards_keys else None
+        balancer.lost_keys.discard(key)
         headers = {"Authorization": self.headers["Authorization"]}
         try:
             reply = next(balancer.turns).post(route, body, key=key, headers=headers)
@@ -65,6 +71,7 @@ class Forwarder(BaseHTTPRequestHandler):
         except (OSError, HTTPException):
             status, data = 502, b"Bad Gateway"
         if status == 200 and route in balancer.lose_next:
+            balancer.lost_keys.add(key or "no key")
             balancer.lose_next.discard(route)
             return
         if status not in (200, 502):
@@ -203,7 +210,7 @@ def test_go_workers_finish_each_job_once_through_faults(worker, balancer, cluste
     kill_gateway_and_leader(balancer, cluster)
     Queue("jobs").put_many(jobs[30:])
     assert results(len(jobs)) == [job.upper() for job in jobs]
-    assert not balancer.lose_next
+    assert balancer.is_every_loss_retried()
     assert [each.poll() for each in workers] == [None, None]
 
 
@@ -213,7 +220,7 @@ def test_a_go_worker_renews_its_claim(worker, balancer, start):
     Queue("jobs").put("slow")
     start(balancer.url, worker, f"-job-time={LONGER_THAN_TTL_S}s")
     assert results(1) == ["SLOW"]
-    assert not balancer.lose_next
+    assert balancer.is_every_loss_retried()
     assert "lease_lost" not in balancer.errors
 
 
@@ -238,7 +245,7 @@ def test_node_keeps_its_lock_through_faults(balancer, cluster, start, tmp_path):
         assert lock.fence > fence
     assert node.wait(TIMEOUT_S) == 0
     assert (tmp_path / f"report-{fence}.txt").read_text() == "report 1\n"
-    assert not balancer.lose_next
+    assert balancer.is_every_loss_retried()
 
 
 @needs("node")
