@@ -292,7 +292,8 @@ def _amplification(sizes: Sizes, folder: Path) -> Rows:
     """Measure whole snapshot cycles. Every replica writes the same, so one is enough."""
     with LocalCluster(1, folder) as local, Client(local.address, timeout=TIMEOUT_S) as client:
         _fill_megabytes(local.address, sizes.store_mb)
-        take_snapshot(local.address)
+        for _ in range(2):  # the first request may join a snapshot that started during the fill
+            take_snapshot(local.address)
         pid = local.pid(0)
         assert pid is not None
 

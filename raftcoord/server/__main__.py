@@ -52,7 +52,9 @@ _OUT_OF_MEMORY_MESSAGE: Final = (
 )
 # Most of a replica's objects are long-lived. With Python's default thresholds, the garbage collector would
 # traverse them repeatedly and block the event loop. Reference counting frees nearly all short-lived objects.
-GC_THRESHOLDS: Final = (20_000, 50, 1000)
+# A collection of the middle generation traverses about the product of the first two numbers in one step, at
+# up to 0.3 µs per object.
+GC_THRESHOLDS: Final = (20_000, 3, 12_500)
 
 
 class ExitCode(IntEnum):
