@@ -20,7 +20,7 @@ import sys
 import tempfile
 import urllib.request
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
@@ -36,7 +36,7 @@ from benchmarks.systems.system import System
 from raftcoord import Admin, Client, Queue
 
 SECTIONS: Final = ("http", "http-cpu")
-CONNECTIONS: Final = (100, 1)
+CONNECTIONS: Final = 100
 CALLERS: Final = 16
 CALLS_PER_CALLER: Final = 100
 WARM_UP_S: Final = 0.5
@@ -67,33 +67,42 @@ def _gateway(address: str, folder: Path) -> Iterator[Servers]:
         yield gateway
 
 
-def _load(url: str, body: dict[str, str], connections: int, seconds: float) -> Load:
-    data = json.dumps(body).encode()
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, data) as response:
-        response.read()  # raises unless the request is valid
-    with tempfile.TemporaryDirectory(prefix="h2load-") as folder:
-        Path(folder, "body").write_bytes(data)
-        options = "--h1", "--header=content-type: application/json"
-        process = h2load.start(url, Path(folder), connections, WARM_UP_S, seconds, options)
-        return h2load.finish(process, Path(folder), WARM_UP_S, seconds, response_bytes=0)
+def _load(urls: Sequence[str], body: dict[str, str], connections: int, seconds: float) -> Load:
+    """Run one `h2load` per URL, and divide the connections among them."""
+    data, options = json.dumps(body).encode(), ("--h1", "--header=content-type: application/json")
+    with contextlib.ExitStack() as stack:
+        folders = [Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="h2load-"))) for _ in urls]
+        for url, folder in zip(urls, folders, strict=True):
+            urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, data).close()  # warms up
+            (folder / "body").write_bytes(data)
+        running = [
+            (h2load.start(url, folder, connections // len(urls), WARM_UP_S, seconds, options), folder)
+            for url, folder in zip(urls, folders, strict=True)
+        ]
+        return Load.joined([h2load.finish(*each, WARM_UP_S, seconds, response_bytes=0) for each in running])
+
+
+def _round(system: System, seconds: float, folder: Path) -> Iterator[tuple[str, str, float]]:
+    """Yield the name, unit and value of each figure."""
+    with contextlib.ExitStack() as stack:
+        address = stack.enter_context(system.start(folder)).address
+        hosts = [address.partition(",")[0]] * 2
+        if system.name == OWN:
+            hosts = [stack.enter_context(_gateway(address, folder)).address for _ in hosts]
+        for title, (path, body) in _REQUESTS[system.name].items():
+            urls = [f"http://{host}{path}" for host in hosts]
+            one, two = (_load(urls[:count], body, CONNECTIONS, seconds) for count in (1, 2))
+            yield f"{title}, {CONNECTIONS} connections", "/s", one.per_second
+            yield f"{title}, {CONNECTIONS} connections, p99", "ms", one.p99_ms
+            yield f"{title}, {CONNECTIONS} connections, two gateways", "/s", two.per_second
+            yield f"{title}, 1 connection, median", "ms", _load(urls[:1], body, 1, seconds / 2).median_ms
 
 
 def _throughput(systems: Iterable[System], rounds: int, seconds: float, folder: Path) -> Iterator[Figure]:
     results: dict[tuple[str, str], dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     for _, system in itertools.product(range(rounds), [each for each in systems if each.name in _REQUESTS]):
-        with contextlib.ExitStack() as stack:
-            address = stack.enter_context(system.start(folder)).address
-            if system.name == OWN:
-                address = stack.enter_context(_gateway(address, folder)).address
-            for (title, (path, body)), count in itertools.product(
-                _REQUESTS[system.name].items(), CONNECTIONS
-            ):
-                load = _load(f"http://{address.partition(',')[0]}{path}", body, count, seconds)
-                if count == 1:
-                    results[f"{title}, 1 connection, median", "ms"][system.name].append(load.median_ms)
-                else:
-                    results[f"{title}, {count} connections", "/s"][system.name].append(load.per_second)
-                    results[f"{title}, {count} connections, p99", "ms"][system.name].append(load.p99_ms)
+        for name, unit, value in _round(system, seconds, folder):
+            results[name, unit][system.name].append(value)
     for (name, unit), values in results.items():
         others = {other: Series(values=tuple(values[other])) for other in values if other != OWN}
         yield Figure(name=name, unit=unit, section="http", values=tuple(values[OWN]), others=others)
