@@ -66,11 +66,7 @@ class NoFencing(KeyedQueue):
 
 
 def is_drained():
-    try:
-        Queue(NAME).join(timeout=0.5)
-    except CallTimeout:
-        return False
-    return True
+    return not Queue(NAME).unfinished()
 
 
 def leftovers():
