@@ -103,8 +103,9 @@ def _needs_seed_runs(item: pytest.Item) -> bool:
 def pytest_runtest_setup(item: Any) -> None:
     """Skip fixture setup for a simulated test; the test interpreters set up its fixtures for each run."""
     if _needs_seed_runs(item):
-        item.fixturenames = [_CHAOS]
-        item.funcargs[_CHAOS] = None
+        # Keep the former name, which selects the behavior of earlier releases.
+        item.fixturenames = [name for name in (_CHAOS, "raftcoord_accidents") if name in item.fixturenames]
+        item.funcargs.update(dict.fromkeys(item.fixturenames))
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -41,6 +41,11 @@ def test_passes(raftcoord_chaos: Any) -> None:
     raftcoord_chaos.run(lambda: Variable("n").set(1), kinds=["kill"])
 
 
+def test_records_its_seed(raftcoord_accidents: Any) -> None:
+    with open(os.environ["SEEDS"], "a") as file:
+        print(raftcoord_accidents.seed, file=file)
+
+
 @pytest.mark.raftcoord_seeds(1)
 def test_something_real_decides(raftcoord_chaos: Any) -> None:
     with open("/proc/self/stat" if os.path.exists("/proc/self/stat") else __file__) as file:

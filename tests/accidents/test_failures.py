@@ -45,6 +45,12 @@ def test_random_seeds_inject_faults_into_a_short_test() -> None:
     assert int(found[1]) > 12
 
 
+def test_the_former_name_replays_a_seed_in_one_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SEEDS", str(tmp_path / "seeds"))
+    fail("test_records_its_seed", "--raftcoord-seed", "17", code=0)
+    assert (tmp_path / "seeds").read_text() == "17\n"
+
+
 def test_an_abridged_trace_keeps_its_start() -> None:
     events = [TimelineEvent(number, "worker", "set", is_fault=number == 50) for number in range(100)]
     assert list(abridge(events))[:11] == [*map(str, events[:10]), f"{'…':>9}"]
