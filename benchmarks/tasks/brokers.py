@@ -54,6 +54,9 @@ class Program:
                 self._command, stdout=log, stderr=log, cwd=ROOT, env=self._environment, start_new_session=True
             )
 
+    def last_log_line(self) -> str:
+        return self._log.read_text("utf-8", errors="replace").rstrip().rpartition("\n")[2]
+
     def kill(self) -> None:
         """Kill the whole process group, as a machine crash would."""
         with contextlib.suppress(ProcessLookupError):

@@ -232,8 +232,12 @@ def _inject_faults(
         else:
             disrupt(fault, rng.uniform(0, 2 * plan.session_ttl_s), rng, cluster)
         injected[fault] += 1
-        if any(worker.process.poll() is not None for worker in workers):
-            raise RuntimeError(f"a worker has exited; the last fault was: {fault}")
+        for worker in [worker for worker in workers if worker.process.poll() is not None]:
+            # With any broker, Celery exits if a pool process is killed while the worker is still starting.
+            if not worker.last_log_line().endswith("Could not start worker processes"):
+                raise RuntimeError(f"a worker has exited; the last fault was: {fault}")
+            worker.kill()
+            worker.start()
     return injected
 
 
