@@ -41,7 +41,7 @@ READY_WAIT_S: Final = 30.0
 POLL_INTERVAL_S: Final = 0.02
 OBSERVE_TIMEOUT_S: Final = 0.5
 LOG_TAIL_LINES: Final = 15
-_RESERVED_SETTINGS: Final = frozenset(
+_OWN_SETTINGS: Final = frozenset(
     {"name", "data_dir", "listen", "advertise", "peers", "peer_listen", "secret"}
 )
 
@@ -87,7 +87,7 @@ class LocalCluster:
         _reject_on_windows()
         if not 1 <= replicas <= REPLICAS_MAX:
             raise ValueError(f"replicas must be between 1 and {REPLICAS_MAX}, not {replicas}")
-        if reserved := _RESERVED_SETTINGS & options.keys():
+        if reserved := _OWN_SETTINGS & options.keys():
             raise TypeError(f"cannot set {', '.join(sorted(reserved))}: managed by LocalCluster")
         self._count = replicas
         self._closed = False
