@@ -54,7 +54,7 @@ _OUT_OF_MEMORY_MESSAGE: Final = (
 # traverse them repeatedly and block the event loop. Reference counting frees nearly all short-lived objects.
 # A collection of the middle generation traverses about the product of the first two numbers in one step, at
 # up to 0.3 µs per object.
-GC_THRESHOLDS: Final = (20_000, 3, 12_500)
+GC_THRESHOLDS: Final = (10_000, 2, 33_000)
 
 
 class ExitCode(IntEnum):
