@@ -2,7 +2,7 @@
 
 A plain dict rehashes every entry when it grows, which takes as long as an election timeout at 3 million keys.
 Here new keys go into a short dict, the *tail*. A full tail is sealed into a *chunk*, which can only shrink.
-Hash *shards* map each sealed key to its chunk. Up to `UNSHARDED_KEYS_MAX` keys, nothing is sealed, and a
+Hash *shards* map each sealed key to its chunk's id. Up to `UNSHARDED_KEYS_MAX` keys, nothing is sealed, and a
 lookup is as fast as in a dict.
 
 Invariants:
@@ -10,6 +10,7 @@ Invariants:
   2. A step touches a bounded number of chunks and shards. Shards have unequal sizes, so that they do not all
      resize at the same time.
   3. A chunk is saved for its frozen view before it changes.
+  4. Shards hold only bytes and integers, so the garbage collector does not traverse them.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class ShardedDict(Mapping[bytes, _V]):
     def __init__(self) -> None:
         self._tail: dict[bytes, _V] = {}
         self._chunks: dict[int, dict[bytes, _V]] = {}  # by `id`, oldest first
-        self._shards: tuple[dict[bytes, dict[bytes, _V]], ...] = ()  # by bucket
+        self._shards: tuple[dict[bytes, int], ...] = ()  # by bucket
         self._frozen: dict[int, _FrozenValues] = {}  # the views of unchanged chunks, by the chunk's `id`
         self._sealed_count = 0
         self._bind_get()
@@ -77,10 +78,11 @@ class ShardedDict(Mapping[bytes, _V]):
 
     def _bind_get(self) -> None:
         """Choose the fastest `get` for the current layout, because nearly every command calls it."""
-        shards, tail = self._shards, self._tail
+        shards, chunks, tail = self._shards, self._chunks, self._tail
 
         def get(key: bytes, default: Any = None) -> Any:
-            return shards[crc32(key) & BUCKET_MASK].get(key, tail).get(key, default)
+            chunk_id = shards[crc32(key) & BUCKET_MASK].get(key)
+            return (tail if chunk_id is None else chunks[chunk_id]).get(key, default)
 
         chosen: Callable[..., Any] = get if shards else tail.get
         self.get = chosen  # type: ignore[method-assign]
@@ -95,8 +97,9 @@ class ShardedDict(Mapping[bytes, _V]):
         return key in self._tail
 
     def __getitem__(self, key: bytes) -> _V:
-        shards, tail = self._shards, self._tail
-        return (shards[crc32(key) & BUCKET_MASK].get(key, tail) if shards else tail)[key]
+        shards = self._shards
+        chunk_id = shards[crc32(key) & BUCKET_MASK].get(key) if shards else None
+        return (self._tail if chunk_id is None else self._chunks[chunk_id])[key]
 
     def __iter__(self) -> Iterator[bytes]:
         return chain(*self._chunks.values(), self._tail)
@@ -105,10 +108,9 @@ class ShardedDict(Mapping[bytes, _V]):
         """Set the value of a key, and return whether the key is new."""
         tail = self._tail
         if self._shards:
-            chunk = self._shards[crc32(key) & BUCKET_MASK].get(key)
-            if chunk is not None:
-                self._before_change(chunk)
-                chunk[key] = value
+            chunk_id = self._shards[crc32(key) & BUCKET_MASK].get(key)
+            if chunk_id is not None:
+                self._writable_chunk(chunk_id)[key] = value
                 return False
         is_new = key not in tail
         tail[key] = value
@@ -116,15 +118,22 @@ class ShardedDict(Mapping[bytes, _V]):
             self._seal()
         return is_new
 
+    def extend(self, entries: dict[bytes, _V]) -> None:
+        """Append entries whose keys are all new. This is much faster than a `put` for each."""
+        self._tail.update(entries)
+        if len(self._tail) >= (CHUNK_KEYS_MAX if self._shards else UNSHARDED_KEYS_MAX):
+            self._seal()
+
     def _seal(self) -> None:
         if not self._shards:
             self._shards = make_shards()
             self._bind_get()
         shards, entries = self._shards, iter(self._tail.items())
         while chunk := dict(islice(entries, CHUNK_KEYS_MAX)):
-            self._chunks[id(chunk)] = chunk
+            chunk_id = id(chunk)
+            self._chunks[chunk_id] = chunk
             for key in chunk:
-                shards[crc32(key) & BUCKET_MASK][key] = chunk
+                shards[crc32(key) & BUCKET_MASK][key] = chunk_id
         self._sealed_count += len(self._tail)
         self._tail.clear()
 
@@ -132,8 +141,7 @@ class ShardedDict(Mapping[bytes, _V]):
         """Remove a key and return its value. Raises KeyError if it is absent."""
         if not self._shards or key in self._tail:
             return self._tail.pop(key)
-        chunk = self._shards[crc32(key) & BUCKET_MASK].pop(key)
-        self._before_change(chunk)
+        chunk = self._writable_chunk(self._shards[crc32(key) & BUCKET_MASK].pop(key))
         value = chunk.pop(key)
         self._sealed_count -= 1
         if not chunk:
@@ -147,10 +155,11 @@ class ShardedDict(Mapping[bytes, _V]):
             chunk.update(entries)
         return value
 
-    def _before_change(self, chunk: dict[bytes, _V]) -> None:
-        frozen = self._frozen.pop(id(chunk), None)
+    def _writable_chunk(self, chunk_id: int) -> dict[bytes, _V]:
+        frozen = self._frozen.pop(chunk_id, None)
         if frozen is not None:
             frozen.save()
+        return self._chunks[chunk_id]
 
     def frozen_values(self) -> list[Part]:
         """Return the values in order, as parts that later changes do not affect."""

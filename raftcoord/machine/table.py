@@ -9,6 +9,7 @@ Invariants:
   3. Every replica keeps the index current, so a listing is fast right after a failover. Only the latest
      `NEW_NAMES_MAX` names wait, because most locks are deleted while still new.
   4. Names from a snapshot go to a backlog that is indexed in the background, so they do not delay startup.
+     So do the names that are created before that indexing starts, which is after the log has been replayed.
 """
 
 from __future__ import annotations
@@ -29,12 +30,13 @@ _Object = TypeVar("_Object")
 class Table(ShardedDict[_Object]):
     """Objects by packed name. Modify it only with `table[name] = …`, `del table[name]`, `pop` and `load`."""
 
-    __slots__ = ("_backlog", "_new", "_sorted_by_length")
+    __slots__ = ("_backlog", "_is_deferring", "_new", "_sorted_by_length")
 
     def __init__(self) -> None:
         super().__init__()
         self._new: set[bytes] = set()
         self._backlog: list[bytes] = []  # may include deleted or re-created names
+        self._is_deferring = False  # invariant 4
         self._sorted_by_length: dict[int, SortedList[bytes]] = {}
 
     def __setitem__(self, name: bytes, item: _Object) -> None:
@@ -43,10 +45,11 @@ class Table(ShardedDict[_Object]):
             if len(self._new) > NEW_NAMES_MAX:
                 self._index_new_names()
 
-    def load(self, name: bytes, item: _Object) -> None:
-        """Insert an object from a snapshot, and leave its name to `index_backlog`."""
-        self.put(name, item)
-        self._backlog.append(name)
+    def load(self, objects: dict[bytes, _Object]) -> None:
+        """Append objects from a snapshot, and leave their names to `index_backlog`."""
+        self.extend(objects)
+        self._backlog += objects
+        self._is_deferring = True
 
     def pop(self, name: bytes) -> _Object:
         if name in self._new:
@@ -68,11 +71,15 @@ class Table(ShardedDict[_Object]):
             runs[length].update(group)
 
     def _index_new_names(self) -> None:
-        self._index(self._new)
+        if self._is_deferring:
+            self._backlog += self._new
+        else:
+            self._index(self._new)
         self._new.clear()
 
     def index_backlog(self) -> bool:
         """Index up to `SORTED_AT_ONCE_MAX` names from the backlog. Return False if it was already empty."""
+        self._is_deferring = False
         names = self._backlog[-SORTED_AT_ONCE_MAX:]
         del self._backlog[-SORTED_AT_ONCE_MAX:]
         self._index(name for name in names if name in self and name not in self._new)

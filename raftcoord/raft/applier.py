@@ -41,6 +41,7 @@ class Applier:
         self._state_machine = state_machine
         self._clock = clock
         self._compaction = compaction
+        self._last_index_at_startup = journal.last_index
         self.proposed: dict[int, tuple[int, object]] = {}
 
     def __repr__(self) -> str:
@@ -53,6 +54,11 @@ class Applier:
     def is_at_rest(self) -> bool:
         """Whether every committed entry is applied and no proposal is pending."""
         return not self.proposed and self._journal.applied_index == self._journal.commit_index
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether entries that were in the log at startup, and still are, have yet to be applied."""
+        return self._journal.applied_index < min(self._journal.last_index, self._last_index_at_startup)
 
     def apply_slice(self) -> list[tuple[Any, object]]:
         """Apply entries until the commit index or the end of the time slice is reached.

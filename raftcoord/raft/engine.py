@@ -556,6 +556,10 @@ class RaftEngine:
         return self._running and not self._core.is_leader and self._elections.lag_entries > 0
 
     @property
+    def is_replaying(self) -> bool:
+        return self._running and self._applier.is_replaying
+
+    @property
     def staleness_s(self) -> float | None:
         return self._elections.staleness_s if self._running else None
 

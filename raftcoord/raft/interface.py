@@ -340,6 +340,10 @@ class Engine(Protocol):
         """Whether this replica has yet to apply entries that its leader had committed a second ago."""
 
     @property
+    def is_replaying(self) -> bool:
+        """Whether entries that were in the log at startup have yet to be applied."""
+
+    @property
     def staleness_s(self) -> float | None:
         """An approximate upper bound on the age of the applied state; None if there is no known bound."""
 

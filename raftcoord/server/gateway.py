@@ -378,7 +378,8 @@ class Gateway:
         if self.connections.shared.unflushed:
             self.connections.flush()
         if events.needs_housekeeping:
-            self._machine.index_names()
+            if not self._engine.is_replaying:  # after a restart, serving comes before listings
+                self._machine.index_names()
             self.quota.poll()
             self._timekeeper.poll()
             if self.monitor.poll():

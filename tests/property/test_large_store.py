@@ -62,6 +62,11 @@ def test_a_sharded_dict_behaves_like_a_dict(seed: int, monkeypatch: pytest.Monke
             with pytest.raises(KeyError):
                 sharded.pop(key)
         assert (len(sharded), list(sharded.items())) == (len(model), list(model.items()))
+        if rng.random() < 0.05:
+            entries = {b"%d" % number: step for number in rng.sample(range(25), 6)}
+            entries = {new: value for new, value in entries.items() if new not in model}
+            sharded.extend(entries)
+            model.update(entries)
         if rng.random() < 0.1:
             views.append((FrozenList(sharded.frozen_values()), list(model.values())))
     for view, expected in views:
@@ -104,6 +109,7 @@ def test_no_dict_holds_a_large_share_of_the_keys() -> None:
     assert max(map(len, [sharded._tail, *sharded._chunks.values()])) <= sharded_dict.CHUNK_KEYS_MAX
     assert max(map(len, [*sharded._shards, *deadlines._shards])) < count / 100
     assert len(sharded) == deadlines.count == count
+    assert not any(map(gc.is_tracked, sharded._shards))
 
 
 def test_no_dict_holds_a_large_share_of_the_deduplication_keys(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -378,26 +378,28 @@ class Variables(ObjectKind[Variable]):
         self.recent.reset(self.context.number)
 
     def load(self, stored: Iterable[list[Any]]) -> None:
-        """Load variables from a snapshot, with a fast path for plain values, of which there can be
-        millions.
-        """
-        load = self.table.load
+        """Load variables from a snapshot. Plain values, of which there can be millions, load in bulk."""
         mark = self.context.cow.generation
+        plain: dict[bytes, Variable] = {}
         loaded_bytes = 0
         for fields in stored:
             name, value, revision, waiters, deadline_ms, owner = fields
             if value is None or waiters or deadline_ms or owner:
+                if plain:  # the table must keep the snapshot's order
+                    self.table.load(plain)
+                    plain = {}
                 self.context.load(self.decode, (fields,))
                 continue
             size_bytes = OBJECT_BYTES + len(name) + len(value)
-            load(name, Variable(name, mark, value, revision, 0, 0, None, size_bytes))
+            plain[name] = Variable(name, mark, value, revision, 0, 0, None, size_bytes)
             loaded_bytes += size_bytes
+        self.table.load(plain)
         self.context.store_bytes += loaded_bytes
 
     def decode(self, fields: list[Any]) -> Variable:
         name, value, revision, waiters, deadline_ms, owner = fields
         variable = Variable(name, self.context.cow.generation, value, revision, deadline_ms, owner)
-        self.table.load(name, variable)
+        self.table.load({name: variable})
         if deadline_ms:
             self.context.deadlines.set(self, name, deadline_ms, revision)
         if owner:

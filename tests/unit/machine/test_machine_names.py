@@ -174,6 +174,18 @@ def test_restored_names_are_indexed_without_a_listing(monkeypatch: pytest.Monkey
     assert [unpack_value(name) for name, *_ in entries] == [f"v{number}" for number in range(1, 8)]
 
 
+def test_replayed_names_are_indexed_later_and_new_ones_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(table, "NEW_NAMES_MAX", 0)
+    names: Table[int] = Table()
+    names.load({b"a": 1, b"b": 2})
+    names[b"c"], names[b"d"] = 3, 4
+    del names[b"d"]
+    assert not names._sorted_by_length
+    assert names.index_backlog()
+    names[b"e"] = 5
+    assert list(names._sorted_by_length[1]) == list(names) == [b"a", b"b", b"c", b"e"]
+
+
 def test_new_names_are_indexed_without_a_listing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(table, "NEW_NAMES_MAX", 3)
     monkeypatch.setattr(table, "SORTED_AT_ONCE_MAX", 3)

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
-from autojump_loop import let_pass
-from server_harness import VALUE, RawClient
+from autojump_loop import LoopClock, let_pass, until
+from server_harness import VALUE, RawClient, serving
 
 from raftcoord.machine import table
 from raftcoord.objects.store.operations import List
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.values import pack_name
+from raftcoord.raft import applier
+from raftcoord.runtime import Runtime
 from raftcoord.server.replica import ReplicaServer
 
 
@@ -24,3 +28,18 @@ async def test_the_first_listing_after_a_restore_needs_no_retry(
     await let_pass(6 * server.config.heartbeat_ms / 1000)
     _, _, (_, _, entries) = await client.ask([6, 5, List(None, "", None, "", 100, False)])
     assert len(entries) == 5
+
+
+async def test_indexing_waits_until_the_log_is_replayed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving(tmp_path) as server:
+        client = await RawClient.with_session(server)
+        await client.ask([1, 0, variable.Set(pack_name("v"), VALUE)])
+    monkeypatch.setattr(applier, "SLICE_S", -1)  # one entry per turn
+    again, calls = ReplicaServer(server.config, Runtime(clock=LoopClock())), []
+    monkeypatch.setattr(again._machine, "index_names", lambda: calls.append(again._machine.counts()))
+    await again.start()
+    await until(lambda: len(calls) > 3)
+    await again.stop()
+    assert [counts["variables"] for counts in calls] == [1] * len(calls)
