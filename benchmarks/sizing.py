@@ -41,6 +41,9 @@ KINDS: Final[dict[str, Write]] = {
         aio.Queue("jobs", client=client), SMALL, delay="1h", key=name, once_for="1h"
     ),
     "queue with one item": lambda client, writes, name: writes.put(aio.Queue(name, client=client), SMALL),
+    "topic with one message": lambda client, writes, name: writes.publish(
+        aio.Pub(name, client=client), SMALL
+    ),
     "retained topic message": lambda client, writes, _: writes.publish(
         aio.Pub("events", client=client, retention_count=1_000_000, retention_bytes=2**30), SMALL
     ),

@@ -62,7 +62,7 @@ from raftcoord.protocol.sessions import (
 from raftcoord.protocol.tokens import ANONYMOUS
 from raftcoord.protocol.versions import (
     BATCHED_CLEANUP_SINCE,
-    DEADLINE_QUOTA_SINCE,
+    OVERHEAD_QUOTA_SINCE,
     READER_QUOTA_SINCE,
     THIS_RELEASE,
     Release,
@@ -129,6 +129,7 @@ class Machine:
             context, self.release, run=lambda: self.run_id, freeze=self.begin_snapshot
         )
         self._kinds = tuple(kind(context) for kind in self._kind_classes)
+        self._kinds_with_overhead = tuple(kind for kind in self._kinds if kind.overhead_bytes)
         self._session_cleanup = SessionCleanup(context, self._kinds)
         self.tokens = Tokens(context, self._end_sessions_of)
         self._parts = context, self.tokens, *self._kinds
@@ -214,9 +215,12 @@ class Machine:
     def quota_used_bytes_at(self, version: int) -> int:
         """Return the bytes that would count against the quota at this cluster version."""
         context = self._context
-        deadline_count = context.deadlines.count + context.delays.count
-        deadline_bytes = DEADLINE_BYTES * deadline_count if version >= DEADLINE_QUOTA_SINCE else 0
-        return max(0, context.store_bytes - context.reader_quota.held_bytes) + deadline_bytes
+        used_bytes = max(0, context.store_bytes - context.reader_quota.held_bytes)
+        if version >= OVERHEAD_QUOTA_SINCE:
+            used_bytes += DEADLINE_BYTES * (context.deadlines.count + context.delays.count)
+            for kind in self._kinds_with_overhead:
+                used_bytes += kind.overhead_bytes * kind.count_with_overhead()
+        return used_bytes
 
     @property
     def backup_ms(self) -> int | None:

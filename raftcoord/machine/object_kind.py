@@ -81,11 +81,13 @@ class ObjectKind(ABC, Generic[_Object]):
         tag: the kind's name in snapshots and counts.
         has_objects: False for a kind that has only operations.
         wakes_all_waiters: whether one change in a transaction can wake all of an object's waiters.
+        overhead_bytes: the memory of an empty object beyond `OBJECT_BYTES`, which only the quota counts.
     """
 
     tag: ClassVar[str]
     has_objects: ClassVar[bool] = True
     wakes_all_waiters: ClassVar[bool] = False
+    overhead_bytes: ClassVar[int] = 0
 
     def __init__(self, context: Context) -> None:
         self.context = context
@@ -153,11 +155,15 @@ class ObjectKind(ABC, Generic[_Object]):
     @property
     def is_full(self) -> bool:
         """Whether the table has reached its limit."""
-        return not self.has_room_for(1)
+        return len(self.table) >= OBJECTS_PER_KIND_MAX
 
     def has_room_for(self, count: int) -> bool:
         """Whether `count` more objects can be created."""
         return len(self.table) + count <= OBJECTS_PER_KIND_MAX
+
+    def count_with_overhead(self) -> int:
+        """Return how many objects cost `overhead_bytes`. A read-only client must not be able to add one."""
+        return len(self.table)
 
     def view(self, name: bytes) -> ObjectView | None:
         """Summarize an object for listings. None means that it is only a placeholder for waiters."""

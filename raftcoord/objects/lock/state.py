@@ -106,6 +106,7 @@ class Locks(ObjectKind[Any]):
     """The tables of locks, grants and requests, and their operation handlers."""
 
     tag = "locks"
+    overhead_bytes = 384
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)

@@ -90,6 +90,7 @@ class Queues(ObjectKind[Queue]):
     """The object kind that stores all queues and applies their operations."""
 
     tag = "queues"
+    overhead_bytes = 896
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)

@@ -56,6 +56,7 @@ class Semaphores(ObjectKind[Semaphore]):
     """The table of semaphores, and their operation handlers."""
 
     tag = "semaphores"
+    overhead_bytes = 384
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)

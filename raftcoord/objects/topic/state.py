@@ -42,6 +42,8 @@ READ_BYTES_MAX: Final = 1024 * 1024
 _CACHED_MESSAGES_MAX: Final = LARGE_ANSWER_BYTES // SLOT_BYTES  # a result with more messages is not cached
 _GAP_BYTES: Final = 3 * SLOT_BYTES  # a pair of offsets
 _MESSAGE_BYTES: Final = 2 * SLOT_BYTES  # overhead per message: slots for its value and timestamp
+# Shared by all topics before their first publish, because even an empty deque takes 760 bytes.
+_NO_MESSAGES: Final[deque[Any]] = deque(maxlen=0)
 
 
 class Topic(Struct, eq=False):
@@ -60,8 +62,8 @@ class Topic(Struct, eq=False):
     count_max: int = 0
     bytes_max: int = 0
     age_ms_max: int = 0
-    values: deque[bytes] = field(default_factory=deque)
-    stamps: deque[int] = field(default_factory=deque)  # the cluster time of each publish
+    values: deque[bytes] = _NO_MESSAGES
+    stamps: deque[int] = _NO_MESSAGES  # the cluster time of each publish
     message_bytes: int = 0
     gaps: list[tuple[int, int]] = []
     waiters: Waiters = field(default_factory=OrderedDict)
@@ -168,9 +170,11 @@ class Topics(ObjectKind[Topic]):
 
     tag = "topics"
     wakes_all_waiters = True
+    overhead_bytes = 1792
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
+        self._started_count = 0  # topics with a first offset; the others only have waiting readers
         self.on(Publish, self._publish)
         self.on(Read, self._read)
         self.on(Delete, self._delete)
@@ -187,6 +191,8 @@ class Topics(ObjectKind[Topic]):
             return TOO_MANY_OBJECTS
         if not topic.start:
             topic.start = topic.next_offset = self.context.next_number()
+            topic.values, topic.stamps = deque(), deque()
+            self._started_count += 1
         offset, stored_bytes = topic.next_offset, topic.stored_bytes
         topic.count_max, topic.bytes_max = operation.count_max, operation.bytes_max
         topic.age_ms_max = operation.age_ms_max
@@ -240,6 +246,7 @@ class Topics(ObjectKind[Topic]):
             return OK, False
         self.context.touch(topic)
         self.drop(name)
+        self._started_count -= topic.start > 0
         self.context.deadlines.clear(self, name)
         self.context.number = max(self.context.number, topic.next_offset)
         self.context.applied.changed.append(name)
@@ -276,6 +283,9 @@ class Topics(ObjectKind[Topic]):
         if topic is None:
             return OK, [0, 0, 0]
         return OK, [topic.first_offset, topic.next_offset, topic.message_bytes]
+
+    def count_with_overhead(self) -> int:
+        return self._started_count
 
     def view(self, name: bytes) -> ObjectView | None:
         topic = self.table[name]
@@ -315,8 +325,9 @@ class Topics(ObjectKind[Topic]):
         mark = self.context.cow.generation
         topic = Topic(name, mark, start, next_offset, count_max, bytes_max, age_ms_max)
         self.table[name] = topic
-        topic.values.extend(values)
-        topic.stamps.extend(stamps)
+        if start:
+            topic.values, topic.stamps = deque(values), deque(stamps)
+            self._started_count += 1
         topic.message_bytes = sum(map(len, values))
         topic.gaps = [(first, end) for first, end in gaps[0]] if gaps else []
         self._set_deadline(topic)

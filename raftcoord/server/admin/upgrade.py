@@ -70,9 +70,10 @@ class Upgrades:
         before = fullness_of(machine.quota_used_bytes, bytes_max, machine.quota_state)
         if fullness_of(used_bytes, bytes_max, machine.quota_state) > before:
             raise RequestImpossible(
-                f"the cluster stays at version {machine.version}: version {version} also counts the memory "
-                f"that TTLs use, so the store would be over quota with {used_bytes:,} B of {bytes_max:,} B; "
-                f"delete data or raise `limits.store_bytes_max`, {RETRY_HINT}"
+                f"the cluster stays at version {machine.version}: version {version} counts more memory for "
+                "TTLs, queues, topics, locks and semaphores, so the store would be over quota with "
+                f"{used_bytes:,} B of {bytes_max:,} B; delete data or raise `limits.store_bytes_max`, "
+                f"{RETRY_HINT}"
             )
 
 

@@ -16,9 +16,16 @@ from machine_harness import Harness, by_leader, entry
 from server_harness import NAME, RawClient, make_config, serving
 
 from raftcoord.machine import Machine
+from raftcoord.objects.barrier import operations as barrier
+from raftcoord.objects.event import operations as event
 from raftcoord.objects.kinds import KINDS
+from raftcoord.objects.latch import operations as latch
+from raftcoord.objects.limit import operations as limit
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.queue import operations as queue
+from raftcoord.objects.semaphore import operations as semaphore
+from raftcoord.objects.topic import operations as topic
+from raftcoord.objects.topic.state import Topics
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code, RequestImpossible
@@ -250,11 +257,33 @@ async def test_an_upgrade_is_refused_if_counting_ttls_would_fill_the_store(tmp_p
     await server.stop()
 
 
-def test_the_quota_is_close_to_the_memory_of_variables_with_a_ttl() -> None:
+def newest_version() -> Harness:
     harness = Harness()
     harness.apply(by_leader(RaiseVersion(THIS_RELEASE.max_version, THIS_RELEASE.name)))
+    return harness
+
+
+CREATE: dict[str, Callable[[bytes], Any]] = {
+    "variable": lambda name: variable.Set(name, b"v"),
+    "variable with a TTL": lambda name: variable.Set(name, b"v", ttl_ms=10**9),
+    "queue": lambda name: queue.Put(name, [b"v"]),
+    "topic": lambda name: topic.Publish(name, 10, 1000, 0, [b"v"]),
+    "awaited topic": lambda name: topic.Read(name, 0, 1, wait=True),
+    "lock": lambda name: lock.Acquire([name]),
+    "ten locks": lambda name: lock.Acquire([name + b"%d" % number for number in range(10)], 10),
+    "semaphore": lambda name: semaphore.Acquire(name, 2),
+    "event": event.Set,
+    "latch": lambda name: latch.CountDown(name, 3, 1),
+    "barrier": barrier.Break,
+    "rate limit": lambda name: limit.Take(name, 10, 10**6, 1, 0),
+}
+
+
+@pytest.mark.parametrize("kind", CREATE)
+def test_the_quota_is_close_to_the_memory_of_small_objects(kind: str) -> None:
+    harness = newest_version()
     session = harness.open().session
-    writes = (variable.Set(b"results/%d" % number, b"v" * 10, ttl_ms=10**9) for number in range(20_000))
+    writes = (CREATE[kind](b"results/%012d" % number) for number in range(5000))
     batch = entry(0, *(Command(session, number + 1, number, write) for number, write in enumerate(writes)))
     tracemalloc.start()
     try:
@@ -263,7 +292,28 @@ def test_the_quota_is_close_to_the_memory_of_variables_with_a_ttl() -> None:
         memory_bytes, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert 0.8 < harness.machine.quota_used_bytes / memory_bytes < 1.2
+    assert 0.8 < memory_bytes / harness.machine.quota_used_bytes < (1.2 if "TTL" in kind else 1.5)
+
+
+def test_only_a_topic_that_was_published_to_has_an_overhead() -> None:
+    harness = newest_version()
+    client = harness.open()
+
+    def overhead_bytes() -> int:
+        return harness.machine.quota_used_bytes - harness.machine.store_bytes
+
+    for name in b"a", b"b":
+        client.send(CREATE["awaited topic"](name))
+    assert overhead_bytes() == 0, "read-only clients must not use up the store quota"
+    for _ in range(2):
+        client.send(CREATE["topic"](b"a"))
+    assert overhead_bytes() == Topics.overhead_bytes
+    assert harness.machine.quota_used_bytes_at(3) == harness.machine.store_bytes
+    harness.restore()
+    assert overhead_bytes() == Topics.overhead_bytes
+    for name in b"a", b"b":
+        client.send(topic.Delete(name))
+    assert overhead_bytes() == 0
 
 
 async def test_a_detected_limit_does_not_fill_a_store_that_had_room(
