@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Final
 
@@ -139,3 +139,13 @@ class Figure:
             for name, series in self.others.items()
         }
         return {**asdict(self), "value": self.value, "others": others}
+
+
+def run_sections(
+    scenarios: Mapping[str, Iterable[Figure]], selected: Container[str], say: Callable[[str], None]
+) -> Iterator[Figure]:
+    """Yield the figures of the selected sections, and report each to `say`. Scenarios must be lazy."""
+    for section, figures in scenarios.items():
+        for figure in figures if section in selected else ():
+            say(f"{figure.name}: {figure.value:,.2f} {figure.unit}")
+            yield figure

@@ -29,13 +29,12 @@ import uvloop
 
 from benchmarks import h2load
 from benchmarks.clusters import raftcoord_cluster
-from benchmarks.figures import OWN, Figure, Load, Series
+from benchmarks.figures import OWN, Figure, Load, Series, run_sections
 from benchmarks.host import cpu_s
 from benchmarks.systems.servers import HOST, Servers, free_ports, is_listening
 from benchmarks.systems.system import System
 from raftcoord import Admin, Client, Queue
 
-SECTIONS: Final = ("http", "http-cpu")
 CONNECTIONS: Final = 100
 CALLERS: Final = 16
 CALLS_PER_CALLER: Final = 100
@@ -175,8 +174,5 @@ def measure(
     say: Callable[[str], None],
 ) -> Iterator[Figure]:
     """Run the scenarios that are in `sections`, and yield their figures."""
-    scenarios = _throughput(systems, rounds, seconds, folder), _cpu(rounds, folder)
-    for section, figures in zip(SECTIONS, scenarios, strict=True):
-        for figure in figures if section in sections else ():
-            say(f"{figure.name}: {figure.value:,.2f} {figure.unit}")
-            yield figure
+    scenarios = {"http": _throughput(systems, rounds, seconds, folder), "http-cpu": _cpu(rounds, folder)}
+    return run_sections(scenarios, sections, say)

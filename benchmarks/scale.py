@@ -26,7 +26,7 @@ from benchmarks.admin_actions import TIMEOUT_S, Operator
 from benchmarks.big_state import poll, replica_status
 from benchmarks.clusters import RaftcoordCluster, fill, raftcoord_cluster
 from benchmarks.failover import Writer
-from benchmarks.figures import OWN, Figure
+from benchmarks.figures import OWN, Figure, run_sections
 from benchmarks.generator import CONNECT_AT_A_TIME
 from benchmarks.host import cpu_s, resident_bytes, written_bytes
 from benchmarks.systems.raftcoord_replicas import MEMBERS, run_replicas
@@ -318,13 +318,15 @@ SECTIONS: Final = {
 }
 
 
+def _figures(section: str, sizes: Sizes, folder: Path) -> Iterator[Figure]:
+    with tempfile.TemporaryDirectory(dir=folder) as own:
+        rows = SECTIONS[section](sizes, Path(own))
+    for name, value, unit in rows:
+        yield Figure(name=name, unit=unit, section=section, values=(value,))
+
+
 def measure(
     sections: set[str], sizes: Sizes, *, folder: Path, say: Callable[[str], None]
 ) -> Iterator[Figure]:
     """Run the scenarios that are in `sections`, and yield their figures."""
-    for section in (name for name in SECTIONS if name in sections):
-        with tempfile.TemporaryDirectory(dir=folder) as own:
-            rows = SECTIONS[section](sizes, Path(own))
-        for name, value, unit in rows:
-            say(f"{name}: {value:,.2f} {unit}")
-            yield Figure(name=name, unit=unit, section=section, values=(value,))
+    return run_sections({section: _figures(section, sizes, folder) for section in SECTIONS}, sections, say)

@@ -20,7 +20,7 @@ import uvloop
 
 from benchmarks.admin_actions import TIMEOUT_S
 from benchmarks.clusters import raftcoord_cluster
-from benchmarks.figures import Figure, Series
+from benchmarks.figures import Figure, Series, run_sections
 from benchmarks.host import resident_bytes
 from benchmarks.scale import SMALL, take_snapshot
 from raftcoord import Client, LocalCluster, Variable, aio
@@ -110,7 +110,4 @@ def _gil(folder: Path) -> Iterator[Figure]:
 
 def measure(sections: set[str], *, count: int, folder: Path, say: Callable[[str], None]) -> Iterator[Figure]:
     """Run the scenarios that are in `sections`, with `count` objects of each kind."""
-    for section, figures in ("objects", _objects(count, folder)), ("gil", _gil(folder)):
-        for figure in figures if section in sections else ():
-            say(f"{figure.name}: {figure.value:,.2f} {figure.unit}")
-            yield figure
+    return run_sections({"objects": _objects(count, folder), "gil": _gil(folder)}, sections, say)
