@@ -139,6 +139,11 @@ class Monitored(Replicas):
         found: dict[str, float] = self._until(lambda: self.series("raftcoord_ready_leader == 1"), 60)
         return next(iter(found))
 
+    def until_connected(self) -> None:
+        """Wait until Prometheus sees a leader that is connected to both followers."""
+        connected = "sum(raftcoord_peer_connected and on (instance) raftcoord_ready_leader == 1) == 2"
+        self._until(lambda: self.series(connected), 60)
+
     def series(self, expression: str) -> dict[str, float]:
         """Return the current value of a PromQL expression for each replica."""
         found = self._query_api("query?query=" + quote(expression, safe=""))["result"]

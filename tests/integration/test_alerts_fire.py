@@ -49,6 +49,7 @@ def test_a_new_secret_is_no_reason_for_an_alert(tmp_path: Path) -> None:
                 site.stop(name, signal.SIGTERM)
                 site.start(name, **settings)
                 time.sleep(3 * SCRAPE_S)  # let Prometheus see the new leader
+                site.until_connected()  # or a slow start leaves `RaftcoordReplicaDown` pending
                 assert "RaftcoordLeaderChanges" not in site.firing()
         assert site.series("changes((max(raftcoord_term))[1m:1s])")[""] > 3
         site.until_firing()
