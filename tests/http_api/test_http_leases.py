@@ -15,7 +15,7 @@ from loopback import free_addresses
 from tcp_relay import Balancer
 from waiting import eventually
 
-from raftcoord import Lock, Queue, Variable
+from raftcoord import Lock, Queue, Semaphore, Variable
 from raftcoord.http_api.leases import parse_lease
 
 LONG = {"wait_ms": 50_000}
@@ -98,6 +98,15 @@ def test_a_lease_ends_unless_renewed_but_a_waiting_request_is_kept_alive(gateway
     assert gateway.post("claim/ack", late).error == (410, "lease_lost", "unknown")
     write = {**late, "set": [{"name": name, "value": "stale"}]}
     assert gateway.post("transaction", write).error == (410, "lease_lost", "unknown")
+    assert gateway.ok("variable/get", {"name": name})["revision"] == 0
+
+
+def test_a_closed_semaphore_fails_transactions_but_not_renewals(gateway, client, name):
+    lease = {"lease": gateway.ok("semaphore/acquire", {"name": name, "max_leases": 2})["lease"]}
+    Semaphore(2, name, client=client).close()
+    gateway.ok("lease/renew", lease)
+    write = {**lease, "set": [{"name": name, "value": "stale"}]}
+    assert gateway.post("transaction", write).error[:2] == (410, "lease_lost")
     assert gateway.ok("variable/get", {"name": name})["revision"] == 0
 
 
