@@ -366,7 +366,7 @@ class Core:
                 is_attached = False
             if is_attached:
                 attached_at = clock.now()
-                self._standby.resume()  # outside code that cancelled this task has cancelled that one too
+                self._standby.resume()  # code that cancelled this task also cancelled the standby task
                 await self._detached.wait()
                 since, warn_after_s = clock.now(), WARN_AFTER_S
                 if clock.now() - attached_at > LIFETIME_MIN_S:
@@ -379,9 +379,7 @@ class Core:
             await asyncio.sleep(backoff.next_s())
 
     async def _find_and_attach(self) -> bool:
-        """Find the leader and attach the session, or a new one if it is lost. Return whether that
-        succeeded.
-        """
+        """Find the leader and attach the session, replacing a lost session. Return whether it worked."""
         while True:
             session = self.session
             outcome = await self._discovery.find(session)
