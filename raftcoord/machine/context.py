@@ -62,6 +62,8 @@ class Context:
     Attributes:
         metadata: cluster-wide values by name. Only leader operations change it.
         store_bytes: the size of the store.
+        overhead_bytes: the memory that empty objects take beyond `OBJECT_BYTES`. Only the quota counts it,
+            so a read-only session must not be able to raise it.
         number: the global counter.
         deadlines: when objects expire, in cluster time.
         delays: when delays end, in cluster time plus `outages_ms`. Recording an outage thus shortens all
@@ -88,7 +90,7 @@ class Context:
         self.orphaned_holds: dict[int, Hold] = {}
         self.kinds: dict[str, Any] = {}
         self.deferred_wakeups: dict[Any, Callable[[Any], None]] | None = None
-        self.store_bytes = 0
+        self.store_bytes = self.overhead_bytes = 0
         self.number = 0
         self.now_ms = 0
         self.deadlines = Deadlines()

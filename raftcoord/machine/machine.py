@@ -129,7 +129,6 @@ class Machine:
             context, self.release, run=lambda: self.run_id, freeze=self.begin_snapshot
         )
         self._kinds = tuple(kind(context) for kind in self._kind_classes)
-        self._kinds_with_overhead = tuple(kind for kind in self._kinds if kind.overhead_bytes)
         self._session_cleanup = SessionCleanup(context, self._kinds)
         self.tokens = Tokens(context, self._end_sessions_of)
         self._parts = context, self.tokens, *self._kinds
@@ -217,9 +216,8 @@ class Machine:
         context = self._context
         used_bytes = max(0, context.store_bytes - context.reader_quota.held_bytes)
         if version >= OVERHEAD_QUOTA_SINCE:
-            used_bytes += DEADLINE_BYTES * (context.deadlines.count + context.delays.count)
-            for kind in self._kinds_with_overhead:
-                used_bytes += kind.overhead_bytes * kind.count_with_overhead()
+            deadline_count = context.deadlines.count + context.delays.count
+            used_bytes += DEADLINE_BYTES * deadline_count + context.overhead_bytes
         return used_bytes
 
     @property

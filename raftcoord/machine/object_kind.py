@@ -81,7 +81,7 @@ class ObjectKind(ABC, Generic[_Object]):
         tag: the kind's name in snapshots and counts.
         has_objects: False for a kind that has only operations.
         wakes_all_waiters: whether one change in a transaction can wake all of an object's waiters.
-        overhead_bytes: the memory of an empty object beyond `OBJECT_BYTES`, which only the quota counts.
+        overhead_bytes: what `add` adds to `Context.overhead_bytes` for each object. `decode` must add it too.
     """
 
     tag: ClassVar[str]
@@ -133,6 +133,7 @@ class ObjectKind(ABC, Generic[_Object]):
         """Insert and return a new object, which must contain only its name and fixed-size fields."""
         self.table[name] = item
         self.context.grow(item, OBJECT_BYTES + len(name))
+        self.context.overhead_bytes += self.overhead_bytes
         return item
 
     def get_or_create(self, name: bytes, factory: Callable[[bytes, int], _Object]) -> _Object | None:
@@ -151,6 +152,7 @@ class ObjectKind(ABC, Generic[_Object]):
     def drop(self, name: bytes) -> None:
         """Remove an object from the table."""
         self.context.store_bytes -= self.table.pop(name).size_bytes
+        self.context.overhead_bytes -= self.overhead_bytes
 
     @property
     def is_full(self) -> bool:
@@ -160,10 +162,6 @@ class ObjectKind(ABC, Generic[_Object]):
     def has_room_for(self, count: int) -> bool:
         """Whether `count` more objects can be created."""
         return len(self.table) + count <= OBJECTS_PER_KIND_MAX
-
-    def count_with_overhead(self) -> int:
-        """Return how many objects cost `overhead_bytes`. A read-only client must not be able to add one."""
-        return len(self.table)
 
     def view(self, name: bytes) -> ObjectView | None:
         """Summarize an object for listings. None means that it is only a placeholder for waiters."""

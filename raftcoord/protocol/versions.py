@@ -64,7 +64,7 @@ STANDBY_SINCE: Final = 3  # replicas accept standby connections from clients
 
 # Version 4 (release 0.4.0).
 LAST_DELIVERY_ALONE_SINCE: Final = 4  # an item on its last delivery is never part of a larger batch
-OVERHEAD_QUOTA_SINCE: Final = 4  # the quota counts the memory of deadlines, and `ObjectKind.overhead_bytes`
+OVERHEAD_QUOTA_SINCE: Final = 4  # the quota counts the memory of deadlines, and `Context.overhead_bytes`
 PERMITS_KEPT_SINCE: Final = 4  # changing a rate limit keeps the permits taken beyond the new limit
 FIRED_RUNS_SINCE: Final = 4  # a schedule skips runs that have fired, even if the clock is set back
 OWN_BACKLOG_SINCE: Final = 4  # only a schedule's own items hold it back, not retries or other producers

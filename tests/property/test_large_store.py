@@ -216,3 +216,13 @@ def test_a_restore_frees_the_old_state_without_the_collector(
     assert b"".join(in_progress) == data
     machine.clear()
     assert gc.collect() == 0
+
+
+@pytest.mark.parametrize("seed", range(24))
+def test_the_quota_counts_the_same_after_a_restore(seed: int) -> None:
+    machine, player = played([])
+    machine.apply(0, [by_leader(RaiseVersion(4, "0.4.0"))])
+    for number, step in enumerate(itertools.islice(steps_of_seed(seed), 300)):
+        player.play(machine, step)
+        if number % 20 == 0:
+            assert restored(snapshot(machine)).quota_used_bytes == machine.quota_used_bytes

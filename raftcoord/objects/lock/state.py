@@ -39,6 +39,7 @@ from raftcoord.protocol.operation import HOLDERS_MAX
 
 _GRANT, _REQUEST = 0, 1  # the first snapshot field, which gives the record type
 _NO_NAME = b""  # placeholder in waits and holds, which may cover several locks
+_LOCK_OVERHEAD_BYTES: Final = 384
 
 
 class Grant(Struct, eq=False):
@@ -106,7 +107,6 @@ class Locks(ObjectKind[Any]):
     """The tables of locks, grants and requests, and their operation handlers."""
 
     tag = "locks"
-    overhead_bytes = 384
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -163,6 +163,7 @@ class Locks(ObjectKind[Any]):
         lock = self.table.get(name)
         if lock is None:
             lock = self.table[name] = Lock()
+            self.context.overhead_bytes += _LOCK_OVERHEAD_BYTES
         return lock
 
     def _grant(self, session: Session, names: list[bytes], shared: bool) -> list[Any]:
@@ -220,6 +221,7 @@ class Locks(ObjectKind[Any]):
         if not lock.wait_queue:
             if not lock.holders:
                 del self.table[name]
+                self.context.overhead_bytes -= _LOCK_OVERHEAD_BYTES
             return
         request = next(iter(lock.wait_queue.values()))
         if lock.offered_to is not request and lock.is_free_for(request.shared):

@@ -732,6 +732,7 @@ class Queues(ObjectKind[Queue]):
             fields
         )
         queue = self.table[name] = Queue(name, incarnation, self.context.cow.generation)
+        self.context.overhead_bytes += self.overhead_bytes
         queue.options = options_from_values(*options[: len(OPTION_NAMES)])
         queue.idle_since_ms = options[-1] if len(options) > len(OPTION_NAMES) else None
         queue.loans, queue.last_number = loans, last_number

@@ -147,6 +147,7 @@ class Semaphores(ObjectKind[Semaphore]):
     def decode(self, fields: list[Any]) -> Semaphore:
         name, max_leases, is_persistent, fences, holders, waiters = fields
         semaphore = self.table[name] = Semaphore(name, max_leases, is_persistent, self.context.cow.generation)
+        self.context.overhead_bytes += self.overhead_bytes
         for fence, holder in zip(fences, holders, strict=True):
             semaphore.leases[fence] = holder
             self.context.restore_hold(holder, fence, self, name)

@@ -44,6 +44,7 @@ _GAP_BYTES: Final = 3 * SLOT_BYTES  # a pair of offsets
 _MESSAGE_BYTES: Final = 2 * SLOT_BYTES  # overhead per message: slots for its value and timestamp
 # Shared by all topics before their first publish, because even an empty deque takes 760 bytes.
 _NO_MESSAGES: Final[deque[Any]] = deque(maxlen=0)
+TOPIC_OVERHEAD_BYTES: Final = 1792  # counted from the first publish, since readers can create a topic too
 
 
 class Topic(Struct, eq=False):
@@ -170,11 +171,9 @@ class Topics(ObjectKind[Topic]):
 
     tag = "topics"
     wakes_all_waiters = True
-    overhead_bytes = 1792
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._started_count = 0  # topics with a first offset; the others only have waiting readers
         self.on(Publish, self._publish)
         self.on(Read, self._read)
         self.on(Delete, self._delete)
@@ -192,7 +191,7 @@ class Topics(ObjectKind[Topic]):
         if not topic.start:
             topic.start = topic.next_offset = self.context.next_number()
             topic.values, topic.stamps = deque(), deque()
-            self._started_count += 1
+            self.context.overhead_bytes += TOPIC_OVERHEAD_BYTES
         offset, stored_bytes = topic.next_offset, topic.stored_bytes
         topic.count_max, topic.bytes_max = operation.count_max, operation.bytes_max
         topic.age_ms_max = operation.age_ms_max
@@ -246,7 +245,8 @@ class Topics(ObjectKind[Topic]):
             return OK, False
         self.context.touch(topic)
         self.drop(name)
-        self._started_count -= topic.start > 0
+        if topic.start:
+            self.context.overhead_bytes -= TOPIC_OVERHEAD_BYTES
         self.context.deadlines.clear(self, name)
         self.context.number = max(self.context.number, topic.next_offset)
         self.context.applied.changed.append(name)
@@ -283,9 +283,6 @@ class Topics(ObjectKind[Topic]):
         if topic is None:
             return OK, [0, 0, 0]
         return OK, [topic.first_offset, topic.next_offset, topic.message_bytes]
-
-    def count_with_overhead(self) -> int:
-        return self._started_count
 
     def view(self, name: bytes) -> ObjectView | None:
         topic = self.table[name]
@@ -327,7 +324,7 @@ class Topics(ObjectKind[Topic]):
         self.table[name] = topic
         if start:
             topic.values, topic.stamps = deque(values), deque(stamps)
-            self._started_count += 1
+            self.context.overhead_bytes += TOPIC_OVERHEAD_BYTES
         topic.message_bytes = sum(map(len, values))
         topic.gaps = [(first, end) for first, end in gaps[0]] if gaps else []
         self._set_deadline(topic)

@@ -25,7 +25,7 @@ from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.semaphore import operations as semaphore
 from raftcoord.objects.topic import operations as topic
-from raftcoord.objects.topic.state import Topics
+from raftcoord.objects.topic.state import TOPIC_OVERHEAD_BYTES
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code, RequestImpossible
@@ -307,10 +307,10 @@ def test_only_a_topic_that_was_published_to_has_an_overhead() -> None:
     assert overhead_bytes() == 0, "read-only clients must not use up the store quota"
     for _ in range(2):
         client.send(CREATE["topic"](b"a"))
-    assert overhead_bytes() == Topics.overhead_bytes
+    assert overhead_bytes() == TOPIC_OVERHEAD_BYTES
     assert harness.machine.quota_used_bytes_at(3) == harness.machine.store_bytes
     harness.restore()
-    assert overhead_bytes() == Topics.overhead_bytes
+    assert overhead_bytes() == TOPIC_OVERHEAD_BYTES
     for name in b"a", b"b":
         client.send(topic.Delete(name))
     assert overhead_bytes() == 0
