@@ -59,6 +59,7 @@ class Sizes:
     outage_s: float = _size(15.0, "how long outages waits for clients to recover")
     keys: int = _size(3_000_000, "final number of keys in growth")
     installs: int = _size(5, "snapshots to install in installs")
+    install_rounds: int = _size(5, "rounds of installs, whose result varies with heap fragmentation")
     install_mb: int = _size(200, "store size in installs")
     store_mb: int = _size(1500, "store size in amplification")
     snapshots: int = _size(2, "snapshot cycles to measure in amplification")
@@ -281,7 +282,7 @@ def _installs(sizes: Sizes, folder: Path) -> Rows:
         for index in late, other:  # so that neither holds more log entries than the other
             take_snapshot(local.addresses[index])
         used, usual = (resident_bytes(cluster.pid(index)) for index in (late, other))
-    title = f"{installed} installed snapshots of {sizes.install_mb:,} MB"
+    title = f"{sizes.installs} installed snapshots of {sizes.install_mb:,} MB"
     return [
         (f"{title}: follower memory", used / 1e6, "MB"),
         (f"{title}: memory relative to the other follower", used / usual, "times"),
@@ -319,10 +320,13 @@ SECTIONS: Final = {
 
 
 def _figures(section: str, sizes: Sizes, folder: Path) -> Iterator[Figure]:
-    with tempfile.TemporaryDirectory(dir=folder) as own:
-        rows = SECTIONS[section](sizes, Path(own))
-    for name, value, unit in rows:
-        yield Figure(name=name, unit=unit, section=section, values=(value,))
+    values: dict[tuple[str, str], list[float]] = {}
+    for _ in range(sizes.install_rounds if section == "installs" else 1):
+        with tempfile.TemporaryDirectory(dir=folder) as own:
+            for name, value, unit in SECTIONS[section](sizes, Path(own)):
+                values.setdefault((name, unit), []).append(value)
+    for (name, unit), found in values.items():
+        yield Figure(name=name, unit=unit, section=section, values=tuple(found))
 
 
 def measure(
