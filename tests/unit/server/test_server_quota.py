@@ -292,7 +292,7 @@ def test_the_quota_is_close_to_the_memory_of_small_objects(kind: str) -> None:
         memory_bytes, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert 0.8 < memory_bytes / harness.machine.quota_used_bytes < (1.2 if "TTL" in kind else 1.5)
+    assert (0.8 if "TTL" in kind else 2 / 3) < harness.machine.quota_used_bytes / memory_bytes < 1.2
 
 
 def test_only_a_topic_that_was_published_to_has_an_overhead() -> None:
