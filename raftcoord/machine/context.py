@@ -122,7 +122,7 @@ class Context:
 
     @property
     def outages_ms(self) -> int:
-        """The total time for which cluster time stood still, as recorded since cluster version 4."""
+        """The total time for which cluster time was paused, as recorded since cluster version 4."""
         return self.metadata.get("outages_ms", 0)
 
     def next_deadline_ms(self) -> int | None:

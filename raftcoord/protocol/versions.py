@@ -6,7 +6,7 @@ version. Until then, any replica can be rolled back to its previous release.
 
 How to change anything that replicas share:
   1. Append the upcoming release to `THIS_RELEASE.first_releases`. This creates a new version.
-  2. Set `since` on a new operation. Never change the fields of an existing operation: add a new one.
+  2. Set `since` on a new operation. Never change the fields of an existing operation: add an operation.
   3. To change an operation's effect or the snapshot format, add a named version gate below and compare it
      with `Context.version`. Keep the old behaviour for older versions.
   4. Set `since` on a new value type (`extensions.py`).
@@ -19,7 +19,7 @@ How to change anything that replicas share:
   7. The state machine's own limits, such as `SESSIONS_MAX` and `WAITERS_PER_OBJECT_MAX`, affect results. To
      raise or lower one, follow step 3.
   8. Files in the data directory and peer messages have their own format versions. After a change, a release
-     must read both formats, and write the old one until the cluster version is raised.
+     must read both formats, and write the old format until the cluster version is raised.
 
 Invariants:
   1. The meaning of a version never changes, and a release supports every version up to its newest.
@@ -69,7 +69,7 @@ PERMITS_KEPT_SINCE: Final = 4  # changing a rate limit keeps the permits taken b
 FIRED_RUNS_SINCE: Final = 4  # a schedule skips runs that have fired, even if the clock is set back
 OWN_BACKLOG_SINCE: Final = 4  # only a schedule's own items hold it back, not retries or other producers
 LAZY_MARKER_SINCE: Final = 4  # a schedule writes its variable only once a 0.2.0 client has run it
-DETACH_SINCE: Final = 4  # a client connection can leave its session and serve another one
+DETACH_SINCE: Final = 4  # a client connection can leave its session and serve another session
 
 
 class Release(msgspec.Struct, frozen=True):
