@@ -20,6 +20,7 @@ PUBLISHED: Final = {  # oldest first
     "0.1.0": "d775e5939333b322016d91706570721d1f639a0c",
     "0.2.0": "8725c7db4ec4446d9a4e57df2ff144c8610c8f90",
     "0.3.0": "44f7fc9098b9e61cdea976add9652f607ae33eba",
+    "0.4.0": "09269e680481acfe3467aedf09ad8d644600c2de",
 }
 
 

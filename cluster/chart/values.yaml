@@ -1,6 +1,6 @@
 # 3 or 5. To scale up later, also run `raftcoord member add` for each new replica.
 replicas: 3
-# Required. Your image, built from cluster/Dockerfile, such as registry.example.org/raftcoord:0.4.0.
+# Required. Your image, built from cluster/Dockerfile, such as registry.example.org/raftcoord:0.5.0.
 image: ""
 # The Secret that holds the cluster secret under the key `secret`.
 secretName: raftcoord

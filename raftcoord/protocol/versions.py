@@ -97,4 +97,4 @@ class Release(msgspec.Struct, frozen=True):
         )
 
 
-THIS_RELEASE: Final = Release(__version__, first_releases=("0.1.0", "0.2.0", "0.3.0", "0.4.0"))
+THIS_RELEASE: Final = Release(__version__, first_releases=("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"))

@@ -152,7 +152,7 @@ def test_an_open_cluster_is_upgraded_and_closed_while_it_is_used(
                 assert eventually(site.is_healthy, 30)
                 count_follower_reads(reader)
             assert eventually(lambda: count_follower_reads(reader) > 0, 30)
-        assert "The cluster is now at version 4." in command(site, capsys, "upgrade")
+        assert "The cluster is now at version 5." in command(site, capsys, "upgrade")
         assert "r1, r2 and r3 have the same state." in command(site, capsys, "verify")
 
         command(site, capsys, "auth", "observe", is_admin=True)
