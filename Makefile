@@ -34,7 +34,7 @@ unit-tests: $(VENV)/.installed
 test: $(VENV)/.installed ## The quick suite, including real processes and a killed leader (TEST_ARGS="tests/unit -k frames" selects)
 	$(BIN)/python -m pytest $(or $(TEST_ARGS),$(IN_PARALLEL) -m "not slow")
 
-test-slow: $(VENV)/.installed $(VENV)/.installed-schemathesis
+test-slow: $(VENV)/.installed $(VENV)/.installed-schemathesis $(VENV)/.installed-uwsgi
 	$(BIN)/python -m pytest $(IN_PARALLEL) -m slow
 
 test-all: test test-slow ## The quick suite, then broken variants, Jepsen-style runs, runbooks and other slow suites
@@ -118,6 +118,12 @@ $(VENV)/.installed-schemathesis: $(VENV)/.created tests/http_api/schemathesis_re
 	$(BIN)/python -m venv $(VENV)/schemathesis
 	$(VENV)/schemathesis/bin/pip --disable-pip-version-check --quiet install -r tests/http_api/schemathesis_requirements.txt
 	@touch $@
+
+# uWSGI has no wheels, so it stays out of `dev`: `make test` needs no C compiler. -O0 shortens the build.
+$(VENV)/.installed-uwsgi: $(VENV)/.created
+	@if command -v cc >/dev/null; then \
+		CFLAGS=-O0 UWSGI_PROFILE=pyonly $(PIP) install "uwsgi>=2.0.27,<3" && touch $@; \
+	else echo "without a C compiler: uWSGI tests are skipped (Debian: gcc libc6-dev python3-dev)" >&2; fi
 
 $(VENV)/.installed-bench: $(VENV)/.installed
 	$(PIP) install --editable ".[bench]"
