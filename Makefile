@@ -49,7 +49,7 @@ pins: $(VENV)/.created ## Update the pinned dependencies of the container image
 	.ci/pins $(BIN)/python $(VENV)/package
 
 simulate: $(VENV)/.installed ## Deterministic simulation with fresh seeds and all regression seeds (SEEDS=1000 runs more)
-	$(BIN)/raftcoord-sim --seeds $(SEEDS) --also tests/simulation/seeds.txt $(SIMULATE_ARGS)
+	$(BIN)/raftcoord-sim --seeds $(SEEDS) --twice 20 --also tests/simulation/seeds.txt $(SIMULATE_ARGS)
 
 jepsen: $(VENV)/.installed ## Jepsen-style suite: 24 runs of about 50 s on real replicas (JEPSEN_ARGS="--time-limit 10" is quicker)
 	$(BIN)/python -m jepsen_tests matrix --diagonal --time-limit 50 $(JEPSEN_ARGS)

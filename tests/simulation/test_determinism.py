@@ -7,13 +7,15 @@ import subprocess
 import sys
 
 SEEDS = (87, 107)  # two of the fastest
+RECOVERY_SEED = 1
 PROGRAM = f"""
+from raftcoord.testing.simulation.scenarios.generate import generate_recovery
 from raftcoord.testing.simulation.simulation import simulate
 
 print(hash("salted"))
-for seed in {SEEDS}:
-    result = simulate(seed)
-    print(seed, result.hash, result.steps, result.entries, result.violation)
+for scenario in (*{SEEDS}, generate_recovery({RECOVERY_SEED})):
+    result = simulate(scenario)
+    print(result.seed, result.hash, result.steps, result.entries, result.violation)
 """
 
 
@@ -29,5 +31,5 @@ def test_two_interpreters_agree() -> None:
     (salted, lines), (other_salted, other_lines) = _run(1), _run(2)
     assert salted != other_salted
     assert lines == other_lines
-    assert [int(line.split()[0]) for line in lines] == [*SEEDS]
+    assert [int(line.split()[0]) for line in lines] == [*SEEDS, RECOVERY_SEED]
     assert all(line.endswith(" None") for line in lines)

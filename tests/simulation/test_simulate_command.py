@@ -12,6 +12,7 @@ from raftcoord.cli.exits import Exit
 from raftcoord.testing.simulation.command import run
 from raftcoord.testing.simulation.scenarios.scenario import Scenario, decode, encode
 from raftcoord.testing.simulation.simulation import simulate
+from raftcoord.testing.world.scheduler import Scheduler
 
 SEED = 87  # one of the fastest
 SEEDS = (106, 107)
@@ -80,6 +81,8 @@ class TestUsage:
             (["--scenario", __file__], "object"),
             (["--seed", "1", "--patch", "none.py:broken"], "none.py"),
             (["--seed", "1", "--patch", __file__ + ":none"], "none"),
+            (["--seed", "1", "--twice", "1"], "require --seeds"),
+            (["--seeds", "1", "--twice", "1", "--same-as", "HEAD"], "cannot be combined"),
             (["--nonsense"], "--nonsense"),
             (["1"], "1"),
         ],
@@ -207,3 +210,17 @@ class TestPromisesBroken:
         file = _stored(tmp_path, smallest)
         assert run(["--scenario", file, "--patch", patch]) == Exit.NO
         self._check_report(capsys.readouterr().out, f"--scenario {file}", patch)
+
+
+@pytest.mark.parametrize("is_repeatable", [True, False])
+def test_twice_reports_a_seed_that_does_not_replay(
+    is_repeatable: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    if not is_repeatable:
+        monkeypatch.setattr(Scheduler, "mix_bytes", lambda scheduler, data: None)  # only in this interpreter
+    code = run(["--seeds", "1", "--first-seed", str(SEED), "--twice", "5", "--jobs", "1"])
+    expected = (
+        (Exit.OK, "1 seed replayed exactly") if is_repeatable else (Exit.NO, f"do not replay: [{SEED}]")
+    )
+    assert code == expected[0]
+    assert expected[1] in capsys.readouterr().out

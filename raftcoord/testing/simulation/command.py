@@ -6,7 +6,7 @@ import contextlib
 import secrets
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
@@ -20,7 +20,7 @@ from raftcoord.cli.exits import EXPECTED_ERRORS, Exit, report_error
 from raftcoord.console.texts import count_text
 from raftcoord.testing.simulation.batch import load_patch, run_batch
 from raftcoord.testing.simulation.checks.invariants import INVARIANTS
-from raftcoord.testing.simulation.same_as import commit_of, compare
+from raftcoord.testing.simulation.same_as import commit_of, compare, find_unrepeatable
 from raftcoord.testing.simulation.scenarios.generate import generate
 from raftcoord.testing.simulation.scenarios.scenario import Scenario, decode, encode
 from raftcoord.testing.simulation.shrink import Shrinker
@@ -42,7 +42,7 @@ Examples:
 \b
 Exit codes:
   0  all invariants held
-  1  an invariant was violated, or --same-as found a difference
+  1  an invariant was violated, or --same-as or --twice found a difference
   2  usage error
 """
 
@@ -54,6 +54,12 @@ Exit codes:
     "--also", type=click.Path(exists=True, dir_okay=False), help="File of extra seeds, one per line."
 )
 @click.option("--same-as", metavar="REVISION", help="Compare each run with the same seed at a git revision.")
+@click.option(
+    "--twice",
+    type=click.IntRange(0),
+    metavar="COUNT",
+    help="Check that the first COUNT seeds replay exactly.",
+)
 @click.option("--jobs", type=click.IntRange(1), help="Number of worker processes. Default: one per core.")
 @click.option("--seed", type=click.IntRange(0), help="Run a single seed.")
 @click.option(
@@ -70,6 +76,7 @@ def simulate_command(
     first_seed: int | None,
     also: str | None,
     same_as: str | None,
+    twice: int | None,
     jobs: int | None,
     seed: int | None,
     scenario_path: str | None,
@@ -84,18 +91,22 @@ def simulate_command(
     """
     if (seeds is not None) + (seed is not None) + (scenario_path is not None) != 1:
         raise click.UsageError("pass exactly one of --seeds, --seed and --scenario")
-    if seeds is None and (first_seed, also, same_as, jobs) != (None, None, None, None):
-        raise click.UsageError("--first-seed, --also, --same-as and --jobs require --seeds")
+    if seeds is None and any(option is not None for option in (first_seed, also, same_as, twice, jobs)):
+        raise click.UsageError("--first-seed, --also, --same-as, --twice and --jobs require --seeds")
     if seeds is not None and (trace or shrink):
         raise click.UsageError("--trace and --shrink require --seed or --scenario")
     if same_as is not None and patch is not None:
         raise click.UsageError("--patch cannot be combined with --same-as")
+    if twice and (same_as, patch) != (None, None):
+        raise click.UsageError("--twice cannot be combined with --same-as or --patch")
     if seeds is not None:
         commit = None if same_as is None else commit_of(same_as)
         first = secrets.randbits(FRESH_SEED_BITS) if first_seed is None else first_seed
         print(f"seeds {first} … {first + seeds - 1}", flush=True)
         chosen = [*read_seeds(also), *range(first, first + seeds)]
-        return run_seeds(chosen, jobs, patch) if commit is None else compare_seeds(chosen, jobs, commit)
+        if commit is not None:
+            return compare_seeds(chosen, jobs, commit)
+        return run_seeds(chosen, jobs, patch, twice=range(first, first + (twice or 0)))
     if scenario_path is None:
         scenario, source = generate(seed or 0), f"--seed {seed}"
     else:
@@ -118,8 +129,13 @@ def _patched(patch: str | None) -> AbstractContextManager[object]:
     return contextlib.nullcontext() if patch is None else load_patch(patch)()
 
 
-def run_seeds(seeds: list[int], jobs: int | None, patch: str | None) -> int:
-    """Run seeds in parallel with a progress bar, report the first failure, and return the exit code."""
+def run_seeds(seeds: list[int], jobs: int | None, patch: str | None, twice: Collection[int] = ()) -> int:
+    """Run seeds in parallel with a progress bar, report the first failure, and return the exit code.
+
+    Args:
+        twice: the seeds to run again afterwards, which must give the same hash.
+    """
+    hashes: dict[int, int] = {}
     started_at = time.perf_counter()
     simulated_s = cpu_s = 0.0
     calls = 0
@@ -134,6 +150,8 @@ def run_seeds(seeds: list[int], jobs: int | None, patch: str | None) -> int:
             if result.violation is not None:
                 failed = result
                 break
+            if result.seed in twice:
+                hashes[result.seed] = result.hash
             next(advance)
     elapsed_s = time.perf_counter() - started_at
     if failed is not None:
@@ -147,6 +165,17 @@ def run_seeds(seeds: list[int], jobs: int | None, patch: str | None) -> int:
         f"({simulated_s / cpu_s:.0f} simulated seconds per CPU second, "
         f"{3600 * len(seeds) / elapsed_s:,.0f} seeds per hour)"
     )
+    return _check_replays(hashes, jobs) if hashes else Exit.OK
+
+
+def _check_replays(hashes: dict[int, int], jobs: int | None) -> int:
+    if differing := find_unrepeatable(hashes, jobs):
+        print(f"{len(differing)} of {len(hashes)} seeds do not replay: {differing}")
+        print(
+            "A run uses real time, real randomness or set order. Compare two outputs of --seed SEED --trace."
+        )
+        return Exit.NO
+    print(f"{count_text(len(hashes), 'seed')} replayed exactly")
     return Exit.OK
 
 

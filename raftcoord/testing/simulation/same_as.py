@@ -1,4 +1,4 @@
-"""Behavioural comparison of this checkout with another git revision (`--same-as`).
+"""Comparison of this checkout with another git revision (`--same-as`), or with itself (`--twice`).
 
 A refactoring must leave every run unchanged. The hash of a run covers the content and timing of the replicas'
 messages, disk writes and responses. It does not cover module names or log text.
@@ -10,11 +10,12 @@ Invariants:
 from __future__ import annotations
 
 import io
+import os
 import subprocess
 import sys
 import tempfile
 import zipfile
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Final
@@ -53,7 +54,8 @@ def commit_of(revision: str) -> str:
 def _hashes(directory: str, seeds: Sequence[int], jobs: int | None) -> Generator[tuple[int, int], None, None]:
     """Run seeds with the code in `directory`, and yield (seed, hash) in any order."""
     command = [sys.executable, "-c", _PROGRAM, directory, str(jobs or 0), *map(str, seeds)]
-    with subprocess.Popen(command, cwd=directory, stdout=subprocess.PIPE, text=True) as process:
+    salted = {**os.environ, "PYTHONHASHSEED": "random"}  # no run may depend on the order of a set
+    with subprocess.Popen(command, cwd=directory, env=salted, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:
             for line in process.stdout:
@@ -64,6 +66,12 @@ def _hashes(directory: str, seeds: Sequence[int], jobs: int | None) -> Generator
             raise
     if process.returncode:
         raise ValueError(f"the simulation in {directory} failed")
+
+
+def find_unrepeatable(hashes: Mapping[int, int], jobs: int | None = None) -> list[int]:
+    """Run seeds again in a new interpreter, in reverse order, and return the seeds whose hash changes."""
+    with closing(_hashes(str(CHECKOUT), [*reversed([*hashes])], jobs)) as runs:
+        return sorted(seed for seed, run_hash in runs if run_hash != hashes[seed])
 
 
 def compare(

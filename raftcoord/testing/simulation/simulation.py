@@ -92,7 +92,7 @@ def _violation_of(run: Callable[[], None]) -> Violation | None:
 
 def _with_recovery(result: Result, on_event: Callable[[float, str, Any], None] | None) -> Result:
     """Run the seed's disaster recovery simulation and merge its outcome into `result`."""
-    with _without_gc_and_logging():
+    with _without_gc_and_logging(), with_host_clocks():
         world = RecoveryWorld(result.seed, on_event)
         try:
             violation = _violation_of(world.run)

@@ -71,6 +71,7 @@ class LockContenders:
             # A new client each time, because a client that has seen the new cluster avoids the old cluster.
             client = aio.Client(
                 host.config.listen,
+                name=name,  # the default name is random
                 session_ttl=SESSION_TTL_S,
                 timeout=ATTEMPT_S,
                 set_as_default=False,
