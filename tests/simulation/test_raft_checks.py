@@ -149,3 +149,46 @@ def test_a_byte_behind_the_end_is_seen(at: int) -> None:
     contents = bytearray(b"batch" + bytes(95))
     contents[at] = 1
     rejects("a torn tail is cut", check_no_torn_tail, "r1", _disk(bytes(contents)), {PATH: 5})
+
+
+class TestRepairedReplica:
+    """Replica a has synced entries up to (term 2, index 3) and a vote for b in term 2, and loses its log."""
+
+    def restart(self, floor: tuple[int, int] | None, term: int, vote: str | None, cluster: Cluster) -> None:
+        view = cluster.views["a"]
+        view.entries, view.term, view.vote = view.entries[:1], term, vote
+        cluster.checks.on_recovered(view, term, vote, vote_floor=floor)
+
+    @pytest.fixture
+    def cluster(self) -> Cluster:
+        cluster = Cluster()
+        cluster.vote("a", 2, "b")
+        cluster.write("a", (2, 1), (3, 2))
+        return cluster
+
+    @pytest.mark.parametrize(("term", "vote"), [(2, "b"), (2, ""), (3, None)])
+    def test_may_stay_bound(self, term: int, vote: str | None, cluster: Cluster) -> None:
+        self.restart((2, 3), term, vote, cluster)
+
+    @pytest.mark.parametrize(
+        ("floor", "term", "vote"),
+        [
+            ((2, 2), 2, "b"),
+            ((1, 9), 2, "b"),
+            (None, 2, "b"),
+            ((2, 3), 1, ""),
+            ((2, 3), 2, None),
+            ((2, 3), 2, "c"),
+        ],
+    )
+    def test_may_not_claim_less(
+        self, floor: tuple[int, int] | None, term: int, vote: str | None, cluster: Cluster
+    ) -> None:
+        rejects("nothing goes back", self.restart, floor, term, vote, cluster)
+
+    @pytest.mark.parametrize("floor", [(2, 2), None])
+    def test_may_not_lower_its_floor_at_a_later_start(
+        self, floor: tuple[int, int] | None, cluster: Cluster
+    ) -> None:
+        self.restart((2, 3), 2, "", cluster)
+        rejects("nothing goes back", self.restart, floor, 2, "", cluster)

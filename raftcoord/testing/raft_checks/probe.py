@@ -254,11 +254,9 @@ def watch_engine(
         watched.restored(store.latest.index)
     watched.snapshot_index = lambda: 0 if store.latest is None else store.latest.index
     watched.applied_index = lambda: view.applied_index
-    was_corrupt = view.engine._recovered.vote_floor.durable_mark is not None
-    check(
-        partial(checks.on_recovered, was_corrupt=was_corrupt),
-        *(view, journal.term, journal.vote),
-    )
+    floor = view.engine._recovered.vote_floor
+    vote_floor = None if floor.durable_mark is None else floor.last_entry
+    check(partial(checks.on_recovered, vote_floor=vote_floor), view, journal.term, journal.vote)
     _watch_journal(view, journal, checks, check)
     _watch_barriers(view, confirmations, check, coverage_marks)
     _watch_reads(view, checks, check)

@@ -12,7 +12,8 @@ Checked invariants (`testing/simulation/checks/invariants.py` lists the names th
   6. nothing is said that is not durable: hard state and acknowledged entries are synced before a message that
      depends on them is sent. No replica votes twice in a term.
   7. nothing goes back: a running replica's term and commit index never decrease, and durable state survives a
-     restart.
+     restart. A replica that lost entries to corruption stays bound by the log, term and vote that it had
+     synced.
   8. elected by a majority: a leader received the votes of a quorum in its term.
   9. counted, so durable: entries up to a peer's match index are on that peer's disk, unless a later leader
      replaced them. A leader commits by counting replicas only up to an entry of its own term (Raft, 5.4.2).
@@ -112,6 +113,16 @@ class DurableLog:
     def last(self) -> tuple[int, int]:
         """The term and index of the last entry."""
         return max(((term, index) for index, term in self.terms.items()), default=(0, 0))
+
+    def certain_last(self, *, in_parts: bool) -> tuple[int, int]:
+        """Return the lowest `last` that a crash may leave on disk."""
+        return min(state.last for state in self.possible_states(in_parts=in_parts))
+
+    def honors_vote_of(self, earlier: DurableLog) -> bool:
+        """Whether this hard state allows no vote that `earlier` forbids. The vote "" matches no candidate."""
+        if self.term != earlier.term:
+            return self.term > earlier.term
+        return earlier.vote is None or self.vote in (earlier.vote, "")
 
     def on_synced(self) -> None:
         """Make the pending changes durable."""
@@ -364,9 +375,13 @@ class RaftChecks:
     # Restarts.
 
     def on_recovered(
-        self, view: ReplicaView, term: int, vote: str | None, *, was_corrupt: bool = False
+        self, view: ReplicaView, term: int, vote: str | None, *, vote_floor: tuple[int, int] | None = None
     ) -> None:
-        """Check that a restarted replica recovered all of its durable state, unless its log was corrupt."""
+        """Check that a restarted replica recovered all of its durable state, or is still bound by it.
+
+        Args:
+            vote_floor: the (term, index) that the replica requires of a candidate after a log repair.
+        """
         now = DurableLog()
         now.snapshot_index = view.snapshot_index
         now.term, now.vote = term, vote
@@ -384,12 +399,35 @@ class RaftChecks:
             before = entry[2]
         old = self.durable.get(view.name)
         self.durable[view.name] = now
-        if was_corrupt and old is not None:
-            now.before_corruption = (
-                old.before_corruption or old
-            )  # a second restart during healing keeps the original vote floor
-        if old is None or was_corrupt:
+        if old is None:
             return
+        if vote_floor is not None or old.before_corruption is not None:
+            self._check_still_bound(view, old, now, vote_floor or (0, 0))
+        if vote_floor is None:
+            self._check_nothing_lost(view, old, now)
+        else:
+            now.before_corruption = old.before_corruption or old  # a restart keeps the original obligation
+
+    def _check_still_bound(
+        self, view: ReplicaView, old: DurableLog, now: DurableLog, vote_floor: tuple[int, int]
+    ) -> None:
+        """Check the value of what a repaired replica claims against what it had synced."""
+        logs = filter(None, (old, old.before_corruption))
+        synced = max(log.certain_last(in_parts=self._in_parts) for log in logs)
+        if max(vote_floor, now.last, (view.snapshot_term, view.snapshot_index)) < synced:
+            raise Violation(
+                "nothing goes back",
+                f"{view.name} had synced (term, index) {synced}, but starts with the vote floor "
+                f"{vote_floor} and a log that ends at {now.last}",
+            )
+        if not any(now.honors_vote_of(state) for state in old.possible_states(in_parts=self._in_parts)):
+            raise Violation(
+                "nothing goes back",
+                f"{view.name} had synced term {old.term} and vote {old.vote}, but starts with term "
+                f"{now.term} and vote {now.vote}",
+            )
+
+    def _check_nothing_lost(self, view: ReplicaView, old: DurableLog, now: DurableLog) -> None:
         if now.snapshot_index < old.snapshot_index:
             raise Violation(
                 "nothing goes back",

@@ -68,7 +68,8 @@ INVARIANTS: Final[dict[str, str]] = {
     ),
     "nothing goes back": (
         "the term and commit index never decrease while a replica runs. Entries, term, vote and "
-        "snapshot survive a restart"
+        "snapshot survive a restart. After a log repair, the vote floor, term and vote are at least what "
+        "the replica had synced"
     ),
     "a torn tail is cut": (
         "after recovery, only zeros follow the end of the journal, both in the page cache and on disk"
