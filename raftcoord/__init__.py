@@ -9,6 +9,7 @@ and is therefore imported by every pytest run.
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from raftcoord import late_use
 from raftcoord.protocol.errors import (
     AccessDenied,
     AuthenticationFailed,
@@ -221,3 +222,6 @@ if not TYPE_CHECKING:  # otherwise type checkers would accept any attribute
 
 def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
+
+
+late_use.prepare()

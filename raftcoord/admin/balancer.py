@@ -11,12 +11,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
 from raftcoord.admin.clusters import Cluster, Status, group_by_cluster
 from raftcoord.admin.observer import ObserveError, ReplicaConnection, fetch_status
 from raftcoord.protocol.authentication import Credential
+from raftcoord.runtime.threads import map_in_threads
 
 CONNECTIONS_MAX: Final = 50  # a random choice among five replicas misses one less than once in 50,000 times
 _ROUNDS_MAX: Final = 5
@@ -117,8 +117,8 @@ def _sample(
         missing = _missing_peers([*found.values(), *sampled.values()])
         if not any(peer["connected"] or (is_shared and number == 0) for peer in missing):
             break
-        with ThreadPoolExecutor(count) as pool:  # so that an unresponsive replica does not delay the rest
-            sampled |= {status["identity"]: status for status in pool.map(fetch, range(count)) if status}
+        samples = map_in_threads(fetch, range(count), count)  # an unresponsive replica delays no other
+        sampled |= {status["identity"]: status for status in samples if status}
         if not is_shared and len(sampled) < 2:
             break
     if is_shared or len(sampled) > 1:

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftcoord.admin.balancer import add_balanced_replicas, connect_to_replica
@@ -39,6 +38,7 @@ from raftcoord.client.net.resolver import Endpoint
 from raftcoord.client.token_source import TokenSource
 from raftcoord.protocol.authentication import Credential
 from raftcoord.protocol.errors import Code, NotConnected, exception_for
+from raftcoord.runtime.threads import map_in_threads
 
 StatusResult: TypeAlias = Status | ObserveError
 TIMEOUT_S: Final = 10.0
@@ -287,9 +287,10 @@ class _StatusScan:
         """Query endpoints concurrently, so that an unresponsive one does not delay the rest."""
         if not endpoints:
             return
-        with ThreadPoolExecutor(min(len(endpoints), _CONCURRENCY_MAX)) as pool:
-            results = pool.map(lambda endpoint: self._query_endpoint(endpoint, timeout_s), endpoints)
-            self.results |= dict(zip(endpoints, results, strict=True))
+        results = map_in_threads(
+            lambda each: self._query_endpoint(each, timeout_s), endpoints, _CONCURRENCY_MAX
+        )
+        self.results |= dict(zip(endpoints, results, strict=True))
 
     def _query_endpoint(self, endpoint: Endpoint, timeout_s: float) -> StatusResult:
         if endpoint.error is not None:

@@ -79,7 +79,7 @@ class Prefetcher:
 
     def __init__(self, client: Client, wake: Callable[[], object]) -> None:
         self._client, self._wake = client, wake
-        self._generation = forking.generation
+        self._generation = forking.current_generation()
         self._buffered: deque[Claim] = deque()
         self._pending_acks: deque[Claim] = deque()  # lingering acknowledgements
         self._is_ack_scheduled = False
@@ -166,7 +166,7 @@ class Prefetcher:
 
     def _run(self, coroutine: Coroutine[Any, Any, None]) -> None:
         # At exit, closing the client requeues everything.
-        if self._generation == forking.generation and not is_exiting():
+        if self._generation == forking.current_generation() and not is_exiting():
             self._client.run(coroutine)
         else:
             coroutine.close()

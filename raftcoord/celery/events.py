@@ -41,7 +41,7 @@ class EventSender:
 
     def __init__(self, client: Client, exchange: str) -> None:
         self._client, self._exchange = client, exchange
-        self._generation = forking.generation
+        self._generation = forking.current_generation()
         self._pending: deque[Payload] = deque(maxlen=PENDING_MAX)
         self._is_scheduled = False
         self._last_batch: concurrent.futures.Future[None] | None = None
@@ -56,7 +56,9 @@ class EventSender:
 
     def flush(self) -> None:
         """Wait for the last batch, unless the client is disconnected."""
-        can_send = self._generation == forking.generation and self._client.state is ClientState.CONNECTED
+        can_send = (
+            self._generation == forking.current_generation() and self._client.state is ClientState.CONNECTED
+        )
         if self._last_batch is not None and can_send and not is_exiting():
             concurrent.futures.wait([self._last_batch], SEND_TIMEOUT_S)
 

@@ -329,7 +329,7 @@ class Transport(virtual.Transport):
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
-        self._id, self._generation = uuid.uuid4().hex, forking.generation
+        self._id, self._generation = uuid.uuid4().hex, forking.current_generation()
         self._declared: dict[str, Target] = {}
         self._temporary: set[str] = set()  # names of temporary queues
         self._temporary_bindings: set[Any] = set()  # variable names of their bindings
@@ -371,8 +371,8 @@ class Transport(virtual.Transport):
         self._is_session_lost = False
         if self._sockets is not None:
             self.raftcoord.aio.remove_listener(self._on_state)
-        if self._generation != forking.generation:  # forked: the hub's poll set is shared with the parent
-            return
+        if self._generation != forking.current_generation():
+            return  # forked: the hub's poll set is shared with the parent
         self.unregister_from_event_loop(connection, self._hub)
         for end in self._sockets or ():
             end.close()
@@ -442,7 +442,7 @@ class Transport(virtual.Transport):
 
     def _on_state(self, state: ClientState) -> None:
         is_affected = self._temporary_bindings or any(channel.is_consuming for channel in list(self.channels))
-        if state is ClientState.LOST and is_affected and self._generation == forking.generation:
+        if state is ClientState.LOST and is_affected and self._generation == forking.current_generation():
             self._is_session_lost = True
             self.wake()
 

@@ -56,7 +56,7 @@ class ResultConsumer(BaseResultConsumer):
         self.on_after_fork()
 
     def on_after_fork(self) -> None:
-        self._generation = forking.generation
+        self._generation = forking.current_generation()
         self._wanted: dict[str, None] = {}  # ordered set of task ids that are not watched yet
         self._watches: dict[str, Future[None]] = {}
         # An update of None means that the client was closed.
@@ -67,7 +67,7 @@ class ResultConsumer(BaseResultConsumer):
 
     def _check_fork(self) -> None:
         """Reset after a fork. Celery calls `on_after_fork` only in its own child processes."""
-        if self._generation != forking.generation:
+        if self._generation != forking.current_generation():
             wanted = [*self._wanted, *self._watches]
             self.on_after_fork()
             self._wanted = dict.fromkeys(wanted)
@@ -85,7 +85,7 @@ class ResultConsumer(BaseResultConsumer):
     def cancel_for(self, task_id: str) -> None:
         self._wanted.pop(task_id, None)
         watch = self._watches.pop(task_id, None)
-        if watch is not None and self._generation == forking.generation:
+        if watch is not None and self._generation == forking.current_generation():
             watch.cancel()
 
     def on_wait_for_pending(self, result: Any, timeout: float | None = None, **_: Any) -> None:

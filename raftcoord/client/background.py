@@ -49,7 +49,7 @@ class ProcessLocal(Generic[_T]):
 
     def _scope_key(self) -> object:
         """Return the key of the current scope. A value that was stored under another key is hidden."""
-        return forking.generation
+        return forking.current_generation()
 
     @property
     def value(self) -> _T | None:

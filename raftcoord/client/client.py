@@ -42,6 +42,7 @@ from raftcoord.protocol.operation import Operation, ResultT
 from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN
 from raftcoord.protocol.values import Name, pack_name
 from raftcoord.runtime import Clock, Rng, Runtime
+from raftcoord.runtime.threads import run_in_thread
 
 logger = get_logger(__name__)
 
@@ -239,7 +240,7 @@ class Client:
         core = self._core
         if (
             core is None
-            or core.generation != forking.generation
+            or core.generation != forking.current_generation()
             # `asyncio.get_running_loop` could detect this too, but costs a system call each time.
             or core.thread != threading.get_ident()
             or not core.loop.is_running()
@@ -289,7 +290,6 @@ class Client:
 
     async def _open(self) -> Core:
         """Return the `Core` for this process and event loop. Create it, and find a cluster, if necessary."""
-        loop = asyncio.get_running_loop()
         if self._closed:
             raise ClientClosed("the client is closed")
         if self._core is not None and self._core.is_inherited:
@@ -298,7 +298,7 @@ class Client:
         if not self._check_loop():
             self._core = None
         if self._replicas is None:
-            await loop.run_in_executor(None, self.find_cluster)
+            await run_in_thread(self.find_cluster)
             if self._closed:
                 raise ClientClosed("the client is closed")
         if self._core is None:

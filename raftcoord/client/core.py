@@ -84,7 +84,7 @@ class Core:
     ) -> None:
         self.loop = asyncio.get_running_loop()
         self.thread = threading.get_ident()
-        self.generation = forking.generation
+        self.generation = forking.current_generation()
         self.background = BackgroundTasks()
         self.state = ClientState.NEW
         self.is_closing = False
@@ -147,7 +147,7 @@ class Core:
     @property
     def is_inherited(self) -> bool:
         """Whether this core was inherited through a fork. If so, it must not be used, closed or freed."""
-        return self.generation != forking.generation
+        return self.generation != forking.current_generation()
 
     def at_work(self) -> list[object]:
         """Return whatever keeps the client from being quiescent: holds, `connect` calls and busy

@@ -68,6 +68,7 @@ class Outbox:
 
     def add(self, blob: bytes) -> None:
         """Buffer a message for publishing. Raise Overloaded if the buffer is full."""
+        forking.notice_fork()
         if self.is_full:
             raise Overloaded(
                 f"the publish buffer of {self._topic!r} is full ({OUTBOX_MESSAGES_MAX} messages); "
@@ -82,6 +83,7 @@ class Outbox:
 
     def hold_until_subscribed(self, subscribed: concurrent.futures.Future[None]) -> None:
         """Hold back subsequent messages until the subscription is established (invariant 2)."""
+        forking.notice_fork()
         with self._lock:
             self._subscribing.add(subscribed)
         subscribed.add_done_callback(self._forget)
@@ -158,6 +160,7 @@ class _Outboxes:
 
     def for_topic(self, topic: StoredPub) -> Outbox:
         """Return the topic's outbox, creating it if necessary."""
+        forking.notice_fork()
         with self._lock:
             key = (topic.client, topic._key)
             outbox = self._by_topic.get(key)
@@ -173,6 +176,7 @@ class _Outboxes:
                     await outbox.drain()
 
     def _flush_at_exit(self) -> None:
+        forking.notice_fork()
         if any(outbox._publishing for outbox in self._all()):
             call(self.drain(FLUSH_AT_EXIT_S))
 

@@ -65,6 +65,7 @@ class SharedClients:
         Raises:
             RuntimeError: no address is known.
         """
+        forking.notice_fork()
         workers = self._workers
         carried_addresses = None if carried is None else carried.addresses
         resolved = (

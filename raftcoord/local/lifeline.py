@@ -24,6 +24,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from raftcoord.client import forking
+
 logger = logging.getLogger(__name__)
 _REAPER = Path(__file__).with_name("reaper.py")
 _WATCHED = Path(__file__).with_name("watched.py")
@@ -42,6 +44,7 @@ class Lifeline:
     """
 
     def __init__(self, directory: Path | None, *, shared_fd: int | None = None) -> None:
+        forking.notice_fork()
         # A fork between creating a pipe and registering it would leak the write end into the child.
         with _fork_lock:
             self.read_end, self._write_end = os.pipe()
@@ -110,13 +113,13 @@ class Lifeline:
                     os.close(descriptor)
 
 
-def _after_fork_in_child() -> None:
-    _fork_lock.release()
+def _abandon_all() -> None:
     for lifeline in list(_open_lifelines):
         lifeline.abandon()
 
 
+forking.call_in_child(_abandon_all)
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(
-        before=_fork_lock.acquire, after_in_parent=_fork_lock.release, after_in_child=_after_fork_in_child
+        before=_fork_lock.acquire, after_in_parent=_fork_lock.release, after_in_child=_fork_lock.release
     )

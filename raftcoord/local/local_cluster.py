@@ -23,6 +23,7 @@ from typing import Any, Final, Self, TypeVar
 
 from raftcoord.admin.clusters import find_leader
 from raftcoord.admin.observer import ObserveError, RequestRefused, fetch_status
+from raftcoord.client import forking
 from raftcoord.local.cluster_directory import ClusterDirectory, ClusterSettings, DirectoryError
 from raftcoord.local.lifeline import Lifeline
 from raftcoord.local.ports import ReservedPort, reserve
@@ -85,6 +86,7 @@ class LocalCluster:
         **options: Any,
     ) -> None:
         _reject_on_windows()
+        forking.notice_fork()
         if not 1 <= replicas <= REPLICAS_MAX:
             raise ValueError(f"replicas must be between 1 and {REPLICAS_MAX}, not {replicas}")
         if reserved := _OWN_SETTINGS & options.keys():
@@ -249,6 +251,7 @@ class LocalCluster:
 
         Ctrl-C skips the graceful shutdown: the replicas are killed, and cleanup continues.
         """
+        forking.notice_fork()
         with self._lock:
             if self not in _clusters:
                 return
@@ -309,6 +312,7 @@ class LocalCluster:
             return reserve(others)
 
     def _process(self, index: int) -> ReplicaProcess:
+        forking.notice_fork()
         if self._closed:
             raise LocalClusterError("this cluster is closed, or belongs to another process")
         if not 0 <= index < self._count:
@@ -415,5 +419,4 @@ def _abandon_all() -> None:
 
 
 atexit.register(_close_all)
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_abandon_all)
+forking.call_in_child(_abandon_all)

@@ -24,6 +24,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from raftcoord.client import forking
 from raftcoord.local.cluster_directory import protect_from_tmpfiles
 from raftcoord.local.local_cluster import LocalCluster
 from raftcoord.local.ports import listener_uids
@@ -48,8 +49,7 @@ class _OwnCluster:
 
 
 _own_cluster: Final = _OwnCluster()
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_own_cluster.reset)
+forking.call_in_child(_own_cluster.reset)
 
 
 def cluster_address() -> str:
@@ -60,6 +60,7 @@ def cluster_address() -> str:
             share nothing.
         LocalClusterError: the cluster did not start.
     """
+    forking.notice_fork()
     with _own_cluster.lock:
         found = find_cluster()
         if found is not None:

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Any, Final, Protocol
 
 from raftcoord.runtime.listener import Listener, ListenerLimits
+from raftcoord.runtime.threads import run_in_thread
 from raftcoord.runtime.tls import Certificate, TlsError, client_context
 from raftcoord.runtime.tls_transport import TlsTransport
 
@@ -194,7 +195,11 @@ def _is_any_ipv6(host: str) -> bool:
 
 
 async def _resolve(host: str) -> list[str]:
-    entries = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    entries: list[Any]
+    try:
+        entries = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    except RuntimeError:  # asyncio's own loop needs its executor, which stops with the main thread
+        entries = await run_in_thread(lambda: socket.getaddrinfo(host, None, type=socket.SOCK_STREAM))
     return list(dict.fromkeys(_format_host(socket_address) for *_, socket_address in entries))
 
 

@@ -5,12 +5,15 @@ Invariants:
      regardless.
   2. A thread keeps the grants that it has accepted. The loop confirms them with the next call, or shortly
      after.
+  3. A call is in its loop's `unfinished` for as long as a thread may wait for it. Whoever removes a call that
+     has not started must pass it to another loop, or fail it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import contextlib
 import contextvars
 import threading
 import types
@@ -117,6 +120,13 @@ class Call(Generic[_T]):
             self.thread.settle_later(self.receipt)
         self.thread.cancelled.discard(self)
         self.ended.release()
+        self.thread.unfinished.pop(self, None)
+
+    def fail(self, error: BaseException) -> None:
+        """End the call with an error, because its loop will never run again."""
+        self._error = error
+        with contextlib.suppress(RuntimeError):  # the call ended just before a fork
+            self.ended.release()
 
     def result(self) -> _T:
         """Return the finished coroutine's result, or raise its exception."""
@@ -129,6 +139,8 @@ class Call(Generic[_T]):
         if self.task is None:
             self.start()
             if self.task is None:
+                assert self.thread is not None
+                self.thread.unfinished.pop(self, None)
                 self._coroutine.close()
         elif self.task.done():
             self.receipt.settle()
@@ -146,6 +158,7 @@ class Submitted(Generic[_T]):
         self._coroutine = coroutine
         self._context = contextvars.copy_context()
         self.future: concurrent.futures.Future[_T] = concurrent.futures.Future()
+        self.thread: CallLoop | None = None  # the loop that the coroutine was submitted to
 
     def start(self) -> None:
         loop = asyncio.get_running_loop()
@@ -158,7 +171,14 @@ class Submitted(Generic[_T]):
         task.add_done_callback(self._end)
         self.future.add_done_callback(cancel)
 
+    def fail(self, error: BaseException) -> None:
+        """Set an error as the result, because the loop will never run again."""
+        if self.future.set_running_or_notify_cancel():
+            self.future.set_exception(error)
+
     def _end(self, task: asyncio.Task[_T]) -> None:
+        assert self.thread is not None
+        self.thread.unfinished.pop(self, None)
         error = None if task.cancelled() else task.exception()
         if task.cancelled():
             self.future.cancel()
@@ -180,6 +200,8 @@ class CallLoop:
     def __init__(self, loop: asyncio.AbstractEventLoop, thread: threading.Thread) -> None:
         self.loop, self.thread = loop, thread
         self._inbox: deque[Call[Any] | Submitted[Any]] = deque()
+        self.unfinished: dict[Call[Any] | Submitted[Any], bool] = {}  # an ordered set; every value is True
+        self._is_stopping = False
         self._context = contextvars.Context()
         self.cancelled: set[Call[Any]] = set()  # cancelled but unfinished, excluding user coroutines
         self._undecided: list[Receipt] = []
@@ -187,22 +209,20 @@ class CallLoop:
 
     def enqueue(self, call: Call[Any] | Submitted[Any]) -> bool:
         """Schedule a call from any thread. Return False if the loop is closed."""
+        call.thread = self
+        self.unfinished[call] = True
         self._inbox.append(call)
         try:
             self.loop.call_soon_threadsafe(self.start_calls, context=self._context)
         except RuntimeError:  # the loop is closed
-            try:
-                self._inbox.remove(call)
-            except ValueError:
-                return True  # `LoopThread._run` has passed it to a new loop thread
-            return False
+            return not self.unfinished.pop(call, False)  # the loop's thread may have removed it already
         return True
 
     def start_calls(self) -> None:
         """Start the queued calls and settle receipts, so that confirmations can be piggybacked on those
         calls.
         """
-        while self._inbox:
+        while self._inbox and not self._is_stopping:  # a task that started now might never finish
             self._inbox.popleft().start()
         if self._undecided:
             self._settle()

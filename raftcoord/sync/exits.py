@@ -7,6 +7,7 @@ Invariants:
   1. Handlers run in reverse order of registration, after all non-daemon threads have finished.
   2. `multiprocessing` is used only if it is already imported: importing it is slow, and few applications need
      it.
+  3. A handler may run twice (see `late_use.py`).
 """
 
 from __future__ import annotations
@@ -73,14 +74,14 @@ def _end_worker() -> None:
     if _running_threads():
         threading.Thread(target=_run_after_threads, name="raftcoord-exit", daemon=False).start()
     else:
-        _run()
+        run_handlers()
 
 
 def _run_after_threads() -> None:
     while threads := _running_threads():
         for thread in threads:
             thread.join()
-    _run()
+    run_handlers()
 
 
 def _running_threads() -> list[threading.Thread]:
@@ -89,7 +90,8 @@ def _running_threads() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if not thread.daemon and thread not in excluded]
 
 
-def _run() -> None:
+def run_handlers() -> None:
+    """Run the exit handlers now."""
     with contextlib.ExitStack() as stack:  # runs every handler, even if one fails
         for function in _functions:
             stack.callback(function)

@@ -11,6 +11,8 @@ Invariants:
   4. No user code runs on the loop thread. Callbacks run in order on a second thread, so they may block and
      use handles.
   5. At interpreter exit, threads that are still waiting for a call end silently.
+  6. No call waits for a loop thread that is missing. The loop outlives any attempt of a coroutine to stop it.
+     If the loop itself fails, or a waiting thread finds itself in a forked child, the call fails.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from raftcoord.client import forking
 from raftcoord.client.callbacks import callback_name
 from raftcoord.client.current.scopes import bind_current_scopes
 from raftcoord.client.logs import allow_handlers_on, defer_handlers_on, get_logger
-from raftcoord.protocol.errors import ClientClosed, RaftcoordError
+from raftcoord.protocol.errors import ClientClosed, OutcomeUnknown, RaftcoordError
 from raftcoord.sync.calls import Call, CallLoop, Submitted, name_of
 
 if sys.platform == "win32":
@@ -61,14 +63,33 @@ class LoopThread(CallLoop):
     def _run(self) -> None:
         asyncio.set_event_loop(self.loop)
         defer_handlers_on(threading.get_ident())
-        self.loop.run_forever()
+        try:
+            self._run_until_stopped()
+        except BaseException:
+            _process_state.forget(self)
+            logger.exception("loop_thread_failed")
         allow_handlers_on(threading.get_ident())
         if self._callbacks is not None:
             self._callbacks.put(None)
         forking.unwatch(self)
         self.loop.close()
-        while self._inbox:  # calls that arrived while the loop was stopping
-            enqueue_call(self._inbox.popleft())
+        for pending in list(self.unfinished):
+            if not self.unfinished.pop(pending, False):
+                continue
+            if self._is_stopping:  # the call arrived while the loop was stopping, and has not started
+                enqueue_call(pending)
+            else:
+                forking.leak(pending)  # its task must not be finalized without a loop
+                pending.fail(
+                    OutcomeUnknown("raftcoord's background thread failed during the call; see the log")
+                )
+
+    def _run_until_stopped(self) -> None:
+        while not self._is_stopping:  # a user coroutine may call `loop.stop`
+            try:
+                self.loop.run_forever()
+            except (SystemExit, KeyboardInterrupt) as error:  # asyncio lets these escape from any task
+                logger.error("task_exited error=%s", type(error).__name__)
 
     def stop(self) -> bool:
         """Stop the loop and its threads if the loop is idle. Return whether it stopped."""
@@ -82,6 +103,7 @@ class LoopThread(CallLoop):
         self._settle()
         is_idle = not (self._inbox or self._undecided or asyncio.all_tasks(self.loop))
         if is_idle:
+            self._is_stopping = True
             _process_state.forget(self)
             self.loop.stop()
         stopped.set_result(is_idle)
@@ -144,6 +166,7 @@ def loop_thread() -> LoopThread:
     Raises:
         RuntimeError: gevent or eventlet has monkey-patched threading.
     """
+    forking.notice_fork()
     thread = _process_state.threads.get("loop")
     if thread is None:
         _reject_green_threads()
@@ -173,8 +196,6 @@ def enqueue_call(call: Call[Any] | Submitted[Any]) -> LoopThread:
     """Schedule a call on this process's loop thread, and return that thread."""
     while True:
         thread = loop_thread()
-        if isinstance(call, Call):
-            call.thread = thread
         if thread.enqueue(call):
             return thread
 
@@ -206,7 +227,6 @@ def call(coroutine: Coroutine[Any, Any, Any], finish: Callable[[Any], Any] | Non
             _check_finalizer(coroutine, finish)
             submit(coroutine).add_done_callback(_log_failure)
             return None
-        pending.thread = thread
         if not thread.enqueue(pending):
             enqueue_call(pending)
         if sys.platform == "win32":
@@ -288,6 +308,7 @@ def mark_exiting() -> None:
     """Record that the interpreter is exiting. From now on, a failed call ends its thread without a
     traceback.
     """
+    forking.notice_fork()
     _process_state.exiting_thread = threading.current_thread()
 
 
@@ -303,6 +324,7 @@ def stop_loop_thread() -> bool:
 
     A later call starts a new one. Do not call this on the loop thread.
     """
+    forking.notice_fork()
     with _process_state.stopping:
         thread = _process_state.threads.get("loop")
         return thread is None or thread.stop()
@@ -310,7 +332,12 @@ def stop_loop_thread() -> bool:
 
 def _after_fork() -> None:
     # The thread does not exist in the child, and its loop must not be closed there (see `forking.py`).
-    forking.leak(_process_state.threads.pop("loop", None))
+    thread = _process_state.threads.pop("loop", None)
+    forking.leak(thread)
+    for pending in list(thread.unfinished) if thread else ():
+        # A signal handler has forked. The other callers do not exist in the child.
+        if isinstance(pending, Call) and pending.caller.ident == threading.get_ident():
+            pending.fail(OutcomeUnknown("the process forked during the call, which continues in the parent"))
     _process_state.exiting_thread = None
     _process_state.stopping = threading.Lock()
 

@@ -79,7 +79,7 @@ MAY_IMPORT: dict[str, frozenset[str]] = {
     SYNC_HANDLE: frozenset({HANDLE, OPERATIONS, "sync", "client", "protocol"}),
     "backup": frozenset({KINDS, "raft", "members", "storage", "machine", "protocol", "runtime"}),
     "admin": frozenset({"backup", "client", "protocol", "runtime"}),
-    "local": frozenset({"admin", "protocol", "runtime"}),
+    "local": frozenset({"admin", "client", "protocol", "runtime"}),
     "dask": frozenset({"client", "sync", HANDLE, SYNC_HANDLE, OPERATIONS, "protocol", TOP}),
     "brokers": frozenset({"client", "sync", OPERATIONS, "protocol", TOP}),
     "celery": frozenset({"brokers", "client", "sync", HANDLE, OPERATIONS, "protocol", TOP}),

@@ -76,7 +76,7 @@ class Backlog:
         self._client = client
         self._timeout_s = timeout_s
         self._call_soon = call_soon
-        self._generation = forking.generation
+        self._generation = forking.current_generation()
         self._child_backlogs: dict[int, Backlog] = {}  # by fork generation
         self._writes: deque[Write] = deque()
         self.done = self._added_bytes = self._done_bytes = 0
@@ -90,7 +90,7 @@ class Backlog:
 
     def for_this_process(self) -> Backlog:
         """Return this process's backlog. A forked child starts empty, as the parent sends its own writes."""
-        generation = forking.generation
+        generation = forking.current_generation()
         if generation == self._generation:
             return self
         if generation not in self._child_backlogs:  # `setdefault` settles a race between threads

@@ -15,14 +15,12 @@ import sys
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from importlib.util import find_spec
 from threading import Thread
-from types import TracebackType
-from typing import Any, Final, NamedTuple, Self, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 from unittest import mock
 
 from raftcoord.admin import admin, backup, discovery, observer
@@ -34,6 +32,7 @@ from raftcoord.client.current import spawn
 from raftcoord.client.token_source import TokenSource
 from raftcoord.console import api, viewer
 from raftcoord.protocol.authentication import Credential
+from raftcoord.runtime.threads import map_in_threads
 from raftcoord.runtime.tls import channel_binding, client_context, peer_fingerprint
 from raftcoord.sync.loop_thread import call
 from raftcoord.testing.world.programs import Program, ProgramThread, current_program
@@ -180,27 +179,16 @@ class _InlineThread:
         """Return immediately: the target has already run."""
 
 
-class _Pool:
-    """A stand-in for `ThreadPoolExecutor` that uses program threads."""
+def _map_in_threads(function: Callable[[_T], _R], items: Sequence[_T], threads_max: int) -> list[_R]:
+    """A stand-in for `map_in_threads` that uses program threads inside the simulation."""
+    program: Program | None = current_program()
+    if program is None:
+        return map_in_threads(function, items, threads_max)
 
-    def __init__(self, program: Program) -> None:
-        self._program = program
+    async def work() -> list[_R]:
+        return await asyncio.gather(*(program.run(partial(function, item)) for item in items))
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        """Do nothing: `map` has already waited for all work."""
-
-    def map(self, function: Callable[[_T], _R], items: Iterable[_T]) -> list[_R]:
-        """Call `function` on all items concurrently and return the results in order."""
-
-        async def work() -> list[_R]:
-            return await asyncio.gather(*(self._program.run(partial(function, item)) for item in items))
-
-        return call(work())
+    return call(work())
 
 
 class _PerThreadStream:
@@ -257,11 +245,6 @@ def with_http() -> Iterator[None]:
 @contextmanager
 def with_os_patches() -> Iterator[None]:
     """Patch the OS services for the duration of the block."""
-
-    def pool(count: int) -> Any:
-        program = current_program()
-        return ThreadPoolExecutor(count) if program is None else _Pool(program)
-
     times = _PatchedModule(
         time, monotonic=lambda: _current_program().runtime.clock.now(), sleep=lambda s: call(asyncio.sleep(s))
     )
@@ -280,7 +263,7 @@ def with_os_patches() -> Iterator[None]:
             (admin, "time", times),
             (discovery, "time", times),
             (observer, "time", times),
-            (discovery, "ThreadPoolExecutor", pool),
+            (discovery, "map_in_threads", _map_in_threads),
             (
                 observer,
                 "Thread",

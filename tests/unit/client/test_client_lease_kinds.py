@@ -254,7 +254,7 @@ async def test_a_fork_inside_an_rlock_can_acquire_it(
 ) -> None:
     lock = aio.RLock("r", client)
     await lock.acquire()
-    monkeypatch.setattr(forking, "generation", forking.generation + 1)
+    monkeypatch.setattr(forking, "_generation", forking.current_generation() + 1)
     assert await lock.acquire()
     assert len(peer.of(locks.Acquire)) == 2
 

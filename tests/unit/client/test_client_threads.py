@@ -29,7 +29,7 @@ from raftcoord.objects.topic import operations as topics
 from raftcoord.objects.variable import operations as variables
 from raftcoord.protocol import sessions
 from raftcoord.protocol.errors import Code
-from raftcoord.sync.loop_thread import LoopThread, _process_state, call, loop_thread, stop_loop_thread
+from raftcoord.sync.loop_thread import LoopThread, _process_state, call, loop_thread, stop_loop_thread, submit
 
 THREADS: set[str] = set()
 NAMES: dict[Any, Any] = {
@@ -283,6 +283,62 @@ def test_after_the_thread_was_stopped_the_next_call_starts_another_one(
     assert stop_loop_thread()
     assert loop_thread() is not before
     assert call(asyncio.sleep(0, "done")) == "done"
+    assert stop_loop_thread()
+
+
+async def exit_in_a_task() -> None:
+    async def leave() -> None:
+        sys.exit(3)
+
+    await asyncio.gather(leave(), return_exceptions=True)
+
+
+async def stop_the_loop() -> None:
+    asyncio.get_running_loop().stop()
+    await asyncio.sleep(0.01)
+
+
+@pytest.mark.parametrize("mischief", [exit_in_a_task, stop_the_loop])
+@threaded(answers=scripted(NAMES))
+def test_a_coroutine_cannot_end_the_loop_thread(client: raftcoord.Client, mischief: Any) -> None:
+    client.connect()
+    session = client.session_id
+    client.run(mischief())
+    assert raftcoord.Variable("v", client).get() == {"name": "a"}
+    assert client.session_id == session
+
+
+def test_calls_fail_if_the_loop_thread_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    def run_and_fail(thread: LoopThread) -> None:
+        thread.loop.run_forever()
+        raise MemoryError
+
+    monkeypatch.setattr(_process_state, "threads", {})
+    with monkeypatch.context() as patch:
+        patch.setattr(LoopThread, "_run_until_stopped", run_and_fail)
+        submitted = submit(asyncio.sleep(1000))
+        with pytest.raises(raftcoord.OutcomeUnknown, match="background thread failed"):
+            call(stop_the_loop())
+    assert isinstance(submitted.exception(10), raftcoord.OutcomeUnknown)
+    assert call(asyncio.sleep(0, "done")) == "done"
+    assert stop_loop_thread()
+
+
+def test_a_call_that_arrives_while_the_loop_stops_runs_on_the_next_loop(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    forget, late = _process_state.forget, []
+
+    def forget_during_a_call(thread: LoopThread) -> None:
+        late.append(submit(asyncio.sleep(0.01, "done")))
+        forget(thread)
+
+    monkeypatch.setattr(_process_state, "threads", {})
+    loop_thread()
+    with monkeypatch.context() as patch:
+        patch.setattr(_process_state, "forget", forget_during_a_call)
+        assert stop_loop_thread()
+    assert late[0].result(10) == "done"
     assert stop_loop_thread()
 
 

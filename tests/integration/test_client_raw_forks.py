@@ -1,0 +1,101 @@
+"""Forks that run no `os.register_at_fork` handler, as uWSGI's, and forks in the middle of a call."""
+
+from __future__ import annotations
+
+import pytest
+from scripts import run_script
+
+from raftcoord import LocalCluster
+
+pytest_plugins = ["cluster_fixtures"]
+
+HEAD = """
+    import ctypes, os, signal, sys, threading, time, warnings
+    import raftcoord
+    from raftcoord.client import forking
+
+    warnings.simplefilter("ignore", DeprecationWarning)  # about forking with threads
+    sys.setswitchinterval(100)  # a request for the GIL must not be pending in the child
+
+    def in_child(function):
+        time.sleep(0.2)  # the loop thread becomes idle
+        child = ctypes.PyDLL(None).fork()
+        if child == 0:
+            signal.alarm(60)
+            function()
+            sys.exit(0)  # runs the exit handlers
+        assert os.waitpid(child, 0)[1] == 0
+    """
+PARENT = """
+    client = raftcoord.Client(os.environ["ADDRESS"], session_ttl="10m")
+    lock, count, pipeline = raftcoord.Lock("parent"), raftcoord.Variable("count"), client.pipeline()
+    count.set(0)
+    lock.acquire()
+    session = client.session_id
+    """
+FIRST_USES = {
+    "nothing": "count.set(1)\nin_child(bool)",
+    "call": "in_child(lambda: count.add(1))",
+    "close": "count.set(1)\nin_child(client.close)",
+    "state": "in_child(lambda: client.session_id is None and count.add(1))",
+    "pipeline": "in_child(lambda: (pipeline.set(count, 1), pipeline.flush()))",
+    "fence": """
+        def child():
+            try:
+                lock.fence
+            except raftcoord.LockLost:
+                count.add(1)
+        in_child(child)
+        """,
+    "several threads": """
+        forking.call_in_child(lambda: (print("handler", file=log), time.sleep(0.1)))
+        def child():
+            threads = [threading.Thread(target=count.add, args=(1 / 8,)) for _ in range(8)]
+            [thread.start() for thread in threads], [thread.join() for thread in threads]
+            assert log.getvalue() == "handler\\n"
+        log = __import__("io").StringIO()
+        in_child(child)
+        """,
+    "no page": """
+        forking._page, forking._is_pid_current = None, b"\\0"  # as on macOS
+        in_child(lambda: count.add(1))
+        """,
+}
+
+
+@pytest.mark.parametrize("use", FIRST_USES)
+def test_a_child_notices_the_fork_at_its_first_use(cluster: LocalCluster, use: str) -> None:
+    check = "print(count.get() == 1, client.session_id == session, lock.locked())"
+    assert run_script(HEAD, PARENT, FIRST_USES[use], check, ADDRESS=cluster.address) == "True True True\n"
+
+
+def test_a_child_that_exits_leaves_the_local_cluster_running() -> None:
+    source = """
+        with raftcoord.LocalCluster(1) as cluster:
+            if (child := ctypes.PyDLL(None).fork()) == 0:
+                sys.exit(0)
+            os.waitpid(child, 0)
+            with raftcoord.Client(cluster.address):
+                print(raftcoord.Variable("count").add(1))
+        """
+    assert run_script(HEAD, source) == "1\n"
+
+
+def test_a_call_fails_in_the_child_if_a_signal_handler_forks(cluster: LocalCluster) -> None:
+    source = """
+        def fork(*_):
+            if child := os.fork():
+                os.waitpid(child, 0)
+        signal.signal(signal.SIGUSR1, fork)
+
+        async def wait():
+            await __import__("asyncio").sleep(0.1)
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+            return await raftcoord.aio.Queue("forked", client=client.aio).get()
+        try:
+            print(client.run(wait()))
+        except raftcoord.OutcomeUnknown as error:
+            raftcoord.Queue("forked").put(str(error))
+        """
+    out = run_script(HEAD, PARENT, source, ADDRESS=cluster.address)
+    assert out == "the process forked during the call, which continues in the parent\n"
