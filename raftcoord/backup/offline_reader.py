@@ -12,8 +12,8 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
 
 from raftcoord.backup.predecessor import PredecessorCluster
 from raftcoord.members.membership import Membership
@@ -23,7 +23,9 @@ from raftcoord.storage.data_directory import QUARANTINE_FILE, Owner, read_owner
 from raftcoord.storage.errors import FatalError, os_error_text
 from raftcoord.storage.journal.memory_log import COMMAND, MEMBERS, NO_OP, Entry
 from raftcoord.storage.journal.salvage import JournalRuns
-from raftcoord.storage.rejoin import ARCHIVE_DIRECTORY
+from raftcoord.storage.journal.synced_mark import SyncedMark
+from raftcoord.storage.rejoin import ARCHIVE_DIRECTORY, has_archive
+from raftcoord.storage.repair import DAMAGED_DIRECTORY
 from raftcoord.storage.snapshot.store import SnapshotStore
 from raftcoord.storage.vote_floor import VoteFloor
 
@@ -119,21 +121,25 @@ def open_offline_replica(disk: Disk, path: str) -> Iterator[OfflineReplica]:
                 )
             if disk.exists(f"{path}/lock"):
                 stack.callback(_lock(disk, path).close)
-            replica = read_data_directory(disk, _locate_data(disk, path))
+            replica = _best_of(read_data_directory(disk, path), disk)
         except OSError as error:
             raise OfflineReadError(f"cannot read data directory {path}: {os_error_text(error)}") from error
         yield replica
 
 
-def _locate_data(disk: Disk, path: str) -> str:
-    """Return `path`, or its `given_up/` archive if the replica started a rejoin and has no new data yet."""
-    given_up = f"{path}/{ARCHIVE_DIRECTORY}"
-    if not disk.exists(f"{given_up}/identity"):
-        return path
-    with suppress(OSError, ValueError):
-        if read_owner(disk, path).members is not None:
-            return path
-    return given_up
+def _best_of(current: OfflineReplica, disk: Disk) -> OfflineReplica:
+    """Return `current`, or its `given_up/` archive if the replica has not caught up since a rejoin."""
+    if not has_archive(disk, current.path):
+        return current
+    archived = read_data_directory(disk, f"{current.path}/{ARCHIVE_DIRECTORY}")
+    founders = None if current.owner is None else current.owner.members
+    is_same_cluster = founders is None or archived.owner is None or founders == archived.owner.members
+    if not is_same_cluster or archived.last < current.last or (founders and archived.last == current.last):
+        return current
+    reason = (
+        "the replica set this data aside as corrupt or rolled back, so acknowledged entries may be missing"
+    )
+    return replace(archived, defects=archived.defects or (reason,))
 
 
 def _lock(disk: Disk, path: str) -> File:
@@ -160,7 +166,8 @@ def read_data_directory(disk: Disk, path: str) -> OfflineReplica:
     has_diverged = disk.exists(f"{path}/{QUARANTINE_FILE}")
     if has_diverged:
         defects.append("its state diverged from the quorum, so its values may be wrong")
-    defects += _vote_floor_defects(disk, path)
+    repair_defects = _vote_floor_defects(disk, path)
+    defects += repair_defects
     directory = f"{path}/snapshots"
     snapshots = SnapshotStore(disk=disk, directory=directory, latest=None)
     if disk.exists(directory):
@@ -170,11 +177,33 @@ def read_data_directory(disk: Disk, path: str) -> OfflineReplica:
     runs.read()
     defects += runs.gaps
     latest = snapshots.latest
-    entries = _entries_after_snapshot(
-        runs, (0, 0) if latest is None else (latest.index, latest.term), defects
-    )
-    term = max([run.term for run in runs.logs] + [0 if latest is None else latest.term])
+    base = (0, 0) if latest is None else (latest.index, latest.term)
+    entries = _entries_after_snapshot(runs, base, defects)
+    last = (entries[-1][2], entries[-1][1]) if entries else (base[1], base[0])
+    if not repair_defects:
+        defects += _log_end_defects(disk, path, owner, runs.last_batch, last)
+    elif disk.exists(f"{path}/{DAMAGED_DIRECTORY}"):  # the log from before the repair may reach further
+        old_runs = JournalRuns(disk, f"{path}/{DAMAGED_DIRECTORY}")
+        old_runs.read()
+        old = _entries_after_snapshot(old_runs, base, [])
+        if old and (old[-1][2], old[-1][1]) > last:
+            entries = old
+    term = max([run.term for run in runs.logs] + [base[1]])
     return OfflineReplica(path, owner, term, snapshots, tuple(entries), tuple(defects), has_diverged)
+
+
+def _log_end_defects(
+    disk: Disk, path: str, owner: Owner | None, last_batch: int, last: tuple[int, int]
+) -> list[str]:
+    """Report a log that may have lost its tail. `last` is the (term, index) of its last usable entry."""
+    synced = SyncedMark(disk, path).read()
+    if synced is None:
+        is_required = owner is not None and owner.has_mark
+        return [f"{path}/synced is corrupt or missing, so the log may have lost its end"] * is_required
+    mark = synced.durable_mark
+    if synced.number > last_batch or (synced.number == last_batch and mark.last_entry > last):
+        return [f"the log has lost its end: it had reached at least entry {mark.last_index}"]
+    return []
 
 
 def _vote_floor_defects(disk: Disk, path: str) -> list[str]:
@@ -186,7 +215,7 @@ def _vote_floor_defects(disk: Disk, path: str) -> list[str]:
     if vote_floor.durable_mark is None:
         return []
     return [
-        "its log was truncated after corruption, so acknowledged entries up to "
+        "its log was discarded after corruption, so acknowledged entries up to "
         f"{vote_floor.durable_mark.last_index} may be missing (the corrupt files are in "
         f"{path}/damaged)"
     ]

@@ -8,40 +8,17 @@ from __future__ import annotations
 
 import logging
 
-from raftcoord.members.membership import HEAL_VOTERS_MIN, Contact, Membership, has_same_location
 from raftcoord.members.peer_hello import PeerRejected
 from raftcoord.runtime import Disk
 from raftcoord.storage.data_directory import DataDirectory, DataDirectoryError, Excluded, RestartRequired
 from raftcoord.storage.eligibility import Action, Condition, Diagnosis
 from raftcoord.storage.errors import FatalError, os_error_text
-from raftcoord.storage.journal.synced_mark import SyncedMark
+from raftcoord.storage.journal.synced_mark import NO_BATCH, SyncedMark
 from raftcoord.storage.rejoin import mark_for_rejoin
 from raftcoord.storage.repair import repair_log
 from raftcoord.storage.space_reserve import is_out_of_space
 
 logger = logging.getLogger(__name__)
-
-
-def diagnose(
-    conditions: Condition, membership: Membership | None, own_id: str, own: Contact, path: str
-) -> Diagnosis:
-    """Build a diagnosis from `conditions` and the membership in the replica's log.
-
-    Args:
-        membership: the latest configuration, or None if it is unknown.
-        own: this replica's contact details.
-    """
-    join: tuple[str, ...] = ()
-    if membership is not None:
-        old = membership.find(own_id)
-        conditions |= (
-            Condition.MANY_VOTERS if len(membership.voters) >= HEAL_VOTERS_MIN else Condition.FEW_VOTERS
-        )
-        conditions |= Condition.SAME_LOCATION.when(old is not None and has_same_location(old, own))
-        join = tuple(
-            each.peer_address for each in membership.members if each is not old and each.peer_address
-        )
-    return Diagnosis(conditions=conditions, name=own.name, path=path, address=own.peer_address, join=join)
 
 
 def apply_policy(
@@ -70,12 +47,10 @@ def apply_policy(
                 case Action.CONTINUE:
                     pass
                 case Action.ACCEPT_LOSS:
-                    SyncedMark(disk, diagnosis.path).remove()
+                    SyncedMark(disk, diagnosis.path).write(NO_BATCH)
                     logger.error("end_of_log_lost folder=%s", diagnosis.path)
                 case Action.REPAIR_LOG:
-                    assert diagnosis.intact_prefix is not None
-                    repair_log(disk, diagnosis.path, diagnosis.intact_prefix, diagnosis.durable_mark)
-                    logger.warning("damage_set_aside folder=%s/damaged", diagnosis.path)
+                    _repair(diagnosis, disk)
                 case Action.REJOIN if directory is not None:
                     return directory.prepare_rejoin(diagnosis.join)
                 case Action.REJOIN:
@@ -104,3 +79,9 @@ def apply_policy(
             disk_error = problem
             logger.warning("folder_kept folder=%s error=%s", diagnosis.path, os_error_text(problem))
     raise AssertionError(f"no policy rule matches {diagnosis}")
+
+
+def _repair(diagnosis: Diagnosis, disk: Disk) -> None:
+    assert diagnosis.log_end is not None
+    repair_log(disk, diagnosis.path, diagnosis.log_end, has_intact_snapshot=diagnosis.has_intact_snapshot)
+    logger.warning("damage_set_aside folder=%s/damaged", diagnosis.path)

@@ -10,6 +10,7 @@ Invariants:
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import lru_cache
 
 from raftcoord.members.membership import Membership, initial_membership
@@ -144,9 +145,12 @@ def decode_membership(data: bytes) -> Membership:
 
 
 def salvage_membership(disk: Disk, path: str) -> Membership | None:
-    """Return the latest configuration in a corrupt data directory, even from beyond the corruption.
+    """Return the latest readable configuration in a corrupt data directory, even from beyond the corruption.
 
-    Returns None if it cannot be determined. Raises OSError if the files cannot be read.
+    The damage may hide a later configuration. Returns None if there is none, not even the initial members.
+
+    Raises:
+        OSError: the disk failed.
     """
     runs = JournalRuns(disk, f"{path}/journal")
     runs.read()
@@ -156,9 +160,11 @@ def salvage_membership(disk: Disk, path: str) -> Membership | None:
         for index, term in run.members
     ]
     _, index, members = max(logged, default=(0, 0, b""))
-    snapshot_index, header = SnapshotStore.newest_header(disk=disk, directory=f"{path}/snapshots")
-    if snapshot_index > index:
-        if header is None:
-            return None
+    header = SnapshotStore.newest_header(disk=disk, directory=f"{path}/snapshots")
+    if header is not None and header.index > index:
         members = header.members
-    return decode_membership(members) if members else initial_membership(read_owner(disk, path).members or {})
+    if members:
+        return decode_membership(members)
+    with suppress(FileNotFoundError, ValueError):
+        return initial_membership(read_owner(disk, path).members or {})
+    return None

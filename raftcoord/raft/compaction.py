@@ -19,10 +19,8 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Callable, Coroutine
-from functools import partial
 from typing import Any, Final
 
 from raftcoord.members.membership_log import MembershipLog
@@ -31,7 +29,6 @@ from raftcoord.raft.interface import EngineConfig, StateMachine
 from raftcoord.runtime import Runtime
 from raftcoord.runtime.disk import run_to_end
 from raftcoord.storage.journal.journal import Journal
-from raftcoord.storage.journal.synced_mark import SyncedBatch, SyncedMark
 from raftcoord.storage.snapshot.store import SnapshotFailed, SnapshotStore
 from raftcoord.storage.space_reserve import RETRY_S, Reserves, is_out_of_space
 
@@ -43,7 +40,6 @@ REPLAYED_COMMANDS_MAX: Final = 2_000_000
 # the latest snapshot if that is larger.
 RETAINED_LOG_FACTOR: Final = 4
 RETRY_S_MAX: Final = 60.0  # longest backoff between snapshot attempts on a full disk
-SYNCED_MARK_IDLE_S: Final = 0.1  # idle time before the synced mark is written
 # The latest snapshot's size divided by this rate is the startup delay of invariant 6.
 STARTUP_DELAY_BYTES_PER_S: Final = 40 * 1024 * 1024
 STARTUP_LOG_FACTOR: Final = 2  # a log this many times its usual size ends the startup delay
@@ -91,9 +87,6 @@ class Compaction:
         self._task: asyncio.Task[None] | None = None
         self._retry_at, self._delay_s = 0.0, RETRY_S
         self._awaited_index = 0
-        self._mark = SyncedMark(runtime.disk, config.data_dir)
-        self._last_batch = self._marked_batch = 0
-        self._mark_at = 0.0
         self._has_caught_up = asyncio.Event()
         self.last_error: str | None = None
         self.bytes_since_snapshot = 0
@@ -157,7 +150,6 @@ class Compaction:
         """Start any background work that is due; a snapshot only if `may_write`. Called every heartbeat."""
         if self._journal.applied_index >= self._awaited_index:
             self._has_caught_up.set()
-        self._mark_when_idle()
         self._journal.set_cluster_version(self._state_machine.version)
         if self._journal.needs_segment and not self.is_preparing and self._reserves.can_retry:
             self._spawn(self.prepare_segment())
@@ -170,19 +162,6 @@ class Compaction:
         next_bytes = self.bytes_since_snapshot + (0 if latest is None else latest.size_bytes)
         if not self._is_writing and self._reserves.needs_resize(next_bytes):
             self._spawn(self._reserves.resize(next_bytes))
-
-    def _mark_when_idle(self) -> None:
-        """Write the synced mark in the background once the journal has been idle for a while."""
-        now, last_batch = self._clock.now(), self._journal.synced.number
-        if last_batch != self._last_batch:
-            self._last_batch, self._mark_at = last_batch, now + SYNCED_MARK_IDLE_S
-        elif last_batch != self._marked_batch and now >= self._mark_at:
-            self._marked_batch = last_batch
-            self._spawn(self._write_mark(self._journal.synced))
-
-    async def _write_mark(self, synced: SyncedBatch) -> None:
-        with contextlib.suppress(OSError):  # an outdated mark is safe: it only proves less
-            await run_to_end(self._disk, partial(self._mark.write, synced))
 
     @property
     def _is_writing(self) -> bool:

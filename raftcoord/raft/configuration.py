@@ -15,6 +15,7 @@ Invariants:
 from __future__ import annotations
 
 from math import ceil
+from shlex import quote
 
 from raftcoord.members.address_book import AddressBook
 from raftcoord.members.membership import Member, has_quorum
@@ -28,6 +29,7 @@ from raftcoord.raft.replication import Replication
 from raftcoord.raft.startup import RecoveredState
 from raftcoord.runtime import Clock
 from raftcoord.storage.eligibility import Condition
+from raftcoord.storage.rejoin import has_archive
 from raftcoord.storage.snapshot.store import SnapshotMeta
 
 
@@ -59,6 +61,8 @@ class Configuration:
         self._admission = recovered.admission
         self._boot_history = recovered.boot_history
         self._membership_log = recovered.membership_log
+        self._directory, self._vote_floor = recovered.directory, recovered.vote_floor
+        self._has_archive = has_archive(recovered.directory.disk, recovered.directory.path)
         self.address_book = address_book
         self._transport = transport
         self._outbox = outbox
@@ -281,6 +285,21 @@ class Configuration:
 
     def waiting_for(self, *, has_leader: bool) -> list[str]:
         """Describe what an inactive or leaderless replica needs. Each text completes "waiting for ..."."""
+        needs = self._describe_needs(has_leader=has_leader)
+        floor = self._vote_floor.durable_mark
+        if floor is not None and not has_leader:
+            source = f"a leader that has entry {floor.last_index}, which this replica lost to corruption"
+        elif self._has_archive and not self._bootstrap.is_bootstrapped:
+            source = "a quorum of intact replicas, because this replica's data was corrupt or rolled back"
+        else:
+            return needs
+        command = f"raftcoord recover --data-dir {quote(self._directory.path)}"
+        return [
+            *needs,
+            f"{source}. Start the other replicas. If no leader is elected, stop them all and run: {command}",
+        ]
+
+    def _describe_needs(self, *, has_leader: bool) -> list[str]:
         bootstrap = self._bootstrap
         if bootstrap.is_bootstrapped:
             if not self._elections.is_active:

@@ -32,7 +32,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from raftcoord.members.address_book import AddressBook
-from raftcoord.members.eligibility_actions import apply_policy, diagnose
+from raftcoord.members.diagnosis import diagnose_rollback
+from raftcoord.members.eligibility_actions import apply_policy
 from raftcoord.members.membership import MembershipChange, name_of
 from raftcoord.peers import messages as m
 from raftcoord.peers.handshake import Handshake
@@ -53,6 +54,7 @@ from raftcoord.raft.interface import (
     TurnEvents,
 )
 from raftcoord.raft.leadership import Leadership
+from raftcoord.raft.mark_writer import MarkWriter
 from raftcoord.raft.member_changes import MemberChanges
 from raftcoord.raft.outbox import Outbox
 from raftcoord.raft.pysyncobj_adapter import RaftCore
@@ -195,17 +197,8 @@ class RaftEngine:
             snapshot_in_use=self._replication.snapshot_in_use,
             spawn=spawn,
         )
-        self._scrubber = Scrubber(
-            runtime=runtime,
-            directory=recovered.directory,
-            store=recovered.store,
-            journal=journal,
-            compaction=self._compaction,
-            metadata_files=(recovered.directory, recovered.boot_history, recovered.vote_floor),
-            interval_s=config.scrub_every_s,
-            may_heal=config.heal,
-            spawn=spawn,
-        )
+        self._mark = MarkWriter(runtime.disk, clock, recovered.directory.path, journal, spawn)
+        self._scrubber = Scrubber(config, runtime, recovered, self._compaction, self._mark, spawn)
         self._applier = Applier(journal, machine, clock, self._compaction)
 
     def _build_members(self) -> None:
@@ -231,7 +224,7 @@ class RaftEngine:
         )
         self._transport = PeerTransport(
             addresses={},
-            join=config.join or recovered.directory.owner.join,
+            join=config.join or [each for each in recovered.directory.owner.join if each != own.peer_address],
             listen=config.listen or config.peers[config.name],
             handshake=handshake,
             runtime=runtime,
@@ -307,6 +300,7 @@ class RaftEngine:
             self._running = self._is_open = False
             self._end_leadership()
             self._timer.cancel()
+            self._mark.stop()
             self._stopping = asyncio.ensure_future(self._close())
         if self._stopping is not None:
             await asyncio.shield(self._stopping)
@@ -316,6 +310,11 @@ class RaftEngine:
         await self._transport.stop()
         await self._background.stop()
         self._follower.abort_snapshot_receive()
+        if self._failure is None:
+            try:
+                await self._mark.write()
+            except FatalError as error:
+                logger.error("journal_failed error=%s", error)
         self._journal.close()
         self._recovered.directory.close()
         self._wake()
@@ -326,13 +325,7 @@ class RaftEngine:
             return
         if isinstance(error, Excluded) and Condition.ROLLED_BACK in error.conditions and self.config.heal:
             membership, directory = self._recovered.membership_log.newest, self._recovered.directory
-            diagnosis = diagnose(
-                error.conditions | Condition.HEAL_ENABLED,
-                membership,
-                directory.id,
-                self._own_contact,
-                directory.path,
-            )
+            diagnosis = diagnose_rollback(membership, directory.id, self._own_contact, directory.path)
             error = apply_policy(diagnosis, self._runtime.disk) or error
         self._failure = error
         self._running = False
@@ -480,8 +473,8 @@ class RaftEngine:
     def _maintain_files(self) -> None:
         """Start due file maintenance. Runs once per heartbeat interval, and when a snapshot is due."""
         self._recovered.admission.set_cluster_version(self._state_machine.version)
-        if self._recovered.vote_floor.durable_mark is not None:
-            self._recovered.vote_floor.clear_if_caught_up((self._journal.last_term, self._journal.last_index))
+        self._recovered.vote_floor.clear_if_caught_up(self._journal)
+        self._mark.schedule()  # compaction syncs the journal too
         self._compaction.start_due_work(may_write=not self._follower.is_installing)
         if not self._follower.is_installing:
             self._scrubber.start_due_work(refused_index=self._replication.take_refused_snapshot_index())
@@ -504,6 +497,7 @@ class RaftEngine:
         took_s = self._clock.now() - started_at
         self._sync_s.observe(took_s)
         self._core.timeouts.record_sync(took_s)
+        self._mark.schedule()
 
     def _arm_timer(self) -> None:
         if self._core.is_leader:

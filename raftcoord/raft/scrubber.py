@@ -5,8 +5,8 @@ bypasses the cache.
 
 Invariants:
   1. Scrubbing is throttled so that it does not delay writes: at most `BYTES_PER_S`, one piece at a time.
-  2. A file counts as corrupt only after three failed reads. The snapshot and log are then rewritten from
-     memory.
+  2. A file counts as corrupt or missing only after three failed reads. The snapshot and log are then
+     rewritten from memory.
   3. A replica that restarts daily is still scrubbed: the first round does not wait a full day.
 """
 
@@ -15,20 +15,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Collection, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftcoord.raft.compaction import Compaction
+from raftcoord.raft.interface import EngineConfig
+from raftcoord.raft.mark_writer import MarkWriter
+from raftcoord.raft.startup import RecoveredState
 from raftcoord.runtime import Runtime
 from raftcoord.runtime.disk import run_to_end
 from raftcoord.storage.bad_sectors import BadSectorReader, ReadableFile
-from raftcoord.storage.data_directory import DataDirectory
-from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.segment import check_segment, segment_name
+from raftcoord.storage.journal.synced_mark import parse_mark
 from raftcoord.storage.metadata_file import MetadataFile, parse_fields
 from raftcoord.storage.snapshot.file_format import read_chunks
-from raftcoord.storage.snapshot.store import SnapshotStore
 
 BYTES_PER_S: Final = 4 * 1024 * 1024
 PIECE_BYTES: Final = 128 * 1024
@@ -45,9 +46,6 @@ class Scrubber:
     """Verifies the files in one replica's data directory, and rewrites corrupt ones.
 
     Args:
-        metadata_files: the files to check in addition to the journal and the snapshot.
-        interval_s: the time between rounds; 0 disables periodic scrubbing.
-        may_heal: whether to rewrite corrupt files, or only log them.
         spawn: runs a coroutine as an engine task.
 
     Attributes:
@@ -57,25 +55,19 @@ class Scrubber:
 
     def __init__(
         self,
-        *,
+        config: EngineConfig,
         runtime: Runtime,
-        directory: DataDirectory,
-        store: SnapshotStore,
-        journal: Journal,
+        recovered: RecoveredState,
         compaction: Compaction,
-        metadata_files: Collection[MetadataFile],
-        interval_s: float,
-        may_heal: bool,
+        mark: MarkWriter,
         spawn: Callable[[Coroutine[Any, Any, None]], object],
     ) -> None:
         self._disk, self._clock = runtime.disk, runtime.clock
-        self._directory = directory
-        self._store = store
-        self._journal = journal
+        self._recovered, self._mark = recovered, mark
+        self._directory, self._store, self._journal = recovered.directory, recovered.store, recovered.journal
         self._compaction, self._spawn = compaction, spawn
-        self._metadata_files = {each.file_path: each for each in metadata_files}
-        self._interval_s, self._may_heal = interval_s, may_heal
-        self._next_at = self._clock.now() + min(interval_s, EARLY_SCRUB_S)
+        self._interval_s, self._may_heal = config.scrub_every_s, config.heal
+        self._next_at = self._clock.now() + min(self._interval_s, EARLY_SCRUB_S)
         self._rewrite_at = 0.0
         self._refused_index = 0  # index of a rejected snapshot that still needs rewriting
         self._is_scrubbing = self._is_rewriting = False
@@ -129,16 +121,16 @@ class Scrubber:
 
     async def _scrub(self) -> None:
         """Run one round: verify every file, and rewrite corrupt ones if healing is enabled."""
-        problem = None
+        problem, metadata_files = None, self._metadata_files()
         for path, read in tuple(self._files()):
             corruption = await self._check_file(path, read)
             if corruption is not None:
                 self.corruptions += 1
                 logger.error("damage_found path=%s problem=%s", path, corruption)
-                if path not in self._metadata_files:
+                if path not in metadata_files:
                     problem = f"{path}: {corruption}"
                 elif self._may_heal:
-                    self._metadata_files[path].rewrite()
+                    metadata_files[path].rewrite()
                     logger.warning("file_written_anew path=%s", path)
         self.rounds += 1
         self._ended_at = self._clock.now()
@@ -147,10 +139,18 @@ class Scrubber:
             pause_s = min(pause_s, EARLY_SCRUB_S)
         self._is_scrubbing, self._next_at = False, self._clock.now() + pause_s
 
+    def _metadata_files(self) -> dict[str, MetadataFile]:
+        """Return the files that should exist beside the journal and the snapshot, by path."""
+        files: list[MetadataFile] = [self._directory, self._recovered.boot_history, self._mark]
+        if self._recovered.vote_floor.durable_mark is not None:
+            files.append(self._recovered.vote_floor)
+        return {each.file_path: each for each in files}
+
     def _files(self) -> Iterator[tuple[str, Callable[[ReadableFile], Coroutine[Any, Any, None]]]]:
         """Yield each path with a coroutine function that verifies the file, raising ValueError if corrupt."""
-        for path in self._metadata_files:
-            yield path, self._read_metadata_file
+        for path in self._metadata_files():
+            parse = parse_mark if path == self._mark.file_path else parse_fields
+            yield path, partial(self._read_metadata_file, parse)
         latest = self._store.latest
         if latest is not None:
             yield latest.path, self._read_snapshot
@@ -168,17 +168,15 @@ class Scrubber:
                 with contextlib.ExitStack() as opened:  # closes the file even if cancelled during the open
                     await read(await self._in_thread(partial(self._open, path, opened)))
                 return None
-            except FileNotFoundError:
-                return None  # deleted by compaction in the meantime
             except (OSError, ValueError) as error:
                 corruption = str(error)
-        return corruption if self._disk.exists(path) else None
+        return corruption if path in dict(self._files()) else None  # compaction may have retired the file
 
     def _open(self, path: str, opened: contextlib.ExitStack) -> ReadableFile:
-        return opened.enter_context(contextlib.closing(BadSectorReader(self._disk.open_direct(path), path)))
+        return opened.enter_context(contextlib.closing(BadSectorReader(self._disk, path, is_direct=True)))
 
-    async def _read_metadata_file(self, file: ReadableFile) -> None:
-        await self._in_thread(partial(parse_fields, file))
+    async def _read_metadata_file(self, parse: Callable[[ReadableFile], object], file: ReadableFile) -> None:
+        await self._in_thread(partial(parse, file))
 
     async def _read_snapshot(self, file: ReadableFile) -> None:
         chunks, size_bytes = read_chunks(file), 1

@@ -10,26 +10,24 @@ Invariants:
 from __future__ import annotations
 
 import logging
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 
 import msgspec
-from msgspec.structs import replace
 
 from raftcoord.members.admission import Admission
 from raftcoord.members.bootstrap import Bootstrap
-from raftcoord.members.eligibility_actions import apply_policy, diagnose
+from raftcoord.members.diagnosis import diagnose_corruption
+from raftcoord.members.eligibility_actions import apply_policy
 from raftcoord.members.membership import Contact
-from raftcoord.members.membership_log import MembershipLog, salvage_membership
+from raftcoord.members.membership_log import MembershipLog
 from raftcoord.raft.interface import EngineConfig, StateMachine
 from raftcoord.runtime import Disk, Runtime
 from raftcoord.storage.boot_history import BootHistory
-from raftcoord.storage.data_directory import DataDirectory, RestartRequired, read_owner
-from raftcoord.storage.eligibility import Condition, Diagnosis
-from raftcoord.storage.errors import DataDirectoryDamaged, FatalError
+from raftcoord.storage.data_directory import DataDirectory, RestartRequired
+from raftcoord.storage.errors import DataDirectoryDamaged, FatalError, journal_damaged, journal_failed
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.synced_mark import SyncedMark
-from raftcoord.storage.repair import find_durable_mark
-from raftcoord.storage.snapshot.store import SnapshotStore
+from raftcoord.storage.snapshot.store import SnapshotMeta, SnapshotStore
 from raftcoord.storage.space_reserve import ReservedDisk, Reserves
 from raftcoord.storage.vote_floor import VoteFloor
 
@@ -82,46 +80,21 @@ def recover(config: EngineConfig, runtime: Runtime, state_machine: StateMachine)
                 opened.pop_all()
                 return recovered
             except DataDirectoryDamaged as corruption:
-                outcome = apply_policy(_diagnose_corruption(config, disk, corruption), disk)
+                diagnosis = diagnose_corruption(
+                    disk,
+                    config.data_dir,
+                    corruption,
+                    own=own_contact(config, "", disk),
+                    configured=(*config.peers.values(), *config.join),
+                    may_heal=config.heal,
+                )
+                outcome = apply_policy(diagnosis, disk)
                 if outcome is not None and not isinstance(outcome, RestartRequired):
                     corruption.args = (f"{corruption}. {outcome}",)
                     corruption.__cause__ = outcome.__cause__ or corruption.__cause__
                     raise
                 logger.warning("damage_found error=%s", corruption)
     return recover(config, runtime, state_machine)  # rejoin: the next open archives the old files
-
-
-def _diagnose_corruption(config: EngineConfig, disk: Disk, corruption: DataDirectoryDamaged) -> Diagnosis:
-    """Collect what the policy needs to know about a corrupt directory. Unreadable facts stay unset."""
-    path = config.data_dir
-    intact_prefix = corruption.intact_prefix
-    membership = None
-    own_id = ""
-    conditions = Condition.CORRUPT
-    with suppress(OSError, ValueError, FatalError):
-        membership = salvage_membership(disk, path)
-        owner = read_owner(disk, path)
-        own_id, conditions = (
-            owner.id,
-            conditions | Condition.HEAL_ENABLED.when(config.heal and owner.members is not None),
-        )
-    diagnosis = diagnose(conditions, membership, own_id, own_contact(config, "", disk), path)
-    if intact_prefix is None:
-        return diagnosis
-    is_repairing, durable_mark = False, None
-    with suppress(OSError, FatalError):
-        is_repairing = VoteFloor(disk, path).is_repairing
-        durable_mark = None if is_repairing else find_durable_mark(disk, path, intact_prefix)
-    conditions = Condition.REPAIR_IN_PROGRESS.when(is_repairing) | Condition.DURABLE_MARK_KNOWN.when(
-        durable_mark is not None
-    )
-    conditions |= Condition.TAIL_LOST.when(intact_prefix.is_tail_lost)
-    return replace(
-        diagnosis,
-        conditions=diagnosis.conditions | conditions,
-        intact_prefix=intact_prefix,
-        durable_mark=durable_mark,
-    )
 
 
 def own_contact(config: EngineConfig, identity: str, disk: Disk) -> Contact:
@@ -148,20 +121,8 @@ def _load_state(
             restore=state_machine.restore,
         )
         snapshot = store.latest
-        journal = Journal.open(
-            disk=disk,
-            directory=directory.journal_directory,
-            segment_bytes=config.segment_bytes,
-            snapshot=None if snapshot is None else (snapshot.index, snapshot.term),
-            salt=runtime.rng.token(16),
-            # A bootstrapped replica must have a journal. Starting with an empty one would forget its hard
-            # state and its acknowledged entries.
-            must_exist=directory.members is not None,
-            was_repaired=vote_floor.is_repairing,
-            synced=SyncedMark(runtime.disk, directory.path).read(),
-        )
+        journal = _open_journal(config, disk, directory, snapshot, vote_floor, runtime.rng.token(16))
         undo.callback(journal.close)
-        vote_floor.finish_repair(journal)
         boot_history = BootHistory(disk, directory, runtime.rng)
         # After the journal: a single replica may bootstrap here, and a crash must not leave a bootstrapped
         # directory without a journal.
@@ -179,3 +140,39 @@ def _load_state(
     return RecoveredState(
         directory, store, journal, bootstrap, admission, boot_history, membership_log, reserves, vote_floor
     )
+
+
+def _open_journal(
+    config: EngineConfig,
+    disk: Disk,
+    directory: DataDirectory,
+    snapshot: SnapshotMeta | None,
+    vote_floor: VoteFloor,
+    salt: bytes,
+) -> Journal:
+    """Open the journal, check it against the synced mark, and bring the mark up to date."""
+    if vote_floor.is_repairing:
+        raise journal_damaged(directory.journal_directory, "a log repair was interrupted")
+    # A bootstrapped replica must have a journal and its mark. Starting without them would forget its hard
+    # state and its acknowledged entries.
+    is_bootstrapped = directory.members is not None
+    mark = SyncedMark(disk, directory.path)
+    with ExitStack() as undo:
+        try:
+            journal = Journal.open(
+                disk=disk,
+                directory=directory.journal_directory,
+                segment_bytes=config.segment_bytes,
+                snapshot=None if snapshot is None else (snapshot.index, snapshot.term),
+                salt=salt,
+                must_exist=is_bootstrapped,
+                floor=vote_floor.last_entry,
+                synced=mark.read(is_required=is_bootstrapped and directory.owner.has_mark),
+            )
+            undo.callback(journal.close)
+            mark.write(journal.synced)
+        except OSError as error:
+            raise journal_failed("using", mark.path, error) from error
+        directory.record_mark_exists()
+        undo.pop_all()
+    return journal

@@ -3,21 +3,23 @@
 Invariants:
   1. Unreadable bytes are never returned as zeros. Zeros would look like a torn write, and recovery would
      truncate acknowledged entries.
-  2. If no part of a file is readable, the disk has failed or is briefly unavailable. That is an I/O error,
-     not corruption.
+  2. If neither a part of the file nor another file of the data directory is readable, the disk has failed or
+     is briefly unavailable. That is an I/O error, not corruption.
 """
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import logging
 from typing import Final, Protocol
 
-from raftcoord.runtime import File
+from raftcoord.runtime import Disk, File
 
 _PAGE_BYTES: Final = 4096  # the smallest unit that the kernel reads
 _READ_ATTEMPTS: Final = 3
 _FILLER: Final = b"\xff"
+_PROBED_FILES: Final = ("identity", "starts")  # every data directory has them
 
 logger = logging.getLogger(__name__)
 
@@ -31,25 +33,29 @@ class ReadableFile(Protocol):
 
 
 class BadSectorReader:
-    """Wraps a file, and returns filler bytes for its unreadable pages. Closing it closes the file."""
+    """Opens a file for reading, and returns filler bytes for its unreadable pages.
 
-    __slots__ = ("_bad_pages", "_file", "_path", "close", "size")
+    Args:
+        is_direct: whether to bypass the page cache.
+    """
 
-    def __init__(self, file: File, path: str) -> None:
-        self._file = file
-        self._path = path
+    __slots__ = ("_bad_pages", "_disk", "_path", "close", "file", "size")
+
+    def __init__(self, disk: Disk, path: str, *, is_direct: bool = False) -> None:
+        self._disk, self._path = disk, path
+        self.file = file = disk.open_direct(path) if is_direct else disk.open(path)
         self.close, self.size = file.close, file.size
         self._bad_pages: set[int] = set()  # offsets of the bad pages found so far
 
     def __repr__(self) -> str:
-        return f"<BadSectorReader {self._file!r} bad_pages={len(self._bad_pages)}>"
+        return f"<BadSectorReader {self.file!r} bad_pages={len(self._bad_pages)}>"
 
     def pread(self, length: int, offset: int) -> bytes:
         """Read like `File.pread`, page by page after an EIO. Raises OSError if the whole disk has failed."""
         try:
-            return self._file.pread(length, offset)
+            return self.file.pread(length, offset)
         except OSError as error:
-            if error.errno != errno.EIO or not self._has_readable_page():
+            if error.errno != errno.EIO or not (self._has_readable_page() or self._has_readable_neighbor()):
                 raise
         end = min(offset + length, self.size())
         first = offset - offset % _PAGE_BYTES
@@ -63,10 +69,19 @@ class BadSectorReader:
     def _has_readable_page(self) -> bool:
         size_bytes = self.size()
         places = {at - at % _PAGE_BYTES for at in (0, size_bytes // 2, max(0, size_bytes - 1))}
-        return any(self._read(at) is not None for at in places)
+        return any(_read_page(self.file, at) is not None for at in places)
+
+    def _has_readable_neighbor(self) -> bool:
+        """Whether the disk can read another file. One bad sector can take all of a small file."""
+        data_dir = self._path.rpartition("/")[0].removesuffix("/journal").removesuffix("/snapshots")
+        for path in (f"{data_dir}/{name}" for name in _PROBED_FILES):
+            with contextlib.suppress(OSError), contextlib.closing(self._disk.open_direct(path)) as file:
+                if path != self._path and _read_page(file, 0):
+                    return True
+        return False
 
     def _page(self, at: int) -> bytes:
-        data = self._read(at)
+        data = _read_page(self.file, at)
         if data is None:
             if at not in self._bad_pages:
                 logger.error("sector_unreadable file=%s offset=%d", self._path, at)
@@ -74,11 +89,12 @@ class BadSectorReader:
             data = _FILLER * min(_PAGE_BYTES, self.size() - at)
         return data
 
-    def _read(self, at: int) -> bytes | None:
-        for _ in range(_READ_ATTEMPTS):
-            try:
-                return self._file.pread(_PAGE_BYTES, at)
-            except OSError as error:
-                if error.errno != errno.EIO:
-                    raise
-        return None
+
+def _read_page(file: File, at: int) -> bytes | None:
+    for _ in range(_READ_ATTEMPTS):
+        try:
+            return file.pread(_PAGE_BYTES, at)
+        except OSError as error:
+            if error.errno != errno.EIO:
+                raise
+    return None

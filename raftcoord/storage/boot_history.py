@@ -161,9 +161,19 @@ class BootHistory:
             write_fields(self._disk, self.file_path, fields)
         except OSError as error:
             raise self._unusable(os_error_text(error)) from error
+        if self._peer_boots:
+            self._directory.record_peers_met()
 
     def _unusable(self, reason: str) -> DataDirectoryError:
         return DataDirectoryError(f"data directory {self._directory.path}: {self.file_path}: {reason}")
+
+
+def read_peers_met(disk: Disk, data_dir: str) -> frozenset[str] | None:
+    """Return the ids of the replicas whose boot ids a directory has stored, or None if that is unreadable."""
+    try:
+        return frozenset(read_fields(disk, f"{data_dir}/starts").get("met", ()))
+    except (OSError, ValueError):
+        return None
 
 
 def _with_newest(table: dict[str, Any], key: str, value: Any) -> dict[str, Any]:

@@ -91,7 +91,13 @@ class Owner(
     frozen=True,
     kw_only=True,
     omit_defaults=True,
-    rename={"is_fresh": "fresh", "is_guarded": "guarded", "is_copy": "copy"},
+    rename={
+        "is_fresh": "fresh",
+        "is_guarded": "guarded",
+        "is_copy": "copy",
+        "has_mark": "marked",
+        "has_met_peers": "met",
+    },
 ):
     """The contents of the identity file: which replica a data directory belongs to.
 
@@ -108,6 +114,10 @@ class Owner(
             the restored cluster first serves.
         is_copy: the predecessor cluster was still running at the first start, so its replicas are not told
             to stop.
+        has_mark: the file `synced` exists, so its loss is corruption. An older release may delete that file,
+            but drops this field first.
+        has_met_peers: another replica has connected. The log and `starts` show this too, unless the disk has
+            lost their latest contents.
         id: the replica's unique id in Raft; see `id_of`.
         identity: 32 random hexadecimal digits, unique to this directory.
         members: the identities of the initial members by name, or None until they are known.
@@ -120,6 +130,8 @@ class Owner(
     release: str = ""
     older: tuple[str, ...] = ()
     is_copy: bool = False
+    has_mark: bool = False
+    has_met_peers: bool = False
     format: int
     id: str
     identity: str
@@ -309,6 +321,16 @@ class DataDirectory:
     def record_preauth_required(self) -> None:
         """Durably record that peers must authenticate first. Raises DataDirectoryError on I/O errors."""
         self._store(replace(self.owner, is_guarded=True))
+
+    def record_mark_exists(self) -> None:
+        """Durably set `Owner.has_mark`. Raises DataDirectoryError on I/O errors."""
+        if not self.owner.has_mark:
+            self._store(replace(self.owner, has_mark=True))
+
+    def record_peers_met(self) -> None:
+        """Durably set `Owner.has_met_peers`. Raises DataDirectoryError on I/O errors."""
+        if not self.owner.has_met_peers:
+            self._store(replace(self.owner, has_met_peers=True))
 
     def rewrite(self) -> None:
         """Rewrite a corrupt identity file from memory."""

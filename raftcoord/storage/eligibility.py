@@ -5,12 +5,14 @@ know this, and report it long after startup. So decisions are not cached: `POLIC
 `Diagnosis`. `members/eligibility_actions.py` carries out the chosen action.
 
 Invariants:
-  1. A replica keeps its identity only if it can honor the votes and acknowledgments that it gave under that
-     identity. The exception is `ACCEPT_LOSS`: with too few voters to repair its log, a replica continues
-     without the log's lost tail.
+  1. A replica keeps its identity only if intact data proves which votes and acknowledgments it gave under
+     that identity. The exception is `ACCEPT_LOSS`: a replica that has never met another replica continues
+     without the lost tail of its log, because no other copy exists.
   2. The first row of `POLICY` whose conditions all hold applies. If its action fails with an I/O error, the
      next matching row applies. Each problem has a last row with no further condition, so there is always a
      decision. A full disk never causes a rejoin: the replica waits for free space.
+  3. Repair and rejoin are safe with any number of voters. The voter count, which a damaged log can distort,
+     only predicts whether the other replicas can complete them.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from typing import Final
 
 import msgspec
 
-from raftcoord.storage.errors import DurableMark, IntactPrefix
+from raftcoord.storage.journal.synced_mark import SyncedBatch
 
 
 class Condition(Flag):
@@ -39,11 +41,11 @@ class Condition(Flag):
     HEAL_ENABLED = auto()  # the `heal` setting is on, and the replica belongs to a cluster
     FEW_VOTERS = auto()  # fewer than three: too few voters to repair the log or to rejoin automatically
     MANY_VOTERS = auto()  # three or more; neither flag is set if the membership is unknown
-    REPAIR_IN_PROGRESS = auto()  # a log repair stored the vote floor and was then interrupted
-    DURABLE_MARK_KNOWN = auto()  # the last synced term and entry are known despite the corruption
-    TAIL_LOST = auto()  # the end of the log is missing, but the rest is intact
+    ALWAYS_ALONE = auto()  # intact files show that it has never met another replica
+    END_PROVEN = auto()  # the last synced term and entry are known despite the corruption
+    TAIL_LOST = auto()  # the end of the log may be missing, but the rest is intact
     CATCHING_UP = auto()  # its log was repaired, and may still lack acknowledged entries
-    SAME_LOCATION = auto()  # its name, address and path match the membership
+    SAME_LOCATION = auto()  # its name, address and path match the membership, as far as it is known
     EMPTY = auto()  # it has not voted or acknowledged anything yet
     JOIN_APPROVED = auto()  # the cluster has agreed to admit a new replica
     SAME_HOST = auto()  # clients of the predecessor cluster would reach this replica
@@ -58,7 +60,7 @@ class Action(Enum):
 
     CONTINUE = auto()
     ACCEPT_LOSS = auto()  # continue without the lost tail, which no other replica can supply
-    REPAIR_LOG = auto()  # truncate at the corruption and set a vote floor (`repair.py`)
+    REPAIR_LOG = auto()  # discard the log, and set a vote floor (`repair.py`)
     REJOIN = auto()  # take the old member's place under a new identity (`rejoin.py`)
     WAIT = auto()
     STOP = auto()
@@ -105,9 +107,8 @@ _WRONG_CLUSTER: Final = (
 )
 
 POLICY: Final = (
-    (Condition.CORRUPT | Condition.HEAL_ENABLED | Condition.REPAIR_IN_PROGRESS, Action.REPAIR_LOG, ""),
     (
-        Condition.CORRUPT | Condition.HEAL_ENABLED | Condition.MANY_VOTERS | Condition.DURABLE_MARK_KNOWN,
+        Condition.CORRUPT | Condition.HEAL_ENABLED | Condition.MANY_VOTERS | Condition.END_PROVEN,
         Action.REPAIR_LOG,
         "",
     ),
@@ -117,7 +118,7 @@ POLICY: Final = (
         "",
     ),
     (
-        Condition.CORRUPT | Condition.HEAL_ENABLED | Condition.FEW_VOTERS | Condition.TAIL_LOST,
+        Condition.CORRUPT | Condition.HEAL_ENABLED | Condition.ALWAYS_ALONE | Condition.TAIL_LOST,
         Action.ACCEPT_LOSS,
         "",
     ),
@@ -148,8 +149,8 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
         name, address: the replica's name and peer address.
         others: the members that reported the problem.
         join: peer addresses of members through which the replica can rejoin.
-        intact_prefix: the usable part of a corrupt log.
-        durable_mark: the last synced term and entry, or None if unknown.
+        log_end: the last synced batch of a corrupt log, or None unless it is proven.
+        has_intact_snapshot: False if the snapshot is corrupt.
     """
 
     conditions: Condition
@@ -158,8 +159,8 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
     address: str = "HOST:PORT"
     others: str = ""
     join: tuple[str, ...] = ()
-    intact_prefix: IntactPrefix | None = None
-    durable_mark: DurableMark | None = None
+    log_end: SyncedBatch | None = None
+    has_intact_snapshot: bool = True
 
     def actions(self) -> Iterator[tuple[Action, str]]:
         """Yield each matching action with its advice for the operator: the preferred one, then fallbacks."""

@@ -1,4 +1,4 @@
-"""Fatal storage errors, with advice for the operator and the facts that log repair needs."""
+"""Fatal storage errors, with advice for the operator."""
 
 from __future__ import annotations
 
@@ -41,36 +41,22 @@ class DurableMark(NamedTuple):
     last_term: int
     last_index: int
 
-
-class IntactPrefix(NamedTuple):
-    """The part of the log that precedes the corruption, and that log repair keeps.
-
-    Attributes:
-        number, offset: the segment file, and the byte offset in it, where the intact part ends.
-        durable_mark: the durable mark at that point, or the synced mark's if `is_tail_lost`. None if unknown.
-        is_tail_lost: every batch on disk verifies, but the synced mark shows that there were more.
-        has_intact_snapshots: False if the snapshot is corrupt.
-    """
-
-    number: int
-    offset: int
-    durable_mark: DurableMark | None
-    is_tail_lost: bool = False
-    has_intact_snapshots: bool = True
+    @property
+    def last_entry(self) -> tuple[int, int]:
+        """The (term, index) of the last entry. The larger value is the more up-to-date log (Raft, 5.4.1)."""
+        return self.last_term, self.last_index
 
 
 class DataDirectoryDamaged(FatalError):
-    """Part of the data directory is corrupt or missing.
-
-    Attributes:
-        intact_prefix: what log repair can keep, or None if log repair does not apply.
-    """
-
-    intact_prefix: IntactPrefix | None = None
+    """Part of the data directory is corrupt or missing."""
 
 
 class JournalDamaged(DataDirectoryDamaged):
     """Synced WAL data is corrupt or missing."""
+
+
+class LogEndUnproven(JournalDamaged):
+    """The WAL may have lost its tail: it contradicts the synced mark, or the mark is corrupt or missing."""
 
 
 class JournalFailed(FatalError):
@@ -92,13 +78,11 @@ def newer_format(path: str, error: NewerFormat) -> FatalError:
 
 
 def journal_damaged(
-    path: str, what: str, *, offset: int | None = None, intact_prefix: IntactPrefix | None = None
+    path: str, what: str, *, offset: int | None = None, kind: type[JournalDamaged] = JournalDamaged
 ) -> JournalDamaged:
     """Return the error for corruption in a WAL file, at byte `offset` if that is known."""
     place = path if offset is None else f"{path} at byte {offset}"
-    error = JournalDamaged(f"journal is corrupt: {place}: {what}; {ADVICE_DAMAGED}")
-    error.intact_prefix = intact_prefix
-    return error
+    return kind(f"journal is corrupt: {place}: {what}; {ADVICE_DAMAGED}")
 
 
 def journal_failed(operation: str, path: str, error: OSError) -> JournalFailed:

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from typing import Any, Final, Protocol
 
 from raftcoord.runtime import Disk
-from raftcoord.storage.bad_sectors import ReadableFile
+from raftcoord.storage.bad_sectors import BadSectorReader, ReadableFile
 
 _FILE_BYTES_MAX: Final = 1024 * 1024
 
@@ -33,10 +33,10 @@ def read_fields(disk: Disk, path: str) -> Any:
     """Read and verify a file written by `write_fields`.
 
     Raises:
-        ValueError: the file is corrupt.
-        OSError: the file is missing or unreadable.
+        ValueError: the file is corrupt, or has a bad sector.
+        OSError: the file is missing, or the disk failed.
     """
-    with contextlib.closing(disk.open(path)) as file:
+    with contextlib.closing(BadSectorReader(disk, path)) as file:
         return parse_fields(file)
 
 

@@ -66,6 +66,11 @@ def archive_for_rejoin(disk: Disk, path: str) -> tuple[str, ...] | None:
     return addresses
 
 
+def has_archive(disk: Disk, path: str) -> bool:
+    """Whether the data directory holds the archive of a rejoin."""
+    return disk.exists(f"{path}/{ARCHIVE_DIRECTORY}/journal")
+
+
 def _move(disk: Disk, source: str, target: str, names: Sequence[str] | None = None) -> None:
     """Durably move the named files, or all files if `names` is None."""
     for name in disk.list_directory(source) if names is None else names:

@@ -1,145 +1,130 @@
-"""Log repair: truncates a corrupt WAL to its intact prefix, so that the leader replicates the rest again.
+"""Log repair: replaces a corrupt WAL with an empty one, so that the leader replicates the log again.
 
-Truncation alone would be unsafe. The lost entries may have counted towards a commit quorum, and the lost hard
-state may have held a vote. So the replica stays bound by what it had synced, not by what it can still read:
-repair first stores the durable mark as a vote floor (`vote_floor.py`). Until its log reaches the floor again,
-the replica does not campaign, and votes only for candidates whose log reaches it.
+That alone would be unsafe. The lost entries may have counted towards a commit quorum, and the lost hard state
+may have held a vote. So the replica stays bound by what it had synced: repair first stores the durable mark
+as a vote floor (`vote_floor.py`). Until its log reaches the floor again, the replica does not campaign, and
+votes only for candidates whose log reaches it.
 
     promise     the vote floor; removed once the log has caught up
-    damaged/    the corrupt files as the latest repair found them
+    damaged/    the old WAL, and the snapshot if it was corrupt
 
 Invariants:
-  1. The vote floor is durable before the journal or the snapshots change. So a restart cannot mistake a
-     repaired log for one that was never corrupt.
+  1. A log is repaired only if intact data proves where it ended. The synced mark alone is no proof, because
+     it is a lower bound.
+  2. Segment and batch numbers are never used again. So a file that reverts to its contents from before a
+     repair cannot pass for the current log.
+  3. A crash at any step leaves either the corruption, which is repaired again, or a WAL whose last segment
+     replaces all others (`journal/recovery.py`, invariant 5).
 """
 
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterable
 from typing import Final
 
 from raftcoord.runtime import Disk
-from raftcoord.storage.bad_sectors import BadSectorReader
-from raftcoord.storage.errors import DurableMark, IntactPrefix
-from raftcoord.storage.journal.batch_format import BatchHead
-from raftcoord.storage.journal.segment import HEADER_BYTES, StoredSegment, segment_name, segment_number
-from raftcoord.storage.journal.synced_mark import SyncedMark
+from raftcoord.storage.errors import DurableMark
+from raftcoord.storage.journal.batch_format import STAMPED, BatchHead
+from raftcoord.storage.journal.memory_log import CLEAR, RECORD, hard_state_record
+from raftcoord.storage.journal.segment import (
+    HEADER_BYTES,
+    StoredSegment,
+    create_segment,
+    segment_bytes_for,
+    segment_name,
+    segment_numbers,
+)
+from raftcoord.storage.journal.synced_mark import NO_BATCH, SyncedBatch, SyncedMark
 from raftcoord.storage.vote_floor import VoteFloor
 
-_COPY_BYTES: Final = 1024 * 1024
+DAMAGED_DIRECTORY: Final = "damaged"
+_UNKNOWN_VOTE: Final = ""  # matches no candidate, so no vote is granted in that term
 
 
-def repair_log(
-    disk: Disk, data_dir: str, intact_prefix: IntactPrefix, durable_mark: DurableMark | None
-) -> None:
-    """Store the vote floor, then move everything after `intact_prefix` to `damaged/`. Raises OSError.
+def proven_log_end(disk: Disk, data_dir: str) -> SyncedBatch | None:
+    """Return the last batch that was synced, or None unless intact data proves it (invariant 1).
 
-    Args:
-        durable_mark: the vote floor, or None to resume an interrupted repair, whose floor is already stored.
+    Raises:
+        OSError: the disk failed.
+        FatalError: the vote floor is unreadable.
     """
-    journal, snapshots, archive = f"{data_dir}/journal", f"{data_dir}/snapshots", f"{data_dir}/damaged"
-    # Store the floor first (invariant 1). After a crash between truncating and storing it, the replica would
-    # find a short but valid log, and vote as if it had never acknowledged the rest.
-    if durable_mark is not None:
-        disk.make_directory(archive)
-        disk.sync_directory(data_dir)
-        for name in disk.list_directory(archive):
-            disk.remove(f"{archive}/{name}")
-        VoteFloor(disk, data_dir).raise_to(durable_mark)
-    SyncedMark(disk, data_dir).remove()
-    if not intact_prefix.has_intact_snapshots:
-        _move(disk, snapshots, archive, disk.list_directory(snapshots))
-    _truncate_journal(disk, journal, archive, intact_prefix.number, intact_prefix.offset)
+    synced, vote_floor = SyncedMark(disk, data_dir).read(), VoteFloor(disk, data_dir)
+    if vote_floor.is_repairing and vote_floor.durable_mark is not None:
+        return SyncedBatch((synced or NO_BATCH).number, vote_floor.durable_mark)
+    last = _last_complete_batch(disk, f"{data_dir}/journal")
+    if synced is None or last is None or last.durable_mark is None:
+        return None
+    # Batch 8 is marked, 9 is acknowledged, and the disk loses the log from 7 on. Neither what remains nor the
+    # mark tells of batch 9, so a floor from either would let this replica elect a leader without it.
+    mark, bound = last.durable_mark, synced.durable_mark
+    if last.number < synced.number or mark.term < bound.term or mark.last_entry < bound.last_entry:
+        return None
+    return SyncedBatch(last.number, mark)
 
 
-def _segment_numbers(disk: Disk, journal: str, first: int) -> list[int]:
-    numbers = (segment_number(name) for name in disk.list_directory(journal))
-    return sorted(number for number in numbers if number is not None and number >= first)
+def _last_complete_batch(disk: Disk, journal: str) -> BatchHead | None:
+    """Return the intact header of the last complete batch, or None if damage could hide a later batch."""
+    for number in range(max(segment_numbers(disk, journal), default=0), 0, -1):
+        try:
+            stored = StoredSegment(disk=disk, directory=journal, number=number)
+        except (FileNotFoundError, ValueError):
+            return None
+        with contextlib.closing(stored):
+            if stored.format != STAMPED and stored.written_end() > HEADER_BYTES:
+                return None  # format 1 has neither stamps nor durable marks
+            heads = [*stored.heads_after(HEADER_BYTES)]
+            complete = (each for each in reversed(heads) if not stored.is_torn(each[0]))
+            at, last = next(complete, (0, None))
+            end = HEADER_BYTES if last is None else stored.end_of(last, at)
+            if (heads and heads[-1][0] > end) or (stored.written_end() > end and not stored.is_torn(end)):
+                return None
+            if last is not None:
+                return last
+    return None
 
 
-def find_durable_mark(disk: Disk, data_dir: str, intact_prefix: IntactPrefix) -> DurableMark | None:
-    """Return the durable mark of the last batch that was ever synced, or None if it cannot be determined.
-
-    Each batch header has its own checksum, so headers at and after the corruption are usually still readable.
-    A mark that is too low would let the replica vote against an entry that it acknowledged, so any doubt
-    gives None.
+def repair_log(disk: Disk, data_dir: str, end: SyncedBatch, *, has_intact_snapshot: bool) -> None:
+    """Store the vote floor, continue the WAL after `end` with an empty log, and archive the old files.
 
     Raises:
         OSError: the disk failed.
     """
-    journal, durable_mark = f"{data_dir}/journal", intact_prefix.durable_mark
-    for number in _segment_numbers(disk, journal, intact_prefix.number):
-        try:
-            stored = StoredSegment(disk=disk, directory=journal, number=number)
-        except ValueError:
-            if not _is_blank(disk, f"{journal}/{segment_name(number)}"):
-                durable_mark = None  # it may hide later batches; a later segment can still tell
-            continue
-        try:
-            at = intact_prefix.offset if number == intact_prefix.number else HEADER_BYTES
-            while (found := _last_head(stored, at)) is not None:
-                place, head = found
-                at, durable_mark = stored.end_of(head, place), head.durable_mark
-            if stored.written_end() > at and not stored.is_torn(at):
-                durable_mark = None  # a later batch may have been synced, but its header is unreadable
-        finally:
-            stored.close()
-    return durable_mark
+    journal, snapshots = f"{data_dir}/journal", f"{data_dir}/snapshots"
+    archive, vote_floor = f"{data_dir}/{DAMAGED_DIRECTORY}", VoteFloor(disk, data_dir)
+    disk.make_directory(archive)
+    disk.sync_directory(data_dir)
+    if vote_floor.durable_mark is None:  # otherwise `raftcoord recover` may still need the archive
+        for name in disk.list_directory(archive):
+            disk.remove(f"{archive}/{name}")
+    first = SyncedBatch(end.number + 1, vote_floor.raise_to(end.durable_mark))
+    old = segment_numbers(disk, journal)
+    _write_empty_log(disk, journal, max(old, default=1) + 1, first.number, first.durable_mark)
+    SyncedMark(disk, data_dir).write(first)
+    if not has_intact_snapshot:
+        _move(disk, snapshots, archive, disk.list_directory(snapshots))
+    _move(disk, journal, archive, map(segment_name, old))  # oldest first, so that a crash leaves no gap
+    if vote_floor.is_repairing:
+        vote_floor.is_repairing = False
+        vote_floor.rewrite()
 
 
-def _is_blank(disk: Disk, path: str) -> bool:
-    """Whether a segment with a corrupt header holds only zeros, and so never had a batch."""
-    with contextlib.closing(BadSectorReader(disk.open(path), path)) as file:
-        size_bytes = file.size()
-        pieces = range(HEADER_BYTES, size_bytes, _COPY_BYTES)
-        return size_bytes > HEADER_BYTES and not any(any(file.pread(_COPY_BYTES, at)) for at in pieces)
+def _write_empty_log(disk: Disk, journal: str, segment: int, batch: int, floor: DurableMark) -> None:
+    """Write a segment whose only batch clears the log. It has no room for user data, so it needs no salt."""
+    # The corrupt part may have held a vote (Raft, 5.2). Without the unknown vote, r2 votes for r1 in term 5,
+    # loses the record, votes for r3 in term 5, and the term has two leaders.
+    body = hard_state_record(floor.term, _UNKNOWN_VOTE) + RECORD.pack(CLEAR, 0, 0, 0)
+    size_bytes = segment_bytes_for(len(body), STAMPED)
+    created = create_segment(
+        disk=disk, directory=journal, number=segment, size_bytes=size_bytes, salt=b"", format_=STAMPED
+    )
+    with contextlib.closing(created):
+        created.append(body, batch, floor)
 
 
-def _last_head(stored: StoredSegment, at: int) -> tuple[int, BatchHead] | None:
-    """Return the offset and header of the last batch at or after `at`, or None.
-
-    If no header verifies, try to correct a single flipped bit in the header at `at`.
-    """
-    found = max(stored.heads_after(at), default=None)
-    if found is None and stored.written_end() > at and not stored.is_torn(at):
-        head = stored.repaired_head_at(at)
-        found = None if head is None else (at, head)
-    return found
-
-
-def _truncate_journal(disk: Disk, journal: str, archive: str, first: int, offset: int) -> None:
-    """Make the journal end at `offset` in segment `first`, and move the rest to `archive`.
-
-    Segments are moved newest first, so that a crash leaves no gap in their numbers.
-    """
-    keeps_first_segment = offset > HEADER_BYTES
-    numbers = _segment_numbers(disk, journal, first + keeps_first_segment)
-    _move(disk, journal, archive, [segment_name(number) for number in reversed(numbers)])
-    if keeps_first_segment:
-        _copy_and_zero_tail(
-            disk, f"{journal}/{segment_name(first)}", f"{archive}/{segment_name(first)}", offset
-        )
-
-
-def _move(disk: Disk, source: str, target: str, names: list[str]) -> None:
+def _move(disk: Disk, source: str, target: str, names: Iterable[str]) -> None:
     """Move files in order, each durably before the next, so that a power failure cannot reorder them."""
     for name in names:
         disk.rename(f"{source}/{name}", f"{target}/{name}")
         disk.sync_directory(target)
         disk.sync_directory(source)
-
-
-def _copy_and_zero_tail(disk: Disk, path: str, copy: str, offset: int) -> None:
-    """Durably copy a file, then overwrite the original with zeros from `offset` on."""
-    with (
-        contextlib.closing(disk.open(path)) as file,
-        contextlib.closing(disk.open(copy, create=True)) as other,
-    ):
-        size_bytes, reader = file.size(), BadSectorReader(file, path)
-        for at in range(0, size_bytes, _COPY_BYTES):
-            other.pwrite(reader.pread(_COPY_BYTES, at), at)
-        other.sync()
-        disk.sync_directory(copy.rpartition("/")[0])
-        for at in range(offset, size_bytes, _COPY_BYTES):
-            file.pwrite(bytes(min(_COPY_BYTES, size_bytes - at)), at)
-        file.sync()

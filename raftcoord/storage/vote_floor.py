@@ -9,16 +9,15 @@ The floor is stored in the file `promise` until the log has reached it again.
 
 from __future__ import annotations
 
+import contextlib
 import logging
-from typing import Any, Final
+from typing import Any
 
 from raftcoord.runtime import Disk
 from raftcoord.storage.data_directory import MetadataFileDamaged
 from raftcoord.storage.errors import DurableMark, FatalError, os_error_text
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.metadata_file import read_fields, write_fields
-
-_UNKNOWN_VOTE: Final = ""  # matches no candidate, so no vote is granted in that term
 
 logger = logging.getLogger(__name__)
 
@@ -31,7 +30,7 @@ class VoteFloor:
 
     Attributes:
         durable_mark: the floor (`reached` on disk), or None if there was no repair or the log has caught up.
-        is_repairing: a repair has started but not finished (`is_moving` on disk). The next start resumes it.
+        is_repairing: a release before 0.5.0 began a repair and did not finish it (`is_moving` on disk).
     """
 
     def __init__(self, disk: Disk, data_dir: str) -> None:
@@ -53,54 +52,29 @@ class VoteFloor:
     @property
     def last_entry(self) -> tuple[int, int]:
         """The (term, index) that a candidate's log must reach to get this replica's vote."""
-        return (
-            (0, 0)
-            if self.durable_mark is None
-            else (self.durable_mark.last_term, self.durable_mark.last_index)
-        )
+        return (0, 0) if self.durable_mark is None else self.durable_mark.last_entry
 
     def rewrite(self) -> None:
-        """Rewrite a corrupt file from memory, unless the floor has been cleared meanwhile."""
+        """Write the file from memory, unless there is no floor. Raises OSError."""
         if self.durable_mark is not None:
-            self._store(is_repairing=self.is_repairing)
+            fields = {"reached": self.durable_mark, "is_moving": self.is_repairing}
+            write_fields(self._disk, self.file_path, fields)
 
-    def raise_to(self, durable_mark: DurableMark) -> None:
-        """Durably raise the floor and mark a repair as in progress. Raises OSError.
+    def raise_to(self, durable_mark: DurableMark) -> DurableMark:
+        """Durably raise the floor, and return it. Raises OSError.
 
         The floor never drops: a log that is corrupted again while it catches up is still bound by the earlier
         floor.
         """
         term = max(durable_mark.term, 0 if self.durable_mark is None else self.durable_mark.term)
-        self.durable_mark = DurableMark(
-            term, *max(self.last_entry, (durable_mark.last_term, durable_mark.last_index))
-        )
-        self._store(is_repairing=True)
+        self.durable_mark = DurableMark(term, *max(self.last_entry, durable_mark.last_entry))
+        self.rewrite()
+        return self.durable_mark
 
-    def finish_repair(self, journal: Journal) -> None:
-        """Restore a safe hard state in the repaired journal, and mark the repair as finished.
-
-        Raises:
-            FatalError: the disk failed.
-        """
-        if self.durable_mark is None or not self.is_repairing:
-            return
-        # The truncated tail may have held a vote (Raft, 5.2). Without this, r2 votes for r1 in term 5, loses
-        # the record, votes for r3 in term 5, and the term has two leaders.
-        if journal.term <= self.durable_mark.term:
-            journal.set_hard_state(self.durable_mark.term, _UNKNOWN_VOTE)
-            journal.sync()
-        try:
-            self._store(is_repairing=False)
-        except OSError as error:
-            raise FatalError(f"{self.file_path}: {os_error_text(error)}") from error
-
-    def clear_if_caught_up(self, last: tuple[int, int]) -> None:
-        """Remove the floor if `last`, the last durable (term, index), has reached it. Raises OSError."""
-        if self.durable_mark is not None and last >= self.last_entry:
-            self._disk.remove(self.file_path)  # no fsync: a file that reappears is cleared again
-            self.durable_mark = None
-            logger.warning("caught_up_after_damage last_index=%d", last[1])
-
-    def _store(self, *, is_repairing: bool) -> None:
-        self.is_repairing = is_repairing
-        write_fields(self._disk, self.file_path, {"reached": self.durable_mark, "is_moving": is_repairing})
+    def clear_if_caught_up(self, journal: Journal) -> None:
+        """Remove the floor if the journal, which must be synced, has reached it. Raises OSError."""
+        if self.durable_mark is not None and (journal.last_term, journal.last_index) >= self.last_entry:
+            with contextlib.suppress(FileNotFoundError):
+                self._disk.remove(self.file_path)  # no fsync: a file that reappears is cleared again
+            self.durable_mark, journal.floor = None, (0, 0)
+            logger.warning("caught_up_after_damage last_index=%d", journal.last_index)

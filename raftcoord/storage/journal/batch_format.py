@@ -33,7 +33,6 @@ _CRC: Final = struct.Struct("<I")
 _PLAIN_HEAD: Final = struct.Struct("<4sIQI")  # magic, body length, batch number, body CRC
 _STAMPED_HEAD: Final = struct.Struct("<4sIQIQQQ")  # plus current term, last entry's term and index
 _ALIGNMENT: Final = 8
-_HEAD_BYTES_MAX: Final = 64  # including stamps
 _U32: Final = 0xFFFFFFFF
 
 
@@ -203,21 +202,6 @@ def _without_stamps(data: bytes, offset: int, length: int) -> bytes | None:
         return None
     del raw[first::SECTOR_BYTES]
     return bytes(memoryview(raw)[:length]) if len(raw) >= length else None
-
-
-def repaired_head_at(layout: BatchLayout, data: bytes, seed: int, offset: int) -> BatchHead | None:
-    """Recover a batch header with one flipped bit, by trying each bit until the CRC matches; else None."""
-    start = offset - offset % SECTOR_BYTES  # a sector-aligned window keeps the stamp positions
-    window = bytearray(data[start : offset + _HEAD_BYTES_MAX])
-    seed, offset = seed + start, offset - start
-    for at in range(offset, len(window)):
-        for bit in range(8):
-            window[at] ^= 1 << bit
-            head = layout.head_at(bytes(window), seed, offset)
-            if head is not None:
-                return head
-            window[at] ^= 1 << bit
-    return None
 
 
 LAYOUTS: Final[dict[int, BatchLayout]] = {PLAIN: _Plain(), STAMPED: _Stamped()}

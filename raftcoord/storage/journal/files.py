@@ -16,6 +16,7 @@ rollover comes first, `prepare` does nothing.
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from collections import deque
 from collections.abc import Iterable
@@ -157,7 +158,8 @@ class JournalFiles:
         # Sync after each deletion. Otherwise a power failure could bring back segment 3 but not 4, and
         # recovery would report the gap as corruption (invariant 3).
         while self._retired:
-            self._disk.remove(self._retired[0])
+            with contextlib.suppress(FileNotFoundError):  # it may be retired because the disk lost it
+                self._disk.remove(self._retired[0])
             self._disk.sync_directory(self._directory)
             self._retired.popleft()
 

@@ -12,6 +12,7 @@ Invariants:
      after everything that replaces them is synced. Segments are deleted oldest first, each durably, so no gap
      can appear.
   4. If there is a snapshot, the log contains the entry at the snapshot's index, or starts right after it.
+  5. Each batch's durable mark covers the vote floor. So the WAL itself shows if the floor's file is lost.
 
 Threads: `prepare_segment` and `collect_garbage` may run in a worker thread. Everything else runs on the event
 loop.
@@ -28,7 +29,6 @@ from raftcoord.protocol.versions import STAMPED_SINCE
 from raftcoord.runtime import Disk
 from raftcoord.storage.errors import (
     DurableMark,
-    IntactPrefix,
     JournalDamaged,
     JournalFailed,
     journal_damaged,
@@ -74,15 +74,25 @@ class Journal:
         pending: the records that await `sync`, as alternating headers and payloads.
         commit_index, applied_index: the highest entry known to be committed, and the highest applied. Both
             are volatile, and restart at the snapshot's index.
+        floor: the (term, index) that the log had reached before a repair (`vote_floor.py`), or (0, 0).
     """
 
-    def __init__(self, *, directory: str, files: JournalFiles, log: MemoryLog, commit: int) -> None:
+    def __init__(
+        self,
+        *,
+        directory: str,
+        files: JournalFiles,
+        recovered: RecoveredJournal,
+        commit: int,
+        floor: tuple[int, int],
+    ) -> None:
         self._directory = directory
         self._files = files
-        self._log = log
+        self._log = log = recovered.log
+        self.floor = floor
         self.commit_index = self.applied_index = commit
         self._hard_state_record = hard_state_record(log.term, log.vote)  # starts each segment
-        self._durable_mark = log.durable_mark  # as of the last sync
+        self._durable_mark = recovered.durable_mark  # as of the last sync
         # Bounded by the input of one engine turn.
         self.pending: list[bytes] = []
         self._pending_first: int | None = None  # the lowest entry index in `pending`
@@ -103,7 +113,7 @@ class Journal:
         snapshot: tuple[int, int] | None,
         salt: bytes = b"",
         must_exist: bool = False,
-        was_repaired: bool = False,
+        floor: tuple[int, int] = (0, 0),
         synced: SyncedBatch | None = None,
     ) -> Journal:
         """Recover the WAL in `directory`, or create an empty one, and align it with the snapshot.
@@ -112,7 +122,6 @@ class Journal:
             snapshot: (index, term) of the latest durable snapshot, or None.
             salt: up to 16 random bytes for new segments, so that user data cannot pass for a batch.
             must_exist: the replica already had a journal, so an empty directory means data loss.
-            was_repaired: log repair may have moved every segment away, so an empty directory is fine.
             synced: the synced mark, a batch that the WAL must contain.
 
         Raises:
@@ -127,7 +136,7 @@ class Journal:
         recovered = recover(disk, directory, synced)
         if recovered is None:
             # A new WAL would forget the vote, and the replica could vote twice in one term.
-            if (snapshot is not None or must_exist) and not was_repaired:
+            if snapshot is not None or must_exist:
                 raise journal_damaged(
                     directory, "all segment files are missing, including the hard state (term and vote)"
                 )
@@ -143,9 +152,11 @@ class Journal:
             next_batch=recovered.next_batch,
         )
         commit = 1 if snapshot is None else snapshot[0]
-        journal = cls(directory=directory, files=files, log=recovered.log, commit=commit)
+        journal = cls(directory=directory, files=files, recovered=recovered, commit=commit, floor=floor)
         try:
+            journal._check_reaches_mark(snapshot)
             journal._align_to_snapshot(snapshot)
+            journal._record_floor()
         except BaseException:
             journal.close()
             raise
@@ -154,12 +165,30 @@ class Journal:
         logger.info("journal_opened directory=%s journal=%s term=%d", directory, span, journal.term)
         return journal
 
+    def _check_reaches_mark(self, snapshot: tuple[int, int] | None) -> None:
+        """Raise JournalDamaged unless the log, the snapshot or the floor covers the last durable mark."""
+        # r2 repairs its log, and loses `promise` before it has caught up. Its log is short but valid, so it
+        # would elect r3, which lacks the entries that r2 acknowledged (invariant 5).
+        index, term = snapshot or (0, 0)
+        if self._durable_mark.last_entry > max(self._log.durable_mark.last_entry, (term, index), self.floor):
+            raise journal_damaged(
+                self._directory,
+                f"the log had reached entry {self._durable_mark.last_index}, but a segment, the snapshot "
+                "or the file `promise` is missing or outdated",
+            )
+
+    def _record_floor(self) -> None:
+        """Establish invariant 5 in a log that a release before 0.5.0 has repaired."""
+        if self.floor > self._durable_mark.last_entry:
+            self.set_hard_state(self.term, self.vote)
+            self.sync()
+
     def _align_to_snapshot(self, snapshot: tuple[int, int] | None) -> None:
         """Establish invariant 4. Raises JournalDamaged if entries between snapshot and log are missing."""
         log = self._log
         if snapshot is None:
             if log.entries and log.first_index != 1:
-                raise _missing_snapshot_error(
+                raise journal_damaged(
                     self._directory, f"the log starts at entry {log.first_index}, but there is no snapshot"
                 )
             return
@@ -168,7 +197,7 @@ class Journal:
         if log.last_index < index:
             self._reset_durably(index, term)
         elif log.first_index > index + 1:
-            raise _missing_snapshot_error(
+            raise journal_damaged(
                 self._directory,
                 f"the log starts at entry {log.first_index}, but the latest snapshot ends at entry {index}",
             )
@@ -340,6 +369,8 @@ class Journal:
             return False
         body = b"".join(self.pending)
         durable_mark = self._log.durable_mark
+        if self.floor[1]:
+            durable_mark = DurableMark(durable_mark.term, *max(durable_mark.last_entry, self.floor))
         marks = self._log.marks
         batches = [(body, durable_mark)] if len(body) <= BATCH_BYTES_MAX else self._batches(durable_mark)
         try:
@@ -490,14 +521,12 @@ class Journal:
         self._compacted = False
 
 
-def _missing_snapshot_error(directory: str, what: str) -> JournalDamaged:
-    """Return the error for a log that is intact, but unusable without the snapshot that precedes it."""
-    return journal_damaged(directory, what, intact_prefix=IntactPrefix(0, 0, None))
-
-
 def _create_journal(disk: Disk, directory: str, segment_bytes: int, salt: bytes) -> RecoveredJournal:
     try:
         active = create_segment(disk=disk, directory=directory, number=1, size_bytes=segment_bytes, salt=salt)
     except OSError as error:
         raise journal_failed("creating a segment in", directory, error) from error
-    return RecoveredJournal(log=MemoryLog(), active=active, spare=None, closed=(), next_batch=1)
+    log = MemoryLog()
+    return RecoveredJournal(
+        log=log, durable_mark=log.durable_mark, active=active, spare=None, closed=(), next_batch=1
+    )

@@ -18,7 +18,8 @@ Invariants:
      term or the vote.
   5. If that batch goes on to rewrite the whole log, corruption in older segments is harmless: they were about
      to be deleted.
-  6. If the synced mark (`synced_mark.py`) names a batch after b, the tail was lost. That is corruption too.
+  6. If the synced mark (`synced_mark.py`) names a batch after b, or describes its batch differently, the tail
+     was lost. That is corruption too.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ import msgspec
 from raftcoord.runtime import Disk
 from raftcoord.storage.errors import (
     DurableMark,
-    IntactPrefix,
     JournalDamaged,
+    LogEndUnproven,
     NewerFormat,
     journal_damaged,
     journal_failed,
@@ -47,7 +48,7 @@ from raftcoord.storage.journal.segment import (
     Segment,
     StoredSegment,
     segment_name,
-    segment_number,
+    segment_numbers,
 )
 from raftcoord.storage.journal.synced_mark import SyncedBatch
 
@@ -55,9 +56,16 @@ logger = logging.getLogger(__name__)
 
 
 class RecoveredJournal(msgspec.Struct, frozen=True):
-    """The result of recovery. `closed` has the numbers of the segments before the active one, in order."""
+    """The result of recovery.
+
+    Attributes:
+        durable_mark: the mark that was recorded for the last batch. It is ahead of `log` after a log repair,
+            or if entries are missing.
+        closed: the numbers of the segments before the active one, in order.
+    """
 
     log: MemoryLog
+    durable_mark: DurableMark
     active: Segment
     spare: Segment | None
     closed: tuple[int, ...]
@@ -82,13 +90,14 @@ def recover(disk: Disk, directory: str, synced: SyncedBatch | None = None) -> Re
         try:
             return _recover(disk, directory, (), numbers, synced)
         except JournalDamaged as error:
-            # The replica may have found this corruption while running, rewritten its log from memory, and
-            # crashed before deleting the corrupt segment (invariant 5).
+            # The replica may have found this corruption already, rewritten or repaired its log, and crashed
+            # before removing the corrupt segment (invariant 5).
             first = _last_rewrite_position(disk, directory, numbers)
-            if error.intact_prefix is None or not first or error.intact_prefix.number >= numbers[first]:
+            if not first:
                 raise
+            recovered = _recover(disk, directory, numbers[:first], numbers[first:], synced)
             logger.warning("journal_was_written_anew error=%s", error)
-        return _recover(disk, directory, numbers[:first], numbers[first:], synced)
+            return recovered
     except OSError as error:
         raise journal_failed("recovering from", directory, error) from error
 
@@ -97,16 +106,12 @@ def _recover(
     disk: Disk, directory: str, obsolete: Sequence[int], numbers: Sequence[int], synced: SyncedBatch | None
 ) -> RecoveredJournal:
     """Replay the segments in `numbers`. Those in `obsolete` are not read, and are deleted later."""
-    replay = _WalReplay(disk, directory, obsolete)
+    replay = _WalReplay(obsolete, synced)
     try:
         for number in numbers:
-            replay.replay_segment(_read_segment(disk, directory, number, replay.durable_mark))
-        replay.check_tail_not_lost(synced)
+            replay.replay_segment(_read_segment(disk, directory, number))
+        replay.check_tail_not_lost()
         return replay.finish()
-    except JournalDamaged as error:
-        error.intact_prefix = error.intact_prefix or replay.intact_prefix
-        replay.close()
-        raise
     except BaseException:
         replay.close()
         raise
@@ -129,33 +134,24 @@ def _segment_numbers(disk: Disk, directory: str) -> list[int]:
     # If the process was killed between rename and fsync, a segment is visible but its name is not durable.
     # Without this sync, we would acknowledge batches in it and lose the whole file at the next power failure.
     disk.sync_directory(directory)
-    names = disk.list_directory(directory)
-    for name in names:
+    for name in disk.list_directory(directory):
         if name.endswith(TEMPORARY_SUFFIX):
             disk.remove(f"{directory}/{name}")
-    numbers = sorted(number for name in names if (number := segment_number(name)) is not None)
+    numbers = segment_numbers(disk, directory)
     for before, number in pairwise(numbers):
         # Segments are deleted oldest first, so no crash can leave a gap (invariant 3).
         if number != before + 1:
-            intact_prefix = IntactPrefix(before + 1, HEADER_BYTES, None)
-            raise journal_damaged(
-                f"{directory}/{segment_name(before + 1)}", "the file is missing", intact_prefix=intact_prefix
-            )
+            raise journal_damaged(f"{directory}/{segment_name(before + 1)}", "the file is missing")
     return numbers
 
 
-def _read_segment(
-    disk: Disk, directory: str, number: int, durable_mark: DurableMark | None = None
-) -> StoredSegment:
+def _read_segment(disk: Disk, directory: str, number: int) -> StoredSegment:
     try:
         return StoredSegment(disk=disk, directory=directory, number=number)
     except NewerFormat as error:
         raise newer_format(f"{directory}/{segment_name(number)}", error) from error
     except ValueError as error:
-        intact_prefix = IntactPrefix(number, HEADER_BYTES, durable_mark)
-        raise journal_damaged(
-            f"{directory}/{segment_name(number)}", str(error), intact_prefix=intact_prefix
-        ) from error
+        raise journal_damaged(f"{directory}/{segment_name(number)}", str(error)) from error
 
 
 class _WalReplay:
@@ -164,9 +160,8 @@ class _WalReplay:
     The run so far ends at byte `_end` of segment `_tail`, and its last batch starts at byte `_last`.
     """
 
-    def __init__(self, disk: Disk, directory: str, obsolete: Sequence[int]) -> None:
-        self._disk = disk
-        self._directory = directory
+    def __init__(self, obsolete: Sequence[int], synced: SyncedBatch | None) -> None:
+        self._synced = synced
         self._log = MemoryLog()
         self._tail: StoredSegment | None = None
         self._end = HEADER_BYTES
@@ -177,18 +172,6 @@ class _WalReplay:
 
     def __repr__(self) -> str:
         return f"<_WalReplay {self._tail!r} end={self._end} expected={self._expected} log={self._log!r}>"
-
-    @property
-    def intact_prefix(self) -> IntactPrefix | None:
-        """The run so far, for log repair. None before the first segment."""
-        return (
-            None if self._tail is None else IntactPrefix(self._tail.number, self._end, self._log.durable_mark)
-        )
-
-    @property
-    def durable_mark(self) -> DurableMark | None:
-        """The durable mark at the end of the run. None before the first segment."""
-        return None if self._tail is None else self._log.durable_mark
 
     def replay_segment(self, stored: StoredSegment) -> None:
         """Extend the run with the next segment. Raises JournalDamaged."""
@@ -234,6 +217,8 @@ class _WalReplay:
                 self._log.replay(batch.body, stored.number)
             except ValueError as error:
                 raise journal_damaged(stored.path, str(error), offset=self._end) from error
+            if self._synced is not None and batch.number == self._synced.number:
+                self._check_is_synced_batch(stored, self._synced)
             self._last, self._end, self._expected = self._end, batch.end, batch.number + 1
         self._check_tail_is_torn(stored, self._end)
 
@@ -259,15 +244,34 @@ class _WalReplay:
                 offset=offset,
             )
 
-    def check_tail_not_lost(self, synced: SyncedBatch | None) -> None:
-        """Raise JournalDamaged if the WAL ends before the batch that the synced mark names."""
+    def _check_is_synced_batch(self, stored: StoredSegment, synced: SyncedBatch) -> None:
+        """Raise LogEndUnproven if the batch that was just replayed is not the batch that the mark names."""
+        # Log repair before release 0.5.0 used batch numbers again. A file that reverts to its contents from
+        # before such a repair has the right number, but older entries (invariant 6).
+        head = stored.head_at(self._end)
+        recorded = None if head is None else head.durable_mark
+        if recorded is not None and synced.durable_mark not in (recorded, self._log.durable_mark):
+            what = f"batch {synced.number} is not the batch that was synced"
+            raise journal_damaged(stored.path, what, offset=self._end, kind=LogEndUnproven)
+
+    def check_tail_not_lost(self) -> None:
+        """Raise LogEndUnproven if the WAL ends before the batch that the synced mark names."""
         assert self._tail is not None
         # A synced batch whose sectors the disk has zeroed looks as if it was never written. Only the mark
         # shows that it may have been acknowledged (invariant 6).
-        if synced is not None and synced.number >= (self._expected or 1):
-            intact_prefix = IntactPrefix(self._tail.number, self._end, synced.durable_mark, is_tail_lost=True)
-            what = f"batch {synced.number} was synced but is missing"
-            raise journal_damaged(self._tail.path, what, offset=self._end, intact_prefix=intact_prefix)
+        if self._synced is not None and self._synced.number >= (self._expected or 1):
+            what = f"batch {self._synced.number} was synced but is missing"
+            raise journal_damaged(self._tail.path, what, offset=self._end, kind=LogEndUnproven)
+
+    def _recorded_mark(self, tail: StoredSegment) -> DurableMark:
+        """Return the durable mark of the last batch. Format 1 has none, so the synced mark stands in."""
+        head = tail.head_at(self._last) if self._end > HEADER_BYTES else None
+        if head is not None and head.durable_mark is not None:
+            return head.durable_mark
+        synced = self._synced
+        if synced is not None and (synced.number + 1 == self._expected or not self._log.entries):
+            return synced.durable_mark
+        return self._log.durable_mark
 
     def finish(self) -> RecoveredJournal:
         """Truncate the torn tail, and reopen the last segment for appending."""
@@ -279,6 +283,7 @@ class _WalReplay:
             logger.warning("journal_tail_cut path=%s offset=%d bytes=%d", tail.path, self._end, torn_bytes)
         return RecoveredJournal(
             log=self._log,
+            durable_mark=self._recorded_mark(tail),
             active=tail.reopen(offset=self._end, rewrite_from=self._last),
             spare=spare,
             closed=tuple(self._closed),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftcoord.runtime import Disk
 from raftcoord.storage.journal.batch_format import Batch
 from raftcoord.storage.journal.memory_log import MemoryLog
-from raftcoord.storage.journal.segment import HEADER_BYTES, StoredSegment, segment_name, segment_number
+from raftcoord.storage.journal.segment import HEADER_BYTES, StoredSegment, segment_name, segment_numbers
 
 
 class JournalRuns:
@@ -14,6 +14,7 @@ class JournalRuns:
     Attributes:
         logs: the entries and hard state of each run, oldest first.
         gaps: a description of each missing or corrupt part.
+        last_batch: the number of the last valid batch, or 0.
     """
 
     def __init__(self, disk: Disk, directory: str) -> None:
@@ -21,14 +22,14 @@ class JournalRuns:
         self._expected: int | None = None  # the next batch number; None at the start of a run
         self.logs: list[MemoryLog] = []
         self.gaps: list[str] = []
+        self.last_batch = 0
 
     def __repr__(self) -> str:
         return f"<JournalRuns {self.logs!r} gaps={self.gaps}>"
 
     def read(self) -> None:
         """Read all segments, and fill in `logs` and `gaps`."""
-        names = self._disk.list_directory(self._directory)
-        numbers = sorted(number for name in names if (number := segment_number(name)) is not None)
+        numbers = segment_numbers(self._disk, self._directory)
         for position, number in enumerate(numbers):
             if position and number != numbers[position - 1] + 1:
                 self._record_gap(segment_name(numbers[position - 1] + 1), "the file is missing")
@@ -72,7 +73,7 @@ class JournalRuns:
             if self._expected is not None:
                 self._record_gap(segment_name(stored.number), f"batch {self._expected} is missing")
             self.logs.append(MemoryLog())
-        self._expected = number + 1
+        self.last_batch, self._expected = number, number + 1
         try:
             self.logs[-1].replay(batch.body, stored.number)
         except ValueError as error:

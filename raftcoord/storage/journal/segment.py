@@ -29,7 +29,6 @@ from raftcoord.storage.journal.batch_format import (
     Batch,
     BatchHead,
     BatchLayout,
-    repaired_head_at,
 )
 
 HEADER_BYTES: Final = 4096
@@ -55,6 +54,12 @@ def segment_number(name: str) -> int | None:
     """Return the segment number in a file name, or None if it is not a segment's name."""
     stem = name.removesuffix(_SUFFIX)
     return int(stem) if name != stem and len(stem) == 20 and stem.isascii() and stem.isdigit() else None
+
+
+def segment_numbers(disk: Disk, directory: str) -> list[int]:
+    """Return the numbers of the segments in a directory, in order. Raises OSError."""
+    numbers = (segment_number(name) for name in disk.list_directory(directory))
+    return sorted(number for number in numbers if number is not None)
 
 
 def written_end(data: bytes) -> int:
@@ -167,8 +172,8 @@ class StoredSegment:
         self.path = f"{directory}/{segment_name(number)}"
         self.number = number
         self._disk = disk
-        self._file = disk.open(self.path)
-        self._reader = BadSectorReader(self._file, self.path)
+        self._reader = BadSectorReader(disk, self.path)
+        self._file = self._reader.file
         try:
             self.data = self._read_all()
             self._seed, self._layout = _verified_header(self.data, number)
@@ -202,9 +207,9 @@ class StoredSegment:
                 yield at, head
             at = self.data.find(MAGIC, at + 1)
 
-    def repaired_head_at(self, offset: int) -> BatchHead | None:
-        """Recover the batch header at `offset` if it has one flipped bit; else None."""
-        return repaired_head_at(self._layout, self.data, self._seed, offset)
+    def head_at(self, offset: int) -> BatchHead | None:
+        """Return the batch header at `offset`, or None if it does not verify."""
+        return self._layout.head_at(self.data, self._seed, offset)
 
     def end_of(self, head: BatchHead, offset: int) -> int:
         """Return the offset of the next batch, given the header of the batch at `offset`."""
@@ -234,7 +239,7 @@ class StoredSegment:
         Raises:
             OSError: the disk failed.
         """
-        with contextlib.closing(BadSectorReader(self._disk.open_direct(self.path), self.path)) as directly:
+        with contextlib.closing(BadSectorReader(self._disk, self.path, is_direct=True)) as directly:
             tail = directly.pread(len(self.data) - offset, offset)
         end = max(self.written_end(), offset + written_end(tail))
         if end > offset:

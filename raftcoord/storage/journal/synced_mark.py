@@ -5,10 +5,11 @@ silently drop acknowledged entries. The mark counts batches rather than entries,
 shorten the Raft log, while batch numbers only grow.
 
 Invariants:
-  1. The batch that the mark names was synced before the mark was written. The mark is written after a delay,
-     so no client write waits for it.
-  2. A corrupt, missing or outdated mark proves nothing.
-  3. The mark is durably removed before the WAL is truncated below it (`storage/repair.py`).
+  1. The batch that the mark names was synced before the mark was written. The mark is written in the
+     background (`raft/mark_writer.py`), so it is a lower bound, and no client write waits for it.
+  2. A power failure leaves the old or the new mark, because the mark is within one sector.
+  3. Once the identity file records that the mark exists (`Owner.has_mark`), a missing mark is corruption.
+     Releases before 0.5.0 may not have written the file, or may have left it empty.
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ import zlib
 from typing import Final, NamedTuple
 
 from raftcoord.runtime import Disk
-from raftcoord.storage.errors import DurableMark
+from raftcoord.storage.bad_sectors import BadSectorReader, ReadableFile
+from raftcoord.storage.errors import DurableMark, LogEndUnproven, journal_damaged
+from raftcoord.storage.metadata_file import replace_file
 
 _FIELDS: Final = struct.Struct("<QQQQ")  # batch number, current term, last entry's term and index
 _CRC: Final = struct.Struct("<I")
@@ -32,6 +35,19 @@ class SyncedBatch(NamedTuple):
     durable_mark: DurableMark
 
 
+NO_BATCH: Final = SyncedBatch(0, DurableMark(0, 0, 0))
+
+
+def parse_mark(file: ReadableFile) -> SyncedBatch:
+    """Read and verify the mark in an open file. Raises ValueError if it is corrupt."""
+    data = file.pread(_FIELDS.size + _CRC.size, 0)
+    fields, crc = data[: _FIELDS.size], data[_FIELDS.size :]
+    if len(fields) < _FIELDS.size or crc != _CRC.pack(zlib.crc32(fields)):
+        raise ValueError("the file is corrupt: checksum mismatch")
+    number, *durable_mark = _FIELDS.unpack(fields)
+    return SyncedBatch(number, DurableMark(*durable_mark))
+
+
 class SyncedMark:
     """The file `synced` in a data directory. Every method may raise OSError.
 
@@ -40,36 +56,33 @@ class SyncedMark:
 
     def __init__(self, disk: Disk, data_dir: str) -> None:
         self._disk = disk
-        self._data_dir = data_dir
-        self._path = f"{data_dir}/synced"
+        self.path = f"{data_dir}/synced"
 
     def __repr__(self) -> str:
-        return f"<SyncedMark {self._path}>"
+        return f"<SyncedMark {self.path}>"
 
-    def read(self) -> SyncedBatch | None:
-        """Return the recorded batch, or None if the mark is missing or corrupt."""
-        if not self._disk.exists(self._path):
+    def read(self, *, is_required: bool = False) -> SyncedBatch | None:
+        """Return the recorded batch, or None if the mark is missing or corrupt.
+
+        Raises:
+            LogEndUnproven: instead of returning None, if `is_required` (invariant 3).
+        """
+        try:
+            with contextlib.closing(BadSectorReader(self._disk, self.path)) as file:
+                return parse_mark(file)
+        except (FileNotFoundError, ValueError) as error:
+            if is_required:
+                what = "the record of the log's end is corrupt or missing"
+                raise journal_damaged(self.path, what, kind=LogEndUnproven) from error
             return None
-        with contextlib.closing(self._disk.open(self._path)) as file:
-            data = file.pread(_FIELDS.size + _CRC.size, 0)
-        fields, crc = data[: _FIELDS.size], data[_FIELDS.size :]
-        if len(fields) < _FIELDS.size or crc != _CRC.pack(zlib.crc32(fields)):
-            return None
-        number, *durable_mark = _FIELDS.unpack(fields)
-        return SyncedBatch(number, DurableMark(*durable_mark))
 
     def write(self, synced: SyncedBatch) -> None:
-        """Overwrite the mark in place. A torn write fails its CRC and is ignored (invariant 2)."""
-        is_new = not self._disk.exists(self._path)
-        with contextlib.closing(self._disk.open(self._path, create=is_new)) as file:
-            fields = _FIELDS.pack(synced.number, *synced.durable_mark)
-            file.pwrite(fields + _CRC.pack(zlib.crc32(fields)), 0)
-            file.sync()
-        if is_new:
-            self._disk.sync_directory(self._data_dir)
-
-    def remove(self) -> None:
-        """Durably remove the mark if it exists."""
-        if self._disk.exists(self._path):
-            self._disk.remove(self._path)
-            self._disk.sync_directory(self._data_dir)
+        """Durably record a batch: in place, which needs no free space, or else in a new file."""
+        fields = _FIELDS.pack(synced.number, *synced.durable_mark)
+        data = fields + _CRC.pack(zlib.crc32(fields))
+        try:
+            with contextlib.closing(self._disk.open(self.path)) as file:
+                file.pwrite(data, 0)
+                file.sync()
+        except OSError:
+            replace_file(self._disk, self.path, data)

@@ -15,7 +15,6 @@ Version 1 has no membership section, and is still readable.
 
 from __future__ import annotations
 
-import contextlib
 import struct
 import zlib
 from collections.abc import Iterable, Iterator
@@ -39,7 +38,6 @@ _CHUNK: Final = struct.Struct("<II")  # length, CRC
 _COUNT: Final = struct.Struct("<Q")
 HEADER_BYTES: Final = _HEADER.size + _CRC.size
 _FOOTER_BYTES: Final = _CHUNK.size + _COUNT.size + _CRC.size
-_BIT_FLIP_SEARCH_BYTES: Final = 4096  # how far `repaired_header` searches
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True):
@@ -115,31 +113,6 @@ def read_header(file: ReadableFile) -> SnapshotHeader:
     if len(part) < length + _CRC.size or _CRC.unpack_from(part, length) != (zlib.crc32(part[:length]),):
         raise ValueError("the membership section is corrupt")
     return SnapshotHeader(index, term, part[:length], at + length + _CRC.size)
-
-
-def repaired_header(file: ReadableFile) -> SnapshotHeader | None:
-    """Read the header, correcting one flipped bit if needed; None if that fails. Raises OSError."""
-    start = _FilePrefix(bytearray(file.pread(_BIT_FLIP_SEARCH_BYTES, 0)))
-    with contextlib.suppress(ValueError):
-        return read_header(start)
-    for place in range(8 * len(start.data)):
-        start.data[place // 8] ^= 1 << place % 8
-        with contextlib.suppress(ValueError):
-            return read_header(start)
-        start.data[place // 8] ^= 1 << place % 8
-    return None
-
-
-class _FilePrefix(msgspec.Struct, frozen=True):
-    """An in-memory copy of the start of a file."""
-
-    data: bytearray
-
-    def pread(self, length: int, offset: int) -> bytes:
-        return bytes(self.data[offset : offset + length])
-
-    def size(self) -> int:
-        return len(self.data)
 
 
 def read_chunks(file: ReadableFile) -> Iterator[bytes]:

@@ -31,7 +31,6 @@ from raftcoord.storage.snapshot.file_format import (
     SnapshotHeader,
     read_chunks,
     read_header,
-    repaired_header,
 )
 from raftcoord.storage.snapshot.transfer import (
     SnapshotDamaged,
@@ -125,20 +124,20 @@ class SnapshotStore:
         return store, problems
 
     @classmethod
-    def newest_header(cls, *, disk: Disk, directory: str) -> tuple[int, SnapshotHeader | None]:
-        """Return the index and header of the newest snapshot, even if the file is corrupt.
-
-        The header is None if it is unreadable. Without any snapshot, the result is (0, None).
+    def newest_header(cls, *, disk: Disk, directory: str) -> SnapshotHeader | None:
+        """Return the newest snapshot's header, even if the rest is corrupt; None if there is no intact one.
 
         Raises:
             OSError: the disk failed.
         """
         newest = max(cls(disk=disk, directory=directory, latest=None)._list_snapshots(), default=None)
-        if newest is None:
-            return 0, None
-        path = newest[2]
-        with contextlib.closing(BadSectorReader(disk.open(path), path)) as file:
-            return newest[0], repaired_header(file)
+        if newest is not None:
+            with (
+                contextlib.suppress(ValueError),
+                contextlib.closing(BadSectorReader(disk, newest[2])) as file,
+            ):
+                return read_header(file)
+        return None
 
     @property
     def latest(self) -> SnapshotMeta | None:
@@ -154,7 +153,7 @@ class SnapshotStore:
         """
         latest = self._require_latest()
         try:
-            with contextlib.closing(BadSectorReader(self._disk.open(latest.path), latest.path)) as file:
+            with contextlib.closing(BadSectorReader(self._disk, latest.path)) as file:
                 yield from _verified_chunks(file, latest.path)
         except OSError as error:
             raise snapshot_failed("reading", latest.path, error) from error
@@ -164,9 +163,7 @@ class SnapshotStore:
         latest = self._require_latest()
         try:
             # Not verified here: the receiver rejects a corrupt snapshot, and a new one is then written.
-            return SnapshotReader(
-                self._disk, BadSectorReader(self._disk.open(latest.path), latest.path), latest
-            )
+            return SnapshotReader(self._disk, BadSectorReader(self._disk, latest.path), latest)
         except OSError as error:
             raise snapshot_failed("opening", latest.path, error) from error
 
@@ -362,7 +359,7 @@ def _discard(chunks: Iterable[bytes]) -> None:
 def _load_verified(
     disk: Disk, index: int, term: int, path: str, restore: Callable[[Iterable[bytes]], None]
 ) -> SnapshotMeta:
-    with contextlib.closing(BadSectorReader(disk.open(path), path)) as file:
+    with contextlib.closing(BadSectorReader(disk, path)) as file:
         try:
             header = _verify(file, path, index, term, restore)
         except SnapshotDamaged as error:

@@ -15,7 +15,7 @@ import msgspec
 from raftcoord.runtime import Disk, File
 from raftcoord.runtime.disk import run_to_end
 from raftcoord.storage.bad_sectors import BadSectorReader
-from raftcoord.storage.errors import DataDirectoryDamaged, FatalError, IntactPrefix, os_error_text
+from raftcoord.storage.errors import DataDirectoryDamaged, FatalError, os_error_text
 
 SNAPSHOT_BYTES_MAX: Final = 1 << 40  # the largest snapshot that a receiver accepts
 _T = TypeVar("_T")
@@ -23,8 +23,6 @@ _T = TypeVar("_T")
 
 class SnapshotDamaged(DataDirectoryDamaged):
     """A snapshot is corrupt. If it was a received snapshot, the stored one is unchanged."""
-
-    intact_prefix = IntactPrefix(0, 0, None, has_intact_snapshots=False)  # the log depends on it
 
 
 class SnapshotFailed(FatalError):

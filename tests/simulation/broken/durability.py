@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from typing import Any
 
 from broken.registry import Unsynced, patched, variant
-from raftcoord.raft.compaction import Compaction
 from raftcoord.raft.engine import RaftEngine
 from raftcoord.raft.interface import Role, TurnEvents
+from raftcoord.raft.mark_writer import MarkWriter
 from raftcoord.raft.pysyncobj_adapter import RaftCore
 from raftcoord.storage.journal import batch_format, files, journal
 from raftcoord.storage.journal.memory_log import hard_state_record
@@ -201,5 +201,5 @@ def batch_in_the_cache_not_written_again() -> Iterator[None]:
 @variant
 def resting_journal_has_no_mark() -> Iterator[None]:
     """An idle journal does not record its synced mark."""
-    with patched(Compaction, _mark_when_idle=lambda self: None):
+    with patched(MarkWriter, schedule=lambda self: None):
         yield

@@ -48,11 +48,7 @@ def promise_forgotten_after_damage() -> Iterator[None]:
 def second_vote_after_damage() -> Iterator[None]:
     """A replica that lost its vote to corruption votes again in the same term."""
 
-    def broken(vote_floor: Any, journal: Any) -> None:
-        if vote_floor.durable_mark is not None and vote_floor.is_repairing:
-            vote_floor._store(is_repairing=False)
-
-    with patched(VoteFloor, finish_repair=broken):
+    with patched(repair, _UNKNOWN_VOTE=None):
         yield
 
 
@@ -66,7 +62,7 @@ def torn_write_taken_for_damage() -> Iterator[None]:
 @variant
 def synced_mark_ignored() -> Iterator[None]:
     """A replica does not notice that its journal ends before the synced mark."""
-    with patched(recovery._WalReplay, check_tail_not_lost=lambda replay, synced: None):
+    with patched(recovery._WalReplay, check_tail_not_lost=lambda replay: None):
         yield
 
 

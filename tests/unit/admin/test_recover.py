@@ -147,11 +147,11 @@ def test_of_a_replica_that_has_given_up_its_folder_that_one_counts(tmp_path: Pat
     again.close()
     with compare_data_directories([*paths.values()]) as comparison:
         assert comparison.most_up_to_date.path == f"{old}/given_up"
-        assert comparison.has_all_acknowledged_writes
+        assert "set this data aside" in comparison.most_up_to_date.defects[0]  # it may have been rolled back
     again = DataDirectory.open(disk=runtime.disk, rng=runtime.rng, path=old, name="r1")
     again.record_members({"r1": "1" * 32})
     again.close()
-    Path(old, "given_up", "identity").rename(Path(old, "given_up", "kept"))
+    Path(old, "given_up").rename(Path(old, "kept"))
     assert "there is no data in" in refusal(old)
 
 

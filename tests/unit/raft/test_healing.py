@@ -215,12 +215,16 @@ async def test_healing_that_is_turned_off_changes_nothing() -> None:
         assert PROMISE not in damaged.disk.files
 
 
+def fail_with_eio(*_: object) -> None:
+    raise OSError(errno.EIO, "Input/output error")
+
+
 @pytest.mark.parametrize("what", ["last write", "old write", "snapshot"])
 async def test_healing_may_be_cut_short_anywhere(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Power fails after each disk operation in turn, and the next start resumes healing."""
     monkeypatch.setattr(SlowValues, "version", 1)
     # If the disk fails during repair, the replica may rejoin as a new member: see test_lost_folders.py.
-    monkeypatch.setattr(eligibility_actions, "has_same_location", lambda *_: False)
+    monkeypatch.setattr(eligibility_actions, "mark_for_rejoin", fail_with_eio)
     async with cluster() as members:
         await members.write(b"old")
         await members.write(b"older format")
@@ -316,16 +320,16 @@ async def test_before_its_cluster_has_formed_a_replica_does_not_heal() -> None:
             await members["a"].start()
 
 
-async def test_no_folder_is_given_up_if_only_the_copy_of_the_damage_has_no_room(running: Cluster) -> None:
+async def test_no_folder_is_given_up_if_only_the_repair_has_no_room(running: Cluster) -> None:
     await settled(running)  # so that it could rejoin as a new member
     _, damaged, _ = await acknowledged_by_two(running)
     flip(damaged, b"acknowledged")
 
-    def refuse_copies(kind: str, path: str) -> None:
-        if kind == "create" and path.startswith("/data/damaged/"):
+    def refuse_segments(kind: str, path: str) -> None:
+        if kind == "create" and path.startswith(JOURNAL):
             raise OSError(errno.ENOSPC, "No space left on device")
 
-    damaged.disk.on_operation = refuse_copies
+    damaged.disk.on_operation = refuse_segments
     with pytest.raises(FatalError) as refused:
         await damaged.start()
     assert is_out_of_space(refused.value)

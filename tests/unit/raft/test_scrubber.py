@@ -60,21 +60,41 @@ async def test_damage_is_found_and_written_anew(what: str, names: str) -> None:
             await members.agree()
 
 
-@pytest.mark.parametrize("name", ["identity", "starts", "promise"])
-async def test_small_files_are_written_anew(name: str) -> None:
+@pytest.mark.parametrize("name", ["identity", "starts", "promise", "synced"])
+@pytest.mark.parametrize("is_missing", [False, True])
+async def test_small_files_are_written_anew(name: str, is_missing: bool) -> None:
     async with cluster("a", scrub_every_s=EVERY_S) as members:
         await members.write(b"value")
         a, path = members["a"], f"/data/{name}"
         if name == "promise":
             a.engine._recovered.vote_floor.raise_to(DurableMark(9, 9, 9999))
+        await let_pass(0.7)
         before = a.disk.contents()[path]
         for data in (a.disk.files[path].current, a.disk.files[path].durable):
             data[3] ^= 1
+        if is_missing:
+            a.disk.remove(path)
         assert a.engine.status().disk_checked_ago_s is None
-        await until(lambda: a.disk.contents()[path] == before)
+        await until(lambda: a.disk.contents().get(path) == before)
         await rounds(a, 1)
         assert a.engine._scrubber.corruptions == 1
         assert a.engine.status().disk_checked_ago_s is not None
+
+
+@pytest.mark.parametrize("suffix", [".log", ".snap"])
+async def test_a_file_that_vanishes_is_rewritten_from_memory(suffix: str) -> None:
+    async with cluster("a", scrub_every_s=EVERY_S) as members:
+        a = members["a"]
+        await let_pass(0.5)
+        await members.write(b"value")
+        await a.engine.snapshot()
+        await members.write(b"behind")
+        a.disk.remove(max(path for path in a.disk.files if path.endswith(suffix)))
+        await rounds(a, 2)
+        assert a.engine._scrubber.corruptions == 1
+        await a.kill()
+        await a.start()
+        await members.agree()
 
 
 async def test_with_healing_off_damage_is_only_told(caplog: pytest.LogCaptureFixture) -> None:

@@ -67,8 +67,16 @@ async def test_a_disk_that_reads_nothing_has_failed() -> None:
         victim, _ = await members.followers()
         await victim.kill()
         path, _ = place_of(victim, b"value", "/journal/")
-        for at in range(0, len(victim.disk.files[path].current), PAGE_BYTES):
-            lose(victim.disk, path, at)
+
+        open_file = victim.disk.open
+
+        def fail_from_then_on(opened: str, **options: bool) -> object:
+            if opened == path:
+                for inode in victim.disk.files.values():
+                    inode.lost.update(range(len(inode.current)))
+            return open_file(opened, **options)
+
+        victim.disk.open = fail_from_then_on
         before = set(victim.disk.files)
         with pytest.raises(JournalFailed, match="EIO"):
             await victim.start()
@@ -80,7 +88,7 @@ def test_what_can_be_read_stays_as_it_is(caplog: pytest.LogCaptureFixture) -> No
     data = bytes(range(256)) * (4 * PAGE_BYTES // 256) + b"end"
     disk.put({"/f": data})
     lose(disk, "/f", PAGE_BYTES)
-    left = BadSectorReader(disk.open("/f"), "/f")
+    left = BadSectorReader(disk, "/f")
     found = left.pread(len(data), 10)
     assert f"sector_unreadable file=/f offset={PAGE_BYTES}" in caplog.messages
     assert len(found) == len(data) - 10

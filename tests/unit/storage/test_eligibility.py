@@ -42,9 +42,9 @@ def test_a_damaged_replica_goes_on_only_with_what_it_has_promised() -> None:
     for facts in all_of(Condition.CORRUPT):
         step = steps(facts)[0]
         if step is Action.REPAIR_LOG:
-            assert Condition.REPAIR_IN_PROGRESS in facts or Condition.DURABLE_MARK_KNOWN in facts
+            assert Condition.END_PROVEN in facts
         elif step is Action.ACCEPT_LOSS:
-            assert Condition.FEW_VOTERS | Condition.TAIL_LOST in facts
+            assert Condition.ALWAYS_ALONE | Condition.TAIL_LOST in facts
         else:
             assert step in (Action.REJOIN, Action.STOP)
         assert Condition.HEAL_ENABLED in facts or step is Action.STOP

@@ -11,11 +11,12 @@ from hypothesis import strategies as st
 from hypothesis_profiles import examples
 from journal_helpers import FOLDER, new_disk
 
-from raftcoord.storage.errors import DurableMark, IntactPrefix
+from raftcoord.storage.errors import DurableMark
 from raftcoord.storage.journal.batch_format import LAYOUTS, STAMPED
 from raftcoord.storage.journal.journal import Journal, JournalDamaged
-from raftcoord.storage.journal.segment import HEADER_BYTES, create_segment
-from raftcoord.storage.repair import find_durable_mark
+from raftcoord.storage.journal.segment import HEADER_BYTES, StoredSegment, create_segment
+from raftcoord.storage.journal.synced_mark import NO_BATCH, SyncedMark
+from raftcoord.storage.repair import proven_log_end
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 PATH = f"{FOLDER}/{1:020d}.log"
@@ -55,6 +56,10 @@ def active_file(journal: Journal) -> tuple[int, int]:
     return journal._files._active.format, journal._files._active.number
 
 
+def is_head_intact(disk: FaultyDisk, offset: int) -> bool:
+    return StoredSegment(disk=disk, directory=FOLDER, number=1).head_at(offset) is not None
+
+
 def changed(disk: FaultyDisk, data: bytes) -> FaultyDisk:
     other = FaultyDisk()
     other.put({PATH: data})
@@ -62,7 +67,9 @@ def changed(disk: FaultyDisk, data: bytes) -> FaultyDisk:
 
 
 @pytest.mark.parametrize("size", [1, 300, 2000])
-def test_each_flipped_bit_in_the_last_batch_is_damage_and_what_was_reached_is_known(size: int) -> None:
+def test_each_flipped_bit_in_the_last_batch_is_corruption_and_only_an_intact_header_proves_the_end(
+    size: int,
+) -> None:
     disk, start, end = with_last_batch(size)
     good = disk.contents()[PATH]
     end = len(good.rstrip(b"\0"))
@@ -71,14 +78,12 @@ def test_each_flipped_bit_in_the_last_batch_is_damage_and_what_was_reached_is_kn
             data = bytearray(good)
             data[offset] ^= 1 << bit
             damaged = changed(disk, bytes(data))
-            with pytest.raises(JournalDamaged) as raised:
+            with pytest.raises(JournalDamaged):
                 reopened(damaged)
             assert damaged.contents() == {PATH: bytes(data)}
-            left = raised.value.intact_prefix
-            assert left is not None
-            assert left[:2] == (1, start), f"byte {offset} bit {bit}"
-            reached = find_durable_mark(damaged, "/data", IntactPrefix(1, start, None))
-            assert reached == DurableMark(3, 3, 4), f"byte {offset} bit {bit}"
+            SyncedMark(damaged, "/data").write(NO_BATCH)
+            expected = (4, DurableMark(3, 3, 4)) if is_head_intact(damaged, start) else None
+            assert proven_log_end(damaged, "/data") == expected, f"byte {offset} bit {bit}"
 
 
 @pytest.mark.parametrize("size", [1, 300, 2000])

@@ -189,7 +189,7 @@ class LivenessChecker:
         assert host.server is not None
         engine = host.server._engine
         number = engine._journal.synced.number
-        if engine._is_recovered and number != engine._compaction._marked_batch:
+        if engine._is_recovered and number != engine._mark._marked:
             key = ("mark", host.name, host.incarnation, number)
             yield Obligation(key, f"{host.name} has no synced mark for batch {number}", self._marked_s)
 

@@ -1,0 +1,231 @@
+"""A replica keeps its identity only if intact data proves where its log ended."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+from functools import partial
+
+import pytest
+from autojump_loop import let_pass, until
+from engine_cluster import Cluster, Member, cluster
+from rejoin_helpers import begins_again, settled
+
+from raftcoord.backup.offline_reader import open_offline_replica
+from raftcoord.members.membership import add_member
+from raftcoord.storage.errors import FatalError
+from raftcoord.storage.journal.batch_format import MAGIC
+from raftcoord.storage.journal.synced_mark import SyncedMark
+from raftcoord.storage.metadata_file import read_fields, write_fields
+
+PROMISE, SYNCED = "/data/promise", "/data/synced"
+
+
+def change_files(member: Member, changes: dict[str, bytes | None]) -> None:
+    """Replace files of a stopped replica. None removes a file."""
+    files = member.disk.contents() | changes
+    member.disk.put({path: data for path, data in files.items() if data is not None})
+
+
+def locate(member: Member, value: bytes) -> tuple[str, bytes, int]:
+    """Return the path and contents of the segment that holds a value, and the value's offset."""
+    files = member.disk.contents()
+    path = next(path for path in files if path.startswith("/data/journal/") and value in files[path])
+    return path, files[path], files[path].index(value)
+
+
+def lose_tail(member: Member, value: bytes = b"early", *, inside_batch: bool = False) -> None:
+    path, data, at = locate(member, value)
+    cut = at + -at % 512 if inside_batch else data.rindex(MAGIC, 0, at)
+    change_files(member, {path: data[:cut].ljust(len(data), b"\0")})
+
+
+def flip(member: Member, value: bytes = b"early") -> None:
+    path, data, at = locate(member, value)
+    change_files(member, {path: data[:at] + b"?" + data[at + 1 :]})
+
+
+def zero_segment(member: Member) -> None:
+    path, data, _ = locate(member, b"acknowledged")
+    change_files(member, {path: bytes(len(data))})
+
+
+def lose_tail_and_mark(member: Member) -> None:
+    lose_tail(member)
+    change_files(member, {SYNCED: None})
+
+
+def make_unreadable(path: str, member: Member) -> None:
+    member.disk.files[path].lost.add(0)
+
+
+async def only_two_have_the_write(members: Cluster) -> tuple[Member, Member, Member]:
+    """Return the killed leader, the killed follower that acknowledged a write, and the killed other follower.
+
+    The synced marks cover the value "early", but not the write.
+    """
+    await settled(members)
+    await let_pass(1)
+    await members.write(b"early" + b"." * 1000)
+    await let_pass(1)
+    leader, (holder, absent) = await members.leader(), await members.followers()
+    await absent.kill()
+    await members.write(b"acknowledged")
+    await holder.kill()
+    await leader.kill()
+    return leader, holder, absent
+
+
+async def assert_write_survives(members: Cluster, leader: Member, holder: Member, absent: Member) -> None:
+    await holder.start()
+    await absent.start()
+    await let_pass(5)
+    assert not any(member.engine.is_ready_leader for member in members.running)
+    assert holder.engine.status().missing[-1].endswith("raftcoord recover --data-dir /data")
+    await leader.start()
+    await until(lambda: bool(holder.user.failures) or b"acknowledged" in holder.values.applied)
+    if holder.user.failures:
+        await begins_again(holder)
+    await members.agree()
+
+
+UNPROVEN: dict[str, Callable[[Member], None]] = {
+    "tail lost from a batch boundary": lose_tail,
+    "tail lost from inside a batch": partial(lose_tail, inside_batch=True),
+    "newest segment zeroed": zero_segment,
+    "tail and mark lost": lose_tail_and_mark,
+    "mark emptied": lambda member: change_files(member, {SYNCED: b""}),
+    "mark unreadable": partial(make_unreadable, SYNCED),
+    "boot history unreadable": partial(make_unreadable, "/data/starts"),
+    "identity unreadable": partial(make_unreadable, "/data/identity"),
+    "identity missing": lambda member: change_files(member, {"/data/identity": None}),
+}
+
+
+@pytest.mark.parametrize("fault", UNPROVEN)
+async def test_a_replica_with_an_unproven_log_end_rejoins(running: Cluster, fault: str) -> None:
+    leader, holder, absent = await only_two_have_the_write(running)
+    UNPROVEN[fault](holder)
+    await assert_write_survives(running, leader, holder, absent)
+    assert holder.engine.status().id != holder.name
+
+
+@pytest.mark.parametrize("loss", ["nothing", "the vote floor", "the repair"])
+async def test_a_repaired_replica_stays_bound_after_another_loss(running: Cluster, loss: str) -> None:
+    leader, holder, absent = await only_two_have_the_write(running)
+    flip(holder)
+    path, corrupt, _ = locate(holder, b"acknowledged")
+    await holder.start()
+    await holder.kill()
+    change_files(
+        holder, {"nothing": {}, "the vote floor": {PROMISE: None}, "the repair": {path: corrupt}}[loss]
+    )
+    await assert_write_survives(running, leader, holder, absent)
+    assert holder.engine.status().id == holder.name
+
+
+async def test_a_repair_that_an_older_release_left_unfinished_is_completed(running: Cluster) -> None:
+    leader, holder, absent = await only_two_have_the_write(running)
+    reached = holder.engine._journal.synced.durable_mark
+    lose_tail_and_mark(holder)
+    write_fields(holder.disk, PROMISE, {"reached": reached, "is_moving": True})
+    write_fields(
+        holder.disk, "/data/identity", read_fields(holder.disk, "/data/identity") | {"marked": False}
+    )
+    await assert_write_survives(running, leader, holder, absent)
+    assert holder.engine.status().id == holder.name
+
+
+@pytest.mark.parametrize("reverted", [None, "/data/starts", "/data/identity"])
+async def test_a_lost_tail_that_hides_the_other_voters_causes_no_split_brain(
+    one: Cluster, reverted: str | None
+) -> None:
+    founder = one["a"]
+    await one.write(b"early")
+    await let_pass(1)
+    alone = founder.disk.contents()
+    for name in "bc":
+        newcomer = await one.member(name, join=founder.address)
+        await one.change(partial(add_member, name=name, address=newcomer.address, learner=False))
+    await settled(one)
+    await one.write(b"acknowledged")
+    await let_pass(1)
+    await founder.kill()
+    change_files(
+        founder, {path: data for path, data in alone.items() if path.endswith(".log") or path == reverted}
+    )
+    if reverted == "/data/starts":  # too few voters are known for a rejoin
+        with pytest.raises(FatalError, match="raftcoord recover"):
+            await founder.start()
+        return
+    for _ in range(2):  # it knows no other address, and must not bootstrap again after a restart either
+        await founder.start()
+        assert not founder.engine.status().formed
+        await founder.kill()
+    await founder.start()
+    await until(lambda: b"acknowledged" in founder.values.applied)
+    assert founder.engine.status().id != "a"
+
+
+async def test_one_of_two_voters_does_not_accept_a_lost_tail() -> None:
+    async with cluster("ab") as members:
+        await members.write(b"early")
+        await let_pass(1)
+        await members["a"].kill()
+        lose_tail(members["a"])
+        with pytest.raises(FatalError, match="raftcoord recover"):
+            await members["a"].start()
+
+
+async def test_replicas_that_all_lost_their_tails_wait_and_name_the_command(running: Cluster) -> None:
+    await only_two_have_the_write(running)
+    for member in running.members.values():
+        lose_tail(member)
+        await member.start()
+    await let_pass(30)
+    for member in running.members.values():
+        assert not member.engine.status().formed
+        assert "raftcoord recover --data-dir /data" in member.engine.status().missing[-1]
+        await member.kill()
+        with open_offline_replica(member.disk, "/data") as replica:
+            assert replica.path == "/data/given_up"
+            assert replica.entries
+            assert "has lost its end" in replica.defects[0]
+
+
+async def test_recover_reads_the_log_that_a_repair_set_aside(running: Cluster) -> None:
+    _, holder, _ = await only_two_have_the_write(running)
+    flip(holder, b"acknowledged")
+    await holder.start()
+    await holder.kill()
+    with open_offline_replica(holder.disk, "/data") as replica:
+        assert replica.entries[-1][0].startswith(b"\0early")
+
+
+async def test_the_mark_follows_a_busy_log_within_a_second(running: Cluster) -> None:
+    history: list[list[int]] = []
+    members = [*running.members.values()]
+    for number in range(100):
+        await running.write(b"%d" % number)
+        await let_pass(0.02)
+        history.append([member.engine._journal.synced.number for member in members])
+        for member, batch in zip(members, history[-50] if number >= 50 else (), strict=False):
+            assert SyncedMark(member.disk, "/data").read().number >= batch
+
+
+async def test_a_clean_stop_marks_the_last_batch(one: Cluster) -> None:
+    await one.write(b"last")
+    await one["a"].engine.stop()
+    assert SyncedMark(one["a"].disk, "/data").read() == one["a"].engine._journal.synced
+
+
+async def test_a_replica_that_cannot_write_its_mark_stops(one: Cluster) -> None:
+    def refuse(kind: str, path: str) -> None:
+        if kind == "pwrite" and path.startswith(SYNCED):
+            raise OSError(errno.EIO, "Input/output error")
+
+    await one.write(b"first")
+    one["a"].disk.on_operation = refuse
+    await one.write(b"second")
+    await until(lambda: bool(one["a"].user.failures))
+    assert f"writing to {SYNCED}" in str(one["a"].user.failures[0])
