@@ -85,7 +85,7 @@ class LocalCluster:
         port_preferred: int = 0,
         **options: Any,
     ) -> None:
-        _reject_on_windows()
+        _check_replicas_can_run()
         forking.notice_fork()
         if not 1 <= replicas <= REPLICAS_MAX:
             raise ValueError(f"replicas must be between 1 and {REPLICAS_MAX}, not {replicas}")
@@ -399,11 +399,17 @@ class LocalCluster:
         self._directory.close()
 
 
-def _reject_on_windows() -> None:
+def _check_replicas_can_run() -> None:
     if sys.platform == "win32":
         raise LocalClusterError(
             "replicas run only on Linux and macOS: start them there, or in WSL or Docker, and "
             "connect with Client('HOST:PORT') or RAFTCOORD_ADDRESS"
+        )
+    if getattr(sys, "frozen", False):  # `sys.executable` would launch the application again, recursively
+        raise LocalClusterError(
+            "a frozen application (PyInstaller, cx_Freeze) cannot start a local cluster, because it has no "
+            "Python executable to run the replicas: start them with `raftcoord up`, and connect with "
+            "Client('HOST:PORT') or RAFTCOORD_ADDRESS"
         )
 
 

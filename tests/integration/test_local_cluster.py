@@ -137,6 +137,12 @@ def test_a_killed_owner_leaves_nothing_behind(kept: bool, tmp_path: Path) -> Non
             assert cluster.leader() in range(2)
 
 
+def test_a_frozen_application_does_not_launch_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "frozen", True, raising=False)
+    with pytest.raises(LocalClusterError, match=r"frozen application .* RAFTCOORD_ADDRESS"):
+        LocalCluster(1).close()
+
+
 def test_an_owner_killed_while_it_starts_leaves_nothing_behind(tmp_path: Path) -> None:
     seed = random.randrange(2**32)
     rng = random.Random(seed)
