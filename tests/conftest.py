@@ -18,6 +18,7 @@ import pytest
 from _pytest.runner import runtestprotocol
 
 from raftcoord.client import client
+from raftcoord.client.leaks import unclosed_clients
 from raftcoord.local.ports import ReservedPort
 from raftcoord.sync import client as sync_client
 
@@ -154,6 +155,12 @@ def no_client_is_left() -> Iterator[None]:
     left += [each for each in in_use if each not in shared]
     sync_client.call(sync_client._close_together(in_use))
     assert not left, "a test of this file has left a client open"
+
+
+@pytest.fixture(autouse=True)
+def no_unclosed_client_is_counted() -> None:
+    """Keep the warning about unclosed clients from depending on which tests ran earlier."""
+    unclosed_clients.__init__()
 
 
 @pytest.fixture(scope="session")

@@ -13,7 +13,7 @@ import click
 
 from raftcoord.cli.exits import EXPECTED_ERRORS, report_error
 from raftcoord.cli.output import escape_unencodable_output
-from raftcoord.client.addresses import ADDRESS_ENVIRONMENT
+from raftcoord.client.addresses import ADDRESS_ENVIRONMENT, NAMESPACE_ENVIRONMENT
 from raftcoord.client.token_source import TOKEN_ENVIRONMENT, TOKEN_FILE_ENVIRONMENT
 from raftcoord.version import __version__
 
@@ -120,7 +120,9 @@ class _SectionedGroup(click.Group):
     metavar="HOST:PORT,…",
     help=f"Comma-separated replica addresses.  [env: {ADDRESS_ENVIRONMENT}]",
 )
-@click.option("--namespace", metavar="TEXT", help="Namespace for object names, as in Client(namespace=TEXT).")
+@click.option(
+    "--namespace", metavar="TEXT", help=f"Namespace for object names.  [env: {NAMESPACE_ENVIRONMENT}]"
+)
 @click.option(
     "--token-file",
     metavar="FILE",

@@ -16,6 +16,7 @@ Addresses: TypeAlias = tuple[str, ...]
 
 ADDRESS_ENVIRONMENT: Final = "RAFTCOORD_ADDRESS"
 REQUIRE_ADDRESS_ENVIRONMENT: Final = "RAFTCOORD_REQUIRE_ADDRESS"
+NAMESPACE_ENVIRONMENT: Final = "RAFTCOORD_NAMESPACE"
 PORT_DEFAULT: Final = 7400
 ADDRESSES_MAX: Final = 100
 
@@ -160,6 +161,11 @@ class KnownReplicas:
 def address_from_environment() -> str | None:
     """Return the value of RAFTCOORD_ADDRESS, or None if it is unset or blank."""
     return os.environ.get(ADDRESS_ENVIRONMENT, "").strip() or None
+
+
+def namespace_from_environment() -> str | None:
+    """Return the value of RAFTCOORD_NAMESPACE, or None if it is unset or blank."""
+    return os.environ.get(NAMESPACE_ENVIRONMENT, "").strip() or None
 
 
 def is_address_required() -> bool:

@@ -13,7 +13,7 @@ import threading
 import uuid
 from collections.abc import Callable, Coroutine, Iterable
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Literal, Self
 
 from raftcoord.client import forking
 from raftcoord.client.addresses import (
@@ -24,6 +24,7 @@ from raftcoord.client.addresses import (
     Learned,
     address_from_environment,
     is_address_required,
+    namespace_from_environment,
     parse_addresses,
 )
 from raftcoord.client.callbacks import Callback, callback_name, wrap_callback
@@ -32,6 +33,7 @@ from raftcoord.client.current.registry import Registry
 from raftcoord.client.current.scopes import leave_scope
 from raftcoord.client.current.spawn import inherited_target
 from raftcoord.client.follower_reads import PendingRead
+from raftcoord.client.leaks import unclosed_clients
 from raftcoord.client.logs import get_logger
 from raftcoord.client.session.state import ClientSession
 from raftcoord.client.states import ClientState
@@ -57,7 +59,7 @@ class Client:
         address: str | Iterable[str] | None = None,
         *,
         name: str | None = None,
-        namespace: str | None = None,
+        namespace: str | Literal[False] | None = None,
         session_ttl: Timeout = "10s",
         timeout: Timeout = "30s",
         token: str | None = None,
@@ -69,7 +71,7 @@ class Client:
         if address is None:
             address = address_from_environment()
         self._name = check_client_name(name)
-        self._namespace = check_namespace(namespace)
+        self._namespace = resolve_namespace(namespace)
         self._replicas = None if address is None else KnownReplicas(parse_addresses(address))
         self._ttl_s = parse_duration(session_ttl, what="session_ttl")
         if not SESSION_TTL_MS_MIN <= self._ttl_s * 1000 <= SESSION_TTL_MS_MAX:
@@ -85,6 +87,7 @@ class Client:
         self._listeners: list[tuple[Listener, Callback]] = []
         self._core: Core | None = None
         self._closed = False
+        unclosed_clients.add(self)
         if set_as_default:
             registry.set_default(self)
 
@@ -170,6 +173,7 @@ class Client:
             return
         self._closed = True
         registry.forget(self)
+        unclosed_clients.discard(self)
         core = self._core
         if core is not None and core.is_inherited:
             forking.leak(core)
@@ -180,6 +184,7 @@ class Client:
     async def __aenter__(self) -> Self:
         try:
             registry.enter(self)
+            unclosed_clients.discard(self)
             await self.connect()
         except BaseException:
             await self.__aexit__(None, None, None)
@@ -366,12 +371,16 @@ def check_client_name(name: str | None) -> str:
     return name
 
 
-def check_namespace(namespace: str | None) -> str | None:
-    """Validate a namespace, which may be None. Raises TypeError or ValueError."""
+def resolve_namespace(namespace: str | Literal[False] | None) -> str | None:
+    """Return the namespace that a client's argument selects, if any. Raises TypeError or ValueError."""
+    if namespace is False:
+        return None
+    if namespace is None:
+        namespace = namespace_from_environment()
     if namespace is not None and not isinstance(namespace, str):
         raise TypeError(f"namespace must be a str, not {type(namespace).__qualname__}")
     if namespace == "":
-        raise ValueError("namespace must not be empty; pass None for no namespace")
+        raise ValueError("namespace must not be empty; pass False for no namespace")
     if namespace is not None:
         pack_name(namespace)  # raises if it is too long
     return namespace
@@ -380,7 +389,7 @@ def check_namespace(namespace: str | None) -> str | None:
 def _new_client(addresses: Addresses, namespace: str | None) -> Client:
     """Create a shared client. The public class is in a higher layer, so it is resolved by name."""
     kind: type[Client] = pkgutil.resolve_name("raftcoord.aio:Client")
-    return kind(addresses, namespace=namespace, set_as_default=False)
+    return kind(addresses, namespace=namespace or False, set_as_default=False)
 
 
 registry: Registry[Client] = Registry(

@@ -125,6 +125,7 @@ class SharedClients:
             None
             if addresses == self._discovered
             else addresses,  # None rediscovers a local cluster that has moved
+            namespace=False,  # pickled handles carry none, and must name the same object on every worker
             session_ttl=session_ttl or dask_config.get("raftcoord.session-ttl"),
             timeout=dask_config.get("raftcoord.timeout"),
             set_as_default=False,

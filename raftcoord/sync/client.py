@@ -13,13 +13,14 @@ import pkgutil
 import weakref
 from collections.abc import Callable, Coroutine, Iterable
 from types import CoroutineType
-from typing import Any, ClassVar, Self, TypeVar, overload
+from typing import Any, ClassVar, Literal, Self, TypeVar, overload
 
 from raftcoord.client import client as aio_client
 from raftcoord.client.addresses import NOTHING_LEARNED, Addresses, Learned, parse_addresses
 from raftcoord.client.callbacks import check_function
 from raftcoord.client.current.registry import Registry
 from raftcoord.client.current.scopes import leave_scope, propagate_scopes_to_threads
+from raftcoord.client.leaks import unclosed_clients
 from raftcoord.client.states import ClientState
 from raftcoord.client.timeouts import Timeout
 from raftcoord.sync.exits import call_at_exit, run_before_cluster_ends
@@ -40,7 +41,7 @@ class Client:
         address: str | Iterable[str] | None = None,
         *,
         name: str | None = None,
-        namespace: str | None = None,
+        namespace: str | Literal[False] | None = None,
         session_ttl: Timeout = "10s",
         timeout: Timeout = "30s",
         token: str | None = None,
@@ -149,6 +150,7 @@ class Client:
     def __enter__(self) -> Self:
         try:
             has_scope = registry.enter(self)
+            unclosed_clients.discard(self._aio)
             self.connect()
             if has_scope:
                 propagate_scopes_to_threads()
@@ -218,7 +220,7 @@ call_at_exit(_close_all)
 def _new_client(addresses: Addresses, namespace: str | None) -> Client:
     """Create a shared client. The public class is in a higher layer, so it is resolved by name."""
     kind: type[Client] = pkgutil.resolve_name("raftcoord:Client")
-    return kind(addresses, namespace=namespace, set_as_default=False)
+    return kind(addresses, namespace=namespace or False, set_as_default=False)
 
 
 registry: Registry[Client] = Registry(

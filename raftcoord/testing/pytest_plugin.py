@@ -51,6 +51,21 @@ def raftcoord_client(raftcoord_cluster: LocalCluster) -> Iterator[Client]:
 
 
 @pytest.fixture
+def raftcoord_env(raftcoord_client: Client, monkeypatch: pytest.MonkeyPatch) -> Client:
+    """`raftcoord_client`, with its address and namespace exported as RAFTCOORD_ADDRESS and
+    RAFTCOORD_NAMESPACE.
+
+    Clients that the code under test opens, also in subprocesses, then see only this test's objects.
+    """
+    assert raftcoord_client.namespace is not None
+    monkeypatch.setenv("RAFTCOORD_ADDRESS", raftcoord_client.address)
+    monkeypatch.setenv("RAFTCOORD_NAMESPACE", raftcoord_client.namespace)
+    for name in ("RAFTCOORD_TOKEN", "RAFTCOORD_TOKEN_FILE"):  # meant for another cluster
+        monkeypatch.delenv(name, raising=False)
+    return raftcoord_client
+
+
+@pytest.fixture
 def raftcoord_chaos() -> Chaos:
     """Runs application code on simulated replicas with injected faults. The test runs many times."""
     from raftcoord.testing.accidents.one_run import current_chaos

@@ -116,7 +116,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
     ),
     "client": (
         "__init__ handle lease_handle typed_handle holdings stale_reads client_info batches",
-        "client core follower_reads background callbacks",
+        "client core follower_reads background callbacks leaks",
         "current",
         "session",
         "net",

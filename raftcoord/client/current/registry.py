@@ -26,6 +26,7 @@ from raftcoord.client.addresses import (
     Addresses,
     Learned,
     address_from_environment,
+    namespace_from_environment,
     parse_addresses,
 )
 from raftcoord.client.current.scopes import Scope, current_scopes, is_main_program, open_scope
@@ -188,7 +189,7 @@ class Registry(Generic[_C]):
         if client is not None:
             return client
         inherited = inherited_target(self._kind)
-        address, namespace = (address_from_environment(), None) if inherited is None else inherited[:2]
+        address, namespace = (inherited or (address_from_environment(), namespace_from_environment()))[:2]
         for ended in current_scopes(self._kind)[:1]:
             if address is None or namespace != ended.namespace:
                 raise RuntimeError(
@@ -205,7 +206,7 @@ class Registry(Generic[_C]):
             )
         if inherited is not None:
             return self._restore(address, namespace, Learned(*inherited[2]))
-        return self.for_addresses(parse_addresses(address))
+        return self.for_addresses(parse_addresses(address), namespace=namespace)
 
     def find(self, addresses: Addresses, namespace: str | None = None) -> _C | None:
         """Return the current client if its addresses and namespace match, or else the shared client or

@@ -38,7 +38,8 @@ class Client(base.Client):
             of `raftcoord up`. Failing those, the client starts a private three-replica cluster that ends with
             this process, so always configure an address in production.
         name: a free-form label shown in `raftcoord status` and in logs.
-        namespace: a prefix for all names. Clients in different namespaces share no objects.
+        namespace: a prefix for all names. Clients in different namespaces share no objects. None reads
+            RAFTCOORD_NAMESPACE; False uses no namespace.
         session_ttl: how long the session and its locks survive after the client's last message, from 500 ms
             to one hour.
         timeout: the default time limit for non-blocking calls.

@@ -41,6 +41,7 @@ _PEERS_VARIABLE: Final = f"{ENVIRONMENT_PREFIX}PEERS"
 _FOREIGN_ENVIRONMENT: Final = (  # used by clients, or set for commands that the CLI runs
     "RAFTCOORD_ADDRESS",
     "RAFTCOORD_HTTP_",
+    "RAFTCOORD_NAMESPACE",
     "RAFTCOORD_REQUIRE_ADDRESS",
     "RAFTCOORD_TOKEN",
     *(f"RAFTCOORD_{kind}_" for kind in ("LOCK", "MULTILOCK", "QUEUE", "RWLOCK", "SEMAPHORE")),

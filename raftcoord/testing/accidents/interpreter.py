@@ -101,7 +101,7 @@ def main() -> None:
     spec = msgspec.json.decode(tasks.readline(), type=InterpreterSpec)
     # Set up the environment before collection, because modules may create clients at import time.
     os.environ["RAFTCOORD_ADDRESS"] = ",".join(REPLICAS)
-    for name in ("RAFTCOORD_TOKEN", "RAFTCOORD_TOKEN_FILE"):
+    for name in ("RAFTCOORD_NAMESPACE", "RAFTCOORD_TOKEN", "RAFTCOORD_TOKEN_FILE"):
         os.environ.pop(name, None)
     import pytest
 

@@ -140,6 +140,7 @@ class ClientHost:
         self._client = client = aio.Client(
             self._addresses,
             name=self.name,
+            namespace=False,
             session_ttl=self.plan.ttl_ms / 1000,
             timeout=self.plan.timeout_ms / 1000,
             token=token_of(self.name).text if self.plan.has_token else None,

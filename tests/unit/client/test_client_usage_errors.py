@@ -213,7 +213,7 @@ rc: Any = raftcoord  # these calls deliberately fail type checking
         (lambda c: rc.Latch(1, "l", c).count_down("x"), "n must be an int, not str$"),
         (lambda c: rc.Client(5), "address must be a str such as"),
         (lambda c: rc.Client("a:1", session_ttl=0.1), "between 500 ms and 3600 s, not 0.1$"),
-        (lambda c: rc.Client("a:1", namespace=""), "namespace must not be empty; pass None for no namespace"),
+        (lambda c: rc.Client("a:1", namespace=""), "namespace must not be empty; pass False for no"),
         (
             lambda c: rc.Variable("v", int),
             r"must be a raftcoord.Client, not the class int \(did you mean type=int\?\)",

@@ -204,6 +204,7 @@ def test_there_is_a_warning_exactly_where_one_is_due(hosts: tuple[str, ...], cou
 def test_other_programs_variables_are_left_alone() -> None:
     environment = {
         "RAFTCOORD_ADDRESS": "h:1",
+        "RAFTCOORD_NAMESPACE": "shop",
         "RAFTCOORD_LOCK_FENCE": "3",
         "RAFTCOORD_QUEUE_ITEM": "3",
         "OTHER": "x",

@@ -72,6 +72,7 @@ class LockContenders:
             client = aio.Client(
                 host.config.listen,
                 name=name,  # the default name is random
+                namespace=False,
                 session_ttl=SESSION_TTL_S,
                 timeout=ATTEMPT_S,
                 set_as_default=False,

@@ -1,0 +1,79 @@
+"""RAFTCOORD_NAMESPACE, and the `raftcoord_env` fixture that sets it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import pickle
+import subprocess
+import sys
+
+import pytest
+from processes import CLI
+
+from raftcoord import Client, Variable, aio
+from raftcoord.brokers.clients import BrokerConfig, client_for_config, parse_url
+from raftcoord.dask.shared_clients import SharedClients
+
+
+def output_of(*command: str) -> str:
+    return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
+
+
+@pytest.mark.parametrize("attempt", [1, 2])
+def test_every_client_of_a_test_shares_its_namespace(raftcoord_env: Client, attempt: int) -> None:
+    async def visit() -> int:
+        async with aio.Client():
+            return await aio.Variable("visits").add()
+
+    with Client():
+        assert Variable("visits").add() == 1
+    assert asyncio.run(visit()) == 2
+    assert (
+        output_of(sys.executable, "-c", "import raftcoord; print(raftcoord.Variable('visits').add())") == "3"
+    )
+    assert output_of(*CLI, "variable", "get", "visits") == "3"
+    assert Variable("visits", raftcoord_env).get() == 3
+
+
+@pytest.fixture
+def foreign_token(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAFTCOORD_TOKEN", "for another cluster")
+
+
+def test_the_fixture_hides_a_token(foreign_token: None, raftcoord_env: Client) -> None:
+    with Client():
+        assert Variable("visits").add() == 1
+
+
+def test_an_argument_replaces_the_variable(raftcoord_env: Client) -> None:
+    other = f"other-{raftcoord_env.namespace}"
+    with Client(namespace=other):
+        Variable("mode").set(1)
+    assert output_of(*CLI, "--namespace", other, "variable", "get", "mode") == "1"
+    with Client(namespace=False):
+        assert Variable((other, "mode")).get(default=None) == 1
+    assert Variable("mode").get(default=None) is None
+
+
+def test_a_blank_variable_is_unset(raftcoord_env: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAFTCOORD_NAMESPACE", " ")
+    assert Client(set_as_default=False).namespace is None
+
+
+@pytest.mark.parametrize("kind", [(Client, Variable), (aio.Client, aio.Variable)], ids=["threads", "asyncio"])
+def test_an_unpickled_handle_stays_outside_the_namespace(
+    raftcoord_env: Client, kind: tuple[type, type]
+) -> None:
+    client, variable = kind
+    handle = variable("mode", client(namespace=False, set_as_default=False))
+    assert pickle.loads(pickle.dumps(handle)).client.namespace is None  # noqa: S301
+
+
+def test_brokers_and_dask_ignore_the_variable(raftcoord_env: Client) -> None:
+    with contextlib.closing(client_for_config(parse_url("raftcoord://", "celery"))) as broker:
+        assert broker.namespace == "celery"
+    with contextlib.closing(client_for_config(BrokerConfig("", None))) as for_task_objects:
+        assert for_task_objects.namespace == raftcoord_env.namespace
+    with contextlib.closing(SharedClients().client(raftcoord_env.addresses, outside=True)) as for_dask:
+        assert for_dask.namespace is None

@@ -1,0 +1,52 @@
+"""The warning about clients that are never closed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+
+import pytest
+
+import raftcoord
+from raftcoord import aio
+from raftcoord.client import client as aio_client
+from raftcoord.client.leaks import WARN_AT_CLIENTS
+from raftcoord.sync import client as sync_client
+
+
+@pytest.fixture(autouse=True)
+def without_a_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    async def connect(*arguments: object) -> None:
+        """These tests need no cluster."""
+
+    monkeypatch.setattr(aio_client.Client, "connect", connect)
+    yield
+    aio_client.registry.forget_all()
+    sync_client.registry.forget_all()
+
+
+@pytest.mark.parametrize("kind", [raftcoord.Client, aio.Client])
+def test_one_warning_names_the_line(kind: type, nobody: str, caplog: pytest.LogCaptureFixture) -> None:
+    for _ in range(WARN_AT_CLIENTS - 1):
+        kind(nobody)
+    assert not caplog.messages
+    for _ in range(100):
+        kind(nobody)
+    [message] = caplog.messages
+    assert message.startswith(f"clients_not_closed count={WARN_AT_CLIENTS} created_at={__file__}:")
+    assert "one Client per process" in message
+
+
+def test_closed_scoped_and_internal_clients_do_not_count(
+    nobody: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    entered, kept = [], []
+    for number in range(WARN_AT_CLIENTS):
+        kept.append(raftcoord.Client(nobody))
+        kept[-1].close()
+        entered.append(raftcoord.Client(nobody).__enter__())
+        kept.append(asyncio.run(aio.Client(nobody).__aenter__()))
+        kept.append(sync_client.client_for_address(nobody, f"tenant {number}"))
+    assert not caplog.messages
+    for client in entered:
+        client.__exit__()
