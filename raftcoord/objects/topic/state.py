@@ -17,9 +17,9 @@ Invariants:
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import OrderedDict, deque
-from collections.abc import Iterable
-from itertools import islice
+from itertools import accumulate
 from typing import Any, Final
 
 from msgspec import Struct, field
@@ -30,6 +30,7 @@ from raftcoord.machine.outcome import BEHIND, OK, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import SLOT_BYTES, size_of
 from raftcoord.machine.wait_queue import Waiters, encode_waiters
+from raftcoord.objects.topic.messages import Messages
 from raftcoord.objects.topic.operations import Delete, Publish, Read, Status
 from raftcoord.protocol.errors import Code
 
@@ -43,7 +44,8 @@ _CACHED_MESSAGES_MAX: Final = LARGE_ANSWER_BYTES // SLOT_BYTES  # a result with 
 _GAP_BYTES: Final = 3 * SLOT_BYTES  # a pair of offsets
 _MESSAGE_BYTES: Final = 2 * SLOT_BYTES  # overhead per message: slots for its value and timestamp
 # Shared by all topics before their first publish, because even an empty deque takes 760 bytes.
-_NO_MESSAGES: Final[deque[Any]] = deque(maxlen=0)
+_NO_MESSAGES: Final = Messages()
+_NO_STAMPS: Final[deque[int]] = deque(maxlen=0)
 TOPIC_OVERHEAD_BYTES: Final = 1792  # counted from the first publish, since readers can create a topic too
 
 
@@ -63,8 +65,8 @@ class Topic(Struct, eq=False):
     count_max: int = 0
     bytes_max: int = 0
     age_ms_max: int = 0
-    values: deque[bytes] = _NO_MESSAGES
-    stamps: deque[int] = _NO_MESSAGES  # the cluster time of each publish
+    values: Messages = _NO_MESSAGES
+    stamps: deque[int] = _NO_STAMPS  # the cluster time of each publish
     message_bytes: int = 0
     gaps: list[tuple[int, int]] = []
     waiters: Waiters = field(default_factory=OrderedDict)
@@ -88,28 +90,22 @@ class Topic(Struct, eq=False):
     @property
     def stored_bytes(self) -> int:
         """The bytes that the retained messages count against the store."""
-        return self.message_bytes + _MESSAGE_BYTES * len(self.values) + _GAP_BYTES * len(self.gaps)
+        return self.message_bytes + _MESSAGE_BYTES * self.values.length + _GAP_BYTES * len(self.gaps)
 
     @property
     def first_offset(self) -> int:
         """The offset of the oldest retained message."""
-        return self.next_offset - len(self.values) - sum(end - first for first, end in self.gaps)
+        return self.next_offset - self.values.length - sum(end - first for first, end in self.gaps)
 
     def read(self, offset: int, count_max: int) -> list[Any] | None:
         """Return [next offset, missed, values], or None if there is nothing to read yet."""
         first, end, index = self._find(offset)
         if first >= end:
             return None
-        taken: list[bytes] = []
-        size_bytes = 0
-        values = self._values_from(index, min(count_max, end - first))
-        if self.message_bytes <= READ_BYTES_MAX:
-            taken, values = list(values), ()
-        for value in values:
-            size_bytes += len(value)
-            if taken and size_bytes > READ_BYTES_MAX:
-                break
-            taken.append(value)
+        taken = self.values.slice(index, min(count_max, end - first))
+        if self.message_bytes > READ_BYTES_MAX:
+            fitting = bisect_right(list(accumulate(map(len, taken))), READ_BYTES_MAX)
+            del taken[max(1, fitting) :]
         return [first + len(taken), first - max(offset, self.start), taken]
 
     def has_more_than(self, count: int, offset: int) -> bool:
@@ -122,7 +118,7 @@ class Topic(Struct, eq=False):
 
         The range stops at the next gap, because a read returns consecutive offsets.
         """
-        end, index = self.next_offset, len(self.values)
+        end, index = self.next_offset, self.values.length
         for skipped, resumed in reversed(self.gaps):
             if offset >= skipped:
                 first = max(offset, resumed)
@@ -132,13 +128,6 @@ class Topic(Struct, eq=False):
         else:
             first = max(offset, end - index)
         return first, end, index - (end - first)
-
-    def _values_from(self, index: int, count: int) -> Iterable[bytes]:
-        """Return `count` messages starting at `index`, walking the deque from its nearer end."""
-        length, end = len(self.values), index + count
-        if index <= length - end:
-            return islice(self.values, index, end)
-        return reversed(list(islice(reversed(self.values), length - end, length - index)))
 
     def skip_to(self, offset: int) -> None:
         """Skip ahead, so that the next message gets `offset`."""
@@ -157,9 +146,9 @@ class Topic(Struct, eq=False):
     def trim(self, now_ms: int) -> None:
         """Drop the oldest messages until the topic is within its retention limits."""
         while (
-            len(self.values) > self.count_max
-            or (self.message_bytes > self.bytes_max and len(self.values) > 1)
-            or (self.age_ms_max and self.values and self.stamps[0] + self.age_ms_max <= now_ms)
+            self.values.length > self.count_max
+            or (self.message_bytes > self.bytes_max and self.values.length > 1)
+            or (self.age_ms_max and self.stamps and self.stamps[0] + self.age_ms_max <= now_ms)
         ):
             self.message_bytes -= len(self.values.popleft())
             self.stamps.popleft()
@@ -190,7 +179,7 @@ class Topics(ObjectKind[Topic]):
             return TOO_MANY_OBJECTS
         if not topic.start:
             topic.start = topic.next_offset = self.context.next_number()
-            topic.values, topic.stamps = deque(), deque()
+            topic.values, topic.stamps = Messages(), deque()
             self.context.overhead_bytes += TOPIC_OVERHEAD_BYTES
         offset, stored_bytes = topic.next_offset, topic.stored_bytes
         topic.count_max, topic.bytes_max = operation.count_max, operation.bytes_max
@@ -288,7 +277,7 @@ class Topics(ObjectKind[Topic]):
         topic = self.table[name]
         if not topic.start:
             return None
-        return ObjectView(topic.size_bytes, wait_queues=(topic.waiters,), length=len(topic.values))
+        return ObjectView(topic.size_bytes, wait_queues=(topic.waiters,), length=topic.values.length)
 
     # Expiry, cancellation and snapshots.
 
@@ -323,7 +312,7 @@ class Topics(ObjectKind[Topic]):
         topic = Topic(name, mark, start, next_offset, count_max, bytes_max, age_ms_max)
         self.table[name] = topic
         if start:
-            topic.values, topic.stamps = deque(values), deque(stamps)
+            topic.values, topic.stamps = Messages(values), deque(stamps)
             self.context.overhead_bytes += TOPIC_OVERHEAD_BYTES
         topic.message_bytes = sum(map(len, values))
         topic.gaps = [(first, end) for first, end in gaps[0]] if gaps else []

@@ -10,8 +10,9 @@ import pytest
 from machine_harness import Client, Harness
 
 from raftcoord.machine.outcome import BEHIND, Result
+from raftcoord.objects.topic import messages
 from raftcoord.objects.topic.operations import Delete, Publish, Read, Status
-from raftcoord.objects.topic.state import READ_BYTES_MAX, Topic
+from raftcoord.objects.topic.state import READ_BYTES_MAX
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX
 from raftcoord.protocol.sessions import Cancel
@@ -100,23 +101,35 @@ def test_a_read_is_bounded_in_messages_and_bytes_but_never_empty(harness: Harnes
     assert read(harness, payload[0])[1] == [first + 6, 0, [big] * 2]
 
 
-class NotIndexed(deque[bytes]):
-    """A deque that forbids indexing, which is O(n) and would make reading from the middle quadratic."""
+class CountedBlocks(deque[list[bytes]]):
+    """Counts the blocks that are visited, and forbids walking through them."""
+
+    visited = 0
+    __iter__ = __reversed__ = None  # type: ignore[assignment]
 
     def __getitem__(self, index: Any) -> Any:
-        raise AssertionError
+        self.visited += 1
+        return super().__getitem__(index)
 
 
-def test_a_read_walks_to_its_messages_once_from_either_end() -> None:
-    first = 7
-    topic = Topic(T, 0)
-    topic.start, topic.next_offset = first, first + 100
-    topic.values = NotIndexed(b"%d" % number for number in range(100))
-    for begin in range(100):
-        for count in (1, 3, 49, 50, 51, 100, 1000):
-            following = min(begin + count, 100)
-            values = [b"%d" % number for number in range(begin, following)]
-            assert topic.read(first + begin, count) == [first + following, 0, values]
+@pytest.mark.parametrize("retained", [100, 93, 2])
+@pytest.mark.parametrize("batch", [1, 4, 20])
+def test_a_read_does_not_visit_the_messages_before_its_offset(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, retained: int, batch: int
+) -> None:
+    """Otherwise replaying a topic takes quadratic time."""
+    monkeypatch.setattr(messages, "BLOCK_MESSAGES", 4)
+    client, values, keep = harness.open(), [b"%d" % number for number in range(100)], (retained, 10**9, 0)
+    first, *_ = [publish(client, *values[at : at + batch], keep=keep) for at in range(0, 100, batch)]
+    topic = harness.machine._context.kinds["topics"].table[T]
+    assert list(topic.values) == values[-retained:]
+    with monkeypatch.context() as patch:
+        patch.setattr(topic.values, "_blocks", blocks := CountedBlocks(topic.values._blocks))
+        for begin in range(100 - retained, 100):
+            for count in (1, 3, 8, 9, 50, 1000):
+                end, blocks.visited = min(begin + count, 100), 0
+                assert topic.read(first + begin, count) == [first + end, 0, values[begin:end]]
+                assert blocks.visited <= (end - begin) // 4 + 2
 
 
 def test_an_older_state_says_that_it_does_not_know_an_offset_yet() -> None:
