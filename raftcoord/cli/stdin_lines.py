@@ -30,9 +30,9 @@ from raftcoord.runtime.bom import detect_bom
 
 STDIN: Final = 0
 _BOM: Final = "\ufeff"
-# A line that starts like a JSON object or array must be valid JSON. Text such as `[INFO] up`,
-# `[2026-01-01] up` or a quoted CSV row does not match.
-_JSON_START: Final = re.compile(r"""\s*(?:\{\s*["']|\[\s*(?:["'{\[]|-?[\d.]+\s*,))""")
+# A line that starts with `{"` or `[{` is meant as JSON, and must be valid. Any other line may be text, such
+# as `[INFO] up`, `["draft"] a.txt` or `[1, 2) is a range`.
+_JSON_START: Final = re.compile(r'\s*(?:\{\s*"|\[\s*\{)')
 _CHUNK_BYTES: Final = 1024 * 1024
 _BURST_BYTES: Final = 3 * VALUE_BYTES_MAX  # may double when serialized, and must fit in a frame
 _PAUSE_S: Final = 0.1  # a pause of this length ends a burst

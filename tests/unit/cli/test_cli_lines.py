@@ -78,10 +78,10 @@ def test_lines_of_any_system(feed: Feed, content: bytes, encoding: str | None, v
         ),
         (b"1\r2\rcaf\xe9\r", None, "line 3 .* after 'caf'"),
         (b'1\n\n{"id": 7},\n', None, r"line 3 .* not valid JSON \(Extra data: column 10\).* --raw"),
-        (b"1\r [1, 2\r", None, "line 2 .* not valid JSON"),
-        (b'["unfinished\n', None, "line 1 .* not valid JSON"),
+        (b"1\r [ {}, 2\r", None, "line 2 .* not valid JSON"),
+        (b'{"unfinished\n', None, "line 1 .* not valid JSON"),
         (b'{"a": NaN}\n', None, "line 1 .* not valid JSON"),
-        (b"[" * 100_000, None, "line 1 .* not valid JSON"),
+        (b'{"a":' * 100_000, None, "line 1 .* not valid JSON"),
         (b"1\ncaf\xc3", None, "line 2 .* not valid utf-8"),
         ("1\n2\n".encode("utf-16-le"), None, "line 1 .* NUL byte; .* --encoding utf-16-le"),
         (b"1\n\xe9", "ascii", r"line 2 .* not valid ascii: byte 0xe9 after ''$"),
@@ -166,6 +166,7 @@ def test_a_value_that_never_ends_is_refused(feed: Feed) -> None:
 
 
 def test_text_that_merely_starts_with_a_bracket_or_quote_stays_text(feed: Feed) -> None:
-    lines = ["[INFO] up", "[2026-01-01 10:00] up", "[1] done", '"a","b"', "{name} left"]
+    lines = ["[INFO] up", "[2026-01-01 10:00] up", "[1] done", '"a","b"', "{name} left", "{'a': 1}"]
+    lines += ['["draft"] a.txt', "['x'] y", "[[wiki]] page", "[1, 2) is a range", "[" * 100_000]
     feed("\n".join(lines).encode())
     assert values_of() == lines
