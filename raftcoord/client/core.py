@@ -127,6 +127,10 @@ class Core:
         """The current session."""
         return self.dispatcher.session
 
+    @property
+    def _is_connected(self) -> bool:
+        return self.state is ClientState.CONNECTED
+
     async def read(self, operation: Operation[Any], timeout_s: float | None) -> tuple[int, Any]:
         """Try a linearizable read on a follower, and fall back to the leader. Behaves like
         `Dispatcher.request`.
@@ -179,7 +183,7 @@ class Core:
             RaftcoordError: the cluster permanently rejects this client, or the client was closed.
         """
         self.start()
-        if self.state is ClientState.CONNECTED:
+        if self._is_connected:
             return
         waiter: asyncio.Future[None] = self.loop.create_future()
         self._attach_waiters.append(waiter)
@@ -187,11 +191,13 @@ class Core:
             async with asyncio.timeout(timeout_s):
                 await waiter
         except TimeoutError:
-            if not waiter.cancelled():
-                raise  # not our timeout: the error already explains why the client was rejected
-            raise NotConnected(
-                f"not connected within {timeout_s:g} s: {self.timeout_reason(was_sent=False)}"
-            ) from None
+            # On a busy loop, the attempt can end between the timeout and the moment this task resumes.
+            if not waiter.cancelled() and (error := waiter.exception()) is not None:
+                raise error from None
+            if not self._is_connected:
+                raise NotConnected(
+                    f"not connected within {timeout_s:g} s: {self.timeout_reason(was_sent=False)}"
+                ) from None
         finally:
             if waiter in self._attach_waiters:
                 self._attach_waiters.remove(waiter)
@@ -244,7 +250,7 @@ class Core:
 
     def timeout_reason(self, *, was_sent: bool) -> str:
         """Return one line that explains why a call got no response, and what to do."""
-        if self.state is ClientState.CONNECTED:
+        if self._is_connected:
             if not was_sent:
                 return "too many calls were queued for sending"
             return (
@@ -444,7 +450,7 @@ class Core:
         self._detached.set()
         self.dispatcher.detach()
         # without an id, the session has just ended
-        if self.state is ClientState.CONNECTED and self.session.id:
+        if self._is_connected and self.session.id:
             self._set_state(ClientState.SUSPENDED)
 
     def _on_message(self, message: Any) -> None:

@@ -58,14 +58,24 @@ async def pin_result(
     record = Record(future.key, _new_holder())
     limit_s = SCHEDULER_TIMEOUT_S if timeout_s is None else min(timeout_s, SCHEDULER_TIMEOUT_S)
     try:
-        async with asyncio.timeout(limit_s + 1):
-            await client.scheduler.variable_set(key=record.key, name=record.holder, timeout=limit_s)
+        await _pin(client, record, limit_s)
         yield record, None if timeout_s is None else max(0.001, timeout_s - (loop.time() - started_at))
     except Indeterminate:
         raise
     except BaseException:
         unpin(client, record)
         raise
+
+
+async def _pin(client: Client, record: Record, limit_s: float) -> None:
+    try:
+        async with asyncio.timeout(limit_s + 1):
+            await client.scheduler.variable_set(key=record.key, name=record.holder, timeout=limit_s)
+    except TimeoutError as error:
+        raise TimeoutError(
+            f"the Future was not stored: the Dask scheduler did not confirm it within {limit_s:g} s; check "
+            "that the scheduler is running, and that the Future belongs to it and was not cancelled"
+        ) from error
 
 
 def _new_holder() -> str:

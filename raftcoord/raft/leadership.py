@@ -57,6 +57,8 @@ class LeadershipTransfer:
             async with asyncio.timeout(TRANSFER_TIMEOUT_S):
                 return await asyncio.shield(self._done)
         except TimeoutError:
+            if self._done.done():  # the attempt ended in the same loop iteration as the timeout
+                return self._done.result()
             logger.warning("transfer_failed target=%s", self.target)
             return False
 

@@ -295,7 +295,7 @@ def test_a_future_that_the_scheduler_does_not_know_is_refused(client: Client, na
     from distributed import Future
 
     unknown = Future((name, "unknown"), client)
-    with pytest.raises(TimeoutError):
+    with pytest.raises(TimeoutError, match="the Dask scheduler did not confirm it"):
         Variable(name).set(unknown, timeout="300ms")
     with pytest.raises(TimeoutError):
         Variable(name).get(timeout=0)

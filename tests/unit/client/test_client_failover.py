@@ -22,6 +22,7 @@ from fake_replica import (
     lose_session,
     nothing,
     ok,
+    on_jumping_time,
     refusal,
     scripted,
     unconnected,
@@ -43,6 +44,7 @@ from raftcoord.protocol.errors import (
     LockLost,
     NotConnected,
     OutcomeUnknown,
+    RaftcoordError,
     SessionLost,
     UnsupportedVersion,
 )
@@ -534,3 +536,21 @@ async def test_a_guard_ends_a_block_that_noticed(client: aio.Client, peer: Peer,
     with pytest.raises(LockLost):
         await working
     assert worked_on == []
+
+
+@pytest.mark.parametrize("reply", [welcome(), refusal(Code.UNAUTHENTICATED, "no")], ids=["ok", "refused"])
+async def test_connect_reports_an_outcome_that_coincides_with_its_timeout(reply: list[Any]) -> None:
+    """Each timeout ends one loop iteration later than the last, so some end together with the handshake."""
+    outcomes = set()
+    async with Peer(hello=lambda number, options: reply) as peer:
+        for timeout_us in range(10, 1000, 10):
+            client = aio.Client(peer.address, set_as_default=False, **on_jumping_time({}))
+            try:
+                await client.connect(timeout_us / 1e6)
+            except RaftcoordError as error:
+                outcomes.add(type(error).__name__)
+                assert client.state is ClientState.NEW
+            else:
+                outcomes.add("connected")
+            await client.close()
+    assert outcomes == {"NotConnected", "connected" if reply[2] == Code.OK else "AuthenticationFailed"}

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+
+from raftcoord.raft.leadership import TRANSFER_TIMEOUT_S, LeadershipTransfer
 from raftcoord.raft.timeouts import ElectionTimeouts
 
 
@@ -41,3 +44,9 @@ def test_3_the_backoff_ends_only_when_the_shorter_timeout_is_enough() -> None:
     for second in range(200, 225):
         timeouts.record_contact(second, silence_s=0.2)
     assert timeouts.timeout_s == 1
+
+
+async def test_a_transfer_that_ends_together_with_its_timeout_has_succeeded() -> None:
+    transfer = LeadershipTransfer("r2")
+    asyncio.get_running_loop().call_later(TRANSFER_TIMEOUT_S, lambda: transfer.end(succeeded=True))
+    assert await transfer.wait()
