@@ -71,6 +71,9 @@ OWN_BACKLOG_SINCE: Final = 4  # only a schedule's own items hold it back, not re
 LAZY_MARKER_SINCE: Final = 4  # a schedule writes its variable only once a 0.2.0 client has run it
 DETACH_SINCE: Final = 4  # a client connection can leave its session and serve another session
 
+# Version 5 (release 0.5.0).
+FIRST_DELIVERY_BATCHED_SINCE: Final = 5  # a first delivery shares a batch, even if it is also the last
+
 
 class Release(msgspec.Struct, frozen=True):
     """A raftcoord release and the cluster versions that it supports.

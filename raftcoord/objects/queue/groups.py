@@ -11,7 +11,8 @@ Invariants:
      getter can be.
   3. `slots_used` is bounded, because a single command may complete all of these waits.
   4. Since cluster version 4, an item on its last delivery is a batch of its own. A crash counts against every
-     item of a batch, so a poison item would otherwise get the others dropped with it.
+     item of a batch, so a poison item would otherwise get the others dropped with it. Since version 5, a
+     first delivery is exempt: nothing suggests that the item is poison.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from raftcoord.objects.queue.operations import CLAIMED_MAX, ClaimMany, Options
 from raftcoord.objects.queue.queue import Queue
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import RESULT_BYTES_MAX
-from raftcoord.protocol.versions import LAST_DELIVERY_ALONE_SINCE
+from raftcoord.protocol.versions import FIRST_DELIVERY_BATCHED_SINCE, LAST_DELIVERY_ALONE_SINCE
 
 PLACES_MAX: Final = 12_000  # total `slot_cost` of all multi-queue waits
 _WAITER_REF_BYTES: Final = 3 * SLOT_BYTES  # a [session, sequence] reference in a queue other than the first
@@ -153,7 +154,10 @@ class Groups:
         """Whether the queue's first item must not share a batch (invariant 4)."""
         if not queue.options.deliveries_max or self._context.version < LAST_DELIVERY_ALONE_SINCE:
             return False
-        return queue.options.is_last_delivery(deliveries_of(next(iter(queue.items))) + 1)
+        deliveries = deliveries_of(next(iter(queue.items)))
+        if not deliveries and self._context.version >= FIRST_DELIVERY_BATCHED_SINCE:
+            return False
+        return queue.options.is_last_delivery(deliveries + 1)
 
     # Wait registration.
 

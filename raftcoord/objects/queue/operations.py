@@ -312,7 +312,7 @@ class ClaimMany(WaitOperation[list[Claimed]], tag=47):
     each item. Higher priorities come first, and ties go to the queue named first. The response ends with the
     item that takes it over 4 MiB. The call joins the wait queue of every queue, and takes items only from
     queues where it is the first waiter. Since cluster version 4, an item on its last delivery is returned
-    alone.
+    alone; since version 5, only if it has been delivered before.
 
     `options` is indexed like `names` and may be shorter. A CONFLICT carries that index as its third element.
     """

@@ -395,8 +395,9 @@ class Queue(SyncQueue, Generic[T]):
         whose value or headers it has read are nacked instead. A claim that was neither read nor entered is
         also requeued uncounted when it is garbage-collected, or when the client closes.
 
-        An item on its last delivery (see `deliveries_max`) is returned alone. Before cluster version 4 it is
-        not, and every requeued item counts a delivery.
+        A redelivered item on its last delivery (see `deliveries_max`) is returned alone. At cluster version
+        4, so is every item of a queue with `deliveries_max=1`. Before version 4 no item is, and every
+        requeued item counts a delivery.
 
         Args:
             count: 1 to 1,000. The batch also ends once it exceeds 4 MiB.

@@ -140,9 +140,23 @@ def at_version(harness: Harness, version: int) -> Harness:
     return harness
 
 
-@pytest.mark.parametrize(("version", "batches"), [(3, [3, 3, 3]), (4, [3, 3, 1, 1, 1])])
-def test_a_last_delivery_is_a_batch_of_its_own(harness: Harness, version: int, batches: list[int]) -> None:
-    at_version(harness, version).open().send(Put(b"q", [b"1", b"2", b"3"], queues.Options(deliveries_max=3)))
+@pytest.mark.parametrize(
+    ("version", "deliveries_max", "batches"),
+    [
+        (3, 3, [3, 3, 3]),
+        (4, 3, [3, 3, 1, 1, 1]),
+        (5, 3, [3, 3, 1, 1, 1]),
+        (5, 2, [3, 1, 1, 1]),
+        (3, 1, [3]),
+        (4, 1, [1, 1, 1]),
+        (5, 1, [3]),
+    ],
+)
+def test_a_last_redelivery_is_a_batch_of_its_own(
+    harness: Harness, version: int, deliveries_max: int, batches: list[int]
+) -> None:
+    options = queues.Options(deliveries_max=deliveries_max)
+    at_version(harness, version).open().send(Put(b"q", [b"1", b"2", b"3"], options))
     sizes = []
     while (result := (worker := harness.open()).send(ClaimMany([b"q"], 9, [], wait=False)))[0] == Code.OK:
         sizes.append(len(result[1]))

@@ -17,6 +17,7 @@ from raftcoord.protocol.operation import RESULT_BYTES_MAX, Operation
 from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.versions import (
     DEAD_LETTER_CHECK_SINCE,
+    FIRST_DELIVERY_BATCHED_SINCE,
     LAST_DELIVERY_ALONE_SINCE,
     STABLE_ITEM_ORDER_SINCE,
 )
@@ -452,7 +453,8 @@ class Queues(ObjectKind):
         while len(claims) < count and ready():
             position, queue = ready()[0]
             is_last = 0 < queue.options.get("deliveries_max", 0) <= queue.items[0].deliveries + 1
-            if is_last and self.store.version >= LAST_DELIVERY_ALONE_SINCE:
+            is_exempt = not queue.items[0].deliveries and self.store.version >= FIRST_DELIVERY_BATCHED_SINCE
+            if is_last and not is_exempt and self.store.version >= LAST_DELIVERY_ALONE_SINCE:
                 return Code.OK, claims or [[position, *self._claim_first(session_id, sequence, queue)]]
             claims.append([position, *self._claim_first(session_id, sequence, queue)])
             if sum(len(value) + len(headers or b"") for _, _, value, _, headers in claims) > RESULT_BYTES_MAX:
