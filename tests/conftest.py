@@ -44,6 +44,8 @@ SLOW: Final = frozenset(
         "integration/test_celery_workers.py",
         "integration/test_console_page.py",
         "integration/test_first_release.py",
+        "integration/test_gevent.py",
+        "integration/test_gevent_workers.py",
         "integration/test_haproxy.py",
         "integration/test_other_systems.py",
         "integration/test_own_backups.py",

@@ -72,6 +72,8 @@ class JobQueue:
         with self._lock:
             is_first = self._last is None or self._last.done()
             self._last = self._last_by_task[task_id] = done
+            if self._thread is None:  # gevent may have patched threads since the import
+                self._jobs = queue.SimpleQueue()
             self._jobs.put((lambda: context.run(_run_job, job), task_id, done))
             if self._thread is None:
                 self._thread = threading.Thread(target=self._work, name=self._name, daemon=True)

@@ -12,6 +12,7 @@ import contextlib
 import threading
 from collections.abc import Iterator
 from typing import Any, ClassVar, Final, NamedTuple
+from weakref import WeakKeyDictionary
 
 from kombu.exceptions import OperationalError
 
@@ -27,7 +28,7 @@ from raftcoord.celery.messages import (
     task_stub,
 )
 from raftcoord.celery.routing import Binding, Target, iter_bindings, queue_handle
-from raftcoord.client import forking
+from raftcoord.client import forking, green
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.queue.options_handle import ItemOptions
 
@@ -100,13 +101,23 @@ class _Collector(Publisher):
 _DIRECT_PUBLISHER: Final = Publisher()
 
 
-class _ThreadState(threading.local):
-    publisher: Publisher = _DIRECT_PUBLISHER
+class _ThreadState:
+    """Like a `threading.local`, which all greenlets would share if it were older than gevent's patch."""
+
+    def __init__(self) -> None:
+        self.publishers: WeakKeyDictionary[threading.Thread, Publisher] = WeakKeyDictionary()
+
+    @property
+    def publisher(self) -> Publisher:
+        return self.publishers.get(green.current_thread(), _DIRECT_PUBLISHER)
+
+    @publisher.setter
+    def publisher(self, publisher: Publisher) -> None:
+        self.publishers[green.current_thread()] = publisher
 
 
 _thread_state: Final = _ThreadState()
-# A child may never exit its parent's block.
-forking.call_in_child(lambda: setattr(_thread_state, "publisher", _DIRECT_PUBLISHER))
+forking.call_in_child(_thread_state.publishers.clear)  # a child may never exit its parent's block
 
 
 @contextlib.contextmanager

@@ -24,7 +24,7 @@ from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import AsyncResult, ResultSet
 
 from raftcoord import UNSET, aio
-from raftcoord.client import forking
+from raftcoord.client import forking, green
 from raftcoord.client.background import LoopLocal
 from raftcoord.protocol.errors import CallTimeout, Indeterminate, NotApplied
 from raftcoord.sync.loop_thread import submit
@@ -61,8 +61,12 @@ class ResultConsumer(BaseResultConsumer):
         self._watches: dict[str, Future[None]] = {}
         # An update of None means that the client was closed.
         self._updates: deque[tuple[str, StoredResult | Exception | None]] = deque()
-        self._changed = threading.Condition()
         self._changes = 0
+        self._create_primitives()
+
+    def _create_primitives(self) -> None:
+        self._is_green = green.has_green_threads()
+        self._changed = threading.Condition()
         self._thread_state = threading.local()  # `seen`: the last `_changes` that this thread saw
 
     def _check_fork(self) -> None:
@@ -71,6 +75,8 @@ class ResultConsumer(BaseResultConsumer):
             wanted = [*self._wanted, *self._watches]
             self.on_after_fork()
             self._wanted = dict.fromkeys(wanted)
+        if self._is_green != green.has_green_threads():  # a native condition would block all greenlets
+            self._create_primitives()
 
     def start(self, initial_task_id: str, **_: Any) -> None:
         self.consume_from(initial_task_id)
@@ -196,11 +202,11 @@ class ResultConsumer(BaseResultConsumer):
             except Exception as error:
                 update = error
             self._updates.append((task_id, update))
-            self._notify_threads()
+            green.notify(self._notify_threads)
             if isinstance(update, Exception) or update.is_ready:
                 return
         self._updates.append((task_id, None))
-        self._notify_threads()
+        green.notify(self._notify_threads)
 
 
 def throw_if_any_failed(group: Any, *, propagate: bool) -> bool:

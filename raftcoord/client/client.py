@@ -9,13 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import pkgutil
-import threading
 import uuid
 from collections.abc import Callable, Coroutine, Iterable
 from types import TracebackType
 from typing import Any, Literal, Self
 
-from raftcoord.client import forking
+from raftcoord.client import forking, green
 from raftcoord.client.addresses import (
     ADDRESSES_MAX,
     NOTHING_LEARNED,
@@ -247,7 +246,7 @@ class Client:
             core is None
             or core.generation != forking.current_generation()
             # `asyncio.get_running_loop` could detect this too, but costs a system call each time.
-            or core.thread != threading.get_ident()
+            or core.thread != green.native_ident()
             or not core.loop.is_running()
         ):
             return self._open_and_request(operation, timeout_s, session)

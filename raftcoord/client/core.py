@@ -14,11 +14,10 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
-import threading
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftcoord.client import forking
+from raftcoord.client import forking, green
 from raftcoord.client.addresses import KnownReplicas
 from raftcoord.client.background import BackgroundTasks
 from raftcoord.client.follower_reads import FollowerReads
@@ -83,7 +82,7 @@ class Core:
         on_state: Callable[[ClientState], None],
     ) -> None:
         self.loop = asyncio.get_running_loop()
-        self.thread = threading.get_ident()
+        self.thread = green.native_ident()
         self.generation = forking.current_generation()
         self.background = BackgroundTasks()
         self.state = ClientState.NEW

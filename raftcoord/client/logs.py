@@ -12,12 +12,12 @@ Invariants:
 from __future__ import annotations
 
 import atexit
+import contextlib
 import logging
-import queue
-import threading
 from typing import Final
 
-from raftcoord.client import forking
+from raftcoord.client import forking, green
+from raftcoord.client.user_code import SerialRunner
 from raftcoord.protocol.sanitize import escape_controls
 
 _FLUSH_TIMEOUT_S: Final = 1.0  # how long the process waits for a handler at exit
@@ -34,40 +34,26 @@ class _DeferredLogFilter:
 
     def _reset(self) -> None:
         self.loop_threads.clear()
-        self._records: queue.SimpleQueue[logging.LogRecord | None] = queue.SimpleQueue()
-        self._thread: threading.Thread | None = None
-        self._is_finishing = False
+        self._runner = SerialRunner("raftcoord-logs")
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Return True if this thread may handle `record`. Otherwise queue it for the helper thread."""
         if isinstance(record.args, tuple):  # keep the format string: log tools group records by it
             record.args = tuple(_sanitize(argument) for argument in record.args)
-        if threading.get_ident() not in self.loop_threads:
+        if green.native_ident() not in self.loop_threads:
             return True
-        self._records.put(record)
-        if self._thread is None and not self._is_finishing:
-            self._thread = threading.Thread(target=self._handle_all, name="raftcoord-logs", daemon=True)
-            try:
-                self._thread.start()
-            except RuntimeError:  # the interpreter is exiting; `_finish` handles the records
-                self._thread = None
+        with contextlib.suppress(RuntimeError):  # the interpreter is exiting; `_finish` handles the records
+            self._runner.put(lambda: _handle(record))
         return False
 
-    def _handle_all(self) -> None:
-        while (record := self._records.get()) is not None:
-            try:
-                logging.getLogger(record.name).handle(record)
-            except BaseException:  # a handler that fails or exits must not drop later records
-                continue
-
     def _finish(self) -> None:
-        self._is_finishing = True
-        self._records.put(None)
-        if self._thread is not None:
-            self._thread.join(_FLUSH_TIMEOUT_S)
-        if self._thread is None or not self._thread.is_alive():
-            self._records.put(None)
-            self._handle_all()
+        forking.notice_fork()
+        self._runner.finish(_FLUSH_TIMEOUT_S)
+
+
+def _handle(record: logging.LogRecord) -> None:
+    with contextlib.suppress(BaseException):  # a handler that fails or exits must not drop later records
+        logging.getLogger(record.name).handle(record)
 
 
 class _SanitizedArgument(str):

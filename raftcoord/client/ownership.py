@@ -22,6 +22,8 @@ from contextvars import ContextVar
 from typing import Any, Final, ParamSpec, TypeAlias, TypeVar
 from weakref import ReferenceType, ref
 
+from raftcoord.client import green
+
 Owner: TypeAlias = "asyncio.Task[Any] | threading.Thread"
 
 _P = ParamSpec("_P")
@@ -52,7 +54,7 @@ def current_owner() -> Owner:
     call = _calling_task.get()
     if call is not None and call[0] is task:
         return call[1]
-    return task or threading.current_thread()
+    return task or green.current_thread()
 
 
 def parent_owner() -> Owner | None:
@@ -68,7 +70,7 @@ def parent_owner() -> Owner | None:
 
 def is_running(owner: Owner) -> bool:
     """Whether the task or thread has not finished yet."""
-    return owner.is_alive() if isinstance(owner, threading.Thread) else not owner.done()
+    return not owner.done() if isinstance(owner, asyncio.Future) else green.is_alive(owner)
 
 
 def owned_by_caller(
@@ -154,4 +156,4 @@ def on_behalf_of(owner: Owner) -> Iterator[None]:
 
 def on_behalf_of_this_thread() -> contextlib.AbstractContextManager[None]:
     """Attribute the calls in this block, and in tasks started from it, to the current thread."""
-    return on_behalf_of(threading.current_thread())
+    return on_behalf_of(green.current_thread())

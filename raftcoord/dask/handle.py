@@ -7,12 +7,12 @@ Invariants:
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Coroutine, Generator, Iterable
 from typing import Any, ClassVar, Generic, TypeVar
 
 from distributed import Client
 
+from raftcoord.client import green
 from raftcoord.client.addresses import Addresses, parse_addresses
 from raftcoord.client.handle import Handle
 from raftcoord.dask import bridge
@@ -24,7 +24,7 @@ _H = TypeVar("_H", bound=Handle)
 _S = TypeVar("_S", bound="DaskHandle[Any]")
 _T = TypeVar("_T")
 
-_open_lock = threading.Lock()
+_open_lock = green.native_lock()
 
 
 class DaskHandle(Generic[_H]):
@@ -96,7 +96,7 @@ class DaskHandle(Generic[_H]):
         """
         store = self._store
         if store is None or store[0].closed:
-            with _open_lock:
+            with green.when_free(_open_lock):
                 store = self._store
                 if store is None or store[0].closed:
                     outside = bridge.current_worker() is None

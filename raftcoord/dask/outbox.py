@@ -11,13 +11,12 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
-import threading
 import weakref
 from collections import deque
 from typing import Final
 
 from raftcoord import aio
-from raftcoord.client import forking
+from raftcoord.client import forking, green
 from raftcoord.client.background import RETRYABLE_ERRORS, BackgroundRetry
 from raftcoord.client.logs import get_logger
 from raftcoord.objects.topic.operations import Publish
@@ -41,6 +40,13 @@ class StoredPub(aio.Pub):
         await self._call(Publish(self._key, *self._retention, blobs), None)
 
 
+async def _until_done(future: concurrent.futures.Future[None]) -> None:
+    """Wait for a future on the loop thread, without taking its lock there, which gevent may have patched."""
+    loop, done = asyncio.get_running_loop(), asyncio.Event()
+    green.notify(lambda: future.add_done_callback(lambda _: loop.call_soon_threadsafe(done.set)))
+    await done.wait()
+
+
 class Outbox:
     """This process's buffer of unpublished messages for one topic. Thread-safe."""
 
@@ -53,7 +59,7 @@ class Outbox:
 
         Called after a fork, because the parent publishes them (invariant 3).
         """
-        self._lock = threading.Lock()
+        self._lock = green.native_lock()
         self._blobs: deque[bytes] = deque()
         self._publishing = False
         self._subscribing: set[concurrent.futures.Future[None]] = set()
@@ -101,8 +107,7 @@ class Outbox:
                     self._publishing = False
                     break
             for subscribed in subscribing:
-                with contextlib.suppress(RaftcoordError, asyncio.CancelledError):
-                    await asyncio.wrap_future(subscribed)
+                await _until_done(subscribed)
             await self._publish_batch(batch)
         waiters, self._waiters = self._waiters, []
         for waiter in waiters:
@@ -146,7 +151,7 @@ class _Outboxes:
     """The registry of this process's outboxes, one per client and topic."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = green.native_lock()
         self._by_topic: weakref.WeakValueDictionary[tuple[aio.Client, bytes], Outbox] = (
             weakref.WeakValueDictionary()
         )
@@ -154,7 +159,7 @@ class _Outboxes:
         call_at_exit(self._flush_at_exit)
 
     def _reset(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = green.native_lock()
         for outbox in self._all():
             outbox.reset()
 

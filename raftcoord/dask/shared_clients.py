@@ -9,14 +9,13 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
-import threading
 from typing import Any, NamedTuple
 
 import dask
 from dask import config as dask_config
 
 import raftcoord
-from raftcoord.client import forking
+from raftcoord.client import forking, green
 from raftcoord.client.addresses import (
     NOTHING_LEARNED,
     Addresses,
@@ -50,7 +49,7 @@ class SharedClients:
         forking.call_in_child(self._reset)
 
     def _reset(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = green.native_lock()
         self._workers: list[Addresses] = []  # one entry per worker with the plugin, newest last
         self._created: dict[Addresses, Client] = {}
         self._used_outside: set[Client] = set()

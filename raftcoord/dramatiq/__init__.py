@@ -34,6 +34,7 @@ from raftcoord import CallTimeout, Client, NotConnected, Queue, RaftcoordError, 
 from raftcoord.brokers.clients import SCHEME, client_for_config, parse_url, raise_outages_as
 from raftcoord.brokers.prefetch import Claim, Prefetcher, SettleAction, acknowledge, is_lost, requeue_claim
 from raftcoord.brokers.quota import using_reserve
+from raftcoord.client import green
 from raftcoord.client.logs import get_logger
 from raftcoord.client.timeouts import Timeout, parse_duration
 from raftcoord.dramatiq.backends import RateLimiterBackend, ResultBackend
@@ -214,7 +215,7 @@ class _Consumer(dramatiq.Consumer):
         self._dead_letters = aio.Queue[bytes](_DEAD_LETTER_PREFIX + queue_name, client=client.aio)
         self._timeout_s, self._dead_letter_ttl_s = timeout_s, dead_letter_ttl_s
         self._wakeup = threading.Event()
-        self._prefetcher = Prefetcher(client, self._wakeup.set)
+        self._prefetcher = Prefetcher(client, lambda: green.notify(self._wakeup.set))
         self._prefetcher.set_prefetch(prefetch)
         self._prefetcher.consume([_QUEUE_PREFIX + queue_name])
 

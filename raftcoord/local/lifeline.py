@@ -13,26 +13,42 @@ Invariants:
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import os
 import subprocess
 import sys
-import threading
 import weakref
 from collections.abc import Sequence
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
-from raftcoord.client import forking
+from raftcoord.client import forking, green
 
 logger = logging.getLogger(__name__)
 _REAPER = Path(__file__).with_name("reaper.py")
 _WATCHED = Path(__file__).with_name("watched.py")
 _REAPER_END_WAIT_S = 15.0
 
-_fork_lock = threading.Lock()
+_fork_lock = green.native_lock()
 _open_lifelines: weakref.WeakSet[Lifeline] = weakref.WeakSet()
+_is_spawning = ContextVar("raftcoord_is_spawning", default=False)
+
+
+def is_spawning() -> bool:
+    """Whether this forked child is about to run a command of a lifeline, and must keep its descriptors.
+
+    Unlike Python's own `Popen`, gevent's runs the fork handlers.
+    """
+    return _is_spawning.get()
+
+
+def _spawn(command: Sequence[str], **options: Any) -> subprocess.Popen[Any]:
+    token = _is_spawning.set(True)
+    try:
+        return subprocess.Popen(command, **options)
+    finally:
+        _is_spawning.reset(token)
 
 
 class Lifeline:
@@ -46,12 +62,12 @@ class Lifeline:
     def __init__(self, directory: Path | None, *, shared_fd: int | None = None) -> None:
         forking.notice_fork()
         # A fork between creating a pipe and registering it would leak the write end into the child.
-        with _fork_lock:
+        with green.when_free(_fork_lock):
             self.read_end, self._write_end = os.pipe()
             commands, self._commands = os.pipe()
             _open_lifelines.add(self)
         try:
-            self._reaper = subprocess.Popen(
+            self._reaper = _spawn(
                 [sys.executable, "-I", "-S", str(_REAPER), str(directory or "")],
                 stdin=commands,
                 stdout=subprocess.DEVNULL,
@@ -77,7 +93,7 @@ class Lifeline:
             options: passed to `subprocess.Popen`.
         """
         starter = [sys.executable, "-I", "-S", str(_WATCHED), str(self._commands)]
-        return subprocess.Popen([*starter, *command], pass_fds=(*pass_fds, self._commands), **options)
+        return _spawn([*starter, *command], pass_fds=(*pass_fds, self._commands), **options)
 
     def forget(self, pid: int) -> None:
         """Tell the reaper that a process has exited."""
@@ -109,11 +125,12 @@ class Lifeline:
             descriptor = getattr(self, name)
             setattr(self, name, -1)
             if descriptor >= 0:
-                with contextlib.suppress(OSError):
-                    os.close(descriptor)
+                os.closerange(descriptor, descriptor + 1)  # gevent would defer `os.close`
 
 
 def _abandon_all() -> None:
+    if is_spawning():
+        return
     for lifeline in list(_open_lifelines):
         lifeline.abandon()
 
@@ -121,5 +138,7 @@ def _abandon_all() -> None:
 forking.call_in_child(_abandon_all)
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(
-        before=_fork_lock.acquire, after_in_parent=_fork_lock.release, after_in_child=_fork_lock.release
+        before=lambda: green.when_free(_fork_lock).acquire(),
+        after_in_parent=_fork_lock.release,
+        after_in_child=_fork_lock.release,
     )

@@ -25,7 +25,7 @@ from raftcoord.admin.clusters import find_leader
 from raftcoord.admin.observer import ObserveError, RequestRefused, fetch_status
 from raftcoord.client import forking
 from raftcoord.local.cluster_directory import ClusterDirectory, ClusterSettings, DirectoryError
-from raftcoord.local.lifeline import Lifeline
+from raftcoord.local.lifeline import Lifeline, is_spawning
 from raftcoord.local.ports import ReservedPort, reserve
 from raftcoord.local.replica_process import STOP_WAIT_S, ProcessState, ReplicaProcess
 from raftcoord.local.toml_text import toml_text
@@ -419,6 +419,8 @@ def _close_all() -> None:
 
 
 def _abandon_all() -> None:
+    if is_spawning():
+        return
     for cluster in list(_clusters):
         cluster._abandon()
     _clusters.clear()

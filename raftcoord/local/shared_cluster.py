@@ -19,12 +19,11 @@ import stat
 import subprocess
 import sys
 import tempfile
-import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from raftcoord.client import forking
+from raftcoord.client import forking, green
 from raftcoord.local.cluster_directory import protect_from_tmpfiles
 from raftcoord.local.local_cluster import LocalCluster
 from raftcoord.local.ports import listener_uids
@@ -44,7 +43,7 @@ class _OwnCluster:
         """Reset the state. In a forked child, the cluster is the parent's, and a parent thread may hold the
         lock.
         """
-        self.lock = threading.Lock()
+        self.lock = green.native_lock()
         self.address: str | None = None
 
 
@@ -61,7 +60,7 @@ def cluster_address() -> str:
         LocalClusterError: the cluster did not start.
     """
     forking.notice_fork()
-    with _own_cluster.lock:
+    with green.when_free(_own_cluster.lock):
         found = find_cluster()
         if found is not None:
             return found

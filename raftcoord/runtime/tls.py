@@ -25,6 +25,7 @@ import logging
 import os
 import ssl
 import threading
+import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
@@ -75,10 +76,9 @@ class CertificateExpiry(msgspec.Struct, frozen=True):
     at_s: float
 
 
-class _Context(ssl.SSLContext):
-    """A server context that remembers its certificate's fingerprint, which `ssl` does not expose."""
-
-    certificate: bytes = b""
+# The certificate fingerprint of each server context, which `ssl` does not expose. A subclass that stored it
+# would make gevent warn when it patches `ssl`.
+_fingerprints: Final[weakref.WeakKeyDictionary[ssl.SSLContext, bytes]] = weakref.WeakKeyDictionary()
 
 
 class Certificate:
@@ -216,10 +216,10 @@ def _build_contexts(cert: bytes, key: bytes, ca: bytes) -> tuple[ssl.SSLContext,
     """Return the server and client contexts."""
     if not cert:
         cert, key = _generate_self_signed()
-    server, client = _Context(ssl.PROTOCOL_TLS_SERVER), _new_client_context()
+    server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), _new_client_context()
     server.minimum_version = ssl.TLSVersion.TLSv1_3
     server.num_tickets = 0
-    server.certificate = _leaf_fingerprint(cert)
+    _fingerprints[server] = _leaf_fingerprint(cert)
     with _as_file(cert + b"\n" + key) as path:
         for context in (server, client):
             context.load_cert_chain(path, password=lambda: b"")  # never prompt for a passphrase
@@ -238,9 +238,14 @@ def _new_client_context() -> ssl.SSLContext:
     return context
 
 
-@functools.cache
 def client_context() -> ssl.SSLContext:
     """Return the TLS context that all clients in this process share. It relies on channel binding."""
+    return _shared_client_context(ssl.SSLContext)
+
+
+@functools.cache
+def _shared_client_context(kind: type) -> ssl.SSLContext:
+    """Return one context per class, because a context stops working once gevent has replaced its class."""
     return _new_client_context()
 
 
@@ -249,11 +254,7 @@ def channel_binding(transport: Any) -> bytes:
     context = transport.get_extra_info("sslcontext")
     if context is None:
         return b""
-    return (
-        context.certificate
-        if isinstance(context, _Context)
-        else peer_fingerprint(transport.get_extra_info("ssl_object"))
-    )
+    return _fingerprints.get(context) or peer_fingerprint(transport.get_extra_info("ssl_object"))
 
 
 def peer_fingerprint(connection: Any) -> bytes:

@@ -24,6 +24,7 @@ from opcode import opname
 from types import FrameType, MethodType, TracebackType
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
+from raftcoord.client import green
 from raftcoord.client.ownership import on_behalf_of, set_caller
 from raftcoord.sync.loop_thread import is_exiting, loop_thread
 
@@ -83,14 +84,14 @@ class ends_block:  # noqa: N801  # a decorator
         try:
             if not _is_with(sys._getframe(1)):
                 return MethodType(self._method, block)
-            owner = threading.current_thread()
+            owner = green.current_thread()
             end = functools.partial(self._exit, finalizers, block, owner)
             finalizer = _ExitFinalizer(end, loop_thread().loop.call_soon_threadsafe)
             finalizer.release = functools.partial(_release_abandoned, block, block._still_holds(), owner)
             finalizers.append(finalizer)
         except BaseException:  # `with lock.acquire(timeout=1)` holds the lock before the block starts
             if not finalizers:
-                still_holds, owner = block._still_holds(), threading.current_thread()
+                still_holds, owner = block._still_holds(), green.current_thread()
                 loop_thread().loop.call_soon_threadsafe(_release_abandoned, block, still_holds, owner)
             raise
         return end
@@ -98,7 +99,7 @@ class ends_block:  # noqa: N801  # a decorator
     def _exit(
         self, finalizers: list[_ExitFinalizer], block: _Block, owner: threading.Thread, *error: Any
     ) -> None:
-        if owner is threading.current_thread():
+        if owner is green.current_thread():
             self._method(block, *error)
         else:  # FastAPI, for example, enters and exits a generator dependency on different threads
             contextvars.copy_context().run(self._exit_as, owner, block, *error)

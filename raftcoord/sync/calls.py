@@ -22,6 +22,7 @@ from collections.abc import Coroutine, Generator
 from types import FrameType
 from typing import Any, Final, Generic, TypeVar
 
+from raftcoord.client import green
 from raftcoord.client.ownership import set_caller, set_task_owner
 from raftcoord.client.session.grant_handoff import Receipt, set_receipt
 
@@ -78,7 +79,7 @@ class Call(Generic[_T]):
         self.task: asyncio.Task[None] | None = None
         self._result: _T
         self._error: BaseException | None = None
-        self.ended = threading.Lock()  # released when the coroutine finishes
+        self.ended: Any = threading.Lock()  # released when the coroutine finishes; may become a `green.Latch`
         self.ended.acquire()
 
     @property
@@ -159,6 +160,7 @@ class Submitted(Generic[_T]):
         self._context = contextvars.copy_context()
         self.future: concurrent.futures.Future[_T] = concurrent.futures.Future()
         self.thread: CallLoop | None = None  # the loop that the coroutine was submitted to
+        self._stop_expecting = green.expect_result()
 
     def start(self) -> None:
         loop = asyncio.get_running_loop()
@@ -169,25 +171,31 @@ class Submitted(Generic[_T]):
                 loop.call_soon_threadsafe(task.cancel)
 
         task.add_done_callback(self._end)
-        self.future.add_done_callback(cancel)
+        green.notify(lambda: self.future.add_done_callback(cancel))
 
     def fail(self, error: BaseException) -> None:
         """Set an error as the result, because the loop will never run again."""
-        if self.future.set_running_or_notify_cancel():
-            self.future.set_exception(error)
+        assert self.thread is not None
+        failed = self.thread.loop.create_future()
+        failed.set_exception(error)
+        self._end(failed)
 
-    def _end(self, task: asyncio.Task[_T]) -> None:
+    def _end(self, outcome: asyncio.Future[_T]) -> None:
         assert self.thread is not None
         self.thread.unfinished.pop(self, None)
-        error = None if task.cancelled() else task.exception()
-        if task.cancelled():
+        green.notify(lambda: self._report(outcome))
+
+    def _report(self, outcome: asyncio.Future[_T]) -> None:
+        self._stop_expecting()
+        error = None if outcome.cancelled() else outcome.exception()
+        if outcome.cancelled():
             self.future.cancel()
         if not self.future.set_running_or_notify_cancel():
             return
         if error is not None:
             self.future.set_exception(error)
         else:
-            self.future.set_result(task.result())
+            self.future.set_result(outcome.result())
 
 
 class CallLoop:

@@ -16,6 +16,7 @@ from types import CoroutineType
 from typing import Any, ClassVar, Literal, Self, TypeVar, overload
 
 from raftcoord.client import client as aio_client
+from raftcoord.client import green
 from raftcoord.client.addresses import NOTHING_LEARNED, Addresses, Learned, parse_addresses
 from raftcoord.client.callbacks import check_function
 from raftcoord.client.current.registry import Registry
@@ -111,6 +112,7 @@ class Client:
     def add_listener(self, listener: Listener) -> None:
         """Call `listener(state)` on every state change, in order, on a dedicated callback thread."""
         check_function(listener, "add_listener")
+        green.expect_callbacks()
 
         def notify(state: ClientState) -> None:
             loop_thread().run_callback(functools.partial(listener, state))
@@ -146,6 +148,8 @@ class Client:
             return
         registry.forget(self)
         self.run(self._aio.close())
+        if green.is_active() and all(client.closed for client in list(_clients)):
+            green.expect_callbacks(is_expected=False)
 
     def __enter__(self) -> Self:
         try:
@@ -235,7 +239,7 @@ registry: Registry[Client] = Registry(
 def get_client() -> Client:
     """Return the current synchronous client. Raises RuntimeError if there is none."""
     if is_abandoned_at_exit():
-        raise SystemExit  # end this thread silently, as `call` does
+        raise green.silent_exit()  # end this thread silently, as `call` does
     return registry.current()
 
 

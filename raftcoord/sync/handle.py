@@ -15,6 +15,7 @@ import functools
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, ParamSpec, Self
 
+from raftcoord.client import green
 from raftcoord.client.batches import PackedItems, pack_items
 from raftcoord.client.callbacks import check_function
 from raftcoord.client.handle import Handle, full_name, missing_attribute_error
@@ -85,6 +86,7 @@ def on_callback_thread(function: Callable[_P, object] | None) -> Callable[_P, No
     if function is None:
         return None
     check_function(function, "a callback argument such as on_lost")
+    green.expect_callbacks()
 
     def call(*args: _P.args, **kwargs: _P.kwargs) -> None:
         loop_thread().run_callback(functools.partial(function, *args, **kwargs))

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import functools
 import inspect
-import threading
 from collections.abc import Callable
 from typing import Any, Generic, ParamSpec, Self, TypeVar, cast
 
+from raftcoord.client import green
 from raftcoord.client.lease_handle import Acquired, Block, LeaseBlock, LeaseHandle
 from raftcoord.client.ownership import on_behalf_of_this_thread
 from raftcoord.client.timeouts import Timeout
@@ -24,7 +24,7 @@ def make_held_check(aio: LeaseHandle, *, already_held: int = 0) -> Callable[[], 
     Args:
         already_held: how many of the thread's current holds belong to the block.
     """
-    hold_count, owner = aio._hold_count, threading.current_thread()
+    hold_count, owner = aio._hold_count, green.current_thread()
     baseline = hold_count(owner) - already_held
     return lambda: hold_count(owner) > baseline
 

@@ -19,20 +19,22 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import functools
 import inspect
-import queue
 import sys
 import threading
 from collections.abc import Callable, Coroutine
 from types import FrameType
-from typing import Any, Final, TypeAlias, TypeVar, overload
+from typing import Any, Final, TypeVar, overload
 
-from raftcoord.client import forking
+from raftcoord.client import forking, green
 from raftcoord.client.callbacks import callback_name
 from raftcoord.client.current.scopes import bind_current_scopes
 from raftcoord.client.logs import allow_handlers_on, defer_handlers_on, get_logger
+from raftcoord.client.user_code import SerialRunner
 from raftcoord.protocol.errors import ClientClosed, OutcomeUnknown, RaftcoordError
 from raftcoord.sync.calls import Call, CallLoop, Submitted, name_of
+from raftcoord.sync.executor import LoopExecutor
 
 if sys.platform == "win32":
     from asyncio import new_event_loop
@@ -44,7 +46,6 @@ get_logger("asyncio")  # defer its handlers too: it logs failures on the event l
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
-_Callback: TypeAlias = tuple[Callable[[], object], Callable[..., None]]  # the user's callback, and its runner
 _INTERRUPT_S: Final = 0.1  # Windows does not deliver Ctrl-C to a thread that is blocked on a lock
 
 
@@ -52,25 +53,27 @@ class LoopThread(CallLoop):
     """An event loop that runs on its own daemon thread."""
 
     def __init__(self) -> None:
-        thread = threading.Thread(target=self._run, name="raftcoord-loop", daemon=True)
+        thread = green.native_thread(self._run, "raftcoord-loop")
         super().__init__(new_event_loop(), thread)
         if sys.platform != "win32":  # Windows has no fork
             poll_set: Callable[[], int] = getattr(self.loop, "_get_backend_id")  # noqa: B009  # not in the stubs
             forking.watch(self, poll_set())
-        self._callbacks: queue.SimpleQueue[_Callback | None] | None = None
+        self.loop.set_default_executor(LoopExecutor())
+        self.native_ident: int | None = None  # unlike `thread`, this identifies the thread under gevent too
+        self._callbacks = SerialRunner("raftcoord-callbacks")
         thread.start()
 
     def _run(self) -> None:
         asyncio.set_event_loop(self.loop)
-        defer_handlers_on(threading.get_ident())
+        self.native_ident = green.native_ident()
+        defer_handlers_on(self.native_ident)
         try:
             self._run_until_stopped()
         except BaseException:
             _process_state.forget(self)
             logger.exception("loop_thread_failed")
-        allow_handlers_on(threading.get_ident())
-        if self._callbacks is not None:
-            self._callbacks.put(None)
+        allow_handlers_on(self.native_ident)
+        self._callbacks.stop()
         forking.unwatch(self)
         self.loop.close()
         for pending in list(self.unfinished):
@@ -93,20 +96,20 @@ class LoopThread(CallLoop):
 
     def stop(self) -> bool:
         """Stop the loop and its threads if the loop is idle. Return whether it stopped."""
-        stopped: concurrent.futures.Future[bool] = concurrent.futures.Future()
-        self.loop.call_soon_threadsafe(self._stop_if_idle, stopped)
-        if stopped.result():
+        decided = green.latch()
+        self.loop.call_soon_threadsafe(self._stop_if_idle, decided)
+        decided.acquire()
+        if self._is_stopping:
             self.thread.join()
-        return stopped.result()
+        return self._is_stopping
 
-    def _stop_if_idle(self, stopped: concurrent.futures.Future[bool]) -> None:
+    def _stop_if_idle(self, decided: green.Latch) -> None:
         self._settle()
-        is_idle = not (self._inbox or self._undecided or asyncio.all_tasks(self.loop))
-        if is_idle:
+        if not (self._inbox or self._undecided or asyncio.all_tasks(self.loop)):
             self._is_stopping = True
             _process_state.forget(self)
             self.loop.stop()
-        stopped.set_result(is_idle)
+        decided.release()
 
     def run_callback(self, function: Callable[[], object]) -> None:
         """Schedule a user callback on the callback thread, unless the interpreter is exiting.
@@ -116,38 +119,29 @@ class LoopThread(CallLoop):
         """
         if is_exiting():
             return
-        if self._callbacks is None:
-            self._callbacks = queue.SimpleQueue()
-            threading.Thread(
-                target=_run_callbacks, args=(self._callbacks,), name="raftcoord-callbacks", daemon=True
-            ).start()
-        self._callbacks.put((function, bind_current_scopes(_run_callback)))
+        self._callbacks.put(functools.partial(bind_current_scopes(_try_callback), function))
 
 
-def _run_callbacks(callbacks: queue.SimpleQueue[_Callback | None]) -> None:
-    while (entry := callbacks.get()) is not None:
-        function, run = entry
-        try:
-            run(function)
-        except SystemExit:  # as in any thread but the main thread, this does not end the process
-            if is_abandoned_at_exit():
-                return
+def _try_callback(function: Callable[[], object]) -> None:
+    if is_exiting():
+        return
+    try:
+        result = function()
+        if inspect.iscoroutine(result):
+            asyncio.run(result)
+    except SystemExit:  # as in any thread but the main thread, this does not end the process
+        if not is_exiting():
             logger.error("callback_exited function=%s", callback_name(function))
-        except BaseException:  # a failing callback must not stop later ones
-            logger.exception("callback_failed function=%s", callback_name(function))
-
-
-def _run_callback(function: Callable[[], object]) -> None:
-    result = function()
-    if inspect.iscoroutine(result):
-        asyncio.run(result)
+    except BaseException:  # a failing callback must not stop later ones
+        logger.exception("callback_failed function=%s", callback_name(function))
 
 
 class _ProcessState:
     """Process-wide state: the loop thread, and whether the interpreter is exiting."""
 
     def __init__(self) -> None:
-        self.stopping = threading.Lock()
+        self.stopping = green.native_lock()
+        self.has_warned_of_threads = False
         # at most one entry; `setdefault` settles a race without a lock
         self.threads: dict[str, LoopThread] = {}
         self.exiting_thread: threading.Thread | None = None  # the thread that runs the exit handlers
@@ -164,12 +158,12 @@ def loop_thread() -> LoopThread:
     """Return this process's loop thread, starting it if necessary.
 
     Raises:
-        RuntimeError: gevent or eventlet has monkey-patched threading.
+        RuntimeError: eventlet has monkey-patched threading, or gevent has on Windows.
     """
     forking.notice_fork()
     thread = _process_state.threads.get("loop")
     if thread is None:
-        _reject_green_threads()
+        green.check_supported()
         new = LoopThread()
         thread = _process_state.threads.setdefault("loop", new)
         if thread is not new:  # another thread or a signal handler won the race
@@ -177,19 +171,27 @@ def loop_thread() -> LoopThread:
     return thread
 
 
-def _reject_green_threads() -> None:
-    """Raise RuntimeError under gevent or eventlet, where our event loop would block all green threads."""
-    gevent, eventlet = (sys.modules.get(name) for name in ("gevent.monkey", "eventlet.patcher"))
-    if gevent is not None and gevent.is_module_patched("threading"):
-        name = "gevent"
-    elif eventlet is not None and eventlet.is_monkey_patched("thread"):
-        name = "eventlet"
+def _adapt_to_green_threads(pending: Call[Any], thread: LoopThread) -> None:
+    """Make a call belong to the calling greenlet, and let other greenlets run while it waits."""
+    if is_exiting():  # resume no other greenlet, and end the sessions even under eventlet
+        pending.ended = green.latch(may_switch=False)
     else:
+        green.check_supported()
+    if not green.is_active():
         return
-    raise RuntimeError(
-        f"raftcoord needs native threads, but {name} has monkey-patched them: use thread-based "
-        f"workers instead of {name}, for example gunicorn -k gthread or celery -P threads"
-    )
+    if green.native_ident() == thread.native_ident:
+        pending.caller = thread.thread
+        return
+    pending.caller = green.current_thread()
+    if not is_exiting():
+        pending.ended = green.latch()
+    if not (green.has_green_threads() or _process_state.has_warned_of_threads):
+        _process_state.has_warned_of_threads = True
+        logger.warning(
+            "gevent_threads_not_patched text=%r",
+            "gevent has patched sockets but not threads, so callbacks run on a native thread, and the Celery "
+            "and Dramatiq integrations block all greenlets: call monkey.patch_all() without thread=False",
+        )
 
 
 def enqueue_call(call: Call[Any] | Submitted[Any]) -> LoopThread:
@@ -223,6 +225,8 @@ def call(coroutine: Coroutine[Any, Any, Any], finish: Callable[[Any], Any] | Non
         if _process_state.exiting_thread is not None and _is_too_late(coroutine):
             return None
         thread = loop_thread()
+        if "gevent.monkey" in sys.modules or "eventlet.patcher" in sys.modules:
+            _adapt_to_green_threads(pending, thread)
         if pending.caller is thread.thread:
             _check_finalizer(coroutine, finish)
             submit(coroutine).add_done_callback(_log_failure)
@@ -242,7 +246,7 @@ def call(coroutine: Coroutine[Any, Any, Any], finish: Callable[[Any], Any] | Non
     except RaftcoordError:
         pending.receipt.is_accepted = True  # the error is the result
         if is_abandoned_at_exit():
-            raise SystemExit from None
+            raise green.silent_exit() from None
         raise
     except BaseException:  # probably an interrupt, and another may follow: record the decision first
         pending.receipt.is_accepted = False
@@ -275,7 +279,7 @@ def _is_too_late(coroutine: Coroutine[Any, Any, Any]) -> bool:
         return False
     coroutine.close()
     if is_abandoned_at_exit():
-        raise SystemExit
+        raise green.silent_exit()
     # Daemon threads are frozen by now. Ending the sessions has already released all locks.
     if name_of(coroutine).endswith((".release", ".__aexit__")):
         return True
@@ -296,7 +300,7 @@ def _check_finalizer(coroutine: Coroutine[Any, Any, Any], finish: object) -> Non
 
 def is_abandoned_at_exit() -> bool:
     """Whether the interpreter is exiting without waiting for the current thread."""
-    return _process_state.exiting_thread not in (None, threading.current_thread())
+    return is_exiting() and _process_state.exiting_thread is not green.current_thread()
 
 
 def is_exiting() -> bool:
@@ -309,7 +313,7 @@ def mark_exiting() -> None:
     traceback.
     """
     forking.notice_fork()
-    _process_state.exiting_thread = threading.current_thread()
+    _process_state.exiting_thread = green.current_thread()
 
 
 def submit(coroutine: Coroutine[Any, Any, _T]) -> concurrent.futures.Future[_T]:
@@ -325,7 +329,7 @@ def stop_loop_thread() -> bool:
     A later call starts a new one. Do not call this on the loop thread.
     """
     forking.notice_fork()
-    with _process_state.stopping:
+    with green.when_free(_process_state.stopping):
         thread = _process_state.threads.get("loop")
         return thread is None or thread.stop()
 
@@ -339,7 +343,7 @@ def _after_fork() -> None:
         if isinstance(pending, Call) and pending.caller.ident == threading.get_ident():
             pending.fail(OutcomeUnknown("the process forked during the call, which continues in the parent"))
     _process_state.exiting_thread = None
-    _process_state.stopping = threading.Lock()
+    _process_state.stopping = green.native_lock()
 
 
 forking.call_in_child(_after_fork)

@@ -120,7 +120,10 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "current",
         "session",
         "net",
-        "addresses deadline timeouts typed_values token_source ownership forking logs states limit_errors",
+        "addresses deadline timeouts typed_values token_source ownership logs states limit_errors",
+        "user_code",
+        "green",
+        "forking",
     ),
     "http_api": (
         "__init__ server",
@@ -184,6 +187,7 @@ HOME_OF_LIBRARY = {
     "aiohttp": frozenset({"http_api"}),
     "pytest": frozenset({"testing"}),
     "grpc": frozenset[str](),
+    "gevent": frozenset[str](),  # `client/green.py` finds it in `sys.modules`
 }
 CODE_LOADERS = frozenset({"pickle", "_pickle", "cPickle", "cloudpickle", "dill", "marshal", "shelve"})
 CODE_RUNNERS = frozenset({"eval", "exec", "compile", "__import__", "Unpickler"})

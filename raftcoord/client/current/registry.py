@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, Generic, Protocol, TypeVar
 
-from raftcoord.client import forking
+from raftcoord.client import forking, green
 from raftcoord.client.addresses import (
     ADDRESS_ENVIRONMENT,
     Addresses,
@@ -83,7 +83,7 @@ class Registry(Generic[_C]):
 
     def forget_all(self) -> None:
         """Reset the registry, without closing any client."""
-        self._lock = threading.RLock()
+        self._lock = green.native_rlock()
         self._global_clients: tuple[_C, ...] = ()  # newest last
         self._scopes: tuple[Scope, ...] = ()  # newest last
         self._undecided: dict[_C, tuple[int, float]] = {}  # the creating thread, and the deadline
@@ -246,4 +246,4 @@ class Registry(Generic[_C]):
 
     def _after_fork(self) -> None:
         # Another thread of the parent may have held the lock when the process forked.
-        self._lock = threading.RLock()
+        self._lock = green.native_rlock()

@@ -5,8 +5,8 @@ variable. Tasks inherit the context. Threads do not, except in some builds of Py
 `propagate_scopes_to_threads` passes the scopes on.
 
 Invariants:
-  1. Threads, `ThreadPoolExecutor` jobs, tasks and callbacks inherit the scopes of the code that started,
-     submitted or registered them.
+  1. Threads, greenlets, `ThreadPoolExecutor` jobs, tasks and callbacks inherit the scopes of the code that
+     started, submitted or registered them.
   2. A scope ends when its client is closed, wherever that happens, and no context keeps a closed client
      alive. Only the code that leaves the block drops the scope. Work started in the block keeps the ended
      scope, which distinguishes it from work that never had a block.
@@ -24,8 +24,10 @@ import types
 import weakref
 from asyncio.events import _get_running_loop
 from collections.abc import Callable
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from typing import Any, Final, ParamSpec, TypeAlias, TypeVar
+
+from raftcoord.client import green
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -78,7 +80,7 @@ _active_scopes: Final[ContextVar[_Scopes]] = ContextVar("raftcoord_scopes", defa
 
 def is_main_program() -> bool:
     """Whether the caller is the main thread, outside an event loop. Clients entered there are global."""
-    return threading.current_thread() is threading.main_thread() and _get_running_loop() is None
+    return green.current_thread() is threading.main_thread() and _get_running_loop() is None
 
 
 def current_scopes(kind: str) -> _Scopes:
@@ -119,17 +121,29 @@ def _run_in_scopes(scopes: _Scopes, function: Callable[_P, _T], /, *args: _P.arg
         _active_scopes.reset(token)
 
 
-@functools.cache  # two racing threads may wrap the functions twice, which is harmless
 def propagate_scopes_to_threads() -> None:
-    """Patch `threading` and `ThreadPoolExecutor`, so that new threads and jobs inherit the caller's
-    scopes.
-    """
+    """Make new threads, greenlets and `ThreadPoolExecutor` jobs inherit the caller's scopes."""
+    _patch_threads()
+    green.inherit_context(_context_with_scopes)
+
+
+def _context_with_scopes() -> Context | None:
+    if not (scopes := _active_scopes.get()):
+        return None
+    context = Context()
+    context.run(_active_scopes.set, scopes)
+    return context
+
+
+@functools.cache  # two racing threads may wrap the functions twice, which is harmless
+def _patch_threads() -> None:
     from concurrent.futures import ThreadPoolExecutor
 
     setattr(ThreadPoolExecutor, "submit", _wrap_submit(ThreadPoolExecutor.submit))  # noqa: B010  # for mypy
     if getattr(sys.flags, "thread_inherit_context", False):
         return
-    for kind in (threading.Thread, threading.Timer):
+    kind: Any
+    for kind in threading.Timer.__mro__:  # includes `Thread`, and the class that gevent has replaced
         if "start" in vars(kind):  # other libraries patch `Timer.start` separately
             setattr(kind, "start", _wrap_start(kind.start))  # noqa: B010
 

@@ -24,7 +24,7 @@ import pytest
 import raftcoord
 from raftcoord import aio
 from raftcoord.client.current import registry
-from raftcoord.client.current.scopes import propagate_scopes_to_threads
+from raftcoord.client.current.scopes import _patch_threads, propagate_scopes_to_threads
 from raftcoord.client.current.spawn import _configuration
 from raftcoord.client.states import ClientState
 from raftcoord.sync import client as sync_client
@@ -43,9 +43,9 @@ def stub_connect(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(aio.Client, "connect", connect)
     monkeypatch.setattr(threading.Thread, "start", threading.Thread.start)
     monkeypatch.setattr(ThreadPoolExecutor, "submit", ThreadPoolExecutor.submit)
-    propagate_scopes_to_threads.cache_clear()
+    _patch_threads.cache_clear()
     yield
-    propagate_scopes_to_threads.cache_clear()
+    _patch_threads.cache_clear()
 
 
 def client(namespace: str, **options: Any) -> raftcoord.Client:

@@ -443,6 +443,7 @@ def test_the_end_of_a_program_is_no_loss_of_its_locks(monkeypatch: pytest.Monkey
     assert lost == []
 
 
+@pytest.mark.parametrize("is_first_call", [True, False])
 @pytest.mark.parametrize(
     ("name", "module"),
     [
@@ -450,11 +451,16 @@ def test_the_end_of_a_program_is_no_loss_of_its_locks(monkeypatch: pytest.Monkey
         ("eventlet", {"eventlet.patcher": SimpleNamespace(is_monkey_patched=lambda name: name == "thread")}),
     ],
 )
-def test_green_threads_are_refused_by_name(
-    monkeypatch: pytest.MonkeyPatch, name: str, module: dict[str, Any], nobody: str
+def test_eventlet_and_gevent_on_windows_are_refused_by_name(
+    monkeypatch: pytest.MonkeyPatch, name: str, module: dict[str, Any], is_first_call: bool
 ) -> None:
-    monkeypatch.setattr("raftcoord.sync.loop_thread._process_state.threads", {})
-    for path, patcher in module.items():
-        monkeypatch.setitem(sys.modules, path, patcher)
-    with pytest.raises(RuntimeError, match=f"{name} has monkey-patched"):
-        raftcoord.Client(nobody, set_as_default=False).connect()
+    loop_thread()
+    with monkeypatch.context() as patch:
+        if is_first_call:
+            patch.setattr(_process_state, "threads", {})
+        if name == "gevent":
+            patch.setattr(sys, "platform", "win32")
+        for path, patcher in module.items():
+            patch.setitem(sys.modules, path, patcher)
+        with pytest.raises(RuntimeError, match=f"{name} has monkey-patched"):
+            call(asyncio.sleep(0))
