@@ -13,7 +13,6 @@ import errno
 import os
 from collections import deque
 from collections.abc import Callable
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
 from raftcoord.runtime.network import ProtocolFactory
@@ -102,6 +101,16 @@ class Stream:
         self.pending_bytes = 0
 
 
+class _SimTls:
+    """Stands in for both the TLS context and the TLS object of a connection."""
+
+    def __init__(self, certificate: bytes) -> None:
+        self._certificate = certificate
+
+    def getpeercert(self, binary_form: bool) -> bytes:
+        return self._certificate
+
+
 class SimTransport(asyncio.Transport):
     """One end of a connection."""
 
@@ -119,7 +128,7 @@ class SimTransport(asyncio.Transport):
         super().__init__()
         self._network = network
         self._process = process
-        tls = SimpleNamespace(getpeercert=lambda _binary: certificate) if certificate else None
+        tls = _SimTls(certificate) if certificate else None
         self._extra_info = {"peername": peername, "sslcontext": tls, "ssl_object": tls}
         self._protocol: Any = None
         self._received: deque[bytes] = deque()
