@@ -27,6 +27,8 @@ Rules:
  13. Inside the packages in `LAYERS`, a module imports only from its own layer and the layers below it.
  14. A package has at most 30 modules, not counting its sub-packages.
  15. Every file name that a docstring or comment cites in backticks exists in the repository.
+ 16. Code that shares state with the loop thread takes its threads, locks and thread identity from
+     `client/green.py`, because gevent may have patched `threading`. `PATCHABLE_ALLOWED` lists the exceptions.
 
 `make lint` runs this file.
 """
@@ -196,6 +198,24 @@ MACHINE_PATHS = re.compile(r"(?<![\w.])/(?:home|mnt|root|tmp|Users|work)/")
 NOT_EVERYWHERE = re.compile(
     r"\b(?:os|signal)\.(copy_file_range|eventfd|memfd_create|pidfd_\w+|setns|splice|timerfd_\w+|unshare)\b"
 )
+LOOP_THREAD_PACKAGES = ("brokers", "client", "dask", "objects", "sync")
+PATCHABLE = frozenset(
+    {f"threading.{name}" for name in ("Condition", "Event", "Lock", "RLock", "Semaphore", "Thread", "Timer")}
+    | {
+        "threading.current_thread",
+        "threading.get_ident",
+        "threading.local",
+        "queue.Queue",
+        "queue.SimpleQueue",
+    }
+)
+PATCHABLE_ALLOWED = {
+    "client/green.py": PATCHABLE,
+    "client/current/registry.py": {"threading.get_ident"},  # identifies the greenlet that created a client
+    "sync/calls.py": {"threading.Lock", "threading.current_thread"},  # `call` replaces both under gevent
+    "sync/exits.py": {"threading.Thread", "threading.current_thread"},  # never runs on the loop thread
+    "sync/loop_thread.py": {"threading.get_ident"},  # identifies the greenlet that forked
+}
 WORLD = f"{PACKAGE}.testing.world"
 CITED_FILE = re.compile(r"`([\w./-]*\w\.(?:py|md|toml|txt|json|js|ya?ml))`")
 OUTPUT_FILES = frozenset({"matrix.md", "results.json"})  # written at run time, so not in the repository
@@ -393,6 +413,16 @@ def call_complaints(path: Path, source: str) -> Iterator[str]:
             yield f"{path}:{node.lineno}: calls {name}()"
 
 
+def patchable_complaints(path: Path, source: str) -> Iterator[str]:
+    """Rule 16."""
+    allowed = PATCHABLE_ALLOWED.get(path.relative_to(PACKAGE).as_posix(), ())
+    tree = ast.parse(source)
+    calls = [(ast.unparse(node.func), node.lineno) for node in ast.walk(tree) if isinstance(node, ast.Call)]
+    for name, line in (*calls, *((item.module, item.line) for item in imports_of(tree))):
+        if name in PATCHABLE and name not in allowed:
+            yield f"{path}:{line}: gevent may have patched {name}; use client/green.py"
+
+
 def version_complaints(path: Path, source: str) -> Iterator[str]:
     """Rule 12."""
     for node in ast.walk(ast.parse(source)):
@@ -516,6 +546,13 @@ def test_functions_that_some_builds_lack_are_not_taken_for_granted() -> None:
     found = {file: NOT_EVERYWHERE.findall(text_of(file)) for file in sources(PACKAGE)}
     assert {file: names for file, names in found.items() if names} == {}
     assert NOT_EVERYWHERE.search("os.pidfd_open(pid)")
+
+
+def test_the_loop_thread_meets_no_patched_primitive() -> None:
+    files = sources(*(f"{PACKAGE}/{package}" for package in LOOP_THREAD_PACKAGES))
+    assert not [line for file in files for line in patchable_complaints(file, text_of(file))]
+    for source in ("done = threading.Event()", "from threading import Lock"):
+        assert list(patchable_complaints(Path("raftcoord/client/x.py"), source))
 
 
 def test_version_gates_have_names() -> None:
