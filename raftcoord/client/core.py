@@ -100,7 +100,7 @@ class Core:
         self._discovery = LeaderDiscovery(self._replicas, self._resolver, token, name, runtime, self._standby)
         self._connection_task: asyncio.Task[None] | None = None
         self._next_start: asyncio.TimerHandle | None = None
-        self._detached = asyncio.Event()
+        self._needs_connection = asyncio.Event()  # set when the connection is closed or suspect
         self._heartbeat: Heartbeat | None = None
         self._session_timer: asyncio.TimerHandle | None = None
         self._checked_at = self._next_check_at = 0.0  # the last and next run of the session timer
@@ -358,13 +358,20 @@ class Core:
 
     # Connection
 
+    @property
+    def _has_usable_connection(self) -> bool:
+        return self._heartbeat is not None and not self._heartbeat.is_suspect
+
     async def _stay_attached(self) -> None:
-        """Keep the session attached to the leader, reconnecting with backoff, until the task is cancelled."""
+        """Keep the session attached to the leader, reconnecting with backoff, until the task is cancelled.
+
+        A suspect connection stays in use during discovery, since it or the leader may only be slow.
+        """
         clock, backoff = self._runtime.clock, Backoff(self._runtime.rng)
         since, warn_after_s = clock.now(), WARN_AFTER_S
         while True:
             try:
-                is_attached = self.dispatcher.connection is not None or await self._find_and_attach()
+                is_attached = self._has_usable_connection or await self._find_and_attach()
             except Exception as error:  # if this task died, the client would hang indefinitely
                 logger.exception("attach_failed")
                 self._discovery.last_problem = f"{type(error).__name__}: {error}"
@@ -372,7 +379,8 @@ class Core:
             if is_attached:
                 attached_at = clock.now()
                 self._standby.resume()  # code that cancelled this task also cancelled the standby task
-                await self._detached.wait()
+                await self._needs_connection.wait()
+                self._needs_connection.clear()  # a suspect connection may recover without being replaced
                 since, warn_after_s = clock.now(), WARN_AFTER_S
                 if clock.now() - attached_at > LIFETIME_MIN_S:
                     backoff.reset()
@@ -388,6 +396,8 @@ class Core:
         while True:
             session = self.session
             outcome = await self._discovery.find(session)
+            if isinstance(outcome, Welcome):
+                self.disconnect("it was silent, and a new connection works")
             self._end_if_expired()  # invariant 2: a new leader may accept a session that has expired here
             if session is not self.session:  # it expired during discovery
                 if isinstance(outcome, Welcome):
@@ -408,11 +418,18 @@ class Core:
         session.id, session.ttl_s = welcome.session_id, welcome.ttl_s
         session.renew(welcome.sent_at, self._runtime.clock.now())
         self._leader_name, self.cluster_version = welcome.server, welcome.version
-        self._detached.clear()
+        self._needs_connection.clear()
         connection.on_closed = self._on_closed
         connection.on_message = self._on_message
         logger.info("connection_attached address=%s session=%d", connection.address, session.id)
-        self._heartbeat = Heartbeat(connection, session, self._runtime.clock, self.disconnect)
+        self._heartbeat = Heartbeat(
+            connection,
+            session,
+            self._runtime.clock,
+            cluster_version=lambda: self.cluster_version or welcome.version,
+            on_suspect=self._on_suspect,
+            on_silent=self._on_silent,
+        )
         if self._session_timer is None:
             self._watch_session()
         if welcome.term or (connection.proof is not None and welcome.version >= STANDBY_SINCE):
@@ -430,6 +447,14 @@ class Core:
             self._discovery.note_disconnect(connection.address, reason, hint)
             connection.close()
 
+    def _on_suspect(self) -> None:
+        self._discovery.note_silence()
+        self._needs_connection.set()
+
+    def _on_silent(self, reason: str) -> None:
+        self.disconnect(reason)
+        self._discovery.note_silence()
+
     def _on_new_leader(self, hint: Any) -> None:
         """Leave a leader that a follower reports as replaced. It may be unable to say so itself."""
         if (connection := self.dispatcher.connection) is not None:
@@ -446,7 +471,7 @@ class Core:
         self._heartbeat.stop()
         self._heartbeat = None
         self._standby.pause()
-        self._detached.set()
+        self._needs_connection.set()
         self.dispatcher.detach()
         # without an id, the session has just ended
         if self._is_connected and self.session.id:

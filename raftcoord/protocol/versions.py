@@ -72,6 +72,7 @@ LAZY_MARKER_SINCE: Final = 4  # a schedule writes its variable only once a 0.2.0
 DETACH_SINCE: Final = 4  # a client connection can leave its session and serve another session
 
 # Version 5 (release 0.5.0).
+UPLOAD_ACKS_SINCE: Final = 5  # a replica tells a client that a slow request is still arriving
 FIRST_DELIVERY_BATCHED_SINCE: Final = 5  # a first delivery shares a batch, even if it is also the last
 
 

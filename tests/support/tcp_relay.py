@@ -1,9 +1,10 @@
-"""Loopback relays: a man in the middle for TLS tests, and a load balancer."""
+"""Loopback relays: a man in the middle for TLS tests, a load balancer and a firewall."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
@@ -85,10 +86,30 @@ class Balancer:
         host, _, port = address.rpartition(":")
         far_reader, far_writer = await asyncio.open_connection(host, int(port))
         with contextlib.closing(far_writer):
-            await asyncio.gather(_copy(reader, far_writer), _copy(far_reader, writer))
+            await asyncio.gather(self._copy(reader, far_writer), self._copy(far_reader, writer))
+
+    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer), contextlib.suppress(OSError):
+            while data := await reader.read(65_536):
+                writer.write(data)
 
 
-async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    with contextlib.closing(writer), contextlib.suppress(OSError):
-        while data := await reader.read(65_536):
-            writer.write(data)
+class Firewall(Balancer):
+    """A load balancer that can limit the bandwidth of each connection, or drop connections silently."""
+
+    bytes_per_s = math.inf
+    _drops = 0
+
+    def drop_connections(self) -> None:
+        """Let nothing more through the open connections, not even their end."""
+        self._drops += 1
+
+    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        drops = self._drops
+        with contextlib.closing(writer):
+            with contextlib.suppress(OSError):
+                while (data := await reader.read(4096)) and drops == self._drops:
+                    await asyncio.sleep(len(data) / self.bytes_per_s)
+                    writer.write(data)
+            if drops != self._drops:
+                await asyncio.Event().wait()

@@ -153,9 +153,13 @@ class StandbyConnections:
     def close(self) -> list[asyncio.Task[None]]:
         """Close all connections. Return the cancelled task, if any, in a list."""
         tasks = self.pause()
+        self.discard_all()
+        return tasks
+
+    def discard_all(self) -> None:
+        """Close the connections that are in the pool now. New ones replace them as usual."""
         for standby in list(self._ready):
             self._remove(standby).close()
-        return tasks
 
     def take(self, name: str) -> ClientLink | None:
         """Remove and return the least recently used connection to an endpoint, or None if there is none."""

@@ -86,6 +86,7 @@ class Call(Struct, eq=False):
         sends: how often the call was sent with this sequence number.
         rejections: how often it was rejected because the replica was busy or the session at its limit.
         piggybacked: the confirmations that this request carries, by sequence number.
+        request_bytes: the size of the request when it was last sent.
         result_bytes: for a completed wait, the size of the values in its response.
     """
 
@@ -100,6 +101,7 @@ class Call(Struct, eq=False):
     sends: int = 0
     rejections: int = 0
     piggybacked: Mapping[int, Unconfirmed] = NO_CONFIRMATIONS
+    request_bytes: int = 0
     result_bytes: int = 0
     deadline: float = 0.0
     timer: asyncio.TimerHandle | None = None

@@ -7,11 +7,18 @@ Invariants:
      connections open.)
   3. On a slow link, the timeout is twice the duration of the handshake. So the client makes progress even if
      responses take more than a third of the TTL.
+  4. With a long TTL, that timeout is too late for a connection that a NAT or firewall has dropped. So silence
+     during a call, even a blocked one, is probed with a keepalive. If that gets no response either, the
+     connection is *suspect*: the client dials a second one, and keeps the first until the second is attached.
+  5. A connection is never suspect during a slow upload, which attaching a second connection would abort.
+     Replicas acknowledge partial requests since cluster version 5. Before that, any large request counts as a
+     slow upload.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from typing import Final
 
@@ -19,12 +26,16 @@ from raftcoord.client.net.connection import ClientLink
 from raftcoord.client.session.state import ClientSession
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import encode_frame
+from raftcoord.protocol.versions import UPLOAD_ACKS_SINCE
 from raftcoord.runtime import Clock
 
 SILENCE_TIMEOUT_MIN_S: Final = 1.0
 KEEP_ALIVES_PER_TTL: Final = 3
 BUSY_PAUSE_S: Final = 0.05
-_TICKS_PER_TIMEOUT: Final = 4
+PROBE_AFTER_TICKS: Final = 2
+SUSPECT_AFTER_TICKS: Final = 4  # since the keepalive was sent
+_TICK_MAX_S: Final = 1.0  # except on a slow link
+_TICKS_PER_TIMEOUT_MIN: Final = 4
 _KEEP_ALIVES_OPEN_MAX: Final = 16
 
 
@@ -37,15 +48,26 @@ class Heartbeat:
     """Sends keepalives and watches for an unresponsive replica, from its creation until `stop`.
 
     Args:
+        cluster_version: returns the cluster version that the replica has reported.
+        on_suspect: called on every tick while the connection is suspect (invariant 4).
         on_silent: called with a reason when the client must disconnect from the replica.
     """
 
     def __init__(
-        self, connection: ClientLink, session: ClientSession, clock: Clock, on_silent: Callable[[str], None]
+        self,
+        connection: ClientLink,
+        session: ClientSession,
+        clock: Clock,
+        *,
+        cluster_version: Callable[[], int],
+        on_suspect: Callable[[], None],
+        on_silent: Callable[[str], None],
     ) -> None:
         self._connection = connection
         self._session = session
         self._clock = clock
+        self._cluster_version = cluster_version
+        self._on_suspect = on_suspect
         self._on_silent = on_silent
         self._loop = asyncio.get_running_loop()
         # The hello renewed the session as of its send time, which gives the duration of the handshake.
@@ -53,7 +75,10 @@ class Heartbeat:
         self._timeout_s = min(max(silence_timeout_s(session.ttl_s), 2 * hello_s), session.ttl_s)
         self._sent_at: dict[int, float] = {}  # by keepalive id
         self._last_id = 0
-        self._quiet_ticks = 0
+        tick_max_s = max(_TICK_MAX_S, 2 * hello_s / SUSPECT_AFTER_TICKS)
+        self._ticks_per_timeout = max(_TICKS_PER_TIMEOUT_MIN, math.ceil(self._timeout_s / tick_max_s))
+        # Consecutive ticks without any data: in all, with a response outstanding, and with a keepalive's.
+        self._idle_ticks = self._quiet_ticks = self._probed_ticks = 0
         first_s = max(0.0, self._keep_alive_every_s - hello_s)
         self._keep_alive_timer = self._loop.call_later(first_s, self._keep_alive)
         self._tick_timer = self._loop.call_later(self._tick_every_s, self._tick)
@@ -69,7 +94,14 @@ class Heartbeat:
 
     @property
     def _tick_every_s(self) -> float:
-        return self._timeout_s / _TICKS_PER_TIMEOUT
+        return self._timeout_s / self._ticks_per_timeout
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether the connection may have been dropped without being closed (invariants 4 and 5)."""
+        if self._probed_ticks < SUSPECT_AFTER_TICKS or self._connection.has_received:
+            return False
+        return self._cluster_version() >= UPLOAD_ACKS_SINCE or not self._session.state.has_large_unanswered
 
     def stop(self) -> None:
         self._keep_alive_timer.cancel()
@@ -98,12 +130,24 @@ class Heartbeat:
         # Count ticks rather than time. If this process was paused, the replica's responses are waiting in the
         # socket, and the replica was not silent.
         self._tick_timer = self._loop.call_later(self._tick_every_s, self._tick)
-        if self._connection.has_received or not (self._sent_at or self._session.state.has_unanswered):
-            self._quiet_ticks = 0
-        else:
-            self._quiet_ticks += 1
-        self._connection.has_received = False
-        if self._quiet_ticks >= _TICKS_PER_TIMEOUT:
+        is_idle, self._connection.has_received = not self._connection.has_received, False
+        state = self._session.state
+        is_quiet = is_idle and (bool(self._sent_at) or state.has_unanswered)
+        self._idle_ticks = self._idle_ticks + 1 if is_idle else 0
+        self._quiet_ticks = self._quiet_ticks + 1 if is_quiet else 0
+        self._probed_ticks = self._probed_ticks + 1 if is_idle and self._sent_at else 0
+        if self._quiet_ticks >= self._ticks_per_timeout:
             self._on_silent(
                 f"no response for {self._timeout_s:.2f} s; on a slow network, increase session_ttl"
             )
+        elif self.is_suspect:
+            self._on_suspect()
+        elif (is_quiet or state.registered) and self._is_probe_due:
+            self._keep_alive_timer.cancel()
+            self._keep_alive()
+
+    @property
+    def _is_probe_due(self) -> bool:
+        """With a short TTL, the regular keepalives and the silence timeout are just as fast."""
+        is_ttl_long = self._ticks_per_timeout > _TICKS_PER_TIMEOUT_MIN
+        return is_ttl_long and self._idle_ticks >= PROBE_AFTER_TICKS and not self._sent_at

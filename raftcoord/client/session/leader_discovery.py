@@ -12,6 +12,9 @@ Invariants:
      Session ids tell them apart: the restored cluster's are higher than any that the predecessor issues.
   6. A follower's connection is reused, so a search needs one handshake per replica, however long it runs.
      Only an endpoint that may be a load balancer gets new connections, which may reach the leader.
+  7. If the leader's connection went silent and a standby connection times out too, the other standby
+     connections are discarded. A NAT or firewall has probably dropped them all, and waiting for each in turn
+     could outlast the session.
 """
 
 from __future__ import annotations
@@ -95,6 +98,7 @@ class LeaderDiscovery:
         self._client_name = client_name
         self._runtime = runtime
         self._hint: str | None = None
+        self._is_after_silence = False  # whether the reason for this search is a silent connection
         self._timeouts = ConnectTimeouts()
         # when to retry an unresponsive address; None between searches
         self._silent_due_at: float | None = None
@@ -124,6 +128,11 @@ class LeaderDiscovery:
         self.last_problem = f"{address}: {reason}"
         valid = _valid_hint(hint)
         self._hint = valid if valid != address else None
+        self._is_after_silence = False
+
+    def note_silence(self) -> None:
+        """Record that the session's connection has stopped delivering responses (invariant 7)."""
+        self._is_after_silence = True
 
     def note_lost(self, address: str) -> None:
         """Record a closed connection, so that the next round tries the other addresses first."""
@@ -151,6 +160,7 @@ class LeaderDiscovery:
             response = await self._try_endpoint(endpoint, session)
             if isinstance(response, Welcome):
                 self._silent_due_at = None
+                self._is_after_silence = False
                 self._rejections.clear()
                 self._redial_at.clear()
                 self._redial_backoff.reset()
@@ -254,6 +264,9 @@ class LeaderDiscovery:
             if isinstance(response, Welcome) or response.code not in (None, *STANDBY_CODES):
                 return response
             rejections.append(response)
+            if self._is_after_silence and self._timeouts.is_silent(endpoint.name):
+                self._standby.discard_all()
+                break
         if rejections and not await self._should_redial(endpoint, rejections):
             return rejections[-1]
         return await self._send_hello(endpoint, session, None)

@@ -106,7 +106,8 @@ class SendQueue:
         except (TypeError, ValueError, OverflowError) as error:
             self._drop(call, BadRequest(f"cannot encode an argument: {error}"))
             return
-        if len(frame) <= connection.frame_bytes_max:
+        call.request_bytes = len(frame)
+        if call.request_bytes <= connection.frame_bytes_max:
             # With other calls in flight, more are likely to follow in this loop iteration, so batch the
             # writes.
             connection.send(frame, cork=len(state.blocking) > 1)

@@ -43,6 +43,7 @@ LISTED_MAX: Final = 1000  # confirmations per command; the next command carries 
 # responses.
 CONFIRM_BACKLOG_MAX: Final = 100
 CONFIRM_BACKLOG_BYTES_MAX: Final = 256 * 1024
+SMALL_REQUEST_BYTES_MAX: Final = 4096  # arrives within seconds on any usable link
 
 # The gateway may return these codes without using the log, so piggybacked confirmations count as undelivered.
 _INCONCLUSIVE: Final = frozenset(
@@ -83,6 +84,14 @@ class SessionState:
     def has_unanswered(self) -> bool:
         """Whether any call, other than a registered wait, is waiting for a response."""
         return any(call.state in UNANSWERED for call in self.blocking.values())
+
+    @property
+    def has_large_unanswered(self) -> bool:
+        """Whether a call that is waiting for a response may still be uploading its request."""
+        return any(
+            call.request_bytes > SMALL_REQUEST_BYTES_MAX and call.state in UNANSWERED
+            for call in self.blocking.values()
+        )
 
     @property
     def is_at_rest(self) -> bool:

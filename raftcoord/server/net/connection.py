@@ -14,6 +14,8 @@ Invariants:
      this connection.
   5. A connection leaves its session only once every request has its response. So no response or queued work
      of one session reaches the connection's next session.
+  6. While a request arrives slowly, its client gets an acknowledgement every `UPLOAD_ACK_INTERVAL_S`. Its
+     keep-alives are stuck behind the request, so it could not otherwise tell a slow link from a dropped one.
 """
 
 from __future__ import annotations
@@ -38,6 +40,7 @@ from raftcoord.protocol.frames import (
     decode_payload,
 )
 from raftcoord.protocol.tokens import ANONYMOUS
+from raftcoord.protocol.versions import UPLOAD_ACKS_SINCE
 from raftcoord.runtime import Clock
 from raftcoord.runtime.tls import channel_binding
 from raftcoord.server.config.settings import Limits
@@ -49,6 +52,7 @@ ATTACH_TIMEOUT_S: Final = 30.0
 IDLE_MARGIN_S: Final = 1.0
 OBSERVER_IDLE_TIMEOUT_S: Final = 300.0
 CLOSE_GRACE_S: Final = 2.0
+UPLOAD_ACK_INTERVAL_S: Final = 0.5
 WRITE_BUFFER_HIGH_BYTES: Final = 256 * 1024  # above this, messages are buffered here
 READ_ANSWERS_BYTES_MAX: Final = FRAME_BYTES_MAX  # above this, requests get BUSY
 WRITE_BUFFER_BYTES_MAX: Final = 64 * 1024 * 1024  # above this, the client is disconnected
@@ -149,6 +153,7 @@ class Connection(asyncio.Protocol):
         "_shared",
         "_transport",
         "_unread_bytes",
+        "_upload_ack_at",
         "_write_paused",
         "announced_replicas",
         "announced_version",
@@ -184,6 +189,7 @@ class Connection(asyncio.Protocol):
         self._reading_paused = False
         self._write_paused = False
         self._unread_bytes = 0
+        self._upload_ack_at = 0.0  # when the incomplete frame is due to be acknowledged
         self.state = ConnectionState.HELLO
         self.closed = False  # mirrors state CLOSED, for the hot path
         self.handler = self._hello_handler = handler
@@ -242,6 +248,7 @@ class Connection(asyncio.Protocol):
             self.reject(error.reason, str(error))
         else:
             if self._decoder.buffered_bytes != self.buffered_bytes and not self.closed:
+                self._acknowledge_upload(is_new_frame=bool(messages) or not self.buffered_bytes)
                 self._account_buffer()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -539,6 +546,15 @@ class Connection(asyncio.Protocol):
         else:
             transport.resume_reading()
             self.last_received_at = self._shared.clock.now()  # the pause is not the client's idle time
+
+    def _acknowledge_upload(self, *, is_new_frame: bool) -> None:
+        """Keep invariant 6, for a client that asked for notifications."""
+        if not is_new_frame:
+            if self.last_received_at < self._upload_ack_at:
+                return
+            if self.session and self.wants_leader_notices and self.announced_version >= UPLOAD_ACKS_SINCE:
+                self.send((0, int(Code.OK), None))
+        self._upload_ack_at = self.last_received_at + UPLOAD_ACK_INTERVAL_S
 
     def _account_buffer(self) -> None:
         buffered = self._decoder.buffered_bytes
