@@ -16,7 +16,7 @@ JEPSEN_ARGS ?=
 MUTATE_ARGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check unit-tests test test-slow test-all compatible package pins simulate jepsen mutate coverage docs generate screenshot lint format bench bench-dask celery-suites clean
+.PHONY: help demo check unit-tests test test-slow test-all compatible package pins simulate jepsen model-check mutate coverage docs generate screenshot lint format bench bench-dask celery-suites clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -53,6 +53,9 @@ simulate: $(VENV)/.installed ## Deterministic simulation with fresh seeds and al
 
 jepsen: $(VENV)/.installed ## Jepsen-style suite: 24 runs of about 50 s on real replicas (JEPSEN_ARGS="--time-limit 10" is quicker)
 	$(BIN)/python -m jepsen_tests matrix --diagonal --time-limit 50 $(JEPSEN_ARGS)
+
+model-check: $(VENV)/.created ## Model-check the recovery design at larger bounds than the slow tests; needs Spin and gcc
+	$(BIN)/python tests/model/searches.py --deep
 
 mutate: $(VENV)/.installed ## Mutation testing (MUTATE_ARGS="--changed main" covers only your change)
 	PYTHONPATH=.ci $(BIN)/python -m mutation $(MUTATE_ARGS)

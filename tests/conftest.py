@@ -35,6 +35,7 @@ SLOW: Final = frozenset(
         "dask",
         "jepsen",
         "manual",
+        "model",
         "mutation",
         "integration/test_alerts_fire.py",
         "integration/test_backup.py",

@@ -1,0 +1,29 @@
+"""The recovery design holds at small bounds, and fails when any one of its guards is removed."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from searches import INCOMPLETE, MODEL, QUICK, missing_tools, run_search
+
+needs_spin = pytest.mark.skipif(bool(missing_tools()), reason=f"not installed: {', '.join(missing_tools())}")
+
+
+@needs_spin
+@pytest.mark.parametrize("name", QUICK)
+def test_a_search_has_the_expected_outcome(name: str) -> None:
+    result = run_search(QUICK[name])
+    assert result.outcome in QUICK[name].expected, (
+        f"{result.details}\nreplay: python tests/model/searches.py -v {name}"
+    )
+
+
+@needs_spin
+def test_a_search_that_stops_early_does_not_hold() -> None:
+    assert run_search(QUICK["rollback"], depth_max=5).outcome == INCOMPLETE
+
+
+def test_each_guard_is_removed_in_some_search() -> None:
+    guards = set(re.findall(r"(?:#ifn?def |defined\()(NO_\w+)", MODEL.read_text(encoding="utf-8")))
+    assert guards == {word for each in QUICK.values() for word in re.findall(r"NO_\w+", each.switches)}
