@@ -26,7 +26,9 @@ from jepsen_tests.workloads import WORKLOADS
 
 RUNS_DIR: Final = Path("jepsen_runs")
 # Combinations of fault families that the matrix runs in addition to each family alone.
-COMBINED_FAMILIES: Final = ("members+partition+kill", "power+pause", "tokens+kill")
+COMBINED_FAMILIES: Final = ("members+partition+kill", "power+pause", "tokens+kill", "wear+partition")
+# The families that the matrix runs only in combinations. `damage` has the corruptions of `wear`.
+NEVER_ALONE: Final = (GATEWAY_FAMILY, "wear")
 # The runs with HTTP clients, which support only some workloads.
 HTTP_RUNS: Final = (
     ("register", "gateways+kill+tokens"),
@@ -84,7 +86,7 @@ def _run(options: argparse.Namespace) -> int:
 
 def _run_matrix(options: argparse.Namespace) -> int:
     workloads = options.workloads.split(",") if options.workloads else sorted(WORKLOADS)
-    alone = [name for name in _families() if name != GATEWAY_FAMILY]
+    alone = [name for name in _families() if name not in NEVER_ALONE]
     families = options.nemeses.split(",") if options.nemeses else [*alone, *COMBINED_FAMILIES]
     pairs = [(workload, family) for workload in workloads for family in families]
     if options.diagonal:  # cover each workload and each family at least once
@@ -158,7 +160,11 @@ def _parser() -> argparse.ArgumentParser:
     run_parser.add_argument("--rate", type=float, default=300.0, help="target request rate, in calls/s")
     run_parser.add_argument("--replicas", type=int, default=REPLICAS, help="initial cluster size")
     run_parser.add_argument("--clients", type=int, default=CLIENTS, help="number of client processes")
-    run_parser.add_argument("--variant", default="", help="bug to plant, from tests/simulation/broken")
+    run_parser.add_argument(
+        "--variant",
+        default="",
+        help="bug to plant, from tests/simulation/broken, or a published release to run",
+    )
     run_parser.add_argument(
         "--store", default=RAFTCOORD, choices=(RAFTCOORD, *STORES), help="system under test"
     )

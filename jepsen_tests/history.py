@@ -66,6 +66,7 @@ class Call:
         session: the client's session at the completion.
         session_before: the client's session at the invocation.
         ended_at: when the client moved on, with or without a response; None if it was killed.
+        is_retried: an HTTP client resent the call after an attempt that may have taken effect.
     """
 
     process: int
@@ -81,6 +82,7 @@ class Call:
     error: str | None = None
     session_before: int | None = None
     ended_at: int | None = None
+    is_retried: bool = False
 
     @property
     def is_final(self) -> bool:
@@ -172,7 +174,7 @@ def calls_of(events: Iterable[Event]) -> list[Call]:
         call = open_calls.pop(process)
         call.type, call.result = event["type"], event["value"]
         call.session, call.error = event.get("session"), event.get("error")
-        call.ended_at = event["time"]
+        call.ended_at, call.is_retried = event["time"], event.get("retried", False)
         if call.type != "info":
             call.returned_at = event["time"]
     return calls

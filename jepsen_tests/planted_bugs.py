@@ -13,6 +13,7 @@ from importlib import import_module
 from typing import Final
 
 from jepsen_tests.hosts.replica import ROOT
+from jepsen_tests.releases import PUBLISHED
 from jepsen_tests.settings import NO_IDEMPOTENCY_KEYS, Settings
 
 DETECTED_BUGS: Final = (  # (bug, workload, nemeses, seconds, seed)
@@ -37,6 +38,7 @@ DETECTED_BUGS: Final = (  # (bug, workload, nemeses, seconds, seed)
     ("removed_token_keeps_sessions", "register", ("tokens",), 20, 1),
     ("starts_counted", "register", ("folders",), 20, 2),
     ("full_disk_ends_the_process", "register", ("full",), 12, 1),
+    ("0.4.0", "register", ("damage",), 20, 7),  # that release guessed where a corrupt log had ended
     (NO_IDEMPOTENCY_KEYS, "register", ("gateways",), 8, 1),
     (NO_IDEMPOTENCY_KEYS, "queue", ("gateways",), 8, 1),
 )
@@ -52,7 +54,7 @@ def planted_runs() -> list[Settings]:
 
 def plant_bug(name: str) -> AbstractContextManager[None]:
     """Return a context manager that plants a bug from tests/simulation/broken, or none if `name` is empty."""
-    if name in ("", NO_IDEMPOTENCY_KEYS):  # the HTTP client reads that bug from the settings
+    if name in ("", NO_IDEMPOTENCY_KEYS, *PUBLISHED):  # the HTTP client and the runner handle these
         return nullcontext()
     sys.path.insert(0, str(ROOT / "tests" / "simulation"))
     patch: AbstractContextManager[None] = import_module("broken").VARIANTS[name].apply()

@@ -32,7 +32,7 @@ from jepsen_tests.hosts.replica import ROOT
 from jepsen_tests.nemesis import FAMILIES
 from jepsen_tests.nemesis.family import FaultContext, InvariantViolated, NoEffect
 from jepsen_tests.nemesis.operator import verify
-from jepsen_tests.releases import is_in_git_history, unpack
+from jepsen_tests.releases import PUBLISHED, is_in_git_history, unpack
 from jepsen_tests.report.page import write_page
 from jepsen_tests.restore_check import read_restored
 from jepsen_tests.schedule import CLIENT_FAMILY, check_fault_coverage, inject_faults, plan_faults
@@ -150,7 +150,7 @@ class _Run:
         self.network = Network(scratch, lifeline) if with_network else None
         self._skip_unsupported_families()
         options = [option for family in self.families for option in FAMILIES[family].launch]
-        if settings.variant:
+        if settings.variant and settings.variant not in PUBLISHED:
             options += ["--variant", settings.variant]
         self.cluster = Cluster(
             settings.replicas,
@@ -213,14 +213,17 @@ class _Run:
     def _first_release(self) -> Path:
         """Return the import path of the release that the replicas start with."""
         named = [release for name in self.families if (release := FAMILIES[name].initial_release)]
+        named += [self.settings.variant] * (self.settings.variant in PUBLISHED)
         return unpack(named[0], self._scratch) if named else ROOT
 
     def _skip_reason(self, name: str) -> str:
         family = FAMILIES[name]
         if family.needs_network and self.network is None:
             return "network namespaces are not available"
-        if family.is_exclusive and len(self.settings.nemesis) > 1:
-            return "it cannot be combined with other nemeses"
+        # A limit of the suite: a script assumes that nothing else changes members, releases or disks.
+        conflicts = [one for one in self.settings.nemesis if one != name and not FAMILIES[one].is_transient]
+        if family.script and conflicts:
+            return f"a scripted nemesis cannot be combined with {', '.join(conflicts)}"
         if family.initial_release and not is_in_git_history(family.initial_release):
             return f"release {family.initial_release} is not in this checkout's Git history"
         missing = [one for one in family.needs if not (shutil.which(one) or glob.glob(one))]

@@ -30,7 +30,8 @@ class Settings:
         clients: the number of client processes. Each has one worker per object group.
         groups: the number of object groups in use at a time.
         rate: the target rate of all clients together, in calls per second. Slow responses lower it.
-        variant: the name of a bug to plant, from tests/simulation/broken, or `NO_IDEMPOTENCY_KEYS`.
+        variant: the name of a bug to plant, from tests/simulation/broken, or `NO_IDEMPOTENCY_KEYS`; or a
+            published release for the replicas to run, such as "0.4.0".
         store: the system under test: raftcoord, or a module in `stores`.
     """
 

@@ -29,7 +29,7 @@ VALID: Final = "VALID"
 INVALID: Final = "INVALID"
 UNKNOWN: Final = "UNKNOWN"
 _AFTER_FAULT_S: Final = 5.0
-_KILLS: Final = frozenset({"kill", "power", "restarts"})  # families that restart replicas
+_KILLS: Final = frozenset({"damage", "folders", "kill", "power", "restarts", "wear"})  # they restart replicas
 _START_S: Final = 5.0  # a replica's startup time on a slow machine
 STRANDED_MAX_S: Final = 15
 # The minimum fraction of seconds with a successful call. Healthy runs exceed 85%, and runs on an overloaded

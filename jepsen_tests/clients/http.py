@@ -27,7 +27,7 @@ from typing import Any, Final, NamedTuple
 import aiohttp
 
 from jepsen_tests.clients.objects import ClientSession
-from jepsen_tests.clients.worker import Refused
+from jepsen_tests.clients.worker import IS_RETRIED, Refused
 from jepsen_tests.http_calls import ContractViolated
 from jepsen_tests.settings import CALL_TIMEOUT_S, CLOCK_DRIFT_MAX, NO_IDEMPOTENCY_KEYS, Settings
 from raftcoord import UNSET
@@ -122,6 +122,7 @@ class HttpObjects:
         is_retry, reason = False, ""
         for gateway in itertools.cycle(self._rng.sample(self._gateways, len(self._gateways))):
             sent_at = time.monotonic()
+            IS_RETRIED.set(is_retry)
             try:
                 status, content = await self._post(f"http://{gateway}/v1/{route}", body, headers)
             except aiohttp.ClientConnectorError:  # nothing was sent

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable
+from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
@@ -16,6 +17,8 @@ from jepsen_tests.settings import Settings
 from raftcoord.protocol.errors import NotApplied, RaftcoordError, Rejected
 
 CALLS_PER_OBJECT: Final = 300  # the linearizability check cannot decide longer histories
+# Set by a client that resends the current call after an attempt that may have taken effect.
+IS_RETRIED: Final = ContextVar("is_retried", default=False)
 
 
 class Refused(Exception):
@@ -100,6 +103,7 @@ class Worker:
             value: the argument to record with the invocation.
             work: makes the call, and returns the value to record if it succeeds.
         """
+        IS_RETRIED.set(False)
         self._write("invoke", f, key, value)
         try:
             result = await work
@@ -122,6 +126,7 @@ class Worker:
             value=value,
             client=self.client,
             session=self.objects.session,
+            **({"retried": True} if IS_RETRIED.get() else {}),
             **more,
         )
 

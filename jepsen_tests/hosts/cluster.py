@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
-import shutil
 import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -58,6 +57,7 @@ class Cluster:
         removed: former members.
         gateways: the processes of the HTTP gateways; see `gateways.py`.
         backups: backups to restore and check after the run.
+        redundancy_lock: held during each fault that is marked `one_at_a_time`.
         code, options: the `LaunchOptions` values for new replicas.
     """
 
@@ -81,7 +81,8 @@ class Cluster:
         self.options = [*options]
         self._with_small_disks = with_small_disks
         self._ports: list[ReservedPort] = []
-        self._hosts = self._moves = self._data_dir_count = 0
+        self._hosts = self._moves = 0
+        self.redundancy_lock = asyncio.Lock()
         self.backups: list[BackupRecord] = []
         self.removed: list[Replica] = []
         self.gateways: list[Replica] = []
@@ -133,14 +134,6 @@ class Cluster:
         replica.settings["peers"] = {replica.member: peer}
         if with_clients:
             replica.settings["listen"] = client
-
-    def reset_data_dir(self, replica: Replica) -> None:
-        """Delete a stopped replica's data directory, and configure it to rejoin with an empty one."""
-        shutil.rmtree(replica.data, ignore_errors=True)
-        self._data_dir_count += 1
-        replica.settings["data_dir"] = f"{replica.data.parent / replica.name}-{self._data_dir_count}"
-        others = [other.peer for other in self.replicas if other is not replica]
-        replica.settings |= {"join": ",".join(others), "peers": {replica.member: replica.peer}}
 
     def update_peer_lists(self) -> None:
         """Put the current peer addresses into every replica's settings."""

@@ -32,7 +32,8 @@ def _disk_fault(kind: str, first: int) -> FaultAction:
         def has_hit_fault() -> bool:
             return victim.pid is None or victim.log_text().count(marker) > before
 
-        victim.allow_exit()
+        if kind == "error":  # a replica must survive a slow or full disk (P12)
+            victim.allow_exit()
         try:
             if fills and victim.small_disk is not None:
                 victim.small_disk.fill()
@@ -47,7 +48,8 @@ def _disk_fault(kind: str, first: int) -> FaultAction:
             if victim.small_disk is not None:
                 victim.small_disk.clear()
             victim.start()
-            victim.allow_exit(for_s=1.0)  # it may have hit the fault and still be exiting
+            if kind == "error":
+                victim.allow_exit(for_s=1.0)  # it may have hit the fault and still be exiting
         if not was_hit:
             raise NoEffect(f"{victim.name} wrote nothing during the fault")
         return f"{victim.name}{', which exited' if ended else ''}"

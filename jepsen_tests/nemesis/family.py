@@ -46,6 +46,20 @@ class FaultContext:
 FaultAction: TypeAlias = Callable[[FaultContext], Awaitable[str]]
 
 
+def one_at_a_time(action: FaultAction) -> FaultAction:
+    """Keep a fault from overlapping with others that take away a replica's data or its place in the cluster.
+
+    The manual's guarantee covers one bad disk at a time, among three or more voters. It also says that a
+    replica rejoins automatically only at its old address, and only while no other replica is joining.
+    """
+
+    async def inject(context: FaultContext) -> str:
+        async with context.cluster.redundancy_lock:
+            return await action(context)
+
+    return inject
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Script:
     """The requirements of a scripted family, whose faults run once each and in order.
@@ -70,8 +84,8 @@ class FaultFamily:
         heals_within_s: the typical recovery time after a fault.
         needs_network: the family needs network namespaces, and is skipped without them.
         needs: executables or files (glob patterns are allowed) that must be installed.
-        is_exclusive: the family must run alone. Combined with others, it could cause failures that the manual
-            lists as undetectable.
+        is_transient: the faults leave the members, their releases and their disks as they were, so they can
+            accompany a script.
         fills_disks: give each replica its own file system, if the run can mount them.
         final_fault: a fault after which the others are impossible. It runs once, at the end.
         script: set if the faults run once each and in order.
@@ -85,7 +99,7 @@ class FaultFamily:
     heals_within_s: float = 0.0
     needs_network: bool = False
     needs: tuple[str, ...] = ()
-    is_exclusive: bool = False
+    is_transient: bool = False
     fills_disks: bool = False
     final_fault: str = ""
     script: Script | None = None

@@ -41,4 +41,5 @@ FAMILY: Final = FaultFamily(
     description="replicas are killed with SIGKILL",
     faults={"leader": _kill(0, 1), "follower": _kill(1, 1), "majority": _kill(0, None), "all": _kill(0, 99)},
     seconds=(0.2, 3.0),
+    is_transient=True,
 )

@@ -10,11 +10,12 @@ import asyncio
 from typing import Final
 
 from jepsen_tests.hosts.replica import Replica
-from jepsen_tests.nemesis.family import FaultContext, FaultFamily, NoEffect
+from jepsen_tests.nemesis.family import FaultContext, FaultFamily, NoEffect, one_at_a_time
 from jepsen_tests.nemesis.kill import names_of
 from jepsen_tests.nemesis.operator import add, remove, replace, wait_for_exit, wait_for_stable_membership
 
 
+@one_at_a_time
 async def _add_then_remove(context: FaultContext) -> str:
     """Add a member, then remove the oldest."""
     new_member = await add(context.cluster)
@@ -24,6 +25,7 @@ async def _add_then_remove(context: FaultContext) -> str:
     return f"added {new_member.name}, removed {oldest.name}"
 
 
+@one_at_a_time
 async def _grow_to_five(context: FaultContext) -> str:
     """Add two members, then remove the leader twice."""
     cluster = context.cluster
@@ -36,6 +38,7 @@ async def _grow_to_five(context: FaultContext) -> str:
     return f"added {names_of(new_members)}; removed {names_of(removed)}"
 
 
+@one_at_a_time
 async def _remove_then_add(context: FaultContext) -> str:
     """Remove the oldest member, then add a member."""
     oldest = context.cluster.replicas[0]
@@ -45,6 +48,7 @@ async def _remove_then_add(context: FaultContext) -> str:
     return f"removed {oldest.name}, added {new_member.name}"
 
 
+@one_at_a_time
 async def _replace(context: FaultContext) -> str:
     """Replace a running member with a new host under the same member name."""
     old = context.cluster.replicas[0]
@@ -53,6 +57,7 @@ async def _replace(context: FaultContext) -> str:
     return f"{new_member.name} replaced {old.name}"
 
 
+@one_at_a_time
 async def _replace_lost(context: FaultContext) -> str:
     """Kill the leader permanently, and replace it with a new host."""
     old = await context.cluster.leader() or context.cluster.replicas[0]
@@ -75,6 +80,7 @@ async def move(context: FaultContext, mover: Replica | None = None) -> str:
     return f"{mover.name} moved from {before} to {mover.address}"
 
 
+@one_at_a_time
 async def _move_all(context: FaultContext) -> str:
     """Restart all replicas at once with new peer addresses."""
     replicas = [*context.cluster.replicas]
@@ -96,7 +102,7 @@ FAMILY: Final = FaultFamily(
         "five": _grow_to_five,
         "replaced": _replace,
         "lost and replaced": _replace_lost,
-        "moved": move,
+        "moved": one_at_a_time(move),
         "all moved": _move_all,
     },
     seconds=(0.3, 1.5),

@@ -100,17 +100,6 @@ async def wait_for_stable_membership(cluster: Cluster) -> None:
     await wait_until(is_settled, f"{', '.join(replica.name for replica in cluster.replicas)} are voters")
 
 
-async def wait_for_all_up(cluster: Cluster) -> None:
-    """Wait until every replica is reachable and follows the same leader."""
-
-    async def are_up() -> bool:
-        statuses = await cluster.statuses()
-        leaders = {status["leader"] for status in statuses.values()}
-        return len(statuses) == len(cluster.replicas) and len(leaders) == 1 and all(leaders)
-
-    await wait_until(are_up, f"{', '.join(replica.name for replica in cluster.replicas)} agree on a leader")
-
-
 async def add(cluster: Cluster) -> Replica:
     """Add a member on a new host, and wait until it is a voter."""
     new_member = cluster.add()
@@ -147,12 +136,3 @@ async def replace(cluster: Cluster, old: Replica) -> Replica:
     new_member.start()
     await wait_for_stable_membership(cluster)
     return new_member
-
-
-async def replace_data_dir(cluster: Cluster, replica: Replica) -> None:
-    """Replace a replica on the same host, starting from an empty data directory."""
-    await replica.stop()
-    await retry_command(cluster, "member", "replace", replica.member, "--peer", replica.peer)
-    cluster.reset_data_dir(replica)
-    replica.start()
-    await wait_for_stable_membership(cluster)

@@ -91,4 +91,5 @@ FAMILY: Final = FaultFamily(
     },
     seconds=(1.5, 5.0),
     needs_network=True,
+    is_transient=True,
 )

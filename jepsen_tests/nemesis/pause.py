@@ -34,4 +34,5 @@ FAMILY: Final = FaultFamily(
         "all": _pause(0, 99),
     },
     seconds=(0.3, 4.0),
+    is_transient=True,
 )

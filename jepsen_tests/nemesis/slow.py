@@ -77,5 +77,6 @@ FAMILY: Final = FaultFamily(
     },
     seconds=(2.0, 5.0),
     needs_network=True,
+    is_transient=True,
     needs=("vde_switch", "wirefilter"),
 )

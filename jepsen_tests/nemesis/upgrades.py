@@ -11,7 +11,7 @@ from typing import Final
 
 from jepsen_tests.hosts.replica import Replica
 from jepsen_tests.log_messages import TOO_OLD
-from jepsen_tests.nemesis.family import FaultContext, FaultFamily, InvariantViolated
+from jepsen_tests.nemesis.family import FaultContext, FaultFamily, InvariantViolated, one_at_a_time
 from jepsen_tests.nemesis.kill import names_of
 from jepsen_tests.nemesis.operator import command, retry_command, wait_until
 from jepsen_tests.releases import NEXT_RELEASE, call_new_operation
@@ -63,6 +63,7 @@ async def _mixed_versions(context: FaultContext) -> str:
     return f"{newer.name} was the leader with the next release"
 
 
+@one_at_a_time  # the replica that refuses to start must have data to refuse
 async def _upgrade(context: FaultContext) -> str:
     """Upgrade all replicas, finalize the upgrade, and check that the old release refuses to start."""
     await _install_everywhere(context, newer=True)

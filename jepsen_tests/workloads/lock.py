@@ -9,7 +9,6 @@ have rejected any of its accesses.
 from __future__ import annotations
 
 import fcntl
-import math
 import os
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
@@ -97,14 +96,17 @@ async def _write(worker: Worker, key: str, fence: int) -> int:
 
 
 def _lapsed_grants(calls: Iterable[Call]) -> Iterable[Call]:
-    """Yield a second acquire, with an unknown outcome, for each HTTP acquire that may have outlasted a lease.
+    """Yield a second acquire, with an unknown outcome, for each HTTP acquire whose retry may have been late.
 
-    An idempotency key lives only as long as its lease. If the response to a grant is lost and the lease
-    expires, the retry is a new acquire, and others may have found the lock held in between.
+    As the manual says, an idempotency key lives only as long as its lease. If the response to a grant is lost
+    and the lease expires, the retry is a new acquire, and others may have found the lock held in between.
     """
     ttl_ns = min(SESSION_TTLS_S) * (1 - CLOCK_DRIFT_MAX) * 1e9
     for call in calls:
-        if call.is_http and call.f == "acquire" and (call.ended_at or math.inf) - call.called_at > ttl_ns:
+        if not call.is_http or call.f != "acquire":
+            continue
+        # A client that was killed during the call has not recorded whether it retried.
+        if call.ended_at is None or (call.is_retried and call.ended_at - call.called_at > ttl_ns):
             yield replace(call, type="info", result=None, returned_at=None, error=None)
 
 

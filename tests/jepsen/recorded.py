@@ -29,12 +29,13 @@ class History:
         error: str = "",
         at: tuple[float, float] | None = None,
         client: str = "",
+        retried: bool = False,
     ) -> History:
         begin, end = (self._now + S, self._now + 2 * S) if at is None else (int(at[0] * S), int(at[1] * S))
         self._now = max(self._now, end)
         who = {"process": process, "f": f, "key": key, "client": client or f"{process}:aio"}
         self.events.append({**who, "type": "invoke", "value": value, "time": begin})
-        told = {"session": 10 + process} | ({"error": error} if error else {})
+        told = {"session": 10 + process, "retried": retried} | ({"error": error} if error else {})
         self.events.append({**who, "type": kind, "value": answer, "time": end, **told})
         return self
 

@@ -7,9 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from jepsen_tests import __main__ as command_line
 from jepsen_tests.hosts.disks import FaultyDisk, VolatileDisk
 from jepsen_tests.nemesis import FAMILIES
 from jepsen_tests.schedule import HEALED_BEFORE_END_S, check_fault_coverage, plan_faults
+from jepsen_tests.settings import Settings
 from raftcoord.runtime import Disk, RealDisk
 
 
@@ -120,6 +122,17 @@ def test_faults_fit_into_the_run_and_none_is_left_out(family: str) -> None:
     assert {one.name for one in planned} == FAMILIES[family].faults.keys()
     assert all(one.at_s + one.duration_s <= 200 - HEALED_BEFORE_END_S for one in planned)
     assert all(one.at_s + one.duration_s < after.at_s for one, after in pairwise(planned))
+
+
+def test_make_jepsen_plans_each_kind_of_corruption(monkeypatch: pytest.MonkeyPatch) -> None:
+    runs: list[Settings] = []
+    monkeypatch.setattr(command_line, "run_matrix", lambda planned, *_: runs.extend(planned))
+    command_line.main(["matrix", "--diagonal", "--time-limit", "50"])
+    assert len(runs) == 24
+    planned = {(one.family, one.name) for run in runs for one in plan_faults(run.seed, run.nemesis, 50)}
+    assert {
+        (name, fault) for name in ("damage", "folders", "wear") for fault in FAMILIES[name].faults
+    } <= planned
 
 
 def test_a_year_has_each_fault_once_and_in_order_and_needs_all() -> None:

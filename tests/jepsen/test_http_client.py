@@ -101,6 +101,11 @@ def test_a_retry_goes_to_the_other_gateway_with_the_same_key_and_body(record):
     assert gateway != other_gateway
 
 
+@pytest.mark.parametrize(("responses", "is_retried"), [([OK], False), ([LOST, OK], True)])
+def test_the_history_records_a_retry(record, responses, is_retried):
+    assert record(write, responses)[0].is_retried == is_retried
+
+
 def shared_register(http_key="x"):
     history = History()
     for value in range(10):
@@ -139,12 +144,17 @@ def test_http_clients_must_do_their_share():
 
 
 @pytest.mark.parametrize(
-    ("client", "end_s", "verdict"),
-    [("2:http", 3, "VALID"), ("2:http", 1.5, "INVALID"), ("2:aio", 3, "INVALID")],
+    ("client", "end_s", "retried", "verdict"),
+    [
+        ("2:http", 3, True, "VALID"),
+        ("2:http", 3, False, "INVALID"),
+        ("2:http", 1.5, True, "INVALID"),
+        ("2:aio", 3, True, "INVALID"),
+    ],
 )
-def test_only_a_slow_http_acquire_may_have_held_the_lock_twice(client, end_s, verdict):
+def test_only_a_late_http_retry_may_have_held_the_lock_twice(client, end_s, retried, verdict):
     """The lock is held, then granted to another client, and only then granted to the slow call."""
-    history = History().call("acquire", True, 9, process=2, client=client, at=(1, end_s))
+    history = History().call("acquire", True, 9, process=2, client=client, at=(1, end_s), retried=retried)
     history.call("acquire", False, False, kind="fail", error="Refused: it is held", at=(1.1, 1.15))
     history.call("acquire", False, 8, at=(1.2, 1.25)).call("release", 8, 8, at=(1.3, 1.35))
     assert history.judged("lock") == verdict

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 
@@ -11,9 +12,11 @@ import pytest
 
 from jepsen_tests.clients.pool import ClientPool
 from jepsen_tests.hosts.cluster import Cluster
+from jepsen_tests.hosts.corruption import Target, log_end, lose_tail_and_synced
 from jepsen_tests.hosts.replica import ROOT
 from jepsen_tests.nemesis import FAMILIES
 from jepsen_tests.nemesis.family import FaultContext, InvariantViolated, NoEffect
+from jepsen_tests.nemesis.healing import corruption_fault, crash_all
 from jepsen_tests.nemesis.operator import verify
 from jepsen_tests.releases import PUBLISHED, is_in_git_history, unpack
 from jepsen_tests.settings import Settings
@@ -60,9 +63,22 @@ def test_a_cluster_outlives_all_releases_machines_and_folders(tmp_path: Path) ->
     assert "was rolled back, and rejoined" in folder
 
 
-def test_a_replica_heals_from_a_bit_in_its_last_write(tmp_path: Path) -> None:
-    [text] = asyncio.run(carry_out(tmp_path, ("wear", "last write")))
-    assert "a flipped bit in" in text
+def test_a_replica_heals_from_a_zeroed_segment(tmp_path: Path) -> None:
+    [text] = asyncio.run(carry_out(tmp_path, ("damage", "zeroed segment")))
+    assert "rejoined after the segments from" in text
+
+
+@pytest.mark.skipif(not is_in_git_history("0.4.0"), reason="needs the full Git history")
+def test_a_write_that_release_0_4_0_loses_is_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def lose_all_recent_writes(target: Target) -> str:
+        return lose_tail_and_synced(replace(target, aged_end=log_end(target.earlier)))
+
+    monkeypatch.setitem(
+        FAMILIES["damage"].faults, "lost tail", corruption_fault([lose_all_recent_writes], crash_all)
+    )
+    monkeypatch.setattr("jepsen_tests.nemesis.healing.ELECTION_S", 60)  # the wait ends with the election
+    with pytest.raises(InvariantViolated, match="an acknowledged write was lost"):
+        asyncio.run(carry_out(tmp_path, ("damage", "lost tail"), code=unpack("0.4.0", tmp_path)))
 
 
 def test_a_version_that_rises_too_early_is_caught(tmp_path: Path) -> None:
