@@ -19,10 +19,14 @@ from raftcoord.storage.eligibility import Condition, Diagnosis
 from raftcoord.storage.errors import DataDirectoryDamaged, FatalError, LogEndUnproven
 from raftcoord.storage.repair import proven_log_end
 from raftcoord.storage.snapshot.store import SnapshotDamaged
+from raftcoord.storage.vote_floor import VoteFloor
 
 
-def diagnose_rollback(membership: Membership, own_id: str, own: Contact, path: str) -> Diagnosis:
+def diagnose_rollback(disk: Disk, path: str, membership: Membership, own_id: str, own: Contact) -> Diagnosis:
     """Diagnose a rolled-back directory that may heal. `membership` is the latest in its intact log."""
+    with suppress(OSError, FatalError):
+        if VoteFloor(disk, path).durable_mark is not None:  # a repaired log may lack the other members
+            membership = salvage_membership(disk, path) or membership
     old = membership.find(own_id)
     conditions = Condition.ROLLED_BACK | Condition.HEAL_ENABLED | _count(membership.voters)
     conditions |= Condition.SAME_LOCATION.when(old is not None and has_same_location(old, own))

@@ -20,6 +20,7 @@ from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.memory_log import MEMBERS
 from raftcoord.storage.journal.salvage import JournalRuns
+from raftcoord.storage.repair import DAMAGED_DIRECTORY
 from raftcoord.storage.snapshot.store import SnapshotStore
 
 
@@ -152,19 +153,24 @@ def salvage_membership(disk: Disk, path: str) -> Membership | None:
     Raises:
         OSError: the disk failed.
     """
-    runs = JournalRuns(disk, f"{path}/journal")
-    runs.read()
-    logged = [
-        (term, index, run.entries[index - run.first_index][0][1:])
-        for run in runs.logs
-        for index, term in run.members
-    ]
-    _, index, members = max(logged, default=(0, 0, b""))
-    header = SnapshotStore.newest_header(disk=disk, directory=f"{path}/snapshots")
-    if header is not None and header.index > index:
-        members = header.members
+    found = [_salvage_entry(disk, f"{path}/journal", f"{path}/snapshots")]
+    # After a log repair, only the archive has the configuration until the replica has caught up.
+    if disk.exists(archive := f"{path}/{DAMAGED_DIRECTORY}"):
+        found.append(_salvage_entry(disk, archive, archive))
+    _, _, members = max(found)
     if members:
         return decode_membership(members)
     with suppress(FileNotFoundError, ValueError):
         return initial_membership(read_owner(disk, path).members or {})
     return None
+
+
+def _salvage_entry(disk: Disk, journal: str, snapshots: str) -> tuple[int, int, bytes]:
+    """Return the term, index and encoding of the latest readable configuration; empty if there is none."""
+    runs = JournalRuns(disk, journal)
+    runs.read()
+    term, index, command = runs.last_membership
+    header = SnapshotStore.newest_header(disk=disk, directory=snapshots)
+    if header is not None and header.index > index:
+        return header.term, header.index, header.members
+    return term, index, command[1:]

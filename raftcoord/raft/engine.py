@@ -325,8 +325,9 @@ class RaftEngine:
             return
         if isinstance(error, Excluded) and Condition.ROLLED_BACK in error.conditions and self.config.heal:
             membership, directory = self._recovered.membership_log.newest, self._recovered.directory
-            diagnosis = diagnose_rollback(membership, directory.id, self._own_contact, directory.path)
-            error = apply_policy(diagnosis, self._runtime.disk) or error
+            disk = self._runtime.disk
+            diagnosis = diagnose_rollback(disk, directory.path, membership, directory.id, self._own_contact)
+            error = apply_policy(diagnosis, disk) or error
         self._failure = error
         self._running = False
         if isinstance(error, RestartRequired):

@@ -15,6 +15,8 @@ class JournalRuns:
         logs: the entries and hard state of each run, oldest first.
         gaps: a description of each missing or corrupt part.
         last_batch: the number of the last valid batch, or 0.
+        last_membership: the term, index and command of the latest membership entry, even if a log repair has
+            cleared the log since.
     """
 
     def __init__(self, disk: Disk, directory: str) -> None:
@@ -23,6 +25,7 @@ class JournalRuns:
         self.logs: list[MemoryLog] = []
         self.gaps: list[str] = []
         self.last_batch = 0
+        self.last_membership = (0, 0, b"")
 
     def __repr__(self) -> str:
         return f"<JournalRuns {self.logs!r} gaps={self.gaps}>"
@@ -74,7 +77,11 @@ class JournalRuns:
                 self._record_gap(segment_name(stored.number), f"batch {self._expected} is missing")
             self.logs.append(MemoryLog())
         self.last_batch, self._expected = number, number + 1
+        log = self.logs[-1]
         try:
-            self.logs[-1].replay(batch.body, stored.number)
+            log.replay(batch.body, stored.number)
         except ValueError as error:
             self._record_gap(segment_name(stored.number), f"batch {number}: {error}")
+        if log.members:
+            index, term = log.members[-1]
+            self.last_membership = (term, index, log.entries[index - log.first_index][0])

@@ -124,6 +124,21 @@ async def test_a_repaired_replica_stays_bound_after_another_loss(running: Cluste
     assert holder.engine.status().id == holder.name
 
 
+@pytest.mark.parametrize("path", ["/data/identity", "/data/starts"])
+async def test_a_repaired_replica_that_loses_a_metadata_file_rejoins(running: Cluster, path: str) -> None:
+    leader, holder, absent = await only_two_have_the_write(running)
+    flip(holder)
+    await holder.start()
+    await holder.kill()
+    change_files(holder, {path: None})
+    for member in (holder, absent, leader):
+        await member.start()
+    if path == "/data/starts":  # only the peers notice, as with a rollback
+        await begins_again(holder)
+    await running.agree()
+    assert holder.engine.status().id != holder.name
+
+
 async def test_a_repair_that_an_older_release_left_unfinished_is_completed(running: Cluster) -> None:
     leader, holder, absent = await only_two_have_the_write(running)
     reached = holder.engine._journal.synced.durable_mark
