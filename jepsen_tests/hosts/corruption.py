@@ -1,6 +1,6 @@
 """Disk corruption: flips, zeroes, reverts and removes sectors and files of a stopped replica.
 
-Two kinds of loss are left out, because the manual excludes them ("What is not guaranteed"):
+Two kinds of loss are left out, because the manual excludes them ("Durability limits"):
   1. A loss of only the batches from the last second before a crash. So each lost or reverted part of the log
      starts before `Target.aged_end`.
   2. The log and the file `synced` reverting together, which is a rollback; see `nemesis/folders.py`.
