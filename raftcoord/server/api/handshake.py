@@ -245,6 +245,8 @@ class HelloHandler:
         share = SessionShare.OPTIONAL if is_optional else SessionShare.ALL
         if not self._batcher.is_leading:
             self._redirect_or_hold(connection, message)
+        elif connection.principal != ANONYMOUS and self._machine.identity is None and self._machine.is_new:
+            refuse(connection, Code.BUSY, "this cluster is still bootstrapping")  # its version is not set yet
         elif connection.principal != ANONYMOUS and self._machine.version < OpenTokenSession.since:
             text = f"tokens need cluster version {OpenTokenSession.since}: run `raftcoord upgrade`"
             refuse(connection, Code.UPGRADE_NEEDED, text)

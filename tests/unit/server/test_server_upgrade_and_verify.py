@@ -21,13 +21,16 @@ from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.cluster import BeginCluster, RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import LeaderOperation
+from raftcoord.protocol.tokens import SECRET_PRINCIPAL
 from raftcoord.protocol.versions import THIS_RELEASE, Release
 from raftcoord.raft.interface import EngineStatus, PeerStatus
 from raftcoord.raft.reports import RawReports
 from raftcoord.runtime import Runtime
+from raftcoord.server.auth.authenticator import Authenticator
 from raftcoord.server.health.quarantine import check_not_diverged, record_divergence
 from raftcoord.server.health.reports import Report
 from raftcoord.server.leader.bootstrap import Bootstrapper
+from raftcoord.server.proposals.batcher import Batcher
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.space_reserve import Reserve
@@ -113,6 +116,20 @@ async def test_a_founder_that_has_gone_again_is_waited_for_a_moment_only() -> No
     await woken.wait()
     assert RaiseVersion(THIS, THIS_RELEASE.name) in (beginning.operations() or ())
     assert LoopClock().now() - began < 2
+
+
+async def test_a_client_with_a_token_retries_until_the_bootstrap_is_applied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def authenticate(authenticator: Any, connection: Any, options: Any) -> bool:
+        connection.principal = SECRET_PRINCIPAL
+        return True
+
+    monkeypatch.setattr(Authenticator, "authenticate", authenticate)
+    with mock.patch.object(Batcher, "propose"):  # as if the first entry were still being replicated
+        async with serving(tmp_path) as server:
+            client = await RawClient.connect(server)
+            assert (await client.hello("session", session_options(b"n" * 16)))[2] == Code.BUSY
 
 
 async def test_the_version_rises_once_all_releases_know_it(tmp_path: Path) -> None:
