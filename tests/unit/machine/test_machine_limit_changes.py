@@ -87,3 +87,12 @@ def test_extreme_limits_fit_into_a_snapshot(harness: Harness) -> None:
     assert not takes(client, 1, 1, TTL_MS_MAX)
     harness.restore()
     assert harness.ask(Until(b"api", 1, TTL_MS_MAX, 1))[1] <= 2 * TTL_MS_MAX
+
+
+def test_giving_back_part_of_an_overdraft_admits_nothing_beyond_the_lowered_limit(harness: Harness) -> None:
+    client = client_at(harness, 4)
+    untils_us = [client.send(Take(b"api", 100, HOUR_MS, 10, 0, wait=False))[1] for _ in range(10)]
+    assert not takes(client, 10)
+    for until_us in untils_us[-2:]:
+        client.send(GiveBack(b"api", 10, until_us))
+    assert not takes(client, 10), "80 permits are still taken"

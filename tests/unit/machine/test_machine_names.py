@@ -186,6 +186,16 @@ def test_replayed_names_are_indexed_later_and_new_ones_at_once(monkeypatch: pyte
     assert list(names._sorted_by_length[1]) == list(names) == [b"a", b"b", b"c", b"e"]
 
 
+def test_a_restored_name_that_is_deleted_twice_leaves_the_index() -> None:
+    names: Table[int] = Table()
+    names.load({b"a": 1, b"b": 2})
+    del names[b"a"]
+    names[b"a"] = 3
+    assert names.index_backlog()
+    del names[b"a"]
+    assert [list(run) for run in (names.sorted_names() or {}).values()] == [[b"b"]]
+
+
 def test_new_names_are_indexed_without_a_listing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(table, "NEW_NAMES_MAX", 3)
     monkeypatch.setattr(table, "SORTED_AT_ONCE_MAX", 3)

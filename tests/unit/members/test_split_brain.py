@@ -204,6 +204,33 @@ async def test_a_returning_quorum_is_evicted_before_it_votes(survivor: str) -> N
         assert not any(map(is_active, others))
 
 
+@pytest.mark.parametrize("survivor", "abc")
+async def test_the_roll_call_waits_for_a_slow_handshake(
+    survivor: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The survivor authenticates within the silence, but its eviction arrives only after that."""
+    on_hello = peer_link.PeerLink._on_dialer_hello
+
+    def slowly(link: Any, payload: bytes) -> None:
+        if link.is_authenticated and link._handshake is running[survivor].engine._transport.handshake:
+            asyncio.get_running_loop().call_later(2 * SILENCE_S, on_hello, link, payload)
+        else:
+            on_hello(link, payload)
+
+    async with cluster() as running:
+        await lose_all(running)
+        await recover(running[survivor])
+        await running[survivor].start()
+        monkeypatch.setattr(peer_link.PeerLink, "_on_dialer_hello", slowly)
+        others = [member for member in running.members.values() if member.name != survivor]
+        for member in others:
+            await member.start()
+        await let_pass(1.5 * SILENCE_S)
+        assert not any(map(was_removed, others))
+        assert not any(map(is_active, others))
+        await until(lambda: all(map(was_removed, others)))
+
+
 async def test_the_roll_call_tries_every_known_address() -> None:
     async with cluster() as running:
         await lose_all(running)

@@ -13,6 +13,7 @@ from token_helpers import KEY, SECRET, _believing, administrator, asked, connect
 
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.store.operations import Changes
+from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import encode_frame
@@ -55,6 +56,18 @@ async def test_detach_can_end_the_session_and_keep_the_connection(server: Replic
     assert (await attach(client, FIRST, client.session))[0] == Code.SESSION_LOST
     assert (await attach(client, SECOND))[0] == Code.OK
     assert (await client.ask([1, 0, lock.Acquire([NAME], wait=False)]))[1] == Code.OK
+
+
+async def test_the_next_session_is_no_subscriber_of_the_topics_that_the_old_one_read(
+    server: ReplicaServer,
+) -> None:
+    client, observer = await RawClient.with_session(server), await administrator(server)
+    await client.ask([1, 0, topic.Publish(NAME, 10, 1000, 0, [VALUE])])
+    assert (await client.ask([2, 0, topic.Read(NAME, 0, 1, wait=False)]))[1] == Code.OK
+    assert len((await observer.ask([-1, "subscribers"]))[2]) == 1
+    assert await client.ask([-9, "detach", 0]) == DETACHED
+    assert (await attach(client, SECOND))[0] == Code.OK
+    assert (await observer.ask([-2, "subscribers"]))[2] == []
 
 
 async def test_neither_a_grant_nor_the_expiry_of_the_old_session_reaches_the_next(

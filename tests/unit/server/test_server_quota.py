@@ -16,6 +16,7 @@ from machine_harness import Harness, by_leader, entry
 from server_harness import NAME, RawClient, make_config, serving
 
 from raftcoord.machine import Machine
+from raftcoord.machine.sizes import DEADLINE_BYTES
 from raftcoord.objects.barrier import operations as barrier
 from raftcoord.objects.event import operations as event
 from raftcoord.objects.kinds import KINDS
@@ -293,6 +294,19 @@ def test_the_quota_is_close_to_the_memory_of_small_objects(kind: str) -> None:
     finally:
         tracemalloc.stop()
     assert (0.8 if "TTL" in kind else 2 / 3) < harness.machine.quota_used_bytes / memory_bytes < 1.2
+
+
+@pytest.mark.parametrize(
+    "write",
+    [variable.Set(NAME, b"v", ttl_ms=1000), queue.Put(NAME, [b"v"], delay_ms=1000)],
+    ids=["TTL", "delay"],
+)
+def test_a_deadline_counts_until_it_has_passed(write: Any) -> None:
+    harness = newest_version()
+    harness.open().send(write)
+    before_bytes = harness.machine.quota_used_bytes - harness.machine.store_bytes
+    harness.let_pass(1000)
+    assert harness.machine.quota_used_bytes - harness.machine.store_bytes == before_bytes - DEADLINE_BYTES
 
 
 def test_only_a_topic_that_was_published_to_has_an_overhead() -> None:
