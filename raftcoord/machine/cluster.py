@@ -19,6 +19,7 @@ from raftcoord.protocol.cluster import (
     NoteBackup,
     RaiseVersion,
     SetEpoch,
+    SetEpochRange,
 )
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.versions import Release
@@ -56,6 +57,7 @@ class ClusterOperations:
             BeginCluster: self._begin_cluster,
             NoteBackup: self._record_backup,
             SetEpoch: self._set_epoch,
+            SetEpochRange: self._set_epoch_range,
         }
 
     def __repr__(self) -> str:
@@ -95,8 +97,13 @@ class ClusterOperations:
 
     def _set_epoch(self, operation: SetEpoch) -> Result:
         context = self._context
-        before_ms = context.metadata.get("epoch_ms")
+        before_ms = context.metadata.pop("epoch_ms_max", context.metadata.get("epoch_ms"))
         if operation.after_outage and before_ms is not None and operation.epoch_ms > before_ms:
             context.metadata["outages_ms"] = context.outages_ms + operation.epoch_ms - before_ms
         context.metadata["epoch_ms"] = operation.epoch_ms
         return DONE
+
+    def _set_epoch_range(self, operation: SetEpochRange) -> Result:
+        result = self._set_epoch(operation)
+        self._context.metadata["epoch_ms_max"] = operation.epoch_ms_max
+        return result

@@ -176,6 +176,11 @@ class Machine:
         return self._context.metadata.get("epoch_ms", 0)
 
     @property
+    def epoch_ms_max(self) -> int:
+        """The recorded upper bound of the epoch; `epoch_ms` if no `SetEpochRange` has recorded one."""
+        return self._context.metadata.get("epoch_ms_max", self.epoch_ms)
+
+    @property
     def version(self) -> int:
         """The cluster version as of the last applied entry."""
         return self._context.metadata.get("version", 1)

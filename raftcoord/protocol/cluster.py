@@ -79,3 +79,14 @@ class SetEpoch(LeaderOperation[None], tag=31):
     since: ClassVar[int] = 4
     epoch_ms: Counter
     after_outage: bool
+
+
+class SetEpochRange(SetEpoch, tag=30):
+    """Like `SetEpoch`, for an epoch that is only known to lie between `epoch_ms` and `epoch_ms_max`.
+
+    The next outage counts from `epoch_ms_max`, so a clock that is corrected meanwhile shortens no delay.
+    """
+
+    label: ClassVar[str] = "cluster_set_epoch_range"
+    since: ClassVar[int] = 5
+    epoch_ms_max: Counter

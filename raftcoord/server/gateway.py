@@ -208,16 +208,16 @@ class Gateway:
             return epoch_ms + self.batcher.now_ms()
 
         return AgreedClock(
-            reports=self.reports, clock=clock, wall_clock_ms=lambda: wall_clock_ms(), logged_ms=logged_ms
+            engine=self._engine,
+            reports=self.reports,
+            clock=clock,
+            wall_clock_ms=lambda: wall_clock_ms(),
+            logged_ms=logged_ms,
         )
 
     def _make_timekeeper(self, clock: Clock) -> Timekeeper:
         return Timekeeper(
-            engine=self._engine,
-            machine=self._machine,
-            batcher=self.batcher,
-            clock=clock,
-            agreed_clock=self._agreed_clock,
+            machine=self._machine, batcher=self.batcher, clock=clock, agreed_clock=self._agreed_clock
         )
 
     def _make_scheduler(self, clock: Clock) -> Scheduler:

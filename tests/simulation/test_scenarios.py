@@ -34,6 +34,7 @@ from raftcoord.testing.world.disk import FAILPOINTS
 SEEDS = 400
 ONLY_DIRECTED = {
     "hush",
+    "set_clock",
     "break_call",
     "cancel_tasks",
     "lose_names",

@@ -149,6 +149,7 @@ ONE_FAULT: dict[str, Fault] = {
     "fill_disk": fault("fill_disk", left_bytes=0),
     "rot": fault("rot", "follower", what="journal"),
     "jump_clock": fault("jump_clock", "c1", last_ms=2000),
+    "set_clock": fault("set_clock", off_ms=-3_600_000),
     "transfer": fault("transfer"),
     "snapshot": fault("snapshot"),
     "cut_client": fault("cut_client", "c1"),

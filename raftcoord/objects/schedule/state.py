@@ -11,7 +11,8 @@ Invariants:
      every turn reads and writes the marker. Since then, the variable belongs to the user until such a client
      enqueues a run, and that client's transaction is checked against the schedule (`check_legacy_run`).
   5. Since cluster version 4, a run that has fired never fires again, even if the leader resets the schedule
-     because the clock was set back.
+     because the clock was set back. Since version 5, a run that is skipped without certainly having fired
+     counts as missed (`fired.py`).
 """
 
 from __future__ import annotations
@@ -34,6 +35,8 @@ from raftcoord.machine.wait_queue import Waiters, encode_waiters
 from raftcoord.objects.queue import items
 from raftcoord.objects.queue.operations import Put
 from raftcoord.objects.queue.queue import QUEUE_ITEMS_MAX, Queue
+from raftcoord.objects.schedule import fired
+from raftcoord.objects.schedule.fired import Range
 from raftcoord.objects.schedule.operations import (
     AHEAD_MS_MAX,
     ALL,
@@ -52,10 +55,14 @@ from raftcoord.objects.store.operations import Commit, Is
 from raftcoord.objects.variable.operations import Set
 from raftcoord.protocol import quota
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.versions import FIRED_RUNS_SINCE, LAZY_MARKER_SINCE, OWN_BACKLOG_SINCE
+from raftcoord.protocol.versions import (
+    EXACT_FIRED_RUNS_SINCE,
+    FIRED_RUNS_SINCE,
+    LAZY_MARKER_SINCE,
+    OWN_BACKLOG_SINCE,
+)
 
 QUEUED_MAX: Final = 10_000  # backlog limit for persistent schedules, whose queue may have no consumer
-_FIRED_RANGES: Final = 4  # per schedule; the gaps between them include the largest jumps of the clock
 CLOCK_KEY: Final = "clock"
 MISSED_KEY: Final = "missed"
 
@@ -69,7 +76,7 @@ class Schedule(Struct, eq=False):
         next_ms: the next run; 0 until the leader has computed it.
         missed: the number of runs for which no item was enqueued.
         waiters: the active `Run` calls.
-        fired: sorted ranges (first, last) that cover every run that has fired. Empty before version 4.
+        fired: the time ranges that cover every run that has fired. Empty before version 4.
         has_marker: whether the variable with this name is a marker, provided that it equals `last_ms`.
     """
 
@@ -81,7 +88,7 @@ class Schedule(Struct, eq=False):
     next_ms: int = 0
     missed: int = 0
     waiters: Waiters = field(default_factory=OrderedDict)
-    fired: list[tuple[int, int]] = []
+    fired: list[Range] = []
     has_marker: bool = True
     size_bytes: int = 0
 
@@ -103,14 +110,9 @@ class Schedule(Struct, eq=False):
         """Whether the schedule is persistent or a client is running it."""
         return self.owner is not None or bool(self.waiters)
 
-
-def _with_range(ranges: list[tuple[int, int]], first_ms: int, last_ms: int) -> list[tuple[int, int]]:
-    """Return the ranges with one more. If that makes too many, join the two that are closest."""
-    ranges = sorted([*ranges, (first_ms, last_ms)])
-    if len(ranges) > _FIRED_RANGES:
-        index = min(range(_FIRED_RANGES), key=lambda index: ranges[index + 1][0] - ranges[index][1])
-        ranges[index : index + 2] = [(ranges[index][0], max(ranges[index][1], ranges[index + 1][1]))]
-    return ranges
+    def fired_until_ms(self, time_ms: int) -> int | None:
+        """Return the end of the last range of fired runs that has begun at this time, if there is one."""
+        return max((each[1] for each in self.fired if each[0] <= time_ms), default=None)
 
 
 class Schedules(ObjectKind[Schedule]):
@@ -173,10 +175,10 @@ class Schedules(ObjectKind[Schedule]):
             schedule.last_ms = schedule.next_ms = 0
             self._set_fired(schedule, [])
 
-    def _set_fired(self, schedule: Schedule, fired: list[tuple[int, int]]) -> None:
-        if len(fired) != len(schedule.fired):
-            self.context.grow(schedule, size_of(fired) - size_of(schedule.fired))
-        schedule.fired = fired
+    def _set_fired(self, schedule: Schedule, ranges: list[Range]) -> None:
+        if list(map(len, ranges)) != list(map(len, schedule.fired)):
+            self.context.grow(schedule, size_of(ranges) - size_of(schedule.fired))
+        schedule.fired = ranges
 
     def _notify_leader(self, schedule: Schedule) -> None:
         """Have the leader's scheduler recompute this schedule's next run."""
@@ -251,17 +253,18 @@ class Schedules(ObjectKind[Schedule]):
         variables = self.context.kinds["variables"]
         marker_ms = variables.schedule_marker_ms(schedule.name) if schedule.has_marker else 0
         done_ms = marker_ms if not self._has_lazy_markers and marker_ms <= now_ms + AHEAD_MS_MAX else 0
-        times_ms = [
-            due_ms
-            for due_ms in turn.due_ms
-            if due_ms > done_ms and not any(first <= due_ms <= last for first, last in schedule.fired)
-        ]
+        covered = [(due_ms, fired.covering(schedule.fired, due_ms)) for due_ms in turn.due_ms]
+        times_ms = [due_ms for due_ms, known in covered if due_ms > done_ms and known is None]
         code, missed = self._put(schedule, times_ms) if times_ms else (OK, 0)
         if code:
             return code
         self.context.touch(schedule)
-        if times_ms and self.context.version >= FIRED_RUNS_SINCE:
-            self._set_fired(schedule, _with_range(schedule.fired, times_ms[0], times_ms[-1]))
+        if self.context.version >= EXACT_FIRED_RUNS_SINCE:
+            follows_ms = 0 if missed or turn.missed else schedule.last_ms
+            self._record_runs(schedule, times_ms[missed:], follows_ms=follows_ms)
+            missed += sum(known is not None and not fired.is_exact(known) for _, known in covered)
+        elif times_ms and self.context.version >= FIRED_RUNS_SINCE:
+            self._set_fired(schedule, fired.with_runs_in_version_4(schedule.fired, times_ms[0], times_ms[-1]))
         if self._has_lazy_markers:
             schedule.has_marker = 0 < marker_ms == schedule.last_ms
         schedule.last_ms, schedule.next_ms = max(turn.last_ms, done_ms), turn.next_ms
@@ -273,8 +276,13 @@ class Schedules(ObjectKind[Schedule]):
         self._notify_leader(schedule)
         return OK
 
+    def _record_runs(self, schedule: Schedule, times_ms: list[int], *, follows_ms: int) -> None:
+        if times_ms:
+            ranges = fired.with_runs(schedule.fired, times_ms[0], times_ms[-1], follows_ms=follows_ms)
+            self._set_fired(schedule, ranges)
+
     def _put(self, schedule: Schedule, times_ms: list[int]) -> tuple[int, int]:
-        """Enqueue the runs. Return the result code and how many were skipped because an item is waiting."""
+        """Enqueue the runs. Return the result code, and how many of the oldest runs were skipped."""
         definition, queues = schedule.definition, self.context.kinds["queues"]
         is_single = schedule.owner is not None and definition.missed != ALL
         # The leader may have planned several runs under an earlier definition with `missed="all"`.
@@ -359,6 +367,9 @@ class Schedules(ObjectKind[Schedule]):
         """Advance a schedule to the marker that a client has just stored."""
         if marker_ms := self.context.kinds["variables"].schedule_marker_ms(schedule.name):
             self.context.touch(schedule)
+            if self.context.version >= EXACT_FIRED_RUNS_SINCE and marker_ms > schedule.last_ms:
+                first_ms = schedule.last_ms + 1 if schedule.last_ms else marker_ms
+                self._record_runs(schedule, [first_ms, marker_ms], follows_ms=schedule.last_ms)
             schedule.last_ms, schedule.has_marker = marker_ms, True
             self._notify_leader(schedule)
 
@@ -396,8 +407,8 @@ class Schedules(ObjectKind[Schedule]):
             missed,
         )
         if later:
-            fired, schedule.has_marker = later
-            schedule.fired = [(first_ms, last_ms) for first_ms, last_ms in fired]
+            ranges, schedule.has_marker = later
+            schedule.fired = [tuple(each) for each in ranges]
         self.table[name] = schedule
         self.restore_waiters(schedule.waiters, name, waiters)
         return schedule

@@ -4,11 +4,14 @@ Every replica reports its wall clock periodically. The leader extrapolates each 
 clock, and compares the clocks directly. Cluster time plays no part, because it stops without a leader.
 
 Invariants:
-  1. The agreed time is the leader's wall clock, unless that is `SKEW_LIMIT_MS` or more from the median of the
-     replicas' clocks. Then it is the median, so a minority of wrong clocks has no effect.
-  2. The time recorded in the log only breaks a tie between an even number of clocks. It is a lower bound, so
-     a tie can make the agreed time late, but not early.
-  3. A report is older than its arrival, which can also only make the agreed time late.
+  1. While a minority of the voters' clocks is wrong, every quorum includes a right clock. So the true time
+     lies between the latest time that a quorum has reached and the earliest time that a quorum has not
+     passed. These are the *bounds*. If an odd number of voters have all reported, both are the median.
+  2. The time recorded in the log only chooses a time within the bounds. It is a lower bound itself, so a tie
+     can make the agreed time late, but not early.
+  3. The agreed time is the leader's wall clock, unless that is `SKEW_LIMIT_MS` or more from the chosen time.
+  4. A report is older than its arrival, so a peer's clock can seem slower than it is, but not faster. A new
+     leader gets a new report, which is only as old as the network latency.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ import logging
 from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
+from raftcoord.raft.interface import Engine
 from raftcoord.runtime import Clock
 from raftcoord.server.health.reports import Reports
 
@@ -47,17 +51,21 @@ class AgreedClock:
     def __init__(
         self,
         *,
+        engine: Engine,
         reports: Reports,
         clock: Clock,
         wall_clock_ms: Callable[[], int],
         logged_ms: Callable[[], int],
     ) -> None:
+        self._engine = engine
         self._reports = reports
         self._clock = clock
         self._wall_clock_ms = wall_clock_ms
         self._logged_ms = logged_ms
         self._samples: dict[str, _Sample] = {}  # by member id
+        self._voters: Collection[str] = ()  # cached, because the engine's status is costly to build
         self._next_report_at = 0.0
+        self._reported_term = 0
         self._is_skewed = False
 
     def __repr__(self) -> str:
@@ -65,10 +73,11 @@ class AgreedClock:
 
     def poll(self) -> None:
         """Sample the peers' reports, and renew this replica's report when it is due."""
-        now = self._clock.now()
-        if now >= self._next_report_at:
-            self._next_report_at = now + REPORT_EVERY_S
+        now, term = self._clock.now(), self._engine.leader_term
+        if now >= self._next_report_at or term != self._reported_term:
+            self._next_report_at, self._reported_term = now + REPORT_EVERY_S, term
             self._reports.update(wall_ms=self._wall_clock_ms())
+            self._refresh_voters()
         reports = self._reports.of_peers()
         for member_id, report in reports.items():
             known = self._samples.get(member_id)
@@ -81,38 +90,55 @@ class AgreedClock:
 
     def now_ms(self) -> int:
         """Return the agreed time in Unix milliseconds."""
-        own_ms = self._wall_clock_ms()
-        median_ms = self._median_ms([own_ms, *self._peer_times_ms().values()])
-        is_skewed = abs(own_ms - median_ms) >= SKEW_LIMIT_MS
+        times_ms, quorum = self._voter_times_ms()
+        own_ms, chosen_ms = times_ms[0], self._choose_ms(times_ms, quorum)
+        is_skewed = abs(own_ms - chosen_ms) >= SKEW_LIMIT_MS
         if is_skewed and not self._is_skewed:
             logger.warning(
                 "clock_differs off_ms=%d: schedules and delays follow the other replicas' clocks",
-                own_ms - median_ms,
+                own_ms - chosen_ms,
             )
         self._is_skewed = is_skewed
-        return median_ms if is_skewed else own_ms
+        return chosen_ms if is_skewed else own_ms
 
-    def is_confirmed(self, voters: Collection[str]) -> bool:
+    def bounds_ms(self) -> tuple[int, int] | None:
+        """Return the earliest and latest possible time (invariant 1); None until a quorum has reported."""
+        times_ms, quorum = self._voter_times_ms()
+        return _bounds_ms(times_ms, quorum) if len(times_ms) >= quorum else None
+
+    def is_confirmed(self) -> bool:
         """Whether a quorum of clocks agrees, so that further reports cannot change the agreed time."""
-        own_ms, peers_ms = self._wall_clock_ms(), self._peer_times_ms()
-        times_ms = [own_ms, *(time_ms for member_id, time_ms in peers_ms.items() if member_id in voters)]
-        median_ms = self._median_ms(times_ms)
-        agreeing = sum(abs(time_ms - median_ms) < SKEW_LIMIT_MS for time_ms in times_ms)
+        self._refresh_voters()
+        times_ms, quorum = self._voter_times_ms()
+        chosen_ms = self._choose_ms(times_ms, quorum)
+        agreeing = sum(abs(time_ms - chosen_ms) < SKEW_LIMIT_MS for time_ms in times_ms)
         # Releases before 0.4.0 report no clock, so there is nothing to wait for.
         abstaining = sum(
-            member_id in voters and not report.wall_ms
+            member_id in self._voters and not report.wall_ms
             for member_id, report in self._reports.of_peers().items()
         )
-        return 2 * (agreeing + abstaining) > len(voters)
+        return agreeing + abstaining >= quorum
 
-    def _peer_times_ms(self) -> dict[str, int]:
+    def _refresh_voters(self) -> None:
+        self._voters = self._engine.status().members(voters=True)
+
+    def _voter_times_ms(self) -> tuple[list[int], int]:
+        """Return this replica's clock followed by the other voters' known clocks, and the quorum size."""
         now = self._clock.now()
-        return {
-            member_id: wall_ms + round((now - seen_at) * 1000)
+        times_ms = [self._wall_clock_ms()]
+        times_ms += [
+            wall_ms + round((now - seen_at) * 1000)
             for member_id, (wall_ms, seen_at) in self._samples.items()
-            if now - seen_at <= SAMPLE_TTL_S
-        }
+            if member_id in self._voters and now - seen_at <= SAMPLE_TTL_S
+        ]
+        return times_ms, max(len(self._voters), len(times_ms)) // 2 + 1  # a leaving leader is no voter
 
-    def _median_ms(self, times_ms: list[int]) -> int:
-        ordered = sorted(times_ms if len(times_ms) % 2 else [*times_ms, self._logged_ms()])  # invariant 2
-        return ordered[len(ordered) // 2]
+    def _choose_ms(self, times_ms: list[int], quorum: int) -> int:
+        # With fewer clocks than a quorum, as among older releases, all that is left is to use those clocks.
+        earliest_ms, latest_ms = _bounds_ms(times_ms, min(quorum, len(times_ms)))
+        return min(max(self._logged_ms(), earliest_ms), latest_ms)  # invariant 2
+
+
+def _bounds_ms(times_ms: list[int], quorum: int) -> tuple[int, int]:
+    ordered = sorted(times_ms)
+    return ordered[-quorum], ordered[quorum - 1]

@@ -8,7 +8,7 @@ Invariants:
   2. At most one operation is in flight, and each step is short, because it blocks the event loop.
   3. All times come from the agreed wall clock (`agreed_clock.py`).
   4. A schedule that is ahead of the wall clock is reset, so a clock that was briefly wrong does not stall it.
-     The state machine then skips the runs that have already fired.
+     The state machine then skips the runs that have already fired, and the other runs fire.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.permissions import path_of
 from raftcoord.protocol.requests import Command
 from raftcoord.runtime import Clock
+from raftcoord.server.health.agreed_clock import SKEW_LIMIT_MS
 from raftcoord.server.proposals.batcher import Batcher
 
 logger = logging.getLogger(__name__)
@@ -160,7 +161,7 @@ class Scheduler:
         """How far schedules are behind; None if this replica is not the leader."""
         if self._term_marker is None:
             return None
-        now_ms = round((self._offset_s + self._clock.now()) * 1000)
+        now_ms = self._estimate_ms()
         since_ms = min(filter(None, (self._late.next_ms(), self._upcoming.next_ms())), default=now_ms)
         return Lateness(len(self._late), max(0, now_ms - since_ms) / 1000)
 
@@ -177,10 +178,15 @@ class Scheduler:
         """On the leader, plan the changed schedules again."""
         if self._term_marker is None:
             return
+        ahead_ms = self._estimate_ms() + SKEW_LIMIT_MS
         for name in planned:
             schedule = self._machine.schedules.table.get(name)
             if schedule is None or not schedule.is_active:
                 self._discard(name)
+            elif (
+                ahead_ms < schedule.last_ms < schedule.next_ms
+            ):  # the clock was set back while it was inactive
+                self._unplanned.append(name)
             elif schedule.next_ms:
                 self._upcoming.set(name, schedule.next_ms)
             else:
@@ -205,6 +211,10 @@ class Scheduler:
 
     # --- timer
 
+    def _estimate_ms(self) -> int:
+        """Return the wall-clock time, extrapolated from the last timer."""
+        return round((self._offset_s + self._clock.now()) * 1000)
+
     def _stop_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
@@ -222,7 +232,7 @@ class Scheduler:
         self._timer = None
         now_ms, started_at = self._wall_clock_ms(), self._clock.now()
         before_s, self._offset_s = self._offset_s, now_ms / 1000 - started_at
-        if self._offset_s < before_s - AHEAD_MS_MAX / 1000:
+        if self._offset_s < before_s - SKEW_LIMIT_MS / 1000:
             logger.warning("clock_set_back by_s=%d: some schedules may be reset", before_s - self._offset_s)
             self._unplanned = deque(self._machine.schedules.table)
         runs: list[Turn] = []
@@ -286,8 +296,8 @@ class Scheduler:
         try:
             times = cron.parse_schedule(schedule.definition.times)
             last_ms, next_ms = schedule.last_ms, schedule.next_ms
-            if not last_ms or last_ms > now_ms + AHEAD_MS_MAX:  # new, or a clock was ahead (invariant 4)
-                return _make_run(schedule, [], now_ms, times.next_ms(now_ms))
+            if (start_ms := _restart_ms(schedule, times, now_ms)) is not None:
+                return _make_run(schedule, [], start_ms, times.next_ms(start_ms))
             due_ms = times.next_ms(last_ms)
             if due_ms > now_ms:
                 return due_ms if due_ms == next_ms else _make_run(schedule, [], last_ms, due_ms)
@@ -320,6 +330,25 @@ class Scheduler:
         if obstacle:
             return now_ms + _retry_delay_ms(obstacle)
         return _make_run(schedule, due, due[-1], next_ms, skipped)
+
+
+def _restart_ms(schedule: Any, times: Any, now_ms: int) -> int | None:
+    """Return where to start a schedule that is new or ahead of the clock (invariant 4); otherwise None."""
+    if not schedule.last_ms:
+        return now_ms
+    ahead_ms = schedule.last_ms - now_ms
+    if ahead_ms <= SKEW_LIMIT_MS:
+        return None
+    # Clients of release 0.2.0 follow the marker by their own clocks, and would enqueue its runs again.
+    fired_ms = None if schedule.has_marker else schedule.fired_until_ms(now_ms)
+    if fired_ms is None or fired_ms >= schedule.last_ms:  # no run is known to have been skipped
+        return now_ms if ahead_ms > AHEAD_MS_MAX else None
+    skipped_ms: int = times.next_ms(fired_ms)
+    if skipped_ms > now_ms:
+        return now_ms
+    # Runs became due while the clock was ahead. The jump counted them as missed, so offer only the last one.
+    newest_ms: int = times.newest_ms(skipped_ms, now_ms)[0]
+    return newest_ms - 1
 
 
 def _retry_delay_ms(error_code: int) -> int:

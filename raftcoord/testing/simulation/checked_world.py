@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
+from statistics import median_low
 from typing import Any, Final
 
 from raftcoord.machine import Machine
@@ -85,7 +86,7 @@ class CheckedWorld(World[CheckedHost]):
         )
         self.state_checks = StateChecks(self.oracle)
         self.coverage_marks = CoverageMarks()
-        self._punctuality = PunctualityChecker.for_settings(self.oracle.model, settings)
+        self._punctuality = PunctualityChecker.for_settings(self.oracle.model, settings, self._true_time_s)
         self._expired: set[int | None] = set()  # expired sessions, which no client may consider alive
         self._watched: dict[str, WatchedMachine] = {}
         self._replay_ends: dict[str, int] = {}  # the first commit index each replica learned after starting
@@ -254,7 +255,11 @@ class CheckedWorld(World[CheckedHost]):
         if self.scenario.settings.fair_clocks:
             self.scheduler.check(self._check_time, name, machine.now_ms)
         if self._punctuality is not None:
-            self.scheduler.check(self._punctuality.on_applied, machine, self.scheduler.now)
+            self.scheduler.check(self._punctuality.on_applied, machine)
+
+    def _true_time_s(self) -> float:
+        """Return the time of the world, shifted as far as most replicas' wall clocks have been set."""
+        return self.scheduler.now + median_low(host.clock.wall_offset_s for host in self.replicas.values())
 
     def _check_time(self, name: str, now_ms: int) -> None:
         since_start_ms = self.scheduler.now * 1000 * max(self.scenario.settings.replica_rates, default=1.0)
@@ -311,7 +316,7 @@ class CheckedWorld(World[CheckedHost]):
         self._liveness_checker.poll(self.scheduler.now)
         is_healed = self.scheduler.now >= self.scenario.heal_ms / 1000 + ELECTION_BOUND_S
         if self._punctuality is not None and is_healed and not self._clients_are_done():
-            self._punctuality.check_not_late(self.scheduler.now)
+            self._punctuality.check_not_late()
         self.scheduler.after(POLL_INTERVAL_S, self._poll_liveness)
 
     # Running the scenario.

@@ -36,13 +36,14 @@ _Ts = TypeVarTuple("_Ts")
 class SimClock:
     """A host's monotonic clock, which may drift relative to world time and jump forward."""
 
-    __slots__ = ("_local", "_rate", "_scheduler", "_since", "elapsed_s", "jumps", "start_s")
+    __slots__ = ("_local", "_rate", "_scheduler", "_since", "elapsed_s", "jumps", "start_s", "wall_offset_s")
 
     def __init__(self, scheduler: Scheduler, *, start_s: float, rate: float) -> None:
         self._scheduler, self.start_s = scheduler, start_s
         self._local, self._since, self._rate = start_s, scheduler.now, rate
         self.elapsed_s = 0.0  # world time spent in the current iteration
         self.jumps = 0  # the number of clock jumps and process pauses
+        self.wall_offset_s = 0.0  # how far the host's wall clock has been set ahead
 
     def __repr__(self) -> str:
         return f"<SimClock now={self.now():.6f} rate={self._rate}>"
@@ -257,7 +258,8 @@ class ProcessLoop:
 
     def time_of_day(self) -> float:
         """Return the host's wall clock in seconds since the world began, subject to drift and jumps."""
-        return self._process.clock.now() - self._process.clock.start_s
+        clock = self._process.clock
+        return clock.now() - clock.start_s + clock.wall_offset_s
 
     def call_soon(
         self,

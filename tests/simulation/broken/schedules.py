@@ -9,12 +9,13 @@ from typing import Any
 import msgspec
 
 from broken.registry import patched, variant
-from raftcoord.objects.schedule import compat_handle
-from raftcoord.objects.schedule.operations import Turn
+from raftcoord.objects.schedule import compat_handle, fired
+from raftcoord.objects.schedule.operations import AHEAD_MS_MAX, Turn
 from raftcoord.objects.schedule.state import Schedules
 from raftcoord.objects.store.operations import Commit
 from raftcoord.objects.variable.state import Variables
 from raftcoord.server.health.agreed_clock import AgreedClock
+from raftcoord.server.leader import scheduler as scheduler_module
 from raftcoord.server.leader.scheduler import Scheduler
 from raftcoord.server.leader.timekeeper import Timekeeper
 
@@ -113,4 +114,47 @@ def outage_recorded_after_first_commands() -> Iterator[None]:
         asyncio.get_running_loop().call_later(2, lambda: record(keeper, after_outage=True))
 
     with patched(Timekeeper, promote=broken):
+        yield
+
+
+@variant
+def tie_recorded_as_certain() -> Iterator[None]:
+    """The epoch that breaks a tie is recorded as exact, so correcting a slow clock counts as an outage."""
+    measure = Timekeeper._measure
+
+    def broken(keeper: Any, after_outage: bool) -> Any:
+        measured = measure(keeper, after_outage)
+        return measured and (measured[0], measured[0])
+
+    with patched(Timekeeper, _measure=broken):
+        yield
+
+
+@variant
+def outage_measured_on_the_leaders_clock() -> Iterator[None]:
+    """A leader measures an outage on its own clock if that is slightly off, so skew shortens delays."""
+    bounds_ms = AgreedClock.bounds_ms
+
+    def broken(clock: Any) -> Any:
+        return (clock.now_ms(),) * 2 if clock.is_confirmed() else bounds_ms(clock)
+
+    with patched(AgreedClock, bounds_ms=broken):
+        yield
+
+
+@variant
+def only_the_largest_gaps_are_kept() -> Iterator[None]:
+    """A schedule remembers its three largest gaps, so the runs that a smaller jump skipped never fire."""
+
+    def broken(ranges: Any, first_ms: int, last_ms: int, follows_ms: int) -> Any:
+        return fired.with_runs_in_version_4(ranges, first_ms, last_ms)
+
+    with patched(fired, with_runs=broken):
+        yield
+
+
+@variant
+def small_jumps_are_not_undone() -> Iterator[None]:
+    """A schedule that is less than a minute ahead waits for the clock, and drops the runs in between."""
+    with patched(scheduler_module, SKEW_LIMIT_MS=AHEAD_MS_MAX):
         yield

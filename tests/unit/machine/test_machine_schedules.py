@@ -4,13 +4,14 @@ holds.
 
 from __future__ import annotations
 
+import random
 from typing import Any
 
 import pytest
 from machine_harness import Client, Harness, by_leader
 
 from raftcoord.objects.queue.operations import Claim, Close, Configure, Get, Items, Nack, Options, Put, Size
-from raftcoord.objects.schedule import state
+from raftcoord.objects.schedule import fired, state
 from raftcoord.objects.schedule.operations import (
     ALL,
     LAST,
@@ -42,11 +43,11 @@ class Cluster(Harness):
         super().__init__()
         self.apply(by_leader(RaiseVersion(version, "")))
 
-    def take(self, *times_ms: int, seen_ms: int, last_ms: int = 0, now_ms: int = 0) -> Code:
+    def take(self, *times_ms: int, seen_ms: int, last_ms: int = 0, now_ms: int = 0, missed: int = 0) -> Code:
         """Log a `Turn` with one item per scheduled time."""
         last_ms = last_ms or times_ms[-1]
         times = self.machine.schedules.table[NAME].definition.times
-        turn = Turn(NAME, times, seen_ms, list(times_ms), last_ms, last_ms + 1000)
+        turn = Turn(NAME, times, seen_ms, list(times_ms), last_ms, last_ms + 1000, missed)
         applied = self.apply(by_leader(TakeTurns([turn], now_ms or last_ms, 0)))
         code, payload = applied.results[0]
         assert code == Code.OK
@@ -66,13 +67,14 @@ def definition(missed: int = ALL, times: str = "every 1000", **more: Any) -> Def
     return Definition(JOBS, times, missed, NAME, b"\xa1k", **more)
 
 
-@pytest.fixture(params=[3, 4])
+@pytest.fixture(params=[3, 4, 5])
 def cluster(request: pytest.FixtureRequest) -> Cluster:
     return Cluster(request.param)
 
 
 version_3 = pytest.mark.parametrize("cluster", [3], indirect=True)
-version_4 = pytest.mark.parametrize("cluster", [4], indirect=True)
+since_version_4 = pytest.mark.parametrize("cluster", [4, 5], indirect=True)
+version_5 = pytest.mark.parametrize("cluster", [5], indirect=True)
 
 
 @pytest.fixture
@@ -250,7 +252,7 @@ def test_only_its_own_items_count_towards_the_backlog_since_version_4(
         assert cluster.take(BEGIN + 2000, seen_ms=BEGIN + 1000) == Code.FULL
 
 
-@version_4
+@since_version_4
 def test_blocked_producers_let_one_item_pass(cluster: Cluster, client: Client) -> None:
     client.send(Put(JOBS, [b"\x01"], Options(maxsize=1)))
     assert cluster.open().send(Put(JOBS, [b"\x02"]))[0] == Code.WAITING
@@ -262,12 +264,12 @@ def test_blocked_producers_let_one_item_pass(cluster: Cluster, client: Client) -
     assert values == [b"\x01", item_of(definition(), BEGIN), b"\x02"]
 
 
-@version_4
+@since_version_4
 def test_fired_runs_survive_a_snapshot_in_bounded_space(cluster: Cluster, client: Client) -> None:
     client.send(Keep(NAME, definition()))
     times_ms = [BEGIN + 1000 * number for number in (*range(20), 5000)]
     for seen_ms, due_ms in zip([0, *times_ms], times_ms, strict=False):
-        cluster.take(due_ms, seen_ms=seen_ms)
+        cluster.take(due_ms, seen_ms=seen_ms, missed=max(0, due_ms - seen_ms - 1000) // 1000 * bool(seen_ms))
     counted = cluster.machine.store_bytes
     cluster.restore()
     assert cluster.machine.store_bytes == counted
@@ -278,7 +280,7 @@ def test_fired_runs_survive_a_snapshot_in_bounded_space(cluster: Cluster, client
     assert cluster.taken(client) == [20_000]
 
 
-@version_4
+@since_version_4
 @pytest.mark.parametrize("operation", [Keep, Run])
 def test_the_variable_of_the_same_name_belongs_to_the_user(
     cluster: Cluster, client: Client, operation: Any
@@ -306,7 +308,7 @@ def run_as_release_0_2(client: Client) -> Code:
     return Code(client.send(Commit([Is(NAME, revision)], changes))[0])
 
 
-@version_4
+@since_version_4
 @pytest.mark.parametrize("start_ms", [BEGIN - 1000, BEGIN + 5000])
 def test_a_client_of_release_0_2_joins_a_schedule_without_gap_or_duplicate(
     cluster: Cluster, client: Client, start_ms: int
@@ -335,3 +337,97 @@ def test_a_marker_from_version_3_is_kept_until_the_user_writes_the_variable(
     client.send(Set(NAME, pack_value(BEGIN + 1)))
     cluster.take(BEGIN + 2000, seen_ms=BEGIN + 1000)
     assert client.send(Read(NAME, wait=False))[1][0] == pack_value(BEGIN + 1)
+
+
+def jump_to(cluster: Cluster, second: int) -> None:
+    """Log what a leader logs for `missed="last"` when its clock shows this second after `BEGIN`."""
+    seen_ms, due_ms = cluster.machine.schedules.table[NAME].last_ms, BEGIN + 1000 * second
+    if not 0 < seen_ms < due_ms:
+        cluster.take(seen_ms=seen_ms, last_ms=due_ms - 1000)
+        seen_ms = due_ms - 1000
+    cluster.take(due_ms, seen_ms=seen_ms, missed=(due_ms - seen_ms) // 1000 - 1)
+
+
+@since_version_4
+def test_new_times_start_with_no_fired_runs(cluster: Cluster, client: Client) -> None:
+    client.send(Keep(NAME, definition(times="every 2000")))
+    cluster.take(BEGIN, BEGIN + 2000, seen_ms=0)
+    cluster.taken(client)
+    client.send(Keep(NAME, definition()))
+    jump_to(cluster, 1)  # the clock was set back meanwhile
+    assert cluster.taken(client) == [1000]
+
+
+@pytest.mark.parametrize(("cluster", "expected"), [(4, []), (5, [1])], indirect=["cluster"])
+@pytest.mark.parametrize(
+    ("before", "ahead"),
+    [
+        (range(-100 * 3600, 0, 3600), [600]),
+        ((), range(86_400, 86_700, 3)),
+        (range(10**7, 10**8, 10**7), [600]),
+    ],
+    ids=["after many outages", "with many small gaps while ahead", "after many jumps far ahead"],
+)
+def test_the_runs_that_a_jump_skipped_fire_since_version_5(
+    cluster: Cluster, client: Client, expected: list[int], before: range, ahead: list[int]
+) -> None:
+    client.send(Keep(NAME, definition()))
+    for second in (*before, 0, *ahead):
+        jump_to(cluster, second)
+    cluster.taken(client)
+    cluster.restore()
+    jump_to(cluster, 1)
+    is_largest_gap = not before  # which version 4 keeps too
+    assert cluster.taken(client) == [1000 * second for second in ([1] if is_largest_gap else expected)]
+
+
+@version_5
+def test_a_run_that_was_skipped_for_a_waiting_item_has_not_fired(cluster: Cluster, client: Client) -> None:
+    client.send(Keep(NAME, definition(LAST)))
+    for second in (0, 1):
+        jump_to(cluster, second)
+    assert cluster.taken(client) == [0]
+    jump_to(cluster, 2)
+    assert cluster.taken(client) == [2000]
+    jump_to(cluster, 1)
+    assert cluster.taken(client) == [1000]
+
+
+@version_5
+def test_a_run_of_release_0_2_does_not_fire_again(cluster: Cluster, client: Client) -> None:
+    client.send(Keep(NAME, definition()))
+    jump_to(cluster, 0)
+    client.send(Set(NAME, pack_value(BEGIN)))
+    assert [run_as_release_0_2(client) for _ in range(2)] == [Code.OK, Code.OK]
+    for second in (3, 0, 1, 2, 3, 4):
+        jump_to(cluster, second)
+    assert cluster.taken(client) == [0, 1000, 2000, 3000, 4000]
+    assert cluster.machine.schedules.missed == 0
+
+
+@since_version_4
+@pytest.mark.parametrize("seed", range(5))
+def test_a_run_fires_once_or_counts_as_missed_wherever_the_clock_goes(
+    cluster: Cluster, client: Client, seed: int
+) -> None:
+    rng, second, enqueued, dropped = random.Random(seed), 0, set[int](), 0
+    client.send(Keep(NAME, definition()))
+    for step in range(400):
+        if step == 100:
+            cluster.apply(by_leader(RaiseVersion(5, "")))
+        schedule = cluster.machine.schedules.table[NAME]
+        jump = rng.choice((1, 1, 1, 2, 9, 40, -7, -30))
+        second, missed = second + jump, schedule.missed + max(0, jump - 1)
+        jump_to(cluster, second)
+        items = [cluster.taken(client)[0]] if cluster.waiting else []
+        assert enqueued.isdisjoint(items)
+        enqueued.update(items)
+        if step >= 100 and 1000 * second not in enqueued:
+            dropped += 1
+            assert schedule.missed == missed + 1
+        assert len(schedule.fired) <= fired.RANGES_MAX
+        if step % 20 == 0:
+            counted = cluster.machine.store_bytes
+            cluster.restore()
+            assert cluster.machine.store_bytes == counted
+    assert dropped, "the record never reached its bound"

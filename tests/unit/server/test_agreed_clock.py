@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import random
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from machine_harness import entry
 
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
@@ -22,30 +24,37 @@ from raftcoord.server.leader.timekeeper import CONFIRM_TIMEOUT_S, Timekeeper
 BEGIN_MS, HOUR_MS = 1_790_000_000_000, 3_600_000
 NAME = b"\xa1q"
 VOTERS = ("r1", "r2", "r3")
+FIVE_VOTERS = (*VOTERS, "r4", "r5")
 
 
 class Leader:
     """Replica r1, with stand-ins for its clocks, its reports and a batcher that applies at once."""
 
     is_leading = True
+    leader_term = 1
 
-    def __init__(self, version: int = 4) -> None:
+    def __init__(self, version: int = 5, voters: tuple[str, ...] = VOTERS) -> None:
+        self.voters = voters
+        self.reported_ms = 0
         self.elapsed_ms = self.cluster_ms = self.off_ms = self.sequence = 0
         self.peers: dict[str, Report] = {}
         self.machine = Machine(KINDS)
         stand_in: Any = self
         self.agreed = AgreedClock(
+            engine=stand_in,
             reports=stand_in,
             clock=self,
             wall_clock_ms=lambda: self.true_ms + self.off_ms,
             logged_ms=lambda: self.machine.epoch_ms + self.cluster_ms,
         )
         self.timekeeper = Timekeeper(
-            engine=stand_in, machine=self.machine, batcher=stand_in, clock=self, agreed_clock=self.agreed
+            machine=self.machine, batcher=stand_in, clock=self, agreed_clock=self.agreed
         )
         self.apply(Command(0, 0, 0, RaiseVersion(version, "")))
         self.session = self.apply(Command(0, 0, 0, OpenSession(b"n" * 16, 10_000, "c")))[1]
+        self.hear(*[0] * (len(voters) - 1))
         self.timekeeper.promote()
+        self.forget_clocks()
 
     @property
     def true_ms(self) -> int:
@@ -58,10 +67,10 @@ class Leader:
         return self.cluster_ms
 
     def status(self) -> Any:
-        return SimpleNamespace(members=lambda voters: VOTERS)
+        return SimpleNamespace(members=lambda voters: self.voters)
 
-    def update(self, **fields: Any) -> None:
-        """Discard this replica's report."""
+    def update(self, wall_ms: int) -> None:
+        self.reported_ms = wall_ms
 
     def of_peers(self) -> dict[str, Report]:
         return self.peers
@@ -71,7 +80,7 @@ class Leader:
         return False  # nothing remains in flight
 
     def apply(self, command: Command[Any]) -> Any:
-        return self.machine.apply(self.cluster_ms, [command]).results[0]
+        return self.machine.apply_entry(entry(self.cluster_ms, command)).results[0]
 
     def send(self, operation: Any) -> Any:
         self.sequence += 1
@@ -84,14 +93,22 @@ class Leader:
         }
         self.agreed.poll()
 
-    def outage(self, length_ms: int) -> None:
+    def forget_clocks(self) -> None:
+        """Lose the peers' reports, as another leader would not have them."""
+        self.peers = {}
+        self.agreed._samples.clear()
+
+    def outage(self, length_ms: int, peers_ms: tuple[int, ...] = (0, 0)) -> None:
+        """Start a new term after this long, with reports from peers whose clocks are off by `peers_ms`."""
         self.timekeeper.demote()
         self.elapsed_ms += length_ms
+        self.forget_clocks()
+        self.hear(*peers_ms)
         self.timekeeper.promote()
 
     def due_in_ms(self) -> list[int | None]:
         self.machine.apply(self.cluster_ms, [])
-        result: Any = self.machine.query(Items(NAME, 10))
+        result: Any = self.machine.query(Items(NAME, 100))
         return [item.due_in_ms for item in result[1][1]]
 
 
@@ -103,7 +120,6 @@ class Leader:
         (HOUR_MS, (0, 0), 0),
         (-HOUR_MS, (0, 0), 0),
         (0, (0, HOUR_MS), 0),
-        (HOUR_MS, (HOUR_MS, 0, 0, 0), 0),
         (HOUR_MS, (0,), 0),
         (0, (-HOUR_MS,), 0),
         (HOUR_MS, (HOUR_MS,), HOUR_MS),
@@ -136,7 +152,7 @@ def test_reports_from_an_earlier_term_never_look_new() -> None:
     for _ in range(2):
         leader.agreed.poll()
     assert leader.agreed.now_ms() == leader.true_ms
-    assert not leader.agreed.is_confirmed(VOTERS)
+    assert not leader.agreed.is_confirmed()
 
 
 def test_a_term_waits_briefly_for_a_quorum_of_clocks() -> None:
@@ -146,8 +162,49 @@ def test_a_term_waits_briefly_for_a_quorum_of_clocks() -> None:
     leader.elapsed_ms += round(1000 * CONFIRM_TIMEOUT_S)
     assert leader.timekeeper.prepare()
     leader.timekeeper.demote()
+    assert not leader.timekeeper.prepare(), "each term waits again"
     leader.hear(HOUR_MS, 0)
     assert leader.timekeeper.prepare()
+    leader.timekeeper.promote()
+    assert leader.timekeeper.is_at_rest
+
+
+def test_a_replica_that_loses_leadership_while_it_waits_stops_waiting() -> None:
+    leader = Leader()
+    assert not leader.timekeeper.prepare()
+    assert leader.timekeeper.is_waiting
+    leader.timekeeper.demote()
+    assert not leader.timekeeper.is_waiting, "the gateway would start the leader's services on a follower"
+
+
+@pytest.mark.parametrize("peers_ms", [(HOUR_MS, 0, 0, 0), (HOUR_MS, 0)])
+def test_two_fast_clocks_of_five_have_no_effect_even_among_three(peers_ms: tuple[int, ...]) -> None:
+    leader = Leader(voters=FIVE_VOTERS)
+    leader.off_ms = HOUR_MS
+    leader.hear(*peers_ms)
+    assert leader.agreed.now_ms() == leader.true_ms
+
+
+def test_the_clocks_of_learners_do_not_count() -> None:
+    leader = Leader()
+    leader.off_ms = HOUR_MS
+    leader.hear(0)
+    leader.peers |= {name: Report(wall_ms=leader.true_ms + HOUR_MS) for name in ("r4", "r5")}
+    leader.peers |= {name: Report(release="0.3.0") for name in ("r6", "r7")}
+    leader.agreed.poll()
+    assert not leader.agreed.is_confirmed()
+    assert leader.agreed.now_ms() == leader.true_ms
+    assert leader.agreed.bounds_ms() == (leader.true_ms, leader.true_ms + HOUR_MS)
+
+
+def test_a_new_leader_gets_a_new_report() -> None:
+    replica = Leader()
+    replica.elapsed_ms += 900
+    replica.agreed.poll()
+    assert replica.reported_ms == BEGIN_MS
+    replica.leader_term += 1
+    replica.agreed.poll()
+    assert replica.reported_ms == BEGIN_MS + 900
 
 
 def test_a_term_does_not_wait_for_a_release_that_reports_no_clock() -> None:
@@ -156,7 +213,9 @@ def test_a_term_does_not_wait_for_a_release_that_reports_no_clock() -> None:
     assert leader.timekeeper.prepare()
 
 
-@pytest.mark.parametrize(("version", "expected"), [(3, [5000, 2 * HOUR_MS]), (4, [None, HOUR_MS])])
+@pytest.mark.parametrize(
+    ("version", "expected"), [(3, [5000, 2 * HOUR_MS]), (4, [None, HOUR_MS]), (5, [None, HOUR_MS])]
+)
 def test_an_outage_shortens_delays_but_no_ttl(version: int, expected: list[int | None]) -> None:
     leader = Leader(version)
     for delay_ms in (5000, 2 * HOUR_MS):
@@ -181,15 +240,73 @@ def test_a_clock_that_is_set_during_a_term_changes_no_delay(step_ms: int) -> Non
     leader = Leader()
     leader.send(Put(NAME, [b"\x01"], delay_ms=5000))
     leader.off_ms = step_ms
+    leader.hear(step_ms, step_ms)
     leader.timekeeper.poll()
-    leader.outage(1000)
+    leader.outage(1000, (step_ms, step_ms))
     assert leader.due_in_ms() == [4000]
 
 
-def test_skew_between_leaders_does_not_accumulate() -> None:
-    leader = Leader()
+@pytest.mark.parametrize("version", [4, 5])
+def test_a_leader_with_a_skewed_clock_shortens_no_delay(version: int) -> None:
+    leader = Leader(version)
     leader.send(Put(NAME, [b"\x01"], delay_ms=60_000))
-    for leader.off_ms in (3000, 0) * 5:
+    for leader.off_ms in (3000, 0, -3000) * 5:
         leader.outage(0)
         leader.timekeeper.poll()
-    assert leader.due_in_ms() == [57_000]
+    assert leader.due_in_ms() == [60_000]
+
+
+@pytest.mark.parametrize("version", [4, 5])
+def test_late_reports_shorten_no_delay(version: int) -> None:
+    leader = Leader(version)
+    leader.send(Put(NAME, [b"\x01"], delay_ms=60_000))
+    for _ in range(5):
+        leader.hear(-3000, -3000)
+        leader.timekeeper.poll()
+        leader.outage(0)
+    assert leader.due_in_ms() == [60_000]
+
+
+@pytest.mark.parametrize("peers_ms", [(-HOUR_MS,), ()], ids=["a slow clock", "no report"])
+def test_an_outage_that_was_not_measured_shortens_no_later_delay(peers_ms: tuple[int, ...]) -> None:
+    leader = Leader()
+    leader.outage(HOUR_MS, peers_ms)
+    leader.send(Put(NAME, [b"\x01"], delay_ms=60_000))
+    leader.timekeeper.poll()
+    leader.machine.restore(list(leader.machine.begin_snapshot()))
+    leader.outage(0)
+    assert leader.due_in_ms() == [60_000]
+
+
+@pytest.mark.parametrize("peers_ms", [(HOUR_MS,), (-HOUR_MS,), (2**63,), ()])
+def test_outages_count_in_full_once_a_tie_is_over(peers_ms: tuple[int, ...]) -> None:
+    leader = Leader()
+    leader.outage(HOUR_MS, peers_ms)
+    leader.send(Put(NAME, [b"\x01"], delay_ms=60_000))
+    leader.hear(*peers_ms or (0,), 0)
+    leader.timekeeper.poll()
+    leader.outage(20_000)
+    assert leader.due_in_ms() == [40_000]
+
+
+@pytest.mark.parametrize("voters", [VOTERS, FIVE_VOTERS[:4], FIVE_VOTERS])
+@pytest.mark.parametrize("seed", range(10))
+def test_no_minority_of_wrong_clocks_shortens_a_delay(voters: tuple[str, ...], seed: int) -> None:
+    """In each step, any minority of the clocks is off by any amount, and any of them may be unreachable."""
+    leader, rng = Leader(voters=voters), random.Random(seed)
+    due_ms = []
+    for _ in range(40):
+        offsets_ms = [0] * len(voters)
+        for index in rng.sample(range(len(voters)), (len(voters) - 1) // 2):
+            offsets_ms[index] = rng.choice((-1, 1)) * rng.choice((0, 400, 3000, 8000, 20_000, HOUR_MS))
+        leader.off_ms, *peers_ms = offsets_ms[: rng.randint(1, len(voters))]
+        if rng.random() < 0.6:
+            leader.outage(rng.choice((0, 700, 9000, HOUR_MS)), tuple(peers_ms))
+        else:
+            leader.forget_clocks()
+            leader.hear(*peers_ms)
+            leader.timekeeper.poll()
+        leader.send(Put(NAME, [b"\x01"], delay_ms=100 * HOUR_MS))
+        due_ms.append(leader.true_ms + 100 * HOUR_MS)
+        for due_in_ms, expected_ms in zip(leader.due_in_ms(), due_ms, strict=True):
+            assert leader.true_ms + (due_in_ms or 0) >= expected_ms

@@ -26,7 +26,7 @@ from raftcoord.objects.schedule.operations import (
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.requests import Command
-from raftcoord.protocol.sessions import OpenSession
+from raftcoord.protocol.sessions import ExpireSessions, OpenSession
 from raftcoord.protocol.values import unpack_value
 from raftcoord.server.leader.scheduler import POLL_EVERY_S, ScheduleHeap, Scheduler
 
@@ -48,7 +48,7 @@ class Replica:
             clock=self.clock,
             wall_clock_ms=self.time_of_day_ms,
         )
-        self.apply(RaiseVersion(4, "0.4.0"))
+        self.apply(RaiseVersion(5, "0.5.0"))
         self.machine.is_unreadable = self.schedules.is_unreadable
         self.session = self.apply(OpenSession(b"n" * 16, 10_000, "c"))[1]
         self.sequence = 0
@@ -148,7 +148,53 @@ async def test_a_run_that_a_fast_clock_fired_early_is_skipped_and_the_others_fir
         await asyncio.sleep(10)
         fired += replica.take()
     assert fired[10] == 310
-    assert sorted(fired) == [*range(10, 101, 10), *range(130, 401, 10)]
+    assert sorted(fired) == [*range(10, 101, 10), *range(120, 401, 10)]
+
+
+@pytest.mark.parametrize("ahead_s", [8, 30, 600, 86_400])
+@pytest.mark.parametrize("missed", [LAST, NONE])
+async def test_runs_resume_when_a_fast_clock_is_corrected(ahead_s: int, missed: int) -> None:
+    replica = Replica()
+    replica.keep(missed=missed)
+    await asyncio.sleep(0.5)
+    for replica.off_s in (0, 10**6, 2 * 10**6, 3 * 10**6, 3 * 10**6 + ahead_s):
+        await asyncio.sleep(1)
+        assert len(replica.take()) == 1
+    replica.off_s = 3 * 10**6
+    for second in range(6, 11):
+        await asyncio.sleep(1)
+        assert replica.take() == [3 * 10**6 + second]
+
+
+@pytest.mark.parametrize(("missed", "expected"), [(LAST, [1000]), (NONE, [])])
+async def test_a_run_that_was_due_while_the_clock_was_ahead_is_caught_up(
+    missed: int, expected: list[int]
+) -> None:
+    replica = Replica()
+    replica.keep("every 500000", missed)
+    await asyncio.sleep(901)
+    assert replica.take() == [500]
+    replica.off_s = 4100
+    await asyncio.sleep(200)
+    assert replica.take() == [5000]
+    replica.off_s = 0
+    await asyncio.sleep(POLL_EVERY_S + 1)
+    assert replica.take() == expected
+
+
+async def test_a_schedule_that_was_inactive_when_the_clock_was_corrected_resumes() -> None:
+    replica = Replica()
+    run = Run(NAME, Definition(JOBS, "every 1000", LAST, NAME, b"\xa1k"))
+    replica.off_s = 86_400
+    replica.send(run)
+    await asyncio.sleep(1.5)
+    replica.apply(ExpireSessions([replica.session]))
+    replica.off_s = 0
+    await asyncio.sleep(2 * POLL_EVERY_S)
+    replica.session, replica.sequence = replica.apply(OpenSession(b"m" * 16, 10_000, "c"))[1], 0
+    replica.send(run)
+    await asyncio.sleep(2)
+    assert replica.take() == [86_401, 22, 23]
 
 
 async def test_a_full_queue_gets_its_items_once_it_has_room() -> None:

@@ -177,8 +177,8 @@ INVARIANTS: Final[dict[str, str]] = {
         "reach the new cluster"
     ),
     "on time": (
-        "while most clocks are right, no scheduled run or delayed item is early or late, and no run "
-        "fires twice, across restarts, idle periods and outages"
+        "while most clocks agree, no scheduled run or delayed item is early, no run is late, dropped or "
+        "fires twice, and with right clocks no delayed item is late, across outages and clock corrections"
     ),
     "one cluster serves": (
         "after quorum loss and disaster recovery, exactly one cluster eventually serves, whatever "

@@ -22,7 +22,7 @@ from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.schedule.operations import TakeTurns
 from raftcoord.objects.store.operations import Commit, UseReserve
 from raftcoord.protocol.authorization import OpenTokenSession
-from raftcoord.protocol.cluster import SetEpoch
+from raftcoord.protocol.cluster import SetEpoch, SetEpochRange
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import LeaderOperation, Operation, name_of
 from raftcoord.protocol.quota import QuotaState, SetFullness, SetStoreLimit
@@ -50,7 +50,8 @@ from raftcoord.testing.world.violation import Violation
 
 _decode: Final = entry_decoder(
     Machine(KINDS).requests
-    | {OpenSession, OpenTokenSession, ExpireSessions, SetFullness, SetStoreLimit, SetEpoch, TakeTurns}
+    | {OpenSession, OpenTokenSession, ExpireSessions, SetFullness, SetStoreLimit, TakeTurns}
+    | {SetEpoch, SetEpochRange}
     | ClusterModel.operations
     | TokenModel.operations
 )

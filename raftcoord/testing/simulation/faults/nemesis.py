@@ -481,6 +481,12 @@ class Nemesis(ActiveFaults, ReleaseFaults):
         if host.process is not None:
             host.process.clock_jumped()
 
+    def set_clock(self, fault: Fault) -> None:
+        """Set the wall clock of a replica, or of "all", to `off_ms` from the time of the world."""
+        hosts = self._world.replicas.values() if fault.target == "all" else [self._replica(fault.target)]
+        for host in hosts:
+            host.clock.wall_offset_s = fault.options["off_ms"] / 1000
+
     def transfer(self, fault: Fault) -> None:
         host = self._replica("leader")
         if host.view is not None and host.process is not None:
@@ -580,6 +586,7 @@ FAULTS: Final[dict[str, Callable[[Nemesis, Fault], None]]] = {
     "fill_disk": Nemesis.fill_disk,
     "rot": Nemesis.corrupt_disk,
     "jump_clock": Nemesis.jump_clock,
+    "set_clock": Nemesis.set_clock,
     "transfer": Nemesis.transfer,
     "snapshot": Nemesis.snapshot,
     "backup": Nemesis.backup,

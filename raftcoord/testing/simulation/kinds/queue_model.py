@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from raftcoord.objects.queue import operations as ops
-from raftcoord.protocol.cluster import SetEpoch
+from raftcoord.protocol.cluster import SetEpoch, SetEpochRange
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import RESULT_BYTES_MAX, Operation
 from raftcoord.protocol.quota import QuotaState
@@ -370,7 +370,9 @@ class Queues(ObjectKind):
             for queue in self.table.values():
                 for item in queue.delayed:
                     item.due_ms -= max(0, operation.epoch_ms - self._epoch_ms)
-        self._epoch_ms = operation.epoch_ms
+        self._epoch_ms = (
+            operation.epoch_ms_max if isinstance(operation, SetEpochRange) else operation.epoch_ms
+        )
 
     def do_clear(self, session_id: int, sequence: int, operation: ops.Clear) -> OperationResult:
         queue = self.table.get(operation.name) or Queue()

@@ -22,7 +22,12 @@ from raftcoord.protocol.errors import Code, WrongType
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.values import pack_name, unpack_value
-from raftcoord.protocol.versions import FIRED_RUNS_SINCE, LAZY_MARKER_SINCE, OWN_BACKLOG_SINCE
+from raftcoord.protocol.versions import (
+    EXACT_FIRED_RUNS_SINCE,
+    FIRED_RUNS_SINCE,
+    LAZY_MARKER_SINCE,
+    OWN_BACKLOG_SINCE,
+)
 from raftcoord.testing.simulation.caller import Caller, step_timeout_s
 from raftcoord.testing.simulation.kind import Call, Kind, Theme
 from raftcoord.testing.simulation.kinds.election import HostTime
@@ -48,6 +53,11 @@ class Schedule:
     keeper: str | None = None
     has_marker: bool = True  # whether the variable of its name is a marker if it holds `done_ms`
     fired_ms: set[int] = field(default_factory=set)
+    fired_by_clients: list[range] = field(default_factory=list)
+
+    def has_fired(self, due_ms: int) -> bool:
+        """Whether the cluster or a client has enqueued this run."""
+        return due_ms in self.fired_ms or any(due_ms in span for span in self.fired_by_clients)
 
 
 class Schedules(ObjectKind):
@@ -92,6 +102,7 @@ class Schedules(ObjectKind):
         if definition.times != schedule.definition.times:
             schedule.done_ms = 0
             schedule.fired_ms.clear()
+            schedule.fired_by_clients.clear()
         schedule.definition = definition
 
     def do_keep(self, session_id: int, sequence: int, operation: ops.Keep) -> OperationResult:
@@ -157,10 +168,10 @@ class Schedules(ObjectKind):
             has_marker, done_ms = schedule.has_marker and 0 < done_ms == schedule.done_ms, 0
         else:
             has_marker, done_ms = True, 0 if done_ms > now_ms + _AHEAD_MS_MAX else done_ms
-        due = [due_ms for due_ms in turn.due_ms if due_ms > done_ms and due_ms not in schedule.fired_ms]
+        due = [due_ms for due_ms in turn.due_ms if due_ms > done_ms and not schedule.has_fired(due_ms)]
         if due and (rejection := self._put(turn.name, schedule, due)):
             return rejection
-        if self.store.version >= FIRED_RUNS_SINCE:
+        if FIRED_RUNS_SINCE <= self.store.version < EXACT_FIRED_RUNS_SINCE:  # skipped runs count too
             schedule.fired_ms.update(due)
         schedule.done_ms, schedule.has_marker = max(turn.last_ms, done_ms), has_marker
         if has_marker:
@@ -197,6 +208,8 @@ class Schedules(ObjectKind):
         )
         headers = [ops.headers_of(definition, due_ms) for due_ms in times_ms]
         code, _ = queues.do_put(0, 0, put, headers) or (Code.FULL, None)
+        if self.store.version >= EXACT_FIRED_RUNS_SINCE and code == Code.OK:
+            schedule.fired_ms.update(times_ms)
         if counts_own and code == Code.OK:
             for item in queues.table[definition.into].items:
                 item.key = item.key if item in waiting else definition.key
@@ -225,8 +238,10 @@ class Schedules(ObjectKind):
 
     def follow_client(self, name: bytes) -> None:
         """Continue a schedule from the marker that a client has stored."""
-        schedule = self.table[name]
-        schedule.done_ms, schedule.has_marker = self.store.of(Variables).schedule_done_ms(name), True
+        schedule, done_ms = self.table[name], self.store.of(Variables).schedule_done_ms(name)
+        if self.store.version >= EXACT_FIRED_RUNS_SINCE:
+            schedule.fired_by_clients.append(range((schedule.done_ms or done_ms - 1) + 1, done_ms + 1))
+        schedule.done_ms, schedule.has_marker = done_ms, True
 
 
 # Workload.
@@ -234,13 +249,16 @@ class Schedules(ObjectKind):
 DUE: Final = "due"  # the queue that all schedules use
 REMINDERS: Final = "reminders"  # a queue of delayed items, each holding the earliest time at which it is due
 EVERY_MS: Final = 100
+OFFICE_HOURS: Final = "* 9-16 * * mon-fri"
 
 
 def _handle(caller: Caller, name: str, every_s: float = EVERY_MS / 1000, missed: Any = "all") -> aio.Schedule:
     return aio.Schedule(name, DUE, every=every_s, missed=missed, client=caller.objects.client)
 
 
-async def _run(caller: Caller, step: Step, schedule: aio.Schedule, work: Any) -> None:
+async def _run(
+    caller: Caller, step: Step, schedule: aio.Schedule, work: Any, kind: str = "run_schedule"
+) -> None:
     async def run() -> None:
         running = asyncio.ensure_future(work)
         await asyncio.wait({running}, timeout=step.hold_ms / 1000)
@@ -249,13 +267,20 @@ async def _run(caller: Caller, step: Step, schedule: aio.Schedule, work: Any) ->
         if not running.cancelled():
             running.result()
 
-    await caller.call(step, "run_schedule", None, run())
+    await caller.call(step, kind, None, run())
 
 
 async def _run_schedule(caller: Caller, step: Step, value: str) -> None:
     """Run a schedule for `step.hold_ms`, as one of several workers."""
     schedule = _handle(caller, step.name)
     await _run(caller, step, schedule, schedule.run())
+
+
+async def _run_latest(caller: Caller, step: Step, value: str) -> None:
+    """Run a schedule that skips missed runs: every `step.count` seconds, or each minute of office hours."""
+    times: dict[str, Any] = {"every": step.count} if step.count else {"cron": OFFICE_HOURS, "tz": "UTC"}
+    schedule = aio.Schedule(step.name, DUE, missed="last", client=caller.objects.client, **times)
+    await _run(caller, step, schedule, schedule.run(), "run_latest")
 
 
 async def _run_legacy(caller: Caller, step: Step, value: str, *ends_with: type[Exception]) -> None:
@@ -307,6 +332,7 @@ CALLS: Final = (
     Call("run_schedule", 1, _run_schedule, hold_ms=(600,)),
     Call("run_released_schedule", 1, _run_legacy, hold_ms=(600,)),
     Call("run_released_beside_a_leader", 1, _run_legacy_with_election, hold_ms=(600,)),
+    Call("run_latest", 1, _run_latest, hold_ms=(600,)),
     Call("keep_every_run", 1, _keep_every_run),
     Call("put_reminder", 1, _put_reminder, hold_ms=(600,)),
 )

@@ -29,6 +29,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             is lost no later than the replicas reassign it.
         wall_clock_error_ms: how far the agreed wall clock can be from the true time; None if there is no
             bound. With a bound, `checks/punctuality.py` applies.
+        delays_may_be_late: whether wrong clocks can keep a new leader from measuring the whole outage.
         has_http: whether replicas serve HTTP on `OPS_PORT`.
         has_recovery: whether to run `faults/disaster_recovery.py` on a separate cluster afterwards.
         tuning: overrides for production constants; see `knobs.py`.
@@ -55,6 +56,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     replica_rates: tuple[float, ...] = ()
     fair_clocks: bool = True
     wall_clock_error_ms: int | None = None
+    delays_may_be_late: bool = False
     has_http: bool = False
     has_recovery: bool = False
     tuning: dict[str, int] = {}
