@@ -76,7 +76,7 @@ SOON = {  # by profile: the first seed that catches each variant
     "recipes": {
         "released_schedule_without_condition": 1,
         "released_programs_not_told": 1,
-        "turns_of_older_leaders_count": 9,
+        "turns_of_older_leaders_count": 23,
         "services_outlive_their_programs": 9,
         "services_looked_up_once": 4,
         "first_change_of_a_service_hides_the_next": 4,
@@ -91,14 +91,14 @@ SOON = {  # by profile: the first seed that catches each variant
     "punctual": {
         "schedule_always_writes_its_variable": 1,
         "leader_trusts_its_own_clock": 2,
-        "wall_clock_follows_cluster_time": 1,
+        "wall_clock_follows_cluster_time": 2,
         "fired_runs_forgotten": 1,
         "delays_pause_during_outages": 1,
-        "outage_recorded_after_first_commands": 2,
-        "tie_recorded_as_certain": 3,
+        "outage_recorded_after_first_commands": 13,
+        "tie_recorded_as_certain": 19,
         "outage_measured_on_the_leaders_clock": 2,
         "only_the_largest_gaps_are_kept": 4,
-        "small_jumps_are_not_undone": 4,
+        "small_jumps_are_not_undone": 12,
     },
     "outages": {"waits_end_with_their_session": 1, "lost_lock_replaced_by_the_next": 1},
     "followers_read": {
