@@ -27,6 +27,7 @@ NOT_DRAWN = {
     "raftcoord.client.addresses.ADDRESSES_MAX": _ARGUMENT,
     "raftcoord.objects.store.pipeline_handle._YIELDS_MAX": "simulated time does not pass during computation",
     "raftcoord.objects.queue.handle._JOIN_PAUSE_S_MAX": "the longest polling interval",
+    "raftcoord.objects.schedule.fired.RANGES_MAX": "the model never forgets a gap: test_machine_schedules.py",
     "raftcoord.objects.schedule.operations.ITEMS_MAX": "no run misses that many items",
     "raftcoord.objects.schedule.operations.TIMES_LENGTH_MAX": _WIRE,
     "raftcoord.objects.schedule.operations.TURNS_MAX": "no run has that many schedules",
