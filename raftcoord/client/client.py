@@ -322,7 +322,10 @@ class Client:
         if self._core is None or self._core.is_inherited or self._core.loop is asyncio.get_running_loop():
             return True
         if not self._core.loop.is_closed():
-            raise RuntimeError("this client belongs to another event loop; create one client per loop")
+            raise RuntimeError(
+                "this client belongs to another event loop: create one client per loop, or create none and "
+                "set RAFTCOORD_ADDRESS, which serves any number of loops"
+            )
         return False
 
     def find_cluster(self) -> None:
@@ -386,9 +389,11 @@ def resolve_namespace(namespace: str | Literal[False] | None) -> str | None:
 
 
 def _new_client(addresses: Addresses, namespace: str | None) -> Client:
-    """Create a shared client. The public class is in a higher layer, so it is resolved by name."""
-    kind: type[Client] = pkgutil.resolve_name("raftcoord.aio:Client")
-    return kind(addresses, namespace=namespace or False, set_as_default=False)
+    """Create a shared client. Its class is in a higher layer, so it is resolved by name."""
+    kind: Callable[..., Client] = pkgutil.resolve_name(
+        "raftcoord.objects.store.sync_shared_client:SharedClient"
+    )
+    return kind(addresses, namespace)
 
 
 registry: Registry[Client] = Registry(

@@ -105,6 +105,24 @@ def test_asyncio(raftcoord_chaos: Any) -> None:
     raftcoord_chaos.run(program, lambda: asyncio.run(asyncio.sleep(1)), kinds=())
 
 
+def test_an_event_loop_for_each_request(raftcoord_chaos: Any) -> None:
+    lock = aio.Lock("stock")  # its client is shared by the simulated processes
+
+    async def view() -> None:
+        async with lock:
+            await aio.Variable("orders").add()
+
+    def server() -> None:
+        asyncio.run(view())
+        asyncio.run(view())
+        request = threading.Thread(target=asyncio.run, args=(view(),))
+        request.start()
+        request.join()
+
+    raftcoord_chaos.run(server, server, kinds=())
+    assert Variable("orders").get() == 6
+
+
 @pytest.mark.parametrize(
     ("refused", "instead"),
     [

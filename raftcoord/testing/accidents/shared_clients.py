@@ -19,6 +19,8 @@ from raftcoord.testing.world.programs import current_program
 # The client attributes that hold per-process state, with factories for their initial values.
 _PER_PROCESS_ATTRIBUTES: Final[dict[str, Callable[[Any], object]]] = {
     "_core": lambda program: None,
+    "_main_core": lambda program: None,  # this and the next take the place of `_core` in a `SharedClient`
+    "_pools": lambda program: {},
     "_closed": lambda program: False,
     "_runtime": lambda program: program.runtime,
 }
@@ -52,6 +54,6 @@ def open_clients(program: Any) -> list[aio.Client]:
     """Return the clients that a process closes at exit, which all run on its loop thread."""
     return [
         client
-        for client, state in program.local_state.items()
-        if isinstance(client, aio.Client) and client._is_in_use and state["_core"].loop is program.loop
+        for client in list(program.local_state)
+        if isinstance(client, aio.Client) and client._is_in_use and client.core.loop is program.loop
     ]

@@ -1,0 +1,121 @@
+"""Lends sessions on the loop thread to event loops, such as the one per request of a WSGI server.
+
+A `Core` cannot outlive its event loop, so each such loop would otherwise pay for a connection, a TLS
+handshake and a session. `relay.py` connects a loop to the session that it has borrowed.
+
+Invariants:
+  1. A session serves one event loop at a time. The next loop gets it only if it holds nothing. Otherwise the
+     session is closed, which releases what the previous loop left behind.
+  2. Only the loop thread changes the pool.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections import deque
+from typing import Final
+
+from raftcoord.client import client as aio_client
+from raftcoord.client.background import BackgroundTasks
+from raftcoord.protocol.errors import ClientClosed, LimitReached
+from raftcoord.sync.client import Client
+from raftcoord.sync.loop_thread import call, loop_thread, submit
+from raftcoord.sync.relay import RelayedCore
+
+LOOPS_MAX: Final = 1000  # open event loops; calls on further loops raise LimitReached
+SWEEP_INTERVAL_S: Final = 0.5  # asyncio does not announce that a loop was closed, so the pool polls
+IDLE_S_MAX: Final = 60.0  # an unused session is closed after this time
+
+
+class RelayPool:
+    """The sessions that one asyncio client has on this process's loop thread.
+
+    Args:
+        owner: the client whose addresses and token the sessions use, and whose listeners they notify.
+        kind: the synchronous client class, which is in a higher layer.
+
+    Attributes:
+        relays: the stand-in core of each borrowing loop. Any thread may look one up.
+        cluster_version: as reported to the latest session that connected; None before that.
+    """
+
+    def __init__(self, owner: aio_client.Client, kind: type[Client]) -> None:
+        self._owner, self._kind = owner, kind
+        self.relays: dict[asyncio.AbstractEventLoop, RelayedCore] = {}
+        self.cluster_version: int | None = None
+        self._idle: deque[tuple[aio_client.Client, float]] = deque()  # with the time of return, newest last
+        self._closing = BackgroundTasks()
+        self._sweep_timer: asyncio.TimerHandle | None = None
+
+    def __repr__(self) -> str:
+        return f"<RelayPool lent={len(self.relays)} idle={len(self._idle)}>"
+
+    async def borrow(self) -> None:
+        """Add the running loop to `relays`. This needs no network round trip.
+
+        It blocks for a moment instead of suspending, so that no later call overtakes the loop's first call.
+        """
+        loop = asyncio.get_running_loop()
+        if loop is loop_thread().loop:
+            await self._lend(loop)
+        else:
+            call(self._lend(loop))
+
+    async def _lend(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._take_back()
+        if self._owner.closed:
+            raise ClientClosed("the client is closed")
+        if len(self.relays) >= LOOPS_MAX:
+            raise LimitReached(
+                f"{LOOPS_MAX} open event loops are using raftcoord.aio objects, which is the limit: close "
+                "each loop when it is done, as asyncio.run() does"
+            )
+        client = self._idle.pop()[0] if self._idle else self._new_client()
+        await client._open()
+        self.relays[loop] = RelayedCore(client, loop, self._owner._notify_listeners)
+        self._schedule_sweep()
+
+    def _new_client(self) -> aio_client.Client:
+        """Return the asyncio client of a synchronous client, which is closed when the process exits."""
+        owner = self._owner
+        client = self._kind(owner.addresses, name=owner.name, namespace=False, set_as_default=False).aio
+        client.set_token_source(owner._token)
+        client.replicas.add(owner.replicas.learned)
+        client.add_listener(lambda state: self._learn_from(client))
+        return client
+
+    def _learn_from(self, client: aio_client.Client) -> None:
+        self._owner.replicas.add(client.replicas.learned)
+        self.cluster_version = client.cluster_version or self.cluster_version
+
+    def _take_back(self) -> None:
+        """Take back the sessions of closed loops."""
+        for loop in [loop for loop in self.relays if loop.is_closed()]:
+            relay = self.relays.pop(loop)
+            relay.detach()
+            if relay.may_hold_something:
+                self._closing.start(relay.client.close())
+            else:
+                self._idle.append((relay.client, asyncio.get_running_loop().time()))
+
+    def _schedule_sweep(self) -> None:
+        if self._sweep_timer is None and (self.relays or self._idle):
+            loop = asyncio.get_running_loop()
+            self._sweep_timer = loop.call_later(SWEEP_INTERVAL_S, self._sweep, context=contextvars.Context())
+
+    def _sweep(self) -> None:
+        self._sweep_timer = None
+        self._take_back()
+        while self._idle and asyncio.get_running_loop().time() - self._idle[0][1] > IDLE_S_MAX:
+            self._closing.start(self._idle.popleft()[0].close())
+        self._schedule_sweep()
+
+    async def close(self) -> None:
+        """Close all sessions, from any event loop."""
+        await asyncio.shield(asyncio.wrap_future(submit(self._close_all())))
+
+    async def _close_all(self) -> None:
+        clients = [*(relay.client for relay in self.relays.values()), *(client for client, _ in self._idle)]
+        self._idle.clear()
+        await asyncio.gather(*(client.close() for client in clients))
