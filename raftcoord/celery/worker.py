@@ -7,6 +7,7 @@ import itertools
 from collections.abc import Iterator
 from typing import Any, Final
 
+from celery.concurrency import prefork
 from celery.utils.log import get_logger
 from celery.worker import control
 from celery.worker.consumer.connection import Connection
@@ -22,11 +23,13 @@ from raftcoord.celery.routing import Target, queue_handle
 from raftcoord.celery.settings import connection_config
 from raftcoord.celery.transport import Transport
 from raftcoord.sync.client import registry
+from raftcoord.sync.exits import run_handlers
 
 logger = get_logger(__name__)
 
 _send_hello: Final = Mingle.send_hello
 _connection_info: Final = Connection.info
+_process_destructor: Final = prefork.process_destructor
 
 LISTED_MAX: Final = 1000  # delayed tasks per reply
 LISTED_BYTES_MAX: Final = 256 * 1024  # the reply is itself a message of limited size
@@ -36,6 +39,7 @@ _ETA_PRIORITY: Final = 6  # the priority that Celery's own timer gives ETA tasks
 def prepare(app: Any) -> None:
     """Patch this process's worker. Workers that use another broker are not affected."""
     events.worker_exchanges.add(app.conf.event_exchange)
+    prefork.process_destructor = _end_pool_process
     Connection.info = _redacted_connection_info
     Mingle.send_hello = _send_hello_that_fits
     # Enable mingle: a new worker must learn the revoked task ids, because it may receive a delayed task.
@@ -52,6 +56,14 @@ def offer_cluster_to_tasks(app: Any) -> None:
             return
         config = connection_config(connection)._replace(namespace=None)
     registry.fallback = functools.partial(client_for_config, config)
+
+
+def _end_pool_process(pid: int, exitcode: int) -> None:
+    """Close a pool process's clients after the application's shutdown handlers. The pool skips `atexit`."""
+    try:
+        _process_destructor(pid, exitcode)
+    finally:
+        run_handlers()
 
 
 def _redacted_connection_info(step: Any, consumer: Any) -> Any:
