@@ -181,7 +181,7 @@ def read_data_directory(disk: Disk, path: str) -> OfflineReplica:
     entries = _entries_after_snapshot(runs, base, defects)
     last = (entries[-1][2], entries[-1][1]) if entries else (base[1], base[0])
     if not repair_defects:
-        defects += _log_end_defects(disk, path, owner, runs.last_batch, last)
+        defects += _log_end_defects(disk, path, owner, runs, last)
     elif disk.exists(f"{path}/{DAMAGED_DIRECTORY}"):  # the log from before the repair may reach further
         old_runs = JournalRuns(disk, f"{path}/{DAMAGED_DIRECTORY}")
         old_runs.read()
@@ -193,15 +193,16 @@ def read_data_directory(disk: Disk, path: str) -> OfflineReplica:
 
 
 def _log_end_defects(
-    disk: Disk, path: str, owner: Owner | None, last_batch: int, last: tuple[int, int]
+    disk: Disk, path: str, owner: Owner | None, runs: JournalRuns, last: tuple[int, int]
 ) -> list[str]:
     """Report a log that may have lost its tail. `last` is the (term, index) of its last usable entry."""
     synced = SyncedMark(disk, path).read()
     if synced is None:
         is_required = owner is not None and owner.has_mark
         return [f"{path}/synced is corrupt or missing, so the log may have lost its end"] * is_required
-    mark = synced.durable_mark
-    if synced.number > last_batch or (synced.number == last_batch and mark.last_entry > last):
+    # The last batch's own mark covers the vote floor, so it shows a repaired log that has lost `promise`.
+    mark = synced.durable_mark if synced.number >= runs.last_batch else runs.last_mark
+    if mark is not None and (synced.number > runs.last_batch or mark.last_entry > last):
         return [f"the log has lost its end: it had reached at least entry {mark.last_index}"]
     return []
 

@@ -372,6 +372,7 @@ class Journal:
         if self.floor[1]:
             durable_mark = DurableMark(durable_mark.term, *max(durable_mark.last_entry, self.floor))
         marks = self._log.marks
+        self._compacted |= not marks  # the first entry after a log repair makes the repair's segment obsolete
         batches = [(body, durable_mark)] if len(body) <= BATCH_BYTES_MAX else self._batches(durable_mark)
         try:
             for part, batch_mark in batches:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from raftcoord.runtime import Disk
+from raftcoord.storage.errors import DurableMark
 from raftcoord.storage.journal.batch_format import Batch
 from raftcoord.storage.journal.memory_log import MemoryLog
 from raftcoord.storage.journal.segment import HEADER_BYTES, StoredSegment, segment_name, segment_numbers
@@ -15,6 +16,7 @@ class JournalRuns:
         logs: the entries and hard state of each run, oldest first.
         gaps: a description of each missing or corrupt part.
         last_batch: the number of the last valid batch, or 0.
+        last_mark: the durable mark in that batch's header; None in format 1.
         last_membership: the term, index and command of the latest membership entry, even if a log repair has
             cleared the log since.
     """
@@ -25,6 +27,7 @@ class JournalRuns:
         self.logs: list[MemoryLog] = []
         self.gaps: list[str] = []
         self.last_batch = 0
+        self.last_mark: DurableMark | None = None
         self.last_membership = (0, 0, b"")
 
     def __repr__(self) -> str:
@@ -53,11 +56,13 @@ class JournalRuns:
         self._expected = None
 
     def _read_file(self, stored: StoredSegment) -> None:
-        name, at = segment_name(stored.number), HEADER_BYTES
+        name, at, last_at = segment_name(stored.number), HEADER_BYTES, 0
         while True:
             while (batch := stored.batch_at(at)) is not None:
                 self._replay_batch(stored, batch)
-                at = batch.end
+                last_at, at = at, batch.end
+            if last_at and (head := stored.head_at(last_at)) is not None:
+                self.last_mark = head.durable_mark
             # Invalid bytes after the last batch may be a torn write. If a valid batch follows them, they had
             # been synced, and this is corruption.
             following = next(

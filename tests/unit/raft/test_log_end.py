@@ -217,6 +217,19 @@ async def test_recover_reads_the_log_that_a_repair_set_aside(running: Cluster) -
         assert replica.entries[-1][0].startswith(b"\0early")
 
 
+async def test_recover_reports_a_repaired_log_that_lost_its_vote_floor(running: Cluster) -> None:
+    _, holder, _ = await only_two_have_the_write(running)
+    flip(holder)
+    await holder.start()
+    await holder.kill()
+    journal = holder.engine._journal
+    change_files(holder, {PROMISE: None})
+    mark = SyncedMark(holder.disk, "/data")
+    mark.write(journal.synced._replace(number=journal.synced.number - 1))  # the mark usually lags
+    with open_offline_replica(holder.disk, "/data") as replica:
+        assert any("lost its end" in defect for defect in replica.defects)
+
+
 async def test_the_mark_follows_a_busy_log_within_a_second(running: Cluster) -> None:
     history: list[list[int]] = []
     members = [*running.members.values()]
