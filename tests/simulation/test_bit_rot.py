@@ -8,16 +8,15 @@ import pytest
 from little_disk import Host, fill
 
 from raftcoord.storage.journal.journal import JournalDamaged
-from raftcoord.storage.journal.recovery import recover
-from raftcoord.storage.journal.synced_mark import SyncedMark
 from raftcoord.storage.snapshot.store import SnapshotDamaged
 from raftcoord.testing.simulation.faults.bit_rot import (
     JOURNAL,
     SNAPSHOTS,
     BitFlip,
     find_bit_flip,
-    find_lost_tail,
+    stored_batches,
 )
+from raftcoord.testing.simulation.faults.damage import SHAPES, choose_damage, hides_recent_writes
 
 SEEDS = range(60)
 
@@ -99,26 +98,47 @@ def test_the_snapshot_store_refuses_it_and_forgives_when_it_is_repaired(seed: in
     assert b"".join(store.read()) == b"new state" * 100
 
 
-@pytest.mark.parametrize("seed", range(5))
-def test_a_lost_end_is_one_that_the_mark_names(seed: int) -> None:
-    host, rng = _host(), random.Random(seed)
-    assert find_lost_tail(host.store, rng) is None
+@pytest.mark.parametrize("shape", SHAPES)
+def test_every_shape_changes_the_disk_durably_and_can_be_undone(shape: str) -> None:
+    host = _host()
+    journal, earlier = host.open_journal(), []
+    for index in range(26, 40):
+        earlier.append(host.store.contents())
+        fill(journal, index, index)
+    host.restart(power=True)
+    before = host.store.contents()
+    draws = (choose_damage(host.store, "journal", shape, random.Random(seed), earlier) for seed in SEEDS)
+    damage = next(filter(None, draws))
+    for each in damage:
+        each.inject(host.store)
+    host.restart(power=True)
+    assert host.store.contents() != before or any(inode.lost for inode in host.store.files.values())
+    for each in damage:
+        each.repair(host.store)
+    assert host.store.contents() == before
+    assert not any(inode.lost for inode in host.store.files.values())
+
+
+def test_only_a_tail_after_the_mark_is_excluded() -> None:
+    host = _host()
     journal = host.open_journal()
     journal.set_cluster_version(2)
     fill(journal, 26, 60)
-    mark = SyncedMark(host.store, "/data")  # type: ignore[arg-type]
-    mark.write(journal.synced)
     host.restart(power=True)
-    lost = find_lost_tail(host.store, rng)
-    assert lost is not None
-    before = host.store.contents()
-    assert not lost.is_present(host.store)
-    lost.inject(host.store)
-    assert lost.is_present(host.store)
-    with pytest.raises(JournalDamaged):
-        recover(host.store, JOURNAL, mark.read())  # type: ignore[arg-type]
-    lost.repair(host.store)
-    assert host.store.contents() == before
+    batches, verdicts = stored_batches(host.store), set()
+    marked = batches[-8].number
+    for seed in SEEDS:
+        flip = choose_damage(host.store, "batch", "flip", random.Random(seed))
+        assert not hides_recent_writes(host.store, flip, "flip", marked)
+        cut = choose_damage(host.store, "journal", "cut", random.Random(seed))
+        is_excluded = hides_recent_writes(host.store, cut, "cut", marked)
+        for each in cut:
+            each.inject(host.store)
+        assert is_excluded == any(batch.number == marked for batch in stored_batches(host.store))
+        for each in cut:
+            each.repair(host.store)
+        verdicts.add(is_excluded)
+    assert verdicts == {True, False}
 
 
 def test_small_files_are_hit_and_only_those_with_a_checksum() -> None:

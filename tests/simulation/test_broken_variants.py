@@ -18,7 +18,7 @@ from broken import VARIANTS
 from raftcoord.testing.simulation.scenarios.generate import PROFILES
 from raftcoord.testing.simulation.simulation import simulate
 
-SEEDS_MAX = 150
+SEEDS_MAX = 201
 SOON = {  # by profile: the first seed that catches each variant
     "all": {
         "acknowledge_before_fsync": 1,
@@ -33,6 +33,13 @@ SOON = {  # by profile: the first seed that catches each variant
         "backup_of_any_snapshot": 12,
         "update_without_condition": 6,
         "lock_released_twice": 3,
+        "half_lost_batch_taken_for_the_end": 46,
+        "zeroed_segment_taken_for_a_spare": 159,
+        "voters_counted_in_a_damaged_log": 180,
+        "synced_mark_taken_for_the_end": 2,
+        "repair_reuses_batch_numbers": 98,
+        "missing_floor_means_no_repair": 29,
+        "missing_mark_skips_the_check": 24,
     },
     "changes": {  # membership changes and copied data directories
         "starts_not_synced": 1,
@@ -65,10 +72,14 @@ SOON = {  # by profile: the first seed that catches each variant
     "damages": {
         "given_up_state_stays": 8,
         "promise_forgotten_after_damage": 4,
-        "promise_not_stored": 3,
         "damage_taken_for_a_torn_write": 9,
         "damaged_replica_campaigns": 17,
         "synced_mark_ignored": 3,
+    },
+    "bad_disks": {
+        "unproven_end_stops_the_replica": 2,
+        "recover_overlooks_a_lost_tail": 2,
+        "mark_waits_for_an_idle_journal": 1,
     },
     "bad_sectors": {"unreadable_sectors_are_zeros": 11},
     "cut_healings": {"old_identity_moves_first": 1},
@@ -136,7 +147,6 @@ SOON = {  # by profile: the first seed that catches each variant
         "failed_snapshot_not_told": 36,
     },
     "full_disks": {"no_room_for_ever": 4, "half_written_snapshots_stay": 1},
-    "damaged_twice": {"second_damage_lowers_the_promise": 62},
     "late_answers": {"older_answers_confirm_reads": 22},
     "many_names": {"emptied_blocks_keep_their_first_name": 1},
     "one_theme": {
@@ -159,7 +169,6 @@ SOON = {  # by profile: the first seed that catches each variant
     },
     "power_cuts": {"torn_write_taken_for_damage": 1},
     "hidden_lives": {"witnesses_believe_older_folders": 1},
-    "damaged_headers": {"damaged_headers_taken_for_blank_files": 1},
     "damaged_followers": {"lost_entries_demanded": 3},
     "cut_comparisons": {"ended_comparison_ends_the_snapshot": 22},
     "late_grants": {"late_grant_without_its_payload": 1},
@@ -212,18 +221,20 @@ PROVES = {  # no other test shows that the checkers of these invariants can fail
     "promise_forgotten_after_damage": "leader completeness",
     "reads_without_quorum_round": "confirmed since it was asked",
     "released_programs_not_told": "linearizable reads",
+    "recover_overlooks_a_lost_tail": "recover reports losses",
     "reserve_write_sent_twice": "once",
     "restart_without_roll_call": "one holder across clusters",
     "serve_before_own_entry": "of its own term",
     "small_jumps_are_not_undone": "on time",
     "smaller_limit_forgets_permits": "never above the rate",
-    "synced_mark_ignored": "nothing goes back",
+    "torn_write_taken_for_damage": "no needless healing",
     "taken_items_returned": "items are conserved",
     "term_check_skipped": "log matching",
     "tie_recorded_as_certain": "on time",
     "truncate_on_match": "committed is for ever",
     "unprocessed_items_count_a_delivery": "unprocessed items are requeued",
     "unprocessed_items_stay_claimed": "unprocessed items are requeued",
+    "unproven_end_stops_the_replica": "corruption heals",
     "vote_twice": "one vote a term",
     "wall_clock_follows_cluster_time": "on time",
 }

@@ -211,7 +211,7 @@ def test_nothing_is_wrong_any_more_when_all_is_healed(world: CheckedWorld) -> No
     assert world.network.down_hosts == {}
     for host in world.replicas.values():
         assert host.is_serving
-        assert host.allowed_stop_reason is None
+        assert not host.io_errors
         assert host.process is not None
         assert not host.process.is_paused
         assert (host.disk.slow_factor, host.disk.store.capacity_bytes, host.disk._armed) == (1, None, [])

@@ -157,7 +157,8 @@ class TestRepairedReplica:
     def restart(self, floor: tuple[int, int] | None, term: int, vote: str | None, cluster: Cluster) -> None:
         view = cluster.views["a"]
         view.entries, view.term, view.vote = view.entries[:1], term, vote
-        cluster.checks.on_recovered(view, term, vote, vote_floor=floor)
+        was_damaged = cluster.checks.durable["a"].before_corruption is None  # only at the first restart
+        cluster.checks.on_recovered(view, term, vote, vote_floor=floor, was_damaged=was_damaged)
 
     @pytest.fixture
     def cluster(self) -> Cluster:

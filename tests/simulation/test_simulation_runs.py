@@ -167,9 +167,8 @@ ONE_FAULT: dict[str, Fault] = {
     "mark": fault("mark"),
     "token": fault("token", "", action="begin"),
 }
-# Two processes on one data directory have defined behaviour only when there is no other fault. A new member
-# runs the current release, not the next one.
-ALONE = {"begin_again", "twin", "install"}
+# Two processes on one data directory have defined behaviour only when there is no other fault.
+ALONE = {"begin_again", "twin"}
 
 
 class TestFaults:

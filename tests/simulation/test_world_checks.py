@@ -21,6 +21,7 @@ from raftcoord.server.leader.session_expiry import SessionEntry
 from raftcoord.server.net.connection import Connection
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.storage.errors import FatalError
+from raftcoord.storage.journal.journal import Journal
 from raftcoord.testing.raft_checks.read_index import (
     ExpiryCheckingBatcher,
     QuorumConfirmations,
@@ -31,11 +32,11 @@ from raftcoord.testing.simulation.checked_host import CheckedHost
 from raftcoord.testing.simulation.checked_world import CheckedWorld
 from raftcoord.testing.simulation.client_objects import BelievedGrant
 from raftcoord.testing.simulation.clients import ClientHost
-from raftcoord.testing.simulation.faults import nemesis
+from raftcoord.testing.simulation.faults import corruption
 from raftcoord.testing.simulation.faults.bit_rot import BitFlip
 from raftcoord.testing.simulation.scenarios.scenario import Scenario
 from raftcoord.testing.simulation.simulation import simulate
-from raftcoord.testing.world.faulty_disk import FaultyDisk, Inode
+from raftcoord.testing.world.faulty_disk import FaultyDisk
 from raftcoord.testing.world.violation import Violation
 
 SLOW: dict[str, int] = {"election_timeout_ms": 3000, "heartbeat_ms": 500}  # makes waiting cheap
@@ -78,13 +79,27 @@ def test_replicas_may_stop_when_their_disk_fails() -> None:
 def test_damage_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     unnoticed = BitFlip("/data/unnoticed", 0, 0, 1, 0, b"\0")
 
-    def find_rot(disk: FaultyDisk, *_: Any) -> BitFlip:
-        disk.files[unnoticed.path] = Inode(unnoticed.path, bytearray(1), bytearray(1))
-        return unnoticed
+    def draw_damage(disk: FaultyDisk, *_: Any, **__: Any) -> list[BitFlip]:
+        disk.put_file(unnoticed.path, bytes(1))
+        return [unnoticed]
 
-    assert simulate(scenario(fault("rot"))).violation is None
-    monkeypatch.setattr(nemesis, "find_bit_flip", find_rot)
+    assert simulate(scenario(fault("rot"))).event_counts["healed: same id"] == 1
+    monkeypatch.setattr(corruption, "draw_damage", draw_damage)
     assert "is serving despite" in _broken(scenario(fault("rot", last_ms=900)), "damage is refused")
+
+
+def test_a_disk_fault_excuses_only_its_own_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    fail = Journal._fail
+    monkeypatch.setattr(Journal, "_fail", lambda journal, *what: fail(journal, *what[:2], OSError("other")))
+    assert "other" in _broken(scenario(fault("fail_disk", moment="journal_sync")), "replicas run on")
+
+
+def test_a_cluster_with_too_few_voters_for_its_bad_disk_ends_the_run() -> None:
+    """One disk is damaged unnoticed, another voter is removed, and the damaged replica restarts."""
+    rot = fault("rot", "r1", what="header", how="zeros", live=True)
+    remove = fault("members", "r3", at_ms=400, action="remove")
+    result = simulate(scenario(rot, remove, fault("crash", "r1", at_ms=900), spares=1))
+    assert (result.violation, result.event_counts["quorum lost: too few voters"]) == (None, 1)
 
 
 def test_damage_in_a_file_that_is_not_needed_any_more_is_none() -> None:
@@ -93,7 +108,7 @@ def test_damage_in_a_file_that_is_not_needed_any_more_is_none() -> None:
     crash = fault("crash_at", "r2", at_ms=150, last_ms=50, moment="segment_remove")
     result = simulate(scenario(rot, crash, seed=2, rounds=3, heal_ms=5000, scrub_every_ms=200))
     assert result.violation is None
-    assert result.event_counts["crash_at segment_remove"] == result.event_counts["rot: set aside"] == 1
+    assert result.event_counts["crash_at segment_remove"] == result.event_counts["healed: same id"] == 1
 
 
 def test_one_holder(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -239,6 +239,8 @@ def watch_engine(
     check: Callable[..., None],
     on_message: Callable[[str, str, m.Envelope], None],
     coverage_marks: CoverageMarks,
+    *,
+    was_damaged: bool = False,
 ) -> EngineView:
     """Check a replica's recovered state, and report everything that it does from now on to the checkers.
 
@@ -247,6 +249,7 @@ def watch_engine(
         on_message: called with `(sender, receiver, envelope)` for every message; may raise to crash the
             sender.
         coverage_marks: notified of every received message.
+        was_damaged: see `RaftChecks.on_recovered`.
     """
     view = EngineView(server._engine, incarnation)
     journal, store = view.engine._journal, view.engine._recovered.store
@@ -256,7 +259,12 @@ def watch_engine(
     watched.applied_index = lambda: view.applied_index
     floor = view.engine._recovered.vote_floor
     vote_floor = None if floor.durable_mark is None else floor.last_entry
-    check(partial(checks.on_recovered, vote_floor=vote_floor), view, journal.term, journal.vote)
+    check(
+        partial(checks.on_recovered, vote_floor=vote_floor, was_damaged=was_damaged),
+        view,
+        journal.term,
+        journal.vote,
+    )
     _watch_journal(view, journal, checks, check)
     _watch_barriers(view, confirmations, check, coverage_marks)
     _watch_reads(view, checks, check)
@@ -307,9 +315,9 @@ def _watch_barriers(
     def watched_message(peer: str, envelope: m.Envelope) -> None:
         confirmations.on_received(peer, envelope)
         coverage_marks.on_received(view, envelope)
-        is_active = view.engine._elections.is_active
+        was_active = is_active(view)
         receive(peer, envelope)
-        if is_active and envelope["body"]["type"] == m.PRE_VOTE:
+        if was_active and envelope["body"]["type"] == m.PRE_VOTE:
             check(_require_pre_vote_reply, view, peer)
 
     setattr(engine, "read_barrier", watched_barrier)  # noqa: B010
@@ -432,18 +440,14 @@ def needed_files(view: EngineView) -> set[str]:
     return {*view.journal_ends(), *full, *([] if latest is None else [latest.path])}
 
 
-def has_rejoined(server: ReplicaServer) -> bool:
-    """Whether the replica lost its data directory and is rejoining as a new member."""
-    return bool(server._engine._recovered.directory.owner.join)
+def is_active(view: EngineView) -> bool:
+    """Whether a quorum has stored the replica's boot id, so that it may vote and acknowledge."""
+    return view.engine._elections.is_active
 
 
 def is_corruption_harmless(server: ReplicaServer, path: str) -> bool:
-    """Whether corruption of the file at `path` cannot affect the replica.
-
-    That is the case for a retired journal segment that awaits removal, and for the synced mark, which is
-    ignored if it is corrupt.
-    """
-    return path == SYNCED_MARK_PATH or path in server._engine._journal._files._retired
+    """Whether `path` is a retired journal segment that awaits removal, and is never read again."""
+    return path in server._engine._journal._files._retired
 
 
 def members_of(server: ReplicaServer) -> tuple[str, Membership, bool]:

@@ -114,9 +114,9 @@ class DurableLog:
         """The term and index of the last entry."""
         return max(((term, index) for index, term in self.terms.items()), default=(0, 0))
 
-    def certain_last(self, *, in_parts: bool) -> tuple[int, int]:
+    def certain_last(self) -> tuple[int, int]:
         """Return the lowest `last` that a crash may leave on disk."""
-        return min(state.last for state in self.possible_states(in_parts=in_parts))
+        return min(state.last for state in self.possible_states(in_parts=True))
 
     def honors_vote_of(self, earlier: DurableLog) -> bool:
         """Whether this hard state allows no vote that `earlier` forbids. The vote "" matches no candidate."""
@@ -137,7 +137,7 @@ class DurableLog:
             else:
                 self.term, self.vote = value
         self.pending.clear()
-        if self.before_corruption is not None and self.last >= self.before_corruption.last:
+        if self.before_corruption is not None and self.last >= self.before_corruption.certain_last():
             self.before_corruption = None
 
     def possible_states(self, *, in_parts: bool) -> Iterator[DurableLog]:
@@ -375,12 +375,19 @@ class RaftChecks:
     # Restarts.
 
     def on_recovered(
-        self, view: ReplicaView, term: int, vote: str | None, *, vote_floor: tuple[int, int] | None = None
+        self,
+        view: ReplicaView,
+        term: int,
+        vote: str | None,
+        *,
+        vote_floor: tuple[int, int] | None = None,
+        was_damaged: bool = False,
     ) -> None:
         """Check that a restarted replica recovered all of its durable state, or is still bound by it.
 
         Args:
             vote_floor: the (term, index) that the replica requires of a candidate after a log repair.
+            was_damaged: whether its disk was damaged since its last start. If not, it must have lost nothing.
         """
         now = DurableLog()
         now.snapshot_index = view.snapshot_index
@@ -398,22 +405,27 @@ class RaftChecks:
                 self.on_entry_added(view.name, entry, before)
             before = entry[2]
         old = self.durable.get(view.name)
+        synced = (0, 0) if old is None else self.synced_last(view.name)
         self.durable[view.name] = now
         if old is None:
             return
-        if vote_floor is not None or old.before_corruption is not None:
-            self._check_still_bound(view, old, now, vote_floor or (0, 0))
-        if vote_floor is None:
+        if was_damaged or old.before_corruption is not None:
+            self._check_still_bound(view, old, synced, vote_floor or (0, 0))
+            if now.last < synced:
+                now.before_corruption = old.before_corruption or old  # a restart keeps the first obligation
+        if not was_damaged:
             self._check_nothing_lost(view, old, now)
-        else:
-            now.before_corruption = old.before_corruption or old  # a restart keeps the original obligation
+
+    def synced_last(self, name: str) -> tuple[int, int]:
+        """Return the (term, index) up to which a replica's log is certainly durable, or was before damage."""
+        log = self.durable[name]
+        return max(each.certain_last() for each in (log, log.before_corruption or log))
 
     def _check_still_bound(
-        self, view: ReplicaView, old: DurableLog, now: DurableLog, vote_floor: tuple[int, int]
+        self, view: ReplicaView, old: DurableLog, synced: tuple[int, int], vote_floor: tuple[int, int]
     ) -> None:
         """Check the value of what a repaired replica claims against what it had synced."""
-        logs = filter(None, (old, old.before_corruption))
-        synced = max(log.certain_last(in_parts=self._in_parts) for log in logs)
+        now = self.durable[view.name]
         if max(vote_floor, now.last, (view.snapshot_term, view.snapshot_index)) < synced:
             raise Violation(
                 "nothing goes back",

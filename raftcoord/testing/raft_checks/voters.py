@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Final
 
-from raftcoord.members.membership import Membership
+from raftcoord.members.membership import Member, Membership
 from raftcoord.testing.world.violation import Violation
 
 MEMBERS: Final = 0x10  # the first byte of a configuration entry
@@ -89,7 +89,7 @@ class VoterTracker:
         membership = self._memberships.get((index, term))
         if membership is None:
             return
-        before = self._committed[-1][1] if self._committed else self._initial_voters
+        before = self.committed_voters
         voters = frozenset(membership.voters)
         if len(before ^ voters) > 1:
             text = f"entry {index} changes the voters from {sorted(before)} to {sorted(voters)}"
@@ -111,7 +111,20 @@ class VoterTracker:
                 "told when it is certain", f"{name} notifies {peer} of a removal that is not committed"
             )
 
+    def records_of(self, name: str) -> list[Member]:
+        """Return what any configuration entry, committed or not, says about a member."""
+        return [member for each in self._memberships.values() if (member := each.find(name)) is not None]
+
     # Quorums.
+
+    @property
+    def committed_voters(self) -> Voters:
+        """The voters of the latest committed configuration."""
+        return self._committed[-1][1] if self._committed else self._initial_voters
+
+    def voter_sets(self, names: Iterable[str]) -> set[Voters]:
+        """Return the committed voters, and the voters according to the logs of these replicas."""
+        return {self.committed_voters, *map(self._current_voters, names)}
 
     def _current_voters(self, name: str) -> Voters:
         log = self._logs.get(name)

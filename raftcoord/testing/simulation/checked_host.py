@@ -1,8 +1,10 @@
 """Replica hosts under test: their installed release, injected corruption, and allowed reasons to stop.
 
 Invariants:
-  1. It is a violation if a replica stops on its own without a disk fault. A full disk does not count as one:
-     the process must wait, and restart the replica when space is available.
+  1. A replica stops on its own only for a disk fault, and its error names that fault. A full disk does not
+     count as one: the process must wait, and restart the replica when space is available.
+  2. A replica repairs its log or abandons its data directory only if its disk is bad. No crash, power loss or
+     failed write is a reason.
 """
 
 from __future__ import annotations
@@ -15,15 +17,12 @@ from msgspec.structs import replace
 from raftcoord.protocol.versions import Release
 from raftcoord.runtime import Runtime
 from raftcoord.server.replica import ReplicaServer
-from raftcoord.storage.data_directory import Excluded, read_owner
+from raftcoord.storage.data_directory import Excluded
 from raftcoord.storage.eligibility import Condition
+from raftcoord.storage.errors import DataDirectoryDamaged
 from raftcoord.testing.raft_checks.probe import EngineView
-from raftcoord.testing.simulation.faults.bit_rot import (
-    ABANDONED_DIR,
-    REJOIN_MARKER_PATH,
-    VOTE_FLOOR_PATH,
-    Corruption,
-)
+from raftcoord.testing.simulation.faults.bit_rot import Corruption
+from raftcoord.testing.simulation.faults.damage import Image
 from raftcoord.testing.simulation.faults.mixed_versions import (
     FIRST_RELEASE,
     RELEASES,
@@ -39,6 +38,8 @@ from raftcoord.testing.world.scheduler import Scheduler
 from raftcoord.testing.world.violation import Violation
 
 SECRET: Final = "the secret of simulated replicas"
+_ARCHIVES: Final = {"/data/damaged": "repairs its log", "/data/given_up": "abandons its data directory"}
+_REJOIN_MARKER_PATH: Final = "/data/giving_up"
 
 
 def replica_names(settings: Settings) -> list[str]:
@@ -75,8 +76,12 @@ class CheckedHost(ReplicaHost):
         peers: the configured peer addresses by name; None for the initial peer list.
         port: the peer port.
         heals: whether the replica rejoins automatically when its disk is empty.
-        is_rejoining: the replica has lost its data directory, and must not vote or acknowledge until it has
-            rejoined.
+        lost_ids: the ids whose data this host has lost or abandoned. They must never participate again.
+        corruptions: the damage that the replica has not handled yet.
+        is_healing: the disk was damaged, wiped or rolled back, and `healing.py` still follows it.
+        refusal: the error with which the replica asks the operator to replace its bad disk.
+        io_errors: the texts of the I/O errors injected into the current process.
+        images: the contents of the disk before each damage or loss.
         bootstraps_immediately: whether a single-member bootstrap skips the wait for objections from peers.
         replica_id: the id of the replica that last ran here.
         was_notified_of_removal: whether the replica stopped because it was told that it had been removed.
@@ -129,16 +134,20 @@ class CheckedHost(ReplicaHost):
         self.replica_id = ""
         self.was_notified_of_removal = self.must_stay_inactive = False
         self.bootstraps_immediately = True
-        self.heals, self.is_rejoining = True, False
+        self.heals, self.is_healing = True, False
+        self.lost_ids: set[str] = set()
         self.view: EngineView | None = None
-        self.allowed_stop_reason: str | None = None  # a fault that permits the replica to stop
+        self.io_errors: list[str] = []
+        self.refusal: BaseException | None = None
+        self.images: list[Image] = []
+        self.disk.on_operation = self._on_disk_operation
         initial_release = RELEASES["first" if number <= settings.of_first_release else "this"]
         self.release = self.running_release = initial_release  # installed, and currently running
         self.newest_release = initial_release  # the newest release ever installed here
         self._was_downgraded = False  # the cluster version may now be too new for it
-        self._allowed_stop_reason_at_start: str | None = None
+        self._corruptions_at_start: list[Corruption] = []
         self._full_count_at_start = 0  # writes that had failed because the disk was full
-        self.corruption: Corruption | None = None
+        self.corruptions: list[Corruption] = []
         self.self_stop_count = 0
         self._on_server, self._on_serving = on_server, on_serving
         self._cluster_version = cluster_version
@@ -165,25 +174,29 @@ class CheckedHost(ReplicaHost):
         """Whether the replica has finished recovery and may participate."""
         return self.view is not None
 
-    @property
-    def is_corrupt(self) -> bool:
-        """Whether the disk is corrupt, or the replica has yet to recover entries lost to corruption."""
-        is_rotten = self.corruption is not None and self.corruption.is_present(self.disk.store)
-        return is_rotten or VOTE_FLOOR_PATH in self.disk.store.files
+    def keep_image(self) -> Image:
+        """Add the disk's contents to `images`, and return them."""
+        self.images.append(self.disk.store.contents())
+        return self.images[-1]
 
-    @property
-    def abandoned_replica_id(self) -> str:
-        """The id of the last replica that abandoned its data directory here; empty if none did."""
-        if REJOIN_MARKER_PATH in self.disk.store.files:
-            return self.replica_id
-        has_any = f"{ABANDONED_DIR}/identity" in self.disk.store.files
-        return read_owner(self.disk.store, ABANDONED_DIR).id if has_any else ""
+    def lose_disk(self, down_s: float) -> None:
+        self.keep_image()
+        super().lose_disk(down_s)
+        self.lost_ids.add(self.replica_id)
+        self.corruptions, self.refusal = [], None
+
+    def _on_disk_operation(self, kind: str, path: str) -> None:
+        if kind == "make_directory" and path in _ARCHIVES and not self.is_healing:
+            text = f"{self.name} {_ARCHIVES[path]}, although its disk is intact"
+            self._scheduler.fail(Violation("no needless healing", text))
+        if kind == "remove" and path == _REJOIN_MARKER_PATH:  # the new identity is durable
+            self.lost_ids.add(self.replica_id)
 
     # `ReplicaHost` hooks.
 
     def on_start(self) -> None:
-        # Recovery may report corruption long after the disk was repaired.
-        self._allowed_stop_reason_at_start = self.allowed_stop_reason
+        self.io_errors = []
+        self._corruptions_at_start = self.corruptions  # recovery may report them after they were undone
         self._full_count_at_start = self.disk.store.full_count
 
     def new_network(self, process: Process) -> HostNetwork:
@@ -200,7 +213,7 @@ class CheckedHost(ReplicaHost):
         return server
 
     def on_started(self, server: ReplicaServer) -> None:
-        self._allowed_stop_reason_at_start = None
+        self._corruptions_at_start, self.refusal = [], None
         self.server, self.view = server, self._on_serving(self, server)
 
     def on_iteration(self) -> None:
@@ -215,15 +228,28 @@ class CheckedHost(ReplicaHost):
             self.was_notified_of_removal = self.is_retired = True
         elif error is not None:
             self.self_stop_count += 1
-            is_outdated = self._was_downgraded and "or newer on this host" in str(error)
-            # A replica cannot archive a rolled-back directory on a full disk. It retries at its next start.
-            was_full = self.disk.store.full_count > self._full_count_at_start
-            is_full = was_full and isinstance(error, Excluded) and Condition.ROLLED_BACK in error.conditions
-            has_reason = is_outdated or is_full or self.allowed_stop_reason is not None
-            if not has_reason and self._allowed_stop_reason_at_start is None:
+            if not self._has_reason_to_stop(error):
                 violation = Violation("replicas run on", f"{self.name} stopped: {error}")
                 violation.__cause__ = error
                 self._scheduler.fail(violation)
+
+    def _has_reason_to_stop(self, error: BaseException) -> bool:
+        """Whether an injected fault explains the error (invariant 1). Sets `refusal`."""
+        if (self._was_downgraded or self.join) and "or newer on this host" in str(error):
+            return True  # manual: an older release cannot return or join after an upgrade is finalized
+        if any(text in str(error) for text in self.io_errors):
+            return True
+        is_rolled_back = isinstance(error, Excluded) and Condition.ROLLED_BACK in error.conditions
+        is_corrupt = isinstance(error, DataDirectoryDamaged)
+        if not (
+            self.is_healing
+            and (is_rolled_back or (is_corrupt and (self.corruptions or self._corruptions_at_start)))
+        ):
+            return False
+        # If a full or failing disk has kept the replica from healing, it tries again at its next start.
+        if self.disk.store.full_count == self._full_count_at_start and not self.io_errors:
+            self.refusal = error
+        return True
 
     # Upgrades and decommissioning.
 

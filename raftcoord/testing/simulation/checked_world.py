@@ -16,8 +16,8 @@ from raftcoord.testing.raft_checks.probe import (
     EngineView,
     WatchedMachine,
     counted_voter_sets,
-    has_rejoined,
     is_corruption_harmless,
+    members_of,
     needed_files,
     watch_clients,
     watch_engine,
@@ -37,6 +37,7 @@ from raftcoord.testing.simulation.checks.state_machine import StateChecks
 from raftcoord.testing.simulation.clients import ClientHost
 from raftcoord.testing.simulation.faults.backups import BackupTaker, check_restores
 from raftcoord.testing.simulation.faults.data_directory import check_boot_id_is_stored, forbid_participation
+from raftcoord.testing.simulation.faults.healing import Healing, QuorumLost
 from raftcoord.testing.simulation.faults.membership import Operator
 from raftcoord.testing.simulation.faults.mitm import ManInTheMiddle
 from raftcoord.testing.simulation.faults.mixed_versions import FIRST_RELEASE, emulate_first_release
@@ -54,6 +55,7 @@ RESPONSE_DEADLINE_S: Final = 10.0  # from this long after healing, non-blocking 
 CLIENTS_DONE_S: Final = 60.0  # time after healing for all client calls to finish
 SETTLED_S: Final = 30.0  # further time for all sessions to end and all replicas to converge
 AT_REST_S: Final = 10.0  # further time for every replica component to become quiescent
+UNDECIDED: Final = "linearizability undecided"  # the event count of a run with a search that gave up
 
 
 class CheckedWorld(World[CheckedHost]):
@@ -94,6 +96,8 @@ class CheckedWorld(World[CheckedHost]):
         self.replicas = {name: self.make_host(name, number) for number, name in enumerate(names, start=1)}
         self.notified_of_removal: set[str] = set()  # replica ids
         self.operator = Operator(self)
+        self.healing = Healing(self)
+        self._retired: list[CheckedHost] = []
         self._spares = settings.spares
         self.clients = {
             f"c{number}": ClientHost(
@@ -158,6 +162,7 @@ class CheckedWorld(World[CheckedHost]):
         if host.was_notified_of_removal:
             self.notified_of_removal.add(host.replica_id)
         self.replicas.pop(host.name, None)
+        self._retired.append(host)
 
     def trace(self, source: str, event: Any) -> None:
         """Report an event if tracing is enabled."""
@@ -182,24 +187,13 @@ class CheckedWorld(World[CheckedHost]):
         watch_clients(server, confirmations, self.scheduler.check)
 
     def _on_serving(self, host: CheckedHost, server: ReplicaServer) -> EngineView | None:
-        # both give it a new id
-        host.is_rejoining = host.is_rejoining and not (host.join or has_rejoined(server))
-        if host.must_stay_inactive or host.is_rejoining:
+        if host.must_stay_inactive or members_of(server)[0] in host.lost_ids:
             forbid_participation(host.name, server, self.scheduler.fail)
             return None
-        corruption = host.corruption
-        if (
-            corruption is not None
-            and corruption.is_present(host.disk.store)
-            and not is_corruption_harmless(server, corruption.path)
-        ):
-            self.scheduler.fail(
-                Violation("damage is refused", f"{host.name} is serving despite {corruption}")
-            )
-        elif host.disk.store.capacity_bytes is None:
-            if corruption is not None:
-                self.nemesis.count("rot: set aside")
-            host.allowed_stop_reason = host.corruption = None
+        corruptions, host.corruptions = host.corruptions, []
+        for each in corruptions:
+            if each.is_present(host.disk.store) and not is_corruption_harmless(server, each.path):
+                self.scheduler.fail(Violation("damage is refused", f"{host.name} is serving despite {each}"))
         if host.running_release is FIRST_RELEASE:
             emulate_first_release(server, self.scheduler.fail)
         view = watch_engine(
@@ -211,22 +205,22 @@ class CheckedWorld(World[CheckedHost]):
             self.scheduler.check,
             partial(self._on_message, host.name),
             self.coverage_marks,
+            was_damaged=bool(corruptions),
         )
         electorate, own_id = self.raft_checks.voter_tracker, view.name
+        host.lost_ids |= {host.replica_id} - {"", own_id}
         host.replica_id = own_id
         self._confirmations[host.name].has_majority = lambda answered: electorate.has_majority(
             [*answered, own_id], own_id
         )
-        if not self.scenario.settings.spares:  # with spares, disks are lost along with their boot ids
-            watch_reactivation(view, partial(self.scheduler.check, self._check_boot_id, host))
+        watch_reactivation(view, partial(self.scheduler.check, self._check_boot_id, host))
         if not view.has_failed:
             self.scheduler.check(check_no_torn_tail, host.name, host.disk.store, view.journal_ends())
         return view
 
     def _check_boot_id(self, host: CheckedHost, boot_id: str) -> None:
-        others = [other for other in self.replicas.values() if other is not host]
-        if not any(other.must_stay_inactive for other in others):  # a rolled-back disk lacks boot ids for now
-            check_boot_id_is_stored(host, boot_id, others, self.raft_checks.voter_tracker.has_majority)
+        others = [other for other in (*self.replicas.values(), *self._retired) if other is not host]
+        check_boot_id_is_stored(host, boot_id, others, self.raft_checks.voter_tracker.has_majority)
 
     def _on_message(self, sender: str, _id: str, receiver: str, envelope: Envelope) -> None:
         if self._on_event is not None:
@@ -313,6 +307,7 @@ class CheckedWorld(World[CheckedHost]):
     def _poll_liveness(self) -> None:
         if self.operator.unsettled_reason() is not None:
             self._liveness_checker.on_disturbance(self.scheduler.now)
+        self.healing.check_quorum(self.scenario.heal_ms / 1000)
         self._liveness_checker.poll(self.scheduler.now)
         is_healed = self.scheduler.now >= self.scenario.heal_ms / 1000 + ELECTION_BOUND_S
         if self._punctuality is not None and is_healed and not self._clients_are_done():
@@ -327,6 +322,13 @@ class CheckedWorld(World[CheckedHost]):
         Raises:
             Violation: an invariant was violated.
         """
+        try:
+            self._run_phases()
+        except QuorumLost as reason:
+            self.trace("healing", f"quorum lost: {reason}")
+            self.nemesis.count(f"quorum lost: {reason}")
+
+    def _run_phases(self) -> None:
         scheduler, heal_s = self.scheduler, self.scenario.heal_ms / 1000
         for host in self.replicas.values():
             host.start()
@@ -343,7 +345,8 @@ class CheckedWorld(World[CheckedHost]):
         self._wait_until(self._clients_are_done, CLIENTS_DONE_S, self._describe_open_calls)
         self._settle()
         check_restores(self.backups.taken, self.oracle, scheduler.now)
-        check_histories(self.records, self.oracle.model, self.scenario.settings.fair_clocks)
+        if check_histories(self.records, self.oracle.model, self.scenario.settings.fair_clocks):
+            self.nemesis.count(UNDECIDED)
         clock_rate = max(self.scenario.settings.replica_rates, default=1.0)
         check_rates(self.records, self.oracle.model, clock_rate, self.nemesis.replica_clock_jumps)
         check_read_only_isolation(

@@ -22,7 +22,7 @@ from raftcoord.testing.simulation.os_patches import with_http, with_os_patches
 from raftcoord.testing.simulation.scenarios.generate import generate
 from raftcoord.testing.simulation.scenarios.knobs import REPLICA_LIMITS, TUNABLE, tuned
 from raftcoord.testing.simulation.scenarios.scenario import Scenario
-from raftcoord.testing.world.disk import REJOIN_FAILPOINTS
+from raftcoord.testing.world.disk import REJOIN_FAILPOINTS, REPAIR_FAILPOINTS
 from raftcoord.testing.world.programs import patch_for_programs
 from raftcoord.testing.world.violation import Violation
 
@@ -109,7 +109,9 @@ def validate_scenario(scenario: Scenario) -> Scenario:
     unknown = [step.kind for step in steps if step.kind not in CALLS]
     unknown += [fault.kind for fault in scenario.faults if fault.kind not in FAULTS]
     moments = [fault.options["moment"] for fault in scenario.faults if "moment" in fault.options]
-    unknown += [moment for moment in moments if moment not in (*ALL_MOMENTS, *REJOIN_FAILPOINTS)]
+    unknown += [
+        moment for moment in moments if moment not in (*ALL_MOMENTS, *REJOIN_FAILPOINTS, *REPAIR_FAILPOINTS)
+    ]
     unknown += [
         name for name in scenario.settings.tuning if name not in TUNABLE and name not in REPLICA_LIMITS
     ]

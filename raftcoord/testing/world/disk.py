@@ -58,6 +58,14 @@ REJOIN_FAILPOINTS: Final[dict[str, tuple[str, str]]] = {
     "give_up_end": ("remove", r"/giving_up$"),
 }
 
+# Failpoints of a log repair. Only directed scenarios use them.
+REPAIR_FAILPOINTS: Final[dict[str, tuple[str, str]]] = {
+    "repair_floor": ("rename", r"/promise$"),
+    "repair_mark": ("pwrite", r"/synced$"),
+    "repair_move": ("rename", r"/damaged/"),
+    "repair_end": ("remove", r"/promise$"),
+}
+
 
 @dataclass(slots=True)
 class ArmedFailpoint:
@@ -92,6 +100,9 @@ class HostDisk:
         self.slow_factor = 1.0
         self.process: Process | None = None
         self.operations = 0
+        self.on_operation: Callable[[str, str], None] | None = (
+            None  # (kind, path), for a process's operations
+        )
         self._rng = rng
         self._armed: list[ArmedFailpoint] = []
 
@@ -104,7 +115,7 @@ class HostDisk:
         Args:
             after: fire after the operation takes effect, instead of before.
         """
-        kind, path = (FAILPOINTS | REJOIN_FAILPOINTS)[failpoint]
+        kind, path = (FAILPOINTS | REJOIN_FAILPOINTS | REPAIR_FAILPOINTS)[failpoint]
         self._armed.append(ArmedFailpoint(kind, re.compile(path), nth, action, after))
 
     def put(self, contents: dict[str, bytes]) -> None:
@@ -131,6 +142,8 @@ class HostDisk:
             raise OSError(errno.EBADF, os.strerror(errno.EBADF))
         process.scheduler.mix_bytes(f"{kind} {path}".encode())
         self.operations += 1
+        if self.on_operation is not None:
+            self.on_operation(kind, path)
         took_s = OPERATION_S
         if kind in SYNCS:
             took_s = self.sync_s * (0.6 + 0.8 * self._rng.random())

@@ -256,6 +256,14 @@ class FaultyDisk:
         self._changes.clear()
         self.kill()
 
+    def put_file(self, path: str, data: bytes | None) -> None:
+        """Durably replace one file, or remove it if `data` is None. An existing file keeps its inode."""
+        inode = None if data is None else self.files.get(path, Inode(path))
+        if inode is not None and data is not None:
+            inode.current, inode.durable = bytearray(data), bytearray(data)
+        for names in (self.files, self._durable):
+            _apply(names, Change("", {path: inode}))
+
     def operation(self, kind: str, path: str) -> None:
         self.operations.append((kind, path))
         if self.on_operation is not None:

@@ -5,6 +5,7 @@ A variant is a small patch, applied as a context manager. Variants measure how e
 
     durability          fsync and crash recovery
     healing             corruption, repair and the vote floor
+    log_end             guessing where a damaged log ended
     replication         appends, acknowledgements and the commit index
     pipeline            several batches in flight
     elections           votes and leadership
@@ -56,6 +57,7 @@ from broken import (
     limits,
     liveness,
     lock_variants,
+    log_end,
     machine_variants,
     members,
     object_variants,
@@ -92,6 +94,7 @@ __all__ = [
     "limits",
     "liveness",
     "lock_variants",
+    "log_end",
     "machine_variants",
     "members",
     "object_variants",

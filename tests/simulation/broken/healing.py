@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 from broken.registry import patched, variant
 from raftcoord.peers import messages as m
 from raftcoord.raft.elections import Elections
 from raftcoord.raft.replication import Replication
-from raftcoord.storage import bad_sectors, data_directory, rejoin, repair
+from raftcoord.storage import bad_sectors, data_directory, eligibility, rejoin, repair
 from raftcoord.storage.journal import recovery
 from raftcoord.storage.journal.segment import StoredSegment
-from raftcoord.storage.vote_floor import VoteFloor
 from raftcoord.testing.raft_checks.probe import WatchedMachine
 
 
@@ -40,7 +40,13 @@ def given_up_state_stays() -> Iterator[None]:
 @variant
 def promise_forgotten_after_damage() -> Iterator[None]:
     """After corruption, a replica votes and campaigns as if its log had never been longer."""
-    with patched(VoteFloor, last_entry=(0, 0)):
+    make = Elections.__init__
+
+    def broken(self: Any, **parts: Any) -> None:
+        make(self, **parts)
+        self._vote_floor = SimpleNamespace(last_entry=(0, 0))
+
+    with patched(Elections, __init__=broken):
         yield
 
 
@@ -67,13 +73,10 @@ def synced_mark_ignored() -> Iterator[None]:
 
 
 @variant
-def promise_not_stored() -> Iterator[None]:
-    """The vote floor is lost at the next restart."""
-
-    def broken(vote_floor: Any, *, is_repairing: bool) -> None:
-        vote_floor.is_repairing = is_repairing
-
-    with patched(VoteFloor, _store=broken):
+def unproven_end_stops_the_replica() -> Iterator[None]:
+    """A replica that cannot repair its log waits for an operator instead of rejoining."""
+    policy = tuple(row for row in eligibility.POLICY if row[1] is not eligibility.Action.REJOIN)
+    with patched(eligibility, POLICY=policy):
         yield
 
 
@@ -103,26 +106,6 @@ def old_identity_moves_first() -> Iterator[None]:
 def refused_snapshot_sent_again() -> Iterator[None]:
     """The leader keeps resending a snapshot that the follower has rejected."""
     with patched(Replication, take_refused_snapshot_index=lambda replication: 0):
-        yield
-
-
-@variant
-def second_damage_lowers_the_promise() -> Iterator[None]:
-    """A second corruption before the replica has caught up lowers its vote floor."""
-    make = VoteFloor.raise_to
-
-    def broken(vote_floor: Any, durable_mark: Any) -> None:
-        vote_floor.durable_mark = None
-        make(vote_floor, durable_mark)
-
-    with patched(VoteFloor, raise_to=broken):
-        yield
-
-
-@variant
-def damaged_headers_taken_for_blank_files() -> Iterator[None]:
-    """A segment with a corrupt first page is treated as one that never held a batch."""
-    with patched(repair, _is_blank=lambda disk, path: True):
         yield
 
 

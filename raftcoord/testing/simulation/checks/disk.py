@@ -6,6 +6,7 @@ Checked invariants:
   2. A quiescent replica has only the files that it needs, and keeps open only files that it will write.
   3. A replica writes at most one snapshot and receives at most one at a time. Other partial snapshots are
      removed.
+  4. `raftcoord recover` finds every entry that a replica had synced, or reports a defect.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from raftcoord.backup.offline_reader import open_offline_replica
+from raftcoord.testing.simulation.faults.images import copy_of
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 from raftcoord.testing.world.violation import Violation
 
@@ -59,6 +62,18 @@ def check_files(name: str, disk: FaultyDisk, needed: set[str], written: Iterable
         raise Violation("at rest", f"{name} has the files {sorted(present)}, expected {sorted(needed)}")
     if opened != sorted((LOCK, *written)):
         raise Violation("at rest", f"{name} has an unexpected set of open files: {opened}")
+
+
+def check_recover_reports_loss(replica_id: str, disk: FaultyDisk, synced: tuple[int, int]) -> None:
+    """Check invariant 4 on a copy of a damaged disk. `synced` is the (term, index) of the last synced entry.
+
+    Raises:
+        Violation: `recover` would take a shortened log for the replica's complete log.
+    """
+    with open_offline_replica(copy_of(disk), "/data") as found:
+        if found.id == replica_id and found.last < synced and not found.defects:
+            text = f"{replica_id} had synced {synced}, but recover finds {found.last} and reports no defect"
+            raise Violation("recover reports losses", text)
 
 
 def orphaned_snapshot_files(disk: FaultyDisk) -> list[str]:

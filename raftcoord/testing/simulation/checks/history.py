@@ -28,8 +28,8 @@ _CLOSED_BY: Final = {error: call for kind in KINDS for error, call in kind.refus
 _GRANTS: Final = {call: grant for kind in KINDS for call, grant in kind.grants.items()}
 
 
-def check_histories(records: list[Record], model: Model, fair_clocks: bool = False) -> None:
-    """Check the complete history of a run.
+def check_histories(records: list[Record], model: Model, fair_clocks: bool = False) -> int:
+    """Check the complete history of a run, and return the number of searches that stayed undecided.
 
     Args:
         model: the reference model at the end of the run.
@@ -40,11 +40,14 @@ def check_histories(records: list[Record], model: Model, fair_clocks: bool = Fal
     """
     _check_refusals(records)
     check_holds(records, _GRANTS)
+    undecided = 0
     for kind in KINDS:
         for what, order, operations in kind.check(records, model, fair_clocks):
             result = check(order, operations, steps_max=STEPS_MAX)
             if result.verdict is Verdict.NOT_LINEARIZABLE:
                 raise Violation("linearizable", f"{what}: {result.explain()}")
+            undecided += result.verdict is not Verdict.LINEARIZABLE
+    return undecided
 
 
 def _check_refusals(records: list[Record]) -> None:

@@ -75,6 +75,14 @@ INVARIANTS: Final[dict[str, str]] = {
         "after recovery, only zeros follow the end of the journal, both in the page cache and on disk"
     ),
     "damage is refused": "a replica never serves from a corrupt file",
+    "corruption heals": (
+        "a replica with a bad disk repairs its log or rejoins without an operator, except in the cases that "
+        "the manual lists"
+    ),
+    "no needless healing": "a crash, a power loss or a failed write never causes a log repair or a rejoin",
+    "recover reports losses": (
+        "`raftcoord recover` finds every entry that a replica had synced, or reports a defect"
+    ),
     "no snapshot in a replay": (
         "a restarted replica takes no snapshot until it has applied all entries that it knows to be committed"
     ),
@@ -264,7 +272,8 @@ INVARIANTS: Final[dict[str, str]] = {
     ),
     # Liveness and quiescence.
     "replicas run on": (
-        "a replica stops on its own only if its disk has failed. On a full disk, it waits. The "
+        "a replica stops on its own only if its disk has failed, and its error names that fault. "
+        "On a full disk, it waits. The "
         "corruption check never stops a replica whose state is correct"
     ),
     "no unhandled exception": "no replica or client has an unhandled exception",

@@ -14,9 +14,9 @@ Checked invariants:
      is pending, the leader periodically appends the time to the log.
   7. A partial snapshot stays on disk only while the replica is working on it.
   8. A client reports each loss once.
-  9. If a snapshot fails on a full disk, its entries count towards the next snapshot. An idle journal has a
-     synced mark.
+  9. If a snapshot fails on a full disk, its entries count towards the next snapshot.
  10. A client soon retries a call that a replica rejected as busy.
+ 11. The synced mark covers each batch within a second, also under load, unless the process or disk stalls.
 """
 
 from __future__ import annotations
@@ -26,12 +26,13 @@ from typing import Any, Final, NamedTuple
 
 from raftcoord.client.session.send_queue import BUSY_BACKOFF_MAX_S
 from raftcoord.server.leader.object_expiry import STAMP_EVERY_S
-from raftcoord.testing.raft_checks.probe import answerable_subscriptions
+from raftcoord.testing.raft_checks.probe import SYNCED_MARK_PATH, answerable_subscriptions
 from raftcoord.testing.simulation.checked_host import CheckedHost
 from raftcoord.testing.simulation.checks import disk
 from raftcoord.testing.simulation.checks.oracle import Oracle
 from raftcoord.testing.simulation.checks.status import check_metrics, status_problems
 from raftcoord.testing.simulation.clients import ClientHost
+from raftcoord.testing.simulation.faults.bit_rot import marked_batch
 from raftcoord.testing.simulation.scenarios.knobs import replica_limits
 from raftcoord.testing.simulation.scenarios.scenario import Settings
 from raftcoord.testing.world.violation import Violation
@@ -41,7 +42,7 @@ POLL_INTERVAL_S: Final = 0.1
 LOCAL_BOUND_S: Final = 0.1  # for steps that need no network message
 PARTIAL_FILE_BOUND_S: Final = 0.5  # from the last write to a file until its rename
 SCRUBBING_S: Final = 0.5  # to read or rewrite the few files of a run
-MARKED_S: Final = 0.7  # from the last journal write to its synced mark, plus a few heartbeats
+MARKED_S: Final = 1.0  # the window that the manual states, from the sync of a batch to its synced mark
 REPLICAS_BOUND_S: Final = 0.5  # for a commit and a few messages, excluding network latency
 MESSAGE_HOPS_MAX: Final = 12  # the longest chain of messages
 ELECTION_BOUND_S: Final = 3.0  # from the last fault until a stable leader is serving
@@ -76,10 +77,10 @@ class LivenessChecker:
         self._oracle = oracle
         self._elected_s = quiet_s + ELECTION_BOUND_S if quiet_s else 0.0
         self._bound_s = REPLICAS_BOUND_S + MESSAGE_HOPS_MAX * 1.5 * settings.latency_ms / 1000
-        self._marked_s = MARKED_S + 3 * settings.heartbeat_ms / 1000
         self._slowest_rate = min((1.0, *settings.replica_rates))
         self._limits = replica_limits(settings.tuning)
         self._since: dict[object, float] = {}
+        self._unmarked: dict[tuple[str, int], list[int]] = {}  # batch numbers, by (host, incarnation)
         self._polls = 0
         self._metric_values: dict[tuple[str, int], dict[Any, float]] = {}  # by (host, incarnation)
 
@@ -127,11 +128,10 @@ class LivenessChecker:
                 for path in disk.orphaned_snapshot_files(host.disk.store):
                     description = f"{host.name} has not removed {path}"
                     yield Obligation((host.name, host.incarnation, path), description, PARTIAL_FILE_BOUND_S)
+            yield from self._unmarked_batches(host, now)
             for request in answerable_subscriptions(host.server):
                 yield Obligation(id(request), f"{host.name} has not responded to {request!r}", LOCAL_BOUND_S)
             yield from _uncounted_log(host)
-            if is_quiet:
-                yield from self._unmarked_end(host)
             if is_quiet and host.view is not None and host.view.is_ready_leader:
                 yield from _unfinished_scrubs(host)
                 clock = host.server.gateway.object_expirer
@@ -184,14 +184,24 @@ class LivenessChecker:
                 description = f"{client.name} waits for {host.name}, which is paused"
                 yield Obligation(("silent", id(connection)), description, silent_s + POLL_INTERVAL_S)
 
-    def _unmarked_end(self, host: CheckedHost) -> Iterator[Obligation]:
-        """Require an idle journal to get a synced mark for its last batch."""
-        assert host.server is not None
-        engine = host.server._engine
-        number = engine._journal.synced.number
-        if engine._is_recovered and number != engine._mark._marked:
-            key = ("mark", host.name, host.incarnation, number)
-            yield Obligation(key, f"{host.name} has no synced mark for batch {number}", self._marked_s)
+    def _unmarked_batches(self, host: CheckedHost, now: float) -> Iterator[Obligation]:
+        """Require the file `synced` to reach each batch that was the journal's last at some poll."""
+        view, process = host.view, host.process
+        if view is None or process is None or view.has_failed or host.disk.slow_factor != 1:
+            return
+        if process.busy_until > now + POLL_INTERVAL_S or any(
+            each.path == SYNCED_MARK_PATH for each in host.corruptions
+        ):
+            return
+        marked, key = marked_batch(host.disk.store), (host.name, host.incarnation)
+        seen = dict.fromkeys((*self._unmarked.get(key, ()), view.engine._journal.synced.number))
+        self._unmarked[key] = [number for number in seen if number > marked]
+        for number in self._unmarked[key]:
+            description = f"{host.name} has synced batch {number}, but its synced mark names batch {marked}"
+            # A batch may be one poll interval old when it is first seen.
+            yield Obligation(
+                ("mark", key, number), description, MARKED_S / self._slowest_rate - POLL_INTERVAL_S
+            )
 
     def _orphaned_sessions(self, now: float) -> Iterator[Obligation]:
         """Require the sessions of killed clients to expire after their TTL."""

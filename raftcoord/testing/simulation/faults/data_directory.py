@@ -12,23 +12,18 @@ Invariants:
 
 from __future__ import annotations
 
-import contextlib
-import json
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from raftcoord.members.membership_log import salvage_membership
 from raftcoord.peers import messages as m
 from raftcoord.peers.messages import Envelope
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.storage.metadata_file import write_fields
-from raftcoord.storage.rejoin import ARCHIVE_DIRECTORY
 from raftcoord.testing.simulation.checked_host import CheckedHost
-from raftcoord.testing.simulation.faults.bit_rot import BOOT_HISTORY_PATH
-from raftcoord.testing.simulation.faults.membership import can_auto_heal
+from raftcoord.testing.simulation.faults.bit_rot import BOOT_HISTORY_PATH, IDENTITY_PATH
+from raftcoord.testing.simulation.faults.images import fields_of, has_seen_later_boot, membership_in
 from raftcoord.testing.simulation.scenarios.scenario import Fault
-from raftcoord.testing.world.faulty_disk import FaultyDisk
 from raftcoord.testing.world.violation import Violation
 
 if TYPE_CHECKING:
@@ -56,7 +51,7 @@ def forbid_participation(host: str, server: ReplicaServer, fail: Callable[[Viola
 def roll_back_directory(nemesis: Nemesis, fault: Fault) -> None:
     """Copy a replica's data directory while it is down, let the replica run, and restore the copy later."""
     host = nemesis.choose_replica(fault.target)
-    if host.view is None or host.allowed_stop_reason is not None or host.must_stay_inactive:
+    if host.view is None or host.is_healing:
         return
     host.crash(power=True, down_s=0.05)
     if fault.options.get("hides"):
@@ -73,26 +68,26 @@ def _restore_old_copy(nemesis: Nemesis, host: CheckedHost, copy: dict[str, bytes
     others, hides = _others(nemesis, host), bool(fault.options.get("hides"))
     if hides:
         others.pop()  # this replica was isolated, and missed the later boot
-    witnesses = [other for other in others if _has_seen_later_boot(other.disk.store, host.replica_id, copy)]
-    is_known = bool(witnesses) if hides else witnesses == others
-    if host.view is None or host.allowed_stop_reason is not None or host.must_stay_inactive or not is_known:
-        return
-    if host.is_corrupt:  # the copy would hide the corruption, allowing a second disk to be corrupted
-        return
-    heals = bool(fault.options.get("heals"))
-    if heals and (host.join or "~" in host.replica_id):
-        return  # the checkers recognize a rejoin by its join marker, which this copy already has
-    if heals and not (can_auto_heal(nemesis.world, host) and _has_recorded_location(copy, host.replica_id)):
+    own_id = fields_of(copy, IDENTITY_PATH)["id"]
+    witnesses = [other for other in others if has_seen_later_boot(other.disk.store.contents(), own_id, copy)]
+    # Manual: a rollback is undetectable if peers missed the later boot, or if the copy is the only voter.
+    is_known = (bool(witnesses) if hides else witnesses == others) and membership_in(copy).voters != [own_id]
+    if (
+        host.view is None
+        or host.view.name != own_id
+        or not is_known
+        or not nemesis.world.healing.is_covered(host)
+    ):
         return
     nemesis.world.trace("fault", f"{host.name} is rolled back to an old data directory")
     nemesis.count("older_folder: put back")
     host.crash(power=True, down_s=0.05)
-    newest = host.disk.store.contents()
+    newest, heals = host.disk.store.contents(), host.heals
+    host.keep_image()
     host.disk.put(copy)
-    if heals:
+    if fault.options.get("heals"):
         nemesis.count("older_folder: heals")
-        host.heals = host.is_rejoining = True
-        nemesis.world.operator.wait_for_healing(host.replica_id)
+        nemesis.world.healing.on_rolled_back(host)
         return
     host.must_stay_inactive, host.heals = True, False
     if hides:
@@ -104,24 +99,13 @@ def _restore_old_copy(nemesis: Nemesis, host: CheckedHost, copy: dict[str, bytes
 
     def undo() -> None:
         host.crash(power=True, down_s=0.05)
-        starts = _boot_history_of(host.disk.store.contents())["starts"]
+        starts = fields_of(host.disk.store.contents(), BOOT_HISTORY_PATH)["starts"]
         host.disk.put(newest)
-        fields = _boot_history_of(newest)  # keep the boot ids that peers saw from the old copy
+        fields = fields_of(newest, BOOT_HISTORY_PATH)  # keep the boot ids that peers saw from the old copy
         write_fields(host.disk.store, BOOT_HISTORY_PATH, fields | {"starts": [*starts, *fields["starts"]]})
-        host.must_stay_inactive, host.heals = False, True
+        host.must_stay_inactive, host.heals = False, heals
 
     nemesis.until(fault.last_ms, undo)
-
-
-def _has_recorded_location(copy: dict[str, bytes], replica_id: str) -> bool:
-    """Whether the copy's log records the directory's location. If not, healing needs an operator."""
-    store = FaultyDisk()
-    store.put(copy)
-    for directory in ("journal", "snapshots"):  # a copy has only files, so recreate empty directories
-        store.make_directory(f"/data/{directory}")
-    now = salvage_membership(store, "/data")
-    own_member = None if now is None else now.find(replica_id)
-    return own_member is not None and bool(own_member.folder)
 
 
 def check_boot_id_is_stored(
@@ -149,33 +133,10 @@ def check_boot_id_is_stored(
 
 
 def _latest_seen_boot_ids(host: CheckedHost, replica_id: str) -> Iterator[tuple[str, str]]:
-    """Yield (witness id, last boot id seen of `replica_id`) from the host's data directory and archive."""
-    store = host.disk.store
-    contents = store.durable_contents()
-    # The replica continues with what it read before the corruption.
-    if host.corruption is not None and host.corruption.is_present(store):
-        contents[host.corruption.path] = host.corruption.original
-    for directory in "/data", f"/data/{ARCHIVE_DIRECTORY}":
-        seen = _fields(contents, f"{directory}/starts").get("met", {}).get(replica_id)
-        if seen:
-            yield _fields(contents, f"{directory}/identity").get("id", ""), seen[1]
-
-
-def _boot_history_of(contents: dict[str, bytes]) -> dict[str, Any]:
-    return _fields(contents, BOOT_HISTORY_PATH)
-
-
-def _fields(contents: dict[str, bytes], path: str) -> dict[str, Any]:
-    """Return the fields of a metadata file; empty if it is missing or corrupt."""
-    stored: dict[str, Any] = {}
-    with contextlib.suppress(ValueError):
-        stored = json.loads(contents.get(path, b"").split(b"\n")[0])
-    return stored
-
-
-def _has_seen_later_boot(store: FaultyDisk, replica_id: str, copy: dict[str, bytes]) -> bool:
-    seen = _boot_history_of(store.contents()).get("met", {}).get(replica_id)
-    return bool(seen) and seen[1] not in _boot_history_of(copy).get("starts", [])
+    """Yield (witness id, last boot id seen of `replica_id`) from a disk, now and before any damage."""
+    for image in (host.disk.store.durable_contents(), *host.images):
+        if seen := fields_of(image, BOOT_HISTORY_PATH).get("met", {}).get(replica_id):
+            yield fields_of(image, IDENTITY_PATH).get("id", host.replica_id), seen[1]
 
 
 def start_twin(nemesis: Nemesis, fault: Fault) -> None:

@@ -1,6 +1,7 @@
 """Disaster recovery simulation: a cluster is recovered from one survivor, then the lost replicas return.
 
 In some runs the same data is restored twice, and the replicas that return belong to the first restore.
+In some, the survivor's disk is damaged, which `recover` must report if it costs an entry.
 
 Checked invariants:
   1. Exactly one cluster eventually serves, whatever the order in which the old and new replicas start and
@@ -24,7 +25,11 @@ from raftcoord.objects.kinds import KINDS
 from raftcoord.runtime import Runtime
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.storage.data_directory import Excluded
+from raftcoord.testing.simulation.checks.disk import check_recover_reports_loss
 from raftcoord.testing.simulation.checks.lock_contenders import LockContenders
+from raftcoord.testing.simulation.faults.corruption import draw_damage
+from raftcoord.testing.simulation.faults.images import copy_of
+from raftcoord.testing.simulation.scenarios.disks import random_rot
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 from raftcoord.testing.world.hosts import PEER_PORT, ReplicaHost, SimRng, server_config
 from raftcoord.testing.world.link_rules import Direction, LinkSpeed
@@ -43,6 +48,7 @@ ELECTION_TIMEOUT_MS = 300
 SEGMENT_BYTES = 1 << 16
 RESTORE_NUMBER: Final = 10**15  # how far each restore advances the counters
 RESTORED_TWICE_SHARE: Final = 0.4
+DAMAGED_SHARE: Final = 0.5
 REACHABLE_SHARE: Final = 0.6
 FAR_LATENCY_S: Final = (
     0.025  # slower than an election nearby, but a reply arrives within the election timeout
@@ -140,6 +146,8 @@ class RecoveryWorld(World[_Host]):
         self.scheduler.run(self.scheduler.now + 2 * rng.random())
         for host in initial:
             host.crash(power=True, down_s=LOST_S)
+        if (damaging := seeded_rng(self.seed, "damaged survivor")).random() < DAMAGED_SHARE:
+            self._damage_survivor(damaging)
         first, second = (
             recover_directory(survivor, seeded_rng(self.seed, "operator", count), count * RESTORE_NUMBER)
             for count in (1, 2)
@@ -150,6 +158,20 @@ class RecoveryWorld(World[_Host]):
                 host.crash(power=True, down_s=LOST_S)
         self._trace(survivor.name, "is recovered; the other replicas are presumed lost")
         survivor.disk.put(second)
+
+    def _damage_survivor(self, rng: random.Random) -> None:
+        store = self._survivor.disk.store
+        with open_offline_replica(copy_of(store), "/data") as intact:
+            own_id, last = intact.id, intact.last
+        damage = draw_damage(store, random_rot(rng, 0, own_id), rng, [])
+        self._trace(own_id, f"is damaged: {damage}")
+        for each in damage:
+            each.inject(store)
+        check_recover_reports_loss(own_id, store, last)
+        with open_offline_replica(copy_of(store), "/data") as damaged:
+            has_data = bool(damaged.last[0])
+        for each in () if has_data else damage:  # `recover` refuses a directory without data
+            each.repair(store)
 
     def _run_first_restore(self, files: dict[str, bytes]) -> None:
         """Start a recovered cluster on the survivor, and add the other hosts as voters."""
@@ -224,8 +246,7 @@ def _is_voter(host: ReplicaHost) -> bool:
 
 def recover_directory(host: ReplicaHost, rng: random.Random, number: int) -> dict[str, bytes]:
     """Return the files of a data directory recovered from a stopped replica. Counters start at `number`."""
-    old, disk = FaultyDisk(), FaultyDisk()
-    old.put(host.disk.store.contents())
+    old, disk = copy_of(host.disk.store), FaultyDisk()
     runtime = Runtime(disk=disk, rng=SimRng(rng))
     with open_offline_replica(old, host.config.data_dir) as survivor:
         asyncio.run(_bootstrap_from(survivor, runtime, host, number))

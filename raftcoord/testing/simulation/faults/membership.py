@@ -3,8 +3,8 @@
 Like `Admin`, the operator retries each request until the leader has carried it out.
 
 Invariants:
-  1. Only survivable changes are made: at most one disk is lost at a time (or two of five, with the option
-     `two`), while enough other disks are intact. Every other change must succeed despite concurrent faults.
+  1. At most one disk is lost at a time (or two of five, with the option `two`), as the manual requires. Every
+     change must succeed despite concurrent faults.
   2. At the end, every running replica is a member, and every replica that was notified of its removal was in
      fact removed.
   3. One initial host always stays, so that clients that know only the initial addresses find the cluster.
@@ -16,12 +16,13 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from raftcoord.members.membership import Contact, can_auto_rejoin, is_changing
+from raftcoord.members.membership import Membership, is_changing
 from raftcoord.protocol.errors import RequestImpossible
 from raftcoord.raft.interface import Engine, NotLeaderError
 from raftcoord.server.admin.members import MemberRequests
 from raftcoord.testing.raft_checks.probe import members_of
 from raftcoord.testing.simulation.checked_host import CheckedHost
+from raftcoord.testing.simulation.faults.mixed_versions import newest_release
 from raftcoord.testing.simulation.scenarios.scenario import Fault
 from raftcoord.testing.world.violation import Violation
 
@@ -30,7 +31,6 @@ if TYPE_CHECKING:
     from raftcoord.testing.simulation.faults.nemesis import Nemesis
 
 RETRY_INTERVAL_S: Final = 0.3
-VOTERS_FOR_ONE_LOSS: Final = 3
 VOTERS_FOR_TWO_LOSSES: Final = 5
 
 
@@ -44,7 +44,6 @@ class Operator:
         self._world = world
         self._pending: dict[int, str] = {}
         self.count = 0
-        self.lost_members: dict[str, str] = {}  # host -> the member on its last lost disk
         self.retries_rejections = True  # once all faults have healed, a rejection is final
 
     def __repr__(self) -> str:
@@ -55,10 +54,28 @@ class Operator:
         """Whether every request has completed or been rejected."""
         return not self._pending
 
+    def is_pending(self, number: int) -> bool:
+        """Whether the request with this number is still being retried."""
+        return number in self._pending
+
+    def agreed_membership(self) -> Membership | None:
+        """Return the latest committed configuration if a leader has it and no newer one; otherwise None."""
+        newest = self._world.raft_checks.voter_tracker.newest
+        for host in self._world.replicas.values():
+            if host.server is not None and host.view is not None and host.view.is_ready_leader:
+                _, membership, is_committed = members_of(host.server)
+                if is_committed and membership == (newest or membership):  # a deposed leader lags behind
+                    return membership
+        return None
+
     def request_change(
         self, request: str, on_rejected: Callable[[], object] = lambda: None, **arguments: Any
-    ) -> None:
-        """Submit one of the leader's `MemberRequests`. Calls `on_rejected` if it is finally rejected."""
+    ) -> int:
+        """Submit one of the leader's `MemberRequests`, and return its number.
+
+        Args:
+            on_rejected: called if the request is finally rejected.
+        """
         self.count += 1
         arguments |= {"name": self._display_name(arguments["name"]), "request_id": f"order {self.count}"}
 
@@ -67,6 +84,7 @@ class Operator:
 
         self._pending[self.count] = f"{request} {arguments['name']}"
         self._submit(self.count, execute, on_rejected)
+        return self.count
 
     def _display_name(self, own_id: str) -> str:
         """Return the name by which an operator would refer to a member, or its id if that is ambiguous."""
@@ -74,21 +92,6 @@ class Operator:
         member = None if newest is None else newest.find(own_id)
         names = [] if newest is None else [each.name for each in newest.members]
         return own_id if member is None or names.count(member.name) > 1 else member.name
-
-    def wait_for_healing(self, own_id: str) -> None:
-        """Block further disk losses until a new replica has replaced member `own_id`."""
-        self.count += 1
-        self._pending[self.count] = f"{own_id} heals"
-        self._poll_healing(self.count, own_id)
-
-    def _poll_healing(self, number: int, own_id: str) -> None:
-        for host in self._world.replicas.values():
-            if host.server is not None and host.view is not None and host.view.is_ready_leader:
-                _, membership, is_committed = members_of(host.server)
-                if is_committed and membership.is_settled and membership.find(own_id) is None:
-                    self._world.trace("operator", f"{self._pending.pop(number)}: done")
-                    return
-        self._world.scheduler.after(RETRY_INTERVAL_S, self._poll_healing, number, own_id)
 
     def _submit(self, number: int, change: _MembershipRequest, on_rejected: Callable[[], object]) -> None:
         if number not in self._pending:
@@ -119,7 +122,9 @@ class Operator:
 
     def unsettled_reason(self) -> str | None:
         """Describe why the membership has not settled yet, or return None if it has. Raises Violation."""
-        if not self.count:
+        if unhealed := self._world.healing.unhealed:
+            return f"{unhealed} have not healed"
+        if not self.count and not any(host.lost_ids for host in self._world.replicas.values()):
             return None
         if self._pending:
             return f"pending requests {list(self._pending.values())}"
@@ -140,22 +145,17 @@ class Operator:
         return None
 
     def _stop_non_members(self) -> None:
-        """Decommission joining replicas whose request was withdrawn with the member they were to replace."""
-        known: set[str] = set()
-        newest = self._world.raft_checks.voter_tracker.newest
-        for host in self._world.replicas.values():
-            if host.server is not None and host.view is not None and host.view.is_ready_leader:
-                _, membership, is_committed = members_of(host.server)
-                if not is_committed or self._pending or membership != (newest or membership):
-                    return  # a deposed leader does not know the newer members
-                known |= {member.id for member in membership.members}
-                known |= {former.id for former in membership.removed}
-                known |= {each.peer_address for each in membership.expected}
+        """Decommission new replicas whose request was withdrawn, or whose former member was removed."""
+        membership = self.agreed_membership()
+        if membership is None or self._pending:
+            return
+        ids = {member.id for member in membership.members} | {former.id for former in membership.removed}
+        addresses = {each.peer_address for each in membership.expected}
         for host in list(self._world.replicas.values()):
-            if not known or not host.join or host.view is None:
+            if not (host.join or host.lost_ids) or host.is_healing or host.server is None:
                 continue
-            is_healing = newest is not None and newest.find(host.abandoned_replica_id) is not None
-            if not is_healing and not known & {host.view.name, host.address}:
+            is_known = host.view is not None and host.view.name in ids
+            if not is_known and host.address not in addresses and not host.must_stay_inactive:
                 self._world.trace("operator", f"{host.name} is no longer needed")
                 host.decommission()
 
@@ -176,6 +176,7 @@ def _new_member_host(world: CheckedWorld, replica: str | None = None) -> Checked
     host = world.take_spare()
     if host is not None:
         host.replica = replica or host.name
+        host.release = host.running_release = host.newest_release = newest_release(world.replicas.values())
         configure_join(world, host)
     return host
 
@@ -202,9 +203,6 @@ def _remove(world: CheckedWorld, nemesis: Nemesis, fault: Fault) -> None:
     own_id = _id_of(host)
     if own_id is not None and len(world.replicas) > 1 and _may_leave(world, host):
         world.operator.request_change("member_remove", name=own_id)
-        if (lost := world.operator.lost_members.pop(host.name, None)) is not None:
-            # If the replica had not replaced the lost member yet, that member would never be removed.
-            world.operator.request_change("member_remove", name=lost)
 
 
 def _replace(world: CheckedWorld, nemesis: Nemesis, fault: Fault) -> None:
@@ -221,93 +219,42 @@ def _replace(world: CheckedWorld, nemesis: Nemesis, fault: Fault) -> None:
 
 
 def _lose_disk(world: CheckedWorld, nemesis: Nemesis, fault: Fault) -> None:
-    """Wipe a replica's disk, and have the operator replace the member with the same host."""
+    """Wipe a replica's disk and turn healing off, so that the operator must replace the member."""
     host = nemesis.choose_replica(fault.target)
-    own_id = _id_of(host)
-    if own_id is None or host.allowed_stop_reason is not None or not tolerates_disk_loss(world, own_id):
-        return
-    world.trace("fault", f"{own_id} loses its disk")
-    host.heals = False
-    host.lose_disk(fault.last_ms / 1000)
-    world.operator.lost_members[host.name] = own_id
-    configure_join(world, host)
-    # If the replica was not a member yet, this is rejected and its original join proceeds.
-    world.operator.request_change("member_replace", name=own_id, address=host.address)
-    world.operator.wait_for_healing(own_id)  # the request completes before the new replica has caught up
+    if world.healing.is_covered(host):
+        host.heals = False
+        world.healing.wipe(host, fault.last_ms / 1000)
+        configure_join(world, host)
 
 
 def _lose_directory(world: CheckedWorld, nemesis: Nemesis, fault: Fault) -> None:
-    """Wipe a replica's disk and leave it to heal without an operator.
+    """Wipe a replica's disk and restart it with the same configuration.
 
-    With the option `two` and at least five replicas, a second disk is wiped at the same time.
+    With the option `two` and at least five voters, a second disk is wiped at the same time. With `again_ms`,
+    the disk is wiped again, possibly while it is healing.
     """
+
+    def lose(host: CheckedHost) -> None:
+        world.healing.wipe(host, fault.last_ms / 1000)
+        if world.scenario.settings.replicas == 1:  # it would bootstrap a second cluster: see `split_brain.py`
+            configure_join(world, host)
+
+    def lose_again() -> None:
+        if not host.is_retired and world.healing.is_covered(host, again=True):
+            lose(host)
+
     host = nemesis.choose_replica(fault.target)
-    others = [each for each in world.replicas.values() if each is not host and _id_of(each) is not None]
-    victims = [host]
-    if fault.options.get("two") and len(others) + 1 >= VOTERS_FOR_TWO_LOSSES:
-        victims.append(others[int(nemesis.random() * len(others))])
-    if not all(can_auto_heal(world, each) for each in victims):
+    if not world.healing.is_covered(host):
         return
-    nemesis.count("members: two folders lost" if len(victims) > 1 else "members: folders lost")
-
-    def lose(host: CheckedHost = host) -> None:
-        host.lose_disk(fault.last_ms / 1000)
-        host.heals = host.is_rejoining = True
-
-    for each in victims:
-        own_id = _id_of(each)
-        assert own_id is not None
-        lose(each)
-        world.operator.wait_for_healing(own_id)
-    if again_ms := int(fault.options.get("again_ms", 0)):  # possibly while it is healing
-        nemesis.later(again_ms / 1000, lambda: _lose_again(world, host, lose))
-
-
-def can_auto_heal(world: CheckedWorld, host: CheckedHost) -> bool:
-    """Whether a replica would rejoin automatically if it lost its data directory now."""
-    if not all(other.heals for other in world.replicas.values() if other is not host):
-        return False  # a leader with healing disabled would wait for the operator
-    own_id = _id_of(host)
-    if own_id is None or host.allowed_stop_reason is not None or not tolerates_disk_loss(world, own_id):
-        return False
-    assert host.server is not None
-    _, membership, _ = members_of(host.server)
-    old, directory = membership.find(own_id), host.disk.store.place("/data")
-    contact = Contact(host.replica, "", host.address, "", directory)
-    # False at cluster version 1, or until the log records the location of the data directory.
-    return old is not None and can_auto_rejoin(membership, old, contact)
-
-
-def _lose_again(world: CheckedWorld, host: CheckedHost, lose: Callable[[], None]) -> None:
-    """Wipe a rejoining replica's disk again, if the replica is not a voter yet."""
-    voters = world.raft_checks.voter_tracker.newest.voters if world.raft_checks.voter_tracker.newest else []
-    own_id = _id_of(host)
-    if host.is_rejoining or (own_id is not None and "~" in own_id and own_id not in voters):
-        lose()
-
-
-def disks_are_intact(world: CheckedWorld, excluding: CheckedHost | None = None) -> bool:
-    """Whether no replica but `excluding` has lost data. Otherwise a fault could destroy the last copy."""
-    newest = world.raft_checks.voter_tracker.newest
-    for host in world.replicas.values():
-        old_id = host.abandoned_replica_id
-        has_rejoined = newest is not None and newest.is_settled and newest.find(old_id) is None
-        if host is not excluding and (host.is_corrupt or (old_id and not has_rejoined)):
-            return False
-    return world.operator.is_done
-
-
-def tolerates_disk_loss(world: CheckedWorld, own_id: str) -> bool:
-    """Whether a leader sees a settled membership with enough voters to lose this disk (invariant 1)."""
-    if not disks_are_intact(world):
-        return False
-    for host in world.replicas.values():
-        if host.server is not None and host.view is not None and host.view.is_ready_leader:
-            _, membership, is_committed = members_of(host.server)
-            is_enough = len(membership.voters) >= VOTERS_FOR_ONE_LOSS or own_id not in membership.voters
-            if is_committed and membership.is_settled and is_enough:
-                return True
-    return False
+    voters = world.raft_checks.voter_tracker.committed_voters
+    others = [each for each in world.replicas.values() if each is not host and each.replica_id in voters]
+    is_two = bool(fault.options.get("two")) and len(voters) >= VOTERS_FOR_TWO_LOSSES
+    nemesis.count("members: two folders lost" if is_two else "members: folders lost")
+    lose(host)
+    if is_two:
+        lose(others[int(nemesis.random() * len(others))])
+    if again_ms := int(fault.options.get("again_ms", 0)):
+        nemesis.later(again_ms / 1000, lose_again)
 
 
 def _move_all(world: CheckedWorld, nemesis: Nemesis, fault: Fault) -> None:

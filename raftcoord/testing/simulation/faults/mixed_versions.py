@@ -11,7 +11,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import msgpack
@@ -87,6 +87,11 @@ class FirstMachine(Machine):
             if version_needed(command.operation) > self.release.max_version:
                 raise MachineError(f"raftcoord {self.release.name} does not know {command.operation}")
         return super().apply(now_ms, commands)
+
+
+def newest_release(hosts: Iterable[CheckedHost]) -> Release:
+    """Return the newest release that any of these hosts has ever had installed."""
+    return max((host.newest_release for host in hosts), key=lambda release: release.max_version)
 
 
 def machine_of(release: Release) -> Machine:
@@ -182,7 +187,7 @@ class ReleaseFaults:
     def install_everywhere(self) -> None:
         """Install the run's newest release on all replicas, since the cluster version may now require it."""
         hosts = self._world.replicas.values()
-        newest = max((host.newest_release for host in hosts), key=lambda release: release.max_version)
+        newest = newest_release(hosts)
         for host in hosts:
             host.install(newest)
 

@@ -2,7 +2,8 @@
 
 Invariants:
   1. A fault affects only hosts, links and disks. It never changes the code of replicas or clients.
-  2. After `heal`, no fault is active, including faults that were still in progress.
+  2. After `heal`, no fault is active, including faults that were still in progress. Damage to a disk
+     stays, and the replicas must heal it (`healing.py`).
 """
 
 from __future__ import annotations
@@ -25,18 +26,9 @@ from raftcoord.storage.journal.memory_log import COMMAND
 from raftcoord.testing.raft_checks.probe import EngineView
 from raftcoord.testing.raft_checks.voters import MEMBERS
 from raftcoord.testing.simulation.checked_host import CheckedHost
-from raftcoord.testing.simulation.faults.bit_rot import (
-    Corruption,
-    find_bad_sector,
-    find_bit_flip,
-    find_lost_tail,
-)
+from raftcoord.testing.simulation.faults.corruption import DiskCorrupter
 from raftcoord.testing.simulation.faults.data_directory import roll_back_directory, start_twin
-from raftcoord.testing.simulation.faults.membership import (
-    VOTERS_FOR_ONE_LOSS,
-    change_members,
-    disks_are_intact,
-)
+from raftcoord.testing.simulation.faults.membership import change_members
 from raftcoord.testing.simulation.faults.mixed_versions import ReleaseFaults
 from raftcoord.testing.simulation.faults.split_brain import bootstrap_second_cluster
 from raftcoord.testing.simulation.faults.tokens import change_tokens
@@ -68,7 +60,6 @@ MESSAGE_MOMENTS: Final = tuple(
 )
 MEMBERS_TAG: Final = bytes([MEMBERS])
 INTERNAL_ENTRY_MOMENT: Final = "send:own"  # an entry that the leader proposes itself
-STOP_GRACE_S: Final = 5.0  # a replica may still be stopping after its disk has healed
 KEPT_CLIENT_EXTRA_MS: Final = 400
 DEAD_LINK_DETECTION_S: Final = 7.0  # replicas must abandon a silent connection within this time
 ALL_MOMENTS: Final = (*FAILPOINTS, *MESSAGE_MOMENTS)
@@ -85,6 +76,7 @@ class Nemesis(ActiveFaults, ReleaseFaults):
         self._message_traps: list[tuple[str, str, int, Callable[[], None]]] = []
         self.event_counts: dict[str, int] = {}
         self.replica_clock_jumps: list[tuple[float, float]] = []  # (global time, seconds)
+        self._corrupter = DiskCorrupter(self, rng)
 
     def __repr__(self) -> str:
         return f"<Nemesis active={len(self._undo)} events={sum(self.event_counts.values())}>"
@@ -105,11 +97,6 @@ class Nemesis(ActiveFaults, ReleaseFaults):
             host.disk.disarm()
             host.start_soon()
         self._world.operator.retries_rejections = False
-        self._world.scheduler.after(STOP_GRACE_S, self._clear_allowed_stops)
-
-    def _clear_allowed_stops(self) -> None:
-        for host in self._world.replicas.values():
-            host.allowed_stop_reason = None
 
     def count(self, what: str) -> None:
         """Increment an event counter for the run's summary."""
@@ -406,7 +393,7 @@ class Nemesis(ActiveFaults, ReleaseFaults):
         power_ms = fault.options.get("then_power_ms")  # follow the I/O error with a power loss
 
         def action() -> None:
-            host.allowed_stop_reason = "its disk failed"
+            host.io_errors.append(os.strerror(number))
             if power_ms is not None:
                 self.later(power_ms / 1000, partial(host.crash, power=True, down_s=fault.last_ms / 1000))
             raise OSError(number, os.strerror(number))
@@ -425,50 +412,7 @@ class Nemesis(ActiveFaults, ReleaseFaults):
         self.until(fault.last_ms, free)
 
     def corrupt_disk(self, fault: Fault) -> None:
-        host, what = self._replica(fault.target), str(fault.options.get("what", "journal"))
-        # Keep a quorum of intact disks, so that peers still have every entry that this replica loses.
-        may_lack = host if fault.options.get("again") and host.corruption is None else None
-        if not disks_are_intact(self._world, may_lack):
-            return
-        is_end = what == "end"
-        if is_end and (
-            self._world.scenario.settings.spares or len(self._world.replicas) < VOTERS_FOR_ONE_LOSS
-        ):
-            return  # a single replica that loses its journal tail continues without it
-        is_live = bool(fault.options.get("live")) and host.is_serving
-        if not is_live:
-            host.crash(power=is_end, down_s=0.05)
-            if host.is_up:
-                raise Violation("simulation", f"{host.name} is up after a crash")
-        store = host.disk.store
-        if is_end:
-            corruption: Corruption | None = find_lost_tail(store, self._rng)
-        else:
-            corruption = (find_bad_sector if fault.options.get("is_told") else find_bit_flip)(
-                store, what, self._rng
-            )
-        if corruption is not None:
-            self._inject_corruption(host, corruption, fault, is_live=is_live)
-
-    def _inject_corruption(
-        self, host: CheckedHost, corruption: Corruption, fault: Fault, *, is_live: bool
-    ) -> None:
-        self._world.trace("fault", corruption)
-        self.count(f"rot: {fault.options.get('what', 'journal')}")
-        corruption.inject(host.disk.store)
-        host.corruption = corruption
-        host.allowed_stop_reason = "its disk is corrupt"
-
-        def repair() -> None:
-            if host.corruption is corruption:  # otherwise the replica has already repaired it
-                host.corruption = None
-                if corruption.is_present(host.disk.store):  # otherwise the replica has rewritten the file
-                    corruption.repair(host.disk.store)
-                elif is_live:
-                    self.count("rot: written anew")
-
-        if not fault.options.get("stays"):  # with "stays", only the replica can repair the file
-            self.until(fault.last_ms, repair)
+        self._corrupter.inject(fault)
 
     # Clock jumps and operator commands.
 

@@ -16,7 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftcoord.testing.simulation.checked_host import CheckedHost
-from raftcoord.testing.simulation.faults.membership import configure_join, tolerates_disk_loss
+from raftcoord.testing.simulation.faults.membership import configure_join
 from raftcoord.testing.simulation.faults.mixed_versions import FIRST_RELEASE
 from raftcoord.testing.simulation.scenarios.scenario import Fault
 from raftcoord.testing.world.violation import Violation
@@ -31,9 +31,9 @@ POLL_INTERVAL_S: Final = 0.05
 def bootstrap_second_cluster(nemesis: Nemesis, fault: Fault) -> None:
     """Wipe the disk of a replica configured as a single-member cluster, and expect its peers to object."""
     world, host = nemesis.world, nemesis.choose_replica(fault.target)
-    own_id = host.replica_id
+    is_covered = world.healing.is_covered(host) and world.operator.unsettled_reason() is None
     detects_split_brain = host.release is not FIRST_RELEASE
-    if host.view is None or host.join or not (detects_split_brain and tolerates_disk_loss(world, own_id)):
+    if host.view is None or host.join or not (detects_split_brain and is_covered):
         return
     nemesis.count(f"begin_again: others {fault.options['others']}")
     is_reached = fault.options["others"] == "running"
@@ -57,10 +57,8 @@ def bootstrap_second_cluster(nemesis: Nemesis, fault: Fault) -> None:
 
     def undo() -> None:
         host.must_stay_inactive, host.bootstraps_immediately = False, True
-        host.lose_disk(0.1)
+        world.healing.wipe(host, 0.1)
         configure_join(world, host)
-        world.operator.lost_members[host.name] = own_id
-        world.operator.request_change("member_replace", name=own_id, address=host.address)
 
     nemesis.until(total_ms, undo)
 

@@ -37,8 +37,6 @@ if TYPE_CHECKING:
     from raftcoord.testing.simulation.faults.nemesis import Nemesis
 
 SHARE: Final = 0.1  # share of all seeds
-# These faults can leave a replica unaware of tokens.
-_INCOMPATIBLE_FAULTS: Final = frozenset({"install", "begin_again", "twin", "older_folder"})
 _RETRY_INTERVAL_S: Final = 0.05
 _READ_WRITE: Final = Permissions(writes=("*",))
 _READ_ONLY: Final = Permissions(reads=("*",))
@@ -51,14 +49,12 @@ def token_of(client: str) -> Token:
 
 
 def with_tokens(base: Scenario, *, always: bool = False) -> Scenario:
-    """Add client tokens and token faults to a share of the scenarios, or to any compatible one if
-    `always`.
-    """
+    """Add client tokens and token faults to a share of the scenarios, or to any scenario if `always`."""
     rng = seeded_rng(base.seed, "tokens")
-    if (rng.random() >= SHARE and not always) or any(
-        fault.kind in _INCOMPATIBLE_FAULTS for fault in base.faults
-    ):
+    if rng.random() >= SHARE and not always:
         return base
+    if base.settings.of_first_release and not any(fault.kind == "install" for fault in base.faults):
+        return base  # the first release has no tokens, and this cluster is never upgraded
     clients = tuple(
         msgspec.structs.replace(client, has_token=not number or rng.random() < 0.7)
         for number, client in enumerate(base.clients)
@@ -100,7 +96,10 @@ def change_tokens(nemesis: Nemesis, fault: Fault) -> None:
 def _reconcile_tokens(world: CheckedWorld) -> None:
     """Periodically restore each client's token, secret and permissions."""
     tokens = world.oracle.tokens
-    if tokens.access is not Access.OBSERVED:
+    if world.oracle.cluster.version < AddToken.since:
+        if world.scenario.settings.of_first_release:  # tokens need a finalized upgrade
+            world.nemesis.upgrade(Fault(at_ms=0, kind="upgrade"))
+    elif tokens.access is not Access.OBSERVED:
         has_end = world.oracle.cluster.version >= ObserveAccess.since
         _propose(world, ObserveAccess(OBSERVE_DURATION_MS) if has_end else SetAccess(Access.OBSERVED))
     for name, client in world.clients.items():

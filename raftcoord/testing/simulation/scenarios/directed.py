@@ -190,6 +190,10 @@ def bad_sectors(seed: int) -> Scenario:
     return _corruption_scenario(seed, seeded_rng(seed, "bad sectors"), kinds, is_read_error=True)
 
 
+def _damage(what: str) -> dict[str, Any]:
+    return {"what": what, "how": "cut" if what == "end" else "flip"}
+
+
 def _corruption_scenario(
     seed: int, rng: random.Random, kinds: tuple[str, ...], *, is_read_error: bool = False
 ) -> Scenario:
@@ -197,7 +201,8 @@ def _corruption_scenario(
     for at_ms in range(600, 4000, 1100):
         late, corrupted = rng.sample(("r1", "r2", "r3"), 2)
         what = rng.choice(kinds)
-        rot = {"what": what, "live": what == "small" and rng.random() < 0.5, "is_told": is_read_error}
+        rot = _damage(what) | {"live": what == "small" and rng.random() < 0.5}
+        rot |= {"how": "bad_sector"} if is_read_error else {}
         cut = {"shape": "isolate", "reset": rng.random() < 0.5}
         faults += [
             Fault(at_ms=at_ms - 50, kind="snapshot", target=corrupted),
@@ -228,9 +233,7 @@ def corrupt_followers(seed: int) -> Scenario:
         settings=QUICK,
         clients=(writer(60, 40),),
         faults=tuple(
-            Fault(
-                at_ms=at_ms, kind="rot", target="follower", last_ms=400, options={"what": rng.choice(kinds)}
-            )
+            Fault(at_ms=at_ms, kind="rot", target="follower", last_ms=400, options=_damage(rng.choice(kinds)))
             for at_ms in range(600, 3000, 800)
         ),
         heal_ms=3300,
@@ -246,7 +249,7 @@ def corrupt_twice(seed: int) -> Scenario:
     faults: list[Fault] = []
     for at_ms in range(600, 6000, 1800):
         late, corrupted = rng.sample(("r1", "r2", "r3"), 2)
-        rot = {"what": rng.choice(("end", "batch", "journal")), "again": True}
+        rot = _damage(rng.choice(("end", "journal", "journal"))) | {"again": True}
         faults += [
             Fault(at_ms=at_ms, kind="partition", target=late, last_ms=700, options={"shape": "isolate"}),
             Fault(at_ms=at_ms + 230, kind="rot", target=corrupted, last_ms=1500, options=rot),
@@ -632,7 +635,7 @@ def two_healings(seed: int) -> Scenario:
 def corrupt_snapshot_sources(seed: int) -> Scenario:
     """The leader's snapshot is corrupted on disk just before a new member needs it."""
     rng = seeded_rng(seed, "damaged sources")
-    rot = {"what": "snapshot", "live": True, "stays": True}
+    rot = {"what": "snapshot", "live": True}
     faults = [
         Fault(at_ms=650, kind="snapshot", target="leader"),
         Fault(at_ms=700, kind="rot", target="leader", options=rot),

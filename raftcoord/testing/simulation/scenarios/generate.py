@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import random
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -17,13 +18,14 @@ from raftcoord.testing.simulation.faults.nemesis import ALL_MOMENTS
 from raftcoord.testing.simulation.faults.tokens import with_tokens
 from raftcoord.testing.simulation.scenarios.directed import DIRECTED, directed
 from raftcoord.testing.simulation.scenarios.directed_clients import with_one_theme
+from raftcoord.testing.simulation.scenarios.disks import bad_disks, random_damage, with_bad_disks
 from raftcoord.testing.simulation.scenarios.membership import (
     with_lost_directories,
     with_member_changes,
     with_rollbacks,
     with_second_cluster,
 )
-from raftcoord.testing.simulation.scenarios.rare_cases import with_rare_cases
+from raftcoord.testing.simulation.scenarios.rare_cases import with_corruptions, with_rare_cases, with_upgrade
 from raftcoord.testing.simulation.scenarios.scenario import Fault, Scenario, Settings, sort_faults
 from raftcoord.testing.simulation.workload import busy_readers, mixed_clients
 from raftcoord.testing.world.scheduler import seeded_rng
@@ -34,6 +36,8 @@ LAGGARDS_SHARE: Final = 0.15
 SYNCHRONOUS_SHARE: Final = 0.25
 RECOVERED_SHARE: Final = 0.15
 ZONES_SHARE: Final = 0.4  # share of the mixed scenarios
+COMBINED_SHARE: Final = 0.06  # also of the mixed scenarios
+COMBINED_SALT: Final = 31  # chosen like `disks.SALT`
 SLOW_NETWORK_MS: Final = 25
 COMMANDS_PER_ROUND: Final = frozenset({"batch_bytes", "batch_commands", "batches_in_flight"})
 TUNING: Final[dict[str, tuple[int, ...]]] = {
@@ -53,7 +57,9 @@ TUNING: Final[dict[str, tuple[int, ...]]] = {
 
 def generate(seed: int) -> Scenario:
     """Return the scenario for a seed."""
-    base = _with_synchronous_clients(directed(seed) or with_one_theme(seed) or generate_mixed(seed))
+    base = _with_synchronous_clients(
+        directed(seed) or with_one_theme(seed) or with_bad_disks(seed) or generate_mixed(seed)
+    )
     return _with_recovery(base) if seeded_rng(seed, "recovery share").random() < RECOVERED_SHARE else base
 
 
@@ -79,12 +85,14 @@ def _with_synchronous_clients(base: Scenario) -> Scenario:
 
 def generate_mixed(seed: int) -> Scenario:
     """Return a scenario with a random mix of calls and faults."""
+    if seeded_rng(seed, "combined share", COMBINED_SALT).random() < COMBINED_SHARE:
+        return generate_combined(seed)
     changing = with_second_cluster(with_member_changes(_with_steady_members(seed)))
     return with_tokens(with_lost_directories(with_rollbacks(changing)))
 
 
 def generate_tokens(seed: int) -> Scenario:
-    """Return a mixed scenario that has token faults, unless its other faults rule them out."""
+    """Return a mixed scenario that has token faults."""
     return with_tokens(_with_steady_members(seed), always=True)
 
 
@@ -100,10 +108,22 @@ def generate_changes(seed: int) -> Scenario:
     return with_member_changes(base, always=True)
 
 
+def generate_combined(seed: int) -> Scenario:
+    """Return a mixed scenario that combines the faults that are otherwise each in a small share of seeds."""
+    rng, scenario = seeded_rng(seed, "combined"), _with_steady_members(seed)
+    forced = (with_member_changes, with_rollbacks, with_lost_directories, with_tokens)
+    for add in (with_upgrade, with_corruptions, *(partial(each, always=True) for each in forced)):
+        if rng.random() < 0.6:
+            scenario = add(scenario)
+    return scenario
+
+
 PROFILES: Final[dict[str, Callable[[int], Scenario]]] = {
     "all": generate,
     "changes": generate_changes,
     "tokens": generate_tokens,
+    "bad_disks": bad_disks,
+    "combined": generate_combined,
     "recoveries": generate_recovery,
     **DIRECTED,
 }
@@ -155,7 +175,7 @@ def _with_steady_members(seed: int) -> Scenario:
     )
     if settings.latency_ms < SLOW_NETWORK_MS:
         return scenario
-    # With one command per round trip, a slow network could not serve all clients in time.
+    # Model limit: with one command per round trip, a slow network could not serve all clients in time.
     tuning = {
         name: value for name, value in scenario.settings.tuning.items() if name not in COMMANDS_PER_ROUND
     }
@@ -430,7 +450,7 @@ def _fill_disk(rng: random.Random, settings: Settings, clients: int) -> tuple[st
 
 
 def _rot(rng: random.Random, settings: Settings, clients: int) -> tuple[str, dict[str, Any]]:
-    return _target(rng, settings), {"what": rng.choice(("journal", "snapshot"))}
+    return _target(rng, settings), random_damage(rng) | {"lag_ms": rng.choice((0, 300))}
 
 
 def _client(rng: random.Random, settings: Settings, clients: int) -> tuple[str, dict[str, Any]]:

@@ -11,27 +11,34 @@ from typing import Any, Final
 import msgspec
 
 from raftcoord.testing.simulation.faults.split_brain import REACHED_MS
+from raftcoord.testing.simulation.scenarios.disks import random_rot
 from raftcoord.testing.simulation.scenarios.scenario import Fault, Scenario, sort_faults
 from raftcoord.testing.world.scheduler import seeded_rng
 
 SHARE: Final = 0.12  # share of all seeds
 SPARES: Final = 4
-ROLLBACKS_SHARE: Final = 0.08  # share of the seeds without membership changes
+DAMAGE_SHARE: Final = 0.35  # share of the seeds with membership changes
+ROLLBACKS_SHARE: Final = 0.08  # share of the seeds with several replicas
 SECOND_CLUSTER_SHARE: Final = 0.02  # share of all seeds; replaces all other faults
 TWINS_SHARE: Final = 0.01  # also replaces all other faults
-LOST_DIRECTORIES_SHARE: Final = 0.05  # share of the seeds with none of the above
+LOST_DIRECTORIES_SHARE: Final = 0.05  # share of the seeds with at least three replicas
 OLDER_COPIES_SHARE: Final = 0.4  # share of the seeds with lost directories
 _ACTIONS: Final = {"add": 4, "remove": 3, "replace": 3, "lose_disk": 3, "move_all": 1, "crash_half_way": 4}
 
 
 def with_member_changes(base: Scenario, *, always: bool = False) -> Scenario:
     """Add membership changes and spare hosts, if the seed selects them."""
-    if any(fault.kind == "install" for fault in base.faults):
-        return base  # a new member would need the release that its peers run by then
     rng = seeded_rng(base.seed, "members")
     if rng.random() >= SHARE and not always:
         return base
     faults = [_fault(rng, base) for _ in range(rng.choice((2, 4, 7)))]
+    if (disks := seeded_rng(base.seed, "damage during changes")).random() < DAMAGE_SHARE:
+        times = [fault.at_ms + disks.choice((5, 30, 100, 400)) for fault in faults]
+        faults += [
+            random_rot(disks, at_ms, disks.choice(("leader", "follower")))
+            for at_ms in times
+            if at_ms < base.heal_ms
+        ]
     return msgspec.structs.replace(
         base,
         settings=msgspec.structs.replace(base.settings, spares=SPARES),
@@ -80,7 +87,7 @@ def with_rollbacks(base: Scenario, *, always: bool = False) -> Scenario:
     """Add data directory rollbacks or a twin replica, if the seed selects them."""
     rng = seeded_rng(base.seed, "folders")
     share, replicas = rng.random(), base.settings.replicas
-    if base.settings.spares or replicas == 1:
+    if replicas == 1:
         return base
     if share < TWINS_SHARE or (always and base.seed % 7 == 0):
         twin = Fault(at_ms=rng.randrange(500, 1500), kind="twin", target="follower", last_ms=4000)
@@ -102,9 +109,8 @@ def with_rollbacks(base: Scenario, *, always: bool = False) -> Scenario:
 def with_lost_directories(base: Scenario, *, always: bool = False) -> Scenario:
     """Add data directory losses from which replicas heal automatically, if the seed selects them."""
     rng, settings = seeded_rng(base.seed, "lost folders"), base.settings
-    is_other = settings.spares or settings.replicas < 3 or settings.of_first_release
-    others = {"install", "older_folder", "twin"}.intersection(fault.kind for fault in base.faults)
-    if (rng.random() >= LOST_DIRECTORIES_SHARE and not always) or is_other or others:
+    has_twin = any(fault.kind == "twin" for fault in base.faults)  # manual: only while the original responds
+    if (rng.random() >= LOST_DIRECTORIES_SHARE and not always) or settings.replicas < 3 or has_twin:
         return base
     faults = []
     for at_ms in sorted(rng.sample(range(600, base.heal_ms), rng.choice((1, 1, 2)))):
@@ -123,6 +129,6 @@ def with_lost_directories(base: Scenario, *, always: bool = False) -> Scenario:
         )
     return msgspec.structs.replace(
         base,
-        settings=msgspec.structs.replace(settings, spares=1),
+        settings=msgspec.structs.replace(settings, spares=settings.spares or 1),
         faults=sort_faults((*base.faults, *faults)),
     )

@@ -12,6 +12,7 @@ import msgspec
 
 from raftcoord.storage.journal.segment import SEGMENT_BYTES_MIN
 from raftcoord.testing.simulation.scenarios.directed_quota import isolations_on_internal_entries
+from raftcoord.testing.simulation.scenarios.disks import random_rot
 from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, sort_faults
 from raftcoord.testing.simulation.scenarios.small_limits import small_bounds, small_store, ttl_bound
 from raftcoord.testing.simulation.workload import (
@@ -108,6 +109,25 @@ def with_rare_cases(base: Scenario) -> Scenario:
     )
 
 
+def with_corruptions(base: Scenario) -> Scenario:
+    """Add a series of disk damage."""
+    faults = _corruptions(seeded_rng(base.seed, "more damage"), base.settings.replicas, base.heal_ms)
+    return msgspec.structs.replace(base, faults=sort_faults((*base.faults, *faults)))
+
+
+def with_upgrade(base: Scenario) -> Scenario:
+    """Add a rolling upgrade, unless the scenario has one."""
+    if any(fault.kind == "install" for fault in base.faults):
+        return base
+    rng, replicas = seeded_rng(base.seed, "one more upgrade"), base.settings.replicas
+    older, newer = rng.choice((("first", "this"), ("this", "next")))
+    return msgspec.structs.replace(
+        base,
+        settings=msgspec.structs.replace(base.settings, of_first_release=replicas * (older == "first")),
+        faults=sort_faults((*base.faults, *_releases(rng, replicas, base.heal_ms, older, newer))),
+    )
+
+
 def _with_repeated_faults(base: Scenario) -> tuple[tuple[ClientPlan, ...], list[Fault], int]:
     """Return the clients, extra faults and `heal_ms`, extended if the seed selects repeated faults."""
     relapses, heal_ms = seeded_rng(base.seed, "relapses"), base.heal_ms
@@ -180,24 +200,19 @@ def _torn_writes(rng: random.Random, heal_ms: int) -> tuple[Fault, ...]:
 
 
 def _corruptions(rng: random.Random, replicas: int, heal_ms: int) -> tuple[Fault, ...]:
-    """Return a series of bit flips, most of them right after one or more replicas crash."""
+    """Return a series of disk damage, most of it right after one or more replicas crash."""
     faults: list[Fault] = []
     for _ in range(rng.choice((2, 4, 6))):
-        at_ms, what = rng.randrange(300, heal_ms), rng.choice(("journal", "journal", "snapshot"))
+        at_ms = rng.randrange(300, heal_ms)
         target = rng.choice(("leader", "follower", *("r1", "r2", "r3")[:replicas]))
-        is_live = rng.random() < 0.4
-        if not is_live:
+        if rng.random() < 0.6:
             down_ms = rng.choice((100, 1000))
             options = {"power": rng.random() < 0.5}
             who = rng.choice(("leader", "follower", "majority"))
             kind = "crash_many" if who == "majority" else "crash"
             faults.append(Fault(at_ms=at_ms, kind=kind, target=who, last_ms=down_ms, options=options))
             at_ms += rng.choice((1, 10, 100))
-        faults.append(
-            Fault(
-                at_ms=at_ms, kind="rot", target=target, last_ms=3000, options={"what": what, "live": is_live}
-            )
-        )
+        faults.append(random_rot(rng, at_ms, target))
     return tuple(fault for fault in faults if fault.at_ms < heal_ms)
 
 
