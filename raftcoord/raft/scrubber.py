@@ -184,8 +184,8 @@ class Scrubber:
             size_bytes = await self._in_thread(partial(_read_piece, chunks))
             await asyncio.sleep(size_bytes / BYTES_PER_S)
 
-    async def _read_segment(self, number: int, end: int | None, file: ReadableFile) -> None:
-        """Verify a journal segment; the active segment only up to offset `end`."""
+    async def _read_segment(self, number: int, end: int, file: ReadableFile) -> None:
+        """Verify a journal segment up to offset `end`."""
         pieces = []
         for offset in range(0, file.size(), PIECE_BYTES):
             pieces.append(await self._in_thread(partial(file.pread, PIECE_BYTES, offset)))

@@ -38,7 +38,7 @@ class JournalFiles:
         salt: bytes,
         active: Segment,
         spare: Segment | None,
-        closed: Iterable[int],
+        closed: Iterable[tuple[int, int]],
         next_batch: int,
     ) -> None:
         self._disk = disk
@@ -47,7 +47,7 @@ class JournalFiles:
         self._salt = salt
         self._active = active
         self._spare = spare
-        self._full = deque(closed)
+        self._full = deque(closed)  # (number, end offset)
         self._next_batch = next_batch
         self.format = active.format
         self._abandoned_number = -1  # a corrupt segment that must not stay active
@@ -105,7 +105,7 @@ class JournalFiles:
                 size_bytes = max(self._segment_bytes, segment_bytes_for(body_bytes, self.format))
                 fresh = self._create(number, size_bytes)
             if fresh.number != old.number:
-                self._full.append(old.number)
+                self._full.append((old.number, old.offset))
             self._active = fresh
             old.close()
         return fresh
@@ -135,9 +135,10 @@ class JournalFiles:
         """Roll over as soon as a spare is ready."""
         self._abandoned_number = self._active.number
 
-    def segment_ends(self) -> list[tuple[int, int | None]]:
-        """Return (number, end offset) for each segment in use. The offset is None for a full segment."""
-        return [*((number, None) for number in self._full), (self._active.number, self._active.offset)]
+    def segment_ends(self) -> list[tuple[int, int]]:
+        """Return (number, end offset) for each segment, including the spare."""
+        open_segments = filter(None, (self._active, self._spare))
+        return [*self._full, *((segment.number, segment.offset) for segment in open_segments)]
 
     def prepare(self) -> None:
         """Preallocate the spare segment if one is needed. May run in a thread."""
@@ -150,8 +151,8 @@ class JournalFiles:
 
     def retire_before(self, number: int | None) -> None:
         """Mark the full segments before segment `number` for deletion, or all of them if it is None."""
-        while self._full and (number is None or self._full[0] < number):
-            self._retired.append(f"{self._directory}/{segment_name(self._full.popleft())}")
+        while self._full and (number is None or self._full[0][0] < number):
+            self._retired.append(f"{self._directory}/{segment_name(self._full.popleft()[0])}")
 
     def remove_retired(self) -> None:
         """Delete the segments that `retire_before` marked. May run in a thread."""

@@ -414,8 +414,8 @@ class Journal:
         if version >= STAMPED_SINCE:
             self._files.format = STAMPED
 
-    def segment_ends(self) -> list[tuple[int, int | None]]:
-        """Return (number, synced end offset) for each segment. The offset is None for a full segment."""
+    def segment_ends(self) -> list[tuple[int, int]]:
+        """Return (number, synced end offset) for each segment."""
         return self._files.segment_ends()
 
     def abandon_active_segment(self) -> None:

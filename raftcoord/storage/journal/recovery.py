@@ -61,14 +61,14 @@ class RecoveredJournal(msgspec.Struct, frozen=True):
     Attributes:
         durable_mark: the mark that was recorded for the last batch. It is ahead of `log` after a log repair,
             or if entries are missing.
-        closed: the numbers of the segments before the active one, in order.
+        closed: the number and end offset of each segment before the active one, in order.
     """
 
     log: MemoryLog
     durable_mark: DurableMark
     active: Segment
     spare: Segment | None
-    closed: tuple[int, ...]
+    closed: tuple[tuple[int, int], ...]
     next_batch: int
 
 
@@ -167,7 +167,7 @@ class _WalReplay:
         self._end = HEADER_BYTES
         self._last = HEADER_BYTES
         self._expected: int | None = None
-        self._closed = [*obsolete]
+        self._closed = [(number, HEADER_BYTES) for number in obsolete]
         self._unused: list[StoredSegment] = []
 
     def __repr__(self) -> str:
@@ -199,7 +199,7 @@ class _WalReplay:
                 tail.path, "stray bytes after the last batch of a full segment", offset=self._end
             )
         tail.close()
-        self._closed.append(tail.number)
+        self._closed.append((tail.number, self._end))
         self._replay_batches(self._unused.pop())
 
     def _replay_batches(self, stored: StoredSegment) -> None:

@@ -278,8 +278,8 @@ def _verified_header(data: bytes, number: int) -> tuple[int, BatchLayout]:
     return seed, LAYOUTS[format_]
 
 
-def check_segment(data: bytes, number: int, end: int | None) -> Iterator[int]:
-    """Verify a segment up to offset `end`, or completely if `end` is None.
+def check_segment(data: bytes, number: int, end: int) -> Iterator[int]:
+    """Verify a segment up to offset `end`. Without a known end, zeroed batches would look like unused space.
 
     A segment may hold 50,000 batches, so this works in steps, and yields the number of bytes checked in each.
 
@@ -288,10 +288,10 @@ def check_segment(data: bytes, number: int, end: int | None) -> Iterator[int]:
     """
     seed, layout = _verified_header(data, number)
     at = yielded = HEADER_BYTES
-    while (end is None or at < end) and (batch := layout.batch_at(data, seed, at)) is not None:
+    while at < end and (batch := layout.batch_at(data, seed, at)) is not None:
         at = batch.end
         if at - yielded >= CHECKED_BYTES:
             yield at - yielded
             yielded = at
-    if at < (written_end(data) if end is None else end):
+    if at < end:
         raise ValueError(f"corrupt batch at byte {at}")

@@ -202,9 +202,9 @@ def test_a_file_with_many_batches_is_checked_in_short_steps() -> None:
     [(number, end)] = journal.segment_ends()
     data = disk.contents()[f"/j/{segment_name(number)}"]
     steps = list(check_segment(data, number, end))
-    assert sum(steps) > (end or 0) / 2
+    assert sum(steps) > end / 2
     assert max(steps) < 2 * CHECKED_BYTES
     damaged = bytearray(data)
-    damaged[(end or 0) - 20] ^= 1
+    damaged[end - 20] ^= 1
     with pytest.raises(ValueError, match="corrupt batch"):
         list(check_segment(bytes(damaged), number, end))
