@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 from little_scenarios import a_world, after_run, calling, fault, scenario
+from msgspec.structs import replace
 
 from raftcoord import aio
 from raftcoord.machine import Machine, SessionView
@@ -22,6 +23,7 @@ from raftcoord.server.net.connection import Connection
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.journal.segment import HEADER_BYTES
 from raftcoord.testing.raft_checks.read_index import (
     ExpiryCheckingBatcher,
     QuorumConfirmations,
@@ -32,8 +34,8 @@ from raftcoord.testing.simulation.checked_host import CheckedHost
 from raftcoord.testing.simulation.checked_world import CheckedWorld
 from raftcoord.testing.simulation.client_objects import BelievedGrant
 from raftcoord.testing.simulation.clients import ClientHost
-from raftcoord.testing.simulation.faults import corruption
-from raftcoord.testing.simulation.faults.bit_rot import BitFlip
+from raftcoord.testing.simulation.faults import corruption, damage
+from raftcoord.testing.simulation.faults.bit_rot import BitFlip, Corruption
 from raftcoord.testing.simulation.scenarios.scenario import Scenario
 from raftcoord.testing.simulation.simulation import simulate
 from raftcoord.testing.world.faulty_disk import FaultyDisk
@@ -86,6 +88,21 @@ def test_damage_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     assert simulate(scenario(fault("rot"))).event_counts["healed: same id"] == 1
     monkeypatch.setattr(corruption, "draw_damage", draw_damage)
     assert "is serving despite" in _broken(scenario(fault("rot", last_ms=900)), "damage is refused")
+
+
+@pytest.mark.parametrize("place", ["the batches of a full segment", "the header of the spare"])
+def test_the_scrubber_heals_zeroed_blocks(place: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def draw_damage(disk: FaultyDisk, *_: Any, **__: Any) -> list[Corruption]:
+        first, *_others, last = sorted(path for path in disk.files if path.endswith(".log"))
+        path, start = (last, 0) if "spare" in place else (first, HEADER_BYTES)
+        assert any(disk.files[path].current[HEADER_BYTES:]) == ("spare" not in place)
+        return damage._overwrite(disk, path, start, bytes(HEADER_BYTES))
+
+    monkeypatch.setattr(corruption, "draw_damage", draw_damage)
+    rot = fault("rot", "follower", at_ms=900, how="zeros", live=True)
+    calls = replace(calling(*[("set", "v1")] * 22, segment_bytes=8192, scrub_every_ms=200), faults=(rot,))
+    result = simulate(calls if "spare" in place else replace(calls, clients=calls.clients * 3))
+    assert (result.violation, result.event_counts["healed: same id"]) == (None, 1)
 
 
 def test_a_disk_fault_excuses_only_its_own_error(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -98,6 +98,7 @@ class HostDisk:
         self.store.on_write = self._on_write
         self.sync_s, self.snapshot_write_s = sync_s, snapshot_write_s
         self.slow_factor = 1.0
+        self.is_stalled = False  # the disk thread is in work that began while the disk was slow
         self.process: Process | None = None
         self.operations = 0
         self.on_operation: Callable[[str, str], None] | None = (
@@ -173,7 +174,7 @@ class ProcessDisk:
         self._host_disk, self._process = host_disk, process
         self._store = host_disk.store
         self._order: asyncio.Lock | None = None
-        host_disk.process = process
+        host_disk.process, host_disk.is_stalled = process, False
         process.on_kill.append(self._store.kill)  # closes the process's files
 
     def __repr__(self) -> str:
@@ -234,5 +235,7 @@ class ProcessDisk:
                 result = function()
             finally:
                 took_s, clock.elapsed_s = clock.elapsed_s - before_s, before_s
+            self._host_disk.is_stalled = self._host_disk.slow_factor != 1
             await asyncio.sleep(took_s)
+            self._host_disk.is_stalled = False
             return result

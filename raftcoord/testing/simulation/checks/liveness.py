@@ -187,11 +187,11 @@ class LivenessChecker:
     def _unmarked_batches(self, host: CheckedHost, now: float) -> Iterator[Obligation]:
         """Require the file `synced` to reach each batch that was the journal's last at some poll."""
         view, process = host.view, host.process
-        if view is None or process is None or view.has_failed or host.disk.slow_factor != 1:
+        if view is None or process is None or view.has_failed:
             return
-        if process.busy_until > now + POLL_INTERVAL_S or any(
-            each.path == SYNCED_MARK_PATH for each in host.corruptions
-        ):
+        if host.disk.slow_factor != 1 or host.disk.is_stalled or process.busy_until > now + POLL_INTERVAL_S:
+            return  # manual: the window holds while an fsync takes less than 250 ms
+        if any(each.path == SYNCED_MARK_PATH for each in host.corruptions):
             return
         marked, key = marked_batch(host.disk.store), (host.name, host.incarnation)
         seen = dict.fromkeys((*self._unmarked.get(key, ()), view.engine._journal.synced.number))

@@ -47,11 +47,22 @@ class Overwrite:
         self._put(self.bad)
 
     def repair(self, disk: FaultyDisk) -> None:
-        self._put(self.original)
+        """Undo the damage, but keep what the replica has appended in the part that was blank."""
+        now = bytes(self.inode.current[self.start : self.start + self.size_bytes])
+        used, garbage = self._used_bytes, self.size_bytes
+        while garbage > used and now[garbage - 1] == self.bad[garbage - 1]:
+            garbage -= 1
+        self._put(self.original[:used] + now[used:garbage] + self.original[garbage:])
 
     def is_present(self, disk: FaultyDisk) -> bool:
-        found = self.inode.current[self.start : self.start + self.size_bytes]
-        return disk.files.get(self.path) is self.inode and found == self.bad
+        found = self.inode.current[self.start : self.start + self._used_bytes]
+        return disk.files.get(self.path) is self.inode and found == self.bad[: self._used_bytes]
+
+    @property
+    def _used_bytes(self) -> int:
+        """The length of the part that held data. A running replica may append to the rest."""
+        used = len(self.original.rstrip(b"\0"))
+        return used if self.bad[:used] != self.original[:used] else self.size_bytes
 
     def _put(self, contents: bytes) -> None:
         for data in (self.inode.current, self.inode.durable):

@@ -20,6 +20,7 @@ from raftcoord.peers import messages as m
 from raftcoord.peers.messages import Envelope
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.storage.metadata_file import write_fields
+from raftcoord.storage.rejoin import ARCHIVE_DIRECTORY
 from raftcoord.testing.simulation.checked_host import CheckedHost
 from raftcoord.testing.simulation.faults.bit_rot import BOOT_HISTORY_PATH, IDENTITY_PATH
 from raftcoord.testing.simulation.faults.images import fields_of, has_seen_later_boot, membership_in
@@ -99,7 +100,7 @@ def _restore_old_copy(nemesis: Nemesis, host: CheckedHost, copy: dict[str, bytes
 
     def undo() -> None:
         host.crash(power=True, down_s=0.05)
-        starts = fields_of(host.disk.store.contents(), BOOT_HISTORY_PATH)["starts"]
+        starts = fields_of(host.keep_image(), BOOT_HISTORY_PATH)["starts"]
         host.disk.put(newest)
         fields = fields_of(newest, BOOT_HISTORY_PATH)  # keep the boot ids that peers saw from the old copy
         write_fields(host.disk.store, BOOT_HISTORY_PATH, fields | {"starts": [*starts, *fields["starts"]]})
@@ -135,8 +136,9 @@ def check_boot_id_is_stored(
 def _latest_seen_boot_ids(host: CheckedHost, replica_id: str) -> Iterator[tuple[str, str]]:
     """Yield (witness id, last boot id seen of `replica_id`) from a disk, now and before any damage."""
     for image in (host.disk.store.durable_contents(), *host.images):
-        if seen := fields_of(image, BOOT_HISTORY_PATH).get("met", {}).get(replica_id):
-            yield fields_of(image, IDENTITY_PATH).get("id", host.replica_id), seen[1]
+        for directory in "/data", f"/data/{ARCHIVE_DIRECTORY}":
+            if seen := fields_of(image, f"{directory}/starts").get("met", {}).get(replica_id):
+                yield fields_of(image, f"{directory}/identity").get("id", host.replica_id), seen[1]
 
 
 def start_twin(nemesis: Nemesis, fault: Fault) -> None:

@@ -111,18 +111,14 @@ class Healing:
         membership = membership_in(intact) if has_log else Membership()
         founders = {} if IDENTITY_PATH in paths else fields_of(intact, IDENTITY_PATH).get("members") or {}
         met = {} if BOOT_HISTORY_PATH in paths else fields_of(intact, BOOT_HISTORY_PATH).get("met", {})
+        # Without its identity, or with an older `starts` (a rollback), it needs the recorded location.
         is_located = _is_at(membership_in(intact).find(host.replica_id), host)
-        has_moved = any(
-            each.folder and not _is_at(each, host) for each in self._tracker.records_of(host.replica_id)
-        )
+        needs_location = IDENTITY_PATH in paths or BOOT_HISTORY_PATH in paths
         incident = _Incident(
             host,
             host.replica_id,
             known_voters={host.replica_id, *membership.voters, *founders, *met},
-            # An older `starts` file is a rollback, which needs the recorded location too.
-            is_identified=is_located
-            if {IDENTITY_PATH, BOOT_HISTORY_PATH} & {*paths}
-            else bool(founders) and not has_moved,
+            is_identified=is_located if needs_location else bool(founders),
             dormant_in=host.incarnation if host.is_up else None,
             has_data=not is_only_copy,
         )
@@ -207,16 +203,15 @@ class Healing:
 
     def _answer_refusal(self, incident: _Incident) -> None:
         """Check invariant 1, and give the replica an empty data directory as its error message advises."""
-        host, settings = incident.host, self._world.scenario.settings
-        if settings.replicas == 1 and not settings.spares:
-            return  # the damage is undone instead
-        certain = frozenset.intersection(*self._tracker.voter_sets([incident.own_id]))
-        if (
-            host.heals
-            and incident.is_identified
-            and len(certain.intersection(incident.known_voters)) >= VOTERS_FOR_ONE_LOSS
-        ):
-            text = f"{incident.own_id} does not heal automatically: {host.refusal}"
+        host, own_id, voters = incident.host, incident.own_id, self._tracker.committed_voters
+        if own_id in voters and len(voters) < VOTERS_FOR_ONE_LOSS:
+            return  # the advice is `recover`: see `check_quorum`. A single replica's damage is undone instead
+        known = frozenset.intersection(*self._tracker.voter_sets([own_id])).intersection(
+            incident.known_voters
+        )
+        has_moved = any(each.folder and not _is_at(each, host) for each in self._tracker.records_of(own_id))
+        if host.heals and incident.is_identified and len(known) >= VOTERS_FOR_ONE_LOSS and not has_moved:
+            text = f"{own_id} does not heal automatically: {host.refusal}"
             self._world.scheduler.fail(Violation("corruption heals", text))
         self._world.nemesis.count("healing: operator wipes")
         self.wipe(host, POLL_INTERVAL_S)
@@ -230,7 +225,8 @@ class Healing:
         if membership is None or old is None or operator.is_pending(incident.request):
             return
         if not host.is_retired:
-            if any(each.replaces == old.id for each in (*membership.members, *membership.expected)):
+            replaced = {each.replaces for each in membership.members}
+            if old.id in replaced | {each.replaces for each in membership.expected}:
                 return
             if self._is_automatic(membership, old, host):
                 return

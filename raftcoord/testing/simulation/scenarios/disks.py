@@ -85,9 +85,9 @@ def _crash_while_healing(rng: random.Random, at_ms: int) -> list[Fault]:
         [*REPAIR_FAILPOINTS, "segment_rename", "journal_sync"] if is_repair else [*REJOIN_FAILPOINTS]
     )
     options = {"moment": moment, "power": rng.random() < 0.7, "after": rng.random() < 0.5}
-    damage = {"what": rng.choice(("journal", "snapshot"))} if is_repair else {"what": "end", "how": "cut"}
+    what, how = (rng.choice(("journal", "snapshot")), "flip") if is_repair else ("end", "cut")
     return [
-        _rot(at_ms, target, lag_ms=300, **damage),
+        _rot(at_ms, target, lag_ms=300, what=what, how=how),
         Fault(at_ms=at_ms + 301, kind="crash_at", target=target, last_ms=50, options=options),
     ]
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import errno
 import random
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -111,10 +110,10 @@ def generate_changes(seed: int) -> Scenario:
 def generate_combined(seed: int) -> Scenario:
     """Return a mixed scenario that combines the faults that are otherwise each in a small share of seeds."""
     rng, scenario = seeded_rng(seed, "combined"), _with_steady_members(seed)
-    forced = (with_member_changes, with_rollbacks, with_lost_directories, with_tokens)
-    for add in (with_upgrade, with_corruptions, *(partial(each, always=True) for each in forced)):
-        if rng.random() < 0.6:
-            scenario = add(scenario)
+    for add in (with_upgrade, with_corruptions):
+        scenario = add(scenario) if rng.random() < 0.6 else scenario
+    for force in (with_member_changes, with_rollbacks, with_lost_directories, with_tokens):
+        scenario = force(scenario, always=True) if rng.random() < 0.6 else scenario
     return scenario
 
 
