@@ -152,6 +152,7 @@ def test_a_replica_that_lures_clients_has_them_alone_and_then_loses_them(idle: C
 def test_a_stalled_link_may_end_with_a_reset(world: CheckedWorld) -> None:
     leader = _leader(world)
     links = world.replicas[leader].server._engine._transport._links  # type: ignore[union-attr]
+    world.scheduler.run(5, lambda: len(links) == 4)  # the man in the middle can delay a connection
     before = dict(links)
     world.nemesis.inject(fault("stall", leader, last_ms=100, reset=True))
     _pass(world, 0.5)

@@ -46,7 +46,7 @@ from raftcoord.testing.simulation.kinds.limit import check_rates
 from raftcoord.testing.simulation.kinds.read_only_clients import check_read_only_isolation
 from raftcoord.testing.simulation.records import Record
 from raftcoord.testing.simulation.scenarios.knobs import replica_limits
-from raftcoord.testing.simulation.scenarios.scenario import Scenario
+from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Scenario
 from raftcoord.testing.world.scheduler import seeded_rng
 from raftcoord.testing.world.violation import Violation
 from raftcoord.testing.world.world import World
@@ -99,23 +99,8 @@ class CheckedWorld(World[CheckedHost]):
         self.healing = Healing(self)
         self._retired: list[CheckedHost] = []
         self._spares = settings.spares
-        self.clients = {
-            f"c{number}": ClientHost(
-                f"c{number}",
-                plan,
-                number=100 + number,
-                seed=seed,
-                addresses=",".join(self.client_addresses()),
-                healed_s=scenario.heal_ms / 1000,
-                scheduler=scheduler,
-                network=self.network,
-                oracle=self.oracle,
-                secret=SECRET if number % 2 and not settings.of_first_release else None,
-                on_return=self._on_return,
-                on_call_timeout=self._on_call_timeout,
-            )
-            for number, plan in enumerate(scenario.clients, start=1)
-        }
+        clients = (self._make_client(number, plan) for number, plan in enumerate(scenario.clients, start=1))
+        self.clients = {client.name: client for client in clients}
         self.backups = BackupTaker(
             seed, self.network, self.client_addresses, self.oracle, self.state_checks.on_backup
         )
@@ -146,6 +131,22 @@ class CheckedWorld(World[CheckedHost]):
             trace=self.trace,
             on_removed=self._on_removed,
             cluster_version=lambda: self.oracle.cluster.version,
+        )
+
+    def _make_client(self, number: int, plan: ClientPlan) -> ClientHost:
+        return ClientHost(
+            f"c{number}",
+            plan,
+            number=100 + number,
+            seed=self.scenario.seed,
+            addresses=",".join(self.client_addresses()),
+            healed_s=self.scenario.heal_ms / 1000,
+            scheduler=self.scheduler,
+            network=self.network,
+            oracle=self.oracle,
+            secret=SECRET if number % 2 and not self.scenario.settings.of_first_release else None,
+            on_return=self._on_return,
+            on_call_timeout=self._on_call_timeout,
         )
 
     def take_spare(self) -> CheckedHost | None:
