@@ -6,10 +6,11 @@ Names that need more than the standard library are imported lazily, because the 
 and is therefore imported by every pytest run.
 """
 
+import atexit
 import importlib
+import sys
 from typing import TYPE_CHECKING, Any
 
-from raftcoord import late_use
 from raftcoord.protocol.errors import (
     AccessDenied,
     AuthenticationFailed,
@@ -224,4 +225,8 @@ def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
 
 
-late_use.prepare()
+@atexit.register
+def _run_late_handlers() -> None:
+    """Close clients that were first used in an `atexit` handler. Python ignores handlers added that late."""
+    if (exits := sys.modules.get("raftcoord.sync.exits")) is not None:
+        exits.run_handlers()

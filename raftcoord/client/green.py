@@ -259,7 +259,18 @@ def _own_mailbox() -> _Mailbox | None:
     if is_main and _Mailbox.main is not mailbox:
         _Mailbox.main = mailbox
         mailbox.expect(0)
+        _patch_thread_pool_lock()
     return mailbox
+
+
+def _patch_thread_pool_lock() -> None:
+    """Replace a native lock that `ThreadPoolExecutor.submit` holds across a switch.
+
+    gevent does this only if no other thread runs when it patches, and the loop thread may have.
+    """
+    pools: Any = sys.modules.get("concurrent.futures.thread")
+    if isinstance(getattr(pools, "_global_shutdown_lock", None), type(_allocate_lock())):
+        pools._global_shutdown_lock = threading.Lock()
 
 
 def _after_fork() -> None:

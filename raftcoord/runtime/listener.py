@@ -32,6 +32,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import contextlib
 import logging
 import socket
@@ -39,7 +40,6 @@ import ssl
 import sys
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import islice
 from typing import Final, TypeVar
@@ -123,7 +123,7 @@ class Listener(asyncio.AbstractServer):
         self._tasks: dict[asyncio.Task[None], _PendingConnection] = {}
         self._queues: dict[str, deque[_PendingConnection]] = {}  # waiting for a handshake, by host
         self._queue_handle: asyncio.Handle | None = None
-        self._executor = ThreadPoolExecutor(1, "raftcoord-handshakes")  # the thread starts lazily
+        self._executor = concurrent.futures.ThreadPoolExecutor(1, "raftcoord-handshakes")  # starts lazily
         self._first_steps = 0  # handshakes whose first step the thread has not finished
         self._awaiting_hello: Counter[str] = Counter()  # by host
         self._stalls: Counter[str] = Counter()  # by host

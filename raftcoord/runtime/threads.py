@@ -7,14 +7,34 @@ handlers still run, and may use a client.
 from __future__ import annotations
 
 import asyncio
+import importlib
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from typing import TypeVar
+from typing import Any, TypeVar
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
+
+
+def _import_thread_pool() -> None:
+    """Import `concurrent.futures.thread`, which uvloop needs. It adds a hook for the main thread's end."""
+    try:
+        importlib.import_module("concurrent.futures.thread")
+    except RuntimeError:  # the main thread has ended already, so run the hook instead of registering it
+        internals: Any = threading
+        hooks: list[Callable[[], object]] = []
+        register, internals._register_atexit = internals._register_atexit, hooks.append
+        try:
+            importlib.import_module("concurrent.futures.thread")
+        finally:
+            internals._register_atexit = register
+        for hook in hooks:
+            hook()
+
+
+_import_thread_pool()
 
 
 def _start(function: Callable[[], _T]) -> Future[_T]:

@@ -7,7 +7,7 @@ Invariants:
   1. Handlers run in reverse order of registration, after all non-daemon threads have finished.
   2. `multiprocessing` is used only if it is already imported: importing it is slow, and few applications need
      it.
-  3. A handler may run twice (see `late_use.py`).
+  3. A handler may run twice (see `raftcoord/__init__.py`).
 """
 
 from __future__ import annotations

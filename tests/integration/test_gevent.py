@@ -256,6 +256,30 @@ def test_a_child_opens_its_own_session_and_resumes_no_call_of_its_parent(run: Ru
     assert run(source, order) == "0 True\n"
 
 
+def test_a_child_of_a_fork_in_c_has_its_own_wake_ups(run: Run) -> None:
+    source = """
+        sys.setswitchinterval(100)  # a request for the GIL must not be pending in the child
+        gevent.sleep(0.2)
+        child = __import__("ctypes").PyDLL(None).fork()
+        signal.alarm(100)
+        for _ in range(100):
+            Variable("count").add(1)
+        if child == 0:
+            os._exit(0)
+        print(monkey.get_original("os", "waitpid")(child, 0)[1], Variable("count").get())
+        """
+    assert run(source) == "0 200\n"
+
+
+def test_the_loop_thread_does_not_keep_gevent_from_patching_thread_pools(run: Run) -> None:
+    source = """
+        from concurrent.futures import ThreadPoolExecutor
+        Variable("count").get()
+        print(together(*[lambda: ThreadPoolExecutor(1).submit(int).result()] * 2))
+        """
+    assert run(source, "after a call") == "[0, 0]\n"
+
+
 def test_a_signal_handler_runs_in_the_hub_and_may_call(run: Run) -> None:
     source = """
         def handle(*_):
