@@ -83,6 +83,7 @@ def _original(module: Any, name: str) -> Any:
 
 native_ident: Final[Callable[[], int]] = _original(_thread, "get_ident")  # unchanged by a late patch
 _allocate_lock: Final[Callable[[], threading.Lock]] = _original(_thread, "allocate_lock")
+_early_threads: Final[weakref.WeakSet[threading.Thread]] = weakref.WeakSet()  # started before any patch
 
 
 def native_lock() -> threading.Lock:
@@ -142,7 +143,9 @@ def native_thread(target: Callable[[], object], name: str) -> threading.Thread:
         # After a late patch, the thread has a new id. Register it, or `threading` raises KeyError at its end.
         threading.current_thread()
 
-    return threading.Thread(target=run, name=name, daemon=True)
+    thread = threading.Thread(target=run, name=name, daemon=True)
+    _early_threads.add(thread)
+    return thread
 
 
 # Greenlets as threads
@@ -259,15 +262,18 @@ def _own_mailbox() -> _Mailbox | None:
     if is_main and _Mailbox.main is not mailbox:
         _Mailbox.main = mailbox
         mailbox.expect(0)
-        _patch_thread_pool_lock()
+        _complete_late_patch()
     return mailbox
 
 
-def _patch_thread_pool_lock() -> None:
-    """Replace a native lock that `ThreadPoolExecutor.submit` holds across a switch.
-
-    gevent does this only if no other thread runs when it patches, and the loop thread may have.
-    """
+def _complete_late_patch() -> None:
+    """Repair what gevent gets wrong if our threads were already running when it patched."""
+    # From Python 3.13 on, gevent's fork handler fails on a native thread that `threading` lists.
+    active: dict[int, threading.Thread] = threading._active  # type: ignore[attr-defined]
+    for ident, thread in list(active.items()):
+        if thread in _early_threads:
+            active.pop(ident, None)
+    # `ThreadPoolExecutor.submit` holds this lock across a switch. gevent skips it if there are other threads.
     pools: Any = sys.modules.get("concurrent.futures.thread")
     if isinstance(getattr(pools, "_global_shutdown_lock", None), type(_allocate_lock())):
         pools._global_shutdown_lock = threading.Lock()
