@@ -15,7 +15,7 @@ import asyncio
 import concurrent.futures
 import contextlib
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from raftcoord.client import forking, green
 from raftcoord.client.addresses import KnownReplicas
@@ -39,6 +39,8 @@ from raftcoord.protocol.versions import STANDBY_SINCE
 from raftcoord.runtime import Runtime, busy_parts
 
 logger = get_logger(__name__)
+
+_K = TypeVar("_K")
 
 CLOSE_TIMEOUT_S: Final = 1.0
 LIFETIME_MIN_S: Final = 0.1  # a shorter-lived connection counts as a failed attempt
@@ -104,7 +106,7 @@ class Core:
         self._heartbeat: Heartbeat | None = None
         self._session_timer: asyncio.TimerHandle | None = None
         self._checked_at = self._next_check_at = 0.0  # the last and next run of the session timer
-        self._on_lost: dict[object, tuple[Callable[[], None], Owner | None]] = {}
+        self._on_lost: dict[object, tuple[Callable[[Any], None], Owner | None]] = {}
         self._on_close: dict[object, Callable[[], Operation[Any] | None]] = {}
         self._attach_waiters: list[asyncio.Future[None]] = []
         self._closing_task: asyncio.Task[None] | None = None  # the loop keeps only a weak reference
@@ -269,8 +271,8 @@ class Core:
         """
         return not self.is_inherited and session.is_alive(self._runtime.clock.now())
 
-    def call_when_lost(self, key: object, function: Callable[[], None], owner: Owner | None = None) -> None:
-        """Call `function` when the current session is lost, unless `forget(key)` is called first.
+    def call_when_lost(self, key: _K, function: Callable[[_K], None], owner: Owner | None = None) -> None:
+        """Call `function(key)` when the current session is lost, unless `forget(key)` is called first.
 
         Args:
             owner: the task or thread that loses a hold with the session, if any.
@@ -331,8 +333,8 @@ class Core:
             self.disconnect("session lost")
         self._on_close = {}
         on_lost, self._on_lost = self._on_lost, {}
-        for function, _ in on_lost.values():
-            function()
+        for key, (function, _) in on_lost.items():
+            function(key)
         self._set_state(ClientState.LOST)
 
     def _watch_session(self) -> None:

@@ -61,7 +61,9 @@ class Holdings:
         self._what = what
         self._on_lost = None if on_lost is None else wrap_callback(on_lost, "on_lost")
         self._holds: dict[Hold, None] = {}
-        self._by_owner: dict[Owner, list[Hold]] = {}  # an index, since a handle may have thousands of holds
+        # An index, since a handle may have thousands of holds. It stays empty until the second hold: every
+        # claim has its own `Holdings`, and the garbage collector's work grows with their containers.
+        self._by_owner: dict[Owner, list[Hold]] = {}
         self._reported_session: ClientSession | None = None
 
     def __repr__(self) -> str:
@@ -70,30 +72,42 @@ class Holdings:
     def __iter__(self) -> Iterator[Hold]:
         return iter(tuple(self._holds))
 
+    def __contains__(self, hold: object) -> bool:
+        return hold in self._holds
+
+    def _owned_by(self, owner: Owner) -> list[Hold]:
+        """Return the holds of `owner`, in grant order."""
+        if self._by_owner:
+            return self._by_owner.get(owner, [])
+        return [hold for hold in self if hold.owner is owner]
+
     def add(self, hold: Hold) -> Hold:
         """Record a hold, and watch for the loss of its session."""
         # A lost hold is kept only so that its owner's next call raises `LockLost`, so drop it once the owner
         # has finished. Holds are in grant order: the first shows whether any are from an older session.
         if next(iter(self._holds), hold).session is not hold.session:
             self._drop(other for other in self if not (other.is_alive() or is_running(other.owner)))
+        if self._holds:
+            self._by_owner = self._by_owner or {only.owner: [only] for only in self._holds}
+            self._by_owner.setdefault(hold.owner, []).append(hold)
         self._holds[hold] = None
-        self._by_owner.setdefault(hold.owner, []).append(hold)
-        hold.core.call_when_lost(hold, lambda: self._on_hold_lost(hold), hold.owner)
+        hold.core.call_when_lost(hold, self._on_hold_lost, hold.owner)
         return hold
 
     def forget_lost_before(self, hold: Hold) -> None:
         """Drop the earlier lost holds of the owner of `hold`."""
-        owned = self._by_owner[hold.owner]
+        owned = self._owned_by(hold.owner)
         if len(owned) > 1:
             self._drop([other for other in owned if other is not hold and not other.is_alive()])
 
     def _drop(self, holds: Iterable[Hold]) -> None:
         for hold in holds:
             del self._holds[hold]
-            owned = self._by_owner[hold.owner]
-            owned.remove(hold)
-            if not owned:
-                del self._by_owner[hold.owner]
+            if self._by_owner:
+                owned = self._by_owner[hold.owner]
+                del owned[-1 if owned[-1] is hold else owned.index(hold)]  # usually the newest is released
+                if not owned:
+                    del self._by_owner[hold.owner]
 
     def forget(self, hold: Hold) -> None:
         """Drop a hold without releasing it, for example because its owner never received it."""
@@ -111,11 +125,11 @@ class Holdings:
 
     def newest_of(self, owner: Owner) -> Hold | None:
         """Return the newest hold of `owner`, even a lost one, or None if it has none."""
-        return next(reversed(self._by_owner.get(owner, [])), None)
+        return next(reversed(self._owned_by(owner)), None)
 
     def count_of(self, owner: Owner) -> int:
         """Return the number of holds of `owner`, including lost ones."""
-        return len(self._by_owner.get(owner, ()))
+        return len(self._owned_by(owner))
 
     def newest(self) -> Hold | None:
         """Return the hold that the caller's use of the handle refers to, even a lost one.

@@ -234,7 +234,7 @@ class Block(Generic[_H]):
     @property
     def is_held(self) -> bool:
         """Whether the block has acquired its grant and not yet released it."""
-        return self._hold in tuple(self._handle._holdings)
+        return self._hold in self._handle._holdings
 
     def clone(self) -> Self:
         """Return an unused copy."""
@@ -348,7 +348,7 @@ class Guard(Generic[_H]):
         self._cancelling = task.cancelling()
         if not hold.is_alive():
             await self._handle._exit(hold, None)
-        hold.core.call_when_lost(self, self._on_lost)
+        hold.core.call_when_lost(self, Guard._on_lost)
         return self._handle
 
     async def __aexit__(
@@ -367,7 +367,7 @@ class Guard(Generic[_H]):
         assert self._task is not None
         if self._task is asyncio.current_task():
             return  # the task is closing the client, and must be allowed to finish
-        if self._hold not in tuple(self._handle._holdings):
+        if self._hold not in self._handle._holdings:
             return  # the grant was released inside the block
         self._cancelled = True
         self._task.cancel()

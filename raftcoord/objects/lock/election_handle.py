@@ -156,7 +156,7 @@ class Election(Lock):
         return None if announced.holders[0][0] != leader else name if value is None else value
 
     async def _exit(self, hold: Hold | None, error: BaseException | None) -> None:
-        if (hold or self._holdings.newest()) in tuple(self._holdings):  # unless it resigned inside the block
+        if (hold or self._holdings.newest()) in self._holdings:  # unless it resigned inside the block
             await super()._exit(hold, error)
 
     async def _release(self, hold: Hold | None, timeout: Timeout) -> None:

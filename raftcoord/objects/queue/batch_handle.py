@@ -58,7 +58,7 @@ class BatchItem:
     @property
     def is_pending(self) -> bool:
         """Whether the claim is held, and has no block of its own that ends it (invariant 3)."""
-        return not self.is_entered and self._hold in tuple(self._holdings) and self._hold.is_alive()
+        return not self.is_entered and self._hold in self._holdings and self._hold.is_alive()
 
     def uncounted_requeue(self) -> Operation[None]:
         """Return the operation that requeues the item at once. An older cluster counts the delivery."""

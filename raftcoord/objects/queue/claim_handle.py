@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import weakref
+import sys
 from collections.abc import Callable, Generator, Sequence
 from types import TracebackType
 from typing import Any, ClassVar, Generic, NamedTuple, NoReturn
@@ -100,8 +100,9 @@ async def claim_many(
         # Check first: failing after the request would leave the items claimed with no handle.
         check_function(on_lost, "on_lost")
     claims: list[Claim[Any]] = []
+    single_sources = [(source,) for source in sources]
     for claimed in await request_claims(handle, sources, checked_count(count, CLAIMED_MAX, "count"), timeout):
-        claim: Claim[Any] = Claim(handle.client, (sources[claimed[0]],), timeout, on_lost)
+        claim: Claim[Any] = Claim(handle.client, single_sources[claimed[0]], timeout, on_lost)
         claim._set_item(*claimed[1:])
         claims.append(claim)
     return ClaimBatch(claims, [claim._join_batch() for claim in claims])
@@ -120,6 +121,8 @@ class Claim(LeaseHandle, Generic[T]):
     )
     ERRORS: ClassVar[Errors] = {Code.NOT_HOLDER: (QueueClosed, "was closed, which voided its claims")}
 
+    _batch_item: BatchItem | None = None  # only for a claim from `claim_many`
+
     def __init__(
         self,
         client: Client,
@@ -135,7 +138,6 @@ class Claim(LeaseHandle, Generic[T]):
         self._loop: ClaimLoop[T] | None = None  # set if the loop, not the block, awaits the acknowledgement
         self._item: tuple[bytes, int, bytes | None] | None = None
         self._hold: Hold | None = None
-        self._batch_item: BatchItem | None = None  # only for a claim from `claim_many`
         self._is_acquiring = False
         self.last_error_code: int | None = None  # stays None if no replica responds
 
@@ -151,6 +153,11 @@ class Claim(LeaseHandle, Generic[T]):
     def __repr__(self) -> str:
         state = "not taken" if self._hold is None else f"fence={self._hold.fence}"
         return f"<aio.Claim {self._name!r} {state}>"
+
+    def __del__(self) -> None:
+        # Not `weakref.finalize`, which adds four objects per claim to every full garbage collection.
+        if self._batch_item is not None and not sys.is_finalizing():  # at exit, the client closes
+            self._batch_item.on_claim_collected()
 
     def __reduce__(self) -> tuple[Any, ...]:
         raise TypeError("a claim cannot be pickled: it belongs to the client that acquired it")
@@ -232,7 +239,7 @@ class Claim(LeaseHandle, Generic[T]):
         return self._holdings.current(self._hold)  # raises if the claim has already ended
 
     async def _exit(self, hold: Hold | None, error: BaseException | None) -> None:
-        if hold in tuple(self._holdings):  # otherwise the block has called `ack` or `nack`
+        if hold in self._holdings:  # otherwise the block has called `ack` or `nack`
             await super()._exit(hold, error)
 
     def _content(self) -> tuple[bytes, int, bytes | None]:
@@ -249,7 +256,6 @@ class Claim(LeaseHandle, Generic[T]):
     def _join_batch(self) -> BatchItem:
         assert self._hold is not None
         self._batch_item = item = BatchItem(self._client, self._key, self._holdings, self._hold)
-        weakref.finalize(self, item.on_claim_collected).atexit = False  # at exit, the client closes
         return item
 
     async def _requeue(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from typing import Any
 
 import pytest
@@ -268,3 +269,15 @@ async def test_closing_sends_an_older_cluster_nothing_new(peer: Peer, client: ai
     claims = await aio.Queue("q", client=client).claim_many(3)
     await client.close()
     assert (len(claims), endings(peer)) == (3, [])
+
+
+@connected(hello=lambda *_: welcome(version=4))
+async def test_a_held_claim_adds_few_objects_to_garbage_collection(peer: Peer, client: aio.Client) -> None:
+    """Full collections visit every held claim, and are the main cost of holding many."""
+    claimed = [[0, fence, b"\x01", 1, None] for fence in range(1, 1001)]
+    peer.answers = scripted({ClaimMany: lambda request: ok(request, claimed), queues.Unclaim: ok})
+    gc.collect()
+    before = len(gc.get_objects())
+    batch = await aio.Queue("q", client=client).claim_many(1000)
+    gc.collect()
+    assert len(gc.get_objects()) - before < 10 * len(batch)
