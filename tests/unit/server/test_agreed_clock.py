@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 from machine_harness import entry
@@ -310,3 +311,19 @@ def test_no_minority_of_wrong_clocks_shortens_a_delay(voters: tuple[str, ...], s
         due_ms.append(leader.true_ms + 100 * HOUR_MS)
         for due_in_ms, expected_ms in zip(leader.due_in_ms(), due_ms, strict=True):
             assert leader.true_ms + (due_in_ms or 0) >= expected_ms
+
+
+@pytest.mark.parametrize("peers_ms", [(0, 0), (400, 700), ()])
+def test_steady_clocks_add_nothing_to_the_log(peers_ms: tuple[int, ...]) -> None:
+    leader = Leader()
+    leader.hear(*peers_ms)
+    with mock.patch.object(leader, "submit") as submit:
+        leader.timekeeper.poll()
+    submit.assert_not_called()
+
+
+def test_a_term_counts_the_current_voters() -> None:
+    leader = Leader()
+    leader.hear(0)
+    leader.voters = FIVE_VOTERS
+    assert not leader.timekeeper.prepare()
