@@ -43,6 +43,7 @@ SLOW: Final = frozenset(
         "integration/test_celery_limits.py",
         "integration/test_celery_main_loop.py",
         "integration/test_celery_operations.py",
+        "integration/test_celery_outages.py",
         "integration/test_celery_workers.py",
         "integration/test_console_page.py",
         "integration/test_first_release.py",

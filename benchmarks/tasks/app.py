@@ -52,9 +52,11 @@ def now() -> float:
     return time.monotonic()
 
 
-def note(task: Any, what: Any, work_s: float = 0.0) -> Any:
-    """Sleep for `work_s`, then record the run in a file that is independent of the broker."""
+def note(task: Any, what: Any, work_s: float = 0.0, retries: int = 0) -> Any:
+    """Sleep for `work_s`, then retry, or record the run in a file that is independent of the broker."""
     time.sleep(work_s)
+    if task.request.retries < retries:
+        raise task.retry(countdown=0)
     what = sum(what) if isinstance(what, list) else what  # a chord passes a list of results
     with Path(os.environ["NOTES"]).open("a") as notes:
         notes.write(f"{task.request.id} {what} {task.request.get('due') or '-'} {time.time()}\n")

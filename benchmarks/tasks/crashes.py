@@ -1,6 +1,8 @@
 """Celery crash test: injects faults while tasks are running.
 
-It kills workers, beats and the leader, pauses the leader, takes the whole cluster down, and fills the store.
+First, `outages.py` runs every kind of workflow through outages from 1 s to beyond the session TTL. Then,
+under load, this module kills workers, beats and the leader, pauses the leader, takes the whole cluster down,
+and fills the store.
 
 Each task records its run in a file. At the end of `python -m benchmarks.tasks.crashes`, every task whose
 `delay()` returned must have run, every chord must have run its callback, and every scheduled run must have
@@ -27,13 +29,18 @@ import psutil
 from celery import chain, chord
 from kombu.exceptions import OperationalError
 
+from benchmarks.tasks import outages
 from benchmarks.tasks.app import TICK_S, make_app
 from benchmarks.tasks.brokers import Broker, Program, raftcoord_broker
 from raftcoord import Client, Queue, Schedule, StoreFull, Variable
 from raftcoord.brokers.quota import using_reserve
 from raftcoord.local.local_cluster import LocalCluster
 
-WORKERS: Final = (("prefork", 2), ("prefork", 2), ("threads", 4))
+WORKERS: Final = (
+    ("--pool=prefork", "--concurrency=2"),
+    ("--pool=prefork", "--concurrency=2", "--max-tasks-per-child=5"),  # often has a fresh pool process
+    ("--pool=threads", "--concurrency=4"),
+)
 BEATS: Final = 2
 WORK_S: Final = 0.05
 MEMBERS: Final = 5  # tasks per chord
@@ -51,7 +58,7 @@ class Plan(NamedTuple):
     Attributes:
         pause_s: the mean time between two faults.
         per_s: the number of tasks, chains and chords published per second.
-        session_ttl_s: the workers' session TTL. A pause, outage or full store lasts up to twice as long.
+        session_ttl_s: the workers' session TTL. A pause, outage or full store lasts from 1 s to two TTLs.
     """
 
     faults: int
@@ -102,7 +109,7 @@ def find_anomalies(notes: list[TaskRun], expected: dict[str, str]) -> list[str]:
 
 
 def publish(app: Any, per_s: float, end: threading.Event, expected: dict[str, str]) -> None:
-    """Publish plain tasks, delayed tasks, chains and chords until `end` is set."""
+    """Publish plain, delayed and retried tasks, chains and chords until `end` is set."""
     for number in itertools.count():
         with contextlib.suppress(OperationalError, ConnectionError):  # not accepted, so it need not run
             task_id, what = _publish_one(app.tasks["note"], number)
@@ -118,11 +125,13 @@ def _publish_one(note: Any, number: int) -> tuple[str, int]:
         return chord([note.s(member, WORK_S) for member in numbers])(note.s()).id, sum(numbers)
     if number % 20 == 10:
         return chain(note.s(number, WORK_S), note.s(), note.s())().id, number
+    if number % 5 == 2:
+        return note.delay(number, WORK_S, retries=2).id, number
     return note.apply_async((number, WORK_S), countdown=3 if number % 5 == 1 else None).id, number
 
 
 def disrupt(fault: str, duration_s: float, rng: random.Random, cluster: LocalCluster) -> None:
-    """Pause the leader, kill all replicas or fill the store, and undo that after `duration_s`."""
+    """Pause the leader, take all replicas down or fill the store, and undo that after `duration_s`."""
     if fault == "full store":
         with Client(cluster.address, set_as_default=False) as client:
             _keep_store_full(client, duration_s, exhausts_reserve=rng.random() < 0.5)
@@ -130,8 +139,7 @@ def disrupt(fault: str, duration_s: float, rng: random.Random, cluster: LocalClu
     if fault == "paused leader":
         cluster.pause(cluster.leader())
     else:
-        for index in range(cluster.replicas):
-            cluster.kill(index)
+        outages.take_down(cluster, is_pause=rng.random() < 0.5)
     time.sleep(duration_s)
     cluster.heal()
 
@@ -185,8 +193,7 @@ def run(broker: Broker, folder: Path, plan: Plan) -> list[str]:
             return stack.enter_context(contextlib.closing(program))
 
         workers = [
-            start(f"worker-{n}", "worker", f"--pool={pool}", f"--concurrency={size}", f"--hostname=w{n}")
-            for n, (pool, size) in enumerate(WORKERS)
+            start(f"worker-{n}", "worker", *options, f"--hostname=w{n}") for n, options in enumerate(WORKERS)
         ]
         beats = [start(f"beat-{n}", "beat") for n in range(BEATS)]
         app = stack.enter_context(make_app(broker.url))
@@ -230,7 +237,7 @@ def _inject_faults(
         if fault in VICTIMS:
             kill_and_restart(fault, rng, cluster, workers, beats)
         else:
-            disrupt(fault, rng.uniform(0, 2 * plan.session_ttl_s), rng, cluster)
+            disrupt(fault, rng.uniform(1, 2 * plan.session_ttl_s), rng, cluster)
         injected[fault] += 1
         for worker in [worker for worker in workers if worker.process.poll() is not None]:
             # With any broker, Celery exits if a pool process is killed while the worker is still starting.
@@ -248,10 +255,20 @@ def _wait_for_beat(notes: Path) -> None:
         time.sleep(0.2)
 
 
+def _sweep_outages(broker: Broker, folder: Path, seed: int) -> list[str]:
+    """Run the outage sweep, print a line per outage, and return the anomalies."""
+    assert broker.cluster is not None
+    anomalies: list[str] = []
+    for outage in outages.sweep(random.Random(seed)):
+        anomalies += (found := outages.run(broker.cluster.local, folder, outage))
+        print(f"{outage}: {len(found)} anomalies", flush=True)
+    return anomalies
+
+
 def main() -> None:
     """Run the crash test, and exit with 1 if it finds an anomaly."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--minutes", type=float, default=10)
+    parser.add_argument("--minutes", type=float, default=10, help="of faults under load, after the sweep")
     parser.add_argument("--pause", type=float, default=2, help="mean seconds between faults")
     parser.add_argument("--rate", type=float, default=20, help="tasks, chains and chords per second")
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))
@@ -261,7 +278,8 @@ def main() -> None:
     plan = Plan(0, arguments.pause, arguments.rate, seed=arguments.seed)
     mean_s = plan.pause_s + plan.session_ttl_s * (1 - len(VICTIMS) / len(FAULTS))  # per fault
     with raftcoord_broker(folder, limits=LIMITS) as broker:
-        faults = run(broker, folder, plan._replace(faults=round(arguments.minutes * 60 / mean_s)))
+        faults = _sweep_outages(broker, folder, arguments.seed)
+        faults += run(broker, folder, plan._replace(faults=round(arguments.minutes * 60 / mean_s)))
     print(*faults[:20], f"{len(faults)} anomalies" if faults else "no task was lost or stuck", sep="\n")
     sys.exit(bool(faults))
 

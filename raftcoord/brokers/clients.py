@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 from raftcoord import Client
+from raftcoord.brokers.outages import OUTAGES
 from raftcoord.client.addresses import address_from_environment, is_address_required, parse_addresses
-from raftcoord.client.timeouts import Timeout
-from raftcoord.protocol.errors import Indeterminate, NotApplied
+from raftcoord.client.timeouts import Timeout, parse_duration
 
 SCHEME: Final = "raftcoord://"
 _URL_FORMAT: Final = f"{SCHEME}host:7400,host:7400,host:7400/namespace"
@@ -38,6 +38,16 @@ class BrokerConfig(NamedTuple):
 
     def __repr__(self) -> str:
         return f"<BrokerConfig {self.address}/{self.namespace}>"
+
+    @property
+    def worker_timeout_s(self) -> float:
+        """The timeout of the writes that finish accepted work. In an outage, the session ends first.
+
+        Within a session the client retries a write without applying it twice, so giving up any earlier could
+        only lose or duplicate the write.
+        """
+        session_ttl_s = parse_duration(self.session_ttl, what="session_ttl")
+        return max(parse_duration(self.timeout, what="timeout"), 2 * session_ttl_s)
 
 
 def parse_url(url: str, namespace: str) -> BrokerConfig:
@@ -116,5 +126,5 @@ def raise_outages_as(kind: type[Exception] = ConnectionError) -> Iterator[None]:
     """
     try:
         yield
-    except (NotApplied, Indeterminate) as error:
+    except OUTAGES as error:
         raise kind(str(error)) from error

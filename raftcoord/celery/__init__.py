@@ -15,7 +15,7 @@ import functools
 from typing import Any
 
 try:
-    from celery import group, signals
+    from celery import current_app, group, signals
     from celery.app import utils as app_utils
     from celery.backends.rpc import RPCBackend
     from celery.result import ResultSet
@@ -77,9 +77,16 @@ def _prepare_worker(sender: Any, **_: Any) -> None:
     prepare(sender.app)
 
 
+def _prepare_pool_process(**_: Any) -> None:
+    from raftcoord.celery.worker import offer_cluster_to_tasks
+
+    offer_cluster_to_tasks(current_app)  # a spawned process inherits nothing from `_prepare_worker`
+
+
 group.apply_async = _apply_group_in_pipeline
 RPCBackend.store_result = _store_expiring_reply
 ResultSet.maybe_throw = _maybe_throw_in_one_read
 kombu_url.sanitize_url = app_utils.sanitize_url = _sanitize_any_url
 signals.worker_init.connect(_prepare_worker)
+signals.worker_process_init.connect(_prepare_pool_process)
 signals.worker_ready.connect(mark_main_loop)

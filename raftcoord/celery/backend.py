@@ -2,7 +2,8 @@
 
 Invariants:
   1. A SUCCESS result is never overwritten, even if two workers run the same task concurrently.
-  2. Writes are retried during an outage according to the retry policy, so every write is idempotent.
+  2. Writes are retried during an outage, so every write is idempotent. For an accepted task they are retried
+     indefinitely (`outages.py`), and for other callers according to the retry policy.
   3. A result or saved group that is too large for a variable is stored in chunks (`chunks.py`). Metadata
      never makes a task fail, and a failure can always be stored.
 """
@@ -19,7 +20,7 @@ from typing import Any, Final, TypeVar
 from celery import states
 from celery.backends.asynchronous import AsyncBackendMixin
 from celery.backends.base import BaseKeyValueStoreBackend
-from celery.exceptions import BackendStoreError
+from celery.exceptions import BackendGetMetaError, BackendStoreError
 from celery.result import result_from_tuple
 from celery.utils.log import get_logger
 from kombu.exceptions import KombuError
@@ -30,6 +31,7 @@ from raftcoord import UNSET, Client, aio
 from raftcoord.brokers.clients import SCHEME, client_for_config, raise_outages_as, redact_url
 from raftcoord.celery import chunks, quota
 from raftcoord.celery.chords import JOINT_BYTES_MAX, Chord
+from raftcoord.celery.outages import outlast_for_state
 from raftcoord.celery.settings import backend_settings
 from raftcoord.celery.waiting import ResultConsumer, StoredResult
 from raftcoord.client.timeouts import parse_timeout
@@ -47,6 +49,16 @@ _BULKY_METADATA: Final = {"children": (), "args": None, "kwargs": None}  # with 
 READ_TIMEOUT_S: Final = 5.0  # for `ready()` and `state`, which take no timeout
 
 _T = TypeVar("_T")
+
+
+class BackendUnavailable(ConnectionError, BackendGetMetaError):
+    """A read failed because of an outage.
+
+    `worker_deduplicate_successful_tasks` reads a redelivered task's state before the task starts. Celery runs
+    the task after a `BackendGetMetaError`, and fails it after any other error.
+    """
+
+    task_id = ""
 
 
 class _EndingMember:
@@ -104,7 +116,7 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
         return isinstance(error, ConnectionError)
 
     def with_retries(self, write: Callable[[], _T]) -> _T:
-        """Call `write`, retrying during an outage until the retry policy is exhausted."""
+        """Call `write`, retrying during an outage (invariant 2)."""
 
         def attempt() -> _T:
             with raise_outages_as(), quota.task_writes():
@@ -114,7 +126,9 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
             logger.warning("The result backend is unavailable (attempt %d): %s", attempts + 1, error)
             return next(pauses_s)
 
-        result: _T = retry_over_time(attempt, ConnectionError, errback=pause_s, **self._retry_policy)
+        result: _T = retry_over_time(
+            lambda: outlast_for_state(attempt), ConnectionError, errback=pause_s, **self._retry_policy
+        )
         return result
 
     def _write(self, write: Callable[[], Coroutine[Any, Any, object]]) -> None:
@@ -125,7 +139,7 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
     def _read(self, keys: Iterable[str], timeout_s: float | None = None) -> list[StoredResult | None]:
         variables = [self.variable(key) for key in keys]
         timeout_s = timeout_s or self._read_timeout_s or None
-        with raise_outages_as():
+        with raise_outages_as(BackendUnavailable):
             values = self.client.run(_read_values(variables, timeout_s)) if variables else []
         return [None if value is None else StoredResult(*value) for value in values]
 
@@ -139,7 +153,8 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
         return self.mget([key])[0]
 
     def mget(self, keys: Iterable[str]) -> list[Any]:
-        return [stored and stored.encoded for stored in self._read(keys)]
+        read = functools.partial(self._read, list(keys))
+        return [stored and stored.encoded for stored in outlast_for_state(read)]
 
     def set(self, key: str, value: Any) -> None:
         self._write(lambda: self.variable(key).set([None, value], ttl=self.expires or None))
@@ -313,7 +328,7 @@ def _can_share_write(stored: StoredResult) -> bool:
 
 
 def _chunks_ttl_s(ttl_s: float | None) -> float | None:
-    return ttl_s and ttl_s + CHUNKS_EXTRA_TTL_S
+    return ttl_s and min(ttl_s + CHUNKS_EXTRA_TTL_S, chunks.TTL_S_MAX)
 
 
 async def _read_values(variables: list[aio.Variable[Any]], timeout_s: float | None) -> list[Any]:

@@ -18,31 +18,18 @@ import queue
 import threading
 import time
 from collections.abc import Callable
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 from raftcoord.celery import quota
 from raftcoord.client import forking
 from raftcoord.client.logs import get_logger
-from raftcoord.protocol.errors import (
-    AccessDenied,
-    AuthenticationFailed,
-    Indeterminate,
-    LimitReached,
-    NotApplied,
-)
 from raftcoord.sync.loop_thread import is_exiting
 
 logger = get_logger(__name__)
 
 WAIT_S: Final = 0.5
 JOBS_MAX: Final = 10_000
-RETRY_S: Final = 0.5
-_RETRY_S_MAX: Final = 10.0
-# Outages, and rejections that an operator can resolve. Giving up would acknowledge a task without its state.
-_RECOVERABLE: Final = (NotApplied, Indeterminate, AccessDenied, AuthenticationFailed, LimitReached)
-_CAUSES_MAX: Final = 10  # the depth to which `_is_recoverable` follows an error's causes
 
-_T = TypeVar("_T")
 _Done: TypeAlias = concurrent.futures.Future[None]
 
 
@@ -61,9 +48,14 @@ class JobQueue:
         self._last_by_task: dict[str | None, _Done] = {}  # unfinished jobs only
         self._thread: threading.Thread | None = None
 
+    @property
+    def is_current_thread(self) -> bool:
+        """Whether the caller is one of this queue's jobs."""
+        return threading.current_thread() is self._thread
+
     def run(self, job: Callable[[], object], task_id: str | None = None) -> None:
         """Run a job (invariant 1). Its errors are logged. A job that another job submits runs at once."""
-        if threading.current_thread() is self._thread:
+        if self.is_current_thread:
             job()
             return
         while self._jobs.qsize() >= JOBS_MAX and not quota.is_stopping():
@@ -116,26 +108,3 @@ def _run_job(job: Callable[[], object]) -> None:
 
 task_states: Final = JobQueue("raftcoord-task-states")
 replies: Final = JobQueue("raftcoord-replies")  # separate, so that remote control works in a full store
-
-
-def _is_recoverable(error: BaseException | None) -> bool:
-    """Return whether an error may go away, however kombu and Celery have wrapped it."""
-    for _ in range(_CAUSES_MAX):
-        if error is None or isinstance(error, _RECOVERABLE):
-            return error is not None
-        error = error.__cause__ or error.__context__
-    return False
-
-
-def keep_trying(call: Callable[[], _T]) -> _T:
-    """Call a function until the cluster is available and accepts it. Other errors propagate."""
-    pause_s = RETRY_S
-    while True:
-        try:
-            return call()
-        except Exception as error:
-            if not _is_recoverable(error):
-                raise
-            logger.warning("job_will_retry error=%r", error)
-        time.sleep(pause_s)
-        pause_s = min(2 * pause_s, _RETRY_S_MAX)

@@ -14,8 +14,8 @@ A chord's objects are under the prefix `chords/GROUP/`:
 Invariants:
   1. A member counts once, however often it runs. Steps of different members never conflict.
   2. A member that is redelivered after a crash finishes what its first run left undone, so with `acks_late`
-     no callback is lost. The callback is sent twice only if a worker crashes between sending it and setting
-     `ended`.
+     no callback is lost. The callback is sent twice only if a worker crashes or loses its session between
+     sending it and setting `ended`.
   3. Finishing members renew the TTL of the chord's objects, so a chord may run longer than the TTL. Each
      process does so at most once per `_RENEWAL_FRACTION` of the TTL, so most members cost one write.
   4. That write also stores the member's result, if the result is small and the task had no state yet.
@@ -34,6 +34,7 @@ from typing import Any, Final
 from celery import states
 from celery.canvas import maybe_signature
 from celery.exceptions import ChordError
+from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import GroupResult, allow_join_result
 from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
@@ -53,6 +54,7 @@ _LAST_INDEX: Final = 2**62  # sorts members without a group index last
 JOINT_BYTES_MAX: Final = 64 * 1024  # the largest result that shares a transaction with its part
 _RENEWAL_FRACTION: Final = 0.01
 _RENEWALS_MAX: Final = 1000  # chords whose last renewal is remembered; the others are renewed again
+_OUTAGE_ERRORS: Final = (ConnectionError, OperationalError, ResultTimeout)  # of a read, publish and join
 
 _renewed_at: Final[OrderedDict[tuple[aio.Client, str], float]] = OrderedDict()  # used on the loop thread only
 
@@ -236,7 +238,7 @@ class Chord:
             callback.delay(self._results(parts))
         except Exception as error:
             # A member's exception can have any type, but it was deserialized, so it has no `__cause__`.
-            if isinstance(error, ConnectionError | OperationalError) and error.__cause__ is not None:
+            if isinstance(error, _OUTAGE_ERRORS) and error.__cause__ is not None:
                 raise ConnectionError(str(error)) from error  # an outage: the backend retries the whole step
             logger.exception("Chord %r raised: %r", self._group_id, error)
             failure = error if isinstance(error, ChordError) else ChordError(f"Join error: {error!r}")

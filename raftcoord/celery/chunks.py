@@ -16,11 +16,13 @@ import zlib
 from typing import Any, Final, NamedTuple
 
 from raftcoord import Client, ValueTooLarge, Variable, aio
+from raftcoord.protocol.operation import TTL_MS_MAX
 from raftcoord.protocol.values import VALUE_BYTES_MAX
 
 REFERENCE_KEY: Final = "raftcoord_chunks"  # the key of the reference in a stub
 PAYLOAD_BYTES_MAX: Final = 16 * 1024 * 1024
 INLINE_BYTES_MAX: Final = VALUE_BYTES_MAX - 64  # leaves space for the fields that are stored beside the data
+TTL_S_MAX: Final = TTL_MS_MAX / 1000
 IN_TRANSIT_TTL_S: Final = 7 * 24 * 3600.0  # for chunks that are deleted once they have been consumed
 _METADATA_BYTES: Final = 64 * 1024  # allowed on top of the payload, for the fields that Celery adds
 _CHUNK_BYTES: Final = 512 * 1024
@@ -52,7 +54,7 @@ class Chunks(NamedTuple):
             for name in self.names:
                 writes.delete(Variable[bytes](name, client=client))
 
-    async def acknowledge_and_delete(self, claim: aio.Claim[Any]) -> None:
+    async def acknowledge_and_delete(self, claim: aio.Claim[Any], timeout_s: float) -> None:
         """Acknowledge the message that refers to these chunks and delete them, in one transaction.
 
         If the claim is lost, the chunks stay for the worker that receives the message next.
@@ -63,7 +65,7 @@ class Chunks(NamedTuple):
             for name in self.names:
                 transaction.delete(aio.Variable[bytes](name, client=claim.client))
 
-        await claim.client.transact(settle)
+        await claim.client.transact(settle, timeout_s)
 
 
 def size_of(data: str | bytes) -> int:

@@ -26,7 +26,8 @@ from raftcoord import ValueTooLarge
 from raftcoord.brokers.clients import SCHEME
 from raftcoord.celery import quota
 from raftcoord.celery.backend import Backend
-from raftcoord.celery.background import keep_trying, replies, task_states
+from raftcoord.celery.background import replies, task_states
+from raftcoord.celery.outages import outlast_for_state
 from raftcoord.celery.transport import Channel
 
 SHUTDOWN_WAIT_S: Final = 5.0  # for task states that are not stored yet
@@ -44,6 +45,7 @@ def install() -> None:
         for name in ("mark_as_failure", "mark_as_retry", "mark_as_revoked"):
             _wrap(backend, name, _mark)
         _wrap(backend, "get_state", _get_state)
+    _wrap(RPCBackend, "store_result", _store_reply)
     _wrap(control, "_revoke", _revoke)
     _wrap(Request, "terminate", _terminate)
     _wrap(Request, "on_timeout", _on_timeout)
@@ -96,8 +98,12 @@ def _mark(mark: Callable[..., Any], backend: Any, task_id: str, *args: Any, **kw
     if (to_revoke := _to_revoke.get()) is not None:
         to_revoke.append((backend, task_id))
     else:
-        _run_for_task(backend.app, task_id, lambda: keep_trying(call))
+        _run_for_task(backend.app, task_id, call)
     return None
+
+
+def _store_reply(store_result: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    return outlast_for_state(functools.partial(store_result, *args, **kwargs))
 
 
 def _get_state(get_state: Callable[..., Any], backend: Any, task_id: str) -> Any:
@@ -110,7 +116,7 @@ def _revoke(revoke: Callable[..., Any], state: Any, *args: Any, **kwargs: Any) -
 
     def store() -> None:
         for backend, task_id in to_revoke:
-            keep_trying(functools.partial(_revoke_if_not_started, backend, task_id))
+            outlast_for_state(functools.partial(_revoke_if_not_started, backend, task_id))
 
     to_revoke: list[tuple[Any, str]] = []
     token = _to_revoke.set(to_revoke)
@@ -156,7 +162,7 @@ def _check_lost_task(success_was_stored: Callable[..., Any], request: Any) -> An
     backend = request.task.backend
     if not isinstance(backend, Backend) or request.ignore_result:
         return success_was_stored(request)
-    return keep_trying(lambda: _report_success(request))  # Celery would take an outage for a failure
+    return _report_success(request)
 
 
 def _check_redelivered_task(request: Any, **_: Any) -> None:
@@ -164,7 +170,7 @@ def _check_redelivered_task(request: Any, **_: Any) -> None:
     is_redelivered = (request.delivery_info or {}).get("redelivered")
     may_be_skipped = is_redelivered and request.app.conf.worker_deduplicate_successful_tasks
     if may_be_skipped and isinstance(request.task.backend, Backend) and request.chord:
-        _run_for_task(request.app, request.id, lambda: keep_trying(lambda: _report_success(request)))
+        _run_for_task(request.app, request.id, lambda: _report_success(request))
 
 
 def _report_success(request: Any) -> Any:

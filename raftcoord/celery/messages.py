@@ -24,6 +24,7 @@ from raftcoord.celery.chunks import (
     IN_TRANSIT_TTL_S,
     INLINE_BYTES_MAX,
     REFERENCE_KEY,
+    TTL_S_MAX,
     Chunks,
     size_of,
     unreadable_message,
@@ -31,12 +32,10 @@ from raftcoord.celery.chunks import (
 )
 from raftcoord.objects.queue.operations import PRIORITY_MAX
 from raftcoord.objects.queue.options_handle import ItemOptions
-from raftcoord.protocol.operation import TTL_MS_MAX
 
 Payload: TypeAlias = dict[str, Any]  # body, headers, properties, content-type, content-encoding
 
 _RUN_ID_NAMESPACE: Final = uuid.UUID("6f1d0c52-8f5e-4c0b-9a57-3b1f7d2e64a9")  # for UUIDv5 task ids
-_SECONDS_MAX: Final = TTL_MS_MAX / 1000
 
 
 def encode_message(payload: Payload) -> list[Any]:
@@ -62,7 +61,7 @@ class Stub(NamedTuple):
 def task_stub(payload: Payload) -> Stub:
     """Return a stub that names an unregistered task, which a worker fails with that name as the reason."""
     headers = payload["headers"]
-    ttl_s = min(IN_TRANSIT_TTL_S + max(0.0, _delay_s(headers.get("eta"))), _SECONDS_MAX)
+    ttl_s = min(IN_TRANSIT_TTL_S + max(0.0, _delay_s(headers.get("eta"))), TTL_S_MAX)
     return Stub("", {"task": unreadable_message(f"the message for {headers['task']}")}, ttl_s)
 
 
@@ -146,11 +145,11 @@ def put_options(payload: Payload, queue_ttl_ms: int | None) -> ItemOptions:
     ttls_ms = [] if queue_ttl_ms is None else [queue_ttl_ms]
     if is_task(payload):  # ignore `expiration`: a worker must revoke an expired task, or its caller hangs
         if (delay_s := _delay_s(payload["headers"].get("eta"))) > 0:
-            options["delay"] = min(delay_s, _SECONDS_MAX)
+            options["delay"] = min(delay_s, TTL_S_MAX)
     elif "expiration" in properties:
         ttls_ms.append(int(properties["expiration"]))
     if ttls_ms:
-        options["ttl"] = min(max(min(ttls_ms), 1) / 1000, _SECONDS_MAX)
+        options["ttl"] = min(max(min(ttls_ms), 1) / 1000, TTL_S_MAX)
     return options
 
 

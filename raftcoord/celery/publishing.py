@@ -4,20 +4,26 @@ Invariants:
   1. Outside `pipeline` and `collect_messages`, `publish` returns only after a quorum has the message.
   2. Within nested blocks, the outermost block decides. A group inside `pipeline` waits only at the end of
      that block.
+  3. For an accepted task, a pipeline that an outage stops continues with its first unconfirmed message. A
+     message is enqueued twice only if the session ended while it was in flight.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import threading
-from collections.abc import Iterator
-from typing import Any, ClassVar, Final, NamedTuple
+from collections import deque
+from collections.abc import Callable, Iterator
+from types import TracebackType
+from typing import Any, ClassVar, Final, NamedTuple, Self
 from weakref import WeakKeyDictionary
 
 from kombu.exceptions import OperationalError
 
-from raftcoord import Client, Pipeline, Queue
+from raftcoord import Client, Queue, RaftcoordError
 from raftcoord.brokers.clients import raise_outages_as
+from raftcoord.brokers.outages import OUTAGES
 from raftcoord.celery import control, quota
 from raftcoord.celery.messages import (
     Payload,
@@ -27,6 +33,7 @@ from raftcoord.celery.messages import (
     put_options,
     task_stub,
 )
+from raftcoord.celery.outages import outlast
 from raftcoord.celery.routing import Binding, Target, iter_bindings, queue_handle
 from raftcoord.client import forking, green
 from raftcoord.client.timeouts import Timeout
@@ -42,6 +49,61 @@ class OutgoingMessage(NamedTuple):
     options: ItemOptions
 
 
+class _TaskPipeline:
+    """A `Pipeline` of messages that outlasts an outage if a task publishes them (invariant 3)."""
+
+    def __init__(self, client: Client, timeout: Timeout) -> None:
+        self._client, self._timeout = client, timeout
+        self._writes = client.pipeline(timeout)
+        self._unconfirmed: deque[OutgoingMessage] = deque()  # bounded by the pipeline's backlog
+        self._confirmed = 0  # the messages of `_writes` that have left `_unconfirmed`
+        self._is_resumable, self._is_stopped = quota.is_in_task(), False
+
+    def put(self, messages: list[OutgoingMessage]) -> None:
+        for message in messages:
+            outlast(functools.partial(self._resume_and, functools.partial(self._put, message)))
+
+    def _put(self, message: OutgoingMessage) -> None:
+        self._writes.put(message.queue, message.item, **message.options)
+        if self._is_resumable:
+            self._unconfirmed.append(message)
+            self._forget_confirmed()
+
+    def _flush(self) -> None:
+        self._writes.flush()
+
+    def _forget_confirmed(self) -> None:
+        while self._unconfirmed and self._confirmed < self._writes.done:
+            self._unconfirmed.popleft()
+            self._confirmed += 1
+
+    def _resume_and(self, call: Callable[[], None]) -> None:
+        try:
+            if self._is_stopped:
+                self._resume()
+            call()
+        except OUTAGES:
+            self._is_stopped = self._is_resumable
+            raise
+
+    def _resume(self) -> None:
+        self._forget_confirmed()
+        self._writes, self._confirmed, self._is_stopped = self._client.pipeline(self._timeout), 0, False
+        for message in self._unconfirmed:
+            self._writes.put(message.queue, message.item, **message.options)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if self._unconfirmed and (error is None or isinstance(error, Exception)):
+            with contextlib.suppress(RaftcoordError):  # the pipeline raises it again, or adds it to `error`
+                outlast(lambda: self._resume_and(self._flush))
+        self._writes.__exit__(kind, error, trace)
+
+
 class Publisher:
     """The default publisher, which waits until each message is committed."""
 
@@ -52,15 +114,10 @@ class Publisher:
     def send(self, client: Client, messages: list[OutgoingMessage], timeout: Timeout) -> None:
         """Enqueue the copies of a message, one per target queue."""
         if len(messages) == 1:
-            messages[0].queue.put(messages[0].item, timeout, **messages[0].options)
+            outlast(lambda: messages[0].queue.put(messages[0].item, timeout, **messages[0].options))
         elif messages:
-            with client.pipeline(timeout) as writes:
-                _put(writes, messages)
-
-
-def _put(writes: Pipeline, messages: list[OutgoingMessage]) -> None:
-    for message in messages:
-        writes.put(message.queue, message.item, **message.options)
+            with _TaskPipeline(client, timeout) as writes:
+                writes.put(messages)
 
 
 class _PipelinePublisher(Publisher):
@@ -71,7 +128,7 @@ class _PipelinePublisher(Publisher):
 
     def __init__(self, exit_stack: contextlib.ExitStack) -> None:
         self._exit_stack = exit_stack
-        self._pipelines: dict[Client, Pipeline] = {}
+        self._pipelines: dict[Client, _TaskPipeline] = {}
         self._bindings: dict[tuple[Client, str], tuple[int, list[Binding]]] = {}
 
     def bindings(self, client: Client, exchange: str) -> list[Binding]:
@@ -86,8 +143,8 @@ class _PipelinePublisher(Publisher):
     def send(self, client: Client, messages: list[OutgoingMessage], timeout: Timeout) -> None:
         if client not in self._pipelines:
             self._exit_stack.enter_context(raise_outages_as(OperationalError))
-            self._pipelines[client] = self._exit_stack.enter_context(client.pipeline(timeout))
-        _put(self._pipelines[client], messages)
+            self._pipelines[client] = self._exit_stack.enter_context(_TaskPipeline(client, timeout))
+        self._pipelines[client].put(messages)
 
 
 class _Collector(Publisher):
@@ -138,7 +195,7 @@ def pipeline() -> Iterator[None]:
 
     Raises:
         kombu.exceptions.OperationalError: no replica responded in time, or the store is full. A prefix of the
-            tasks may have been enqueued.
+            tasks may have been enqueued. In a worker's task, the block waits instead.
         RaftcoordError: the cluster rejected a task, and no later task was published.
     """
     if _thread_state.publisher is not _DIRECT_PUBLISHER:
@@ -189,7 +246,9 @@ def publish(client: Client, payload: Payload, targets: list[Target], timeout: Ti
         OutgoingMessage(
             payload,
             queue_handle(client, target),
-            encode_message(payload) if stub is None else encode_in_chunks(client, payload, stub),
+            encode_message(payload)
+            if stub is None
+            else outlast(lambda: encode_in_chunks(client, payload, stub)),
             put_options(payload, target.message_ttl_ms),
         )
         for target in targets

@@ -16,7 +16,7 @@ from contextvars import ContextVar
 from enum import Enum, auto
 from typing import Final
 
-from celery._state import get_current_worker_task
+from celery._state import _task_stack
 from kombu.exceptions import OperationalError
 
 from raftcoord import StoreFull
@@ -70,19 +70,21 @@ def finishing_task() -> contextlib.AbstractContextManager[None]:
     return _in_role(_Role.FINISHING_TASK)
 
 
-def _is_in_task() -> bool:
-    task = get_current_worker_task()
-    return (task is not None and not task.request.is_eager) or _role.get() is _Role.FINISHING_TASK
+def is_in_task() -> bool:
+    """Return whether the current thread runs or finishes a task that a worker has accepted."""
+    requests = (task.request for task in _task_stack.stack)  # a task may call others, directly or eagerly
+    is_running = any(not (request.called_directly or request.is_eager) for request in requests)
+    return is_running or _role.get() is _Role.FINISHING_TASK
 
 
 def is_main_loop() -> bool:
     """Return whether the current thread runs a worker's main loop, and not a task of the solo pool."""
-    return _role.get() is _Role.MAIN_LOOP and not _is_in_task()
+    return _role.get() is _Role.MAIN_LOOP and not is_in_task()
 
 
 def is_in_worker() -> bool:
     """Return whether the current thread runs a task for a worker, or a worker's main loop."""
-    return _is_in_task() or is_main_loop()
+    return is_in_task() or is_main_loop()
 
 
 def is_stopping() -> bool:
@@ -107,7 +109,7 @@ def _raise_broker_full() -> Iterator[None]:
 def task_writes() -> Iterator[None]:
     """Apply the quota rules for tasks and results to the writes in this block."""
     with _raise_broker_full():
-        if _is_in_task():
+        if is_in_task():
             with using_reserve(should_wait=lambda: True):
                 yield
         elif is_main_loop():
@@ -140,4 +142,4 @@ def message_writes(exchange: str, *, is_task: bool) -> contextlib.AbstractContex
     """Return the quota rules for a message to this exchange."""
     if is_control_exchange(exchange):
         return control_writes()
-    return task_writes() if is_task or _is_in_task() else _raise_broker_full()
+    return task_writes() if is_task or is_in_task() else _raise_broker_full()

@@ -32,6 +32,14 @@ _BROKER_OPTIONS: Final = _BACKEND_OPTIONS | {  # kombu itself applies these when
     "max_retries",
 }
 _PRIORITY_ADVICE: Final = "priorities are 0 to 9, and 9 is first, whereas 0 is first on Redis"
+_KEY_PREFIX_ADVICE: Final = (
+    "QUEUES ARE NOT SEPARATED by this prefix: all apps in a namespace share their tasks. Remove it, and give "
+    f"each app its own namespace, as in {SCHEME}host:7400/staging"
+)
+_SSL_ADVICE: Final = (
+    "TRAFFIC IS NOT ENCRYPTED by this setting, and its certificates are not used. Remove it, and set "
+    "RAFTCOORD_TOKEN, which enables TLS"
+)
 _ADVICE: Final = {
     "visibility_timeout": "a task is redelivered only when its worker's session ends; see session_ttl",
     "priority_steps": _PRIORITY_ADVICE,
@@ -65,18 +73,12 @@ def backend_settings(conf: Any, url: str) -> tuple[BrokerConfig, dict[str, Any]]
     return _with_options(_with_alternates(parse_url(urls[0], NAMESPACE), urls), options), options
 
 
-def check_connection(connection: Any) -> None:
-    """Raise ValueError for a setting that is unsafe to ignore (invariant 2). Warn about unknown options."""
+def warn_about_ignored(connection: Any) -> None:
+    """Log each setting of a `kombu.Connection` that has no effect, once per process (invariant 2)."""
     if connection.transport_options.get("global_keyprefix"):
-        raise ValueError(
-            "the raftcoord broker does not support global_keyprefix: remove it, and give each app its own "
-            f"namespace, as in {SCHEME}host:7400/staging"
-        )
+        warn_once("transport_option_ignored", "global_keyprefix", _KEY_PREFIX_ADVICE)
     if connection.ssl:
-        raise ValueError(
-            "the raftcoord broker does not support broker_use_ssl: remove it, and set RAFTCOORD_TOKEN, which "
-            "enables TLS"
-        )
+        warn_once("transport_option_ignored", "broker_use_ssl", _SSL_ADVICE)
     _warn_about_unknown(connection.transport_options, _BROKER_OPTIONS)
 
 
@@ -100,10 +102,11 @@ def _with_options(config: BrokerConfig, options: dict[str, Any]) -> BrokerConfig
 def _warn_about_unknown(options: Iterable[str], known: frozenset[str]) -> None:
     for name in options:
         if name not in known:
-            _warn_once(name)
+            advice = _ADVICE.get(name, "raftcoord's options are session_ttl and timeout")
+            warn_once("transport_option_ignored", name, advice)
 
 
 @functools.cache
-def _warn_once(name: str) -> None:
-    advice = _ADVICE.get(name, "raftcoord's options are session_ttl and timeout")
-    logger.warning("transport_option_ignored option=%r text=%r", name, advice)
+def warn_once(event: str, option: str, text: str) -> None:
+    """Log a warning about an option, unless this process has already logged it."""
+    logger.warning("%s option=%r text=%r", event, option, text)

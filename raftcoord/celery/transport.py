@@ -39,9 +39,11 @@ from raftcoord.brokers.prefetch import FLUSH_TIMEOUT_S, Claim, Prefetcher, reque
 from raftcoord.celery import control, events, publishing, quota, routing
 from raftcoord.celery.background import task_states
 from raftcoord.celery.chunks import Chunks
+from raftcoord.celery.key_prefix import check_key_prefix
 from raftcoord.celery.messages import Payload, delivered_payload, is_task, restore_body, task_id_of
+from raftcoord.celery.outages import outlast
 from raftcoord.celery.routing import QUEUES, TEMPORARY_MS, Binding, Target, queue_handle
-from raftcoord.celery.settings import check_connection, connection_config
+from raftcoord.celery.settings import connection_config, warn_about_ignored
 from raftcoord.client import forking
 from raftcoord.client.addresses import PORT_DEFAULT
 from raftcoord.client.logs import get_logger
@@ -69,14 +71,6 @@ class _Delivery(NamedTuple):
     task_id: str | None
 
 
-def _acknowledge(prefetcher: Prefetcher, claim: Claim, chunks: Chunks | None) -> None:
-    """Acknowledge a message without waiting, and delete its chunked body."""
-    if chunks is None:
-        prefetcher.acknowledge_soon(claim)
-    else:
-        prefetcher.settle_soon(claim, chunks.acknowledge_and_delete)
-
-
 class Channel(virtual.Channel):
     """A kombu channel. Only exchange declarations and the message format come from the base class."""
 
@@ -102,8 +96,8 @@ class Channel(virtual.Channel):
         with raise_outages_as():
             if target.unused_ttl_ms is not None and not passive:
                 with quota.control_writes():
-                    handle.configure(unused_ttl=target.unused_ttl_ms / 1000)
-            return queue_declare_ok_t(name, handle.qsize(), 0)
+                    outlast(functools.partial(handle.configure, unused_ttl=target.unused_ttl_ms / 1000))
+            return queue_declare_ok_t(name, outlast(handle.qsize), 0)
 
     def queue_bind(self, queue: str, exchange: str | None = None, routing_key: str = "", **_: Any) -> None:
         exchange = exchange or "amq.direct"
@@ -156,10 +150,14 @@ class Channel(virtual.Channel):
             return
         with raise_outages_as(), quota.message_writes(exchange or "", is_task=is_task(message)):
             if exchange:
-                targets = publishing.matching_targets(self._client, exchange, routing_key or "")
+                targets = outlast(
+                    lambda: publishing.matching_targets(self._client, exchange, routing_key or "")
+                )
             else:
                 targets = [self._transport.declared(routing_key)]
-            publishing.publish(self._client, message, targets, self._transport.config.timeout)
+            config = self._transport.config
+            timeout = config.worker_timeout_s if quota.is_in_task() else config.timeout
+            publishing.publish(self._client, message, targets, timeout)
 
     def create_publish_batch(self, max_size: int) -> _Batch:
         """Return the batch object that `Producer.batch` publishes through."""
@@ -241,10 +239,18 @@ class Channel(virtual.Channel):
             chunks = restore_body(self._client, payload)
         payload["properties"]["delivery_tag"] = tag = next(_tags)
         if no_ack:
-            _acknowledge(prefetcher, claim, chunks)
+            self._acknowledge(prefetcher, claim, chunks)
         else:
             self._unacknowledged[tag] = _Delivery(claim, chunks, task_id_of(payload))
         return self.Message(payload, channel=self)
+
+    def _acknowledge(self, prefetcher: Prefetcher, claim: Claim, chunks: Chunks | None) -> None:
+        """Acknowledge a message without waiting, and delete its chunked body."""
+        if chunks is None:
+            prefetcher.acknowledge_soon(claim)
+        else:
+            timeout_s = self._transport.config.worker_timeout_s
+            prefetcher.settle_soon(claim, lambda held: chunks.acknowledge_and_delete(held, timeout_s))
 
     def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
         tags = (
@@ -254,7 +260,7 @@ class Channel(virtual.Channel):
             if (delivery := self._unacknowledged.pop(tag, None)) is not None:
                 claim, chunks, task_id = delivery
                 prefetcher = self._prefetcher(no_ack=False)
-                task_states.after(task_id, functools.partial(_acknowledge, prefetcher, claim, chunks))
+                task_states.after(task_id, functools.partial(self._acknowledge, prefetcher, claim, chunks))
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
         if not requeue:
@@ -352,17 +358,22 @@ class Transport(virtual.Transport):
         return uri if include_password else redact_url(uri, mask)
 
     def establish_connection(self) -> Any:
-        check_connection(self.client)
+        warn_about_ignored(self.client)
         self.config = connection_config(self.client)
         self.raftcoord = client_for_config(self.config)
         with raise_outages_as():
-            self.raftcoord.connect(self.client.connect_timeout or None)
+            outlast(self._connect)
+        return super().establish_connection()
+
+    def _connect(self) -> None:
+        self.raftcoord.connect(self.client.connect_timeout or None)
         if (self.raftcoord.aio.cluster_version or CLUSTER_VERSION_MIN) < CLUSTER_VERSION_MIN:
             raise UnsupportedVersion(
                 f"Celery requires cluster version {CLUSTER_VERSION_MIN}: upgrade the replicas, then "
                 "run `raftcoord upgrade`"
             )
-        return super().establish_connection()
+        if prefix := self.client.transport_options.get("global_keyprefix"):
+            check_key_prefix(self.raftcoord, str(self.config.namespace), prefix)
 
     def close_connection(self, connection: Any) -> None:
         super().close_connection(connection)
@@ -409,7 +420,9 @@ class Transport(virtual.Transport):
         with raise_outages_as(), quota.control_writes():
             if is_temporary:
                 self.listen()
-            variable = routing.bind(self.raftcoord, binding, self._id if is_temporary else None)
+            variable = outlast(
+                lambda: routing.bind(self.raftcoord, binding, self._id if is_temporary else None)
+            )
         publishing.invalidate_bindings()
         if is_temporary:
             self._temporary_bindings.add(variable.name)

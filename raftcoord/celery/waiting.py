@@ -104,6 +104,8 @@ class ResultConsumer(BaseResultConsumer):
                 self.backend.add_pending_result(member, weak=True).on_ready.then(
                     self.backend.remove_pending_result
                 )
+            else:  # before 5.7, Celery does not track the members of a chord's header
+                self.backend.add_pending_result(member, weak=True)
         task_ids = [member.id for member in members]
         if task_ids and not isinstance(result, ResultSet):
             self._watch(result.id, is_time_sliced=False)

@@ -46,10 +46,10 @@ def prepare(app: Any) -> None:
     Mingle.compatible_transports = {*Mingle.compatible_transports, Transport.driver_type}
     control.inspect_command(name="scheduled", alias="dump_schedule")(_scheduled)
     main_loop.install()
-    _offer_cluster_to_tasks(app)
+    offer_cluster_to_tasks(app)
 
 
-def _offer_cluster_to_tasks(app: Any) -> None:
+def offer_cluster_to_tasks(app: Any) -> None:
     """Let objects in tasks use the broker's cluster, outside its namespace, if they find no other."""
     with app.connection_for_write() as connection:  # does not connect
         if not issubclass(connection.get_transport_cls(), Transport):
@@ -73,6 +73,10 @@ def _redacted_connection_info(step: Any, consumer: Any) -> Any:
         broker = info["broker"]
         if (broker["hostname"] or "").startswith(SCHEME):
             broker["hostname"] = redact_url(broker["hostname"])
+        # Before 5.7, Celery does not mask the failover URLs.
+        broker["alternates"] = [
+            redact_url(url) if url.startswith(SCHEME) else url for url in broker["alternates"]
+        ]
         broker["userid"] = broker["userid"] and "**"
     return info
 

@@ -7,12 +7,15 @@ Invariants:
   1. A delivered message is a claim of the worker's session. If the worker crashes, the message is
      redelivered.
   2. One transaction acknowledges a failed message and adds it to the dead-letter queue.
-  3. If a message's retry or next pipeline step cannot be enqueued, the message fails. It is never silently
-     acknowledged.
+  3. If the cluster rejects a message's retry, result or next pipeline step, the message fails. It is never
+     silently acknowledged.
   4. What a worker enqueues while it processes a message uses the reserve above the store's quota, and then
      waits for free space. The message stays claimed meanwhile.
   5. A prefetched message whose claim is known to be lost is never started. Middleware does not see it as
      processed or skipped.
+  6. An outage never fails a message. The writes for it wait as long as the session lives. If one still fails,
+     or the claim is lost, the message is abandoned: it is redelivered, and middleware writes nothing more.
+  7. A dead letter is not redelivered, so storing its failure is retried for as long as an outage lasts.
 """
 
 from __future__ import annotations
@@ -20,9 +23,9 @@ from __future__ import annotations
 import contextlib
 import functools
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 try:
     import dramatiq
@@ -30,8 +33,18 @@ try:
 except ImportError as error:
     raise ImportError("raftcoord.dramatiq requires Dramatiq: pip install 'raftcoord[dramatiq]'") from error
 
-from raftcoord import CallTimeout, Client, NotConnected, Queue, RaftcoordError, ValueTooLarge, aio
+from raftcoord import (
+    CallTimeout,
+    Client,
+    Indeterminate,
+    NotConnected,
+    Queue,
+    RaftcoordError,
+    ValueTooLarge,
+    aio,
+)
 from raftcoord.brokers.clients import SCHEME, client_for_config, parse_url, raise_outages_as
+from raftcoord.brokers.outages import OUTAGES, keep_trying
 from raftcoord.brokers.prefetch import Claim, Prefetcher, SettleAction, acknowledge, is_lost, requeue_claim
 from raftcoord.brokers.quota import using_reserve
 from raftcoord.client import green
@@ -47,6 +60,8 @@ _QUEUE_PREFIX: Final = "queues/"
 _DEAD_LETTER_PREFIX: Final = "dead/"
 _translate_outages: Final = functools.partial(raise_outages_as, errors.ConnectionClosed)
 _current_delivery: Final[ContextVar[_Delivery | None]] = ContextVar("raftcoord_delivery", default=None)
+
+_T = TypeVar("_T")
 
 
 class Broker(dramatiq.Broker):
@@ -95,44 +110,72 @@ class Broker(dramatiq.Broker):
     def enqueue(self, message: dramatiq.Message[Any], *, delay: int | None = None) -> dramatiq.Message[Any]:
         """Enqueue a message, and return it once a quorum has stored it. `delay` is in milliseconds."""
         self.emit_before("enqueue", message, delay)
-        with self._calling():
-            queue = self._queue(_QUEUE_PREFIX, message.queue_name)
-            queue.put(message.encode(), self._config.timeout, delay=max(delay or 0, 0) / 1000)
+
+        def put(client: Client, timeout_s: float | None) -> None:
+            queue = Queue[bytes](_QUEUE_PREFIX + message.queue_name, client=client)
+            queue.put(message.encode(), timeout_s or self._config.timeout, delay=max(delay or 0, 0) / 1000)
+
+        self._write(put)
         self.emit_after("enqueue", message, delay)
         return message
 
+    def _write(self, write: Callable[[Client, float | None], _T]) -> _T:
+        """Call `write` with the client and a timeout, which is None outside a worker (invariants 6 and 7)."""
+        delivery = _current_delivery.get()
+        with self._calling() as client:
+            if delivery is None:
+                return write(client, None)
+            self._check_delivery()
+            call = functools.partial(write, client, self._config.worker_timeout_s)
+            return keep_trying(call) if delivery.is_dead_letter else call()
+
+    @staticmethod
+    def _check_delivery() -> None:
+        """Refuse a middleware's write for a message that is going to be redelivered (invariant 6)."""
+        delivery = _current_delivery.get()
+        if delivery is not None and delivery.is_processed and delivery.abandon_if_lost():
+            raise errors.ConnectionClosed("the message was interrupted by an outage, and will be redelivered")
+
     @contextlib.contextmanager
     def _calling(self) -> Iterator[Client]:
-        """Yield the client for calls that may be part of processing a message (invariants 3 and 4)."""
+        """Yield the client for calls that may be part of processing a message (invariants 3, 4 and 6)."""
         delivery = _current_delivery.get()
         quota_rules = contextlib.nullcontext() if delivery is None else using_reserve(lambda: True)
         with _translate_outages(), quota_rules:
             try:
                 yield self.client
-            except RaftcoordError:
+            except RaftcoordError as error:
                 # The worker only logs middleware errors.
                 if delivery is not None and delivery.is_processed:
-                    delivery.fail()
+                    if isinstance(error, OUTAGES):
+                        delivery.is_abandoned = True
+                    else:
+                        delivery.fail()
                 raise
 
     def emit_before(self, signal: str, *args: Any, **kwargs: Any) -> None:
         if signal == "process_message" and isinstance(args[0], _Delivery):
-            if is_lost(args[0]._claim):
-                args[0].is_abandoned = True
+            if args[0].abandon_if_lost():
                 raise dramatiq.middleware.SkipMessage("the worker's session has ended")
             _current_delivery.set(args[0])
         super().emit_before(signal, *args, **kwargs)
 
     def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
-        if signal == "process_message" and isinstance(args[0], _Delivery):
-            args[0].is_processed = True
-        if signal == "skip_message" and isinstance(args[0], _Delivery) and args[0].is_abandoned:
-            return  # the Results middleware would store None
-        super().emit_after(signal, *args, **kwargs)
+        delivery = args[0] if args and isinstance(args[0], _Delivery) else None
+        if delivery is not None and signal == "process_message":
+            delivery.is_processed = True
+        if delivery is None or signal not in ("skip_message", "nack"):
+            super().emit_after(signal, *args, **kwargs)
+        elif not delivery.is_abandoned:  # the Results middleware would store None or a failure
+            token = _current_delivery.set(delivery)
+            try:
+                super().emit_after(signal, *args, **kwargs)
+            finally:
+                _current_delivery.reset(token)
 
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 30_000) -> dramatiq.Consumer:
         """Return a consumer for one queue. `timeout` is in milliseconds."""
-        return _Consumer(self.client, queue_name, prefetch, timeout / 1000, self._dead_letter_ttl_s)
+        return _Consumer(self, queue_name, prefetch, timeout / 1000)
 
     def flush(self, queue_name: str) -> None:
         """Delete a queue's waiting and delayed messages, and its dead letters."""
@@ -201,7 +244,13 @@ class _Delivery(dramatiq.MessageProxy):
         super().__init__(message)
         self._claim, self._prefetcher = claim, prefetcher
         self.is_processed = False  # the actor has returned or raised
-        self.is_abandoned = False  # its claim was lost before it started
+        self.is_abandoned = False  # it will be redelivered
+        self.is_dead_letter = False  # also if an outage hides whether the dead letter was stored
+
+    def abandon_if_lost(self) -> bool:
+        """Abandon the message if its claim is lost. Return whether it is abandoned."""
+        self.is_abandoned |= not self.is_dead_letter and is_lost(self._claim)
+        return self.is_abandoned
 
     def settle(self, action: SettleAction) -> None:
         _current_delivery.set(None)
@@ -209,11 +258,11 @@ class _Delivery(dramatiq.MessageProxy):
 
 
 class _Consumer(dramatiq.Consumer):
-    def __init__(
-        self, client: Client, queue_name: str, prefetch: int, timeout_s: float, dead_letter_ttl_s: float
-    ) -> None:
+    def __init__(self, broker: Broker, queue_name: str, prefetch: int, timeout_s: float) -> None:
+        client = broker.client
         self._dead_letters = aio.Queue[bytes](_DEAD_LETTER_PREFIX + queue_name, client=client.aio)
-        self._timeout_s, self._dead_letter_ttl_s = timeout_s, dead_letter_ttl_s
+        self._timeout_s, self._dead_letter_ttl_s = timeout_s, broker._dead_letter_ttl_s
+        self._write_timeout_s = broker._config.worker_timeout_s
         self._wakeup = threading.Event()
         self._prefetcher = Prefetcher(client, lambda: green.notify(self._wakeup.set))
         self._prefetcher.set_prefetch(prefetch)
@@ -237,7 +286,7 @@ class _Consumer(dramatiq.Consumer):
         with _translate_outages():
             return self._prefetcher.take()
 
-    def _dead_letter_action(self, item: Any) -> SettleAction:
+    def _dead_letter_action(self, item: Any, delivery: _Delivery | None = None) -> SettleAction:
         """Return a settle action that atomically dead-letters a claim's message (invariant 2)."""
 
         async def move_to_dead_letters(claim: Claim) -> None:
@@ -250,9 +299,11 @@ class _Consumer(dramatiq.Consumer):
 
             try:
                 with using_reserve():
-                    await claim.client.transact(move)
+                    await claim.client.transact(move, self._write_timeout_s)
             except RaftcoordError as error:  # for example an exhausted reserve: redeliver it later
                 logger.warning("dead_letter_not_stored queue=%r error=%r", claim.name, error)
+                if delivery is not None and not isinstance(error, Indeterminate):
+                    delivery.is_abandoned = True
                 await claim.nack()
 
         return move_to_dead_letters
@@ -261,8 +312,9 @@ class _Consumer(dramatiq.Consumer):
         message.settle(acknowledge)
 
     def nack(self, message: Any) -> None:
+        message.is_dead_letter = not message.abandon_if_lost()
         # Encode again, to include the traceback that the worker added.
-        message.settle(self._dead_letter_action(message.encode()))
+        message.settle(self._dead_letter_action(message.encode(), message))
 
     def requeue(self, messages: Iterable[Any]) -> None:
         self.close()  # a worker requeues only on shutdown; stop first, or the messages are claimed again

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from dramatiq import rate_limits, results
 from dramatiq.results.backend import DEFAULT_TIMEOUT
 
-from raftcoord import UNSET, Variable, aio
+from raftcoord import UNSET, Client, Variable, aio
 
 if TYPE_CHECKING:
     from raftcoord.dramatiq import Broker
@@ -28,6 +28,14 @@ _ACTIVE_KEYS: Final = 2  # a window has one key per second, newest first; older 
 
 def _ttl_s(ttl_ms: float) -> float:
     return max(ttl_ms, 1) / 1000
+
+
+def _set(broker: Broker, name: str, value: object, ttl_ms: float) -> None:
+    broker._write(
+        lambda client, timeout_s: Variable[object](name, client=client).set(
+            value, timeout_s, ttl=_ttl_s(ttl_ms)
+        )
+    )
 
 
 class ResultBackend(results.ResultBackend):
@@ -52,9 +60,7 @@ class ResultBackend(results.ResultBackend):
         return self.unwrap_result(self.encoder.decode(encoded))
 
     def _store(self, message_key: str, result: Any, ttl: int) -> None:
-        with self._broker._calling() as client:
-            variable = Variable[bytes](_RESULTS + message_key, client=client)
-            variable.set(self.encoder.encode(result), ttl=_ttl_s(ttl))
+        _set(self._broker, _RESULTS + message_key, self.encoder.encode(result), ttl)
 
 
 class RateLimiterBackend(rate_limits.RateLimiterBackend):
@@ -65,8 +71,12 @@ class RateLimiterBackend(rate_limits.RateLimiterBackend):
 
     def add(self, key: str, value: int, ttl: int) -> bool:
         """Create a counter. Return False if it exists."""
-        with self._broker._calling() as client:
-            return Variable[int](_LIMITS + key, client=client).compare_and_set(UNSET, value, ttl=_ttl_s(ttl))
+
+        def create(client: Client, timeout_s: float | None) -> bool:
+            counter = Variable[int](_LIMITS + key, client=client)
+            return counter.compare_and_set(UNSET, value, timeout=timeout_s, ttl=_ttl_s(ttl))
+
+        return self._broker._write(create)
 
     def incr(self, key: str, amount: int, maximum: int, ttl: int) -> bool:
         """Increment a counter. Return False if it would exceed `maximum`."""
@@ -91,8 +101,8 @@ class RateLimiterBackend(rate_limits.RateLimiterBackend):
         ttl: int,
     ) -> bool:
         """Add `amount` to a counter if the new sum of it and the window is allowed (invariant 1)."""
-        with self._broker._calling() as client:
 
+        def transact(client: Client, timeout_s: float | None) -> bool:
             def counter(name: str) -> aio.Variable[int]:
                 return aio.Variable(_LIMITS + name, client=client.aio)
 
@@ -102,12 +112,15 @@ class RateLimiterBackend(rate_limits.RateLimiterBackend):
                 total = sum(await asyncio.gather(*(old.get(default=0) for old in others[_ACTIVE_KEYS:])))
                 total += sum([await transaction.get(active, 0) for active in others[:_ACTIVE_KEYS]])
                 value = await transaction.get(counter(key), 0) + amount
+                self._broker._check_delivery()  # the reads may have outlasted the claim
                 if not is_allowed(total + value):
                     return False
                 transaction.set(counter(key), value, ttl=_ttl_s(ttl))
                 return True
 
-            return client.run(client.aio.transact(change))
+            return client.run(client.aio.transact(change, timeout_s))
+
+        return self._broker._write(transact)
 
     def wait(self, key: str, timeout: int | None) -> bool:
         """Wait for `wait_notify`. Return False if the timeout passes first."""
@@ -117,5 +130,4 @@ class RateLimiterBackend(rate_limits.RateLimiterBackend):
 
     def wait_notify(self, key: str, ttl: int) -> None:
         """Wake all current waiters, and any that arrive within `ttl`."""
-        with self._broker._calling() as client:
-            Variable[bool](_LIMITS + key, client=client).set(True, ttl=_ttl_s(ttl))
+        _set(self._broker, _LIMITS + key, True, ttl)

@@ -22,6 +22,7 @@ from raftcoord.celery import quota
 from raftcoord.celery.backend import Backend
 from raftcoord.celery.messages import decode_message
 from raftcoord.client.session.dispatcher import Dispatcher
+from raftcoord.protocol.operation import TTL_MS_MAX
 
 pytest_plugins = ["cluster_fixtures"]
 
@@ -158,6 +159,16 @@ def test_a_large_result_is_stored_in_chunks_until_it_is_replaced_or_forgotten(cl
             assert "raftcoord 0.4.0" in str(as_read_by_0_3(shop, "1")["result"])
             shop.AsyncResult("1").forget()
             assert names_in(shop, "") == []
+
+
+def test_large_data_may_have_the_longest_ttl(shop):
+    backend = shop.backend
+    backend.expires = TTL_MS_MAX / 1000
+    backend.mark_as_done("1", TEXT)
+    assert shop.AsyncResult("1").get(WAIT_S) == TEXT
+    inner = shop.GroupResult("inner", [shop.AsyncResult(TEXT[start : start + 400]) for start in range(3000)])
+    backend.apply_chord(("g", [inner]), None)  # saves the header and renews its TTL
+    assert names_in(shop, "chunks/groups/g/")
 
 
 def test_a_result_may_have_16_mib_and_a_failure_is_always_stored(shop):

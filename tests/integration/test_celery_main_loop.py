@@ -10,14 +10,14 @@ from pathlib import Path
 import psutil
 import pytest
 from billiard.exceptions import WorkerLostError
-from celery import Celery, chord, signals, states
+from celery import Celery, chord, signals, states, version_info
 from celery.exceptions import ChordError, TaskRevokedError, TimeLimitExceeded
 from celery.worker import control
 from celery_apps import app_at, worker_of
 from full_store import full_store
 from waiting import eventually
 
-from raftcoord import Queue
+from raftcoord import Queue, Variable
 
 pytest_plugins = ["cluster_fixtures"]
 
@@ -41,6 +41,12 @@ def make_app(url):
     @app.task(name="too_large", shared=False)
     def too_large():
         return "x" * 17 * 2**20
+
+    @app.task(name="notify", shared=False)
+    def notify(request, error, traceback):
+        with (FILES / "notices").open("a") as notices:
+            notices.write(".")
+        Variable("on call", client=app.backend.client).get(timeout=0.01)
 
     return app
 
@@ -146,6 +152,16 @@ def test_terminal_states_are_stored_after_an_outage(cluster, tmp_path):
         queue_of(worker.app).join(WAIT_S)
 
 
+def test_an_errback_that_raises_a_timeout_is_not_retried(cluster, tmp_path):
+    with worker_at(cluster, tmp_path, "-c1") as worker:
+        hang, notify = worker.app.tasks["hang"], worker.app.tasks["notify"]
+        hang.apply_async(["first"], time_limit=1, link_error=notify.s())
+        later = hang.apply_async(["later"], time_limit=1)
+        assert isinstance(later.get(WAIT_S, propagate=False), TimeLimitExceeded)
+        queue_of(worker.app).join(WAIT_S)
+    assert (tmp_path / "notices").read_text() in (".", "..")  # Celery itself reports a time limit twice
+
+
 @pytest.mark.parametrize("backend", ["raftcoord://", "rpc://"])
 def test_time_limits_end_a_warm_shutdown_in_an_outage(cluster, tmp_path, backend):
     with worker_at(cluster, tmp_path, "-c2", BACKEND=backend) as worker:
@@ -175,8 +191,11 @@ def test_a_revoke_and_its_reply_wait_for_the_cluster_in_the_background(cluster, 
                 assert worker.is_turning()
             finally:
                 os.kill(cluster.pid(0), signal.SIGCONT)
-        assert eventually(lambda: running.state == worker.app.AsyncResult("queued").state == states.REVOKED)
-        assert worker.app.AsyncResult("dependent").state == states.FAILURE
+        # Celery 5.5 stores a state only when a worker has the task.
+        queued = worker.app.AsyncResult("queued")
+        expected = states.REVOKED if version_info >= (5, 6) else states.PENDING
+        assert eventually(lambda: (running.state, queued.state) == (states.REVOKED, expected))
+        assert eventually(lambda: worker.app.AsyncResult("dependent").state == states.FAILURE)
         assert worker.app.AsyncResult("elsewhere").state == states.STARTED
 
 

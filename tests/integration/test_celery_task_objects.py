@@ -2,6 +2,7 @@
 
 import os
 
+import celery
 import pytest
 from celery import Celery
 from celery_apps import app_at, worker_of
@@ -24,13 +25,25 @@ def make_app(url):
 
 
 app = make_app(os.environ.get("BROKER", "memory://"))  # for the worker processes
+app.conf.worker_pool_start_method = os.environ.get("START_METHOD", "fork")
 
 
-@pytest.mark.parametrize("has_address", [False, True])
-def test_objects_use_the_address_in_the_environment_or_else_the_brokers(cluster, tmp_path, has_address):
-    name = f"counted in a task {has_address}"
+can_spawn = pytest.mark.skipif(celery.version_info < (5, 7), reason="requires Celery 5.7")
+
+
+@pytest.mark.parametrize(
+    ("has_address", "start_method"),
+    [(False, "fork"), (True, "fork"), pytest.param(False, "spawn", marks=can_spawn)],
+)
+def test_objects_use_the_address_in_the_environment_or_else_the_brokers(
+    cluster, tmp_path, has_address, start_method
+):
+    name = f"counted in a task {has_address} {start_method}"
     with LocalCluster(1) as other, app_at(cluster.address, make_app) as app:
-        environment = {"RAFTCOORD_ADDRESS": other.address if has_address else ""}
+        environment = {
+            "RAFTCOORD_ADDRESS": other.address if has_address else "",
+            "START_METHOD": start_method,
+        }
         with worker_of(app, __name__, tmp_path / "log", "--concurrency", "1", **environment):
             assert app.tasks["count"].delay(name).get(timeout=120) == 1
         for address, expected in (cluster.address, not has_address), (other.address, has_address):

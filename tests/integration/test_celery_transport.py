@@ -285,6 +285,34 @@ def test_a_url_without_hosts_starts_no_cluster(monkeypatch, tmp_path, cluster):
         connection.transport.raftcoord.close()
 
 
+def test_redis_settings_are_ignored_unless_two_key_prefixes_share_a_namespace(url, store, cli):
+    def publish(prefix, url=url):
+        with Connection(url, ssl=True, transport_options={"global_keyprefix": prefix}) as connection:
+            try:
+                send(connection, "q", prefix)
+            finally:
+                connection.transport.raftcoord.close()
+
+    for prefix in (None, "shop:", b"shop:", None):
+        publish(prefix)
+    publish("bank:", f"{url}-bank")
+    with pytest.raises(ValueError, match=r"'bank:'.*'shop:'.*own namespace") as refused:
+        publish("bank:")
+    assert waiting_in(store, "q") == 4
+    assert cli(*str(refused.value).partition("run: raftcoord ")[2].split(), "--yes").code == 0
+    publish("bank:")
+
+
+def test_a_key_prefix_needs_no_permission_of_its_own(caplog):
+    with LocalCluster(1) as cluster:
+        token = Admin(cluster.address, secret=cluster.secret).add_token("shop", write=["shop/queues/"])
+        url = f"raftcoord://:{token}@{cluster.address}/shop"
+        with Connection(url, transport_options={"global_keyprefix": "shop:"}) as connection:
+            send(connection, "q", 1)
+            connection.transport.raftcoord.close()
+    assert "global_keyprefix_not_checked" in caplog.text
+
+
 def test_a_token_permits_a_namespace():
     with LocalCluster(1) as cluster:
         token = Admin(cluster.address, secret=cluster.secret).add_token("shop", write=["shop/"])

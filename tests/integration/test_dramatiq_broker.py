@@ -159,6 +159,49 @@ def test_a_prefetched_message_whose_claim_is_lost_is_not_started(broker, cluster
     assert (runs, skipped) == ([1], [])
 
 
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_run_that_loses_its_claim_leaves_the_outcome_to_the_redelivery(broker, cluster, fails):
+    runs, stored = [], []
+
+    class Recorder(ResultBackend):
+        def _store(self, key, result, ttl):
+            super()._store(key, result, ttl)
+            stored.append(result)
+
+    @dramatiq.actor(broker=broker, max_retries=0)
+    def work():
+        runs.append(1)
+        if len(runs) > 1:
+            return "second"
+        Admin(cluster.address).end_session(broker.client.session_id)
+        assert eventually(lambda: len(runs) == 2)
+        return 1 / 0 if fails else "first"
+
+    broker.add_middleware(Results(backend=Recorder(broker), store_results=True))
+    work.send()
+    with working(broker):
+        assert eventually(lambda: stored)
+    assert (stored, list(broker.dead_letters())) == (["second"], [])
+
+
+def test_the_failure_of_a_dead_letter_is_stored_after_an_outage(url, cluster, caplog):
+    class Outage(dramatiq.Middleware):
+        def after_nack(self, broker, message):
+            cluster.pause(0)
+
+    broker = Broker(url, middleware=[], session_ttl=2, timeout=1)
+    broker.add_middleware(Results(backend=(backend := ResultBackend(broker)), store_results=True))
+    broker.add_middleware(Retries(max_retries=0))
+    broker.add_middleware(Outage())
+    message = dramatiq.actor(lambda: 1 / 0, actor_name="fail", broker=broker).send()
+    with contextlib.closing(broker.client), working(broker):
+        has_retried = eventually(lambda: "job_will_retry" in caplog.text)
+        cluster.resume(0)
+        assert has_retried
+        with pytest.raises(ResultFailure, match="ZeroDivisionError"):
+            message.get_result(backend=backend, block=True, timeout=WAIT_MS)
+
+
 def test_results_and_group_callbacks(broker):
     broker.add_middleware(Results(backend=(backend := ResultBackend(broker)), store_results=True))
     broker.add_middleware(GroupCallbacks(RateLimiterBackend(broker)))

@@ -1,13 +1,16 @@
 """The job queue behind a Celery worker's main loop."""
 
+import contextlib
 import sys
 import threading
 
 import pytest
 from kombu.exceptions import OperationalError
 
-from raftcoord import AccessDenied, NoAnswer, ValueTooLarge
-from raftcoord.celery import background
+from raftcoord import AccessDenied, ClientClosed, NoAnswer, ValueTooLarge
+from raftcoord.brokers.outages import keep_trying
+from raftcoord.celery import background, quota
+from raftcoord.celery.outages import outlast_for_state
 
 WAIT_S = 60
 
@@ -62,13 +65,36 @@ def test_a_full_queue_holds_its_caller_until_shutdown(jobs, monkeypatch):
     assert answers == []
 
 
-def test_only_outages_and_resolvable_rejections_are_retried(monkeypatch):
-    monkeypatch.setattr(background, "RETRY_S", 0)
+@pytest.mark.parametrize("caller", ["job", "task", "other"])
+def test_who_waits_for_an_outage_and_for_an_operator(monkeypatch, caller):
+    monkeypatch.setattr("raftcoord.brokers.outages.RETRY_S", 0)
     causes = [ValueTooLarge("final"), AccessDenied("token"), NoAnswer("outage")]
 
     def fail():
         raise OperationalError from causes.pop()
 
-    with pytest.raises(OperationalError):
-        background.keep_trying(fail)
-    assert causes == []
+    def store():
+        with pytest.raises(OperationalError):
+            outlast_for_state(fail)
+
+    if caller == "job":
+        background.task_states.run(store)
+        background.task_states.wait(WAIT_S)
+    else:
+        with quota.finishing_task() if caller == "task" else contextlib.nullcontext():
+            store()
+    assert len(causes) == {"job": 0, "task": 1, "other": 2}[caller]
+
+
+@pytest.mark.parametrize("error", [KeyError(), ValueTooLarge("final"), ClientClosed("closed")])
+def test_an_error_is_no_outage_because_its_caller_handles_a_timeout(error):
+    errors = [pytest.fail.Exception("retried"), error]
+
+    def fail():
+        try:
+            raise NoAnswer("the task's own timeout")
+        except NoAnswer:
+            raise errors.pop()  # noqa: B904
+
+    with pytest.raises(type(error)):
+        keep_trying(fail)

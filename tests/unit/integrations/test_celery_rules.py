@@ -17,7 +17,7 @@ from raftcoord.celery import events
 from raftcoord.celery.beat import NotSchedulable, schedule_arguments
 from raftcoord.celery.messages import decode_message, delivered_payload, encode_message, put_options
 from raftcoord.celery.routing import Binding, Target
-from raftcoord.celery.settings import backend_settings, check_connection, connection_config
+from raftcoord.celery.settings import backend_settings, connection_config, warn_about_ignored, warn_once
 from raftcoord.protocol.cron import Cron
 
 
@@ -69,14 +69,17 @@ def test_reports_mask_the_token(url):
     ("settings", "replacement"),
     [({"transport_options": {"global_keyprefix": "a:"}}, "namespace"), ({"ssl": True}, "RAFTCOORD_TOKEN")],
 )
-def test_options_that_are_unsafe_to_ignore_are_refused(settings, replacement):
-    with pytest.raises(ValueError, match=replacement):
-        check_connection(Connection("raftcoord://", **settings))
+def test_an_option_that_is_unsafe_to_ignore_is_logged_once(caplog, settings, replacement):
+    warn_once.cache_clear()
+    for _ in range(2):
+        warn_about_ignored(Connection("raftcoord://", **settings))
+    (warning,) = caplog.messages
+    assert replacement in warning
 
 
 def test_an_unknown_option_is_logged_once(caplog):
     for _ in range(2):
-        check_connection(Connection("raftcoord://", transport_options={"sesion_ttl": 1, "max_retries": 1}))
+        warn_about_ignored(Connection("raftcoord://", transport_options={"sesion_ttl": 1, "max_retries": 1}))
     (warning,) = caplog.messages
     assert "sesion_ttl" in warning
 
