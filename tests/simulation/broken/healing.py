@@ -42,8 +42,8 @@ def promise_forgotten_after_damage() -> Iterator[None]:
     """After corruption, a replica votes and campaigns as if its log had never been longer."""
     make = Elections.__init__
 
-    def broken(self: Any, **parts: Any) -> None:
-        make(self, **parts)
+    def broken(self: Any, *arguments: Any, **parts: Any) -> None:
+        make(self, *arguments, **parts)
         self._vote_floor = SimpleNamespace(last_entry=(0, 0))
 
     with patched(Elections, __init__=broken):

@@ -187,7 +187,10 @@ def corruptions(seed: int) -> Scenario:
 def bad_sectors(seed: int) -> Scenario:
     """Like `corruptions`, but with sectors whose reads fail."""
     kinds = ("batch", "batch", "journal", "snapshot")
-    return _corruption_scenario(seed, seeded_rng(seed, "bad sectors"), kinds, is_read_error=True)
+    base = _corruption_scenario(seed, seeded_rng(seed, "bad sectors"), kinds, is_read_error=True)
+    # With large values, a sector can hold only batches after the synced mark.
+    steps = (Step(kind="set", name="v1", think_ms=80, size=600),) * 45
+    return replace(base, clients=(ClientPlan(ttl_ms=3000, threads=(steps,)),))
 
 
 def _damage(what: str) -> dict[str, Any]:

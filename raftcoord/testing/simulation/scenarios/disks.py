@@ -10,8 +10,8 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from raftcoord.testing.simulation.faults.damage import IN_PLACE_SHAPES, SHAPES
-from raftcoord.testing.simulation.scenarios.directed_clients import QUICK, random_replica, writer
-from raftcoord.testing.simulation.scenarios.scenario import Fault, Scenario, sort_faults
+from raftcoord.testing.simulation.scenarios.directed_clients import QUICK, random_replica
+from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Step, sort_faults
 from raftcoord.testing.world.disk import REJOIN_FAILPOINTS, REPAIR_FAILPOINTS
 from raftcoord.testing.world.scheduler import seeded_rng
 
@@ -125,12 +125,15 @@ def bad_disks(seed: int) -> Scenario:
         faults = [
             add,
             replace(add, at_ms=rng.choice((320, 600))),
-            _rot(1400, "r1", what="start", how="cut"),
+            _rot(1900, "r1", what="start", how="cut"),
         ]
-        start_ms = 2800
+        start_ms = 3300
     times = range(start_ms, 5000, ROUND_MS)
     faults += [fault for at_ms in times for fault in rng.choice(_ROUNDS)(rng, at_ms + rng.randrange(200))]
     heal_ms, think_ms = times[-1] + ROUND_MS, rng.choice((40, 80, 250))
+    # Larger values fill several segments, and make batches span sectors.
+    size = seeded_rng(seed, "bad disks values").choice((0, 500, 500))
+    step = Step(kind="set", name="v1", think_ms=think_ms, size=size)
     return Scenario(
         seed=seed,
         settings=replace(
@@ -142,7 +145,7 @@ def bad_disks(seed: int) -> Scenario:
             trailing_log_bytes=rng.choice((0, 4096)),
             scrub_every_ms=rng.choice((0, 700)),
         ),
-        clients=(writer(heal_ms // (think_ms + 30), think_ms),),
+        clients=(ClientPlan(ttl_ms=3000, threads=((step,) * (heal_ms // (think_ms + 30)),)),),
         faults=sort_faults(faults),
         heal_ms=heal_ms,
     )
