@@ -184,7 +184,9 @@ class Compaction:
         await asyncio.wait([self._task])
         self._journal.abandon_active_segment()
         await self.prepare_segment()
-        if self.last_error is not None or not self._journal.rewrite():
+        # Without a new segment, the only copy of the log would go into a file that may be corrupt or deleted.
+        lacks_segment = self._journal.needs_segment and not self._reserves.has_room
+        if lacks_segment or self.last_error is not None or not self._journal.rewrite():
             return False
         self._journal.sync()
         await self.collect_garbage()

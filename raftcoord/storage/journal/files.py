@@ -100,8 +100,7 @@ class JournalFiles:
             else:
                 number = old.number if old.is_empty else old.number + 1
                 if spare is not None and spare.number == number:  # too small, so replace it
-                    spare.close()
-                    self._spare = None
+                    self._drop_spare()
                 size_bytes = max(self._segment_bytes, segment_bytes_for(body_bytes, self.format))
                 fresh = self._create(number, size_bytes)
             if fresh.number != old.number:
@@ -132,8 +131,17 @@ class JournalFiles:
         return self._active.format != self.format or self._active.number == self._abandoned_number
 
     def abandon_active(self) -> None:
-        """Roll over as soon as a spare is ready."""
+        """Roll over as soon as a new spare is ready. The present spare may be the corrupt file."""
         self._abandoned_number = self._active.number
+        if self._spare is not None:  # otherwise `prepare` may hold the lock for a long time
+            with self._lock:
+                self._drop_spare()
+
+    def _drop_spare(self) -> None:
+        """Forget the spare, so that the next segment replaces its file. The caller holds the lock."""
+        spare, self._spare = self._spare, None
+        if spare is not None:
+            spare.close()
 
     def segment_ends(self) -> list[tuple[int, int]]:
         """Return (number, end offset) for each segment, including the spare."""
@@ -144,9 +152,7 @@ class JournalFiles:
         """Preallocate the spare segment if one is needed. May run in a thread."""
         with self._lock:
             if self.needs_spare and not self._is_closed:
-                old, self._spare = self._spare, None
-                if old is not None:
-                    old.close()
+                self._drop_spare()
                 self._spare = self._create(self._active.number + 1, self._segment_bytes)
 
     def retire_before(self, number: int | None) -> None:

@@ -419,7 +419,7 @@ class Journal:
         return self._files.segment_ends()
 
     def abandon_active_segment(self) -> None:
-        """Stop writing to the active segment, which is corrupt, as soon as a spare is ready."""
+        """Stop writing to the active segment, which may be corrupt, as soon as a new spare is ready."""
         self._files.abandon_active()
 
     def rewrite(self) -> bool:

@@ -97,6 +97,37 @@ async def test_a_file_that_vanishes_is_rewritten_from_memory(suffix: str) -> Non
         await members.agree()
 
 
+@pytest.mark.parametrize("is_missing", [False, True])
+async def test_the_log_is_not_rewritten_into_a_bad_spare(is_missing: bool) -> None:
+    async with cluster("a", scrub_every_s=EVERY_S, segment_bytes=16 * 1024) as members:
+        a = members["a"]
+        while a.engine._journal._files._spare is None:
+            await members.write(b"." * 1000)
+            await let_pass(0.2)
+        spare = a.engine._journal._files._spare.path
+        for data in (a.disk.files[spare].current, a.disk.files[spare].durable):
+            data[3] ^= 1
+        if is_missing:
+            a.disk.remove(spare)
+        await until(lambda: a.engine._scrubber.corruptions and not a.engine._scrubber._is_scrubbing)
+        await members.write(b"later")
+        await a.kill()
+        await a.start()
+        await members.agree()
+
+
+async def test_the_log_is_not_rewritten_into_a_bad_segment_on_a_full_disk() -> None:
+    def refuse(kind: str, path: str) -> None:
+        if kind == "pwrite" and path.endswith(".log.tmp"):
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    async with cluster("a") as members:
+        await let_pass(0.5)
+        await members.write(b"value")
+        members["a"].disk.on_operation = refuse
+        assert not await members["a"].engine._compaction.rewrite_from_memory()
+
+
 async def test_with_healing_off_damage_is_only_told(caplog: pytest.LogCaptureFixture) -> None:
     async with cluster("a", scrub_every_s=EVERY_S, heal=False) as members:
         await members.write(b"value")
