@@ -13,7 +13,7 @@ from raftcoord.runtime import Disk
 from raftcoord.storage.data_directory import DataDirectory, DataDirectoryError, Excluded, RestartRequired
 from raftcoord.storage.eligibility import Action, Condition, Diagnosis
 from raftcoord.storage.errors import FatalError, os_error_text
-from raftcoord.storage.journal.synced_mark import NO_BATCH, SyncedMark
+from raftcoord.storage.journal.synced_mark import SyncedMark
 from raftcoord.storage.rejoin import mark_for_rejoin
 from raftcoord.storage.repair import repair_log
 from raftcoord.storage.space_reserve import is_out_of_space
@@ -47,7 +47,7 @@ def apply_policy(
                 case Action.CONTINUE:
                     pass
                 case Action.ACCEPT_LOSS:
-                    SyncedMark(disk, diagnosis.path).write(NO_BATCH)
+                    SyncedMark(disk, diagnosis.path).reset()
                     logger.error("end_of_log_lost folder=%s", diagnosis.path)
                 case Action.REPAIR_LOG:
                     _repair(diagnosis, disk)

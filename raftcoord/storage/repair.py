@@ -35,7 +35,7 @@ from raftcoord.storage.journal.segment import (
     segment_name,
     segment_numbers,
 )
-from raftcoord.storage.journal.synced_mark import NO_BATCH, SyncedBatch, SyncedMark
+from raftcoord.storage.journal.synced_mark import SyncedBatch, SyncedMark
 from raftcoord.storage.vote_floor import VoteFloor
 
 DAMAGED_DIRECTORY: Final = "damaged"
@@ -50,17 +50,24 @@ def proven_log_end(disk: Disk, data_dir: str) -> SyncedBatch | None:
         FatalError: the vote floor is unreadable.
     """
     synced, vote_floor = SyncedMark(disk, data_dir).read(), VoteFloor(disk, data_dir)
-    if vote_floor.is_repairing and vote_floor.durable_mark is not None:
-        return SyncedBatch((synced or NO_BATCH).number, vote_floor.durable_mark)
-    last = _last_complete_batch(disk, f"{data_dir}/journal")
+    last, floor = _last_complete_batch(disk, f"{data_dir}/journal"), vote_floor.durable_mark
+    if vote_floor.is_repairing and floor is not None:
+        known = [each for each in (synced, last) if each is not None]
+        # An unfinished repair has stored the end as its floor. But if the disk brings that file back after
+        # the replica has acknowledged more, the floor is too low.
+        if all(each.durable_mark is None or _covers(floor, each.durable_mark) for each in known):
+            return SyncedBatch(max((each.number for each in known), default=0), floor)
     if synced is None or last is None or last.durable_mark is None:
         return None
     # Batch 8 is marked, 9 is acknowledged, and the disk loses the log from 7 on. Neither what remains nor the
     # mark tells of batch 9, so a floor from either would let this replica elect a leader without it.
-    mark, bound = last.durable_mark, synced.durable_mark
-    if last.number < synced.number or mark.term < bound.term or mark.last_entry < bound.last_entry:
+    if last.number < synced.number or not _covers(last.durable_mark, synced.durable_mark):
         return None
-    return SyncedBatch(last.number, mark)
+    return SyncedBatch(last.number, last.durable_mark)
+
+
+def _covers(mark: DurableMark, other: DurableMark) -> bool:
+    return mark.term >= other.term and mark.last_entry >= other.last_entry
 
 
 def _last_complete_batch(disk: Disk, journal: str) -> BatchHead | None:

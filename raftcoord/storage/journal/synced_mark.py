@@ -38,6 +38,11 @@ class SyncedBatch(NamedTuple):
 NO_BATCH: Final = SyncedBatch(0, DurableMark(0, 0, 0))
 
 
+def _encode(synced: SyncedBatch) -> bytes:
+    fields = _FIELDS.pack(synced.number, *synced.durable_mark)
+    return fields + _CRC.pack(zlib.crc32(fields))
+
+
 def parse_mark(file: ReadableFile) -> SyncedBatch:
     """Read and verify the mark in an open file. Raises ValueError if it is corrupt."""
     data = file.pread(_FIELDS.size + _CRC.size, 0)
@@ -78,11 +83,14 @@ class SyncedMark:
 
     def write(self, synced: SyncedBatch) -> None:
         """Durably record a batch: in place, which needs no free space, or else in a new file."""
-        fields = _FIELDS.pack(synced.number, *synced.durable_mark)
-        data = fields + _CRC.pack(zlib.crc32(fields))
+        data = _encode(synced)
         try:
             with contextlib.closing(self._disk.open(self.path)) as file:
                 file.pwrite(data, 0)
                 file.sync()
         except OSError:
             replace_file(self._disk, self.path, data)
+
+    def reset(self) -> None:
+        """Durably record no batch, in a new file: a bad sector may accept a write and stay unreadable."""
+        replace_file(self._disk, self.path, _encode(NO_BATCH))

@@ -151,6 +151,17 @@ async def test_a_repair_that_an_older_release_left_unfinished_is_completed(runni
     assert holder.engine.status().id == holder.name
 
 
+@pytest.mark.parametrize("has_lost_tail", [False, True])
+async def test_an_old_unfinished_repair_that_reappears_does_not_lower_the_floor(
+    running: Cluster, has_lost_tail: bool
+) -> None:
+    leader, holder, absent = await only_two_have_the_write(running)
+    if has_lost_tail:
+        lose_tail(holder)
+    write_fields(holder.disk, PROMISE, {"reached": (1, 1, 2), "is_moving": True})
+    await assert_write_survives(running, leader, holder, absent)
+
+
 @pytest.mark.parametrize("reverted", [None, "/data/starts", "/data/identity"])
 async def test_a_lost_tail_that_hides_the_other_voters_causes_no_split_brain(
     one: Cluster, reverted: str | None
@@ -190,6 +201,21 @@ async def test_one_of_two_voters_does_not_accept_a_lost_tail() -> None:
         lose_tail(members["a"])
         with pytest.raises(FatalError, match="raftcoord recover"):
             await members["a"].start()
+
+
+async def test_a_single_replica_replaces_a_mark_whose_sector_stays_unreadable(one: Cluster) -> None:
+    class Permanent(set[int]):
+        writes = 0
+
+        def discard(self, page: object) -> None:
+            self.writes += 1
+            assert self.writes < 20, "startup loops"
+
+    await one.write(b"value")
+    await one["a"].kill()
+    one["a"].disk.files[SYNCED].lost = Permanent({0})
+    await one["a"].start()
+    await one.agree()
 
 
 async def test_replicas_that_all_lost_their_tails_wait_and_name_the_command(running: Cluster) -> None:
