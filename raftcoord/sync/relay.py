@@ -32,6 +32,7 @@ from raftcoord.protocol.errors import ClientClosed
 from raftcoord.protocol.operation import Operation
 from raftcoord.sync.loop_thread import submit
 
+_K = TypeVar("_K")
 _T = TypeVar("_T")
 
 
@@ -146,7 +147,7 @@ class RelayedCore:
         self.open_calls: set[_RelayedCall] = set()
         self._is_closing = False  # `close` is running, and reports the end of the session itself
         self._has_set_ephemeral = False
-        self._on_lost: dict[object, Callable[[], None]] = {}
+        self._on_lost: dict[object, Callable[[Any], None]] = {}
         # These only read, which is safe from any thread.
         self.is_alive, self.loss_reason = borrowed.is_alive, borrowed.loss_reason
         self.timeout_reason, self.should_retry = borrowed.timeout_reason, borrowed.dispatcher.should_retry
@@ -200,25 +201,25 @@ class RelayedCore:
             await asyncio.shield(asyncio.wrap_future(submit(self.client.close())))
         finally:
             on_lost, self._on_lost = self._on_lost, {}
-            for function in on_lost.values():
-                function()
+            for key, function in on_lost.items():
+                function(key)
             self._is_closing = False
             self._set_state(ClientState.LOST, self.session)
 
-    def call_when_lost(self, key: object, function: Callable[[], None], owner: Owner | None = None) -> None:
+    def call_when_lost(self, key: _K, function: Callable[[_K], None], owner: Owner | None = None) -> None:
         self._on_lost[key] = function
         _post(self.borrowed.loop, self._watch, key, self.session, owner)
 
     def _watch(self, key: object, session: ClientSession, owner: Owner | None) -> None:
-        report = functools.partial(_post, self.loop, self._report_loss, key)
+        report = functools.partial(_post, self.loop, self._report_loss)
         if session.lost:  # while the grant was on its way to the borrowing loop
-            report()
+            report(key)
         else:
             self.borrowed.call_when_lost(key, report, owner)
 
     def _report_loss(self, key: object) -> None:
         if not self._is_closing and (function := self._on_lost.pop(key, None)) is not None:
-            function()
+            function(key)
 
     def release_on_close(self, key: object, operation: Callable[[], Operation[Any] | None]) -> None:
         _post(self.borrowed.loop, self.borrowed.release_on_close, key, operation)

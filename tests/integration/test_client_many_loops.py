@@ -176,10 +176,13 @@ def test_a_guard_is_cancelled_and_a_service_registers_again(cluster: LocalCluste
         session = aio.get_client().session_id
         await asyncio.to_thread(serve, session_of_loop)  # another session must not take the registration
         assert [info.holders[0].session_id async for info in aio.get_client().names("api/")] == [session]
+        was_cancelled = True
         with pytest.raises(LockLost):  # noqa: PT012
             async with aio.Lock("stock").guard():
                 Admin(cluster.address).end_session(session)
                 await asyncio.sleep(30)
+                was_cancelled = False  # leaving the block raises LockLost too
+        assert was_cancelled
         assert await asyncio.to_thread(eventually, lambda: any(raftcoord.get_client().names("api/")), 10)
         await service.leave()
 
