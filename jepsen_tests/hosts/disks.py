@@ -202,8 +202,8 @@ class VolatileDisk:
             names.real[name] = name
             return file
 
-    async def run(self, function: Callable[[], _T]) -> _T:
-        return await self._disk.run(function)
+    async def run(self, function: Callable[[], _T], *, is_urgent: bool = False) -> _T:
+        return await self._disk.run(function, is_urgent=is_urgent)
 
 
 class FaultyDisk:

@@ -182,8 +182,9 @@ def read_data_directory(disk: Disk, path: str) -> OfflineReplica:
     last = (entries[-1][2], entries[-1][1]) if entries else (base[1], base[0])
     if not repair_defects:
         defects += _log_end_defects(disk, path, owner, runs, last)
-    elif disk.exists(f"{path}/{DAMAGED_DIRECTORY}"):  # the log from before the repair may reach further
-        old_runs = JournalRuns(disk, f"{path}/{DAMAGED_DIRECTORY}")
+    # The log from before the repair may reach further. A later rejoin leaves it in place.
+    elif disk.exists(damaged := f"{path.removesuffix(f'/{ARCHIVE_DIRECTORY}')}/{DAMAGED_DIRECTORY}"):
+        old_runs = JournalRuns(disk, damaged)
         old_runs.read()
         old = _entries_after_snapshot(old_runs, base, [])
         if old and (old[-1][2], old[-1][1]) > last:

@@ -5,7 +5,8 @@ log tail goes undetected.
 
 Invariants:
   1. A write of the mark starts at most `INTERVAL_S` after any batch is synced, or `DELAY_S` after a slow
-     write ends. One write runs at a time, so the mark never moves backwards.
+     write ends. It does not wait for other disk work. One write runs at a time, so the mark never moves
+     backwards.
   2. A replica that cannot write the mark stops. It would otherwise widen the window indefinitely.
 """
 
@@ -74,7 +75,7 @@ class MarkWriter:
         synced, self._started_at = self._journal.synced, self._clock.now()
         if synced.number != self._marked:
             try:
-                await run_to_end(self._disk, partial(self._mark.write, synced))
+                await run_to_end(self._disk, partial(self._mark.write, synced), is_urgent=True)
             except OSError as error:
                 raise journal_failed("writing to", self.file_path, error) from error
             self._marked = synced.number

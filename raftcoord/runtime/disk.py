@@ -111,13 +111,13 @@ class Disk(Protocol):
     def lock(self, path: str) -> File:
         """Lock a file exclusively until it is closed. Raises BlockingIOError if it is already locked."""
 
-    async def run(self, function: Callable[[], _T]) -> _T:
-        """Run blocking disk I/O without blocking the event loop. Calls run in FIFO order."""
+    async def run(self, function: Callable[[], _T], *, is_urgent: bool = False) -> _T:
+        """Run blocking disk I/O without blocking the event loop. Calls run in FIFO order, unless urgent."""
 
 
-async def run_to_end(disk: Disk, function: Callable[[], _T]) -> _T:
+async def run_to_end(disk: Disk, function: Callable[[], _T], *, is_urgent: bool = False) -> _T:
     """Like `Disk.run`, but delay cancellation until `function` returns, so that its files can be closed."""
-    work = asyncio.ensure_future(disk.run(function))
+    work = asyncio.ensure_future(disk.run(function, is_urgent=is_urgent))
     try:
         return await asyncio.shield(work)
     except asyncio.CancelledError:
@@ -325,10 +325,11 @@ class RealDisk:
     def lock(self, path: str) -> RealFile:
         return _lock_or_close(_open_or_create(path, os.O_RDWR))
 
-    async def run(self, function: Callable[[], _T]) -> _T:
+    async def run(self, function: Callable[[], _T], *, is_urgent: bool = False) -> _T:
         if self._fifo_lock is None:
             self._fifo_lock = asyncio.Lock()
-        async with self._fifo_lock:  # asyncio locks are fair, which keeps the order
+        # asyncio locks are fair, which keeps the order.
+        async with contextlib.nullcontext() if is_urgent else self._fifo_lock:
             return await asyncio.get_running_loop().run_in_executor(None, function)
 
 

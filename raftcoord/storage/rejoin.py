@@ -31,9 +31,16 @@ def mark_for_rejoin(disk: Disk, path: str, addresses: Sequence[str]) -> None:
     Args:
         addresses: peer addresses of the members to join.
     """
-    target = f"{path}/{ARCHIVE_DIRECTORY}"
     # Empty the archive before writing the marker. Otherwise an identity file left by an earlier rejoin would
-    # make the new rejoin look finished (invariant 2).
+    # make the new rejoin look finished (invariant 2). A corrupt marker is only replaced, because the archive
+    # already holds this rejoin's files.
+    if not disk.exists(f"{path}/{_REJOIN_MARKER}"):
+        _empty_archive(disk, path)
+    write_fields(disk, f"{path}/{_REJOIN_MARKER}", {"join": list(addresses)})
+
+
+def _empty_archive(disk: Disk, path: str) -> None:
+    target = f"{path}/{ARCHIVE_DIRECTORY}"
     for directory in (target, *(f"{target}/{each}" for each in _DIRECTORIES)):
         disk.make_directory(directory)
         for name in (*_FILES, _IDENTITY) if directory == target else disk.list_directory(directory):
@@ -41,7 +48,6 @@ def mark_for_rejoin(disk: Disk, path: str, addresses: Sequence[str]) -> None:
                 disk.remove(f"{directory}/{name}")
         disk.sync_directory(directory)
     disk.sync_directory(path)
-    write_fields(disk, f"{path}/{_REJOIN_MARKER}", {"join": list(addresses)})
 
 
 def archive_for_rejoin(disk: Disk, path: str) -> tuple[str, ...] | None:

@@ -148,8 +148,8 @@ class ReservedDisk:
     def rename(self, source: str, target: str) -> None:
         self._reserve.run_with_reserve(lambda: self._disk.rename(source, target))
 
-    async def run(self, function: Callable[[], _T]) -> _T:
-        return await self._disk.run(function)
+    async def run(self, function: Callable[[], _T], *, is_urgent: bool = False) -> _T:
+        return await self._disk.run(function, is_urgent=is_urgent)
 
 
 class Reserves:

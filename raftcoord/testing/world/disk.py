@@ -11,6 +11,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import os
 import random
@@ -98,7 +99,7 @@ class HostDisk:
         self.store.on_write = self._on_write
         self.sync_s, self.snapshot_write_s = sync_s, snapshot_write_s
         self.slow_factor = 1.0
-        self.is_stalled = False  # the disk thread is in work that began while the disk was slow
+        self.is_stalled = False  # urgent work is running that began while the disk was slow
         self.process: Process | None = None
         self.operations = 0
         self.on_operation: Callable[[str, str], None] | None = (
@@ -223,11 +224,11 @@ class ProcessDisk:
         self._check()
         return self._store.lock(path)
 
-    async def run(self, function: Callable[[], _T]) -> _T:
+    async def run(self, function: Callable[[], _T], *, is_urgent: bool = False) -> _T:
         """Run `function` as if on the disk thread: its duration does not block the event loop."""
         if self._order is None:
             self._order = asyncio.Lock()
-        async with self._order:
+        async with contextlib.nullcontext() if is_urgent else self._order:
             await asyncio.sleep(THREAD_START_S)
             clock = self._process.clock
             before_s = clock.elapsed_s
@@ -235,7 +236,9 @@ class ProcessDisk:
                 result = function()
             finally:
                 took_s, clock.elapsed_s = clock.elapsed_s - before_s, before_s
-            self._host_disk.is_stalled = self._host_disk.slow_factor != 1
+            if is_urgent:
+                self._host_disk.is_stalled = self._host_disk.slow_factor != 1
             await asyncio.sleep(took_s)
-            self._host_disk.is_stalled = False
+            if is_urgent:
+                self._host_disk.is_stalled = False
             return result

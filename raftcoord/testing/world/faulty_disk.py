@@ -358,7 +358,7 @@ class FaultyDisk:
             self._change(path, {path: Inode(path)})
         return FaultyFile(self, path, self.files[path])
 
-    async def run(self, function: Callable[[], _T]) -> _T:
+    async def run(self, function: Callable[[], _T], *, is_urgent: bool = False) -> _T:
         await asyncio.sleep(0)
         return function()
 

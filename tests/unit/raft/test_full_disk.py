@@ -93,11 +93,11 @@ class StallingDisk(FaultyDisk):
         super().__init__()
         self.stalls, self.resume = False, asyncio.Event()
 
-    async def run(self, function: Callable[[], _T]) -> _T:
+    async def run(self, function: Callable[[], _T], *, is_urgent: bool = False) -> _T:
         if self.stalls:
             self.stalls = False
             await self.resume.wait()
-        return await super().run(function)
+        return await super().run(function, is_urgent=is_urgent)
 
 
 class Process:

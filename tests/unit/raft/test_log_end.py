@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
+import threading
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 
 import pytest
-from autojump_loop import let_pass, until
+from autojump_loop import LoopClock, let_pass, until
 from engine_cluster import Cluster, Member, cluster
 from rejoin_helpers import begins_again, settled
 
 from raftcoord.backup.offline_reader import open_offline_replica
 from raftcoord.members.membership import add_member
+from raftcoord.raft.mark_writer import MarkWriter
+from raftcoord.runtime import RealDisk
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.batch_format import MAGIC
+from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.synced_mark import SyncedMark
 from raftcoord.storage.metadata_file import read_fields, write_fields
 
@@ -234,11 +240,16 @@ async def test_replicas_that_all_lost_their_tails_wait_and_name_the_command(runn
             assert "has lost its end" in replica.defects[0]
 
 
-async def test_recover_reads_the_log_that_a_repair_set_aside(running: Cluster) -> None:
+@pytest.mark.parametrize("then_rejoins", [False, True])
+async def test_recover_reads_the_log_that_a_repair_set_aside(running: Cluster, then_rejoins: bool) -> None:
     _, holder, _ = await only_two_have_the_write(running)
     flip(holder, b"acknowledged")
     await holder.start()
     await holder.kill()
+    if then_rejoins:
+        change_files(holder, {SYNCED: None})
+        await holder.start()
+        await holder.kill()
     with open_offline_replica(holder.disk, "/data") as replica:
         assert replica.entries[-1][0].startswith(b"\0early")
 
@@ -283,3 +294,19 @@ async def test_a_replica_that_cannot_write_its_mark_stops(one: Cluster) -> None:
     await one.write(b"second")
     await until(lambda: bool(one["a"].user.failures))
     assert f"writing to {SYNCED}" in str(one["a"].user.failures[0])
+
+
+async def test_the_mark_does_not_wait_for_other_disk_work(tmp_path: Path) -> None:
+    disk, is_released = RealDisk(), threading.Event()
+    journal = Journal.open(disk=disk, directory=str(tmp_path), segment_bytes=8192, snapshot=None)
+    writer = MarkWriter(disk, LoopClock(), str(tmp_path), journal, asyncio.ensure_future)
+    journal.add(b"value", 1, 1)
+    journal.sync()
+    slow_work = asyncio.ensure_future(disk.run(partial(is_released.wait, 30)))
+    await asyncio.sleep(0)
+    await writer.write()
+    assert not slow_work.done()
+    is_released.set()
+    await slow_work
+    assert SyncedMark(disk, str(tmp_path)).read() == journal.synced
+    journal.close()

@@ -166,7 +166,7 @@ def test_a_cancelled_write_leaves_the_old_snapshot(disk: FaultyDisk, store: Snap
 class ThreadDisk(FaultyDisk):
     """Runs disk I/O in a thread, like the real disk."""
 
-    async def run(self, function: Callable[[], _T]) -> _T:
+    async def run(self, function: Callable[[], _T], *, is_urgent: bool = False) -> _T:
         return await asyncio.get_running_loop().run_in_executor(None, function)
 
 
