@@ -19,7 +19,9 @@ from raftcoord.runtime import Disk, File
 _PAGE_BYTES: Final = 4096  # the smallest unit that the kernel reads
 _READ_ATTEMPTS: Final = 3
 _FILLER: Final = b"\xff"
-_PROBED_FILES: Final = ("identity", "starts")  # every data directory has them
+_SUBDIRECTORIES: Final = ("/journal", "/snapshots", "/damaged")
+# A data directory has several of these, even in the middle of a rejoin.
+_PROBED_FILES: Final = ("identity", "starts", "synced", "given_up/identity", "given_up/starts")
 
 logger = logging.getLogger(__name__)
 
@@ -73,7 +75,9 @@ class BadSectorReader:
 
     def _has_readable_neighbor(self) -> bool:
         """Whether the disk can read another file. One bad sector can take all of a small file."""
-        data_dir = self._path.rpartition("/")[0].removesuffix("/journal").removesuffix("/snapshots")
+        data_dir = self._path.rpartition("/")[0]
+        if data_dir.endswith(_SUBDIRECTORIES):
+            data_dir = data_dir.rpartition("/")[0]
         for path in (f"{data_dir}/{name}" for name in _PROBED_FILES):
             with contextlib.suppress(OSError), contextlib.closing(self._disk.open_direct(path)) as file:
                 if path != self._path and _read_page(file, 0):

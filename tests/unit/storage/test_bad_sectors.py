@@ -98,3 +98,12 @@ def test_what_can_be_read_stays_as_it_is(caplog: pytest.LogCaptureFixture) -> No
     assert left.pread(100, HEADER_BYTES) == b"\xff" * 100
     assert left.has_bad_pages_from(2 * PAGE_BYTES - 1)
     assert not left.has_bad_pages_from(2 * PAGE_BYTES)
+
+
+@pytest.mark.parametrize("lost", ["/data/identity", "/data/damaged/small.snap"])
+@pytest.mark.parametrize("other", ["/data/synced", "/data/given_up/starts"])
+def test_an_unreadable_small_file_is_corrupt_if_any_metadata_file_is_readable(lost: str, other: str) -> None:
+    disk = FaultyDisk()
+    disk.put({lost: b"lost", "/data/starts": b"", other: b"readable"})
+    disk.files[lost].lost.add(0)
+    assert BadSectorReader(disk, lost).pread(4, 0) == b"\xff" * 4
