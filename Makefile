@@ -14,9 +14,14 @@ SEEDS ?= 300
 SIMULATE_ARGS ?=
 JEPSEN_ARGS ?=
 MUTATE_ARGS ?=
+SWEEP_ARGS ?=
 
 .DEFAULT_GOAL := help
+<<<<<<< Updated upstream
 .PHONY: help demo check unit-tests test test-slow test-all compatible package pins simulate jepsen model-check mutate coverage docs generate screenshot lint format bench bench-dask celery-suites clean
+=======
+.PHONY: help demo check unit-tests test test-slow test-all compatible package pins simulate disk-sweep jepsen mutate coverage docs generate screenshot lint format bench bench-dask celery-suites clean
+>>>>>>> Stashed changes
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -50,6 +55,9 @@ pins: $(VENV)/.created ## Update the pinned dependencies of the container image
 
 simulate: $(VENV)/.installed ## Deterministic simulation with fresh seeds and all regression seeds (SEEDS=1000 runs more)
 	$(BIN)/raftcoord-sim --seeds $(SEEDS) --twice 20 --also tests/simulation/seeds.txt $(SIMULATE_ARGS)
+
+disk-sweep: $(VENV)/.installed ## Every disk fault in every state of one replica (SWEEP_ARGS="at_rest/busy" selects)
+	PYTHONPATH=tests/disk_faults:tests/support $(BIN)/python -m disk_sweep $(SWEEP_ARGS)
 
 jepsen: $(VENV)/.installed ## Jepsen-style suite: 24 runs of about 50 s on real replicas (JEPSEN_ARGS="--time-limit 10" is quicker)
 	$(BIN)/python -m jepsen_tests matrix --diagonal --time-limit 50 $(JEPSEN_ARGS)

@@ -33,6 +33,7 @@ SLOW: Final = frozenset(
     {
         "accidents",
         "dask",
+        "disk_faults",
         "hosts",
         "jepsen",
         "manual",

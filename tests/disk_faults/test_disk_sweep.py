@@ -1,0 +1,79 @@
+"""A seeded sample of the disk fault sweep, and downgrades to the previous release.
+
+`make disk-sweep` runs every trial.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable
+
+import pytest
+from disk_sweep import old_releases
+from disk_sweep.cluster import State, running
+from disk_sweep.directory import Files, identity_of, promises_by_batch
+from disk_sweep.faults import NO_FAULT, Fault, corrupt_log, corrupt_snapshot, lost_tail
+from disk_sweep.judge import Judge
+from disk_sweep.states import STATES
+from disk_sweep.trials import GROUPS, run_group
+
+from jepsen_tests.releases import is_in_git_history
+
+SEED = 1
+SHARES = {"crash": 0.15, "running": 0.03, "crash_and_fault": 0.02}  # by family of groups
+DEFAULT_SHARE = 0.04
+PREVIOUS_RELEASE = old_releases.RELEASES[-1]
+
+
+def require(release: str) -> None:
+    if not is_in_git_history(release):
+        pytest.skip(f"the Git history of this checkout does not include release {release}")
+
+
+@pytest.mark.parametrize("group", GROUPS)
+def test_a_sample_of_faults_loses_nothing_and_heals(group: str) -> None:
+    family = group.partition("/")[0]
+    if family in old_releases.RELEASES:
+        require(family)
+    verdicts = list(run_group(group, share=SHARES.get(family, DEFAULT_SHARE), seed=SEED))
+    failures = [
+        f'{outcome.value}: {detail}\n  make disk-sweep SWEEP_ARGS="{group} --only {shlex.quote(trial)}"'
+        for trial, (outcome, detail) in verdicts
+        if outcome.is_failure
+    ]
+    assert verdicts
+    assert not failures, "\n".join(failures)
+
+
+@pytest.mark.parametrize("name", ["young", "several_segments", "after_vote"])
+def test_the_wal_reader_agrees_with_the_memory_of_the_replica(name: str) -> None:
+    state = STATES[name]()
+    read, observed = promises_by_batch(state.files), state.promises[identity_of(state.files)]
+    assert [read[each.batch] for each in observed] == [each.promise for each in observed]
+
+
+@pytest.mark.parametrize(
+    ("damage", "has_caught_up"),
+    [(lambda files: NO_FAULT, True), (corrupt_log, False), (corrupt_snapshot, True), (lost_tail, True)],
+    ids=["used", "catching_up", "repaired", "rejoined"],
+)
+def test_the_previous_release_opens_what_this_release_leaves(
+    damage: Callable[[Files], Fault], has_caught_up: bool
+) -> None:
+    require(PREVIOUS_RELEASE)
+    state: State = old_releases.upgraded(PREVIOUS_RELEASE)
+    with running(state.with_fault(damage(state.files)), seed=4) as cluster:
+        if has_caught_up:
+            cluster.start(*cluster.hosts)
+            cluster.settle()
+            cluster.kill(*state.stale)
+            assert cluster.write(5)
+        else:
+            cluster.start(state.victim)
+        cluster.idle()
+        left = cluster.save()
+    assert ("promise" in left.files) != has_caught_up
+    assert (identity_of(left.files) != identity_of(state.files)) == (damage is lost_tail)
+    downgraded = old_releases.run_on(PREVIOUS_RELEASE, left)
+    verdict = Judge().verdict(downgraded, NO_FAULT, must_keep=identity_of(left.files))
+    assert not verdict.outcome.is_failure, verdict
