@@ -17,11 +17,7 @@ MUTATE_ARGS ?=
 SWEEP_ARGS ?=
 
 .DEFAULT_GOAL := help
-<<<<<<< Updated upstream
-.PHONY: help demo check unit-tests test test-slow test-all compatible package pins simulate jepsen model-check mutate coverage docs generate screenshot lint format bench bench-dask celery-suites clean
-=======
-.PHONY: help demo check unit-tests test test-slow test-all compatible package pins simulate disk-sweep jepsen mutate coverage docs generate screenshot lint format bench bench-dask celery-suites clean
->>>>>>> Stashed changes
+.PHONY: help demo check unit-tests test test-slow test-all compatible package pins simulate disk-sweep jepsen model-check mutate coverage docs generate screenshot lint format bench bench-dask celery-suites clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
