@@ -265,8 +265,8 @@ class CheckedHost(ReplicaHost):
             self.stop()
 
     def stop(self) -> None:
-        """Stop the replica if it is serving. A replica that must stay inactive stops on its own."""
-        if self.view is not None:
+        """Stop the replica if it has started. A replica that must stay inactive stops on its own."""
+        if not self.must_stay_inactive:
             super().stop()
 
     def _died(self) -> None:
