@@ -20,7 +20,7 @@ REACHED_BY = {
 FIRST_SEEDS = {  # starting points that keep the search short
     coverage_marks.APPLIED_DURING_SNAPSHOT: 98,
     coverage_marks.ROLLOVER_DURING_SNAPSHOT: 72,
-    coverage_marks.STALE_RESPONSE: 334,
+    coverage_marks.STALE_RESPONSE: 652,
     coverage_marks.TIME_ONLY_ENTRY: 292,
 }
 SEEDS_MAX = 12  # counts only seeds that have the extra

@@ -97,8 +97,11 @@ class Inode:
 class Change:
     """An atomic directory update: path -> inode, or None for a removed name."""
 
-    directory: str
     names: dict[str, Inode | None]
+
+    def touches(self, directory: str) -> bool:
+        """Whether syncing `directory` makes the update durable. A rename is atomic across directories."""
+        return any(path.rpartition("/")[0] == directory for path in self.names)
 
 
 class FaultyFile:
@@ -262,7 +265,7 @@ class FaultyDisk:
         if inode is not None and data is not None:
             inode.current, inode.durable = bytearray(data), bytearray(data)
         for names in (self.files, self._durable):
-            _apply(names, Change("", {path: inode}))
+            _apply(names, Change({path: inode}))
 
     def operation(self, kind: str, path: str) -> None:
         self.operations.append((kind, path))
@@ -298,7 +301,7 @@ class FaultyDisk:
             return FaultyFile(self, path, self.files[path])
         self._require_directory(path)
         self.operation("create", path)
-        self._change(path, {path: Inode(path)})
+        self._change({path: Inode(path)})
         file = FaultyFile(self, path, self.files[path])
         self.done("create", path)
         return file
@@ -327,22 +330,22 @@ class FaultyDisk:
         self.not_removed.add(path)
         self.operation("remove", path)
         self.not_removed.discard(path)
-        self._change(path, {path: None})
+        self._change({path: None})
         self.done("remove", path)
 
     def rename(self, source: str, target: str) -> None:
         self.operation("rename", f"{source} > {target}")
         inode = self.files[source]
         inode.path = target
-        self._change(target, {source: None, target: inode})
+        self._change({source: None, target: inode})
         self.done("rename", f"{source} > {target}")
 
     def sync_directory(self, path: str) -> None:
         self.operation("sync_directory", path)
         for change in self._changes:
-            if change.directory == path:
+            if change.touches(path):
                 _apply(self._durable, change)
-        self._changes = [change for change in self._changes if change.directory != path]
+        self._changes = [change for change in self._changes if not change.touches(path)]
         self.done("sync_directory", path)
 
     def place(self, path: str) -> str:
@@ -355,7 +358,7 @@ class FaultyDisk:
             raise BlockingIOError(errno.EWOULDBLOCK, os.strerror(errno.EWOULDBLOCK))
         self.locks.add((path, self.boot))
         if path not in self.files:
-            self._change(path, {path: Inode(path)})
+            self._change({path: Inode(path)})
         return FaultyFile(self, path, self.files[path])
 
     async def run(self, function: Callable[[], _T], *, is_urgent: bool = False) -> _T:
@@ -367,8 +370,8 @@ class FaultyDisk:
         if directory not in self.directories:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), directory)
 
-    def _change(self, path: str, names: dict[str, Inode | None]) -> None:
-        change = Change(path.rpartition("/")[0], names)
+    def _change(self, names: dict[str, Inode | None]) -> None:
+        change = Change(names)
         _apply(self.files, change)
         self._changes.append(change)
 
