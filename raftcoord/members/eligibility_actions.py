@@ -20,6 +20,9 @@ from raftcoord.storage.space_reserve import is_out_of_space
 
 logger = logging.getLogger(__name__)
 
+_LOSS_ACCEPTED = "the latest writes may be lost, and no other replica has a copy; continuing without them"
+_REJOINS = "this replica rejoins as a new member, automatically if a quorum of the others is running"
+
 
 def apply_policy(
     diagnosis: Diagnosis, disk: Disk, directory: DataDirectory | None = None
@@ -48,14 +51,14 @@ def apply_policy(
                     pass
                 case Action.ACCEPT_LOSS:
                     SyncedMark(disk, diagnosis.path).reset()
-                    logger.error("end_of_log_lost folder=%s", diagnosis.path)
+                    logger.error("end_of_log_lost folder=%s text=%r", diagnosis.path, _LOSS_ACCEPTED)
                 case Action.REPAIR_LOG:
                     _repair(diagnosis, disk)
                 case Action.REJOIN if directory is not None:
                     return directory.prepare_rejoin(diagnosis.join)
                 case Action.REJOIN:
                     mark_for_rejoin(disk, diagnosis.path, diagnosis.join)
-                    logger.warning("folder_given_up folder=%s/given_up", diagnosis.path)
+                    logger.warning("folder_given_up folder=%s/given_up text=%r", diagnosis.path, _REJOINS)
                     return RestartRequired(
                         f"replica {diagnosis.name!r} will archive its data directory in "
                         f"{diagnosis.path}/given_up and rejoin as a new member"

@@ -27,7 +27,7 @@ from raftcoord.runtime import Runtime
 from raftcoord.runtime.disk import run_to_end
 from raftcoord.storage.bad_sectors import BadSectorReader, ReadableFile
 from raftcoord.storage.journal.segment import check_segment, segment_name
-from raftcoord.storage.journal.synced_mark import parse_mark
+from raftcoord.storage.journal.synced_mark import check_mark
 from raftcoord.storage.metadata_file import MetadataFile, parse_fields
 from raftcoord.storage.snapshot.file_format import read_chunks
 
@@ -149,7 +149,7 @@ class Scrubber:
     def _files(self) -> Iterator[tuple[str, Callable[[ReadableFile], Coroutine[Any, Any, None]]]]:
         """Yield each path with a coroutine function that verifies the file, raising ValueError if corrupt."""
         for path in self._metadata_files():
-            parse = parse_mark if path == self._mark.file_path else parse_fields
+            parse = check_mark if path == self._mark.file_path else parse_fields
             yield path, partial(self._read_metadata_file, parse)
         latest = self._store.latest
         if latest is not None:

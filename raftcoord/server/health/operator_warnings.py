@@ -82,7 +82,8 @@ class OperatorWarnings(msgspec.Struct, frozen=True, kw_only=True):
         if self.quarantined:
             directories = " and ".join(f"`{name}`" for name in self.quarantined)
             text = (
-                f"the data directory has quarantined files in {directories}. Check the disk, then delete them"
+                f"the data directory has quarantined files in {directories}. Check the disk. Delete them "
+                "only after this replica has caught up with a leader: `raftcoord recover` may need them"
             )
             yield "set_aside", text
         if self.since_backup_s is not None and self.since_backup_s >= BACKUP_WARNING_S:

@@ -7,7 +7,8 @@ shorten the Raft log, while batch numbers only grow.
 Invariants:
   1. The batch that the mark names was synced before the mark was written. The mark is written in the
      background (`raft/mark_writer.py`), so it is a lower bound, and no client write waits for it.
-  2. A power failure leaves the old or the new mark, because the mark is within one sector.
+  2. The file holds the mark twice, so a write that is torn at any byte leaves the old or the new mark.
+     Releases before 0.5.0 read and write only the first copy.
   3. Once the identity file records that the mark exists (`Owner.has_mark`), a missing mark is corruption.
      Releases before 0.5.0 may not have written the file, or may have left it empty.
 """
@@ -15,6 +16,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import logging
 import struct
 import zlib
 from typing import Final, NamedTuple
@@ -26,6 +28,9 @@ from raftcoord.storage.metadata_file import replace_file
 
 _FIELDS: Final = struct.Struct("<QQQQ")  # batch number, current term, last entry's term and index
 _CRC: Final = struct.Struct("<I")
+_COPY_BYTES: Final = _FIELDS.size + _CRC.size
+
+logger = logging.getLogger(__name__)
 
 
 class SyncedBatch(NamedTuple):
@@ -40,17 +45,27 @@ NO_BATCH: Final = SyncedBatch(0, DurableMark(0, 0, 0))
 
 def _encode(synced: SyncedBatch) -> bytes:
     fields = _FIELDS.pack(synced.number, *synced.durable_mark)
-    return fields + _CRC.pack(zlib.crc32(fields))
+    return 2 * (fields + _CRC.pack(zlib.crc32(fields)))
 
 
-def parse_mark(file: ReadableFile) -> SyncedBatch:
-    """Read and verify the mark in an open file. Raises ValueError if it is corrupt."""
-    data = file.pread(_FIELDS.size + _CRC.size, 0)
+def _read_copies(file: ReadableFile) -> list[SyncedBatch | None]:
+    """Return each copy of the mark in an open file, or None for a copy that is corrupt."""
+    data = file.pread(2 * _COPY_BYTES, 0)
+    return [_decode(data[at : at + _COPY_BYTES]) for at in range(0, len(data) or 1, _COPY_BYTES)]
+
+
+def _decode(data: bytes) -> SyncedBatch | None:
     fields, crc = data[: _FIELDS.size], data[_FIELDS.size :]
     if len(fields) < _FIELDS.size or crc != _CRC.pack(zlib.crc32(fields)):
-        raise ValueError("the file is corrupt: checksum mismatch")
+        return None
     number, *durable_mark = _FIELDS.unpack(fields)
     return SyncedBatch(number, DurableMark(*durable_mark))
+
+
+def check_mark(file: ReadableFile) -> None:
+    """Raise ValueError unless every copy of the mark in an open file is intact."""
+    if None in _read_copies(file):
+        raise ValueError("the file is corrupt: checksum mismatch")
 
 
 class SyncedMark:
@@ -72,14 +87,19 @@ class SyncedMark:
         Raises:
             LogEndUnproven: instead of returning None, if `is_required` (invariant 3).
         """
-        try:
-            with contextlib.closing(BadSectorReader(self._disk, self.path)) as file:
-                return parse_mark(file)
-        except (FileNotFoundError, ValueError) as error:
-            if is_required:
-                what = "the record of the log's end is corrupt or missing"
-                raise journal_damaged(self.path, what, kind=LogEndUnproven) from error
-            return None
+        copies: list[SyncedBatch | None] = []
+        with (
+            contextlib.suppress(FileNotFoundError),
+            contextlib.closing(BadSectorReader(self._disk, self.path)) as file,
+        ):
+            copies = _read_copies(file)
+        synced = next(filter(None, copies), None)
+        if synced is None and is_required:
+            what = "the record of the log's end is corrupt or missing"
+            raise journal_damaged(self.path, what, kind=LogEndUnproven)
+        if synced is not None and None in copies:
+            logger.warning("damage_found path=%s problem=%s", self.path, "one of two copies is corrupt")
+        return synced
 
     def write(self, synced: SyncedBatch) -> None:
         """Durably record a batch: in place, which needs no free space, or else in a new file."""

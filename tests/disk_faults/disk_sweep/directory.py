@@ -93,14 +93,12 @@ def identity_of(files: Files) -> str | None:
 
 
 def synced_batch(files: Files) -> int | None:
-    """Return the number of the batch that the file `synced` names, or None if there is no such file."""
-    return int.from_bytes(files["synced"][:8], "little") if files.get("synced") else None
-
-
-def has_torn_mark(files: Files) -> bool:
-    """Whether `synced` fails its checksum."""
-    data = files.get("synced")
-    return data is not None and zlib.crc32(data[:-4]) != int.from_bytes(data[-4:], "little")
+    """Return the number of the batch that the first intact copy in the file `synced` names, or None."""
+    data = files.get("synced", b"")
+    for copy in (data[:36], data[36:72]):
+        if len(copy) == 36 and zlib.crc32(copy[:-4]) == int.from_bytes(copy[-4:], "little"):
+            return int.from_bytes(copy[:8], "little")
+    return None
 
 
 def used_segments(files: Files) -> list[str]:

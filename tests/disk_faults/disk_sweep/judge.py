@@ -31,7 +31,6 @@ from disk_sweep.directory import (
     Promise,
     batches,
     fields_of,
-    has_torn_mark,
     identity_of,
     live_files,
     synced_batch,
@@ -208,7 +207,7 @@ def _exclusion(state: State, fault: Fault, syncs: tuple[Synced, ...]) -> tuple[s
     first_lost = _first_of_lost_tail(state.files, files, fault)
     if first_lost is None:
         return "", syncs[-1].promise
-    has_mark = "synced" in files and not has_torn_mark(files) and "synced" not in fault.unreadable
+    has_mark = synced_batch(files) is not None and "synced" not in fault.unreadable
     if state.release and not has_mark:
         return "an older release's directory without `synced`", _promise_at(syncs, first_lost.number - 1)
     kept = first_lost.number - 1

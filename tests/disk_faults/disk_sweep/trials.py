@@ -13,7 +13,7 @@ from msgspec import structs
 
 from disk_sweep import old_releases
 from disk_sweep.cluster import WINDOW_S, Cluster, State, running
-from disk_sweep.directory import Files, has_torn_mark, identity_of, live_files
+from disk_sweep.directory import Files, identity_of, live_files
 from disk_sweep.faults import (
     NO_FAULT,
     Fault,
@@ -140,9 +140,6 @@ def _crash_states(state: State, damage: _Damage | None) -> Iterator[tuple[str, S
 
 def _identity_to_keep(before: State, step: State, damage: _Damage | None) -> str | None:
     """A crash is no reason to rejoin: neither during a repair, nor once a rejoin has made a new identity."""
-    # The simulated disk also tears writes within a sector. The manual says that this can cause a rejoin.
-    if has_torn_mark(step.files):
-        return None
     old, new = identity_of(before.files), identity_of(step.files)
     if damage in (None, corrupt_log, corrupt_snapshot):
         return old

@@ -18,11 +18,12 @@ from raftcoord.backup.offline_reader import open_offline_replica
 from raftcoord.members.membership import add_member
 from raftcoord.raft.mark_writer import MarkWriter
 from raftcoord.runtime import RealDisk
-from raftcoord.storage.errors import FatalError
+from raftcoord.storage.errors import DurableMark, FatalError
 from raftcoord.storage.journal.batch_format import MAGIC
 from raftcoord.storage.journal.journal import Journal
-from raftcoord.storage.journal.synced_mark import SyncedMark
+from raftcoord.storage.journal.synced_mark import SyncedBatch, SyncedMark
 from raftcoord.storage.metadata_file import read_fields, write_fields
+from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 PROMISE, SYNCED = "/data/promise", "/data/synced"
 
@@ -310,3 +311,16 @@ async def test_the_mark_does_not_wait_for_other_disk_work(tmp_path: Path) -> Non
     await slow_work
     assert SyncedMark(disk, str(tmp_path)).read() == journal.synced
     journal.close()
+
+
+def test_a_mark_that_is_torn_at_any_byte_is_the_old_or_the_new_mark() -> None:
+    disk, versions = FaultyDisk(), []
+    disk.make_directory("/data")
+    marks = [SyncedBatch(number, DurableMark(number, number, number)) for number in (1, 2)]
+    for mark in marks:
+        SyncedMark(disk, "/data").write(mark)
+        versions.append(disk.contents()[SYNCED])
+    old, new = versions
+    for cut in range(len(new)):
+        disk.put({SYNCED: new[:cut] + old[cut:]})
+        assert SyncedMark(disk, "/data").read(is_required=True) in marks
