@@ -94,6 +94,11 @@ class OfflineReplica:
         latest = self.snapshots.latest
         return (0, 0) if latest is None else (latest.term, latest.index)
 
+    @property
+    def has_data(self) -> bool:
+        """Whether any state survives. A log without commands lacks even the authentication mode."""
+        return self.snapshots.latest is not None or any(entry[0][:1] == COMMAND for entry in self.entries)
+
     def payloads(self) -> Iterator[tuple[int, bytes]]:
         """Yield the index and payload of each state machine command after the snapshot."""
         for command, index, _ in self.entries:

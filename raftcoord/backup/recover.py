@@ -94,7 +94,7 @@ def compare_data_directories(paths: Sequence[str]) -> Iterator[LogComparison]:
         _check_same_cluster(replicas)
         # A diverged replica is the last resort, however long its log is.
         most_up_to_date = max(replicas, key=lambda replica: (not replica.has_diverged, replica.last))
-        if not most_up_to_date.last[0]:  # a replica that never took part has an empty journal
+        if not most_up_to_date.has_data:
             raise BackupError(f"there is no data in {', '.join(paths)}")
         yield LogComparison(replicas, most_up_to_date)
 

@@ -25,7 +25,7 @@ from raftcoord.runtime import ReadOnlyDisk, Runtime
 from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import Journal
-from raftcoord.storage.journal.memory_log import COMMAND
+from raftcoord.storage.journal.memory_log import COMMAND, NO_OP
 from raftcoord.storage.rejoin import mark_for_rejoin
 
 NOW_MS = 1_790_000_000_000
@@ -244,3 +244,13 @@ def test_suggested_commands_quote_their_directories(
     assert f"raftcoord recover --data-dir '{old}' --yes --to NEW_DIR\n" in capsys.readouterr().out
     assert run_command(["recover", "--data-dir", old, "--yes", "--to", new]) == 0
     assert f"raftcoord serve --name r1 --data-dir '{new}'\n" in capsys.readouterr().out
+
+
+def test_a_log_that_has_lost_all_its_commands_is_refused(tmp_path: Path) -> None:
+    """The recovered cluster would run at version 1, without authentication."""
+    path = make_cluster(tmp_path, {"r1": []})["r1"]
+    journal = open_journal(f"{path}/journal")
+    journal.add(NO_OP, 1, 1)
+    journal.sync()
+    journal.close()
+    assert "there is no data in" in refusal(path)

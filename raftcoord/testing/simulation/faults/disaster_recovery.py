@@ -169,7 +169,7 @@ class RecoveryWorld(World[_Host]):
             each.inject(store)
         check_recover_reports_loss(own_id, store, last)
         with open_offline_replica(copy_of(store), "/data") as damaged:
-            has_data = bool(damaged.last[0])
+            has_data = damaged.has_data
         for each in () if has_data else damage:  # `recover` refuses a directory without data
             each.repair(store)
 
