@@ -125,5 +125,11 @@ def _after_fork_in_child() -> None:
     _caught_up_pid = _pid
 
 
+def _on_fork_hook() -> None:
+    # An earlier hook may have used this package. A second run would take the child's own descriptors.
+    if os.getpid() not in _catch_up_locks:
+        _after_fork_in_child()
+
+
 if hasattr(os, "register_at_fork"):  # Windows has no fork
-    os.register_at_fork(after_in_child=_after_fork_in_child)
+    os.register_at_fork(after_in_child=_on_fork_hook)

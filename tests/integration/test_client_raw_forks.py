@@ -99,3 +99,18 @@ def test_a_call_fails_in_the_child_if_a_signal_handler_forks(cluster: LocalClust
         """
     out = run_script(HEAD, PARENT, source, ADDRESS=cluster.address)
     assert out == "the process forked during the call, which continues in the parent\n"
+
+
+def test_an_earlier_fork_handler_may_make_a_call(cluster: LocalCluster) -> None:
+    early = """
+        import os
+        os.register_at_fork(after_in_child=lambda: raftcoord.Lock("child").acquire())
+        """
+    source = """
+        if (child := os.fork()) == 0:
+            print(raftcoord.Lock("child").locked(), client.session_id != session)
+            sys.exit(0)
+        assert os.waitpid(child, 0)[1] == 0
+        print(raftcoord.Lock("child").locked())
+        """
+    assert run_script(early, HEAD, PARENT, source, ADDRESS=cluster.address) == "True True\nFalse\n"
