@@ -51,18 +51,24 @@ def raftcoord_client(raftcoord_cluster: LocalCluster) -> Iterator[Client]:
 
 
 @pytest.fixture
-def raftcoord_env(raftcoord_client: Client, monkeypatch: pytest.MonkeyPatch) -> Client:
+def raftcoord_env(raftcoord_client: Client, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
     """`raftcoord_client`, with its address and namespace exported as RAFTCOORD_ADDRESS and
     RAFTCOORD_NAMESPACE.
 
     Clients that the code under test opens, also in subprocesses, then see only this test's objects.
     """
+    from raftcoord.client.client import client_for_address
+
     assert raftcoord_client.namespace is not None
     monkeypatch.setenv("RAFTCOORD_ADDRESS", raftcoord_client.address)
     monkeypatch.setenv("RAFTCOORD_NAMESPACE", raftcoord_client.namespace)
     for name in ("RAFTCOORD_TOKEN", "RAFTCOORD_TOKEN_FILE"):  # meant for another cluster
         monkeypatch.delenv(name, raising=False)
-    return raftcoord_client
+    # Each namespace has its own client for asyncio objects, whose sockets would stay open until pytest exits.
+    shared: Any = client_for_address(raftcoord_client.address, raftcoord_client.namespace)
+    shared.always_borrows = True
+    yield raftcoord_client
+    raftcoord_client.run(shared.close())
 
 
 @pytest.fixture

@@ -7,11 +7,12 @@ import contextlib
 import pickle
 import subprocess
 import sys
+from collections.abc import Iterator
 
 import pytest
 from processes import CLI
 
-from raftcoord import Client, Variable, aio
+from raftcoord import Client, Lock, Variable, aio
 from raftcoord.brokers.clients import BrokerConfig, client_for_config, parse_url
 from raftcoord.dask.shared_clients import SharedClients
 
@@ -34,6 +35,18 @@ def test_every_client_of_a_test_shares_its_namespace(raftcoord_env: Client, atte
     )
     assert output_of(*CLI, "variable", "get", "visits") == "3"
     assert Variable("visits", raftcoord_env).get() == 3
+
+
+@pytest.fixture
+def unlocked_afterwards(raftcoord_client: Client) -> Iterator[None]:
+    yield
+    assert not Lock("left", raftcoord_client).locked()
+
+
+def test_the_fixture_ends_the_session_of_asyncio_objects(
+    unlocked_afterwards: None, raftcoord_env: Client
+) -> None:
+    assert asyncio.run(aio.Lock("left").acquire())
 
 
 @pytest.fixture

@@ -27,7 +27,13 @@ from raftcoord.sync.relay_pool import RelayPool
 
 
 class SharedClient(Client):
-    """An asyncio client whose `Core` depends on the running event loop."""
+    """An asyncio client whose `Core` depends on the running event loop.
+
+    Attributes:
+        always_borrows: whether the first loop borrows too, so that its session can be closed after the loop.
+    """
+
+    always_borrows = False
 
     def __init__(self, addresses: Addresses, namespace: str | None) -> None:
         self._main_core: Core | None = None
@@ -68,7 +74,7 @@ class SharedClient(Client):
             forking.leak(self._main_core)
             self._main_core = None
         is_main_loop = self._main_core is None and green.current_thread() is threading.main_thread()
-        if self._core is None and not is_main_loop and not self._closed:
+        if self._core is None and (self.always_borrows or not is_main_loop) and not self._closed:
             pool = self._pools.setdefault(forking.current_generation(), RelayPool(self, SyncClient))
             await pool.borrow()
         return await super()._open()
