@@ -37,7 +37,7 @@ _ETA_PRIORITY: Final = 6  # the priority that Celery's own timer gives ETA tasks
 
 
 def prepare(app: Any) -> None:
-    """Patch this process's worker. Workers that use another broker are not affected."""
+    """Patch this process's worker. With another broker, its only effect is that clients close at exit."""
     events.worker_exchanges.add(app.conf.event_exchange)
     prefork.process_destructor = _end_pool_process
     Connection.info = _redacted_connection_info

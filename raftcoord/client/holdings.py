@@ -6,6 +6,8 @@ Invariants:
      client is not a loss for the task or thread that closes it, but it is for other holders.
   3. A release ends a hold of the calling task or thread. If the caller has none, `newest` decides which other
      hold it may end. It never ends the hold of an unrelated task or thread that is still running.
+  4. Event loops on different threads may share a handle. No lock guards its holds, because a fork could
+     leave the lock held. They are consistent wherever Python can switch threads: in a call, or in a loop.
 """
 
 from __future__ import annotations
@@ -61,13 +63,14 @@ class Holdings:
         self._what = what
         self._on_lost = None if on_lost is None else wrap_callback(on_lost, "on_lost")
         self._holds: dict[Hold, None] = {}
-        # An index, since a handle may have thousands of holds. It stays empty until the second hold: every
-        # claim has its own `Holdings`, and the garbage collector's work grows with their containers.
+        # An index, since a handle may have thousands of holds. It leaves out the first hold: every claim has
+        # its own `Holdings`, and the garbage collector's work grows with their containers.
         self._by_owner: dict[Owner, list[Hold]] = {}
+        self._unindexed: Hold | None = None  # its owner has no other hold
         self._reported_session: ClientSession | None = None
 
     def __repr__(self) -> str:
-        return f"<Holdings of {self._what}: {[hold.fence for hold in self._holds]}>"
+        return f"<Holdings of {self._what}: {[hold.fence for hold in self]}>"
 
     def __iter__(self) -> Iterator[Hold]:
         return iter(tuple(self._holds))
@@ -77,18 +80,23 @@ class Holdings:
 
     def _owned_by(self, owner: Owner) -> list[Hold]:
         """Return the holds of `owner`, in grant order."""
-        if self._by_owner:
-            return self._by_owner.get(owner, [])
-        return [hold for hold in self if hold.owner is owner]
+        if (only := self._unindexed) is not None and only.owner is owner:
+            return [only]
+        return self._by_owner.get(owner, [])
 
     def add(self, hold: Hold) -> Hold:
         """Record a hold, and watch for the loss of its session."""
         # A lost hold is kept only so that its owner's next call raises `LockLost`, so drop it once the owner
         # has finished. Holds are in grant order: the first shows whether any are from an older session.
-        if next(iter(self._holds), hold).session is not hold.session:
-            self._drop(other for other in self if not (other.is_alive() or is_running(other.owner)))
-        if self._holds:
-            self._by_owner = self._by_owner or {only.owner: [only] for only in self._holds}
+        for oldest in self._holds:  # another thread could change the holds between `iter` and `next`
+            if oldest.session is not hold.session:
+                self._drop(other for other in self if not (other.is_alive() or is_running(other.owner)))
+            break
+        if not self._holds:
+            self._unindexed = hold
+        elif (only := self._unindexed) is not None and only.owner is hold.owner:
+            self._by_owner[hold.owner], self._unindexed = [only, hold], None
+        else:
             self._by_owner.setdefault(hold.owner, []).append(hold)
         self._holds[hold] = None
         hold.core.call_when_lost(hold, self._on_hold_lost, hold.owner)
@@ -102,12 +110,17 @@ class Holdings:
 
     def _drop(self, holds: Iterable[Hold]) -> None:
         for hold in holds:
+            if hold not in self._holds:  # another thread has dropped it
+                continue
             del self._holds[hold]
-            if self._by_owner:
-                owned = self._by_owner[hold.owner]
-                del owned[-1 if owned[-1] is hold else owned.index(hold)]  # usually the newest is released
-                if not owned:
-                    del self._by_owner[hold.owner]
+            if hold is self._unindexed:
+                self._unindexed = None
+            elif (owned := self._by_owner[hold.owner]) == [hold]:
+                del self._by_owner[hold.owner]
+            elif owned[-1] is hold:  # usually the newest is released
+                del owned[-1]
+            else:
+                owned.remove(hold)
 
     def forget(self, hold: Hold) -> None:
         """Drop a hold without releasing it, for example because its owner never received it."""
@@ -120,6 +133,7 @@ class Holdings:
         holds = self._holds
         self._holds = {}
         self._by_owner = {}
+        self._unindexed = None
         for hold in holds:
             hold.core.forget(hold)
 

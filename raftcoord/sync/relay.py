@@ -230,7 +230,9 @@ class RelayedCore:
             _post(self.borrowed.loop, self.borrowed.forget, key)
 
     def _forward_state(self, state: ClientState) -> None:
-        _post(self.loop, self._set_state, state, self.borrowed.session)
+        # Take two loop iterations, as a response does. Otherwise an earlier response would overtake this
+        # change, and restore its own session (invariants 1 and 3).
+        _post(self.loop, self.loop.call_soon, self._set_state, state, self.borrowed.session)
 
     def _set_state(self, state: ClientState, session: ClientSession) -> None:
         self.session = session

@@ -71,6 +71,8 @@ class RelayPool:
                 f"{LOOPS_MAX} open event loops are using raftcoord.aio objects, which is the limit: close "
                 "each loop when it is done, as asyncio.run() does"
             )
+        while self._idle and self._idle[-1][0].closed:  # by our exit handler; others may run after it
+            self._idle.pop()
         client = self._idle.pop()[0] if self._idle else self._new_client()
         await client._open()
         self.relays[loop] = RelayedCore(client, loop, self._owner._notify_listeners)

@@ -7,15 +7,18 @@ import os
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
+from scripts import run_script
 from waiting import eventually
 
 import raftcoord
 from raftcoord import Admin, Client, LimitReached, LocalCluster, LockLost, aio
+from raftcoord.client import holdings
 from raftcoord.sync import relay_pool
 
 THREADS = 4
@@ -68,6 +71,40 @@ def test_concurrent_requests_reuse_a_few_sessions(is_global: bool) -> None:
     assert raftcoord.Variable("orders").get() == 100
     assert None not in used
     assert len(used) <= THREADS
+
+
+def test_concurrent_requests_share_a_handle_that_has_several_holders() -> None:
+    slots = aio.Semaphore(THREADS, "slots")
+
+    def switch_threads(frame: Any, event: str, argument: object) -> None:
+        if frame.f_globals is vars(holdings):  # at each call and return, as Python may
+            time.sleep(0.0002)
+
+    async def view() -> None:
+        sys.setprofile(switch_threads)
+        async with slots.hold(timeout=30):
+            assert slots.fence
+
+    serve(view, 100)
+
+
+def test_an_exit_handler_may_run_after_the_pooled_sessions_were_closed() -> None:
+    source = """
+        import asyncio, atexit
+        from raftcoord import aio
+
+        async def view():
+            print(await aio.Variable("visits").add())
+
+        async def first():  # this loop runs its session itself
+            await aio.get_client().connect()
+            await aio.get_client().core.close()
+
+        atexit.register(lambda: asyncio.run(view()))
+        asyncio.run(first())
+        asyncio.run(view())
+        """
+    assert run_script(source) == "1\n2\n"
 
 
 def test_later_loops_of_the_main_thread_share_a_session() -> None:
@@ -166,6 +203,23 @@ def test_a_grant_from_a_lost_session_is_lost(cluster: LocalCluster) -> None:
         assert eventually(lambda: borrowed.session.id not in (0, session))
         await task
         await asyncio.wait_for(lost.wait(), 5)
+
+    serve(view)
+
+
+def test_a_late_response_does_not_bring_back_a_lost_session(cluster: LocalCluster) -> None:
+    async def view() -> None:
+        session, core = await session_of_loop(), aio.get_client().core
+        task = asyncio.create_task(aio.Variable("visits").add())
+        await asyncio.sleep(0)
+        # The loop is blocked while the call returns, and the next session opens.
+        assert eventually(lambda: raftcoord.Variable("visits").get(default=0) == 1 and not core.open_calls)
+        Admin(cluster.address).end_session(session)
+        assert eventually(lambda: core.borrowed.session.id not in (0, session))
+        raftcoord.get_client().run(asyncio.sleep(0))  # the loop thread has reported the new session
+        await task
+        await asyncio.sleep(0)
+        assert aio.get_client().session_id == core.borrowed.session.id
 
     serve(view)
 
