@@ -46,11 +46,16 @@ get_logger("asyncio")  # defer its handlers too: it logs failures on the event l
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
+THREAD_FAILED: Final = "raftcoord's background thread failed during the call; see the log"
 _INTERRUPT_S: Final = 0.1  # Windows does not deliver Ctrl-C to a thread that is blocked on a lock
 
 
 class LoopThread(CallLoop):
-    """An event loop that runs on its own daemon thread."""
+    """An event loop that runs on its own daemon thread.
+
+    Attributes:
+        on_end: functions that wake callers which wait for this thread without a `Call` (`relay.py`).
+    """
 
     def __init__(self) -> None:
         thread = green.native_thread(self._run, "raftcoord-loop")
@@ -60,6 +65,7 @@ class LoopThread(CallLoop):
             forking.watch(self, poll_set())
         self.loop.set_default_executor(LoopExecutor())
         self.native_ident: int | None = None  # unlike `thread`, this identifies the thread under gevent too
+        self.on_end: set[Callable[[], None]] = set()
         self._callbacks = SerialRunner("raftcoord-callbacks")
         thread.start()
 
@@ -76,6 +82,8 @@ class LoopThread(CallLoop):
         self._callbacks.stop()
         forking.unwatch(self)
         self.loop.close()
+        for wake in self.on_end.copy():
+            wake()
         for pending in list(self.unfinished):
             if not self.unfinished.pop(pending, False):
                 continue
@@ -83,9 +91,7 @@ class LoopThread(CallLoop):
                 enqueue_call(pending)
             else:
                 forking.leak(pending)  # its task must not be finalized without a loop
-                pending.fail(
-                    OutcomeUnknown("raftcoord's background thread failed during the call; see the log")
-                )
+                pending.fail(OutcomeUnknown(THREAD_FAILED))
 
     def _run_until_stopped(self) -> None:
         while not self._is_stopping:  # a user coroutine may call `loop.stop`

@@ -28,9 +28,9 @@ from raftcoord.client.ownership import Owner, current_owner, set_caller
 from raftcoord.client.session.grant_handoff import Receipt, set_receipt
 from raftcoord.client.session.state import ClientSession
 from raftcoord.client.states import ClientState
-from raftcoord.protocol.errors import ClientClosed
+from raftcoord.protocol.errors import ClientClosed, OutcomeUnknown
 from raftcoord.protocol.operation import Operation
-from raftcoord.sync.loop_thread import submit
+from raftcoord.sync.loop_thread import THREAD_FAILED, loop_thread, submit
 
 _K = TypeVar("_K")
 _T = TypeVar("_T")
@@ -59,12 +59,16 @@ class _RelayedCall:
 
     async def result(self) -> Any:
         """Execute the call on the loop thread, and return its result on the borrowing loop."""
-        self._core.loop.call_soon_threadsafe(self._create_task)
+        on_end, fail = self._relay.on_thread_end, functools.partial(_post, self._relay.loop, self._fail)
+        on_end.add(fail)
         try:
+            self._core.loop.call_soon_threadsafe(self._create_task)
             await self._finished
         except BaseException:
             _post(self._core.loop, self.abandon)
             raise
+        finally:
+            on_end.discard(fail)
         self._relay.session, self._relay.sessions_ended = self._served_by
         if self in self._relay.open_calls:
             self._receipt.is_accepted = True
@@ -93,6 +97,10 @@ class _RelayedCall:
     def _wake(self) -> None:
         if not self._finished.done():
             self._finished.set_result(None)
+
+    def _fail(self) -> None:
+        if not self._finished.done():
+            self._finished.set_exception(OutcomeUnknown(THREAD_FAILED))
 
     def _settle(self) -> None:
         if self._receipt.settle():
@@ -142,6 +150,7 @@ class RelayedCore:
         self.borrowed = borrowed = client.core
         self.dispatcher = self.follower_reads = self
         self.generation, self.state = borrowed.generation, borrowed.state
+        self.on_thread_end = loop_thread().on_end
         self.background = _WatchedTasks()
         self.session, self.sessions_ended = borrowed.session, borrowed.dispatcher.sessions_ended
         self.open_calls: set[_RelayedCall] = set()

@@ -145,6 +145,8 @@ def test_an_item_for_a_caller_who_hung_up_counts_no_delivery(gateway, client, na
     assert eventually(
         lambda: [info.waiting for info in client.names(kind="queue") if info.name == name] == [1]
     )
+    # If earlier data from the leader were still unread, the gateway would see the item before the hang-up.
+    gateway.ok("variable/set", {"name": name, "value": 1})
     with gateway.paused():  # the gateway learns of the hang-up and of the item together
         claim.hang_up()
         queue.put("job")

@@ -333,3 +333,36 @@ print(serve(session_of_loop) == parent)
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     result = subprocess.run([sys.executable, "-c", script], env=environment, capture_output=True, text=True)
     assert result.stdout == "True\nTrue\n", result.stderr
+
+
+LOOP_THREAD_FAILS = """
+import asyncio, os
+from raftcoord import OutcomeUnknown, aio
+from raftcoord.sync.loop_thread import LoopThread, loop_thread
+
+def run_and_fail(thread):
+    thread.loop.run_forever()
+    raise MemoryError
+
+async def view():
+    await aio.Variable("ready").set(1)
+    waiting = asyncio.create_task(aio.Queue("empty").get())
+    await asyncio.sleep(0)
+    loop_thread().loop.call_soon_threadsafe(loop_thread().loop.stop)
+    try:
+        await waiting
+    except OutcomeUnknown as error:
+        print(error, flush=True)
+    os._exit(0)
+
+LoopThread._run_until_stopped = run_and_fail
+asyncio.run(aio.Variable("ready").set(0))  # the main thread's first loop does not borrow a session
+asyncio.run(view())
+"""
+
+
+def test_a_call_fails_if_the_loop_thread_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    with LocalCluster(1) as cluster, monkeypatch.context() as patch:  # the script leaves its session behind
+        patch.setenv("RAFTCOORD_ADDRESS", cluster.address)
+        command = [sys.executable, "-c", LOOP_THREAD_FAILS]
+        assert "background thread failed" in subprocess.check_output(command, text=True, timeout=60)
