@@ -498,7 +498,8 @@ class RaftEngine:
         took_s = self._clock.now() - started_at
         self._sync_s.observe(took_s)
         self._core.timeouts.record_sync(took_s)
-        self._mark.schedule()
+        if not self._mark.is_scheduled:
+            self._mark.schedule()
 
     def _arm_timer(self) -> None:
         if self._core.is_leader:

@@ -32,6 +32,9 @@ class MarkWriter:
 
     Args:
         spawn: runs a coroutine as an engine task, in which an exception stops the engine.
+
+    Attributes:
+        is_scheduled: whether a write is planned or running, so that `schedule` can be skipped.
     """
 
     def __init__(
@@ -48,16 +51,16 @@ class MarkWriter:
         self.file_path = self._mark.path
         self._marked: int | None = journal.synced.number  # None if the file is corrupt
         self._timer = DeadlineTimer(clock, self._start)
-        self._is_scheduled = self._is_stopped = False
+        self.is_scheduled = self._is_stopped = False
         self._started_at = float("-inf")
 
     def __repr__(self) -> str:
-        return f"<MarkWriter marked={self._marked} scheduled={self._is_scheduled}>"
+        return f"<MarkWriter marked={self._marked} scheduled={self.is_scheduled}>"
 
     def schedule(self) -> None:
         """Plan a write if the mark is behind the journal. Call this after each sync."""
-        if not self._is_scheduled and not self._is_stopped and self._marked != self._journal.synced.number:
-            self._is_scheduled = True
+        if not self.is_scheduled and not self._is_stopped and self._marked != self._journal.synced.number:
+            self.is_scheduled = True
             self._timer.arm(max(self._clock.now() + DELAY_S, self._started_at + INTERVAL_S))
 
     def rewrite(self) -> None:
@@ -85,5 +88,5 @@ class MarkWriter:
 
     async def _write_and_continue(self) -> None:
         await self.write()
-        self._is_scheduled = False
+        self.is_scheduled = False
         self.schedule()

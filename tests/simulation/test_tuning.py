@@ -25,6 +25,9 @@ _WIRE = "a larger operation fails to decode: tests/unit/protocol/test_protocol_o
 # Limits that are not randomized, each with the reason.
 NOT_DRAWN = {
     "raftcoord.client.addresses.ADDRESSES_MAX": _ARGUMENT,
+    "raftcoord.client.session.state.SMALL_REQUEST_BYTES_MAX": (
+        "no link is that slow: tests/unit/client/test_client_dropped_connections.py"
+    ),
     "raftcoord.objects.store.pipeline_handle._YIELDS_MAX": "simulated time does not pass during computation",
     "raftcoord.objects.queue.handle._JOIN_PAUSE_S_MAX": "the longest polling interval",
     "raftcoord.objects.schedule.fired.RANGES_MAX": "the model never forgets a gap: test_machine_schedules.py",
@@ -93,7 +96,6 @@ NOT_DRAWN = {
     "raftcoord.server.config.sources._VALUE_BYTES_MAX": _ARGUMENT,
     "raftcoord.client.net.resolver.HOSTS_MAX": "a run has fewer hosts, and any excess is resolved again",
     "raftcoord.client.net.resolver.ENDPOINTS_MAX": "a simulated host has one address",
-    "raftcoord.storage.journal.batch_format._HEAD_BYTES_MAX": _FORMAT,
     "raftcoord.raft.compaction.RETRY_S_MAX": "the longest retry delay",
     "raftcoord.members.address_book.REPLICAS_MAX": _PEERS,
     "raftcoord.members.peer_hello.NAMES_MAX": _PEERS,
