@@ -131,7 +131,7 @@ def mark_waits_for_an_idle_journal() -> Iterator[None]:
     def broken(writer: Any) -> None:
         schedule(writer)
         last, writer.last = getattr(writer, "last", None), writer._journal.synced.number
-        if writer._is_scheduled and not writer._is_stopped and last != writer.last:
+        if writer.is_scheduled and not writer._is_stopped and last != writer.last:
             writer._timer.cancel()
             writer._timer.arm(writer._clock.now() + DELAY_S)
 
