@@ -121,7 +121,7 @@ class _SectionedGroup(click.Group):
     help=f"Comma-separated replica addresses.  [env: {ADDRESS_ENVIRONMENT}]",
 )
 @click.option(
-    "--namespace", metavar="TEXT", help=f"Namespace for object names.  [env: {NAMESPACE_ENVIRONMENT}]"
+    "--namespace", metavar="TEXT", help=f"Namespace for object names. Overrides {NAMESPACE_ENVIRONMENT}."
 )
 @click.option(
     "--token-file",
