@@ -12,7 +12,7 @@ import pkgutil
 import uuid
 from collections.abc import Callable, Coroutine, Iterable
 from types import TracebackType
-from typing import Any, Literal, Self
+from typing import Any, Literal, Protocol, Self
 
 from raftcoord.client import forking, green
 from raftcoord.client.addresses import (
@@ -50,6 +50,26 @@ logger = get_logger(__name__)
 Listener = Callable[[ClientState], object]
 
 
+class OtherLoops(Protocol):
+    """Gives a shared client a session for each event loop. `own` is the core that the client runs itself."""
+
+    @property
+    def cluster_version(self) -> int | None:
+        """The cluster version that any loop's session has learned."""
+
+    def current_core(self, own: Core | None) -> Core | None:
+        """Return the running loop's core, or None if it has none yet."""
+
+    def for_running_loop(self, notify: Callback) -> Callback:
+        """Restrict a listener to the running loop's session."""
+
+    async def borrow_if_needed(self, own: Core | None) -> None:
+        """Give the running loop a core, unless it has one or should get the client's own."""
+
+    async def close(self, own: Core | None) -> None:
+        """Close all sessions other than `own`."""
+
+
 class Client:
     """The part of `raftcoord.aio.Client` that handles depend on. That subclass documents the arguments."""
 
@@ -84,7 +104,8 @@ class Client:
         self._requires_address = require_address
         self._runtime = runtime or Runtime()
         self._listeners: list[tuple[Listener, Callback]] = []
-        self._core: Core | None = None
+        self._own_core: Core | None = None
+        self._loops: OtherLoops | None = None
         self._closed = False
         unclosed_clients.add(self)
         if set_as_default:
@@ -130,7 +151,7 @@ class Client:
     @property
     def _is_in_use(self) -> bool:
         """Whether the client has a session in this process, or is opening one."""
-        return self._core is not None and not self._closed and not self._core.is_inherited
+        return (core := self._core) is not None and not self._closed and not core.is_inherited
 
     @property
     def closed(self) -> bool:
@@ -140,7 +161,10 @@ class Client:
         """Call `listener(state)` on every state change. The listener runs on the event loop and must not
         block.
         """
-        self._listeners.append((listener, wrap_callback(listener, "add_listener")))
+        notify = wrap_callback(listener, "add_listener")
+        self._listeners.append(
+            (listener, notify if self._loops is None else self._loops.for_running_loop(notify))
+        )
 
     def remove_listener(self, listener: Listener) -> None:
         """Remove a listener that was added with `add_listener`. An unknown listener is ignored."""
@@ -173,12 +197,17 @@ class Client:
         self._closed = True
         registry.forget(self)
         unclosed_clients.discard(self)
-        core = self._core
-        if core is not None and core.is_inherited:
-            forking.leak(core)
-        elif core is not None:
-            is_same_loop = core.loop is asyncio.get_running_loop()
-            await (core.close() if is_same_loop else core.close_from_other_loop())
+        core = self._own_core
+        try:
+            if core is not None and core.is_inherited:
+                forking.leak(core)
+            elif core is not None and core.loop is asyncio.get_running_loop():
+                await core.close()
+        finally:
+            if self._loops is not None:
+                await self._loops.close(core)
+        if core is not None and not core.is_inherited and core.loop is not asyncio.get_running_loop():
+            await core.close_from_other_loop()
 
     async def __aenter__(self) -> Self:
         try:
@@ -241,7 +270,7 @@ class Client:
         """Send one request, and return the response code and payload. `Dispatcher.request` has the
         details.
         """
-        core = self._core
+        core = self._own_core
         if (
             core is None
             or core.generation != forking.current_generation()
@@ -273,7 +302,10 @@ class Client:
     @property
     def cluster_version(self) -> int | None:
         """The cluster version, or None until a replica has reported it."""
-        return None if self._core is None else self._core.cluster_version
+        source = (
+            self._core or self._loops
+        )  # `release_on_close` asks on the loop thread, which borrows nothing
+        return None if source is None else source.cluster_version
 
     def _cork_writes(self) -> None:
         """Buffer the requests of the tasks that are ready now, so that they share one write and one log
@@ -289,24 +321,31 @@ class Client:
     @property
     def core(self) -> Core:
         """The current `Core`. Available only after the first call."""
-        assert self._core is not None
-        return self._core
+        core = self._own_core if self._loops is None else self._loops.current_core(self._own_core)
+        assert core is not None
+        return core
+
+    @property
+    def _core(self) -> Core | None:
+        return self._own_core if self._loops is None else self._loops.current_core(self._own_core)
 
     async def _open(self) -> Core:
         """Return the `Core` for this process and event loop. Create it, and find a cluster, if necessary."""
         if self._closed:
             raise ClientClosed("the client is closed")
-        if self._core is not None and self._core.is_inherited:
-            forking.leak(self._core)
-            self._core = None
+        if self._own_core is not None and self._own_core.is_inherited:
+            forking.leak(self._own_core)
+            self._own_core = None
+        if self._loops is not None:
+            await self._loops.borrow_if_needed(self._own_core)
         if not self._check_loop():
-            self._core = None
+            self._own_core = None
         if self._replicas is None:
             await run_in_thread(self.find_cluster)
             if self._closed:
                 raise ClientClosed("the client is closed")
         if self._core is None:
-            self._core = Core(
+            self._own_core = Core(
                 self.replicas,
                 self._token,
                 name=self.name,
@@ -315,7 +354,7 @@ class Client:
                 runtime=self._runtime,
                 on_state=self._notify_listeners,
             )
-        return self._core
+        return self.core
 
     def _check_loop(self) -> bool:
         """Return False if the core's event loop is closed. Raise RuntimeError if it is another open loop."""
@@ -389,11 +428,11 @@ def resolve_namespace(namespace: str | Literal[False] | None) -> str | None:
 
 
 def _new_client(addresses: Addresses, namespace: str | None) -> Client:
-    """Create a shared client. Its class is in a higher layer, so it is resolved by name."""
-    kind: Callable[..., Client] = pkgutil.resolve_name(
-        "raftcoord.objects.store.sync_shared_client:SharedClient"
+    """Create a shared client. Its factory is in a higher layer, so it is resolved by name."""
+    create: Callable[..., Client] = pkgutil.resolve_name(
+        "raftcoord.objects.store.sync_shared_client:new_shared_client"
     )
-    return kind(addresses, namespace)
+    return create(addresses, namespace)
 
 
 registry: Registry[Client] = Registry(
