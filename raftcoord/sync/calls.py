@@ -18,7 +18,7 @@ import contextvars
 import threading
 import types
 from collections import deque
-from collections.abc import Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator
 from types import FrameType
 from typing import Any, Final, Generic, TypeVar
 
@@ -208,6 +208,7 @@ class CallLoop:
     def __init__(self, loop: asyncio.AbstractEventLoop, thread: threading.Thread) -> None:
         self.loop, self.thread = loop, thread
         self._inbox: deque[Call[Any] | Submitted[Any]] = deque()
+        self.on_end: set[Callable[[], None]] = set()  # wake callers that wait without a `Call`
         self.unfinished: dict[Call[Any] | Submitted[Any], bool] = {}  # an ordered set; every value is True
         self._is_stopping = False
         self._context = contextvars.Context()

@@ -51,11 +51,7 @@ _INTERRUPT_S: Final = 0.1  # Windows does not deliver Ctrl-C to a thread that is
 
 
 class LoopThread(CallLoop):
-    """An event loop that runs on its own daemon thread.
-
-    Attributes:
-        on_end: functions that wake callers which wait for this thread without a `Call` (`relay.py`).
-    """
+    """An event loop that runs on its own daemon thread."""
 
     def __init__(self) -> None:
         thread = green.native_thread(self._run, "raftcoord-loop")
@@ -65,7 +61,6 @@ class LoopThread(CallLoop):
             forking.watch(self, poll_set())
         self.loop.set_default_executor(LoopExecutor())
         self.native_ident: int | None = None  # unlike `thread`, this identifies the thread under gevent too
-        self.on_end: set[Callable[[], None]] = set()
         self._callbacks = SerialRunner("raftcoord-callbacks")
         thread.start()
 
