@@ -87,9 +87,12 @@ class Admission:
             self._bootstrap.can_rejoin or (self.is_singleton and self._directory.owner.is_fresh)
         ):
             return None
-        return (
-            None if hello.receiver_identity == self._directory.identity else hello.receiver_identity or None
-        )
+        identity, prefix = self._directory.identity, hello.receiver.partition("~")[2]
+        # A leader that never met the lost member knows only its id, which has the start of its identity. It
+        # would otherwise never learn that this replica asks to rejoin.
+        if not hello.receiver_identity and self._bootstrap.can_rejoin and not identity.startswith(prefix):
+            return prefix.ljust(len(identity), "0")
+        return None if hello.receiver_identity == identity else hello.receiver_identity or None
 
     def apply_policy(
         self,
