@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+from unittest import mock
 
 from autojump_loop import jumping_loop, until
 from server_harness import RawClient, leader_and_followers, leader_of, session_options
 
 from raftcoord.protocol.errors import Code
+from raftcoord.raft.elections import Elections
 from raftcoord.server.api.handshake import HELLO_HOLD_S
 from raftcoord.server.replica import ReplicaServer
 
 
-async def test_whoever_comes_in_an_election_is_told_its_result(servers: list[ReplicaServer]) -> None:
+async def test_hello_held_during_election_gets_the_result(servers: list[ReplicaServer]) -> None:
     leader, followers = await leader_and_followers(servers)
     await RawClient.with_session(leader)  # the cluster is no longer new
     clients = [await RawClient.connect(server) for server in followers]
-    await leader.stop(graceful=False)
-    await until(lambda: any(server._engine.expects_leader for server in followers))
-    answers = await asyncio.gather(*(client.hello("session", session_options()) for client in clients))
+    # The election takes microseconds of virtual time, so delay it until both hellos have arrived.
+    with mock.patch.object(Elections, "may_campaign", return_value=False):
+        await leader.stop(graceful=False)
+        await until(lambda: all(server._engine.expects_leader for server in followers))
+        asking = asyncio.gather(*(client.hello("session", session_options()) for client in clients))
+        await until(lambda: all(server.gateway._hello._held for server in followers))
+    answers = await asking
     successor = leader_of(followers)
     for server, answer in zip(followers, answers, strict=True):
         if server is successor:
