@@ -9,14 +9,14 @@ from typing import Any, Final
 import msgspec
 
 from raftcoord.http_api.errors import ApiError
-from raftcoord.http_api.routes import ROUTES, Call, Namespace
+from raftcoord.http_api.routes import CANCELLABLE, ROUTES, Call, Namespace, WaitCancel
 from raftcoord.protocol.sanitize import sanitize_error
 from raftcoord.protocol.values import DEPTH_MAX
 
 IDEMPOTENCY_KEY_PATTERN: Final = "^[!-~]{1,255}$"
 NO_NAMESPACE: Final = Namespace()
 _DECODERS: Final = {route: msgspec.json.Decoder(route).decode for route in ROUTES}
-_USER_DATA_FIELDS: Final = frozenset({"value", "expected_value", "delta"})
+_USER_DATA_FIELDS: Final = frozenset({"value", "expected_value", "delta", "request"})
 
 
 def decode_call(route: type[Call], body: bytes) -> Call:
@@ -31,6 +31,11 @@ def decode_call(route: type[Call], body: bytes) -> Call:
     except ValueError as error:
         raise ApiError("bad_request", sanitize_error(f"invalid request body: {error!s:.300}")) from None
     return call
+
+
+def decode_cancelled_call(cancel: WaitCancel) -> Call:
+    """Decode the call that a cancellation repeats. Raises ApiError."""
+    return decode_call(CANCELLABLE[cancel.route], msgspec.json.encode(cancel.request))
 
 
 def _with_integers(part: Any) -> Any:

@@ -34,6 +34,7 @@ ERROR_CODES: Final = {
     "full": ErrorCode(409, "the queue is full"),
     "unchanged": ErrorCode(409, "the variable still has this revision"),
     "waiting": ErrorCode(409, "the call is still in the wait queue, as `keep_position` asked"),
+    "cancelled": ErrorCode(409, "`wait/cancel` has cancelled the call"),
     "conflict": ErrorCode(409, "a condition does not hold, or the object has other options"),
     "closed": ErrorCode(409, "the object was deleted"),
     "wrong_type": ErrorCode(409, "the variable does not hold a number"),

@@ -12,15 +12,19 @@ Invariants:
   1. A response other than an error means that the call took effect.
   2. After a refused grant, the session is closed before the response, so that the same key can try again.
      After a refused write, it is kept, so that a late duplicate cannot succeed.
-  3. A grant whose response is not sent is undone, unless the call has a key: that caller may come back.
-  4. A claim's session outlives its ack or nack, to answer retries. A release ends the session.
-  5. Requests at one gateway use a session one after the other.
+  3. A grant whose response is not sent is undone, unless the call has a key: a retry may have received it.
+     A wait for a lease ends when its caller disconnects, unless the call has `keep_position`.
+  4. A claim's session outlives its ack or nack, to answer retries, but without the item. A release ends the
+     session.
+  5. Requests at one gateway use a session one after the other, except for `wait/cancel`.
+  6. A session that `wait/cancel` has cancelled is kept, so that late duplicates of the call have no effect.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, Final
@@ -29,7 +33,8 @@ import msgspec
 from msgspec import UNSET, Struct
 
 from raftcoord.http_api import responses, routes
-from raftcoord.http_api.capacity import LEADER_TIMEOUT_S, shutting_down
+from raftcoord.http_api.capacity import LEADER_TIMEOUT_S, WAITING_CALLS_MAX, shutting_down
+from raftcoord.http_api.decoding import decode_cancelled_call
 from raftcoord.http_api.errors import ApiError, from_status
 from raftcoord.http_api.leases import Lease, LeaseKind, idempotency_nonce, parse_lease
 from raftcoord.http_api.responses import json_value
@@ -38,6 +43,8 @@ from raftcoord.http_api.sessions import (
     ACK,
     CALL,
     CANCEL,
+    CANCEL_BY_KEY,
+    FORBID_CANCEL_BY_KEY,
     HASHED_SEQUENCES,
     NACK,
     UNDO,
@@ -51,13 +58,14 @@ from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.store import operations as store
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation, without_waiting
-from raftcoord.protocol.sessions import NONCE_BYTES, Cancel
+from raftcoord.protocol.sessions import IDEMPOTENCY_TTL_MS, NONCE_BYTES, Cancel
 
-IDEMPOTENCY_TTL_MS: Final = 60_000  # how long a key is remembered after the last request with it
 WAIT_TTL_MS: Final = 10_000  # the session of a waiting write without a key
-WITHDRAWALS_MAX: Final = 1024  # concurrent; further abandoned grants end with their TTL
+WITHDRAWALS_MAX: Final = WAITING_CALLS_MAX  # concurrent; further abandoned grants end with their TTL
+_CANCEL_ATTEMPTS: Final = 3
 _POLL_PAUSE_S: Final = 0.05
 _SESSION_FULL: Final = "too many unconfirmed sequences in this session"  # the state machine never rewords it
+_WAS_GRANTED: Final = frozenset({Code.OK, Code.STALE})  # STALE: the response of a claim was discarded
 _CALL_NAME: Final = "http call"
 
 
@@ -78,6 +86,18 @@ class Context(Struct, gc=False):
         if self.key is None:
             return os.urandom(NONCE_BYTES)
         return idempotency_nonce(self.client.principal, self.namespace.text, self.key, call.path, call)
+
+    def call_session(self, call: Call) -> CallerSession:
+        """Return the session that exists only for this call and its retries."""
+        nonce, has_key = self.nonce(call), self.key is not None
+        if isinstance(call, GrantCall):
+            return CallerSession(self.client, nonce, ttl_ms=call.ttl_ms, name=call.holder)
+        ttl_ms = IDEMPOTENCY_TTL_MS if has_key else WAIT_TTL_MS
+        return CallerSession(self.client, nonce, ttl_ms=ttl_ms, name=_CALL_NAME, is_optional=has_key)
+
+    def lease(self, call: GrantCall, session: CallerSession, payload: Any) -> Lease:
+        name, fence = self.namespace.pack(call.name), call.fence(payload)
+        return Lease(call.kind, self.client.replicas.cluster, session.id, session.nonce, fence, name)
 
     def wait_ends_at(self, call: Call) -> float:
         wait_ms: int = getattr(call, "wait_ms", 0)
@@ -108,6 +128,7 @@ class Executor:
             routes.LeaseRelease: _release,
             routes.ClaimAck: _settle_claim,
             routes.ClaimNack: _settle_claim,
+            routes.WaitCancel: _cancel_by_key,
             routes.Transaction: self._transaction,
             **dict.fromkeys((routes.LockAcquire, routes.SemaphoreAcquire, routes.QueueClaim), self._grant),
         }
@@ -121,7 +142,9 @@ class Executor:
         lease = parse_lease(call.lease)
         operation = call.operation(context.namespace, lease)
         async with _lease_session(lease, context) as session:
-            code, payload = await _request_under_lease(session, context.nonce(call), operation)
+            code, payload = await _request_under_lease(
+                session, context.nonce(call), operation, ends_claim=call.ack
+            )
             if call.ack and not code:
                 await _close_if_crowded(session)
         return call.respond(code, payload)
@@ -134,17 +157,10 @@ class Executor:
                 return call.respond(code, payload)
         elif not (client.pool.can_detach or client.may_retain_session(IDEMPOTENCY_TTL_MS / 1000)):
             raise too_many_keys()
-        has_key = context.key is not None
-        session = CallerSession(
-            client,
-            context.nonce(call),
-            ttl_ms=IDEMPOTENCY_TTL_MS if has_key else WAIT_TTL_MS,
-            name=_CALL_NAME,
-            is_optional=has_key,
-        )
+        session = context.call_session(call)
         async with self._new_call(session, call, operation, context):
             code, payload = await _call_and_wait(session, call, operation, context)
-            if not has_key or (code and operation.grants):  # invariant 2
+            if context.key is None or (code and operation.grants):  # invariant 2
                 await _close_quietly(session)
         return call.respond(code, payload)
 
@@ -152,21 +168,21 @@ class Executor:
         if call.keep_position and context.key is None:
             raise ValueError("`keep_position` needs an Idempotency-Key header")
         operation, client = call.operation(context.namespace), context.client
-        session = CallerSession(client, context.nonce(call), ttl_ms=call.ttl_ms, name=call.holder)
+        session = context.call_session(call)
         async with self._new_call(session, call, operation, context):
             code, payload = await _call_and_wait(session, call, operation, context)
+            if code == Code.STALE:
+                raise ApiError("lease_lost", "this key's claim has been settled: use a new key for each call")
             # A denial is not the stored response. If authentication was enforced between a grant and its late
             # duplicate, closing the session would take the lock from a caller who relies on it.
-            is_held = code == Code.DENIED and (await _cancel(session))[0] == Code.OK
+            is_held = code == Code.DENIED and (await _cancel(session))[0] in _WAS_GRANTED
             if code and not is_held:
                 await _close_quietly(session)  # invariant 2
             elif not code and session.valid_until - client.runtime.clock.now() < session.ttl_s / 2:
                 await session.renew()  # the response was slow, and the lease may even have ended
         if code:
             return call.otherwise(code, payload)
-        name, fence = context.namespace.pack(call.name), call.fence(payload)
-        lease = Lease(call.kind, client.replicas.cluster, session.id, session.nonce, fence, name)
-        return call.grant(lease, context.valid_ms(session), payload)
+        return call.grant(context.lease(call, session, payload), context.valid_ms(session), payload)
 
     @contextlib.asynccontextmanager
     async def _new_call(
@@ -179,12 +195,26 @@ class Executor:
         except SessionEnded:
             ended = ApiError("unavailable", "the call's session ended before its response: retry the request")
             raise ended.after_sending() if session.was_sent else ended from None
-        except (ApiError, asyncio.CancelledError):
-            if context.key is None and session.may_be_open and len(self.withdrawals) < WITHDRAWALS_MAX:
-                withdrawal = asyncio.create_task(_withdraw(session, operation))
-                self.withdrawals.add(withdrawal)
-                withdrawal.add_done_callback(self.withdrawals.discard)
+        except (ApiError, asyncio.CancelledError) as error:
+            has_left = isinstance(error, asyncio.CancelledError) and operation.waits
+            if context.key is None:
+                self._in_background(session, functools.partial(_undo_call, operation))
+            elif has_left and isinstance(call, GrantCall) and not call.keep_position:
+                self._in_background(session, _withdraw_wait)
             raise
+
+    def _in_background(
+        self, session: CallerSession, withdraw: Callable[[CallerSession], Awaitable[None]]
+    ) -> None:
+        async def run() -> None:
+            with contextlib.suppress(ApiError, SessionEnded):
+                async with _exclusive(session):
+                    await withdraw(session)
+
+        if session.may_be_open and len(self.withdrawals) < WITHDRAWALS_MAX:
+            withdrawal = asyncio.create_task(run())
+            self.withdrawals.add(withdrawal)
+            withdrawal.add_done_callback(self.withdrawals.discard)
 
 
 @contextlib.asynccontextmanager
@@ -194,7 +224,7 @@ async def _exclusive(session: CallerSession, wait_s: float | None = None) -> Asy
     Args:
         wait_s: how long the call may wait in the cluster; None if it does not wait.
     """
-    client, capacity, key = session.client, session.client.capacity, (session.nonce, session.id)
+    client, capacity, key = session.client, session.client.capacity, session.identity
     if key in client.sessions_in_use:
         with contextlib.suppress(TimeoutError):
             async with capacity.timeout(max(wait_s or 0, 0) + LEADER_TIMEOUT_S):
@@ -227,6 +257,12 @@ async def _call_and_wait(
     code, payload = await session.request(CALL, operation)
     if code == Code.WAITING:
         code, payload = await session.await_result(operation, context.wait_ends_at(call))
+    if code == Code.CANCELLED and operation.grants:  # not by this request
+        if not await _close_unless_cancelled_by_key(session):
+            raise ApiError("cancelled")
+        raise ApiError(
+            "unavailable", "an earlier request with this key has ended the wait: retry the request"
+        )
     if code != Code.WAITING:
         return code, payload
     if isinstance(call, GrantCall) and call.keep_position:
@@ -239,9 +275,14 @@ async def _call_and_wait(
     return code, payload
 
 
-async def _cancel(session: CallerSession) -> Response:
+async def _cancel(session: CallerSession, sequence: int = CANCEL) -> Response:
     """Cancel the session's call, and return its final response, which may have come just before."""
-    code, payload = await session.request(CANCEL, Cancel(CALL))
+    code, payload = await session.request(sequence, Cancel(CALL))
+    if code == Code.STALE:
+        return code, None
+    if code == Code.CANCELLED:  # by `_close_unless_cancelled_by_key`, whose gateway may have died since
+        await session.close()
+        raise SessionEnded
     if code:
         raise from_status(code, payload).after_sending()
     return payload[0], payload[1]
@@ -253,14 +294,52 @@ async def _close_quietly(session: CallerSession) -> None:
         await session.close()
 
 
-async def _withdraw(session: CallerSession, operation: Operation[Any]) -> None:
+async def _undo_call(operation: Operation[Any], session: CallerSession) -> None:
     """Undo a call whose response nobody will get. An item returns without counting as a delivery."""
-    with contextlib.suppress(ApiError, SessionEnded):
-        async with _exclusive(session):
-            code, payload = await _cancel(session)
-            if code == Code.OK and operation.grants:
-                await session.request(UNDO, operation.undo(CALL, payload))
-            await session.close()
+    code, payload = await _cancel(session)
+    if code == Code.OK and operation.grants:
+        await session.request(UNDO, operation.undo(CALL, payload))
+    await session.close()
+
+
+async def _withdraw_wait(session: CallerSession) -> None:
+    """End the wait of a call with a key, so that a retry starts over. A grant stays (invariant 3)."""
+    if (await _cancel(session))[0] not in _WAS_GRANTED:
+        await _close_unless_cancelled_by_key(session)
+
+
+async def _close_unless_cancelled_by_key(session: CallerSession) -> bool:
+    """End a session whose wait was cancelled, and return whether invariant 6 allowed that.
+
+    A caller that gives up disconnects and sends `wait/cancel`, and two gateways then race. Cancelling the
+    cancellation lets the log decide: either it came first, or it fails and moves to a new session.
+    """
+    code, payload = await session.request(FORBID_CANCEL_BY_KEY, Cancel(CANCEL_BY_KEY))
+    if code == Code.OK and payload[0] == Code.OK:
+        return False
+    await _close_quietly(session)
+    return True
+
+
+async def _cancel_by_key(cancel: routes.WaitCancel, context: Context) -> Struct:
+    """Cancel a call. Like another gateway, this takes the session from a request that still waits in it."""
+    if context.key is None:
+        raise ValueError("`wait/cancel` needs the Idempotency-Key header of the call to cancel")
+    call = decode_cancelled_call(cancel)
+    for _ in range(_CANCEL_ATTEMPTS):
+        session = context.call_session(call)
+        await context.client.capacity.start_short_call()
+        try:
+            code, payload = await _cancel(session, CANCEL_BY_KEY)
+        except SessionEnded:
+            continue
+        finally:
+            session.leave()
+            context.client.capacity.end_short_call()
+        if code == Code.OK and isinstance(call, GrantCall):
+            return responses.Cancellation(False, context.lease(call, session, payload).text)
+        return responses.Cancellation(code not in _WAS_GRANTED)
+    raise ApiError("unavailable", "other requests with this key are still in progress: retry the request")
 
 
 # Reads
@@ -328,9 +407,12 @@ async def _watch_prefix(call: routes.PrefixWatch, context: Context) -> Struct:
 # Calls with a lease
 
 
-async def _request_under_lease(session: CallerSession, nonce: bytes, operation: Operation[Any]) -> Response:
+async def _request_under_lease(
+    session: CallerSession, nonce: bytes, operation: Operation[Any], *, ends_claim: bool = False
+) -> Response:
     """Run a transaction in the session of a lease, which stores every response for as long as it lives."""
-    code, payload = await session.request(HASHED_SEQUENCES + int.from_bytes(nonce[:7], "big"), operation)
+    sequence = HASHED_SEQUENCES + int.from_bytes(nonce[:7], "big")
+    code, payload = await session.request(sequence, operation, ends_claim=ends_claim)
     if code == Code.LIMIT and payload == _SESSION_FULL:
         message = "this lease has had its 100,000 transactions and claim renewals: end it, and get a new one"
         raise ApiError("limit_reached", message)
@@ -395,7 +477,7 @@ async def _settle_claim(call: routes.ClaimAck | routes.ClaimNack, context: Conte
     else:
         sequence, operation = ACK, queue.Ack(lease.name, lease.fence)
     async with _lease_session(lease, context) as session:
-        code, payload = await session.request(sequence, operation)
+        code, payload = await session.request(sequence, operation, ends_claim=True)
         if not code:
             await _close_if_crowded(session)
     return call.respond(code, payload)

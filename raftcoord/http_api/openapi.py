@@ -13,7 +13,7 @@ import msgspec
 
 from raftcoord.http_api.decoding import IDEMPOTENCY_KEY_PATTERN
 from raftcoord.http_api.errors import ERROR_CODES, Error
-from raftcoord.http_api.routes import ROUTES, Call, LeaseCall
+from raftcoord.http_api.routes import ROUTES, Call, LeaseCall, WaitCancel
 
 _SCHEMAS: Final = "#/components/schemas/"
 _COMMON_ERRORS: Final = (
@@ -41,6 +41,13 @@ _PARAMETERS: Final = {
         "description": "A random string, such as a UUID, that makes retries safe. A request with the same "
         "key and body gets the first response, and has no further effect. The key is remembered for 60 s "
         "after its last use, or for as long as the lease that the call grants or uses.",
+        "schema": {"type": "string", "pattern": IDEMPOTENCY_KEY_PATTERN},
+    },
+    "CancelledKey": {
+        "name": "Idempotency-Key",
+        "in": "header",
+        "required": True,
+        "description": "The idempotency key of the call to cancel.",
         "schema": {"type": "string", "pattern": IDEMPOTENCY_KEY_PATTERN},
     },
 }
@@ -71,7 +78,7 @@ def document_text() -> str:
 def _operation(route: type[Call]) -> dict[str, Any]:
     summary, _, details = inspect.cleandoc(route.__doc__ or "").partition("\n\n")
     takes_key = not (route.is_read or issubclass(route, LeaseCall))
-    parameters = ["Namespace", *["IdempotencyKey"] * takes_key]
+    parameters = ["Namespace", *["CancelledKey" if route is WaitCancel else "IdempotencyKey"] * takes_key]
     codes = {*_COMMON_ERRORS, *route.conflicts, route.not_ready, *(() if route.is_read else _WRITE_ERRORS)}
     if takes_key:
         codes.add("idempotency_key_in_use")

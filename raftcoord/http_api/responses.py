@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Final, TypeAlias
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from raftcoord.console.texts import jsonable
 from raftcoord.protocol.errors import RaftcoordError
@@ -112,6 +112,16 @@ class Renewal(Struct):
     """The lease is still held."""
 
     valid_ms: ValidMs
+
+
+class Cancellation(Struct):
+    """The call no longer waits."""
+
+    cancelled: Annotated[bool, Meta(description="False if the call had already taken effect.")]
+    lease: (
+        Annotated[str, Meta(description="The lease that the call was granted. You hold it: use or end it.")]
+        | UnsetType
+    ) = UNSET
 
 
 class PublishResult(Struct):

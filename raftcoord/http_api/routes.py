@@ -9,7 +9,7 @@ Invariants:
 
 from __future__ import annotations
 
-from typing import Annotated, Any, ClassVar, Final, TypeAlias
+from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
@@ -400,7 +400,7 @@ class RateLimitAcquire(Call):
     permits cannot be available within `wait_ms`, the call fails immediately.
     """
 
-    path, not_ready = "rate-limit/acquire", "rate_limited"
+    path, not_ready, conflicts = "rate-limit/acquire", "rate_limited", ("cancelled",)
     example: ClassVar = {"name": "mail", "limit": 100, "per_ms": 60_000}
     name: Name
     limit: Annotated[Permits, Meta(description="Permits per period.")]
@@ -460,7 +460,7 @@ class LockAcquire(GrantCall):
     value, so `Election.leader()` returns None while you hold it.
     """
 
-    path, kind, not_ready, conflicts = "lock/acquire", LeaseKind.LOCK, "held", ("waiting",)
+    path, kind, not_ready, conflicts = "lock/acquire", LeaseKind.LOCK, "held", ("waiting", "cancelled")
     example: ClassVar = {"name": "nightly-report", "ttl_ms": 30_000, "wait_ms": 1000}
     shared: Annotated[bool, Meta(description="Acquire it as a read lock.")] = False
 
@@ -472,7 +472,7 @@ class SemaphoreAcquire(GrantCall):
     """Acquire one of a semaphore's leases."""
 
     path, kind, not_ready = "semaphore/acquire", LeaseKind.SEMAPHORE, "held"
-    conflicts = ("waiting", "conflict", "closed")
+    conflicts = ("waiting", "cancelled", "conflict", "closed")
     example: ClassVar = {"name": "database", "max_leases": 5}
     max_leases: Annotated[semaphore.MaxLeases, Meta(description="Must be the same for all callers.")]
 
@@ -495,7 +495,7 @@ class QueueClaim(GrantCall):
     """
 
     path, returns, kind, not_ready = "queue/claim", responses.Claim, LeaseKind.CLAIM, "empty"
-    conflicts = ("waiting", "closed")
+    conflicts = ("waiting", "cancelled", "closed", "lease_lost")
     example: ClassVar = {"name": "jobs", "ttl_ms": 30_000, "wait_ms": 1000}
 
     def operation(self, namespace: Namespace) -> Operation[Any]:
@@ -553,6 +553,27 @@ class ClaimNack(LeaseCall):
         Annotated[Duration, Meta(description="Redeliver after this time, not the queue's backoff.")]
         | UnsetType
     ) = UNSET
+
+
+CANCELLABLE: Final[dict[str, type[Call]]] = {
+    route.path: route for route in (LockAcquire, SemaphoreAcquire, QueueClaim, QueuePut, RateLimitAcquire)
+}
+
+
+class WaitCancel(Call):
+    """Cancel a waiting call by its idempotency key.
+
+    Send that call's `Idempotency-Key` and namespace. A grant that came first is not undone: the response has
+    its `lease`. Retries are safe, and the cancellation also works if it overtakes the call.
+    """
+
+    path, returns = "wait/cancel", responses.Cancellation
+    example: ClassVar = {"route": "queue/claim", "request": {"name": "jobs", "wait_ms": 1000}}
+    route: Annotated[
+        Literal["lock/acquire", "semaphore/acquire", "queue/claim", "queue/put", "rate-limit/acquire"],
+        Meta(description="The route of the call."),
+    ]
+    request: Annotated[dict[str, Any], Meta(description="The body of the call.")]
 
 
 # Transactions
@@ -630,5 +651,5 @@ ROUTES: Final[tuple[type[Call], ...]] = (
     *(PrefixList, PrefixWatch),
     *(QueuePut, QueueSize, QueueClaim, ClaimAck, ClaimNack),
     *(LockAcquire, SemaphoreAcquire, LeaseRenew, LeaseRelease),
-    *(Transaction, TopicPublish, TopicRead, TopicStatus, RateLimitAcquire),
+    *(Transaction, TopicPublish, TopicRead, TopicStatus, RateLimitAcquire, WaitCancel),
 )

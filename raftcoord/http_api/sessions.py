@@ -1,8 +1,8 @@
 """One request's use of a session that belongs to the caller, which any gateway can attach to.
 
 Replicas keep a session for its TTL after its last message, with its holds, its waits and its unacknowledged
-responses. So a gateway attaches, sends a request, and detaches. It never acknowledges a response, and a retry
-under the same sequence number gets the stored one.
+responses. So a gateway attaches, sends a request, and detaches. A retry under the same sequence number gets
+the stored response. Only a claim's response, which has the item, is ever acknowledged.
 
 Invariants:
   1. A session is renewed only while a request of its caller is in progress.
@@ -33,6 +33,8 @@ from raftcoord.protocol.sessions import CloseSession
 
 # Sequence numbers in a caller's session. Gateways of different releases must agree on them.
 CALL, CANCEL, UNDO, CLOSE, ACK, NACK = range(1, 7)
+CANCEL_BY_KEY: Final = UNDO  # only calls without a key are undone
+FORBID_CANCEL_BY_KEY: Final = 16
 HASHED_SEQUENCES: Final = 2**61  # calls under a lease add 56 bits of their nonce to this
 
 PAUSE_INITIAL_S: Final = 0.005
@@ -42,6 +44,7 @@ _KEEP_ALIVE_ID: Final = -1
 _KEEP_ALIVE: Final = encode_frame([_KEEP_ALIVE_ID, "keep_alive"])
 _DETACH_AND_CLOSE: Final = encode_frame([DETACH_ID, "detach", CLOSE])
 _CLOSE: Final = encode_frame([CLOSE, 0, CloseSession()])
+_CALL_RESPONSES: Final = [UNDO, CALL]  # as `acked`: the call's response, and its copies in cancellations
 _WRONG_REPLICA: Final = frozenset({Code.NOT_LEADER, Code.SHUTTING_DOWN, Code.OTHER_CLUSTER})
 _KEEPS_LINK: Final = frozenset({Code.BUSY, Code.SESSION_LOST, Code.LIMIT})
 
@@ -59,9 +62,11 @@ class CallerSession:
 
     Args:
         session_id: 0 finds the session by its nonce, or opens it with `ttl_ms` and `name`.
-        is_optional: the leader may refuse to open the session in favor of the token's other clients.
+        is_optional: the session only remembers an idempotency key. The leader may refuse to open it in favor
+            of the token's other clients, and it must get its full `ttl_ms`.
 
     Attributes:
+        identity: the same for all requests that name this session in the same way.
         may_be_open: whether the session may exist, as far as this request knows.
         was_sent: whether an operation may have reached a leader.
         is_crowded: whether the leader has asked to keep no more sessions than necessary.
@@ -78,11 +83,12 @@ class CallerSession:
         is_optional: bool = False,
     ) -> None:
         self.client, self.nonce, self.id = client, nonce, session_id
+        self.identity = nonce, session_id
         self.ttl_s = ttl_ms / 1000
         self.valid_until = 0.0
         self.may_be_open = self.was_sent = self.is_crowded = False
         self._options = {"nonce": nonce, "ttl_ms": ttl_ms, "name": name}
-        self._is_optional = is_optional
+        self._ttl_ms, self._is_optional = ttl_ms, is_optional
         self._now = client.runtime.clock.now
         self._link: Link | None = None
         self._wait_result: Response | None = None  # the final response of `CALL`, if it came unasked
@@ -92,9 +98,17 @@ class CallerSession:
         """Renew the session."""
         await self._send(_KEEP_ALIVE_ID, _KEEP_ALIVE)
 
-    async def request(self, sequence: int, operation: Operation[Any]) -> Response:
-        """Return an operation's first response, which may be WAITING, or the stored response of a retry."""
-        return await self._send(sequence, encode_frame([sequence, 0, operation]))
+    async def request(
+        self, sequence: int, operation: Operation[Any], *, ends_claim: bool = False
+    ) -> Response:
+        """Return an operation's first response, which may be WAITING, or the stored response of a retry.
+
+        Args:
+            ends_claim: also discard the stored response of `CALL`, whose item would count against the quota
+                until the session ends. A repeated `CALL` then gets STALE.
+        """
+        acked = _CALL_RESPONSES if ends_claim else 0
+        return await self._send(sequence, encode_frame([sequence, acked, operation]))
 
     async def close(self) -> None:
         """End the session, which releases what it holds."""
@@ -194,6 +208,9 @@ class CallerSession:
             self.may_be_open = self.was_sent
             await self._on_refused(code, payload)
             return False
+        if self._is_optional and payload["ttl_ms"] < self._ttl_ms:
+            pool.release(link)
+            raise _key_too_short(payload["ttl_ms"], self._ttl_ms)
         self._link, self.id, self.ttl_s = link, payload["session"], payload["ttl_ms"] / 1000
         self.valid_until, self.is_crowded = sent_at + self.ttl_s, payload.get("crowded", False)
         link.connection.frame_bytes_max = payload["frame_bytes_max"]
@@ -246,6 +263,14 @@ class CallerSession:
                 self._wait_result = code, payload
             if number == request_id:
                 return code, payload
+
+
+def _key_too_short(granted_ms: int, promised_ms: int) -> ApiError:
+    return ApiError(
+        "upgrade_needed",
+        f"this cluster would remember the idempotency key for only {granted_ms} ms: upgrade the replicas and "
+        f"run `raftcoord upgrade`, or raise `session_ttl_ms_max` to {promised_ms}",
+    )
 
 
 def too_many_keys() -> ApiError:

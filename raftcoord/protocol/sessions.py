@@ -18,6 +18,7 @@ from raftcoord.protocol.operation import (
 CLIENT_NAME_BYTES_MAX: Final = 128
 SESSION_TTL_MS_MIN: Final = 500
 SESSION_TTL_MS_MAX: Final = 3_600_000
+IDEMPOTENCY_TTL_MS: Final = 60_000  # how long an HTTP idempotency key is remembered after its last request
 NONCE_BYTES: Final = 16
 
 Nonce: TypeAlias = Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]

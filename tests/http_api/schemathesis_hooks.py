@@ -12,6 +12,11 @@ WAIT_MS = 2
 WAIT_MS_MAX = 50_000
 LEASE_LENGTH_MAX = 1024
 WAITS_BY_DEFAULT = ("/v1/variable/watch", "/v1/prefix/watch")
+CANCELLED_FIELDS = {  # the schema of `wait/cancel` does not describe the body that it repeats
+    "semaphore/acquire": {"max_leases": 1},
+    "queue/put": {"value": 1},
+    "rate-limit/acquire": {"limit": 1, "per_ms": 1},
+}
 # The only accepted disagreements: requests that the schema allows, and the gateway refuses with this message.
 REFUSALS = (
     # JSON Schema counts characters. The limit counts bytes, and includes the namespace from the URL.
@@ -50,6 +55,8 @@ def before_call(context, case, kwargs):
     wait_ms = body.get("wait_ms", WAIT_MS_MAX if case.path in WAITS_BY_DEFAULT else 0)
     if type(wait_ms) in (int, float) and wait_ms % 1 == 0 and WAIT_MS < wait_ms <= WAIT_MS_MAX:
         body["wait_ms"] = WAIT_MS
+    if case.path == "/v1/wait/cancel" and isinstance(body.get("request"), dict):
+        body["request"] = {"name": "a", **CANCELLED_FIELDS.get(str(body.get("route")), {})}
     if isinstance(body.get("lease"), str) and 0 < len(body["lease"]) <= LEASE_LENGTH_MAX:
         body["lease"] = real_lease(case.path)
 

@@ -15,7 +15,7 @@ from loopback import free_addresses
 from tcp_relay import Balancer
 from waiting import eventually
 
-from raftcoord import Lock, Queue, Semaphore, Variable
+from raftcoord import LocalCluster, Lock, Queue, Semaphore, Variable
 from raftcoord.http_api.leases import parse_lease
 
 LONG = {"wait_ms": 50_000}
@@ -123,20 +123,44 @@ def test_keep_position(gateway, second_gateway, client, name):
     gateway.ok("lock/acquire", body, key="second")
 
 
-def test_a_hang_up_ends_the_wait_unless_it_has_a_key(gateway, client, name):
-    lock, body = Lock(name, client), {"name": name, "ttl_ms": 3_600_000, **LONG}
-    with lock:
-        requests = [
-            gateway.send("lock/acquire", {**body, "holder": f"{key}"}, key=key) for key in (None, "k")
-        ]
-        assert eventually(lambda: len(lock.waiters()) == 2)
-        for request in requests:
-            request.hang_up()
-        assert eventually(lambda: [holder for _, holder in lock.waiters()] == ["k"])
-    assert (
-        lock.holder()[0]
-        == parse_lease(gateway.ok("lock/acquire", {**body, "holder": "k"}, key="k")["lease"]).session
-    )
+@pytest.mark.parametrize("has_waited", [False, True])
+@pytest.mark.parametrize("route", ["claim/ack", "claim/nack", "transaction"])
+def test_a_settled_claim_leaves_no_copy_of_its_item(cluster, gateway, client, name, route, has_waited):
+    queue, claim = Queue(name, client=client), {"name": name, "ttl_ms": 3_600_000}
+    before_bytes = cluster.status(0)["store_bytes"]
+    if has_waited:
+        assert (
+            gateway.post("queue/claim", {**claim, "wait_ms": 1, "keep_position": True}, key=name).status
+            == 409
+        )
+    queue.put("x" * 500_000)
+    lease = {"lease": gateway.ok("queue/claim", claim, key=name)["lease"]}
+    cancel = {"route": "queue/claim", "request": claim}
+    assert gateway.ok("wait/cancel", cancel, key=name) == {"cancelled": False, **lease}
+    gateway.ok("lease/renew", lease)
+    assert gateway.ok("queue/claim", claim, key=name)["lease"] == lease["lease"]
+    for _ in range(2):  # the repeated claim does not end the session, which answers this retry
+        gateway.ok(route, {**lease, "ack": True} if route == "transaction" else lease, key=name)
+        assert gateway.post("queue/claim", claim, key=name).error == (410, "lease_lost", "no")
+    assert gateway.ok("wait/cancel", cancel, key=name) == {"cancelled": False}
+    queue.close()
+    assert cluster.status(0)["store_bytes"] < before_bytes + 100_000
+
+
+def test_a_key_outlasts_a_low_session_ttl_limit_or_is_refused(name):
+    limits = {"session_ttl_ms_max": 1000, "session_ttl_ms_default": 1000, "session_ttl_ms_min": 1000}
+    with LocalCluster(1, limits=limits) as cluster, GatewayProcess(cluster.address) as gateway:
+        first = gateway.ok("variable/add", {"name": name}, key=name)
+        for _ in range(2):  # the second acquire waits until a younger session has expired
+            gateway.ok("lock/acquire", {"name": name, **LONG})
+        assert gateway.ok("variable/add", {"name": name}, key=name) == first
+        with GatewayProcess(cluster.address, constants={"DETACH_SINCE": 99}) as older:
+            assert older.post("variable/add", {"name": name}, key="new").error == (
+                409,
+                "upgrade_needed",
+                "no",
+            )
+            assert older.ok("variable/get", {"name": name}) == first
 
 
 def test_an_item_for_a_caller_who_hung_up_counts_no_delivery(gateway, client, name):

@@ -287,5 +287,6 @@ def test_the_example_of_each_route_works_and_its_response_fits_the_schema(gatewa
         example["lease"] = gateway.ok(granting + query, {"name": "jobs"})["lease"]
     schema = operation["responses"]["200"]["content"]["application/json"]["schema"]
     jsonschema.validate(
-        gateway.ok(route.path + query, example), {**schema, "components": document["components"]}
+        gateway.ok(route.path + query, example, key="key" if route.path == "wait/cancel" else None),
+        {**schema, "components": document["components"]},
     )

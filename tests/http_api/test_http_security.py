@@ -86,7 +86,16 @@ def unknown_token():
 
 
 def test_no_route_is_missing_from_the_table_of_permissions():
-    assert {route for route, _, _ in NEEDED} == {route.path for route in ROUTES}
+    assert {route for route, _, _ in NEEDED} | {"wait/cancel"} == {route.path for route in ROUTES}
+
+
+def test_only_its_own_token_can_cancel_a_call(gateway, tokens):
+    request = {"name": f"a/{uuid.uuid4()}"}
+    cancel = {"route": "lock/acquire", "request": request}
+    lease = gateway.ok("lock/acquire", request, token=tokens["w"], key="k")["lease"]
+    assert gateway.post("wait/cancel", cancel, key="k").error == (401, "unauthenticated", "no")
+    assert "lease" not in gateway.ok("wait/cancel", cancel, token=tokens["all"], key="k")
+    assert gateway.ok("wait/cancel", cancel, token=tokens["w"], key="k")["lease"] == lease
 
 
 @pytest.mark.parametrize(("route", "body", "needed"), NEEDED)

@@ -39,7 +39,7 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
 from raftcoord.protocol.operation import SEQUENCE_MAX
 from raftcoord.protocol.requests import Command
-from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, NONCE_BYTES, OpenSession
+from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, IDEMPOTENCY_TTL_MS, NONCE_BYTES, OpenSession
 from raftcoord.protocol.tokens import ANONYMOUS
 from raftcoord.protocol.versions import DETACH_SINCE
 from raftcoord.raft.interface import Engine
@@ -81,6 +81,7 @@ class SessionOptions(msgspec.Struct, frozen=True):
     nonce: bytes
     ttl_ms: int
     name: str
+    is_optional: bool
 
 
 class HelloHandler:
@@ -241,8 +242,7 @@ class HelloHandler:
         is_staying = message[3].get("stays") is True and not self._batcher.is_leading
         if (is_staying or connection.is_pooled) and not connection.is_over_limit:
             connection.allow_standby(self.handle)
-        is_optional = connection.is_pooled and message[3].get("optional") is True
-        share = SessionShare.OPTIONAL if is_optional else SessionShare.ALL
+        share = SessionShare.OPTIONAL if connection.is_pooled and options.is_optional else SessionShare.ALL
         if not self._batcher.is_leading:
             self._redirect_or_hold(connection, message)
         elif connection.principal != ANONYMOUS and self._machine.identity is None and self._machine.is_new:
@@ -313,7 +313,10 @@ class HelloHandler:
     def _begin_open(self, connection: Connection, options: SessionOptions) -> bool:
         limits = self._limits
         requested_ms = options.ttl_ms or limits.session_ttl_ms_default
-        ttl_ms = min(max(requested_ms, limits.session_ttl_ms_min), limits.session_ttl_ms_max)
+        ttl_ms_max = limits.session_ttl_ms_max
+        if connection.is_pooled and options.is_optional:  # it holds nothing, and only deduplicates retries
+            ttl_ms_max = max(ttl_ms_max, IDEMPOTENCY_TTL_MS)
+        ttl_ms = min(max(requested_ms, limits.session_ttl_ms_min), ttl_ms_max)
         operation: OpenSession | OpenTokenSession = OpenSession(options.nonce, ttl_ms, options.name)
         if connection.principal != ANONYMOUS:
             operation = OpenTokenSession(options.nonce, ttl_ms, options.name, connection.principal)
@@ -404,4 +407,4 @@ def _parse_options(options: Any) -> SessionOptions | str:
         return "ttl_ms must be a duration in milliseconds"
     if type(name) is not str or len(name.encode("utf-8", "replace")) > CLIENT_NAME_BYTES_MAX:
         return f"name must be a string of at most {CLIENT_NAME_BYTES_MAX} bytes"
-    return SessionOptions(session, nonce, ttl_ms, name)
+    return SessionOptions(session, nonce, ttl_ms, name, options.get("optional") is True)

@@ -64,7 +64,10 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         TtlMs, Meta(description="minimum session TTL; shorter TTLs are raised to it")
     ] = SESSION_TTL_MS_MIN
     session_ttl_ms_max: Annotated[
-        TtlMs, Meta(description="maximum session TTL; longer TTLs are lowered to it")
+        TtlMs,
+        Meta(
+            description="maximum session TTL; longer TTLs are lowered to it, except for HTTP idempotency keys"
+        ),
     ] = SESSION_TTL_MS_MAX
     session_ttl_ms_default: Annotated[
         TtlMs, Meta(description="session TTL for clients that do not set one")
