@@ -12,7 +12,7 @@ from typing import Final
 import click
 
 from raftcoord.cli.exits import EXPECTED_ERRORS, report_error
-from raftcoord.cli.output import escape_unencodable_output
+from raftcoord.cli.output import escape_unencodable_output, replace_closed_streams
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT, NAMESPACE_ENVIRONMENT
 from raftcoord.client.token_source import TOKEN_ENVIRONMENT, TOKEN_FILE_ENVIRONMENT
 from raftcoord.version import __version__
@@ -140,6 +140,7 @@ def run(arguments: list[str]) -> int:
     """Run a command line and return its exit code."""
     # Without a handler, `logging` would mix the library's warnings into the command's output.
     logging.getLogger("raftcoord").addHandler(logging.NullHandler())
+    replace_closed_streams()
     escape_unencodable_output()
     try:
         code = int(cli.main(arguments, prog_name="raftcoord", standalone_mode=False) or 0)

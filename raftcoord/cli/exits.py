@@ -19,7 +19,7 @@ from typing import Final, NoReturn
 
 import click
 
-from raftcoord.cli.output import echo, redirect_to_devnull
+from raftcoord.cli.output import echo, is_closed_input_error, redirect_to_devnull
 from raftcoord.local.local_cluster import LocalClusterError
 from raftcoord.protocol.errors import LockLost, NotConnected, RaftcoordError
 from raftcoord.protocol.sanitize import sanitize_error
@@ -53,7 +53,6 @@ _CODE_BY_ERROR: tuple[tuple[type[BaseException], Exit], ...] = (
     (NotConnected, Exit.UNREACHABLE),
     (LockLost, Exit.LOCK_LOST),
     (RaftcoordError, Exit.NO),
-    (LocalClusterError, Exit.NO),
     (TypeError, Exit.USAGE),  # a value that cannot be stored
     (ValueError, Exit.USAGE),
     (OSError, Exit.NO),
@@ -90,6 +89,8 @@ def report_error(error: BaseException) -> Exit:
         return Exit.NO
     if isinstance(error, click.ClickException):
         text = format_usage_error(error)
+    elif is_closed_input_error(error):
+        text = "cannot read the input: standard input is closed"
     else:
         text = str(error) or type(error).__name__
     # The one exception to invariant 2: a failed replica's log explains more than its exit code.

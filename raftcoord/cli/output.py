@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import codecs
 import contextlib
+import errno
 import io
 import json
 import os
@@ -18,8 +19,10 @@ import sys
 from typing import Final, TextIO
 
 from raftcoord.protocol.sanitize import escape_lines
+from raftcoord.runtime.standard_streams import reserve_standard_descriptors
 
 _JSON_ESCAPES: Final = "raftcoord.json"
+_STDIN: Final = "standard input"
 
 
 def _escape_as_json(error: UnicodeError) -> tuple[str, int]:
@@ -28,6 +31,43 @@ def _escape_as_json(error: UnicodeError) -> tuple[str, int]:
 
 
 codecs.register_error(_JSON_ESCAPES, _escape_as_json)
+
+
+class _ClosedStream(io.RawIOBase):
+    """A standard stream that was closed when the process started. Using it raises OSError."""
+
+    def __init__(self, descriptor: int, name: str) -> None:
+        self._descriptor, self.name = descriptor, name
+
+    def fileno(self) -> int:
+        return self._descriptor
+
+    def readable(self) -> bool:
+        return True
+
+    def writable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: object) -> int:
+        raise OSError(errno.EBADF, os.strerror(errno.EBADF))
+
+    def write(self, data: object) -> int:
+        raise OSError(f"cannot print the result: {self.name} is closed; to discard it, use >/dev/null")
+
+
+def replace_closed_streams() -> None:
+    """Replace the streams that Python has set to None, so that a command fails only if it needs one."""
+    reserve_standard_descriptors()
+    sys.stdin = sys.stdin or io.TextIOWrapper(io.BufferedReader(_ClosedStream(0, _STDIN)), "utf-8")
+    sys.stdout = sys.stdout or io.TextIOWrapper(
+        _ClosedStream(1, "standard output"), "utf-8", write_through=True
+    )
+    sys.stderr = sys.stderr or io.TextIOWrapper(io.FileIO(2, "w", closefd=False), "utf-8", "backslashreplace")
+
+
+def is_closed_input_error(error: BaseException) -> bool:
+    """Whether `error` comes from reading the descriptor of a standard input that is closed."""
+    return getattr(error, "errno", None) == errno.EBADF and getattr(sys.stdin, "name", "") == _STDIN
 
 
 def escape_unencodable_output() -> None:

@@ -30,9 +30,10 @@ from raftcoord.local.ports import ReservedPort, reserve
 from raftcoord.local.replica_process import STOP_WAIT_S, ProcessState, ReplicaProcess
 from raftcoord.local.toml_text import toml_text
 from raftcoord.protocol.authentication import Credential
-from raftcoord.protocol.errors import Code
+from raftcoord.protocol.errors import Code, RaftcoordError
 from raftcoord.protocol.public import public
 from raftcoord.protocol.tokens import SECRET_PRINCIPAL
+from raftcoord.runtime.standard_streams import reserve_standard_descriptors
 
 logger = logging.getLogger(__name__)
 _T = TypeVar("_T")
@@ -50,7 +51,7 @@ _clusters: set[LocalCluster] = set()
 
 
 @public("raftcoord")
-class LocalClusterError(RuntimeError):
+class LocalClusterError(RaftcoordError, RuntimeError):
     """A local replica failed to start or exited unexpectedly, or the cluster cannot be used this way.
 
     Cause: The message gives the reason, and the last lines of the replica's log.
@@ -91,6 +92,7 @@ class LocalCluster:
             raise ValueError(f"replicas must be between 1 and {REPLICAS_MAX}, not {replicas}")
         if reserved := _OWN_SETTINGS & options.keys():
             raise TypeError(f"cannot set {', '.join(sorted(reserved))}: managed by LocalCluster")
+        reserve_standard_descriptors()
         self._count = replicas
         self._closed = False
         self._lock = threading.RLock()

@@ -27,6 +27,7 @@ from msgspec.structs import replace
 from raftcoord.protocol.sanitize import escape_controls, sanitize_error
 from raftcoord.runtime import MonotonicClock, ReadOnlyDisk
 from raftcoord.runtime.redaction import describe_error, is_out_of_memory
+from raftcoord.runtime.standard_streams import reserve_standard_descriptors
 from raftcoord.runtime.tls import Certificate, TlsError, TlsFiles
 from raftcoord.server.auth.audit_file import configure_audit_log
 from raftcoord.server.config.help_format import ClickStyleParser
@@ -69,6 +70,7 @@ class ExitCode(IntEnum):
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a replica until it receives a signal or hits a fatal error, and return the exit code."""
+    reserve_standard_descriptors()
     parser = _make_parser()
     parsed, unknown = parser.parse_known_args(arguments)
     if unknown:  # omit the values: one may be part of an unquoted secret with a space

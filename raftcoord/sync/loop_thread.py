@@ -30,16 +30,12 @@ from typing import Any, Final, TypeVar, overload
 from raftcoord.client import forking, green
 from raftcoord.client.callbacks import callback_name
 from raftcoord.client.current.scopes import bind_current_scopes
+from raftcoord.client.event_loop import new_event_loop
 from raftcoord.client.logs import allow_handlers_on, defer_handlers_on, get_logger
 from raftcoord.client.user_code import SerialRunner
 from raftcoord.protocol.errors import ClientClosed, OutcomeUnknown, RaftcoordError
 from raftcoord.sync.calls import Call, CallLoop, Submitted, name_of
 from raftcoord.sync.executor import LoopExecutor
-
-if sys.platform == "win32":
-    from asyncio import new_event_loop
-else:
-    from uvloop import new_event_loop
 
 logger = get_logger(__name__)
 get_logger("asyncio")  # defer its handlers too: it logs failures on the event loop

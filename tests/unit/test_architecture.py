@@ -123,7 +123,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "session",
         "net",
         "addresses deadline timeouts typed_values token_source ownership logs states limit_errors",
-        "user_code",
+        "user_code event_loop",
         "green",
         "forking",
     ),
