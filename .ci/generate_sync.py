@@ -202,9 +202,10 @@ class {name}({base}{parameters and f", Generic{parameters}"}):
         wait = "        self._awaited()\n" if self.is_awaitable(name) else ""
         takes_twins = any(re.search(rf"\b{twin}\[", signature) for twin in self.homes)
         note = "  # type: ignore[arg-type]  # it unwraps them" if takes_twins else ""
+        others = "".join(f", {one.arg}={one.arg}" for one in method.args.args[1:] if one.arg != "client")
         return f"""
     def __init__({signature}) -> None:
-        client = given_or_current(client)
+        client = given_or_current(client{others})
         aio = {self.homes[name].path.stem}.{name}({arguments(method)}){note}
         {"SyncTypedHandle" if self.is_typed(name) else "SyncHandle"}.__init__(self, client, aio)
 {wait}"""

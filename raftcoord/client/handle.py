@@ -87,6 +87,7 @@ class Handle:
     TIMEOUT_MESSAGES: ClassVar[TimeoutMessages] = {}
 
     def __init__(self, name: Name | None = None, client: Client | None = None) -> None:
+        reject_misplaced_client(name=name)
         self._name: Name = f"{self.KIND}-{uuid.uuid4().hex}" if name is None else name
         self._key = self._key_of(self._name, None)  # report an invalid name before a missing client
         if client is not None and not isinstance(client, Client):
@@ -228,6 +229,13 @@ def full_name(client: object) -> str:
     if isinstance(client, type):  # probably meant as the value type
         return f"the class {client.__qualname__} (did you mean type={client.__qualname__}?)"
     return f"{type(client).__module__}.{type(client).__qualname__}"
+
+
+def reject_misplaced_client(**arguments: object) -> None:
+    """Raise TypeError if one of a constructor's other positional arguments is a client."""
+    for parameter, value in arguments.items():
+        if isinstance(getattr(value, "_aio", value), Client):  # a synchronous client wraps an asyncio client
+            raise TypeError(f"a client was passed as `{parameter}`: pass it by keyword, as client=client")
 
 
 def count_and_name(first: int | str, second: Name | None) -> tuple[Any, Name | None]:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Self
 from raftcoord.client import green
 from raftcoord.client.batches import PackedItems, pack_items
 from raftcoord.client.callbacks import check_function
-from raftcoord.client.handle import Handle, full_name, missing_attribute_error
+from raftcoord.client.handle import Handle, full_name, missing_attribute_error, reject_misplaced_client
 from raftcoord.client.typed_handle import TypedHandle
 from raftcoord.client.typed_values import Stored
 from raftcoord.protocol.values import Name
@@ -74,8 +74,13 @@ def _restore(kind: Any, options: dict[str, Any], *client_args: Any) -> Any:
     return kind(client=client_for_address(*client_args), **options)
 
 
-def given_or_current(client: Client | None) -> Client:
-    """Return `client`, or the current client for None. Raises TypeError, or RuntimeError if there is none."""
+def given_or_current(client: Client | None, **others: object) -> Client:
+    """Return `client`, or the current client for None. Raises TypeError, or RuntimeError if there is none.
+
+    Args:
+        others: the constructor's other positional arguments, where a client would be a mistake.
+    """
+    reject_misplaced_client(**others)
     if client is not None and not isinstance(client, Client):
         raise TypeError(f"client must be a raftcoord.Client, not {full_name(client)}")
     return client if client is not None else get_client()

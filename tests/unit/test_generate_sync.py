@@ -133,7 +133,7 @@ class Bell(SyncHandle):
         volume: int = LOUD,
         on_ring: Callable[[int], object] | None = None,
     ) -> None:
-        client = given_or_current(client)
+        client = given_or_current(client, name=name)
         aio = handle.Bell(name, client.aio, volume=volume, on_ring=on_callback_thread(on_ring))
         SyncHandle.__init__(self, client, aio)
 

@@ -6,7 +6,7 @@ from threading import BrokenBarrierError
 from typing import Any, ClassVar, NamedTuple
 
 from raftcoord.client.client import Client
-from raftcoord.client.handle import Errors, Handle, checked_count, count_and_name
+from raftcoord.client.handle import Errors, Handle, checked_count, count_and_name, reject_misplaced_client
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.barrier.operations import Arrive, Break, Reset, Status
 from raftcoord.protocol.errors import Code, Conflict, Rejected
@@ -70,6 +70,7 @@ class Barrier(Handle):
     }
 
     def __init__(self, parties: int | str, name: Name | None = None, client: Client | None = None) -> None:
+        reject_misplaced_client(parties=parties, name=name)
         number, name = count_and_name(parties, name)
         self._parties = checked_count(number, HOLDERS_MAX, "parties", "Barrier")
         super().__init__(name, client)

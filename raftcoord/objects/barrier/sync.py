@@ -31,7 +31,7 @@ class Barrier(SyncHandle):
     _aio: handle.Barrier
 
     def __init__(self, parties: int | str, name: Name | None = None, client: Client | None = None) -> None:
-        client = given_or_current(client)
+        client = given_or_current(client, parties=parties, name=name)
         aio = handle.Barrier(parties, name, client.aio)
         SyncHandle.__init__(self, client, aio)
 

@@ -26,7 +26,7 @@ class Event(SyncHandle):
     _aio: handle.Event
 
     def __init__(self, name: Name | None = None, client: Client | None = None) -> None:
-        client = given_or_current(client)
+        client = given_or_current(client, name=name)
         aio = handle.Event(name, client.aio)
         SyncHandle.__init__(self, client, aio)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, ClassVar
 
 from raftcoord.client.client import Client
-from raftcoord.client.handle import Errors, Handle, checked_count, count_and_name
+from raftcoord.client.handle import Errors, Handle, checked_count, count_and_name, reject_misplaced_client
 from raftcoord.client.timeouts import Timeout, parse_timeout
 from raftcoord.objects.latch.operations import COUNT_MAX, CountDown, Delete, Left, Wait
 from raftcoord.protocol.errors import CallTimeout, Code, Conflict, Rejected
@@ -56,6 +56,7 @@ class Latch(Handle):
     }
 
     def __init__(self, count: int | str, name: Name | None = None, client: Client | None = None) -> None:
+        reject_misplaced_client(count=count, name=name)
         number, name = count_and_name(count, name)
         self._begins_at = checked_count(number, COUNT_MAX, "count", "Latch")
         super().__init__(name, client)

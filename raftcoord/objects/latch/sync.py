@@ -26,7 +26,7 @@ class Latch(SyncHandle):
     _aio: handle.Latch
 
     def __init__(self, count: int | str, name: Name | None = None, client: Client | None = None) -> None:
-        client = given_or_current(client)
+        client = given_or_current(client, count=count, name=name)
         aio = handle.Latch(count, name, client.aio)
         SyncHandle.__init__(self, client, aio)
 

@@ -7,7 +7,7 @@ from types import TracebackType
 from typing import Any, ClassVar, Final
 
 from raftcoord.client.client import Client
-from raftcoord.client.handle import Handle, checked_count
+from raftcoord.client.handle import Handle, checked_count, reject_misplaced_client
 from raftcoord.client.timeouts import Timeout, parse_duration_ms
 from raftcoord.objects.limit import compat_handle
 from raftcoord.objects.limit.operations import Take, Until
@@ -54,6 +54,7 @@ class RateLimit(Handle):
         *,
         burst: int | None = None,
     ) -> None:
+        reject_misplaced_client(limit=limit, per=per)
         checked_count(limit, LIMIT_MAX, "limit")
         self._arguments = {"limit": limit, "per": per, "burst": burst}
         # The cluster describes a bucket by its size and the time to refill all of it.

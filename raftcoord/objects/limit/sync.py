@@ -44,7 +44,7 @@ class RateLimit(SyncHandle):
         *,
         burst: int | None = None,
     ) -> None:
-        client = given_or_current(client)
+        client = given_or_current(client, name=name, limit=limit, per=per)
         aio = handle.RateLimit(name, limit, per, client.aio, burst=burst)
         SyncHandle.__init__(self, client, aio)
 

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any, ClassVar
 
 from raftcoord.client.client import Client
+from raftcoord.client.handle import reject_misplaced_client
 from raftcoord.client.holdings import Hold, new_hold
 from raftcoord.client.lease_handle import acquires
 from raftcoord.client.session.grant_handoff import undo_unless_accepted
@@ -59,6 +60,7 @@ class Election(Lock):
         *,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
+        reject_misplaced_client(value=value)
         super().__init__(name, client, on_lost=on_lost)
         self._value, self._blob = value, pack_value(self._client.name if value is None else value)
         self._announcements: dict[int, Announcement] = {}  # by fencing token

@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Final, NamedTuple
 from raftcoord.client.client import Client
 from raftcoord.client.client_info import ClientInfo, client_infos
 from raftcoord.client.deadline import Deadline
-from raftcoord.client.handle import checked_count
+from raftcoord.client.handle import checked_count, reject_misplaced_client
 from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import Block, Guard, LeaseBlock, LeaseHandle, acquires
 from raftcoord.client.ownership import Owner, current_owner, is_running, owned_by_caller
@@ -252,6 +252,7 @@ class MultiLock(LeaseBlock):
         *,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
+        reject_misplaced_client(names=names)
         distinct = tuple(check_names(names).values())
         super().__init__(distinct, client, on_lost=on_lost)
         self._name_by_key = {self._client.key_of(name): name for name in distinct}

@@ -43,7 +43,7 @@ class RWLock(SyncLeaseHandle):
         *,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
-        client = given_or_current(client)
+        client = given_or_current(client, name=name)
         aio = handle.RWLock(name, client.aio, on_lost=on_callback_thread(on_lost))
         SyncHandle.__init__(self, client, aio)
 
@@ -111,7 +111,7 @@ class Lock(SyncLeaseBlock):
         *,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
-        client = given_or_current(client)
+        client = given_or_current(client, name=name)
         aio = handle.Lock(name, client.aio, on_lost=on_callback_thread(on_lost))
         SyncHandle.__init__(self, client, aio)
 
@@ -174,7 +174,7 @@ class MultiLock(SyncLeaseBlock):
         *,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
-        client = given_or_current(client)
+        client = given_or_current(client, names=names)
         aio = handle.MultiLock(names, client.aio, on_lost=on_callback_thread(on_lost))
         SyncHandle.__init__(self, client, aio)
 
@@ -249,7 +249,7 @@ class Election(Lock):
         *,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
-        client = given_or_current(client)
+        client = given_or_current(client, name=name, value=value)
         aio = election_handle.Election(name, value, client.aio, on_lost=on_callback_thread(on_lost))
         SyncHandle.__init__(self, client, aio)
 
@@ -300,7 +300,7 @@ class RLock(Lock):
         *,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
-        client = given_or_current(client)
+        client = given_or_current(client, name=name)
         aio = handle.RLock(name, client.aio, on_lost=on_callback_thread(on_lost))
         SyncHandle.__init__(self, client, aio)
 

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Any, ClassVar, Generic, NoReturn
 
 from raftcoord.client.client import Client
-from raftcoord.client.handle import Handle, TimeoutMessages
+from raftcoord.client.handle import Handle, TimeoutMessages, reject_misplaced_client
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import T
 from raftcoord.objects.queue.batch_handle import ClaimBatch
@@ -41,6 +41,7 @@ class QueueGroup(Handle, Generic[T]):
     TIMEOUT_MESSAGES: ClassVar[TimeoutMessages] = {ClaimMany: "stayed empty"}
 
     def __init__(self, queues: Iterable[Queue[T] | Name], client: Client | None = None) -> None:
+        reject_misplaced_client(queues=queues)
         if isinstance(queues, str | bytes) or not isinstance(queues, Iterable):
             raise TypeError(
                 f"queues must be a list or other iterable, not a single {type(queues).__qualname__}"

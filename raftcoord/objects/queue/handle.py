@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Final, Literal, NoReturn, overload
 
 from raftcoord.client.batches import pack_items
 from raftcoord.client.client import Client
-from raftcoord.client.handle import TimeoutMessages
+from raftcoord.client.handle import TimeoutMessages, reject_misplaced_client
 from raftcoord.client.logs import get_logger
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_handle import TypedHandle
@@ -115,6 +115,7 @@ class Queue(TypedHandle[T]):
         unused_ttl: Timeout = None,
         type: type[T] | UnionType | None = None,
     ) -> None:
+        reject_misplaced_client(maxsize=maxsize)
         options = parse_options(maxsize, retry_delay, deliveries_max, dead_letter, unused_ttl)
         if dead_letter is not None and deliveries_max == 0:
             raise ValueError(

@@ -183,8 +183,6 @@ def with_dead_letters(options: Options, dead_letter: Name | None, client: Client
 
 def check_maxsize(maxsize: int | None) -> int | None:
     """Validate and return `maxsize`. Raises TypeError or ValueError."""
-    if type(maxsize).__name__ == "Client":  # other handles take the client as their second argument
-        raise TypeError("maxsize must be an int; pass the client as client=")
     return check_count(maxsize, MAXSIZE_MAX, "maxsize")
 
 

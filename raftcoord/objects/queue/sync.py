@@ -38,7 +38,7 @@ class QueueGroup(SyncQueueGroup, Generic[T]):
     _aio: group_handle.QueueGroup[T]
 
     def __init__(self, queues: Iterable[Queue[T] | Name], client: Client | None = None) -> None:
-        client = given_or_current(client)
+        client = given_or_current(client, queues=queues)
         aio = group_handle.QueueGroup(queues, client.aio)  # type: ignore[arg-type]  # it unwraps them
         SyncHandle.__init__(self, client, aio)
 
@@ -188,7 +188,7 @@ class Queue(SyncQueue, Generic[T]):
         unused_ttl: Timeout = None,
         type: type[T] | UnionType | None = None,
     ) -> None:
-        client = given_or_current(client)
+        client = given_or_current(client, name=name, maxsize=maxsize)
         aio = handle.Queue(
             name,
             maxsize,

@@ -12,7 +12,7 @@ import msgspec
 
 from raftcoord.client.background import RETRYABLE_ERRORS, BackgroundRetry
 from raftcoord.client.client import Client
-from raftcoord.client.handle import Handle
+from raftcoord.client.handle import Handle, reject_misplaced_client
 from raftcoord.client.timeouts import Timeout, parse_duration_ms
 from raftcoord.objects.queue.handle import Queue
 from raftcoord.objects.queue.operations import PRIORITY_MAX, PutTimed, as_timed_options
@@ -130,6 +130,7 @@ class Schedule(Handle):
         priority: int = 0,
         client: Client | None = None,
     ) -> None:
+        reject_misplaced_client(name=name, into=into)
         if not isinstance(tz, str | ZoneInfo):
             raise TypeError(
                 f"tz must be a time zone name such as 'Europe/Zurich', not {type(tz).__qualname__}"
@@ -149,16 +150,7 @@ class Schedule(Handle):
             raise ValueError(f"missed must be 'last', 'all' or 'none', not {missed!r:.50}")
         if into is None:
             raise TypeError("a schedule needs a target queue; pass into=Queue(…)")
-        if cron is None:
-            text = f"{EVERY}{parse_duration_ms(every, what='every')}"
-        else:
-            due_times.Cron(cron, tz)  # validate before normalizing, so that an error quotes the original
-            text = f"cron {tz} {' '.join(cron.split())}"
-        if len(text) > TIMES_LENGTH_MAX:
-            raise ValueError(
-                f"{cron!r:.80} is too long for a cron expression: {len(text)} characters with the time zone "
-                f"(limit: {TIMES_LENGTH_MAX})"
-            )
+        text = _schedule_text(cron, tz, every)
         times, zone = due_times.parse_schedule(text), due_times.load_zone(tz)
         super().__init__(name, client)
         queue = getattr(into, "_aio", into)  # unwrap a synchronous queue
@@ -336,3 +328,18 @@ async def put_now(name: Name, client: Client, timeout: Timeout = None) -> Name |
     queue = Queue[Any](strip_namespace(client.namespace, definition.into), client=client)
     await queue._call(put, timeout)
     return queue.name
+
+
+def _schedule_text(cron: str | None, tz: str, every: Timeout) -> str:
+    """Return the stored form of a cron expression or an interval. Raises TypeError or ValueError."""
+    if cron is None:
+        text = f"{EVERY}{parse_duration_ms(every, what='every')}"
+    else:
+        due_times.Cron(cron, tz)  # validate before normalizing, so that an error quotes the original
+        text = f"cron {tz} {' '.join(cron.split())}"
+    if len(text) > TIMES_LENGTH_MAX:
+        raise ValueError(
+            f"{cron!r:.80} is too long for a cron expression: {len(text)} characters with the time zone "
+            f"(limit: {TIMES_LENGTH_MAX})"
+        )
+    return text

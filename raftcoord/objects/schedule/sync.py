@@ -59,7 +59,7 @@ class Schedule(SyncHandle):
         priority: int = 0,
         client: Client | None = None,
     ) -> None:
-        client = given_or_current(client)
+        client = given_or_current(client, name=name, into=into)
         aio = handle.Schedule(
             name,
             into,

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, ClassVar, NamedTuple
 
 from raftcoord.client.client import Client
-from raftcoord.client.handle import Errors, checked_count, count_and_name
+from raftcoord.client.handle import Errors, checked_count, count_and_name, reject_misplaced_client
 from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import LeaseBlock, acquires
 from raftcoord.client.ownership import owned_by_caller
@@ -83,6 +83,7 @@ class Semaphore(LeaseBlock):
         *,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
+        reject_misplaced_client(max_leases=max_leases, name=name)
         number, name = count_and_name(max_leases, name)
         self._max_leases = check_max_leases(number)
         super().__init__(name, client, on_lost=on_lost)

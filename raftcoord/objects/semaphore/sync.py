@@ -41,7 +41,7 @@ class Semaphore(SyncLeaseBlock):
         *,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
-        client = given_or_current(client)
+        client = given_or_current(client, max_leases=max_leases, name=name)
         aio = handle.Semaphore(max_leases, name, client.aio, on_lost=on_callback_thread(on_lost))
         SyncHandle.__init__(self, client, aio)
 

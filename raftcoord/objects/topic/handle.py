@@ -20,7 +20,7 @@ from raftcoord.client.callbacks import wrap_callback
 from raftcoord.client.client import Client
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.follower_reads import PendingRead
-from raftcoord.client.handle import Errors, TimeoutMessages, checked_count
+from raftcoord.client.handle import Errors, TimeoutMessages, checked_count, reject_misplaced_client
 from raftcoord.client.logs import get_logger
 from raftcoord.client.session.grant_handoff import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, parse_duration_ms
@@ -196,6 +196,7 @@ class Sub(TypedHandle[T]):
         read_from_followers: bool = False,
         type: type[T] | UnionType | None = None,
     ) -> None:
+        reject_misplaced_client(from_offset=from_offset)
         self._from_offset = check_from_offset(from_offset)
         self._prefetch = check_prefetch(prefetch)
         super().__init__(name, client, type=type)

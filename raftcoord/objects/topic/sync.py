@@ -46,7 +46,7 @@ class Pub(SyncTypedHandle, Generic[T]):
         retention_age: Timeout = None,
         type: type[T] | UnionType | None = None,
     ) -> None:
-        client = given_or_current(client)
+        client = given_or_current(client, name=name)
         aio = handle.Pub(
             name,
             client.aio,
@@ -130,7 +130,7 @@ class Sub(SyncTypedHandle, Generic[T]):
         read_from_followers: bool = False,
         type: type[T] | UnionType | None = None,
     ) -> None:
-        client = given_or_current(client)
+        client = given_or_current(client, name=name, from_offset=from_offset)
         aio = handle.Sub(
             name,
             from_offset,

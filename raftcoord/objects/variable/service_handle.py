@@ -19,7 +19,7 @@ from typing import Any, ClassVar, Final, NamedTuple
 from raftcoord.client.background import BackgroundRetry, LoopLocal, ProcessLocal
 from raftcoord.client.client import Client
 from raftcoord.client.deadline import Deadline
-from raftcoord.client.handle import Handle
+from raftcoord.client.handle import Handle, reject_misplaced_client
 from raftcoord.client.logs import get_logger
 from raftcoord.client.session.grant_handoff import undo_unless_accepted
 from raftcoord.client.session.state import ClientSession
@@ -67,6 +67,7 @@ class Service(Handle):
     KIND: ClassVar[str] = "service"
 
     def __init__(self, name: str, client: Client | None = None) -> None:
+        reject_misplaced_client(name=name)
         if not isinstance(name, str):
             raise TypeError(f"a service name must be a str, not {type(name).__qualname__}")
         super().__init__(name, client)

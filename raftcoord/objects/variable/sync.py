@@ -33,7 +33,7 @@ class Service(SyncService):
     _aio: service_handle.Service
 
     def __init__(self, name: str, client: Client | None = None) -> None:
-        client = given_or_current(client)
+        client = given_or_current(client, name=name)
         aio = service_handle.Service(name, client.aio)
         SyncHandle.__init__(self, client, aio)
 
@@ -98,7 +98,7 @@ class Variable(SyncVariable, Generic[T]):
         *,
         type: type[T] | UnionType | None = None,
     ) -> None:
-        client = given_or_current(client)
+        client = given_or_current(client, name=name)
         aio = handle.Variable(name, client.aio, type=type)
         SyncTypedHandle.__init__(self, client, aio)
 

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import copy
 import dataclasses
 import datetime
+import inspect
+import itertools
 import logging
 import re
 from collections.abc import Awaitable, Callable, Iterator
@@ -179,7 +182,6 @@ rc: Any = raftcoord  # these calls deliberately fail type checking
         (lambda c: rc.Queue("q", client=c).get("q"), "'q' is not a duration.* is already bound to queue 'q'"),
         (lambda c: rc.Lock("q", c).acquire(timeout=-1), "0 or more, not -1: 0 does not wait, and None"),
         (lambda c: rc.Queue("q", client=c).put_many(5), "iterable of values, .* single int; use `put`"),
-        (lambda c: rc.aio.Queue("q", c.aio), "maxsize must be an int; pass the client as client="),
         (
             lambda c: rc.Semaphore("s", client=c),
             r"not str: pass a number and a name, as in Semaphore\(5, 's'\)",
@@ -298,3 +300,29 @@ async def test_a_long_wait_for_an_unset_variable_is_told_once(
 def test_names_of_other_libraries_are_not_offered(flavour: Any) -> None:
     queue = flavour.Queue("q", client=flavour.Client("127.0.0.1:1", set_as_default=False))
     assert {"put", "_client", "put_nowait"} - set(dir(queue)) == {"put_nowait"}
+
+
+def positions_before_the_client() -> Iterator[Any]:
+    """Yield each public class with each positional parameter that a client could be mistaken for."""
+    for module in (raftcoord, aio):
+        for name in module.__all__:
+            kind = getattr(module, name)
+            parameters = inspect.signature(kind.__init__).parameters if isinstance(kind, type) else {}
+            if "client" in parameters and parameters["client"].default is None:
+                positional = [key for key, one in parameters.items() if one.kind is one.POSITIONAL_OR_KEYWORD]
+                for parameter in itertools.takewhile("client".__ne__, positional[1:]):
+                    yield pytest.param(kind, parameter, id=f"{module.__name__}.{name}-{parameter}")
+
+
+@pytest.mark.parametrize(("kind", "parameter"), list(positions_before_the_client()))
+def test_a_client_in_another_position(kind: Any, parameter: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(ADDRESS_ENVIRONMENT, raising=False)
+    valid = {"name": "x", "parties": 2, "count": 2, "max_leases": 2, "limit": 2}
+    earlier = itertools.takewhile(parameter.__ne__, inspect.signature(kind).parameters)
+    arguments = [valid[name] for name in earlier]
+    with contextlib.closing(
+        raftcoord.Client("127.0.0.1:1", set_as_default=False)
+    ) as client:  # never connects
+        for given in (client, client.aio):
+            with pytest.raises(TypeError, match=f"a client was passed as `{parameter}`: .* client="):
+                kind(*arguments, given)
