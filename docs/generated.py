@@ -69,15 +69,9 @@ def error_classes() -> Iterator[tuple[type[RaftcoordError], dict[str, type[Raftc
         for name, value in public.items()
         if isinstance(value, type) and issubclass(value, RaftcoordError)
     }
-    for group in GROUPS:
-        yield (
-            group,
-            {
-                name: error
-                for name, error in errors.items()
-                if issubclass(error, group) and error is not group
-            },
-        )
+    for group in (*GROUPS, RaftcoordError):  # the last group takes the remaining errors
+        members = {name: errors.pop(name) for name in list(errors) if issubclass(errors[name], group)}
+        yield group, {name: error for name, error in members.items() if error is not group}
 
 
 def cause_and_cure(error: type[RaftcoordError]) -> tuple[str, str, str]:
@@ -93,9 +87,13 @@ def errors() -> str:
     """Return the error reference, generated from the exceptions' docstrings."""
     lines = []
     for group, members in error_classes():
-        lines += [f"## {group.__name__}", cleandoc(group.__doc__ or "")]
+        if group is RaftcoordError:
+            lines += ["## Other errors", "These errors derive directly from `RaftcoordError`."]
+        else:
+            lines += [f"## {group.__name__}", cleandoc(group.__doc__ or "")]
         for name, error in members.items():
             meaning, cause, cure = cause_and_cure(error)
+            cure = cure.partition("\n\nAttributes:")[0]
             others = [f"`{base.__name__}`" for base in error.__mro__ if _is_specific(base)]
             also = f" It also derives from {' and '.join(others)}." if others else ""
             advice = f"- **Cause:** {cause}\n- **What to do:** {cure}".replace("\n", "\n  ")

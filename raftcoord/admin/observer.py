@@ -22,10 +22,9 @@ from raftcoord.protocol.authentication import (
     Credential,
     ReplicaNotAuthenticated,
 )
-from raftcoord.protocol.errors import Code
+from raftcoord.protocol.errors import Code, RaftcoordError
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION, FrameDecoder, FrameError, encode_frame
 from raftcoord.protocol.public import public
-from raftcoord.protocol.sanitize import sanitize_error
 from raftcoord.runtime.tls import NO_TLS, client_context, peer_fingerprint
 
 STATUS_TIMEOUT_S: Final = 1.0  # per round trip, unless peers report that the replica is up
@@ -38,7 +37,7 @@ _DNS_TIMEOUT_ERROR: Final = TimeoutError(f"DNS lookup timed out after {DNS_TIMEO
 
 
 @public("raftcoord")
-class ObserveError(OSError):
+class ObserveError(RaftcoordError, OSError):
     """A replica did not return a valid response to an admin request.
 
     Cause: The replica is down or unreachable, or it rejected the request. The message says which.
@@ -52,9 +51,6 @@ class ObserveError(OSError):
 
     is_slow = False
     is_closed = False
-
-    def __str__(self) -> str:
-        return sanitize_error(super().__str__())
 
 
 class RequestRefused(ObserveError):

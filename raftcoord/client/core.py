@@ -32,7 +32,14 @@ from raftcoord.client.session.leader_discovery import LeaderDiscovery, Welcome
 from raftcoord.client.session.state import ClientSession
 from raftcoord.client.states import ClientState
 from raftcoord.client.token_source import TokenSource
-from raftcoord.protocol.errors import ClientClosed, Code, NotConnected, RaftcoordError, SessionLost
+from raftcoord.protocol.errors import (
+    ClientClosed,
+    Code,
+    NotConnected,
+    RaftcoordError,
+    SessionLost,
+    TooManyClients,
+)
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.sessions import NONCE_BYTES
 from raftcoord.protocol.versions import STANDBY_SINCE
@@ -196,7 +203,7 @@ class Core:
             if not waiter.cancelled() and (error := waiter.exception()) is not None:
                 raise error from None
             if not self._is_connected:
-                raise NotConnected(
+                raise self.dispatcher.connect_error(
                     f"not connected within {timeout_s:g} s: {self.timeout_reason(was_sent=False)}"
                 ) from None
         finally:
@@ -398,6 +405,7 @@ class Core:
         while True:
             session = self.session
             outcome = await self._discovery.find(session)
+            self.dispatcher.connect_error = TooManyClients if self._discovery.exceeded_limit else NotConnected
             if isinstance(outcome, Welcome):
                 self.disconnect("it was silent, and a new connection works")
             self._end_if_expired()  # invariant 2: a new leader may accept a session that has expired here
@@ -510,8 +518,7 @@ class Core:
 
     def _set_state(self, state: ClientState) -> None:
         if state is not self.state:
-            logger.info(
-                "client_state from=%s to=%s session=%d", self.state.value, state.value, self.session.id
-            )
+            shown = "closed" if self.is_closing and state is ClientState.LOST else state.value
+            logger.info("client_state from=%s to=%s session=%d", self.state.value, shown, self.session.id)
             self.state = state
             self._on_state(state)

@@ -127,6 +127,18 @@ class NoAnswer(CallTimeout, NotConnected):
 
 
 @public("raftcoord")
+class TooManyClients(NotConnected):
+    """A `NotConnected` error: the cluster had no room for a new client until the timeout.
+
+    Cause: The leader has reached `connections_max`, or the cluster or the token has reached its limit of
+    sessions. The message says which.
+
+    Cure: Close clients that you no longer need, share one client between the threads of a process, or ask an
+    operator to raise `limits.connections_max`.
+    """
+
+
+@public("raftcoord")
 class Overloaded(NotApplied):
     """The client or the replica is overloaded and is applying backpressure.
 

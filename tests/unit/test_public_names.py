@@ -84,3 +84,14 @@ def test_importing_the_package_or_its_pytest_plugin_brings_in_no_client() -> Non
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"
+
+
+@pytest.mark.parametrize("module", PUBLIC_MODULES)
+def test_every_public_error_is_a_raftcoord_error(module: str) -> None:
+    errors = [cls for cls in classes_of(module) if issubclass(cls, BaseException)]
+    assert [error for error in errors if not issubclass(error, raftcoord.RaftcoordError)] == []
+
+
+def test_errors_keep_their_standard_bases() -> None:
+    assert issubclass(raftcoord.ObserveError, OSError)
+    assert issubclass(raftcoord.LocalClusterError, RuntimeError)

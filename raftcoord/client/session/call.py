@@ -131,18 +131,17 @@ class Call(Struct, eq=False):
         """Whether the caller is still waiting for the result."""
         return self.future is not None and not self.future.done()
 
-    def timeout_error(self, reason: Callable[..., str], *, had_session: bool) -> RaftcoordError:
+    def timeout_error(self, reason: Callable[..., str], unsent_error: type[NotConnected]) -> RaftcoordError:
         """Return the exception for a call that timed out without a response.
 
         Args:
             reason: returns a one-line explanation, given the keyword argument `was_sent`.
-            had_session: whether the client has ever had a session. If not, its addresses may be wrong.
+            unsent_error: the exception class to use if the call was never sent.
         """
         operation, gives_back = name_of(type(self.operation)), self.operation.gives_back
         if not self.sequence and not gives_back:
-            if had_session:
-                return NoAnswer(f"{operation} timed out before it was sent: {reason(was_sent=False)}")
-            return NotConnected(f"{operation} was not sent: {reason(was_sent=False)}")
+            what = "timed out before it was sent" if unsent_error is NoAnswer else "was not sent"
+            return unsent_error(f"{operation} {what}: {reason(was_sent=False)}")
         # reads have no effect, and a late grant is undone
         # The Jepsen-style queue checker searches these messages for "not answered in time".
         if not (self.operation.is_read or self.operation.grants):

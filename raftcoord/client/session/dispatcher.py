@@ -44,7 +44,15 @@ from raftcoord.client.session.call import (
 from raftcoord.client.session.grant_handoff import Accept, current_acceptor, receipt
 from raftcoord.client.session.send_queue import SendQueue
 from raftcoord.client.session.state import ClientSession, SessionState
-from raftcoord.protocol.errors import ClientClosed, Code, LimitReached, RaftcoordError, SessionLost
+from raftcoord.protocol.errors import (
+    ClientClosed,
+    Code,
+    LimitReached,
+    NoAnswer,
+    NotConnected,
+    RaftcoordError,
+    SessionLost,
+)
 from raftcoord.protocol.operation import Operation, ResultT, name_of, without_waiting
 from raftcoord.protocol.sessions import Cancel, CloseSession, Confirm, Return
 from raftcoord.protocol.values import unpack_value
@@ -104,6 +112,7 @@ class Dispatcher:
         self._closed = False
         self._is_ending = False  # `CloseSession` was sent
         self._had_session = False
+        self.connect_error: type[NotConnected] = NotConnected  # for calls that time out before any session
         self._detached_at = float("-inf")
         self.sessions_ended = 0
         # For each owner, the value of `sessions_ended` when it last lost a hold.
@@ -190,7 +199,7 @@ class Dispatcher:
             if deadline is not None:
                 left_s = deadline - self._loop.time()
                 if left_s <= -grace_s:
-                    raise call.timeout_error(self._timeout_reason, had_session=True)
+                    raise call.timeout_error(self._timeout_reason, NoAnswer)
                 timeout_s, is_late = max(left_s, min(left_s + grace_s, grace_s)), left_s < grace_s
 
     async def _on_store_full(
@@ -491,7 +500,9 @@ class Dispatcher:
     def _give_up(self, call: Call) -> None:
         """Fail a call with a timeout error. A late grant is undone in the background."""
         assert call.future is not None
-        error = call.timeout_error(self._timeout_reason, had_session=self._had_session)
+        error = call.timeout_error(
+            self._timeout_reason, NoAnswer if self._had_session else self.connect_error
+        )
         call.future.set_exception(error)
         self._abandon(call)
 

@@ -43,7 +43,7 @@ SILENT_PAUSE_S: Final = 3.0  # between retries of unresponsive addresses, while 
 # Initial and longest delay between new connections to a possible load balancer, while no leader is known.
 REDIAL_PAUSE_S: Final = (1.0, 10.0)
 _SELF_EXPLANATORY_CODES: Final = frozenset(
-    {Code.OTHER_CLUSTER, Code.UNAUTHENTICATED, Code.UNSUPPORTED_VERSION, Code.UPGRADE_NEEDED}
+    {Code.OTHER_CLUSTER, Code.UNAUTHENTICATED, Code.UNSUPPORTED_VERSION, Code.UPGRADE_NEEDED, Code.LIMIT}
 )
 _LISTED_MAX: Final = 5  # addresses per message
 FOREIGN: Final = "the local cluster has stopped, and another user of this machine now listens on this port"
@@ -113,8 +113,22 @@ class LeaderDiscovery:
         return f"<LeaderDiscovery {self._replicas!r} problem={self.last_problem!r}>"
 
     @property
+    def exceeded_limit(self) -> str:
+        """Why the leader has no room for this client, or "". Without a leader hint, any replica counts."""
+        hints = [each.payload for each in self._rejections.values() if each.code == Code.NOT_LEADER]
+        for endpoint, rejection in self._rejections.items():
+            if rejection.code == Code.LIMIT and (
+                not hints or endpoint.name in hints or endpoint.address in hints
+            ):
+                return str(rejection.payload)
+        return ""
+
+    @property
     def advice(self) -> str:
         """A suggestion for fixing `last_problem`."""
+        if limit := self.exceeded_limit:
+            setting = ", or raise `limits.connections_max` on the replicas" if "connections" in limit else ""
+            return f"Close unused clients and use one client per process{setting}"
         silent = [str(endpoint) for endpoint, rejection in self._rejections.items() if rejection.code is None]
         if silent and len(silent) < len(self._rejections):
             return (

@@ -57,7 +57,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         Meta(
             ge=1,
             le=1_000_000,
-            description="maximum number of client connections; more fail with LimitReached",
+            description="maximum number of client connections; more time out with TooManyClients",
         ),
     ] = 10_000
     session_ttl_ms_min: Annotated[

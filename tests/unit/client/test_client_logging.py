@@ -38,7 +38,9 @@ async def test_a_clean_close_logs_no_lost_connection(
 ) -> None:
     caplog.set_level(logging.INFO, "raftcoord")
     await client.close()
-    assert [message.split()[0] for message in caplog.messages] == ["client_state"]
+    assert [message.split()[:3] for message in caplog.messages] == [
+        ["client_state", "from=connected", "to=closed"]
+    ]
 
 
 @connected()

@@ -11,6 +11,7 @@ import pytest
 from autojump_loop import LoopClock, jumping_loop, let_pass, until
 from server_harness import NAME, VALUE, RawClient, serving, session_options
 
+from raftcoord import NotConnected, TooManyClients, aio
 from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
@@ -88,6 +89,24 @@ async def test_connections_over_the_limit_are_told_and_the_others_go_on(tmp_path
         await idle[0].close()
         await until(lambda: len(server.gateway.connections) < 20)
         assert (await RawClient.with_session(server, nonce=b"t" * 16)).session > 0
+
+
+async def test_a_client_over_the_connection_limit_names_the_setting(tmp_path: Path) -> None:
+    async with serving(tmp_path, limits={"connections_max": 1}) as server:
+        first = await RawClient.with_session(server, ttl_ms=server.config.limits.session_ttl_ms_max)
+        client = aio.Client(server.config.listen, timeout="2s", set_as_default=False)
+        try:
+            for call in (client.connect, lambda: aio.Variable("x", client).set(1)):
+                with pytest.raises(
+                    TooManyClients, match=r"limit of 1 connections.*connections_max"
+                ) as raised:
+                    await call()
+                assert isinstance(raised.value, NotConnected)
+                assert "addresses" not in str(raised.value)
+            await first.close()
+            await client.connect("60s")
+        finally:
+            await client.close()
 
 
 async def test_far_too_many_connections_are_cut_off_without_a_word(
