@@ -35,5 +35,5 @@ def check_key_prefix(client: Client, namespace: str, prefix: str | bytes) -> Non
             f"global_keyprefix is {own!r}, but an app with the prefix {first!r} uses namespace "
             f"{namespace!r}. The raftcoord broker ignores the prefix, so the apps would take each other's "
             f"tasks. Give each app its own namespace, as in {SCHEME}host:7400/staging. If the other app is "
-            f"gone, run: raftcoord --namespace {shlex.quote(namespace)} rm {_VARIABLE}"
+            f"gone, run: raftcoord --namespace {shlex.quote(namespace)} rm {_VARIABLE} --yes"
         )

@@ -11,6 +11,7 @@ from typing import Final
 
 import click
 
+from raftcoord.cli.aliases import AliasedGroup
 from raftcoord.cli.exits import EXPECTED_ERRORS, report_error
 from raftcoord.cli.output import escape_unencodable_output, replace_closed_streams
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT, NAMESPACE_ENVIRONMENT
@@ -93,7 +94,7 @@ class _Commands(Mapping[str, click.Command]):
         return len(_MODULES)
 
 
-class _SectionedGroup(click.Group):
+class _SectionedGroup(AliasedGroup):
     """The root command, whose help lists the subcommands by section."""
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

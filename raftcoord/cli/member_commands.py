@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from raftcoord.admin.admin import Admin
+from raftcoord.cli.aliases import AliasedGroup
 from raftcoord.cli.operator import make_admin, operator_options
 from raftcoord.cli.output import echo
 from raftcoord.cli.tables import make_table, table_console
@@ -21,7 +22,7 @@ peer_option = click.option(
 )
 
 
-@click.group(no_args_is_help=False)
+@click.group(cls=AliasedGroup, no_args_is_help=False)
 def member() -> None:
     """Change the cluster membership, or transfer leadership."""
 

@@ -19,6 +19,7 @@ from raftcoord import (
     Queue,
     QueueClosed,
 )
+from raftcoord.cli.aliases import python_spellings
 from raftcoord.cli.exits import CommandError, Exit
 from raftcoord.cli.guarded_command import (
     EXIT_CODES,
@@ -74,11 +75,16 @@ _retry_options: Final = combine_options(  # the queue's policy for failed delive
 )
 
 
-@click.group(no_args_is_help=False)
+@click.group(
+    no_args_is_help=False,
+    context_settings=python_spellings(
+        deliveries_max="max-deliveries", dead_letter="dead-letters", headers="header", batch="count"
+    ),
+)
 def queue() -> None:
     """Enqueue, consume and manage work queue items.
 
-    Values are parsed as JSON, and treated as text if they are not valid JSON.
+    Values are parsed as JSON. A broken JSON object or array is refused, and anything else is text.
     """
 
 
@@ -143,8 +149,8 @@ def put(
     Exits with 1 if the queue is full and stays full until the timeout. A put that --key skips as a duplicate
     exits with 0.
 
-    With --stdin, each line is an item, and lines are enqueued as they arrive, in atomic batches of up to
-    10,000. With --timeout or --wait, lines wait for free capacity.
+    With --stdin, each line or indented JSON document is an item. Items are enqueued as they arrive, in atomic
+    batches of up to 10,000. With --timeout or --wait, they wait for free capacity.
     """
     check_source(values, stdin)
     if key is not None and (stdin or len(values) > 1):

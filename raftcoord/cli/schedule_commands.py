@@ -9,6 +9,7 @@ from typing import Any, Final
 import click
 
 from raftcoord.aio import Schedule
+from raftcoord.cli.aliases import AliasedGroup
 from raftcoord.cli.exits import CommandError
 from raftcoord.cli.options import Duration, address_option, connected_client
 from raftcoord.cli.output import echo
@@ -24,7 +25,7 @@ from raftcoord.protocol.values import Name
 _STATUS_BATCH_SIZE: Final = 100
 
 
-@click.group(no_args_is_help=False)
+@click.group(cls=AliasedGroup, no_args_is_help=False)
 def schedule() -> None:
     """Enqueue items on a cron or interval schedule.
 
@@ -85,9 +86,17 @@ Examples:
     help="Which missed runs to catch up on.",
 )
 @click.option("--item", help="Value to enqueue, as JSON or text.  [default: the schedule name and run time]")
+@click.option("--raw", is_flag=True, help="Enqueue --item as text, without parsing JSON.")
 @address_option
 def add(
-    name: str, into: str, cron: str | None, tz: str, every: float | None, missed: Any, item: str | None
+    name: str,
+    into: str,
+    cron: str | None,
+    tz: str,
+    every: float | None,
+    missed: Any,
+    item: str | None,
+    raw: bool,
 ) -> None:
     """Create or update a schedule that the cluster runs."""
     if (cron is None) == (every is None):
@@ -96,7 +105,7 @@ def add(
         )
     if cron is None and tz != "UTC":
         raise click.UsageError("--tz requires --cron; to run at 02:00 every night, use --cron '0 2 * * *'")
-    value = None if item is None else parse_value(item, raw=False)
+    value = None if item is None else parse_value(item, raw=raw)
     with connected_client() as client:
         try:
             handle = Schedule(

@@ -10,9 +10,7 @@ Invariants:
 from __future__ import annotations
 
 import codecs
-import json
 import os
-import re
 import select
 import sys
 from collections.abc import Callable, Iterator
@@ -20,9 +18,9 @@ from typing import Any, Final
 
 import click
 
+from raftcoord.cli.json_input import BrokenJson, is_meant_as_json, open_brackets, parse_document
 from raftcoord.cli.options import combine_options
 from raftcoord.cli.values import parse_value
-from raftcoord.console.texts import parse_json
 from raftcoord.protocol.errors import ValueTooLarge
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX
 from raftcoord.protocol.values import VALUE_BYTES_MAX, pack_value
@@ -30,9 +28,6 @@ from raftcoord.runtime.bom import detect_bom
 
 STDIN: Final = 0
 _BOM: Final = "\ufeff"
-# A line that starts with `{"` or `[{` is meant as JSON, and must be valid. Any other line may be text, such
-# as `[INFO] up`, `["draft"] a.txt` or `[1, 2) is a range`.
-_JSON_START: Final = re.compile(r'\s*(?:\{\s*"|\[\s*\{)')
 _CHUNK_BYTES: Final = 1024 * 1024
 _BURST_BYTES: Final = 3 * VALUE_BYTES_MAX  # may double when serialized, and must fit in a frame
 _PAUSE_S: Final = 0.1  # a pause of this length ends a burst
@@ -88,7 +83,7 @@ def read_text(encoding: str | None) -> str:
 def put_lines(
     put: Callable[[list[Any]], object], encoding: str | None, *, raw: bool, may_split: bool = True
 ) -> None:
-    """Parse each line of standard input as a value, and write the values in batches as they arrive.
+    """Parse each line or JSON document on standard input, and write the values in batches as they arrive.
 
     Blank lines are skipped unless `raw` is set. If a batch fails, the exception gets a note with the number
     of lines already written. It includes skipped lines, so that the user can resume after that line.
@@ -100,12 +95,10 @@ def put_lines(
     Raises:
         click.UsageError: a line cannot be decoded or stored.
     """
-    done = 0
+    done, parser = 0, _ValueParser(raw=raw)
     try:
-        for lines in _read_lines(encoding):
-            values = [
-                (number, _parse_line(line, number, raw)) for number, line in lines if raw or line.strip()
-            ]
+        for lines, is_last in _read_lines(encoding):
+            values = parser.parse(lines, is_last=is_last)
             pending = [
                 values[start : start + BATCH_ITEMS_MAX] for start in range(0, len(values), BATCH_ITEMS_MAX)
             ]
@@ -122,29 +115,70 @@ def put_lines(
                     done, _ = batch[-1]
     except BaseException as error:
         if done:
-            error.add_note(f"The first {done:,} lines were written")
+            error.add_note(
+                f"The first {done:,} lines were written" if done > 1 else "The first line was written"
+            )
         raise
 
 
-def _parse_line(line: str, number: int, raw: bool) -> Any:
-    must_be_json = not raw and _JSON_START.match(line)
-    try:
-        value = parse_json(line) if must_be_json else parse_value(line, raw=raw)
-    except (ValueError, RecursionError) as error:
-        reason = f"{error.msg}: column {error.colno}" if isinstance(error, json.JSONDecodeError) else error
-        raise click.UsageError(
-            f"line {number} of standard input is not valid JSON ({reason}); fix the line, or pass --raw to "
-            "read every line as text"
-        ) from None
-    try:
-        pack_value(value)
-    except (TypeError, ValueError) as error:
-        raise click.UsageError(f"line {number} of standard input: {error}") from None
-    return value
+class _ValueParser:
+    """Turns lines into values. A JSON document may span lines and bursts."""
+
+    def __init__(self, *, raw: bool) -> None:
+        self._raw = raw
+        self._document: list[str] = []  # the lines of an unfinished document
+        self._first_line = 0
+        self._depth = 0
+        self._is_after_document = False
+
+    def parse(self, lines: list[tuple[int, str]], *, is_last: bool) -> list[tuple[int, Any]]:
+        """Return the values that end in this burst, each with the number of its last line."""
+        values = [(number, value) for number, line in lines for value in self._add_line(line, number)]
+        if self._document:
+            self._check_unfinished(is_last=is_last)
+        return values
+
+    def _add_line(self, line: str, number: int) -> Iterator[Any]:
+        if not self._document:
+            if not (self._raw or line.strip()):
+                return
+            is_stray_bracket = self._is_after_document and line.strip() in ("}", "]")
+            self._first_line, self._depth, self._is_after_document = number, 0, False
+            if self._raw or not (is_meant_as_json(line) or is_stray_bracket):
+                yield self._storable(parse_value(line, raw=self._raw))
+                return
+        self._document.append(line)
+        self._depth += open_brackets(line)
+        if self._depth <= 0:
+            yield self._storable(self._parse_document())
+            self._document, self._is_after_document = [], number > self._first_line
+
+    def _parse_document(self) -> Any:
+        return parse_document("\n".join(self._document), "standard input", self._first_line)
+
+    def _check_unfinished(self, *, is_last: bool) -> None:
+        """Refuse a broken document now: its brackets may never close, and a stream may never end."""
+        try:
+            self._parse_document()
+        except BrokenJson as error:
+            if is_last or not error.is_incomplete:
+                raise
+        if sum(map(len, self._document)) > _BURST_BYTES:
+            raise click.UsageError(
+                f"the JSON document on line {self._first_line} of standard input exceeds the limit of "
+                f"{_BURST_BYTES:,} characters; to split an array into values, use `jq -c '.[]'`"
+            )
+
+    def _storable(self, value: Any) -> Any:
+        try:
+            pack_value(value)
+        except (TypeError, ValueError) as error:
+            raise click.UsageError(f"line {self._first_line} of standard input: {error}") from None
+        return value
 
 
-def _read_lines(encoding: str | None) -> Iterator[list[tuple[int, str]]]:
-    """Yield the complete lines of each burst, with their line numbers."""
+def _read_lines(encoding: str | None) -> Iterator[tuple[list[tuple[int, str]], bool]]:
+    """Yield the complete lines of each burst with their line numbers, and whether it is the last burst."""
     decoder, rest, number = _Decoder(encoding), "", 1
     for data, is_last in _read_bursts():
         *lines, rest = (rest + decoder.decode_lines(data, is_last=is_last)).split("\n")
@@ -156,7 +190,7 @@ def _read_lines(encoding: str | None) -> Iterator[list[tuple[int, str]]]:
         if is_last and rest not in ("", _BOM):
             lines.append(rest)
         # Concatenated files have a byte-order mark at the start of each part.
-        yield list(enumerate((line.removeprefix(_BOM) for line in lines), start=number))
+        yield list(enumerate((line.removeprefix(_BOM) for line in lines), start=number)), is_last
         number += len(lines)
 
 

@@ -8,6 +8,7 @@ import click
 
 from raftcoord.admin.admin import Admin, Refusal
 from raftcoord.admin.summary import summarize
+from raftcoord.cli.aliases import AliasedGroup
 from raftcoord.cli.exits import CommandError
 from raftcoord.cli.operator import make_admin, operator_options
 from raftcoord.cli.options import Duration, combine_options
@@ -45,7 +46,7 @@ def _admin() -> Admin:
     return make_admin(needs_secret=True)
 
 
-@click.group(no_args_is_help=False)
+@click.group(cls=AliasedGroup, no_args_is_help=False)
 def token() -> None:
     """Manage access tokens and their permissions.
 

@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from raftcoord import Pub, aio
+from raftcoord.cli.aliases import AliasedGroup, python_spellings
 from raftcoord.cli.exits import CommandError
 from raftcoord.cli.options import CommandWithValues, Duration, address_option, connected_client
 from raftcoord.cli.output import echo, echo_best_effort
@@ -18,11 +19,20 @@ from raftcoord.console.texts import json_text
 from raftcoord.objects.topic.handle import RETENTION_BYTES, RETENTION_COUNT, START
 
 
-@click.group(no_args_is_help=False)
+@click.group(
+    cls=AliasedGroup,
+    no_args_is_help=False,
+    context_settings=python_spellings(
+        retention_count="retain-count",
+        retention_bytes="retain-bytes",
+        retention_age="retain-for",
+        read_from_followers="from-followers",
+    ),
+)
 def topic() -> None:
     """Publish and subscribe to topics.
 
-    Messages are parsed as JSON, and treated as text if they are not valid JSON.
+    Messages are parsed as JSON. A broken JSON object or array is refused, and anything else is text.
     """
 
 
@@ -66,8 +76,8 @@ def publish(
 ) -> None:
     """Publish messages atomically and print the first offset.
 
-    With --stdin, each line is a message, and lines are published as they arrive, in atomic batches of up to
-    10,000.
+    With --stdin, each line or indented JSON document is a message. Messages are published as they arrive, in
+    atomic batches of up to 10,000.
     """
     check_source(messages, stdin)
     values = [parse_value(message, raw=raw) for message in messages]

@@ -5,13 +5,20 @@ from __future__ import annotations
 import sys
 from typing import Any
 
+from raftcoord.cli.json_input import is_meant_as_json, parse_document
 from raftcoord.console.texts import json_text, parse_json
 
 
-def parse_value(text: str, *, raw: bool) -> Any:
-    """Parse an argument as JSON. Return it unchanged if it is not valid JSON or `raw` is set."""
+def parse_value(text: str, *, raw: bool, source: str = "the value") -> Any:
+    """Parse an argument as JSON. Return it unchanged if `raw` is set, or if it is not meant as JSON.
+
+    Raises:
+        BrokenJson: the text is plainly meant as JSON, but is invalid. The message calls it `source`.
+    """
     if raw:
         return text
+    if is_meant_as_json(text):
+        return parse_document(text, source)
     try:
         return parse_json(text)
     except (ValueError, RecursionError):

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 import click
 
-from raftcoord import Variable, aio
+from raftcoord import AccessDenied, Variable, aio
+from raftcoord.cli.aliases import AliasedGroup
 from raftcoord.cli.exits import CommandError
 from raftcoord.cli.options import CommandWithValues, Duration, address_option, connected_client, wait_options
-from raftcoord.cli.output import echo
+from raftcoord.cli.output import echo, echo_best_effort
 from raftcoord.cli.pipe_reader import PipeReader
 from raftcoord.cli.stdin_lines import encoding_option, read_text
 from raftcoord.cli.values import parse_value, print_value
@@ -20,11 +22,11 @@ _RAW_OUT = click.option("--raw", is_flag=True, help="Print strings without quote
 _RAW_IN = click.option("--raw", is_flag=True, help="Store the value as text, without parsing JSON.")
 
 
-@click.group(no_args_is_help=False)
+@click.group(cls=AliasedGroup, no_args_is_help=False)
 def variable() -> None:
     """Read, write and watch shared variables.
 
-    Values are parsed as JSON, and treated as text if they are not valid JSON.
+    Values are parsed as JSON. A broken JSON object or array is refused, and anything else is text.
     """
 
 
@@ -65,8 +67,26 @@ def set_(name: str, value: str | None, ttl: float | None, raw: bool, encoding: s
     If VALUE is -, it is read from standard input. The next write, by any client, cancels --ttl.
     """
     text = read_text(encoding) if value is None else value
+    parsed = parse_value(text, raw=raw, source="standard input" if value is None else "the value")
     with connected_client() as client:
-        Variable(name, client=client).set(parse_value(text, raw=raw), ttl=ttl)
+        handle = Variable[Any](name, client=client)
+        replaced = _container_type(handle) if parsed == text and not raw else None
+        handle.set(parsed, ttl=ttl)
+    if replaced:
+        echo_best_effort(
+            f"warning: variable {name!r} was a {replaced} and is now a string, because the value is not "
+            "valid JSON. If that is intended, --raw silences this warning",
+            sys.stderr,
+        )
+
+
+def _container_type(handle: Variable[Any]) -> str | None:
+    """Return "dict" or "list" if the variable holds one. A value that cannot be read may still be set."""
+    try:
+        value = handle.get(default=None)
+    except (AccessDenied, TypeError, ValueError):
+        return None
+    return type(value).__name__ if isinstance(value, dict | list) else None
 
 
 @variable.command(

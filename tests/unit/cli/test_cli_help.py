@@ -76,3 +76,39 @@ def test_a_command_does_not_import_the_other_commands() -> None:
         [sys.executable, "-c", LOADED_COMMAND_MODULES], capture_output=True, text=True, check=True
     )
     assert process.stdout.split() == ["raftcoord.cli.variable_commands"]
+
+
+@pytest.mark.parametrize("synonyms", [("ls", "list"), ("rm", "remove", "delete")])
+@pytest.mark.parametrize("name", ["", *GROUPS])
+def test_every_synonym_finds_the_one_documented_command(name: str, synonyms: tuple[str, ...]) -> None:
+    group = cli.commands[name] if name else cli
+    assert isinstance(group, click.Group)
+    documented = [group.commands[each] for each in synonyms if each in group.commands] or [None]
+    assert {group.get_command(click.Context(group), each) for each in synonyms} == set(documented)
+    assert len(documented) == 1
+
+
+@pytest.mark.parametrize(
+    ("command", "spellings"),
+    [
+        ("queue configure q", "max-deliveries deliveries-max deliveries_max"),
+        ("queue configure q", "dead-letters dead-letter dead_letter"),
+        ("queue configure q", "unused-ttl unused_ttl"),
+        ("queue put q v", "header headers"),
+        ("queue get q", "count batch"),
+        ("topic publish t m", "retain-count retention-count retention_count"),
+        ("topic publish t m", "retain-bytes retention-bytes"),
+        ("topic publish t m", "retain-for retention-age"),
+        ("topic subscribe", "from-followers read-from-followers read_from_followers"),
+    ],
+)
+def test_an_option_accepts_its_python_spelling(
+    command: str, spellings: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    group, name, *arguments = command.split()
+    calls: list[dict[str, object]] = []
+    subcommand = cli.commands[group].commands[name]  # type: ignore[attr-defined]
+    monkeypatch.setattr(subcommand, "callback", lambda **parameters: calls.append(parameters))
+    for spelling in spellings.split():
+        assert run([group, name, *arguments, f"--{spelling}", "3"]) == 0
+    assert calls == [calls[0]] * len(spellings.split())

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import codecs
+import json
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import click
@@ -77,11 +78,16 @@ def test_lines_of_any_system(feed: Feed, content: bytes, encoding: str | None, v
             r"line 3 .* not valid utf-8: byte 0xe9 after 'caf'; .* --encoding latin-1",
         ),
         (b"1\r2\rcaf\xe9\r", None, "line 3 .* after 'caf'"),
-        (b'1\n\n{"id": 7},\n', None, r"line 3 .* not valid JSON \(Extra data: column 10\).* --raw"),
-        (b"1\r [ {}, 2\r", None, "line 2 .* not valid JSON"),
-        (b'{"unfinished\n', None, "line 1 .* not valid JSON"),
-        (b'{"a": NaN}\n', None, "line 1 .* not valid JSON"),
-        (b'{"a":' * 100_000, None, "line 1 .* not valid JSON"),
+        (b'1\n\n{"id": 7},\n', None, r"not valid JSON at line 3, column 10 \(Extra data\).* --raw"),
+        (b"1\r [ {}, 2\r", None, "line 2, column 9 .* incomplete"),
+        (b'{"unfinished\n', None, r"line 1, column 2 \(Unterminated string\)"),
+        (b'{"a": NaN}\n', None, r"line 1, column 7 \(NaN"),
+        (b'1\n{\n  "NaN": 1,\n  "b": 1e999\n}\n', None, "line 4, column 8 .* out of range"),
+        (b'1\n{\n  "a": 1\n  "b": 2\n}\n', None, "line 4, column 3"),
+        (b"1\n[\n  1,\n\n", None, "line 3, column 5 .* starts on line 2 is incomplete"),
+        (b'{\n  "a": 1\n}\n}\n', None, "line 4, column 1"),
+        (b"{\n", None, "line 1, column 2 .* incomplete"),
+        (b'{"a":' * 100_000, None, "not valid JSON at line 1"),
         (b"1\ncaf\xc3", None, "line 2 .* not valid utf-8"),
         ("1\n2\n".encode("utf-16-le"), None, "line 1 .* NUL byte; .* --encoding utf-16-le"),
         (b"1\n\xe9", "ascii", r"line 2 .* not valid ascii: byte 0xe9 after ''$"),
@@ -170,3 +176,35 @@ def test_text_that_merely_starts_with_a_bracket_or_quote_stays_text(feed: Feed) 
     lines += ['["draft"] a.txt', "['x'] y", "[[wiki]] page", "[1, 2) is a range", "[" * 100_000]
     feed("\n".join(lines).encode())
     assert values_of() == lines
+
+
+DOCUMENTS = [{"id": 1, "text": 'a "}" \\'}, [{"a": []}, "]"], [[1], [2]], {}, "text"]
+
+
+@pytest.mark.parametrize("burst_bytes", [1, 7, 1000])
+def test_indented_documents_are_values(monkeypatch: pytest.MonkeyPatch, burst_bytes: int) -> None:
+    text = "".join(json.dumps(each, indent=2) + "\r\n" for each in DOCUMENTS) + '{"a": 1,\n\n "b": 2}\nup\n}'
+    data = text.encode()
+    bursts = [(data[at : at + burst_bytes], False) for at in range(0, len(data), burst_bytes)]
+    monkeypatch.setattr(stdin_lines, "_read_bursts", lambda: iter([*bursts, (b"", True)]))
+    assert values_of() == [*DOCUMENTS, {"a": 1, "b": 2}, "up", "}"]
+    assert values_of(raw=True) == text.splitlines()
+
+
+def test_a_truncated_line_is_refused_before_the_stream_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    def bursts() -> Iterator[tuple[bytes, bool]]:
+        yield b'{\n"id": 1\n}\n{"id": 2\n', False
+        yield b'{"id": 3}\n', False
+        pytest.fail("the command waited for more input")
+
+    monkeypatch.setattr(stdin_lines, "_read_bursts", bursts)
+    with pytest.raises(click.UsageError, match="line 5, column 1") as raised:
+        values_of()
+    assert raised.value.__notes__ == ["The first 3 lines were written"]
+
+
+def test_a_document_that_never_ends_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    element = b'"' + b"x" * 1_000_000 + b'",\n'
+    monkeypatch.setattr(stdin_lines, "_read_bursts", lambda: iter([(b"[\n", False), *[(element, False)] * 4]))
+    with pytest.raises(click.UsageError, match=r"document on line 1 .* exceeds the limit"):
+        values_of()

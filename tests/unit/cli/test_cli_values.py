@@ -11,6 +11,7 @@ from uuid import UUID
 
 import pytest
 
+from raftcoord.cli.json_input import BrokenJson
 from raftcoord.cli.values import parse_value
 from raftcoord.console.texts import jsonable
 from raftcoord.local.toml_text import toml_text
@@ -31,7 +32,8 @@ from raftcoord.local.toml_text import toml_text
         ("-Infinity", "-Infinity"),
         ("1234e567", "1234e567"),
         ("-1e999", "-1e999"),
-        ('{"a": 1e999}', '{"a": 1e999}'),
+        ('["draft"] a.txt', '["draft"] a.txt'),
+        ("[section]\nkey = 1", "[section]\nkey = 1"),
         ("1e3", 1000.0),
         ("[" * 100_000, "[" * 100_000),
     ],
@@ -40,6 +42,23 @@ def test_a_value_is_json_or_else_text(text: str, value: Any) -> None:
     parsed = parse_value(text, raw=False)
     assert parsed == value
     assert type(parsed) is type(value)
+    assert parse_value(text, raw=True) == text
+
+
+@pytest.mark.parametrize(
+    ("text", "place"),
+    [
+        ('{"a": 1e999}', "line 1, column 7"),
+        ('{"cpu": 8,}', "line 1, column 1[01]"),  # Python 3.13 points at the comma
+        ('{\r\n  "cpu": 8,\r\n  "mem', "line 3, column 3"),
+        ("\n[\n  1 2\n]", "line 3, column 5"),
+        ("{\n  cpu: 8\n}", "line 2, column 3"),
+        ("[{'a': 1}]", "line 1, column 3"),
+    ],
+)
+def test_broken_json_is_refused_with_its_position(text: str, place: str) -> None:
+    with pytest.raises(BrokenJson, match=f"the value is not valid JSON at {place} .* --raw"):
+        parse_value(text, raw=False)
     assert parse_value(text, raw=True) == text
 
 
