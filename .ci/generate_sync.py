@@ -90,7 +90,7 @@ class Module:
     def overload(self, method: Method) -> str:
         """Return the source text of an `@overload` signature, made synchronous."""
         lines = self.text.splitlines(keepends=True)[method.lineno - 1 : method.end_lineno]
-        return "\n    @overload\n" + "".join(lines).replace("async def", "def", 1)
+        return "\n    @overload\n" + sync_types("".join(lines).replace("async def", "def", 1))
 
 
 class Folder:
@@ -212,20 +212,18 @@ class {name}({base}{parameters and f", Generic{parameters}"}):
 
     def method(self, owner: str, method: Method) -> str:
         """Return the source of a twin's method or property."""
-        result = re.sub(r"\w+", lambda word: TYPES.get(word[0], word[0]), result_of(method))
+        result = sync_types(result_of(method))
         is_property = any(ast.unparse(decorator) == "property" for decorator in method.decorator_list)
         call = method.name if is_property else f"{method.name}({arguments(method)})"
-        by_hand = self.by_hand.get(f"Sync{owner}")
+        by_hand, helper = self.by_hand.get(f"Sync{owner}"), f"_{method.name.strip('_')}"
         bases = [] if by_hand is None else [self.by_hand.get(ast.unparse(base)) for base in by_hand.bases]
         shared = [base for base in bases if base is not None and self.names[base.name].startswith(self.name)]
         if isinstance(method.body[-1], ast.Pass):
             body = "pass"
-        elif by_hand is not None and any(
-            f"def _{method.name}(" in ast.unparse(one) for one in (by_hand, *shared)
-        ):
+        elif by_hand is not None and any(f"def {helper}(" in ast.unparse(one) for one in (by_hand, *shared)):
             twins = [name for name in self.homes if re.search(rf"\b{name}\b", result)]
             given = ", ".join([*twins, arguments(method, converts=False)])
-            body = f"return self._{method.name}({given})"
+            body = f"return self.{helper}({given})"
         elif result.startswith("SyncBlock["):
             body = f"return SyncBlock(self, self._aio.{call})"
         elif result == result_of(method):
@@ -261,6 +259,11 @@ class {name}({base}{parameters and f", Generic{parameters}"}):
                 return f"with on_behalf_of_this_thread():\n    made = {call}\nreturn made._awaited()"
         statement = call if result == "None" else f"return {call}"
         return statement if is_coroutine else f"with on_behalf_of_this_thread():\n    {statement}"
+
+
+def sync_types(source: str) -> str:
+    """Replace asyncio-only types with their synchronous forms."""
+    return re.sub(r"\w+", lambda word: TYPES.get(word[0], word[0]), source)
 
 
 def is_overload(method: Method) -> bool:

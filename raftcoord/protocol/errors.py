@@ -221,10 +221,14 @@ class WrongType(Rejected, TypeError):
 
     Cure: Use a different name, or `set` a value of the right type. Items that were already dequeued are in
     the error's `value` attribute as they were stored, or as serialized `bytes` if their type or time zone is
-    unknown.
+    unknown. After this error, a watch or a `Sub` continues with the next value. A watch sets the attributes
+    `name` and `revision`, and a `Sub` sets `name` and `offset`.
     """
 
     value: Any = None
+    name: Any = None
+    revision: int | None = None
+    offset: int | None = None
 
 
 @public("raftcoord")

@@ -117,7 +117,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "logs metrics timer_heap",
     ),
     "client": (
-        "__init__ handle lease_handle typed_handle holdings stale_reads client_info batches",
+        "__init__ handle lease_handle typed_handle holdings stale_reads client_info batches watches",
         "client core follower_reads background callbacks leaks",
         "current",
         "session",

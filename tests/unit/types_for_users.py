@@ -39,6 +39,9 @@ for change in limit.watch():
     change.value + 1  # type: ignore[operator]
     if change.value is not UNSET:
         change.value + 1
+for current in limit.watch(deleted=False):
+    current.value + 1
+    current.value.upper()  # type: ignore[attr-defined]
 
 named: Variable[int] = Variable("named")
 named.set("5")  # type: ignore[arg-type]

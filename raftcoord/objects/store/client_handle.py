@@ -76,7 +76,9 @@ class Client(base.Client):
 
         return NameListing(self, prefix, kind=kind, values=values, timeout=timeout).__aiter__()
 
-    def watch(self, prefix: str, *, deleted: bool = True) -> AsyncIterator[Change]:
+    def watch(
+        self, prefix: str, *, deleted: bool = True, type: Any = None, skip_invalid: bool = False
+    ) -> AsyncIterator[Change]:
         """Yield the current variables under a prefix, then their changes as they happen.
 
         Watches coalesce: rapid updates may be skipped, but a variable's latest value is always delivered. Use
@@ -85,13 +87,19 @@ class Client(base.Client):
         Args:
             prefix: a key prefix such as "workers/".
             deleted: also yield deletions, with the value `UNSET`.
+            type: the type of all values under the prefix. See `Variable`.
+            skip_invalid: log and skip a value that cannot be read, instead of raising `WrongType`.
 
         Raises:
+            WrongType: the variable in the error's `name` does not match `type`, or has an unknown time zone.
+                The error is logged, and the same iterator continues with the next change.
             UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
-        from raftcoord.objects.store.watch_handle import Watch
+        from raftcoord.client.watches import AsyncWatch
+        from raftcoord.objects.store.watch_handle import changes_under
 
-        return Watch(self, prefix, deleted=deleted).__aiter__()
+        changes = changes_under(self, prefix, type, deleted=deleted, skip_invalid=skip_invalid, is_sync=False)
+        return AsyncWatch(changes)
 
     @overload
     async def transact(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
@@ -109,6 +109,7 @@ class NameListing:
         timeout: time limit for each page.
         after: continue after this name, the last of an earlier listing.
         allow_stale: use stale reads, which any replica serves even without a leader; see `age_s`.
+        unpack: converts the packed values.
 
     Attributes:
         age_s: an approximate upper bound on the staleness of the latest page; None if unknown.
@@ -130,10 +131,11 @@ class NameListing:
         after: bytes | None = None,
         page_names_max: int = PAGE_NAMES_MAX,
         allow_stale: bool = False,
+        unpack: Callable[[bytes], Any] = unpack_value,
     ) -> None:
         if kind is not None and kind not in _TAGS:
             raise ValueError(f"kind must be one of {', '.join(_TAGS)}, not {kind!r:.100}")
-        self._client, self._timeout = client, timeout
+        self._client, self._timeout, self._unpack = client, timeout, unpack
         self._namespace = client.namespace
         scope = (
             prefix if isinstance(prefix, NameScope) else NameScope(client.namespace, checked_prefix(prefix))
@@ -172,7 +174,7 @@ class NameListing:
         self._is_exhausted, self.after = last is None, last
         if last is not None:
             self._operation = replace(self._operation, after=last)
-        return [to_object_info(Entry(*entry), self._namespace) for entry in entries or ()]
+        return [to_object_info(Entry(*entry), self._namespace, self._unpack) for entry in entries or ()]
 
     async def _fetch_page(self) -> Page:
         deadline = Deadline(self._timeout, asyncio.get_running_loop().time, "a list of names")
@@ -192,7 +194,9 @@ class NameListing:
         return code, payload
 
 
-def to_object_info(entry: Entry, namespace: str | None) -> ObjectInfo:
+def to_object_info(
+    entry: Entry, namespace: str | None, unpack: Callable[[bytes], Any] = unpack_value
+) -> ObjectInfo:
     """Convert a wire entry to an `ObjectInfo` whose names are relative to `namespace`."""
     dead_letters = entry.dead_letters
     return ObjectInfo(
@@ -202,7 +206,7 @@ def to_object_info(entry: Entry, namespace: str | None) -> ObjectInfo:
         tuple(ClientInfo(*holder) for holder in entry.holders),
         entry.waits,
         entry.revision,
-        None if entry.value is None else unpack_value(entry.value),
+        None if entry.value is None else unpack(entry.value),
         tuple(ClientInfo(*waiter) for waiter in entry.waiters),
         entry.length,
         None if dead_letters is None else _strip_own_namespace(namespace, dead_letters),

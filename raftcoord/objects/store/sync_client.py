@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.store import client_handle
@@ -78,7 +78,9 @@ class Client(base.Client):
         names = NameListing(self._aio, prefix, kind=kind, values=values, timeout=timeout)
         return (info for page in iter(lambda: self.run(names.next_page()), None) for info in page)
 
-    def watch(self, prefix: str, *, deleted: bool = True) -> Iterator[Change]:
+    def watch(
+        self, prefix: str, *, deleted: bool = True, type: Any = None, skip_invalid: bool = False
+    ) -> Iterator[Change]:
         """Yield the current variables under a prefix, then their changes as they happen.
 
         Watches coalesce: rapid updates may be skipped, but a variable's latest value is always delivered. Use
@@ -87,16 +89,21 @@ class Client(base.Client):
         Args:
             prefix: a key prefix such as "workers/".
             deleted: also yield deletions, with the value `UNSET`.
+            type: the type of all values under the prefix. See `Variable`.
+            skip_invalid: log and skip a value that cannot be read, instead of raising `WrongType`.
 
         Raises:
+            WrongType: the variable in the error's `name` does not match `type`, or has an unknown time zone.
+                The error is logged, and the same iterator continues with the next change.
             UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
-        from raftcoord.objects.store.watch_handle import Watch
+        from raftcoord.client.watches import SyncWatch
+        from raftcoord.objects.store.watch_handle import changes_under
 
-        watch = Watch(self._aio, prefix, deleted=deleted)
-        return (
-            change for changes in iter(lambda: self.run(watch.next_changes()), None) for change in changes
+        changes = changes_under(
+            self._aio, prefix, type, deleted=deleted, skip_invalid=skip_invalid, is_sync=True
         )
+        return SyncWatch(changes, self.run)
 
     def transact(self, function: Callable[[Transaction], _R], timeout: Timeout = None) -> _R:
         """Call `function(transaction)`, then apply the writes that it buffered atomically.

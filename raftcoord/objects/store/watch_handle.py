@@ -13,7 +13,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple
 
 from raftcoord.client.background import LoopLocal
@@ -22,6 +22,8 @@ from raftcoord.client.client import Client
 from raftcoord.client.follower_reads import PendingRead, Response
 from raftcoord.client.states import ClientState
 from raftcoord.client.timeouts import Timeout, parse_timeout
+from raftcoord.client.typed_values import converters
+from raftcoord.client.watches import ChangeBuffer, unpack_at
 from raftcoord.objects.store.names_handle import NameListing, checked_prefix, strip_namespace
 from raftcoord.objects.store.operations import Changes
 from raftcoord.objects.variable.handle import UNSET
@@ -52,16 +54,27 @@ class Change(NamedTuple):
 class Watch:
     """Watches the variables under a prefix.
 
+    Args:
+        unpack: converts the packed values. If it raises, the other changes in the response are lost.
+
     Attributes:
         is_complete: whether the initial listing has been delivered.
     """
 
-    def __init__(self, client: Client, prefix: str, *, deleted: bool = True) -> None:
+    def __init__(
+        self,
+        client: Client,
+        prefix: str,
+        *,
+        deleted: bool = True,
+        unpack: Callable[[bytes], Any] = unpack_value,
+    ) -> None:
         if not checked_prefix(prefix):
             raise ValueError("watch needs a prefix, such as 'workers/'")
         self._client = client
         self._prefix = prefix
         self._deleted = deleted
+        self._unpack = unpack
         self._namespace = None if client.namespace is None else pack_name(client.namespace)
         self._last_number: int | None = None  # None if a resync is needed
         self._revisions: dict[Name, int] = {}  # the revision of each variable that is set
@@ -72,11 +85,9 @@ class Watch:
         self._mutex: LoopLocal[asyncio.Lock] = LoopLocal()  # concurrent tasks each get different changes
         self.is_complete = False
 
-    async def __aiter__(self) -> AsyncIterator[Change]:
-        """Yield changes to a single consumer, which needs neither the mutex nor invariant 3."""
-        while True:
-            for change in await self._next_changes(self._poll):
-                yield change
+    async def next_changes_unshared(self) -> list[Change]:
+        """Like `next_changes` for a single task, which needs neither the mutex nor a shielded poll."""
+        return await self._next_changes(self._poll)
 
     async def next_changes(self, timeout: Timeout = None) -> list[Change]:
         """Wait for changes and return them. The first call returns all current variables, possibly none.
@@ -135,7 +146,7 @@ class Watch:
 
     async def _resync(self) -> list[Change]:
         """List the variables again, and return the differences from the known state."""
-        names = NameListing(self._client, self._prefix, kind="variable", values=True)
+        names = NameListing(self._client, self._prefix, kind="variable", values=True, unpack=self._unpack)
         infos = [info async for info in names]
         listed = {info.name: info.revision for info in infos}
         changes = [
@@ -198,5 +209,24 @@ class Watch:
             return None
         if blob is not None:
             self._revisions[name] = number
-            return Change(name, unpack_value(blob), number)
+            return Change(name, self._unpack(blob), number)
         return None if self._revisions.pop(name, None) is None else Change(name, UNSET, 0)
+
+
+def changes_under(
+    client: Client, prefix: str, kind: Any, *, deleted: bool, skip_invalid: bool, is_sync: bool
+) -> ChangeBuffer[Change]:
+    """Return the source of a watch on a prefix, whose values have the type `kind` unless that is None."""
+    watch = Watch(client, prefix, deleted=deleted, unpack=bytes)
+    _, unpack = converters(kind, f"the watch on {prefix!r}")
+
+    def decode(change: Change) -> Change:
+        name, blob, revision = change
+        return (
+            change
+            if blob is UNSET
+            else Change(name, unpack_at(unpack, blob, name, "revision", revision), revision)
+        )
+
+    fetch = watch.next_changes if is_sync else watch.next_changes_unshared
+    return ChangeBuffer(fetch, decode, skip_invalid=skip_invalid)

@@ -12,7 +12,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Generator, Iterable
 from types import UnionType
-from typing import Any, ClassVar, Final, NamedTuple
+from typing import Any, ClassVar, Final, NamedTuple, cast
 
 from raftcoord.client.background import LoopLocal
 from raftcoord.client.batches import pack_items
@@ -26,8 +26,9 @@ from raftcoord.client.session.grant_handoff import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, parse_duration_ms
 from raftcoord.client.typed_handle import TypedHandle
 from raftcoord.client.typed_values import T
+from raftcoord.client.watches import unpack_at
 from raftcoord.objects.topic.operations import BYTES_MAX, MESSAGES_MAX, Delete, Publish, Read, Status
-from raftcoord.protocol.errors import CallTimeout, Code, Rejected, SessionLost
+from raftcoord.protocol.errors import CallTimeout, Code, RaftcoordError, Rejected, SessionLost
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX, SEQUENCE_MAX
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
@@ -39,6 +40,7 @@ RETENTION_COUNT: Final = 10_000
 RETENTION_BYTES: Final = 64 * 1024 * 1024
 PREFETCH: Final = 100
 START: Final = "start"
+SKIPPED: Final[Any] = object()  # in place of an invalid message
 
 
 @public("raftcoord")
@@ -177,8 +179,9 @@ class Sub(TypedHandle[T]):
         on_missed: called with the number of messages in each gap; it must not block.
         read_from_followers: read from a follower to take load off the leader. Messages arrive in the same
             order, up to one heartbeat later. If the follower fails, the client switches to another replica.
-        type: the message type. A message of another type raises `WrongType`, and the next `get` continues
-            after it.
+        type: the message type. A message of another type is logged and raises `WrongType`, with its `offset`.
+            The next `get`, or the same iterator, continues after it.
+        skip_invalid: log and skip a message that cannot be read, instead of raising `WrongType`.
     """
 
     KIND: ClassVar[str] = "topic"
@@ -195,6 +198,7 @@ class Sub(TypedHandle[T]):
         on_missed: Callable[[int], object] | None = None,
         read_from_followers: bool = False,
         type: type[T] | UnionType | None = None,
+        skip_invalid: bool = False,
     ) -> None:
         reject_misplaced_client(from_offset=from_offset)
         self._from_offset = check_from_offset(from_offset)
@@ -202,6 +206,7 @@ class Sub(TypedHandle[T]):
         super().__init__(name, client, type=type)
         self._on_missed = None if on_missed is None else wrap_callback(on_missed, "on_missed")
         self._read_from_followers = read_from_followers
+        self._skip_invalid = skip_invalid
         self._follower_read: LoopLocal[_FollowerRead] = LoopLocal()
         # the leader must check an explicit offset
         self._is_offset_validated = not isinstance(from_offset, int)
@@ -216,6 +221,7 @@ class Sub(TypedHandle[T]):
             "from_offset": where,
             "prefetch": self._prefetch,
             "read_from_followers": self._read_from_followers,
+            "skip_invalid": self._skip_invalid,
         }
 
     @property
@@ -262,16 +268,29 @@ class Sub(TypedHandle[T]):
         Raises:
             CallTimeout: no message arrived in time (a TimeoutError).
             TopicDeleted: the topic was deleted during the wait.
+            WrongType: the message does not match `type`.
         """
         deadline = self._deadline(timeout)
         await self._ensure_subscribed(deadline)
-        while not self._messages:
-            await self._fetch(deadline)
-        assert self._offset is not None
-        self._offset += 1
-        blob = self._messages.popleft()
+        message = SKIPPED
+        while message is SKIPPED:
+            while not self._messages:
+                await self._fetch(deadline)
+            assert self._offset is not None
+            self._offset += 1
+            blob = self._messages.popleft()
+            message = self._decode(self._unpack, blob, self._offset - 1)
         undo_unless_accepted(lambda: self._put_back(blob))
-        return self._unpack(blob)
+        return cast(T, message)
+
+    def _decode(self, unpack: Callable[[bytes], T], blob: bytes, offset: int) -> Any:
+        """Unpack a message. Log an invalid one, and raise its error or return `SKIPPED`."""
+        try:
+            return unpack_at(unpack, blob, self._name, "offset", offset)
+        except RaftcoordError:
+            if self._skip_invalid:
+                return SKIPPED
+            raise
 
     def _put_back(self, blob: bytes) -> None:
         """Undo a `get` whose caller never received the message."""

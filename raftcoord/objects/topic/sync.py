@@ -12,6 +12,7 @@ from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import T
 from raftcoord.objects.topic import handle
 from raftcoord.objects.topic.handle import PREFETCH, RETENTION_BYTES, RETENTION_COUNT, TopicStatus
+from raftcoord.objects.topic.sync_base import SyncSub
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 from raftcoord.sync.client import Client
@@ -91,7 +92,7 @@ class Pub(SyncTypedHandle, Generic[T]):
 
 
 @public("raftcoord")
-class Sub(SyncTypedHandle, Generic[T]):
+class Sub(SyncSub, Generic[T]):
     """A subscription to a pub/sub topic. It reads the messages in order, independently of other
     subscriptions.
 
@@ -113,8 +114,9 @@ class Sub(SyncTypedHandle, Generic[T]):
         on_missed: called with the number of messages in each gap; it has its own thread.
         read_from_followers: read from a follower to take load off the leader. Messages arrive in the same
             order, up to one heartbeat later. If the follower fails, the client switches to another replica.
-        type: the message type. A message of another type raises `WrongType`, and the next `get` continues
-            after it.
+        type: the message type. A message of another type is logged and raises `WrongType`, with its `offset`.
+            The next `get`, or the same iterator, continues after it.
+        skip_invalid: log and skip a message that cannot be read, instead of raising `WrongType`.
     """
 
     _aio: handle.Sub[T]
@@ -129,6 +131,7 @@ class Sub(SyncTypedHandle, Generic[T]):
         on_missed: Callable[[int], object] | None = None,
         read_from_followers: bool = False,
         type: type[T] | UnionType | None = None,
+        skip_invalid: bool = False,
     ) -> None:
         client = given_or_current(client, name=name, from_offset=from_offset)
         aio = handle.Sub(
@@ -139,6 +142,7 @@ class Sub(SyncTypedHandle, Generic[T]):
             on_missed=on_callback_thread(on_missed),
             read_from_followers=read_from_followers,
             type=type,
+            skip_invalid=skip_invalid,
         )
         SyncTypedHandle.__init__(self, client, aio)
         self._awaited()
@@ -169,11 +173,12 @@ class Sub(SyncTypedHandle, Generic[T]):
         Raises:
             CallTimeout: no message arrived in time (a TimeoutError).
             TopicDeleted: the topic was deleted during the wait.
+            WrongType: the message does not match `type`.
         """
-        return self._client.run(self._aio.get(timeout), self._value)
+        return self._get(timeout)
 
     def __iter__(self) -> Sub[T]:
         return self
 
     def __next__(self) -> T:
-        return self._client.run(self._aio.__anext__(), self._value)
+        return self._anext()

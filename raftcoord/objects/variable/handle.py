@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import copy
+import functools
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable
 from enum import Enum
-from typing import Any, ClassVar, Final, Generic, NamedTuple, cast, overload
+from typing import Any, ClassVar, Final, Generic, Literal, NamedTuple, cast, overload
 
 from raftcoord.client.callbacks import check_function
 from raftcoord.client.handle import TimeoutMessages
 from raftcoord.client.timeouts import Timeout, parse_duration_ms, parse_timeout
 from raftcoord.client.typed_handle import TypedHandle
 from raftcoord.client.typed_values import D, T
+from raftcoord.client.watches import AsyncWatch, ChangeBuffer, unpack_at
 from raftcoord.objects.variable.operations import (
     Add,
     CompareAndSet,
@@ -279,8 +281,16 @@ class Variable(TypedHandle[T]):
         """
         return await self._call(Touch(self._key, parse_ttl_ms(ttl)), timeout)
 
-    async def watch(
-        self, timeout: Timeout = None, *, deleted: bool = True
+    @overload
+    def watch(
+        self, timeout: Timeout = None, *, deleted: Literal[False], skip_invalid: bool = False
+    ) -> AsyncIterator[Versioned[T]]: ...
+    @overload
+    def watch(
+        self, timeout: Timeout = None, *, deleted: bool = True, skip_invalid: bool = False
+    ) -> AsyncIterator[Versioned[T | Unset]]: ...
+    def watch(
+        self, timeout: Timeout = None, *, deleted: bool = True, skip_invalid: bool = False
     ) -> AsyncIterator[Versioned[T | Unset]]:
         """Yield the current value, if there is one, and then the latest value after each change.
 
@@ -291,16 +301,14 @@ class Variable(TypedHandle[T]):
         Args:
             timeout: how long to wait for each change; None waits indefinitely.
             deleted: whether to yield deletions.
+            skip_invalid: log and skip a value that cannot be read, instead of raising `WrongType`.
 
         Raises:
-            CallTimeout: the value did not change in time.
+            CallTimeout: the value did not change in time. The iterator remains usable.
+            WrongType: the value at the error's `revision` does not match this handle's `type`. The error is
+                logged, and the same iterator continues with the next change.
         """
-        seen = 0
-        while True:
-            change = await self.next_change(seen, timeout)
-            seen = change.revision
-            if deleted or seen:
-                yield change
+        return AsyncWatch(changes_of(self, timeout, deleted=deleted, skip_invalid=skip_invalid))
 
     async def next_change(self, seen_revision: int, timeout: Timeout = None) -> Versioned[T | Unset]:
         """Block until the revision differs from `seen_revision` (0 for unset), and return the new state.
@@ -308,9 +316,36 @@ class Variable(TypedHandle[T]):
         Raises:
             ValueError: `seen_revision` is not a valid revision.
             CallTimeout: the revision did not change in time.
+            WrongType: the value does not match `type`. To continue, pass the error's `revision`.
         """
-        blob, revision = await self._call(Watch(self._key, checked_revision(seen_revision)), timeout)
-        return Versioned(UNSET if blob is None else self._unpack(blob), revision)
+        return decode_change(self, await next_packed_change(self, seen_revision, timeout))
+
+
+async def next_packed_change(variable: Variable[T], seen: int, timeout: Timeout) -> tuple[bytes | None, int]:
+    """Wait for a revision other than `seen`, and return it with the packed value, or with None if unset."""
+    return await variable._call(Watch(variable._key, checked_revision(seen)), timeout)
+
+
+def decode_change(variable: Variable[T], change: tuple[bytes | None, int]) -> Versioned[T | Unset]:
+    """Unpack the result of `next_packed_change`."""
+    blob, revision = change
+    if blob is None:
+        return Versioned(UNSET, revision)
+    return Versioned(unpack_at(variable._unpack_now, blob, variable.name, "revision", revision), revision)
+
+
+def changes_of(
+    variable: Variable[T], timeout: Timeout, *, deleted: bool, skip_invalid: bool
+) -> ChangeBuffer[Versioned[T | Unset]]:
+    """Return the source of a watch on a variable."""
+    seen = 0
+
+    async def fetch() -> list[tuple[bytes | None, int]]:
+        nonlocal seen
+        blob, seen = await next_packed_change(variable, seen, timeout)
+        return [(blob, seen)] if deleted or seen else []
+
+    return ChangeBuffer(fetch, functools.partial(decode_change, variable), skip_invalid=skip_invalid)
 
 
 def set_operation(variable: Variable[T], value: T, ttl: Timeout, ephemeral: bool) -> Set:

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from types import UnionType
-from typing import Any, Generic, overload
+from typing import Any, Generic, Literal, overload
 
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import D, T
@@ -238,7 +238,19 @@ class Variable(SyncVariable, Generic[T]):
         """
         return self._client.run(self._aio.touch(ttl, timeout))
 
-    def watch(self, timeout: Timeout = None, *, deleted: bool = True) -> Iterator[Versioned[T | Unset]]:
+    @overload
+    def watch(
+        self, timeout: Timeout = None, *, deleted: Literal[False], skip_invalid: bool = False
+    ) -> Iterator[Versioned[T]]: ...
+
+    @overload
+    def watch(
+        self, timeout: Timeout = None, *, deleted: bool = True, skip_invalid: bool = False
+    ) -> Iterator[Versioned[T | Unset]]: ...
+
+    def watch(
+        self, timeout: Timeout = None, *, deleted: bool = True, skip_invalid: bool = False
+    ) -> Iterator[Versioned[T | Unset]]:
         """Yield the current value, if there is one, and then the latest value after each change.
 
         Watches coalesce: intermediate values may be skipped when writes come in quick succession, but the
@@ -248,11 +260,14 @@ class Variable(SyncVariable, Generic[T]):
         Args:
             timeout: how long to wait for each change; None waits indefinitely.
             deleted: whether to yield deletions.
+            skip_invalid: log and skip a value that cannot be read, instead of raising `WrongType`.
 
         Raises:
-            CallTimeout: the value did not change in time.
+            CallTimeout: the value did not change in time. The iterator remains usable.
+            WrongType: the value at the error's `revision` does not match this handle's `type`. The error is
+                logged, and the same iterator continues with the next change.
         """
-        return self._watch(timeout, deleted=deleted)
+        return self._watch(timeout, deleted=deleted, skip_invalid=skip_invalid)
 
     def next_change(self, seen_revision: int, timeout: Timeout = None) -> Versioned[T | Unset]:
         """Block until the revision differs from `seen_revision` (0 for unset), and return the new state.
@@ -260,5 +275,6 @@ class Variable(SyncVariable, Generic[T]):
         Raises:
             ValueError: `seen_revision` is not a valid revision.
             CallTimeout: the revision did not change in time.
+            WrongType: the value does not match `type`. To continue, pass the error's `revision`.
         """
-        return self._client.run(self._aio.next_change(seen_revision, timeout), self._value)
+        return self._next_change(seen_revision, timeout)

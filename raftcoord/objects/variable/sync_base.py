@@ -10,6 +10,7 @@ from raftcoord.client.callbacks import check_function
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import T
+from raftcoord.client.watches import SyncWatch
 from raftcoord.objects.variable import handle
 from raftcoord.objects.variable.handle import NOT_GIVEN, UNSET, Unset, Variable, Versioned
 from raftcoord.objects.variable.service_handle import Service
@@ -62,13 +63,13 @@ class SyncVariable(SyncTypedHandle):
                 return cast(T, value)
             current = newer
 
-    def _watch(self, timeout: Timeout, *, deleted: bool) -> Iterator[Versioned[Any]]:
-        seen = 0
-        while True:
-            change = self._client.run(self._aio.next_change(seen, timeout), self._value)
-            seen = change.revision
-            if deleted or seen:
-                yield change
+    def _watch(self, timeout: Timeout, *, deleted: bool, skip_invalid: bool) -> Iterator[Versioned[Any]]:
+        changes = handle.changes_of(self._aio, timeout, deleted=deleted, skip_invalid=skip_invalid)
+        return SyncWatch(changes, self._client.run)
+
+    def _next_change(self, seen_revision: int, timeout: Timeout) -> Versioned[Any]:
+        change = self._client.run(handle.next_packed_change(self._aio, seen_revision, timeout))
+        return handle.decode_change(self._aio, change)
 
 
 class SyncService(SyncHandle):

@@ -1,0 +1,108 @@
+"""The iterators behind watches, and the reporting of values that a watch or subscription cannot read.
+
+They are not generators, because an exception would end a generator, and with it the watch.
+
+Invariants:
+  1. After any exception, the iterator continues with the next change.
+  2. Changes are decoded by the consumer, since decoding a typed value runs user code.
+  3. An invalid value is logged by name and position only. The error's text contains user data.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
+from typing import Any, Generic, Literal, TypeVar
+
+from raftcoord.client.logs import get_logger
+from raftcoord.protocol.errors import RaftcoordError, WrongType
+from raftcoord.protocol.values import Name
+
+logger = get_logger(__name__)
+
+_T = TypeVar("_T")
+Position = Literal["revision", "offset"]
+
+
+def unpack_at(unpack: Callable[[bytes], _T], blob: bytes, name: Name, position: Position, number: int) -> _T:
+    """Unpack a variable's value or a topic's message. If that fails, log it, and raise with its position."""
+    try:
+        return unpack(blob)
+    except RaftcoordError as error:
+        logger.warning("invalid_value name=%r %s=%d error=%s", name, position, number, type(error).__name__)
+        error.args = (f"{error} ({position} {number} of {name!r:.200})",)
+        if isinstance(error, WrongType):
+            error.name = name
+            setattr(error, position, number)
+        raise
+
+
+class ChangeBuffer(Generic[_T]):
+    """The changes that a watch has received but not yet delivered.
+
+    Args:
+        fetch: waits for more changes, and returns them undecoded.
+        decode: converts one of them, with `unpack_at`.
+        skip_invalid: whether to skip a change that cannot be decoded, instead of raising.
+    """
+
+    def __init__(
+        self,
+        fetch: Callable[[], Awaitable[Iterable[Any]]],
+        decode: Callable[[Any], _T],
+        *,
+        skip_invalid: bool,
+    ) -> None:
+        self._fetch, self._decode, self._skip_invalid = fetch, decode, skip_invalid
+        self._pending: deque[Any] = deque()
+        self.is_closed = False
+
+    async def fill(self) -> None:
+        """Wait for more changes. They are kept even if the consumer is interrupted just then."""
+        self._pending.extend(await self._fetch())
+
+    def take(self) -> _T | None:
+        """Remove and return the next change, or return None if there is none."""
+        while self._pending:
+            try:
+                return self._decode(self._pending.popleft())
+            except RaftcoordError:
+                if not self._skip_invalid:
+                    raise
+        return None
+
+
+class AsyncWatch(AsyncIterator[_T]):
+    """Iterates over a watch's changes in asyncio."""
+
+    def __init__(self, changes: ChangeBuffer[_T]) -> None:
+        self._changes = changes
+
+    async def __anext__(self) -> _T:
+        while not self._changes.is_closed:
+            if (change := self._changes.take()) is not None:
+                return change
+            await self._changes.fill()
+        raise StopAsyncIteration
+
+    async def aclose(self) -> None:
+        """End the iteration, as `contextlib.aclosing` does."""
+        self._changes.is_closed = True
+
+
+class SyncWatch(Iterator[_T]):
+    """Iterates over a watch's changes in a thread. `run` runs a coroutine on the loop thread."""
+
+    def __init__(self, changes: ChangeBuffer[_T], run: Callable[[Coroutine[Any, Any, None]], object]) -> None:
+        self._changes, self._run = changes, run
+
+    def __next__(self) -> _T:
+        while not self._changes.is_closed:
+            if (change := self._changes.take()) is not None:
+                return change
+            self._run(self._changes.fill())
+        raise StopIteration
+
+    def close(self) -> None:
+        """End the iteration, as `contextlib.closing` does."""
+        self._changes.is_closed = True
