@@ -11,8 +11,8 @@ from typing import Final
 
 import click
 
-from raftcoord.cli.aliases import AliasedGroup
 from raftcoord.cli.exits import EXPECTED_ERRORS, report_error
+from raftcoord.cli.options import AliasedGroup
 from raftcoord.cli.output import escape_unencodable_output, replace_closed_streams
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT, NAMESPACE_ENVIRONMENT
 from raftcoord.client.token_source import TOKEN_ENVIRONMENT, TOKEN_FILE_ENVIRONMENT

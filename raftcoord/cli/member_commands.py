@@ -7,8 +7,8 @@ from typing import Any
 import click
 
 from raftcoord.admin.admin import Admin
-from raftcoord.cli.aliases import AliasedGroup
 from raftcoord.cli.operator import make_admin, operator_options
+from raftcoord.cli.options import AliasedGroup
 from raftcoord.cli.output import echo
 from raftcoord.cli.tables import make_table, table_console
 from raftcoord.console.texts import json_text

@@ -17,6 +17,7 @@ from raftcoord.local.shared_cluster import find_cluster
 
 CONNECT_TIMEOUT_S: Final = 5.0
 _NUMBER: Final = re.compile(r"-[0-9]+(\.[0-9]+)?([eE][+-]?[0-9]+)?")  # a negative JSON number
+_COMMAND_SYNONYMS: Final = (("ls", "list"), ("rm", "remove", "delete"))
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 if TYPE_CHECKING:
@@ -66,6 +67,28 @@ class CommandWithValues(click.Command):
                             raise click.UsageError("use --stdin to read values from standard input", ctx)
                         raise click.NoSuchOption(value, ctx=ctx)
         return rest
+
+
+class AliasedGroup(click.Group):
+    """A group that accepts every synonym of a subcommand's name. Its help shows only one."""
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        synonyms = next((names for names in _COMMAND_SYNONYMS if cmd_name in names), ())
+        name = next((name for name in (cmd_name, *synonyms) if name in self.commands), cmd_name)
+        return super().get_command(ctx, name)
+
+
+def python_spellings(**options: str) -> dict[str, Any]:
+    """Return a group's `context_settings`, with which its commands accept Python's keywords as options.
+
+    Args:
+        options: maps a keyword to the option, if the two differ by more than underscores and hyphens.
+    """
+
+    def normalize(name: str) -> str:
+        return options.get(name.replace("-", "_"), name.replace("_", "-"))
+
+    return {"token_normalize_func": normalize}
 
 
 def combine_options(*options: Callable[[Any], Any]) -> Callable[[_F], _F]:

@@ -19,7 +19,6 @@ from raftcoord import (
     Queue,
     QueueClosed,
 )
-from raftcoord.cli.aliases import python_spellings
 from raftcoord.cli.exits import CommandError, Exit
 from raftcoord.cli.guarded_command import (
     EXIT_CODES,
@@ -35,6 +34,7 @@ from raftcoord.cli.options import (
     address_option,
     combine_options,
     connected_client,
+    python_spellings,
     wait_options,
 )
 from raftcoord.cli.output import echo

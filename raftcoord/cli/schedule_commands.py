@@ -9,9 +9,8 @@ from typing import Any, Final
 import click
 
 from raftcoord.aio import Schedule
-from raftcoord.cli.aliases import AliasedGroup
 from raftcoord.cli.exits import CommandError
-from raftcoord.cli.options import Duration, address_option, connected_client
+from raftcoord.cli.options import AliasedGroup, Duration, address_option, connected_client
 from raftcoord.cli.output import echo
 from raftcoord.cli.tables import make_table, table_console
 from raftcoord.cli.values import parse_value

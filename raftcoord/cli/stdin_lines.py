@@ -18,9 +18,8 @@ from typing import Any, Final
 
 import click
 
-from raftcoord.cli.json_input import BrokenJson, is_meant_as_json, open_brackets, parse_document
 from raftcoord.cli.options import combine_options
-from raftcoord.cli.values import parse_value
+from raftcoord.cli.values import BrokenJson, is_meant_as_json, open_brackets, parse_document, parse_value
 from raftcoord.protocol.errors import ValueTooLarge
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX
 from raftcoord.protocol.values import VALUE_BYTES_MAX, pack_value

@@ -8,10 +8,9 @@ import click
 
 from raftcoord.admin.admin import Admin, Refusal
 from raftcoord.admin.summary import summarize
-from raftcoord.cli.aliases import AliasedGroup
 from raftcoord.cli.exits import CommandError
 from raftcoord.cli.operator import make_admin, operator_options
-from raftcoord.cli.options import Duration, combine_options
+from raftcoord.cli.options import AliasedGroup, Duration, combine_options
 from raftcoord.cli.output import echo
 from raftcoord.cli.tables import make_table, table_console
 from raftcoord.console.texts import duration_text, json_text

@@ -8,9 +8,15 @@ from typing import Any
 import click
 
 from raftcoord import Pub, aio
-from raftcoord.cli.aliases import AliasedGroup, python_spellings
 from raftcoord.cli.exits import CommandError
-from raftcoord.cli.options import CommandWithValues, Duration, address_option, connected_client
+from raftcoord.cli.options import (
+    AliasedGroup,
+    CommandWithValues,
+    Duration,
+    address_option,
+    connected_client,
+    python_spellings,
+)
 from raftcoord.cli.output import echo, echo_best_effort
 from raftcoord.cli.pipe_reader import PipeReader
 from raftcoord.cli.stdin_lines import check_source, put_lines, stdin_options

@@ -8,9 +8,15 @@ from typing import Any
 import click
 
 from raftcoord import AccessDenied, Variable, aio
-from raftcoord.cli.aliases import AliasedGroup
 from raftcoord.cli.exits import CommandError
-from raftcoord.cli.options import CommandWithValues, Duration, address_option, connected_client, wait_options
+from raftcoord.cli.options import (
+    AliasedGroup,
+    CommandWithValues,
+    Duration,
+    address_option,
+    connected_client,
+    wait_options,
+)
 from raftcoord.cli.output import echo, echo_best_effort
 from raftcoord.cli.pipe_reader import PipeReader
 from raftcoord.cli.stdin_lines import encoding_option, read_text

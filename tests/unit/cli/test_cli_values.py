@@ -11,8 +11,7 @@ from uuid import UUID
 
 import pytest
 
-from raftcoord.cli.json_input import BrokenJson
-from raftcoord.cli.values import parse_value
+from raftcoord.cli.values import BrokenJson, parse_value
 from raftcoord.console.texts import jsonable
 from raftcoord.local.toml_text import toml_text
 
