@@ -38,7 +38,7 @@ from raftcoord.http_api.decoding import decode_cancelled_call
 from raftcoord.http_api.errors import ApiError, from_status
 from raftcoord.http_api.leases import Lease, LeaseKind, idempotency_nonce, parse_lease
 from raftcoord.http_api.responses import json_value
-from raftcoord.http_api.routes import Call, GrantCall, Namespace
+from raftcoord.http_api.routes import AcquireCall, Call, GrantCall, Namespace
 from raftcoord.http_api.sessions import (
     ACK,
     CALL,
@@ -47,6 +47,7 @@ from raftcoord.http_api.sessions import (
     FORBID_CANCEL_BY_KEY,
     HASHED_SEQUENCES,
     NACK,
+    RETURN,
     UNDO,
     CallerSession,
     Response,
@@ -54,8 +55,10 @@ from raftcoord.http_api.sessions import (
     too_many_keys,
 )
 from raftcoord.http_api.token_clients import TokenClient
+from raftcoord.objects.lock.announcement_handle import PREDECESSOR_GRACE_S
 from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.store import operations as store
+from raftcoord.objects.variable.operations import Watch
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation, without_waiting
 from raftcoord.protocol.sessions import IDEMPOTENCY_TTL_MS, NONCE_BYTES, Cancel
@@ -128,6 +131,9 @@ class Executor:
             routes.LeaseRelease: _release,
             routes.ClaimAck: _settle_claim,
             routes.ClaimNack: _settle_claim,
+            routes.ClaimReturn: _settle_claim,
+            routes.ElectionAnnounce: _announce,
+            routes.VariableSetEphemeral: self._grant,
             routes.WaitCancel: _cancel_by_key,
             routes.Transaction: self._transaction,
             **dict.fromkeys((routes.LockAcquire, routes.SemaphoreAcquire, routes.QueueClaim), self._grant),
@@ -165,7 +171,7 @@ class Executor:
         return call.respond(code, payload)
 
     async def _grant(self, call: GrantCall, context: Context) -> Struct:
-        if call.keep_position and context.key is None:
+        if isinstance(call, AcquireCall) and call.keep_position and context.key is None:
             raise ValueError("`keep_position` needs an Idempotency-Key header")
         operation, client = call.operation(context.namespace), context.client
         session = context.call_session(call)
@@ -199,7 +205,7 @@ class Executor:
             has_left = isinstance(error, asyncio.CancelledError) and operation.waits
             if context.key is None:
                 self._in_background(session, functools.partial(_undo_call, operation))
-            elif has_left and isinstance(call, GrantCall) and not call.keep_position:
+            elif has_left and isinstance(call, AcquireCall) and not call.keep_position:
                 self._in_background(session, _withdraw_wait)
             raise
 
@@ -257,7 +263,7 @@ async def _call_and_wait(
     code, payload = await session.request(CALL, operation)
     if code == Code.WAITING:
         code, payload = await session.await_result(operation, context.wait_ends_at(call))
-    if code == Code.CANCELLED and operation.grants:  # not by this request
+    if code == Code.CANCELLED and (operation.grants or isinstance(call, GrantCall)):  # not by this request
         if not await _close_unless_cancelled_by_key(session):
             raise ApiError("cancelled")
         raise ApiError(
@@ -265,7 +271,7 @@ async def _call_and_wait(
         )
     if code != Code.WAITING:
         return code, payload
-    if isinstance(call, GrantCall) and call.keep_position:
+    if isinstance(call, AcquireCall) and call.keep_position:
         raise ApiError("waiting", "still waiting: repeat the request with the same key", may_be_applied=True)
     is_cut_short = context.wait_left_s(call) > 0
     code, payload = await _cancel(session)
@@ -466,7 +472,27 @@ async def _release(call: routes.LeaseRelease, context: Context) -> Struct:
     return responses.Empty()
 
 
-async def _settle_claim(call: routes.ClaimAck | routes.ClaimNack, context: Context) -> Struct:
+async def _announce(call: routes.ElectionAnnounce, context: Context) -> Struct:
+    lease, client = parse_lease(call.lease), context.client
+    if lease.kind is not LeaseKind.LOCK:
+        raise ValueError("this lease does not belong to a lock: pass the `lease` of `lock/acquire`")
+    code, payload = await client.request(store.Find([lease.name]))
+    if code:
+        raise from_status(code, payload)
+    entry, replaced = store.find_entry("variables", payload), None
+    if entry is not None and entry.holders:
+        if entry.holders[0][0] == lease.session:
+            replaced = entry.revision
+        else:  # the previous leader's value can outlive its lock by a moment
+            with contextlib.suppress(TimeoutError):
+                async with client.capacity.timeout(PREDECESSOR_GRACE_S):
+                    await client.request(Watch(lease.name, entry.revision))
+    async with _lease_session(lease, context) as session:
+        response = await _request_under_lease(session, context.nonce(call), call.commit(lease, replaced))
+    return call.respond(*response)
+
+
+async def _settle_claim(call: routes.LeaseCall, context: Context) -> Struct:
     lease = parse_lease(call.lease)
     if lease.kind is not LeaseKind.CLAIM:
         raise ValueError("this lease does not belong to a claim: end it with `lease/release`")
@@ -474,6 +500,8 @@ async def _settle_claim(call: routes.ClaimAck | routes.ClaimNack, context: Conte
     if isinstance(call, routes.ClaimNack):
         delay_ms = None if call.delay_ms is UNSET else call.delay_ms
         sequence, operation = NACK, queue.Nack(lease.name, lease.fence, delay_ms)
+    elif isinstance(call, routes.ClaimReturn):
+        sequence, operation = RETURN, queue.Unclaim(lease.name, lease.fence)
     else:
         sequence, operation = ACK, queue.Ack(lease.name, lease.fence)
     async with _lease_session(lease, context) as session:

@@ -30,10 +30,11 @@ class LeaseKind(IntEnum):
     LOCK = 1
     SEMAPHORE = 2
     CLAIM = 3
+    VARIABLE = 4
 
 
 class Lease(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """A session that holds one lock, semaphore lease or claim.
+    """A session that holds one lock, semaphore lease, claim or ephemeral variable.
 
     Attributes:
         cluster: the id of the cluster that granted it.

@@ -93,7 +93,7 @@ class SizeResult(Struct):
 
 
 class Grant(Struct):
-    """A lock or a semaphore lease. Renew it with `lease/renew`, and end it with `lease/release`."""
+    """A lease. Renew it with `lease/renew`, and end it with `lease/release`."""
 
     lease: Annotated[str, Meta(description="An opaque string that identifies this grant. Keep it secret.")]
     fencing_token: Annotated[int, Meta(description="Grows with each grant. Send it with guarded writes.")]
@@ -106,6 +106,20 @@ class Claim(Grant):
     value: Value
     deliveries: Annotated[int, Meta(description="How often the item was claimed, including this time.")]
     headers: dict[str, str]
+
+
+class LockState(Struct):
+    """The client names of a lock's holders and waiters. Long lists are truncated."""
+
+    holders: Annotated[list[str], Meta(description="Empty if the lock is free; several for a read lock.")]
+    waiters: Annotated[list[str], Meta(description="In the order in which they will be served.")]
+
+
+class Leader(Struct):
+    """An election's current leader."""
+
+    holder: Annotated[str | None, Meta(description="The leader's client name; null if there is no leader.")]
+    value: Annotated[Any, Meta(description="The leader's value; null until the leader has announced it.")]
 
 
 class Renewal(Struct):

@@ -19,6 +19,7 @@ from raftcoord.http_api.leases import Lease, LeaseKind
 from raftcoord.http_api.responses import json_value
 from raftcoord.objects.limit.operations import Period, Permits, Take
 from raftcoord.objects.lock import operations as lock
+from raftcoord.objects.lock.announcement_handle import leader_value
 from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.queue.options_handle import put_operation
 from raftcoord.objects.semaphore import operations as semaphore
@@ -336,8 +337,8 @@ class QueueSize(Call):
 class TopicPublish(Call):
     """Publish a message to a topic.
 
-    Each publish sets the topic's retention limits, also if it leaves them at their defaults. So all
-    publishers of a topic must give the same limits, or the smallest limits drop messages.
+    Without `keep_retention`, each publish sets the topic's retention limits, also if it leaves them at their
+    defaults. That drops messages which another publisher chose to keep.
     """
 
     path, returns = "topic/publish", responses.PublishResult
@@ -347,10 +348,14 @@ class TopicPublish(Call):
     retention_count: Annotated[topic.MessagesMax, Meta(description="Messages to keep.")] = RETENTION_COUNT
     retention_bytes: Annotated[topic.BytesMax, Meta(description="Bytes to keep.")] = RETENTION_BYTES
     retention_age_ms: Annotated[Duration, Meta(description="Drop older messages; 0 keeps them.")] = 0
+    keep_retention: Annotated[
+        bool, Meta(description="Set the retention limits only if this publish creates the topic.")
+    ] = False
 
     def operation(self, namespace: Namespace) -> Operation[Any]:
+        publish = topic.Append if self.keep_retention else topic.Publish
         retention = self.retention_count, self.retention_bytes, self.retention_age_ms
-        return topic.Publish(namespace.pack(self.name), *retention, [pack_value(self.value)])
+        return publish(namespace.pack(self.name), *retention, [pack_value(self.value)])
 
     def result(self, payload: Any) -> Struct:
         return responses.PublishResult(payload[0])
@@ -433,17 +438,9 @@ class GrantCall(Call, kw_only=True):
             ge=LEASE_TTL_MS_MIN, le=SESSION_TTL_MS_MAX, description="The lease ends unless renewed in time."
         ),
     ] = 30_000
-    wait_ms: Wait = 0
     holder: Annotated[
         str, Meta(max_length=CLIENT_NAME_BYTES_MAX // 4, description="The client name that others see.")
     ] = "http"
-    keep_position: Annotated[
-        bool,
-        Meta(
-            description="Stay in the wait queue after `wait_ms`. Needs an `Idempotency-Key`: after the error "
-            "`waiting`, repeat the request with that key within `ttl_ms`."
-        ),
-    ] = False
 
     def fence(self, payload: Any) -> int:
         return int(payload[0])
@@ -453,11 +450,24 @@ class GrantCall(Call, kw_only=True):
         return responses.Grant(lease.text, lease.fence, valid_ms)
 
 
-class LockAcquire(GrantCall):
+class AcquireCall(GrantCall, kw_only=True):
+    """A call that may have to wait for its lease."""
+
+    wait_ms: Wait = 0
+    keep_position: Annotated[
+        bool,
+        Meta(
+            description="Stay in the wait queue after `wait_ms`. Needs an `Idempotency-Key`: after the error "
+            "`waiting`, repeat the request with that key within `ttl_ms`."
+        ),
+    ] = False
+
+
+class LockAcquire(AcquireCall):
     """Acquire a lock.
 
-    This is the Python `Lock`, `RLock` or `RWLock` of the same name. It is not reentrant. It publishes no
-    value, so `Election.leader()` returns None while you hold it.
+    This is the Python `Lock`, `RLock` or `RWLock` of the same name. It is not reentrant. To lead the
+    `Election` of this name, follow it with `election/announce`.
     """
 
     path, kind, not_ready, conflicts = "lock/acquire", LeaseKind.LOCK, "held", ("waiting", "cancelled")
@@ -468,7 +478,56 @@ class LockAcquire(GrantCall):
         return lock.Acquire([namespace.pack(self.name)], 1, self.shared, wait=self.wait_ms > 0)
 
 
-class SemaphoreAcquire(GrantCall):
+class LockHolders(Call):
+    """Return who holds a lock, and who waits for it."""
+
+    path, returns, is_read = "lock/holders", responses.LockState, True
+    example: ClassVar = {"name": "nightly-report"}
+    name: Name
+
+    def operation(self, namespace: Namespace) -> Operation[Any]:
+        return store.Find([namespace.pack(self.name)])
+
+    def result(self, payload: Any) -> Struct:
+        entry = store.find_entry("locks", payload)
+        holders, waiters = ([], []) if entry is None else (entry.holders, entry.waiters)
+        return responses.LockState([name for _, name in holders], [name for _, name in waiters])
+
+
+class ElectionLeader(LockHolders):
+    """Return an election's leader.
+
+    To follow changes of the leader, use `variable/watch` with the election's name.
+    """
+
+    path, returns = "election/leader", responses.Leader
+    example: ClassVar = {"name": "scheduler"}
+
+    def result(self, payload: Any) -> Struct:
+        entry = store.find_entry("locks", payload)
+        holder = entry.holders[0][1] if entry is not None and entry.holders else None
+        return responses.Leader(holder, json_value(leader_value(payload)))
+
+
+class VariableSetEphemeral(GrantCall):
+    """Set a variable that is deleted when its lease ends.
+
+    The next write to the variable detaches it from the lease. To register with the Python `Service` named
+    `web`, set `web/` followed by 32 random lowercase hexadecimal digits to your address.
+    """
+
+    path, kind, conflicts = "variable/set-ephemeral", LeaseKind.VARIABLE, ("cancelled",)
+    example: ClassVar = {"name": "web/8f14e45fceea167a5a36dedd4bea2543", "value": "10.0.0.5:8000"}
+    value: Value
+
+    def operation(self, namespace: Namespace) -> Operation[Any]:
+        return variable.Set(namespace.pack(self.name), pack_value(self.value), ephemeral=True)
+
+    def fence(self, payload: Any) -> int:
+        return int(payload)
+
+
+class SemaphoreAcquire(AcquireCall):
     """Acquire one of a semaphore's leases."""
 
     path, kind, not_ready = "semaphore/acquire", LeaseKind.SEMAPHORE, "held"
@@ -488,7 +547,7 @@ class SemaphoreAcquire(GrantCall):
         return super().otherwise(code, payload)
 
 
-class QueueClaim(GrantCall):
+class QueueClaim(AcquireCall):
     """Claim the next item of a queue.
 
     Delivery is at-least-once: the item is redelivered unless `claim/ack` arrives while the lease is valid.
@@ -516,7 +575,7 @@ class LeaseCall(Call):
 
 
 class LeaseRenew(LeaseCall):
-    """Extend a lock, semaphore lease or claim by its `ttl_ms`.
+    """Extend a lease by its `ttl_ms`.
 
     Each renewal of a claim counts as one of the 100,000 transactions that a lease allows.
     """
@@ -525,7 +584,7 @@ class LeaseRenew(LeaseCall):
 
 
 class LeaseRelease(LeaseCall):
-    """Release a lock or a semaphore lease.
+    """Release a lock, semaphore lease or ephemeral variable.
 
     A retry after a successful release gets `lease_lost`. Either way, you no longer hold the lease.
     """
@@ -555,8 +614,46 @@ class ClaimNack(LeaseCall):
     ) = UNSET
 
 
+class ClaimReturn(LeaseCall):
+    """Requeue a claimed item without counting the delivery.
+
+    Use it when a worker shuts down. Retries behave as for `claim/nack`.
+    """
+
+    path = "claim/return"
+
+
+class ElectionAnnounce(Call):
+    """Publish a lock holder's value, which makes it the leader of that `Election`.
+
+    The value is in the variable that has the lock's name, until the lease ends. After `conflict`, that
+    variable is used for something else: you still hold the lock, unannounced.
+    """
+
+    path, returns, conflicts = "election/announce", responses.SetResult, ("conflict", "lease_lost")
+    example: ClassVar = {"lease": _EXAMPLE_LEASE, "value": "10.0.0.5:8000"}
+    lease: LeaseText
+    value: Value
+
+    def commit(self, lease: Lease, replaced: int | None) -> Operation[Any]:
+        """Return the write, which replaces only the revision `replaced` (None: an unset variable)."""
+        change = variable.Set(lease.name, pack_value(self.value), ephemeral=True)
+        return store.Commit([store.Holds(lease.fence), store.Is(lease.name, replaced)], [change])
+
+    def result(self, payload: Any) -> Struct:
+        return responses.SetResult(payload[0])
+
+    def otherwise(self, code: int, payload: Any) -> Struct:
+        if code != Code.CONFLICT:
+            raise from_status(code, payload[1] if type(payload) is list else payload)
+        if payload[0] == 0:
+            raise ApiError("lease_lost")
+        raise ApiError("conflict", "the variable with the election's name is used for something else")
+
+
 CANCELLABLE: Final[dict[str, type[Call]]] = {
-    route.path: route for route in (LockAcquire, SemaphoreAcquire, QueueClaim, QueuePut, RateLimitAcquire)
+    route.path: route
+    for route in (LockAcquire, SemaphoreAcquire, QueueClaim, QueuePut, RateLimitAcquire, VariableSetEphemeral)
 }
 
 
@@ -570,7 +667,14 @@ class WaitCancel(Call):
     path, returns = "wait/cancel", responses.Cancellation
     example: ClassVar = {"route": "queue/claim", "request": {"name": "jobs", "wait_ms": 1000}}
     route: Annotated[
-        Literal["lock/acquire", "semaphore/acquire", "queue/claim", "queue/put", "rate-limit/acquire"],
+        Literal[
+            "lock/acquire",
+            "semaphore/acquire",
+            "queue/claim",
+            "queue/put",
+            "rate-limit/acquire",
+            "variable/set-ephemeral",
+        ],
         Meta(description="The route of the call."),
     ]
     request: Annotated[dict[str, Any], Meta(description="The body of the call.")]
@@ -624,7 +728,8 @@ class Transaction(Call):
         for what, parts in (("conditions", conditions), ("changes", changes)):
             if len(parts) > store.PARTS_MAX:
                 raise ValueError(f"the transaction has {len(parts)} {what}; the limit is {store.PARTS_MAX}")
-        return store.CommitInOrder(conditions, changes)
+        appends = any(each.keep_retention for each in self.publish)
+        return (store.CommitWithAppend if appends else store.CommitInOrder)(conditions, changes)
 
     def result(self, payload: Any) -> Struct:
         results = iter(payload)
@@ -648,8 +753,8 @@ class Transaction(Call):
 
 ROUTES: Final[tuple[type[Call], ...]] = (
     *(VariableGet, VariableSet, VariableCompareAndSet, VariableAdd, VariableDelete, VariableWatch),
-    *(PrefixList, PrefixWatch),
-    *(QueuePut, QueueSize, QueueClaim, ClaimAck, ClaimNack),
-    *(LockAcquire, SemaphoreAcquire, LeaseRenew, LeaseRelease),
+    *(VariableSetEphemeral, PrefixList, PrefixWatch),
+    *(QueuePut, QueueSize, QueueClaim, ClaimAck, ClaimNack, ClaimReturn),
+    *(LockAcquire, LockHolders, ElectionAnnounce, ElectionLeader, SemaphoreAcquire, LeaseRenew, LeaseRelease),
     *(Transaction, TopicPublish, TopicRead, TopicStatus, RateLimitAcquire, WaitCancel),
 )

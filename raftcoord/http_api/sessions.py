@@ -32,7 +32,7 @@ from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.sessions import CloseSession
 
 # Sequence numbers in a caller's session. Gateways of different releases must agree on them.
-CALL, CANCEL, UNDO, CLOSE, ACK, NACK = range(1, 7)
+CALL, CANCEL, UNDO, CLOSE, ACK, NACK, RETURN = range(1, 8)
 CANCEL_BY_KEY: Final = UNDO  # only calls without a key are undone
 FORBID_CANCEL_BY_KEY: Final = 16
 HASHED_SEQUENCES: Final = 2**61  # calls under a lease add 56 bits of their nonce to this

@@ -40,7 +40,7 @@ def post(route, body):
 
 def real_lease(path):
     name = os.urandom(8).hex()
-    if path == "/v1/lease/release":
+    if path in ("/v1/lease/release", "/v1/election/announce"):
         return post("lock/acquire", {"name": name})["lease"]
     post("queue/put", {"name": name, "value": 1})
     return post("queue/claim", {"name": name})["lease"]

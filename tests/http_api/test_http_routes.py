@@ -11,7 +11,7 @@ from waiting import eventually
 
 from raftcoord import Client as PythonClient
 from raftcoord import Lock, Pub, Queue, RateLimit, RWLock, Semaphore, Variable
-from raftcoord.http_api.routes import ROUTES, LeaseCall
+from raftcoord.http_api.routes import ROUTES
 
 
 def test_variables(gateway, client, name):
@@ -281,7 +281,7 @@ def test_the_example_of_each_route_works_and_its_response_fits_the_schema(gatewa
     revision = gateway.ok(f"variable/set{query}", {"name": "config/mode", "value": 1})["revision"]
     if route.path == "prefix/watch":
         example["revision"] = revision - 1
-    if issubclass(route, LeaseCall):
+    if "lease" in example:
         assert gateway.post(route.path, example).status in (400, 410)
         granting = "queue/claim" if route.path.startswith("claim/") else "lock/acquire"
         example["lease"] = gateway.ok(granting + query, {"name": "jobs"})["lease"]
@@ -290,3 +290,29 @@ def test_the_example_of_each_route_works_and_its_response_fits_the_schema(gatewa
         gateway.ok(route.path + query, example, key="key" if route.path == "wait/cancel" else None),
         {**schema, "components": document["components"]},
     )
+
+
+def test_a_returned_item_keeps_its_place_and_its_deliveries(gateway, second_gateway, client, name):
+    queue = Queue(name, deliveries_max=1)
+    queue.put_many(["first", "second"])
+    for _ in range(2):
+        claim = gateway.ok("queue/claim", {"name": name})
+        assert (claim["value"], claim["deliveries"]) == ("first", 1)
+        for each in (gateway, second_gateway):  # a retry gets the same response
+            each.ok("claim/return", {"lease": claim["lease"]})
+        assert gateway.post("claim/ack", {"lease": claim["lease"]}).error[1] == "lease_lost"
+    assert queue.qsize() == 2
+
+
+@pytest.mark.parametrize("route", ["topic/publish", "transaction"])
+def test_keep_retention_sets_the_limits_only_of_a_new_topic(gateway, client, name, route):
+    def publish(value, **options):
+        body = {"name": name, "value": value, **options}
+        gateway.ok(route, {"publish": [body]} if route == "transaction" else body)
+        return gateway.ok("topic/read", {"name": name})["messages"]
+
+    assert publish(1, keep_retention=True, retention_count=1) == [1]
+    assert publish(2, keep_retention=True) == [2]
+    Pub(name, retention_count=3).put_many([3, 4])
+    assert publish(5, keep_retention=True, retention_count=1) == [3, 4, 5]
+    assert publish(6, retention_count=1) == [6]

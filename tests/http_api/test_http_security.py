@@ -28,12 +28,17 @@ NEEDED = [
     ("variable/compare-and-set", {**A, "value": 1, "expected_revision": 0}, "w a/"),
     ("variable/add", A, "w a/"),
     ("variable/delete", A, "w a/"),
+    ("variable/set-ephemeral", {**A, "value": 1}, "w a/"),
     ("prefix/list", {"prefix": "a/"}, "r a/"),
     ("prefix/watch", {"prefix": "a/", "revision": 0, "wait_ms": 1}, "r a/"),
     ("queue/put", {**A, "value": 1}, "w a/"),
     ("queue/size", A, "r a/"),
     ("queue/claim", A, "w a/"),
     ("lock/acquire", {**A, "shared": True}, "w a/"),
+    ("lock/holders", A, "r a/"),
+    ("election/leader", A, "r a/"),
+    ("election/announce", {"value": 1}, "own"),
+    ("claim/return", {}, "own"),
     ("semaphore/acquire", {**A, "max_leases": 9}, "w a/"),
     ("topic/publish", {**A, "value": 1}, "w a/"),
     ("topic/read", A, "r a/"),
@@ -104,7 +109,7 @@ def test_each_route_needs_its_permission(gateway, tokens, route, body, needed):
         own = {"name": f"a/{uuid.uuid4()}"}
         gateway.ok("queue/put", {**own, "value": 1}, token=tokens["w"])
         granting = "queue/claim" if route.startswith("claim/") else "lock/acquire"
-        body = {"lease": gateway.ok(granting, own, token=tokens["w"])["lease"]}
+        body = {**body, "lease": gateway.ok(granting, own, token=tokens["w"])["lease"]}
         assert gateway.post(route, body, token=tokens["all"]).error[:2] == (410, "lease_lost")
     assert gateway.post(route, body).error == (401, "unauthenticated", "no")
     for key in (None, str(uuid.uuid4())):

@@ -14,7 +14,8 @@ from little_scenarios import calling
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.queue.operations import Claim
-from raftcoord.objects.store.operations import TimeOfDay
+from raftcoord.objects.store.operations import CommitWithAppend, TimeOfDay
+from raftcoord.objects.topic.operations import Append
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.sessions import ClientNames
 from raftcoord.testing.simulation.checks.oracle import Oracle
@@ -28,6 +29,7 @@ NOT_HERE = {
     Claim,  # sent only to clusters of version 1
     TimeOfDay,  # sent only by clients that run a schedule in an older cluster, or beside a newer client
     ClientNames,  # sent only if an object has a holder or waiter at the moment it is listed
+    *(Append, CommitWithAppend),  # sent only by the HTTP gateway
 }
 
 

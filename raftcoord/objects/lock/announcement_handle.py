@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Sequence
 from typing import Any, Final
 
 from raftcoord.client.background import BACKOFF_MAX_S, RETRYABLE_ERRORS, BackgroundRetry
@@ -34,7 +35,20 @@ from raftcoord.protocol.values import pack_value
 logger = get_logger(__name__)
 
 SESSION_BOUND_TIMEOUT_S: Final = 86_400.0  # effectively until the session ends, so that the outcome is known
-_PREDECESSOR_GRACE_S: Final = 1.0  # how long to wait for the previous leader to delete its value
+PREDECESSOR_GRACE_S: Final = 1.0  # how long to wait for the previous leader to delete its value
+
+
+def leader_value(entries: Sequence[Sequence[Any]]) -> bytes | None:
+    """Return the packed result of `Election.leader`, given the `Find` response for the election's name."""
+    lock, announced = (find_entry(kind, entries) for kind in ("locks", "variables"))
+    if lock is None or announced is None or not lock.holders:
+        return None
+    leader, name = lock.holders[0]
+    if not announced.holders:
+        return pack_value(name)
+    if announced.holders[0][0] != leader:
+        return None
+    return pack_value(name) if announced.value == pack_value(None) else announced.value
 
 
 class Announcement:
@@ -135,7 +149,7 @@ class Announcement:
         if entry.holders and self._awaits_predecessor:  # the previous leader is about to delete it
             self._awaits_predecessor = False
             with contextlib.suppress(CallTimeout):
-                await self._call(change, _PREDECESSOR_GRACE_S)
+                await self._call(change, PREDECESSOR_GRACE_S)
             return None
         self._first_attempt_done.set()
         pause_s = BACKOFF_MAX_S

@@ -15,10 +15,10 @@ from raftcoord.client.holdings import Hold, new_hold
 from raftcoord.client.lease_handle import acquires
 from raftcoord.client.session.grant_handoff import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, check_blocking
-from raftcoord.objects.lock.announcement_handle import SESSION_BOUND_TIMEOUT_S, Announcement
+from raftcoord.objects.lock.announcement_handle import SESSION_BOUND_TIMEOUT_S, Announcement, leader_value
 from raftcoord.objects.lock.handle import Lock
 from raftcoord.objects.lock.operations import Acquire, Grant, Release
-from raftcoord.objects.store.operations import Find, find_entry
+from raftcoord.objects.store.operations import Find
 from raftcoord.protocol.errors import (
     CallTimeout,
     ClientClosed,
@@ -148,14 +148,8 @@ class Election(Lock):
             entries = await self._call(Find([self._key]), self._seconds(timeout) or None)
         except UnsupportedVersion:
             return None  # a cluster too old for `Find` is too old for elections
-        lock, announced = (find_entry(kind, entries) for kind in ("locks", "variables"))
-        if lock is None or announced is None or not lock.holders:
-            return None
-        leader, name = lock.holders[0]
-        if not announced.holders:
-            return name
-        value = None if announced.value is None else unpack_value(announced.value)
-        return None if announced.holders[0][0] != leader else name if value is None else value
+        blob = leader_value(entries)
+        return None if blob is None else unpack_value(blob)
 
     async def _exit(self, hold: Hold | None, error: BaseException | None) -> None:
         if (hold or self._holdings.newest()) in self._holdings:  # unless it resigned inside the block

@@ -201,6 +201,14 @@ class CommitInOrder(Commit, tag=182):
     changes: Annotated[list[Change], Meta(max_length=PARTS_MAX)]
 
 
+class CommitWithAppend(CommitInOrder, tag=183):
+    """Like `store_commit_in_order`, but `topic_append` is also allowed."""
+
+    label: ClassVar[str] = "store_commit_with_append"
+    since: ClassVar[int] = 5
+    changes: Annotated[list[Change | topic.Append], Meta(max_length=PARTS_MAX)]
+
+
 ReserveWrite: TypeAlias = (
     variable.Set
     | variable.CompareAndSet

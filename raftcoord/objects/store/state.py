@@ -35,6 +35,7 @@ from raftcoord.objects.store.operations import (
     Clients,
     Commit,
     CommitInOrder,
+    CommitWithAppend,
     Condition,
     Entry,
     Find,
@@ -78,6 +79,7 @@ class Store(ObjectKind[Any]):
         self.on_read(ReadTogether, self._read_together)
         self.on(Commit, self._commit)
         self.on(CommitInOrder, self._commit)
+        self.on(CommitWithAppend, self._commit)
         self.on(UseReserve, self._use_reserve)
 
     def _list(self, operation: List) -> Result:

@@ -42,6 +42,13 @@ class Publish(WriteOperation[tuple[int, int]], tag=128):
     values: Blobs
 
 
+class Append(Publish, tag=132):
+    """Like `topic_publish`, but an existing topic keeps its retention limits."""
+
+    label: ClassVar[str] = "topic_append"
+    since: ClassVar[int] = 5
+
+
 class Read(ReadOrWaitOperation[tuple[int, int, list[bytes]]], tag=129):
     """Wait for a message at or after `offset`, and return [next offset, missed count, values].
 

@@ -10,8 +10,8 @@ Readers count these offsets as missed.
 Invariants:
   1. `next_offset` only increases. Retained messages have the offsets just below it, except skipped ones.
   2. A reader waits while there is no message at or after its offset. It never blocks other readers.
-  3. After each publish, the topic is within that publish's retention limits, except that a single message may
-     exceed `bytes_max`. Messages are dropped as soon as they exceed the age limit.
+  3. After each publish, the topic is within its retention limits, except that a single message may exceed
+     `bytes_max`. Messages are dropped as soon as they exceed the age limit.
   4. A topic is in the table from its first publish until it is deleted, and earlier while readers wait.
 """
 
@@ -31,7 +31,7 @@ from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import SLOT_BYTES, size_of
 from raftcoord.machine.wait_queue import Waiters, encode_waiters
 from raftcoord.objects.topic.messages import Messages
-from raftcoord.objects.topic.operations import Delete, Publish, Read, Status
+from raftcoord.objects.topic.operations import Append, Delete, Publish, Read, Status
 from raftcoord.protocol.errors import Code
 
 _LEADER_ONLY_OFFSET: Final[Result] = (int(Code.MALFORMED), "only the leader knows where a topic begins")
@@ -164,6 +164,7 @@ class Topics(ObjectKind[Topic]):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.on(Publish, self._publish)
+        self.on(Append, self._publish)
         self.on(Read, self._read)
         self.on(Delete, self._delete)
         self.on_read(Read, self._query_read)
@@ -177,13 +178,14 @@ class Topics(ObjectKind[Topic]):
         topic = self.get_or_create(operation.name, Topic)
         if topic is None:
             return TOO_MANY_OBJECTS
+        if not (topic.start and isinstance(operation, Append)):
+            topic.count_max, topic.bytes_max = operation.count_max, operation.bytes_max
+            topic.age_ms_max = operation.age_ms_max
         if not topic.start:
             topic.start = topic.next_offset = self.context.next_number()
             topic.values, topic.stamps = Messages(), deque()
             self.context.overhead_bytes += TOPIC_OVERHEAD_BYTES
         offset, stored_bytes = topic.next_offset, topic.stored_bytes
-        topic.count_max, topic.bytes_max = operation.count_max, operation.bytes_max
-        topic.age_ms_max = operation.age_ms_max
         now_ms = self.context.now_ms
         topic.values.extend(values)
         topic.stamps.extend([now_ms] * len(values))

@@ -11,7 +11,7 @@ from machine_harness import Client, Harness
 
 from raftcoord.machine.outcome import BEHIND, Result
 from raftcoord.objects.topic import messages
-from raftcoord.objects.topic.operations import Delete, Publish, Read, Status
+from raftcoord.objects.topic.operations import Append, Delete, Publish, Read, Status
 from raftcoord.objects.topic.state import READ_BYTES_MAX
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX
@@ -187,3 +187,14 @@ def test_a_reader_between_states_of_any_age_sees_each_topic_in_order(seed: int) 
             offset, seen = following, seen + len(values)
     assert seen > 10
     assert deletions_seen > 0
+
+
+def test_append_keeps_every_limit_of_an_existing_topic() -> None:
+    harness = Harness()
+    client = harness.open()
+    client.send(Read(T, 0, 1))  # a waiting reader does not create the topic
+    for limits in ((2, 100, 50), (1, 1, 0)):
+        assert client.send(Append(T, *limits, [b"a", b"b", b"c"]))[0] is Code.OK
+        assert read(harness, 0)[1][2] == [b"b", b"c"]
+    harness.let_pass(50)
+    assert read(harness, 0)[0] == Code.EMPTY

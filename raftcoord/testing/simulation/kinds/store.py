@@ -153,7 +153,7 @@ class Store(ObjectKind):
             schedules.follow_client(run_of)
         return Code.OK, [result and result[1] for result in results]
 
-    do_commit_in_order = do_commit
+    do_commit_in_order = do_commit_with_append = do_commit
 
 
 async def _list(caller: Caller, step: Step, value: str) -> None:

@@ -114,6 +114,10 @@ class Topics(ObjectKind):
         topic.trim(self.store.now_ms)
         return Code.OK, [Offset(topic.start, first), Offset(topic.start, len(topic.messages))]
 
+    def do_append(self, session_id: int, sequence: int, operation: ops.Append) -> OperationResult:
+        limits = self.table[operation.name].newest if operation.name in self.table else operation
+        return self.do_publish(session_id, sequence, msgspec.structs.replace(limits, values=operation.values))
+
     def do_delete(self, session_id: int, sequence: int, operation: ops.Delete) -> OperationResult:
         existed = self.table.pop(operation.name, None) is not None
         for wait in self.wait_queue(operation.name):
