@@ -66,6 +66,7 @@ if TYPE_CHECKING:
     from raftcoord.objects.limit.sync import RateLimit
     from raftcoord.objects.lock.handle import RWLockStatus
     from raftcoord.objects.lock.sync import Election, Lock, MultiLock, RLock, RWLock
+    from raftcoord.objects.queue.failure_handle import DeliveryFailure
     from raftcoord.objects.queue.listed_handle import QueueItem
     from raftcoord.objects.queue.options_handle import InconsistentOptions
     from raftcoord.objects.queue.sync import Claim, Queue, QueueGroup
@@ -96,6 +97,7 @@ __all__ = [
     "ClientInfo",
     "ClientState",
     "Conflict",
+    "DeliveryFailure",
     "Election",
     "Event",
     "InconsistentCount",
@@ -168,6 +170,7 @@ _HOMES = {
     "Client": "raftcoord.objects.store.sync_client",
     "ClientInfo": "raftcoord.client.client_info",
     "ClientState": "raftcoord.client.states",
+    "DeliveryFailure": "raftcoord.objects.queue.failure_handle",
     "Election": "raftcoord.objects.lock.sync",
     "Event": "raftcoord.objects.event.sync",
     "InconsistentCount": "raftcoord.objects.latch.handle",

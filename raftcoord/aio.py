@@ -18,6 +18,7 @@ from raftcoord.objects.limit.handle import RateLimit
 from raftcoord.objects.lock.election_handle import Election
 from raftcoord.objects.lock.handle import Lock, MultiLock, RLock, RWLock, RWLockStatus
 from raftcoord.objects.queue.claim_handle import Claim
+from raftcoord.objects.queue.failure_handle import DeliveryFailure
 from raftcoord.objects.queue.group_handle import QueueGroup
 from raftcoord.objects.queue.handle import Queue
 from raftcoord.objects.queue.listed_handle import QueueItem
@@ -36,6 +37,7 @@ __all__ = [
     "Client",
     "ClientInfo",
     "ClientState",
+    "DeliveryFailure",
     "Election",
     "Event",
     "Latch",

@@ -16,6 +16,7 @@ Addresses: TypeAlias = tuple[str, ...]
 
 ADDRESS_ENVIRONMENT: Final = "RAFTCOORD_ADDRESS"
 REQUIRE_ADDRESS_ENVIRONMENT: Final = "RAFTCOORD_REQUIRE_ADDRESS"
+RECORD_FAILURES_ENVIRONMENT: Final = "RAFTCOORD_RECORD_FAILURES"
 NAMESPACE_ENVIRONMENT: Final = "RAFTCOORD_NAMESPACE"
 PORT_DEFAULT: Final = 7400
 ADDRESSES_MAX: Final = 100
@@ -166,6 +167,11 @@ def address_from_environment() -> str | None:
 def namespace_from_environment() -> str | None:
     """Return the value of RAFTCOORD_NAMESPACE, or None if it is unset or blank."""
     return os.environ.get(NAMESPACE_ENVIRONMENT, "").strip() or None
+
+
+def may_record_failures() -> bool:
+    """Whether RAFTCOORD_RECORD_FAILURES allows storing error texts. A misspelled value forbids it."""
+    return os.environ.get(RECORD_FAILURES_ENVIRONMENT, "").strip().lower() in ("", "1", "true", "yes", "on")
 
 
 def is_address_required() -> bool:

@@ -23,6 +23,7 @@ from raftcoord.client.addresses import (
     Learned,
     address_from_environment,
     is_address_required,
+    may_record_failures,
     namespace_from_environment,
     parse_addresses,
 )
@@ -83,6 +84,7 @@ class Client:
         timeout: Timeout = "30s",
         token: str | None = None,
         read_from_followers: bool = False,
+        record_failures: bool = True,
         require_address: bool = False,
         set_as_default: bool = True,
         runtime: Runtime | None = None,
@@ -101,6 +103,7 @@ class Client:
         self._timeout_s = parse_duration(timeout, what="timeout")
         self._token = TokenSource(token)
         self._reads_from_followers = read_from_followers
+        self._records_failures = record_failures and may_record_failures()
         self._requires_address = require_address
         self._runtime = runtime or Runtime()
         self._listeners: list[tuple[Listener, Callback]] = []

@@ -24,7 +24,7 @@ from raftcoord.client.stale_reads import request_any_replica, stale_read
 from raftcoord.console.commands import DEFAULT_FORMATTER, CommandFormatter
 from raftcoord.console.schedules import ScheduleView
 from raftcoord.objects.queue.listed_handle import LISTING_UNSUPPORTED, ItemPage, decode_page
-from raftcoord.objects.queue.operations import PAGE_ITEMS_MAX, Items, Size, Unfinished
+from raftcoord.objects.queue.operations import PAGE_ITEMS_MAX, Items, ItemsExplained, Size, Unfinished
 from raftcoord.objects.queue.operations import Place as ItemPlace
 from raftcoord.objects.schedule.handle import decode_status
 from raftcoord.objects.schedule.operations import Look
@@ -198,10 +198,13 @@ class Viewer:
             after: the `cursor` of the previous page.
             delayed: list only delayed items.
         """
-        operation = Items(queue, items_max, after, delayed)
-        code, payload, age_s = await stale_read(self.client, operation, self._deadline("the queue items"))
+        deadline = self._deadline("the queue items")
+        for variant in (ItemsExplained, Items):
+            operation = variant(queue, items_max, after, delayed)
+            code, payload, age_s = await stale_read(self.client, operation, deadline)
+            if not (is_old := code in (Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION)):
+                break
         if code:
-            is_old = code in (Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION)
             raise exception_for(code, f"the items {LISTING_UNSUPPORTED if is_old else payload}")
         return decode_page(payload, unpack_value), age_s
 

@@ -57,6 +57,7 @@ from raftcoord.http_api.sessions import (
 from raftcoord.http_api.token_clients import TokenClient
 from raftcoord.objects.lock.announcement_handle import PREDECESSOR_GRACE_S
 from raftcoord.objects.queue import operations as queue
+from raftcoord.objects.queue.failure_handle import bounded_reason
 from raftcoord.objects.store import operations as store
 from raftcoord.objects.variable.operations import Watch
 from raftcoord.protocol.errors import Code
@@ -101,6 +102,9 @@ class Context(Struct, gc=False):
     def lease(self, call: GrantCall, session: CallerSession, payload: Any) -> Lease:
         name, fence = self.namespace.pack(call.name), call.fence(payload)
         return Lease(call.kind, self.client.replicas.cluster, session.id, session.nonce, fence, name)
+
+    def supports(self, operation: type[Operation[Any]]) -> bool:
+        return (self.client.core.cluster_version or 0) >= operation.since
 
     def wait_ends_at(self, call: Call) -> float:
         wait_ms: int = getattr(call, "wait_ms", 0)
@@ -174,6 +178,8 @@ class Executor:
         if isinstance(call, AcquireCall) and call.keep_position and context.key is None:
             raise ValueError("`keep_position` needs an Idempotency-Key header")
         operation, client = call.operation(context.namespace), context.client
+        if isinstance(operation, queue.Claim) and context.supports(queue.ClaimExplained):
+            operation = queue.ClaimExplained(operation.name, wait=operation.wait)
         session = context.call_session(call)
         async with self._new_call(session, call, operation, context):
             code, payload = await _call_and_wait(session, call, operation, context)
@@ -500,6 +506,8 @@ async def _settle_claim(call: routes.LeaseCall, context: Context) -> Struct:
     if isinstance(call, routes.ClaimNack):
         delay_ms = None if call.delay_ms is UNSET else call.delay_ms
         sequence, operation = NACK, queue.Nack(lease.name, lease.fence, delay_ms)
+        if call.reason and context.supports(queue.NackExplained):
+            operation = queue.NackExplained(lease.name, lease.fence, delay_ms, bounded_reason(call.reason))
     elif isinstance(call, routes.ClaimReturn):
         sequence, operation = RETURN, queue.Unclaim(lease.name, lease.fence)
     else:

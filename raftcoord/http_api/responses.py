@@ -100,12 +100,26 @@ class Grant(Struct):
     valid_ms: ValidMs
 
 
+class Failure(Struct):
+    """Why an item's latest failed delivery failed. A text is empty if it is unknown or does not apply."""
+
+    cause: Annotated[
+        str, Meta(description="`nack`, `session_expired` (the claim expired) or `session_ended`.")
+    ]
+    ago_ms: Annotated[int, Meta(description="The time from the failure until this claim.")]
+    worker: Annotated[str, Meta(description="The `holder` or client name of the failed claim.")]
+    error_type: Annotated[str, Meta(description="The class of a Python worker's exception.")]
+    message: Annotated[str, Meta(description="The `reason` of the nack, or the exception's message.")]
+    details: Annotated[str, Meta(description="The end of a traceback, or of a command's standard error.")]
+
+
 class Claim(Grant):
     """A claimed item. Renew it with `lease/renew`, and end it with `claim/ack` or `claim/nack`."""
 
     value: Value
     deliveries: Annotated[int, Meta(description="How often the item was claimed, including this time.")]
     headers: dict[str, str]
+    last_failure: Failure | UnsetType = UNSET
 
 
 class LockState(Struct):

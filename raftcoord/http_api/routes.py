@@ -21,6 +21,7 @@ from raftcoord.objects.limit.operations import Period, Permits, Take
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.lock.announcement_handle import leader_value
 from raftcoord.objects.queue import operations as queue
+from raftcoord.objects.queue.failure_handle import decode_failure
 from raftcoord.objects.queue.options_handle import put_operation
 from raftcoord.objects.semaphore import operations as semaphore
 from raftcoord.objects.store import operations as store
@@ -561,9 +562,13 @@ class QueueClaim(AcquireCall):
         return queue.ClaimLabelled(namespace.pack(self.name), wait=self.wait_ms > 0)
 
     def grant(self, lease: Lease, valid_ms: int, payload: Any) -> Struct:
-        _, blob, deliveries, headers = payload
+        _, blob, deliveries, headers, *failure = payload
         item = json_value(blob), deliveries, json_value(headers) or {}
-        return responses.Claim(lease.text, lease.fence, valid_ms, *item)
+        claim = responses.Claim(lease.text, lease.fence, valid_ms, *item)
+        if last := decode_failure(*failure):
+            texts = last.worker, last.error_type, last.message, last.details
+            claim.last_failure = responses.Failure(last.cause, round(last.ago_s * 1000), *texts)
+        return claim
 
 
 class LeaseCall(Call):
@@ -612,6 +617,9 @@ class ClaimNack(LeaseCall):
         Annotated[Duration, Meta(description="Redeliver after this time, not the queue's backoff.")]
         | UnsetType
     ) = UNSET
+    reason: Annotated[
+        str, Meta(description="Why it failed, for the item's `last_failure`. Truncated to 1 KiB.")
+    ] = ""
 
 
 class ClaimReturn(LeaseCall):

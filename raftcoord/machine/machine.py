@@ -62,6 +62,7 @@ from raftcoord.protocol.sessions import (
 from raftcoord.protocol.tokens import ANONYMOUS
 from raftcoord.protocol.versions import (
     BATCHED_CLEANUP_SINCE,
+    ITEM_FAILURES_SINCE,
     OVERHEAD_QUOTA_SINCE,
     READER_QUOTA_SINCE,
     THIS_RELEASE,
@@ -378,7 +379,11 @@ class Machine:
 
     def _expire_sessions(self, operation: ExpireSessions) -> Result:
         sessions = map(self._context.sessions.get, dict.fromkeys(operation.sessions))
-        self._end_sessions([session for session in sessions if session is not None])
+        alive = [session for session in sessions if session is not None and not session.is_ending]
+        for session in alive:
+            self._context.touch(session)
+            session.has_expired = self.version >= ITEM_FAILURES_SINCE
+        self._end_sessions(alive)
         return DONE
 
     def _set_quota_state(self, operation: SetFullness) -> Result:

@@ -48,6 +48,7 @@ class Session:
         "client_name",
         "counted_results",
         "floor",
+        "has_expired",
         "holds",
         "id",
         "is_ending",
@@ -75,6 +76,7 @@ class Session:
         self.token = token  # the principal that opened the session
         self.mark = mark
         self.is_ending = False  # accepts no more commands, and is removed with its last wait
+        self.has_expired = False  # why it is ending; False before cluster version 5
         self.is_reader = False  # has a read-only token: see `reader_quota.py`
         self.size_bytes = self.waits_bytes = 0
         self.floor = 0
@@ -170,6 +172,7 @@ class Session:
             [[sequence, loan.kind.tag, loan.fields()] for sequence, loan in self.loans.items()],
             # Neither field exists before cluster version 2.
             *([self.token, True] if self.is_ending else [self.token] if self.token else []),
+            *([True] if self.has_expired else []),
         ]
 
     @classmethod
@@ -178,6 +181,7 @@ class Session:
         session_id, nonce, ttl_ms, client_name, floor, results, registered, loans, *rest = fields
         session = cls(session_id, nonce, ttl_ms, client_name, mark, *rest[:1])
         session.is_ending = len(rest) > 1
+        session.has_expired = len(rest) > 2
         session.floor = floor
         session.results = {sequence: (code, payload) for sequence, (code, payload) in results}
         session.counted_results = len(results)

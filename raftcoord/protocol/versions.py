@@ -74,6 +74,7 @@ DETACH_SINCE: Final = 4  # a client connection can leave its session and serve a
 # Version 5 (release 0.5.0).
 UPLOAD_ACKS_SINCE: Final = 5  # a replica tells a client that a slow request is still arriving
 FIRST_DELIVERY_BATCHED_SINCE: Final = 5  # a first delivery shares a batch, even if it is also the last
+ITEM_FAILURES_SINCE: Final = 5  # a queue item remembers its last failure, and a session whether it expired
 EXACT_FIRED_RUNS_SINCE: Final = 5  # a schedule tells the runs that have fired from those that it skipped
 
 

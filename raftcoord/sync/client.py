@@ -47,6 +47,7 @@ class Client:
         timeout: Timeout = "30s",
         token: str | None = None,
         read_from_followers: bool = False,
+        record_failures: bool = True,
         require_address: bool = False,
         set_as_default: bool = True,
     ) -> None:
@@ -58,6 +59,7 @@ class Client:
             timeout=timeout,
             token=token,
             read_from_followers=read_from_followers,
+            record_failures=record_failures,
             require_address=require_address,
             set_as_default=False,
         )

@@ -165,6 +165,17 @@ def test_claim_ack_and_nack(gateway, client, name):
     assert gateway.post("queue/claim", {"name": name, "wait_ms": 20}).error == (409, "empty", "no")
 
 
+def test_a_claim_has_the_reason_of_the_last_nack(gateway, client, name):
+    Queue(name, client=client).put("job")
+    first = gateway.ok("queue/claim", {"name": name, "holder": "go worker"})
+    assert "last_failure" not in first
+    gateway.ok("claim/nack", {"lease": first["lease"], "delay_ms": 0, "reason": "é" * 5000})
+    failure = gateway.ok("queue/claim", {"name": name})["last_failure"]
+    assert failure.pop("ago_ms") >= 0
+    texts = {"error_type": "", "message": "é" * 510 + "…", "details": ""}
+    assert failure == {"cause": "nack", "worker": "go worker", **texts}
+
+
 def test_locks(gateway, client, name):
     lock = Lock(name, client)
     grant = gateway.ok("lock/acquire", {"name": name, "holder": "go worker"})

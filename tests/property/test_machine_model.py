@@ -118,7 +118,7 @@ class Comparison:
         elif isinstance(operation, ExpireSessions):
             ended = [one for one in dict.fromkeys(operation.sessions) if one in self.model.sessions]
             assert applied.ended == ended
-            self.model.end(ended)
+            self.model.expire(ended)
         else:
             answer = self.model.apply(command.session, command.sequence, command.acked, operation)
             self._compare(answer, (code, payload))
@@ -168,7 +168,7 @@ class Comparison:
         )
         queues.dropped.clear()
         self.machine.apply(self.player.now_ms, [by_leader(ExpireSessions(everyone))])
-        self.model.end(everyone)
+        self.model.expire(everyone)
         counts = self.machine.counts()
         assert counts == self.model.counts()
         assert not any(counts[what] for what in self.model.transient_counts())
@@ -242,7 +242,7 @@ def test_what_a_full_store_accepts_leaves_nothing_behind(seed: int) -> None:
             both.step(step)
         everyone = [session.id for session in machine.sessions()]
         machine.apply(both.player.now_ms, [by_leader(ExpireSessions(everyone))])
-        both.model.end(everyone)
+        both.model.expire(everyone)
         for ended in everyone:
             both.player.clients.remove(ended)
         return sum(_bytes_in(one.fields()[1:]) for kind in machine._kinds for one in kind.table.values())

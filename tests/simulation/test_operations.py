@@ -13,7 +13,7 @@ from little_scenarios import calling
 
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
-from raftcoord.objects.queue.operations import Claim
+from raftcoord.objects.queue.operations import Claim, ClaimLabelled, ClaimMany, Items
 from raftcoord.objects.store.operations import CommitWithAppend, TimeOfDay
 from raftcoord.objects.topic.operations import Append
 from raftcoord.protocol.operation import Operation
@@ -27,6 +27,7 @@ from raftcoord.testing.simulation.simulation import simulate
 
 NOT_HERE = {
     Claim,  # sent only to clusters of version 1
+    *(ClaimLabelled, ClaimMany, Items),  # sent only to clusters before version 5
     TimeOfDay,  # sent only by clients that run a schedule in an older cluster, or beside a newer client
     ClientNames,  # sent only if an object has a holder or waiter at the moment it is listed
     *(Append, CommitWithAppend),  # sent only by the HTTP gateway
@@ -72,6 +73,7 @@ def test_every_operation_is_sent(monkeypatch: pytest.MonkeyPatch) -> None:
         PROFILES["recipes"](2),
         PROFILES["changes_together"](1),
         PROFILES["reserve_writes"](1),
+        PROFILES["dead_letters"](1),
     ):
         assert simulate(scenario).violation is None
     assert sent | NOT_HERE == Machine(KINDS).requests

@@ -49,10 +49,12 @@ def make_config(folder: Path, **changes: Any) -> ServerConfig:
 
 
 @contextlib.asynccontextmanager
-async def serving(folder: Path, *, count_from: int = 0, **changes: Any) -> AsyncIterator[ReplicaServer]:
+async def serving(
+    folder: Path, *, count_from: int = 0, release: Release = THIS_RELEASE, **changes: Any
+) -> AsyncIterator[ReplicaServer]:
     """Run a single replica as leader, and stop it on exit."""
     config = make_config(folder, **changes)
-    server = ReplicaServer(config, Runtime(clock=LoopClock()), count_from=count_from)
+    server = ReplicaServer(config, Runtime(clock=LoopClock()), Machine(KINDS, release), count_from=count_from)
     await server.start()
     try:
         await until(lambda: server.gateway.is_serving)

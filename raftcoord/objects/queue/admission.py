@@ -49,6 +49,16 @@ def _check_options(options: Options, declared: Options | None, count: int, versi
     return EXCEEDS_MAXSIZE if 0 < (options.maxsize or 0) < count else None
 
 
+def count_movable(kind: ObjectKind[Queue], target: bytes, count: int) -> int | Result:
+    """Return how many of `count` items fit into the queue `target`, or the error if none does."""
+    queue = kind.table.get(target)
+    if queue is None:
+        if kind.is_full:
+            return TOO_MANY_OBJECTS
+        queue = Queue(target, 0, 0)
+    return FULL if queue.putters or not queue.has_room(1) else min(count, queue.room())
+
+
 def check_key(queue: Queue, operation: Put) -> Result | None:
     """Check the deduplication key of a put.
 

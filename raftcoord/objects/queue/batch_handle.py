@@ -23,7 +23,8 @@ from typing import Any, Self, TypeVar
 from raftcoord.client.client import Client
 from raftcoord.client.holdings import Hold, Holdings
 from raftcoord.client.logs import get_logger
-from raftcoord.objects.queue.operations import Nack, Unclaim
+from raftcoord.objects.queue.failure_handle import nack_operation, reason_of
+from raftcoord.objects.queue.operations import Nack, Reason, Unclaim
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.protocol.operation import Operation
 
@@ -66,15 +67,17 @@ class BatchItem:
             return Nack(self._key, self._hold.fence, 0)
         return Unclaim(self._key, self._hold.fence)
 
-    def start_requeue(self, *, has_failed: bool = False) -> asyncio.Task[None]:
+    def start_requeue(self, failure: Reason | None = None) -> asyncio.Task[None]:
         """Requeue a pending item in the background. After a failure, a read item is nacked (invariant 2)."""
-        return self._hold.core.background.start(self._requeue(has_failed=has_failed))
+        return self._hold.core.background.start(self._requeue(failure))
 
-    async def _requeue(self, *, has_failed: bool) -> None:
+    async def _requeue(self, failure: Reason | None) -> None:
         hold = self._hold
         if not self.is_pending or hold.core.is_closing:  # closing requeues the item
             return
-        operation = Nack(self._key, hold.fence) if has_failed and self.is_read else self.uncounted_requeue()
+        operation = self.uncounted_requeue()
+        if failure is not None and self.is_read:
+            operation = nack_operation(self._client, self._key, hold.fence, None, failure)
         self._holdings.forget(hold)
         try:
             await self._client.request(operation, None, session=hold.session)
@@ -106,6 +109,7 @@ class ClaimBatch(list[_C]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        tasks = [item.start_requeue(has_failed=error is not None) for item in self._items if item.is_pending]
+        failure = None if error is None else reason_of(error)
+        tasks = [item.start_requeue(failure) for item in self._items if item.is_pending]
         if tasks:
             await asyncio.wait(tasks)  # unlike `gather`, this leaves them running if the caller is cancelled

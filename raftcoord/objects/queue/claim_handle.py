@@ -12,7 +12,7 @@ import contextlib
 import sys
 from collections.abc import Callable, Generator, Sequence
 from types import TracebackType
-from typing import Any, ClassVar, Generic, NamedTuple, NoReturn
+from typing import Any, ClassVar, Final, Generic, NamedTuple, NoReturn
 
 from raftcoord.client.callbacks import check_function
 from raftcoord.client.client import Client
@@ -24,13 +24,15 @@ from raftcoord.client.session.grant_handoff import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, parse_delay_ms
 from raftcoord.client.typed_values import T
 from raftcoord.objects.queue.batch_handle import BatchItem, ClaimBatch
+from raftcoord.objects.queue.failure_handle import DeliveryFailure, decode_failure, nack_operation, reason_of
 from raftcoord.objects.queue.operations import (
     CLAIMED_MAX,
     Ack,
     Claimed,
+    ClaimExplained,
     ClaimLabelled,
     ClaimMany,
-    Nack,
+    ClaimManyExplained,
     TimedOptions,
     as_timed_options,
 )
@@ -44,12 +46,15 @@ from raftcoord.protocol.errors import (
     SessionLost,
     UnsupportedVersion,
 )
-from raftcoord.protocol.operation import Operation
+from raftcoord.protocol.operation import Operation, ResultT
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name, unpack_value
-from raftcoord.protocol.versions import ITEM_HEADERS_SINCE
 
 logger = get_logger(__name__)
+
+# The variants of each operation, newest first.
+CLAIM_ONE: Final = (ClaimExplained, ClaimLabelled, ClaimItem)
+CLAIM_MANY: Final = (ClaimManyExplained, ClaimMany)
 
 
 class Source(NamedTuple):
@@ -61,14 +66,29 @@ class Source(NamedTuple):
     unpack: Callable[[bytes], Any]
 
 
+async def call_newest(
+    handle: Handle, variants: Sequence[type[Operation[ResultT]]], arguments: tuple[Any, ...], timeout: Timeout
+) -> ResultT:
+    """Call the first variant of an operation that the cluster supports. Its version may still be unknown."""
+    deadline = handle._deadline(timeout)
+    for variant in variants[:-1]:
+        if not handle._client._is_unsupported(variant):
+            try:
+                return await handle._call(variant(*arguments), deadline)
+            except UnsupportedVersion:
+                pass
+    return await handle._call(variants[-1](*arguments), deadline)
+
+
 async def request_claims(
     handle: Handle, sources: Sequence[Source], count: int, timeout: Timeout
 ) -> list[Claimed]:
     """Send a `ClaimMany`. The caller must hand each result to a `Claim` before it awaits anything else."""
     options = [as_timed_options(source.options.__enter__()) for source in sources]
-    operation = ClaimMany([source.key for source in sources], count, options if any(options) else [])
-    result = await handle._call(operation, timeout)
-    for source, _ in zip(sources, operation.options, strict=False):
+    options = options if any(options) else []
+    keys = [source.key for source in sources]
+    result = await call_newest(handle, CLAIM_MANY, (keys, count, options), timeout)
+    for source in sources if options else ():
         source.options.__exit__(None)
     return result
 
@@ -116,12 +136,11 @@ class Claim(LeaseHandle, Generic[T]):
     """
 
     KIND: ClassVar[str] = "queue"
-    TIMEOUT_MESSAGES: ClassVar[TimeoutMessages] = dict.fromkeys(
-        (ClaimItem, ClaimLabelled, ClaimMany), "stayed empty"
-    )
+    TIMEOUT_MESSAGES: ClassVar[TimeoutMessages] = dict.fromkeys((*CLAIM_ONE, *CLAIM_MANY), "stayed empty")
     ERRORS: ClassVar[Errors] = {Code.NOT_HOLDER: (QueueClosed, "was closed, which voided its claims")}
 
     _batch_item: BatchItem | None = None  # only for a claim from `claim_many`
+    _failure: Sequence[Any] | None = None
 
     def __init__(
         self,
@@ -190,6 +209,15 @@ class Claim(LeaseHandle, Generic[T]):
         headers: dict[str, str] = {} if packed is None else unpack_value(packed)
         return headers
 
+    @property
+    def last_failure(self) -> DeliveryFailure | None:
+        """Why the item's latest failed delivery failed, here or in the queue that dead-lettered it.
+
+        None if no delivery has failed, if the store was over quota then, or before cluster version 5.
+        """
+        self._content()
+        return decode_failure(self._failure)
+
     async def ack(self, timeout: Timeout = None) -> None:
         """Acknowledge the item, which removes it permanently.
 
@@ -201,16 +229,22 @@ class Claim(LeaseHandle, Generic[T]):
         """
         await self._end(lambda fence: Ack(self._key, fence), timeout)
 
-    async def nack(self, delay: Timeout = None, timeout: Timeout = None) -> None:
+    async def nack(
+        self, delay: Timeout = None, timeout: Timeout = None, *, reason: str | BaseException | None = None
+    ) -> None:
         """Requeue the item at the head of the queue after a delay. Raises the same errors as `ack`.
 
         Requeued items keep their original order.
 
         Args:
             delay: None uses the queue's `retry_delay`, doubled with each delivery; 0 requeues immediately.
+            reason: a text or an exception, which becomes the item's `last_failure`. Long texts are truncated.
         """
         delay_ms = None if delay is None else parse_delay_ms(delay, what="delay")
-        await self._end(lambda fence: Nack(self._key, fence, delay_ms), timeout)
+        texts = reason_of(reason)
+        await self._end(
+            lambda fence: nack_operation(self._client, self._key, fence, delay_ms, texts), timeout
+        )
 
     def __await__(self) -> Generator[Any, None, Claim[T]]:
         yield from self._acquire_item().__await__()
@@ -264,7 +298,7 @@ class Claim(LeaseHandle, Generic[T]):
         if item is not None and item.is_untouched:
             await self._end(lambda fence: item.uncounted_requeue(), None)
         else:
-            await self.nack(0)
+            await self.nack(0, reason="requeued by the worker")
 
     async def _acquire_item(self) -> None:
         if self._item is not None:
@@ -277,9 +311,16 @@ class Claim(LeaseHandle, Generic[T]):
         finally:
             self._is_acquiring = False
 
-    def _set_item(self, fence: int, blob: bytes, deliveries: int, headers: bytes | None = None) -> None:
+    def _set_item(
+        self,
+        fence: int,
+        blob: bytes,
+        deliveries: int,
+        headers: bytes | None = None,
+        failure: Sequence[Any] | None = None,
+    ) -> None:
         self._hold = self._remember(fence)
-        self._item = blob, deliveries, headers
+        self._item, self._failure = (blob, deliveries, headers), failure
         undo_unless_accepted(self._forget_item)
 
     async def _take(self) -> tuple[Any, ...]:
@@ -288,15 +329,8 @@ class Claim(LeaseHandle, Generic[T]):
             (claimed,) = await request_claims(self, self._sources, 1, self._timeout)
             self._bind_sources((self._sources[claimed[0]],))
             return claimed[1:]
-        deadline = self._deadline(self._timeout)
         with declared as options:
-            version = self._client.cluster_version
-            if version is None or version >= ITEM_HEADERS_SINCE:
-                try:
-                    return await self._call(ClaimLabelled(self._key, options), deadline.left_s())
-                except UnsupportedVersion:  # such a cluster has no items with headers
-                    self.last_error_code = None
-            return await self._call(ClaimItem(self._key, options), deadline.left_s())
+            return await call_newest(self, CLAIM_ONE, (self._key, options), self._timeout)
 
     def _forget_item(self) -> None:
         self._item = self._hold = None
@@ -308,14 +342,15 @@ class Claim(LeaseHandle, Generic[T]):
 
     async def _release_after(self, hold: Hold | None, error: BaseException | None) -> None:
         if error is not None:
-            await self.nack()
+            await self.nack(reason=error)
         elif self._loop is None:
             await self.ack()
         else:
             await self._loop.start_ack(self)
 
     def _raise_for_code(self, code: int, payload: Any) -> NoReturn:
-        self.last_error_code = code
+        if code not in (Code.UNKNOWN_OPERATION, Code.UPGRADE_NEEDED):  # `call_newest` tries an older variant
+            self.last_error_code = code
         check_options_conflict(self._sources, code, payload)
         super()._raise_for_code(code, payload)
 

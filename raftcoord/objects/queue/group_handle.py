@@ -11,6 +11,7 @@ from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import T
 from raftcoord.objects.queue.batch_handle import ClaimBatch
 from raftcoord.objects.queue.claim_handle import (
+    CLAIM_MANY,
     Claim,
     ClaimLoop,
     check_options_conflict,
@@ -18,7 +19,7 @@ from raftcoord.objects.queue.claim_handle import (
     describe_queues,
 )
 from raftcoord.objects.queue.handle import Queue
-from raftcoord.objects.queue.operations import GROUP_QUEUES_MAX, ClaimMany
+from raftcoord.objects.queue.operations import GROUP_QUEUES_MAX
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 
@@ -38,7 +39,7 @@ class QueueGroup(Handle, Generic[T]):
     """
 
     KIND: ClassVar[str] = "queue"
-    TIMEOUT_MESSAGES: ClassVar[TimeoutMessages] = {ClaimMany: "stayed empty"}
+    TIMEOUT_MESSAGES: ClassVar[TimeoutMessages] = dict.fromkeys(CLAIM_MANY, "stayed empty")
 
     def __init__(self, queues: Iterable[Queue[T] | Name], client: Client | None = None) -> None:
         reject_misplaced_client(queues=queues)

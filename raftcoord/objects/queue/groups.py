@@ -28,9 +28,10 @@ from raftcoord.machine.outcome import OK, WAITING, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import SLOT_BYTES
 from raftcoord.machine.wait_queue import Waiter, Waiters
+from raftcoord.objects.queue import failures
 from raftcoord.objects.queue.admission import check_request
 from raftcoord.objects.queue.items import Claim, deliveries_of
-from raftcoord.objects.queue.operations import CLAIMED_MAX, ClaimMany, Options
+from raftcoord.objects.queue.operations import CLAIMED_MAX, ClaimMany, ClaimManyExplained, Options
 from raftcoord.objects.queue.queue import Queue
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import RESULT_BYTES_MAX
@@ -98,7 +99,7 @@ class Groups:
                 self._mark_changed(self._queues.open_and_mark_used(name, declared))
         result = _EMPTY
         if ready:
-            claimed_items = self.grant_claim(ready, session, sequence, operation.count)
+            claimed_items = self.grant_claim(ready, session, sequence, operation)
             for index in dict.fromkeys(claimed[0] for claimed in claimed_items):
                 self._mark_changed(self._table[operation.names[index]])
             result = OK, claimed_items
@@ -125,9 +126,10 @@ class Groups:
         )
 
     def grant_claim(
-        self, ready: list[tuple[int, Queue]], session: Session, sequence: int, count: int
+        self, ready: list[tuple[int, Queue]], session: Session, sequence: int, operation: ClaimMany
     ) -> list[Any]:
-        """Claim up to `count` items from `ready`, pairs of (index in `names`, queue). Return the payload."""
+        """Claim items from `ready`, pairs of (index in `names`, queue). Return the payload."""
+        count, is_explained = operation.count, isinstance(operation, ClaimManyExplained)
         if count > 1 and not self._context.can_hold(session, CLAIMED_MAX):
             count = 1  # only one hold was checked when the request arrived
         heads = [(-queue.items.priority, index, queue) for index, queue in ready]
@@ -142,7 +144,8 @@ class Groups:
             self._context.touch(queue)
             fence, claim = self._queues.grant_claim(queue, session, sequence)
             value, headers = claim.content.value, claim.headers
-            claimed_items.append([index, fence, value, claim.deliveries, headers])
+            failure = failures.reported(claim.content, self._context) if is_explained else ()
+            claimed_items.append([index, fence, value, claim.deliveries, headers, *failure])
             size_bytes += len(value) + len(headers or b"")
             if is_alone or len(claimed_items) == count:
                 break
@@ -236,7 +239,7 @@ class Groups:
             self._mark_changed(other)
         if not blocked:
             session = self._context.sessions[waiter.session]
-            claimed_items = self.grant_claim(ready, session, waiter.sequence, operation.count)
+            claimed_items = self.grant_claim(ready, session, waiter.sequence, operation)
             self._context.complete_wait(self.dequeue(waiter), waiter, OK, claimed_items)
 
     # Snapshots.

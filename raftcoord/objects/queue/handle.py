@@ -17,13 +17,12 @@ from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_handle import TypedHandle
 from raftcoord.client.typed_values import T, unpack_all, unpack_item
 from raftcoord.objects.queue.batch_handle import ClaimBatch
-from raftcoord.objects.queue.claim_handle import Claim, ClaimLoop, Source, claim_many
+from raftcoord.objects.queue.claim_handle import CLAIM_MANY, Claim, ClaimLoop, Source, call_newest, claim_many
 from raftcoord.objects.queue.listed_handle import LISTING_UNSUPPORTED, ItemPage, QueueItem, decode_page
 from raftcoord.objects.queue.operations import (
     ALL,
     CLEARED_MAX,
     PAGE_ITEMS_MAX,
-    ClaimMany,
     Clear,
     Close,
     Configure,
@@ -31,6 +30,7 @@ from raftcoord.objects.queue.operations import (
     Get,
     GetTimed,
     Items,
+    ItemsExplained,
     Place,
     Put,
     PutLabelled,
@@ -46,6 +46,7 @@ from raftcoord.objects.queue.options_handle import (
     put_operation,
     with_dead_letters,
 )
+from raftcoord.objects.queue.requeue_handle import Requeueing
 from raftcoord.protocol.errors import (
     CallTimeout,
     Code,
@@ -100,7 +101,7 @@ class Queue(TypedHandle[T]):
     TIMEOUT_MESSAGES: ClassVar[TimeoutMessages] = {
         **dict.fromkeys((Put, PutLabelled, PutTimed), "stayed full"),
         **dict.fromkeys((Get, GetTimed), "had too few items"),
-        ClaimMany: "stayed empty",
+        **dict.fromkeys(CLAIM_MANY, "stayed empty"),
     }
 
     def __init__(
@@ -369,7 +370,7 @@ class Queue(TypedHandle[T]):
         If the block ends normally, the item is acknowledged. If it raises, the item is requeued at the head
         after `retry_delay`, and later items are delivered meanwhile. If the client's session ends, the item
         is requeued immediately. Delivery is therefore at-least-once: make the handler idempotent, and see
-        `Claim.deliveries` and `deliveries_max`.
+        `Claim.deliveries`, `Claim.last_failure` and `deliveries_max`.
 
         Without a block, end the claim with `ack` or `nack`. In asyncio, `await queue.claim()` acquires it.
 
@@ -495,8 +496,9 @@ class Queue(TypedHandle[T]):
         self, place: Place | None, timeout: Timeout, items_max: int = PAGE_ITEMS_MAX, *, delayed: bool = False
     ) -> ItemPage[T]:
         """Fetch the page after the cursor `place`, or the first page if it is None."""
+        arguments = self._key, items_max, place, bool(delayed)
         try:
-            result = await self._call(Items(self._key, items_max, place, bool(delayed)), timeout)
+            result = await call_newest(self, (ItemsExplained, Items), arguments, timeout)
         except UnsupportedVersion:
             raise UnsupportedVersion(f"{self._what} {LISTING_UNSUPPORTED}") from None
         return decode_page(result, self._unpack_now)
@@ -520,6 +522,37 @@ class Queue(TypedHandle[T]):
             return found
         name = self._arguments["dead_letter"]  # not stored yet: the next call will set it
         return None if name is None else Queue(name, client=self._client, type=self._type)
+
+    async def requeue_dead_letters(
+        self,
+        timeout: Timeout = None,
+        *,
+        limit: int | None = None,
+        on_progress: Callable[[int, int], None] | None = None,
+    ) -> int:
+        """Move the items of the dead-letter queue to the tail of this queue, and return how many were moved.
+
+        Each item moves atomically, so a crash loses and duplicates nothing; call again to move the rest.
+        Items keep their priority, headers and `last_failure`, and get `deliveries_max` new deliveries. No
+        more items are moved than were there at the start. If other queues share the dead-letter queue, their
+        items move here too.
+
+        Args:
+            timeout: how long to wait whenever this queue is full; None waits indefinitely, 0 does not wait.
+            limit: move at most this many items.
+            on_progress: called after each batch, with the number of items moved so far and the total.
+
+        Raises:
+            ValueError: the queue has no dead-letter queue.
+            CallTimeout: the queue stayed full. A note on the exception says how many items were moved.
+            UnsupportedVersion: the cluster version is 1; run `raftcoord upgrade`. At version 2, items lose
+                their priority.
+        """
+        requeueing = Requeueing(self, limit, timeout)
+        while await requeueing.step():
+            if on_progress is not None:
+                on_progress(requeueing.moved, requeueing.total)
+        return requeueing.moved
 
     async def close(self, timeout: Timeout = None) -> None:
         """Delete the queue, its items and its options. Blocked calls raise `QueueClosed`.

@@ -10,6 +10,7 @@ from msgspec import Struct
 from raftcoord.machine.sizes import SLOT_BYTES
 from raftcoord.machine.sizes import size_of as size_of_field
 from raftcoord.machine.wait_queue import Kind
+from raftcoord.objects.queue.operations import LastFailure
 
 _LEGACY_POSITION_BASE: Final = -(2**61)  # sorts before every real position
 _LOAN_BYTES: Final = SLOT_BYTES + size_of_field([0, "queues", [b"", 0, 0, []]])
@@ -34,7 +35,21 @@ class LabelledItem(NamedTuple):
     once_for_ms: int
 
 
-BareItem: TypeAlias = "bytes | TrackedItem | LabelledItem"  # nearly always plain bytes
+class FailedItem(NamedTuple):
+    """An item with its last failure (cluster version 5). Starts like `LabelledItem`."""
+
+    value: bytes
+    deliveries: int
+    key: bytes | None
+    priority: int
+    headers: bytes | None
+    once_for_ms: int
+    failure: LastFailure
+
+
+WITH_LABELS: Final = (LabelledItem, FailedItem)
+ItemRecord: TypeAlias = "TrackedItem | LabelledItem | FailedItem"
+BareItem: TypeAlias = "bytes | ItemRecord"  # nearly always plain bytes
 
 
 class PositionedItem(NamedTuple):
@@ -81,7 +96,7 @@ def with_positions(items: Sequence[Item], number: int, position: int | None) -> 
 def priority_of(item: Item) -> int:
     """Return an item's priority, which is 0 by default."""
     item = item.item if isinstance(item, PositionedItem) else item
-    return item.priority if isinstance(item, LabelledItem) else 0
+    return item.priority if isinstance(item, WITH_LABELS) else 0
 
 
 def deliveries_of(item: Item) -> int:
@@ -97,11 +112,23 @@ def item_of(
     priority: int = 0,
     headers: bytes | None = None,
     once_for_ms: int = 0,
+    failure: LastFailure | None = None,
 ) -> BareItem:
     """Build an item in the most compact form that holds these fields."""
+    if failure is not None:
+        return FailedItem(value, deliveries, key, priority, headers, once_for_ms, failure)
     if priority or headers is not None or once_for_ms:
         return LabelledItem(value, deliveries, key, priority, headers, once_for_ms)
     return TrackedItem(value, deliveries, key) if deliveries or key is not None else value
+
+
+def for_other_queue(item: Item) -> BareItem:
+    """Return the item as it enters another queue: without its key, delivery count, position and expiry."""
+    item = without_position(item)
+    if not isinstance(item, WITH_LABELS):
+        return value_of(item)
+    failure = item.failure if isinstance(item, FailedItem) else None
+    return item_of(item.value, priority=item.priority, headers=item.headers, failure=failure)
 
 
 def value_of(item: Item) -> bytes:
@@ -128,12 +155,15 @@ def stored_bytes(items: Iterable[Item]) -> int:
     return size_bytes
 
 
-def _parts_bytes(item: TrackedItem | LabelledItem | PositionedItem) -> int:
+def _parts_bytes(item: ItemRecord | PositionedItem) -> int:
     if isinstance(item, PositionedItem):
         inner = item.item
         return SLOT_BYTES * len(item) + (len(inner) if isinstance(inner, bytes) else _parts_bytes(inner))
     size_bytes = SLOT_BYTES * len(item) + len(item.value) + len(item.key or b"")
-    return size_bytes + len(item.headers or b"") if isinstance(item, LabelledItem) else size_bytes
+    if isinstance(item, TrackedItem):
+        return size_bytes
+    size_bytes += len(item.headers or b"")
+    return size_bytes + size_of_field(item.failure) if isinstance(item, FailedItem) else size_bytes
 
 
 def decode_items(encoded: Iterable[Any]) -> list[Item]:
@@ -150,7 +180,9 @@ def _decode_item(parts: Sequence[Any]) -> Item:
     )
 
 
-def _decode_parts(parts: Iterable[Any]) -> TrackedItem | LabelledItem:
+def _decode_parts(parts: Sequence[Any]) -> ItemRecord:
+    if len(parts) == len(FailedItem._fields):
+        return FailedItem._make((*parts[:-1], LastFailure._make(parts[-1])))
     value, deliveries, key, *labels = parts
     return LabelledItem(value, deliveries, key, *labels) if labels else TrackedItem(value, deliveries, key)
 
@@ -233,7 +265,7 @@ class Claim(Struct, eq=False):
     session: int
     sequence: int
     number: int
-    content: TrackedItem | LabelledItem
+    content: ItemRecord
     place: tuple[int, int, int] | None = None
 
     @classmethod
@@ -253,7 +285,7 @@ class Claim(Struct, eq=False):
 
     @property
     def headers(self) -> bytes | None:
-        return self.content.headers if isinstance(self.content, LabelledItem) else None
+        return self.content.headers if isinstance(self.content, WITH_LABELS) else None
 
     def item(self, deliveries: int) -> Item:
         """Return the item for requeueing, with the given delivery count."""
@@ -263,10 +295,12 @@ class Claim(Struct, eq=False):
             item if self.place is None else PositionedItem(self.place[0], self.place[1], item, self.place[2])
         )
 
-    def dead_letter(self) -> Item:
-        """Return the item for the dead-letter queue: without its key, delivery count and expiry."""
-        priority = self.content.priority if isinstance(self.content, LabelledItem) else 0
-        return item_of(self.content.value, priority=priority, headers=self.headers)
+    def with_failure(self, failure: LastFailure | None) -> Claim:
+        """Return a copy whose item has this last failure, or none."""
+        fields: tuple[Any, ...] = self.content[: len(LabelledItem._fields)]
+        content = item_of(*fields, failure=failure)
+        assert not isinstance(content, bytes)  # it has a delivery count
+        return Claim(self.session, self.sequence, self.number, content, self.place)
 
     @property
     def stored_bytes(self) -> int:
@@ -286,6 +320,6 @@ class Claim(Struct, eq=False):
     @classmethod
     def decode(cls, fields: list[Any]) -> Claim:
         """Rebuild a claim from its snapshot encoding."""
-        session, sequence, number, *content = fields
+        session, sequence, number, *content = fields  # a `FailedItem` ends with a list too, but has a place
         place = tuple(content.pop()) if isinstance(content[-1], list | tuple) else None
         return cls(session, sequence, number, _decode_parts(content), place)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final, Generic, NamedTuple
 
 from raftcoord.client.typed_values import T, plain_or_packed
+from raftcoord.objects.queue.failure_handle import decode_failure
 from raftcoord.objects.queue.operations import ListedItem, Place
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name, unpack_value
@@ -24,11 +25,25 @@ class QueueItem(Generic[T]):
         deliveries: how many times `claim` has delivered the item so far.
         due_in_s: seconds until a delayed item becomes available; None if it already is.
         expires_in_s: seconds until the item is dropped if it is still waiting; None without a `ttl`.
+        last_failure: a `DeliveryFailure` that says why the latest failed delivery failed, or None; see
+            `Claim.last_failure`.
     """
 
-    __slots__ = ("_blob", "_unpack", "deliveries", "due_in_s", "expires_in_s", "headers", "key", "priority")
+    __slots__ = (
+        "_blob",
+        "_unpack",
+        "deliveries",
+        "due_in_s",
+        "expires_in_s",
+        "headers",
+        "key",
+        "last_failure",
+        "priority",
+    )
 
-    def __init__(self, listed: ListedItem, unpack: Callable[[bytes], T]) -> None:
+    def __init__(
+        self, listed: ListedItem, unpack: Callable[[bytes], T], failure: Sequence[Any] | None = None
+    ) -> None:
         self._blob, self._unpack = listed.value, unpack
         self.priority = listed.priority
         self.headers: dict[str, str] = {} if listed.headers is None else unpack_value(listed.headers)
@@ -36,9 +51,10 @@ class QueueItem(Generic[T]):
         self.deliveries = listed.deliveries
         self.due_in_s = None if listed.due_in_ms is None else listed.due_in_ms / 1000
         self.expires_in_s = None if listed.expires_in_ms is None else listed.expires_in_ms / 1000
+        self.last_failure = decode_failure(failure)
 
     def __repr__(self) -> str:
-        names = ("priority", "headers", "key", "deliveries", "due_in_s", "expires_in_s")
+        names = ("priority", "headers", "key", "deliveries", "due_in_s", "expires_in_s", "last_failure")
         others = {name: getattr(self, name) for name in names}
         shown = "".join(f", {name}={value!r}" for name, value in others.items() if value not in (None, 0, {}))
         return f"<QueueItem {self.plain!r:.200}{shown}>"
@@ -62,7 +78,8 @@ class ItemPage(NamedTuple, Generic[T]):
 
 
 def decode_page(result: Any, unpack: Callable[[bytes], T]) -> ItemPage[T]:
-    """Decode a response to `Items`."""
+    """Decode a response to `Items` or `ItemsExplained`."""
     cursor, listed = result
-    items = [QueueItem(ListedItem(*fields), unpack) for fields in listed]
+    length = len(ListedItem._fields)
+    items = [QueueItem(ListedItem(*fields[:length]), unpack, *fields[length:]) for fields in listed]
     return ItemPage(items, None if cursor is None else Place(*cursor))

@@ -9,11 +9,12 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from raftcoord.machine.context import Context
-from raftcoord.objects.queue.items import Item, LabelledItem, PositionedItem, TrackedItem, without_position
-from raftcoord.objects.queue.operations import PRIORITY_MAX, Items, ListedItem, Place
+from raftcoord.objects.queue import failures
+from raftcoord.objects.queue.items import Item, PositionedItem, TrackedItem, without_position
+from raftcoord.objects.queue.operations import PRIORITY_MAX, Items, ItemsExplained, ListedItem, Place
 from raftcoord.objects.queue.queue import Queue
 
 PAGE_BYTES_MAX: Final = 1024 * 1024  # a page ends with the item that exceeds this
@@ -22,7 +23,7 @@ _DELAYED: Final = -1  # the cursor's priority for delayed items
 _PageEntry: TypeAlias = "tuple[Place, Item, int | None]"  # cursor, item, due time
 
 
-def list_page(queue: Queue, operation: Items, context: Context) -> tuple[Place | None, list[ListedItem]]:
+def list_page(queue: Queue, operation: Items, context: Context) -> tuple[Place | None, list[tuple[Any, ...]]]:
     """Return the response to `Items`: the cursor for the next page, or None, and the items."""
     after = operation.after
     if after is not None and after.birth != queue.incarnation:
@@ -31,15 +32,17 @@ def list_page(queue: Queue, operation: Items, context: Context) -> tuple[Place |
     def in_ms(time_ms: int | None) -> int | None:
         return None if time_ms is None else max(0, -(context.ago_ms(time_ms) or 0))
 
-    items: list[ListedItem] = []
-    size_bytes, last = 0, after
+    items: list[tuple[Any, ...]] = []
+    size_bytes, last, is_explained = 0, after, isinstance(operation, ItemsExplained)
     for cursor, item, due_ms in _iter_entries(queue, operation):
         if len(items) >= operation.count_max or size_bytes > PAGE_BYTES_MAX:
             return last, items
         expires_ms = item.expires_ms or None if isinstance(item, PositionedItem) else None
         due_in_ms = None if due_ms is None else in_ms(due_ms - context.outages_ms)
-        items.append(_to_listed_item(item, due_in_ms, in_ms(expires_ms)))
-        size_bytes += len(items[-1].value) + len(items[-1].headers or b"")
+        listed = _to_listed_item(item, due_in_ms, in_ms(expires_ms))
+        failure = failures.reported(item, context, is_read=True) if is_explained else ()
+        items.append((*listed, *failure) if failure else listed)
+        size_bytes += len(listed.value) + len(listed.headers or b"")
         last = cursor
     return None, items
 
@@ -66,5 +69,4 @@ def _to_listed_item(item: Item, due_in_ms: int | None, expires_in_ms: int | None
         return ListedItem(item, 0, None, None, 0, *times)
     if isinstance(item, TrackedItem):
         return ListedItem(item.value, 0, None, item.key, item.deliveries, *times)
-    assert isinstance(item, LabelledItem)
     return ListedItem(item.value, item.priority, item.headers, item.key, item.deliveries, *times)

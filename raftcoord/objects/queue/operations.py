@@ -24,6 +24,10 @@ not count toward `maxsize`, so that the next `Put` can complete the batch.
 Items are delivered by descending priority, and in log order within a priority. A requeued item goes to the
 head of its priority. An item keeps its priority and headers when it is requeued or dead-lettered.
 
+Since cluster version 5, an item remembers its last failure: a nack, or the end of its claim's session. It
+keeps the failure as a dead letter. While the store is over quota, a failure is not recorded, and erases the
+previous one. The operations named `…Explained` return it as the fields of `LastFailure`.
+
 A deduplication key with `once_for_ms` is reserved from the put until that long after its item is acknowledged
 or its loan is confirmed. If the item is dead-lettered or dropped, the key is released immediately.
 
@@ -36,7 +40,7 @@ get, claim or `Configure` on it. The idle timer first starts when the option is 
 
 from __future__ import annotations
 
-from typing import Annotated, Any, ClassVar, Final, NamedTuple, TypeAlias
+from typing import Annotated, Any, ClassVar, Final, Literal, NamedTuple, TypeAlias
 
 from msgspec import Meta, Struct
 
@@ -68,11 +72,17 @@ PAGE_ITEMS_MAX: Final = 1000
 GROUP_QUEUES_MAX: Final = 256
 CLAIMED_MAX: Final = 1000  # items per `ClaimMany` response
 CLEARED_MAX: Final = 5000  # items per `Clear`
+MOVED_MAX: Final = 1000  # items per `Move`
+# The texts of a `Reason`. Response limits do not count them, because a frame has room for 1,000 reasons more.
+ERROR_TYPE_BYTES_MAX: Final = 128
+REASON_BYTES_MAX: Final = 1024  # the message, and the details
 _BACKOFF_DOUBLINGS: Final = 40  # enough for any nonzero delay to reach the cap
 
 Maxsize: TypeAlias = Annotated[int, Meta(ge=0, le=MAXSIZE_MAX)]
 Headers: TypeAlias = Annotated[bytes, Meta(min_length=1, max_length=HEADERS_BYTES_MAX)]
 Deliveries: TypeAlias = Annotated[int, Meta(ge=0, le=DELIVERIES_MAX)]
+ReasonText: TypeAlias = Annotated[bytes, Meta(max_length=REASON_BYTES_MAX)]
+Cause: TypeAlias = Literal["nack", "session_expired", "session_ended"]
 
 
 class Options(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
@@ -169,6 +179,40 @@ def as_timed_options(options: Options | None) -> TimedOptions | None:
     return TimedOptions(**dict(zip(OPTION_NAMES, options.values, strict=True)), yields=options.yields)
 
 
+class Reason(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
+    """Why a worker nacks an item, as UTF-8 texts. The replicas only store them.
+
+    Attributes:
+        error_type: the exception's class, if there was an exception.
+        details: the innermost frames of the traceback, or the end of a command's standard error.
+    """
+
+    error_type: Annotated[bytes, Meta(max_length=ERROR_TYPE_BYTES_MAX)] = b""
+    message: ReasonText = b""
+    details: ReasonText = b""
+
+
+NO_REASON: Final = Reason()
+
+
+class LastFailure(NamedTuple):
+    """An item's last failure, encoded as an array. It ends with the fields of `Reason`.
+
+    Attributes:
+        time_ms: in a response, the time since the failure. In the state, its cluster time plus
+            `Context.outages_ms`.
+        worker: the name of the session's client; empty if unknown.
+    """
+
+    cause: Cause
+    time_ms: int
+    session: int
+    worker: bytes
+    error_type: bytes
+    message: bytes
+    details: bytes
+
+
 class Put(WaitOperation[int], tag=32):
     """Append items atomically. Returns the new size, before any waiter is served. FULL if they do not fit.
 
@@ -259,6 +303,22 @@ class Clear(WriteOperation[int], tag=46):
     count_max: Annotated[int, Meta(ge=1, le=CLEARED_MAX)]
 
 
+class Move(WriteOperation[int], tag=245):
+    """Move up to `count_max` ready items to the tail of another queue. Returns the number moved.
+
+    The items keep only their priority, headers and last failure. Moves as many as fit into `target`; FULL if
+    an item is ready and none fits.
+    """
+
+    label: ClassVar[str] = "queue_move"
+    needs: ClassVar[Needs] = Needs.WRITE
+    stores: ClassVar[Stores] = Stores.LITTLE
+    since: ClassVar[int] = 5
+    name: Name
+    target: Name
+    count_max: Annotated[int, Meta(ge=1, le=MOVED_MAX)]
+
+
 class Size(ReadOperation[int], tag=34):
     """Return the number of ready and delayed items."""
 
@@ -302,6 +362,13 @@ class ClaimLabelled(Claim, tag=42):
     since: ClassVar[int] = 2
 
 
+class ClaimExplained(ClaimLabelled, tag=241):
+    """Like `queue_claim_labelled`, but the result ends with the item's `LastFailure` if it has one."""
+
+    label: ClassVar[str] = "queue_claim_explained"
+    since: ClassVar[int] = 5
+
+
 Claimed: TypeAlias = tuple[int, int, bytes, int, bytes | None]
 
 
@@ -334,6 +401,13 @@ class ClaimMany(WaitOperation[list[Claimed]], tag=47):
         return Return(sequence)
 
 
+class ClaimManyExplained(ClaimMany, tag=242):
+    """Like `queue_claim_many`, but each item ends with its `LastFailure` if it has one."""
+
+    label: ClassVar[str] = "queue_claim_many_explained"
+    since: ClassVar[int] = 5
+
+
 class Ack(WriteOperation[None], tag=37):
     """Acknowledge a claim and delete its item. NOT_HOLDER if the session does not hold the claim."""
 
@@ -353,6 +427,14 @@ class Nack(WriteOperation[None], tag=38):
     name: Name
     fence: Counter
     delay_ms: Duration | None = None  # None uses the queue's retry delay
+
+
+class NackExplained(Nack, tag=243):
+    """Like `queue_nack`, with a reason for the item's `LastFailure`: [error type, message, details]."""
+
+    label: ClassVar[str] = "queue_nack_explained"
+    since: ClassVar[int] = 5
+    reason: Reason | None = None
 
 
 class Unclaim(WriteOperation[None], tag=247):
@@ -440,3 +522,10 @@ class Items(ReadOperation["tuple[Place | None, list[ListedItem]]"], tag=43):
     count_max: Annotated[int, Meta(ge=1, le=PAGE_ITEMS_MAX)]
     after: Place | None = None
     delayed: bool = False  # list only delayed items
+
+
+class ItemsExplained(Items, tag=244):
+    """Like `queue_items`, but each item ends with its `LastFailure` if it has one."""
+
+    label: ClassVar[str] = "queue_items_explained"
+    since: ClassVar[int] = 5

@@ -115,7 +115,11 @@ class Queue(Struct, eq=False):
         return self.options.maxsize or 0
 
     def has_room(self, count: int, options: Options | None = None, ready: int = 0, delayed: int = 0) -> bool:
-        """Whether `count` more items fit. Items in the first getter's incomplete batch do not count.
+        """Whether `count` more items fit. The other arguments are as for `room`."""
+        return count <= self.room(options, ready, delayed)
+
+    def room(self, options: Options | None = None, ready: int = 0, delayed: int = 0) -> int:
+        """Return how many more items fit. Items in the first getter's incomplete batch do not count.
 
         Otherwise, with `maxsize` 5 and 3 items ready, a get of 4 and a put of 3 would deadlock and block
         every waiter behind them.
@@ -127,7 +131,7 @@ class Queue(Struct, eq=False):
         """
         ready += self.items.length
         size = len(self.delayed) + delayed + (0 if self._is_awaited_by_getter(ready) else ready)
-        return size + count <= min((options or self.options).maxsize or QUEUE_ITEMS_MAX, QUEUE_ITEMS_MAX)
+        return min((options or self.options).maxsize or QUEUE_ITEMS_MAX, QUEUE_ITEMS_MAX) - size
 
     def has_room_for_keys(self, count: int) -> bool:
         """Whether `count` more deduplication keys can be reserved."""

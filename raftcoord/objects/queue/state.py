@@ -1,7 +1,7 @@
 """The queue state machine: items, blocked getters and putters, and the loans and claims that can requeue.
 
-`operations.py` describes the semantics, `admission.py` rejects requests, and `groups.py` handles multi-queue
-claims.
+`operations.py` describes the semantics, `admission.py` rejects requests, `groups.py` handles multi-queue
+claims, and `failures.py` records failed deliveries.
 
 Invariants:
   1. Getters are served in FIFO order, and so are putters. If the first cannot be served, the others wait.
@@ -28,16 +28,17 @@ from raftcoord.machine.session import Loan as BaseLoan
 from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import size_of
 from raftcoord.machine.wait_queue import Waiter, Waiters, list_waiters
-from raftcoord.objects.queue import admission
+from raftcoord.objects.queue import admission, failures
 from raftcoord.objects.queue.groups import Groups
 from raftcoord.objects.queue.items import (
+    WITH_LABELS,
     Claim,
     Item,
-    LabelledItem,
     Loan,
     PositionedItem,
     decode_delayed,
     decode_items,
+    for_other_queue,
     item_of,
     stored_bytes,
     value_of,
@@ -47,10 +48,13 @@ from raftcoord.objects.queue.items import (
 from raftcoord.objects.queue.listing import list_page
 from raftcoord.objects.queue.operations import (
     ALL,
+    NO_REASON,
     OPTION_NAMES,
     Ack,
+    ClaimExplained,
     ClaimLabelled,
     ClaimMany,
+    ClaimManyExplained,
     Clear,
     Close,
     Configure,
@@ -58,7 +62,10 @@ from raftcoord.objects.queue.operations import (
     Get,
     GetTimed,
     Items,
+    ItemsExplained,
+    Move,
     Nack,
+    NackExplained,
     Options,
     Put,
     PutLabelled,
@@ -102,17 +109,22 @@ class Queues(ObjectKind[Queue]):
         self.on(GetTimed, self._get)
         self.on(Clear, self._clear)
         self.on(ClaimMany, self._groups.claim)
+        self.on(ClaimManyExplained, self._groups.claim)
+        self.on(Move, self._move)
         self.on(ConfigureTimed, self._configure)
         self.on(Close, self._close)
         self.on(ClaimItem, self._claim)
         self.on(ClaimLabelled, self._claim)
+        self.on(ClaimExplained, self._claim)
         self.on(Ack, self._ack)
         self.on(Nack, self._nack)
+        self.on(NackExplained, self._nack)
         self.on(Unclaim, self._unclaim)
         self.on(Configure, self._configure)
         self.on_read(Size, self._size)
         self.on_read(Unfinished, self._unfinished)
         self.on_read(Items, self._items)
+        self.on_read(ItemsExplained, self._items)
 
     # Operations.
 
@@ -252,6 +264,8 @@ class Queues(ObjectKind[Queue]):
     def _claim_result(self, queue: Queue, session: Session, sequence: int, operation: ClaimItem) -> list[Any]:
         fence, claim = self.grant_claim(queue, session, sequence)
         result = [fence, claim.content.value, claim.deliveries]
+        if isinstance(operation, ClaimExplained):
+            return [*result, claim.headers, *failures.reported(claim.content, self.context)]
         return [*result, claim.headers] if isinstance(operation, ClaimLabelled) else result
 
     @staticmethod
@@ -285,6 +299,8 @@ class Queues(ObjectKind[Queue]):
         if claim is None:
             return NOT_HOLDER
         queue = self.table[name]
+        reason = operation.reason if isinstance(operation, NackExplained) else None
+        claim = failures.nacked(self.context, claim, session, reason or NO_REASON)
         dead_letters = self._dead_letter(queue, claim)
         if dead_letters is None:
             self._retry(queue, claim, operation.delay_ms)
@@ -350,7 +366,7 @@ class Queues(ObjectKind[Queue]):
         self.discard_dedup_keys(queue, (claim.content,))
         if not name:
             return b""
-        self.append(self.open(name), [claim.dead_letter()])
+        self.append(self.open(name), [for_other_queue(claim.content)])
         return name
 
     def _close(self, session: Session, sequence: int, operation: Close) -> Result:
@@ -388,6 +404,20 @@ class Queues(ObjectKind[Queue]):
         self.discard_dedup_keys(queue, items)
         self.set_deadline(queue)
         self.serve(queue.name)
+        return OK, count
+
+    def _move(self, session: Session, sequence: int, operation: Move) -> Result:
+        source = self.table.get(operation.name)
+        if source is None or not source.items:
+            return OK, 0
+        count = admission.count_movable(self, operation.target, min(len(source.items), operation.count_max))
+        if not isinstance(count, int):
+            return count
+        self.context.touch(source)
+        items, _ = self.take(source, count)
+        self.discard_dedup_keys(source, items)
+        self.append(self.open(operation.target), list(map(for_other_queue, items)))
+        self._serve_all(dict.fromkeys((operation.name, operation.target)))
         return OK, count
 
     def _size(self, operation: Size) -> Result:
@@ -525,7 +555,7 @@ class Queues(ObjectKind[Queue]):
     def finish_dedup_keys(self, queue: Queue, items: Iterable[Item]) -> None:
         """Start the deduplication window of items that were acknowledged or confirmed."""
         for item in map(without_position, items):
-            if isinstance(item, LabelledItem) and item.once_for_ms:
+            if isinstance(item, WITH_LABELS) and item.once_for_ms:
                 assert item.key is not None
                 assert queue.dedup is not None
                 until_ms = self.context.now_ms + item.once_for_ms
@@ -536,7 +566,7 @@ class Queues(ObjectKind[Queue]):
         """Release the keys of items that were dropped or dead-lettered."""
         if queue.dedup is not None:
             for item in map(without_position, items):
-                if isinstance(item, LabelledItem) and item.once_for_ms:
+                if isinstance(item, WITH_LABELS) and item.once_for_ms:
                     assert item.key is not None
                     self.context.grow(queue, queue.dedup.discard(item.key))
 
@@ -567,7 +597,7 @@ class Queues(ObjectKind[Queue]):
         if isinstance(operation, ClaimItem):
             payload = self._claim_result(queue, session, waiter.sequence, operation)
         elif isinstance(operation, ClaimMany):
-            payload = self._groups.grant_claim([(0, queue)], session, waiter.sequence, operation.count)
+            payload = self._groups.grant_claim([(0, queue)], session, waiter.sequence, operation)
         else:
             assert isinstance(operation, Get)
             if self._reject_oversized_wait(queue, queue.getters, waiter, operation.count):
@@ -686,7 +716,7 @@ class Queues(ObjectKind[Queue]):
             return 0
         batch_fences = [part[1] for part in payload if type(part) is list and len(part) > 1]
         names = []
-        for fence in batch_fences or payload[:1]:
+        for fence in batch_fences if type(payload[0]) is list else payload[:1]:
             kind, name = session.holds.get(fence, (None, b"")) if type(fence) is int else (None, b"")
             if kind is self and self.table[name].claims[fence].sequence == sequence:
                 self._undo_claim(session, name, fence)
@@ -695,7 +725,7 @@ class Queues(ObjectKind[Queue]):
         return len(names)
 
     def release(self, sessions: Sequence[Session], holds: Sequence[tuple[int, bytes]]) -> Iterable[bytes]:
-        dead_lettered, requeued = self._end_claims(holds)
+        dead_lettered, requeued = self._end_claims(holds, {session.id: session for session in sessions})
         loans = (loan for session in sessions for loan in session.loans.values() if isinstance(loan, Loan))
         for loan in loans:
             queue = self._queue_of_loan(loan)
@@ -711,13 +741,16 @@ class Queues(ObjectKind[Queue]):
         self._groups.mark_changed(names)
         return names
 
-    def _end_claims(self, holds: Sequence[tuple[int, bytes]]) -> tuple[list[bytes], list[_Requeued]]:
+    def _end_claims(
+        self, holds: Sequence[tuple[int, bytes]], sessions: dict[int, Session]
+    ) -> tuple[list[bytes], list[_Requeued]]:
         """End claims and dead-letter exhausted items. Return the queues this changed and what to requeue."""
         changed: list[bytes] = []
         requeued: list[_Requeued] = []
         for fence, name in holds:
             queue = self.table[name]
             claim = self._remove_claim(queue, fence)
+            claim = failures.abandoned(self.context, claim, sessions.get(claim.session))
             dead_letters = self._dead_letter(queue, claim)
             if dead_letters is None:
                 requeued.append((claim.number, queue, [claim.item(claim.deliveries)], None))

@@ -11,14 +11,14 @@ from raftcoord.client.ownership import on_behalf_of_this_thread
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import T
 from raftcoord.objects.queue import claim_handle, group_handle, handle
+from raftcoord.objects.queue.failure_handle import DeliveryFailure
 from raftcoord.objects.queue.listed_handle import QueueItem
-from raftcoord.objects.queue.sync_base import SyncClaimBatch, SyncQueue, SyncQueueGroup
+from raftcoord.objects.queue.sync_base import SyncClaim, SyncClaimBatch, SyncQueue, SyncQueueGroup
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 from raftcoord.sync.blocks import ends_block
 from raftcoord.sync.client import Client
 from raftcoord.sync.handle import SyncHandle, SyncTypedHandle, given_or_current, on_callback_thread
-from raftcoord.sync.lease_handle import SyncLeaseHandle
 
 
 @public("raftcoord")
@@ -72,7 +72,7 @@ class QueueGroup(SyncQueueGroup, Generic[T]):
 
 
 @public("raftcoord")
-class Claim(SyncLeaseHandle, Generic[T]):
+class Claim(SyncClaim, Generic[T]):
     """A queue item reserved for this client until it is acknowledged or requeued; see `Queue.claim`.
 
     `name` is the name of the queue that the item came from.
@@ -109,6 +109,15 @@ class Claim(SyncLeaseHandle, Generic[T]):
         with on_behalf_of_this_thread():
             return self._aio.headers
 
+    @property
+    def last_failure(self) -> DeliveryFailure | None:
+        """Why the item's latest failed delivery failed, here or in the queue that dead-lettered it.
+
+        None if no delivery has failed, if the store was over quota then, or before cluster version 5.
+        """
+        with on_behalf_of_this_thread():
+            return self._aio.last_failure
+
     def ack(self, timeout: Timeout = None) -> None:
         """Acknowledge the item, which removes it permanently.
 
@@ -120,15 +129,18 @@ class Claim(SyncLeaseHandle, Generic[T]):
         """
         self._client.run(self._aio.ack(timeout))
 
-    def nack(self, delay: Timeout = None, timeout: Timeout = None) -> None:
+    def nack(
+        self, delay: Timeout = None, timeout: Timeout = None, *, reason: str | BaseException | None = None
+    ) -> None:
         """Requeue the item at the head of the queue after a delay. Raises the same errors as `ack`.
 
         Requeued items keep their original order.
 
         Args:
             delay: None uses the queue's `retry_delay`, doubled with each delivery; 0 requeues immediately.
+            reason: a text or an exception, which becomes the item's `last_failure`. Long texts are truncated.
         """
-        self._client.run(self._aio.nack(delay, timeout))
+        return self._nack(delay, timeout, reason=reason)
 
     def __enter__(self) -> Claim[T]:
         self._client.run(self._aio.__aenter__())
@@ -138,7 +150,7 @@ class Claim(SyncLeaseHandle, Generic[T]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._client.run(self._aio.__aexit__(kind, error, trace))
+        return self._aexit(kind, error, trace)
 
 
 @public("raftcoord")
@@ -369,7 +381,7 @@ class Queue(SyncQueue, Generic[T]):
         If the block ends normally, the item is acknowledged. If it raises, the item is requeued at the head
         after `retry_delay`, and later items are delivered meanwhile. If the client's session ends, the item
         is requeued immediately. Delivery is therefore at-least-once: make the handler idempotent, and see
-        `Claim.deliveries` and `deliveries_max`.
+        `Claim.deliveries`, `Claim.last_failure` and `deliveries_max`.
 
         Without a block, end the claim with `ack` or `nack`. In asyncio, `await queue.claim()` acquires it.
 
@@ -489,6 +501,33 @@ class Queue(SyncQueue, Generic[T]):
             UnsupportedVersion: the replicas run an older release.
         """
         return self._dead_letters(Queue, timeout)
+
+    def requeue_dead_letters(
+        self,
+        timeout: Timeout = None,
+        *,
+        limit: int | None = None,
+        on_progress: Callable[[int, int], None] | None = None,
+    ) -> int:
+        """Move the items of the dead-letter queue to the tail of this queue, and return how many were moved.
+
+        Each item moves atomically, so a crash loses and duplicates nothing; call again to move the rest.
+        Items keep their priority, headers and `last_failure`, and get `deliveries_max` new deliveries. No
+        more items are moved than were there at the start. If other queues share the dead-letter queue, their
+        items move here too.
+
+        Args:
+            timeout: how long to wait whenever this queue is full; None waits indefinitely, 0 does not wait.
+            limit: move at most this many items.
+            on_progress: called after each batch, with the number of items moved so far and the total.
+
+        Raises:
+            ValueError: the queue has no dead-letter queue.
+            CallTimeout: the queue stayed full. A note on the exception says how many items were moved.
+            UnsupportedVersion: the cluster version is 1; run `raftcoord upgrade`. At version 2, items lose
+                their priority.
+        """
+        return self._requeue_dead_letters(timeout, limit=limit, on_progress=on_progress)
 
     def close(self, timeout: Timeout = None) -> None:
         """Delete the queue, its items and its options. Blocked calls raise `QueueClosed`.

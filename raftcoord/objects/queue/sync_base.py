@@ -10,9 +10,11 @@ from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import Stored, unpack_all, unpack_item
 from raftcoord.objects.queue.batch_handle import ClaimBatch
 from raftcoord.objects.queue.claim_handle import Claim, ClaimLoop
+from raftcoord.objects.queue.failure_handle import described
 from raftcoord.objects.queue.group_handle import QueueGroup
 from raftcoord.objects.queue.handle import Queue
 from raftcoord.objects.queue.listed_handle import QueueItem
+from raftcoord.objects.queue.requeue_handle import Requeueing
 from raftcoord.sync.client import Client
 from raftcoord.sync.handle import SyncHandle, SyncTypedHandle
 from raftcoord.sync.lease_handle import SyncLeaseHandle
@@ -34,7 +36,21 @@ class SyncClaimBatch(list[_C]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._client.run(self._aio.__aexit__(kind, error, trace))
+        self._client.run(self._aio.__aexit__(kind, described(error), trace))
+
+
+class SyncClaim(SyncLeaseHandle):
+    """Base of the synchronous `Claim`. Describes an exception in the caller's thread."""
+
+    _aio: Claim[Any]
+
+    def _nack(self, delay: Timeout, timeout: Timeout, *, reason: str | BaseException | None) -> None:
+        self._client.run(self._aio.nack(delay, timeout, reason=described(reason)))
+
+    def _aexit(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._client.run(self._aio.__aexit__(kind, described(error), trace))
 
 
 class SyncClaiming(SyncHandle):
@@ -86,6 +102,15 @@ class SyncQueue(SyncTypedHandle, SyncClaiming):
         while page.cursor is not None:
             page = self._client.run(self._aio._page(page.cursor, timeout, delayed=delayed))
             yield from page.items
+
+    def _requeue_dead_letters(
+        self, timeout: Timeout, *, limit: int | None, on_progress: Callable[[int, int], None] | None
+    ) -> int:
+        requeueing = Requeueing(self._aio, limit, timeout)
+        while self._client.run(requeueing.step()):
+            if on_progress is not None:
+                on_progress(requeueing.moved, requeueing.total)
+        return requeueing.moved
 
     def _dead_letters(self, sync_class: Callable[..., _Q], timeout: Timeout) -> _Q | None:
         aio = self._client.run(self._aio.dead_letters(timeout))

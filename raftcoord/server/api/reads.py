@@ -41,7 +41,7 @@ from msgspec.structs import astuple
 from raftcoord.machine import Machine
 from raftcoord.machine.outcome import BEHIND, Result
 from raftcoord.objects.limit.operations import Until
-from raftcoord.objects.queue.operations import Items
+from raftcoord.objects.queue.operations import Items, ItemsExplained
 from raftcoord.objects.store.operations import Changes, Find, List, TimeOfDay
 from raftcoord.objects.topic.operations import Read, Status
 from raftcoord.protocol.errors import Code
@@ -55,7 +55,7 @@ from raftcoord.server.metrics import Metrics
 from raftcoord.server.net.connection import TOO_MANY_REQUESTS, TOO_MUCH_WORK, Connection, ConnectionState
 
 LEADER_CLOCK_READS: Final = frozenset(
-    {Find, Items, List, TimeOfDay, Until}
+    {Find, Items, ItemsExplained, List, TimeOfDay, Until}
 )  # results depend on the leader's clock
 WAITS_MAX: Final = 10_000  # long polls per connection
 WAITS_IN_ALL_MAX: Final = 200_000

@@ -42,6 +42,7 @@ _FOREIGN_ENVIRONMENT: Final = (  # used by clients, or set for commands that the
     "RAFTCOORD_ADDRESS",
     "RAFTCOORD_HTTP_",
     "RAFTCOORD_NAMESPACE",
+    "RAFTCOORD_RECORD_FAILURES",
     "RAFTCOORD_REQUIRE_ADDRESS",
     "RAFTCOORD_TOKEN",
     *(f"RAFTCOORD_{kind}_" for kind in ("LOCK", "MULTILOCK", "QUEUE", "RWLOCK", "SEMAPHORE")),

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 from raftcoord import aio
+from raftcoord.objects.queue.operations import Cause
 from raftcoord.protocol.errors import Code, RaftcoordError
 from raftcoord.protocol.operation import Operation, name_of
 from raftcoord.protocol.values import unpack_value
@@ -23,6 +24,7 @@ _PUBLIC_NAMES: Final = {
     "limit_give_back": ("rate limit", "return permits"),
     "limit_take": ("rate limit", "acquire"),
     "limit_until": ("rate limit", "read"),
+    "queue_move": ("queue", "requeue_dead_letters"),
     "queue_size": ("queue", "qsize"),
     "queue_unclaim": ("queue", "requeue"),
     "schedule_keep": ("schedule", "set"),
@@ -33,7 +35,7 @@ _PUBLIC_NAMES: Final = {
     "store_commit_in_order": ("pipeline", "write"),
     "store_read_together": ("store", "read"),
 }
-_VARIANT_SUFFIX: Final = re.compile(r"_(labelled|timed)$")
+_VARIANT_SUFFIX: Final = re.compile(r"_(explained|labelled|timed)$")
 _ID: Final = re.compile(r"\b[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\b|[0-9a-f]{8,}|\d+")
 
 ResponseCallback = Callable[[Process, str, str], None]
@@ -102,7 +104,7 @@ def _values_in(payload: Any) -> Iterator[bytes]:
     """Yield the packed user values in a response, skipping metadata such as revisions."""
     if isinstance(payload, bytes):
         yield payload
-    elif isinstance(payload, list | tuple):
+    elif isinstance(payload, list | tuple) and not (payload and payload[0] in get_args(Cause)):  # a failure
         for part in payload:
             yield from _values_in(part)
 

@@ -53,8 +53,8 @@ def claims_of_the_dead_lost() -> Iterator[None]:
     """Claimed items are lost when their session ends."""
     end_claims = Queues._end_claims
 
-    def broken(self: Any, holds: Any) -> Any:
-        changed, back = end_claims(self, holds)
+    def broken(self: Any, *arguments: Any) -> Any:
+        changed, back = end_claims(self, *arguments)
         return changed + [one.name for _, one, *_ in back], []
 
     with patched(Queues, _end_claims=broken):
@@ -66,8 +66,8 @@ def claims_return_in_opposite_order() -> Iterator[None]:
     """Claims that end together are requeued in reverse order."""
     end_claims = Queues._end_claims
 
-    def broken(self: Any, holds: Any) -> Any:
-        changed, back = end_claims(self, holds)
+    def broken(self: Any, *arguments: Any) -> Any:
+        changed, back = end_claims(self, *arguments)
         return changed, [
             (-number, one, list(map(without_position, items)), None) for number, one, items, _ in back
         ]

@@ -271,7 +271,7 @@ async def test_a_first_claim_works_in_an_older_cluster(client: aio.Client, peer:
     async with queue.claim():
         pass
     assert [type(one) for one in peer.asked(queues.Claim, queues.ClaimLabelled)] == [
-        queues.ClaimLabelled,
+        queues.ClaimExplained,
         queues.Claim,
         queues.Claim,
     ]

@@ -166,6 +166,8 @@ def edges(kind: inspect.Type) -> tuple[list[Any], list[Any]]:
             return [low, high], [low - 1, high + 1, float(high), "1", None, True]
         case inspect.BytesType(min_length=int(low), max_length=int(high)):
             return [b"n" * low, b"n" * high], [b"n" * (low - 1), b"n" * (high + 1), "n", None]
+        case inspect.BytesType(max_length=int(high)):
+            return [b"", b"n" * high], [b"n" * (high + 1), "n", None]
         case inspect.StrType(max_length=int(high)):
             return ["n" * (kind.min_length or 0), "ü" * high], ["n" * (high + 1), b"n", None]
         case (

@@ -216,8 +216,7 @@ class Oracle:
             for session_id in dict.fromkeys(operation.sessions)
             if session_id in self.model.sessions
         ]
-        self.model.expired.update(expired)
-        self.model.end(operation.sessions)
+        self.model.expire(expired)
         for session_id in expired:
             self._on_expired(session_id)
         self._forget_nonces()

@@ -28,6 +28,7 @@ from raftcoord.testing.simulation.kinds import (
     multi_change,
     outages,
     pipelines,
+    queue,
     read_only_clients,
     reserve,
     schedule,
@@ -59,6 +60,7 @@ EXTRA_CALL_MODULES: Final = (
     services,
     multi_change,
     pipelines,
+    queue,
     reserve,
 )
 CALLS: Final[dict[str, Call]] = {

@@ -184,6 +184,8 @@ async def _claim(caller: Caller, step: Step) -> aio.Claim | None:
         return None
     if claim.headers.get(_ITEM_HEADER, claim.value) != claim.value:
         caller.fail("items keep their headers", f"{record} has the headers of {claim.headers[_ITEM_HEADER]}")
+    if claim.last_failure is not None and claim.last_failure.message not in ("", claim.value):
+        caller.fail("items keep their failures", f"{record} has the reason {claim.last_failure}")
     await asyncio.sleep(step.hold_ms / 1000)
     return claim
 
@@ -200,7 +202,7 @@ async def _settle(caller: Caller, step: Step, kind: str) -> None:
 
 
 async def _end_claim(caller: Caller, step: Step, claim: aio.Claim, kind: str, delay: float | None) -> None:
-    work = claim.ack() if kind == "ack" else claim.nack(delay)
+    work = claim.ack() if kind == "ack" else claim.nack(delay, reason=claim.value if step.count > 1 else None)
     record = await caller.call(step, kind, claim.value, work)
     if succeeded(record) and caller.objects.was_notified_of_loss(claim):
         caller.fail("one holder", f"{record} succeeded after the claim was lost")
@@ -269,6 +271,13 @@ async def _wait_for_dead(caller: Caller, step: Step, value: str) -> None:
     step = msgspec.structs.replace(step, name=DEAD_LETTERS)
     await caller.call(step, "drain", None, _handle(caller, step.name).get(step_timeout_s(step), batch=1))
 
+
+async def _requeue_dead(caller: Caller, step: Step, value: str) -> None:
+    work = _handle(caller, step.name).requeue_dead_letters(0, limit=step.count)
+    await caller.call(step, "requeue_dead", None, work)
+
+
+CALLS: Final = (Call("requeue_dead", 1, _requeue_dead),)  # only in the scenario `dead_letters`
 
 _THEMES: Final = (
     Theme(
@@ -396,6 +405,7 @@ def check_queues(records: list[Record], known: KnownQueues) -> Iterator[History]
         Violation: an item was lost, duplicated or miscounted.
     """
     lingering_waiters = _clients_that_lost_sessions(records, known.expired)
+    restarts_deliveries = any(record.kind == "requeue_dead" for record in records)
     records = [record for record in records if record.kind in _QUEUE_KINDS]
     used = sorted({record.name for record in records} - {DEAD_LETTERS})
     grouped = _GROUP if any(record.kind == "claim_many" for record in records) else ()
@@ -403,7 +413,8 @@ def check_queues(records: list[Record], known: KnownQueues) -> Iterator[History]
     with_dead_letters = [*(name for name in used if numeric_suffix(name, "work")), DEAD_LETTERS]
     for name in used:
         own = [record for record in records if record.name == name]
-        _check_deliveries(name, own)
+        if not restarts_deliveries:
+            _check_deliveries(name, own)
         names = with_dead_letters if name in with_dead_letters else [name]
         family = [record for record in records if record.name in names]
         left = sum((known.left.get(one, Counter()) for one in names), Counter[Any]())

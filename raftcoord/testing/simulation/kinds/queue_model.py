@@ -18,6 +18,7 @@ from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.versions import (
     DEAD_LETTER_CHECK_SINCE,
     FIRST_DELIVERY_BATCHED_SINCE,
+    ITEM_FAILURES_SINCE,
     LAST_DELIVERY_ALONE_SINCE,
     STABLE_ITEM_ORDER_SINCE,
 )
@@ -39,6 +40,7 @@ TOO_MANY_CLAIMS: Final[OperationResult] = (Code.LIMIT, "too many claims on this 
 TOO_MANY_KEYS: Final[OperationResult] = (Code.LIMIT, "too many keys that this queue takes once")
 TOO_LARGE: Final[OperationResult] = (Code.TOO_LARGE, "these items do not fit into one answer; ask for fewer")
 OVER_MAXSIZE: Final[OperationResult] = (Code.TOO_LARGE, "more items than the queue's maxsize")
+TOO_MANY_OBJECTS: Final[OperationResult] = (Code.LIMIT, "too many objects of this kind")
 OPTIONS: Final = ("maxsize", "retry_delay_ms", "deliveries_max", "dead_letters", "unused_ttl_ms")
 TOO_MANY_PLACES: Final[OperationResult] = (Code.LIMIT, "too many calls wait for several queues")
 _LONG_AGO: Final = -(2**60)
@@ -58,6 +60,11 @@ class Item:
     is_retry: bool = False
     expires_ms: int | None = None
     order: int = 0  # its position among items of the same priority
+    failure: list[Any] | None = None  # its time includes the outages before it
+
+    def for_other_queue(self) -> Item:
+        """Return the item as it enters a dead-letter queue, or returns from one."""
+        return Item(self.value, priority=self.priority, headers=self.headers, failure=self.failure)
 
 
 @dataclass(eq=False)
@@ -104,6 +111,7 @@ class Delivery:
     queue: Queue
     items: list[Item]
     fence: Number | None = None
+    worker: str = ""
 
 
 class _ContiguousSliceOf:
@@ -137,6 +145,7 @@ class Queues(ObjectKind):
         self.nacked: set[int] = set()  # the fencing tokens of nacked claims
         self._order = 0
         self._epoch_ms: int | None = None
+        self._outages_ms = 0
 
     def names(self) -> Iterable[bytes]:
         return self.table
@@ -147,14 +156,14 @@ class Queues(ObjectKind):
         queue = self.table[name]
         return [
             [one.value, one.priority, one.headers, one.key, one.deliveries, due, one.expires_ms and ANYTHING]
+            + ([] if one.failure is None else [[one.failure[0], ANYTHING, *one.failure[2:]]])
             for due, items in ((None, queue.items), (ANYTHING, sorted(queue.delayed, key=lambda x: x.due_ms)))
             for one in items
         ]
 
     def final_reads(self, name: bytes) -> Iterable[Operation[Any]]:
-        if self.store.version < ops.Items.since:
-            return [ops.Size(name)]
-        return [ops.Size(name), ops.Items(name, ops.PAGE_ITEMS_MAX)]
+        listings = [kind for kind in (ops.ItemsExplained, ops.Items) if kind.since <= self.store.version]
+        return [ops.Size(name), *(kind(name, ops.PAGE_ITEMS_MAX) for kind in listings[:1])]
 
     def held(self) -> Iterable[Hold]:
         return [Hold(taken.session, taken.fence) for taken in self.deliveries if taken.fence is not None]
@@ -367,6 +376,7 @@ class Queues(ObjectKind):
     def set_epoch(self, operation: SetEpoch) -> None:
         """Shorten every delay by the length of an outage."""
         if operation.after_outage and self._epoch_ms is not None:
+            self._outages_ms += max(0, operation.epoch_ms - self._epoch_ms)
             for queue in self.table.values():
                 for item in queue.delayed:
                     item.due_ms -= max(0, operation.epoch_ms - self._epoch_ms)
@@ -380,6 +390,25 @@ class Queues(ObjectKind):
         for item in items:
             (queue.items if item in queue.items else queue.delayed).remove(item)
             self._drop(queue, item)
+        return Code.OK, len(items)
+
+    def do_move(self, session_id: int, sequence: int, operation: ops.Move) -> OperationResult:
+        source = self.table.get(operation.name) or Queue()
+        if not source.items:
+            return Code.OK, 0
+        if operation.target not in self.table and len(self.table) >= limits.OBJECTS_PER_KIND_MAX:
+            return TOO_MANY_OBJECTS
+        target = self.table.setdefault(operation.target, Queue())
+        items = source.items[: operation.count_max]
+        while items and not self._has_room(operation.target, len(items)):
+            items.pop()
+        if not items or any(map(self.wait_priority, self.wait_queue(operation.target))):
+            return Code.FULL, None
+        for item in items:
+            source.items.remove(item)
+            if item.once_for_ms and item.key is not None:
+                del source.once[item.key]
+            self._add(target, item.for_other_queue(), 0)
         return Code.OK, len(items)
 
     def do_get(self, session_id: int, sequence: int, operation: ops.Get) -> OperationResult | None:
@@ -411,13 +440,18 @@ class Queues(ObjectKind):
             < limits.HOLDERS_MAX
         )
 
-    def _claim_first(self, session_id: int, sequence: int, queue: Queue) -> list[Any]:
-        """Claim the first item and return [fencing token, value, deliveries, headers]."""
+    def _claim_first(self, session_id: int, sequence: int, queue: Queue, operation: Any) -> list[Any]:
+        """Claim the first item and return [fencing token, value, deliveries, headers], and any failure."""
         item = queue.items.pop(0)
         item.deliveries += 1
         self._on_dequeued(item)
-        self.deliveries.append(Delivery(session_id, sequence, queue, [item], Number()))
-        return [self.deliveries[-1].fence, item.value, item.deliveries, item.headers]
+        worker = (self.store.sessions.get(session_id) or self.store.ending[session_id]).name
+        self.deliveries.append(Delivery(session_id, sequence, queue, [item], Number(), worker))
+        result = [self.deliveries[-1].fence, item.value, item.deliveries, item.headers]
+        if item.failure is not None and isinstance(operation, ops.ClaimExplained | ops.ClaimManyExplained):
+            cause, time_ms, *others = item.failure
+            result.append([cause, self.store.now_ms + self._outages_ms - time_ms, *others])
+        return result
 
     def do_claim(self, session_id: int, sequence: int, operation: ops.Claim) -> OperationResult | None:
         rejection = self._admit(session_id, sequence, operation, 1)
@@ -427,11 +461,11 @@ class Queues(ObjectKind):
         if not self._has_room_for_claim(queue):
             return None if self.store.wait_of(session_id, sequence) else TOO_MANY_CLAIMS
         if self._is_next(session_id, sequence, operation) and queue.items:
-            result = self._claim_first(session_id, sequence, queue)
+            result = self._claim_first(session_id, sequence, queue, operation)
             return Code.OK, result if isinstance(operation, ops.ClaimLabelled) else result[:-1]
         return None if operation.wait else (Code.EMPTY, None)
 
-    do_claim_labelled = do_claim
+    do_claim_labelled = do_claim_explained = do_claim
 
     def do_claim_many(
         self, session_id: int, sequence: int, operation: ops.ClaimMany
@@ -457,11 +491,15 @@ class Queues(ObjectKind):
             is_last = 0 < queue.options.get("deliveries_max", 0) <= queue.items[0].deliveries + 1
             is_exempt = not queue.items[0].deliveries and self.store.version >= FIRST_DELIVERY_BATCHED_SINCE
             if is_last and not is_exempt and self.store.version >= LAST_DELIVERY_ALONE_SINCE:
-                return Code.OK, claims or [[position, *self._claim_first(session_id, sequence, queue)]]
-            claims.append([position, *self._claim_first(session_id, sequence, queue)])
-            if sum(len(value) + len(headers or b"") for _, _, value, _, headers in claims) > RESULT_BYTES_MAX:
+                return Code.OK, claims or [
+                    [position, *self._claim_first(session_id, sequence, queue, operation)]
+                ]
+            claims.append([position, *self._claim_first(session_id, sequence, queue, operation)])
+            if sum(len(claim[2]) + len(claim[4] or b"") for claim in claims) > RESULT_BYTES_MAX:
                 break
         return (Code.OK, claims) if claims else None if operation.wait else (Code.EMPTY, None)
+
+    do_claim_many_explained = do_claim_many
 
     def _admit_all(self, operation: ops.ClaimMany, *, waits: bool) -> OperationResult | None:
         options = dict(zip(operation.names, operation.options, strict=False))
@@ -494,11 +532,14 @@ class Queues(ObjectKind):
         return Code.OK, len(state or ())
 
     def read_items(self, state: list[Any] | None, operation: ops.Items) -> OperationResult:
-        items = [item for item in state or [] if item[5] is not None or not operation.delayed]
+        length = None if isinstance(operation, ops.ItemsExplained) else len(ops.ListedItem._fields)
+        items = [item[:length] for item in state or [] if item[5] is not None or not operation.delayed]
         if operation.after is not None:  # the workload checks that pages are consecutive
             return Code.OK, [ANYTHING, _ContiguousSliceOf(items)]
         page = items[: operation.count_max]
         return Code.OK, [None if len(page) == len(items) else ANYTHING, page]
+
+    read_items_explained = read_items
 
     def read_unfinished(self, state: list[Any] | None, operation: ops.Unfinished) -> OperationResult:
         return Code.OK, ANYTHING  # the readable state has no loans or claims
@@ -533,8 +574,15 @@ class Queues(ObjectKind):
         if item.once_for_ms and item.key is not None:
             del claim.queue.once[item.key]
         if name is not None:
-            letter = Item(item.value, priority=item.priority, headers=item.headers)
-            self._add(self.table.setdefault(name, Queue()), letter, 0)
+            self._add(self.table.setdefault(name, Queue()), item.for_other_queue(), 0)
+
+    def _fail(self, claim: Delivery, cause: str, worker: str, reason: ops.Reason = ops.NO_REASON) -> None:
+        """Record a claim's failure in its item."""
+        (item,) = claim.items
+        item.failure = None
+        if self.store.version >= ITEM_FAILURES_SINCE and self.store.fullness == QuotaState.HAS_ROOM:
+            texts = worker.encode(), reason.error_type, reason.message, reason.details
+            item.failure = [cause, self.store.now_ms + self._outages_ms, claim.session, *texts]
 
     def _is_dead(self, taken: Delivery) -> bool:
         is_over = taken.fence is not None and taken.queue.is_last_delivery(taken.items[0])
@@ -556,6 +604,13 @@ class Queues(ObjectKind):
         ]
         taken = self._drop_orphaned(expired)
         for delivery in taken:
+            if (
+                delivery.fence is not None and delivery.session not in ended
+            ):  # left over from an earlier batch
+                self._fail(delivery, "session_ended", "")
+            elif delivery.fence is not None:
+                has_expired = delivery.session in self.store.recorded_expiries
+                self._fail(delivery, "session_expired" if has_expired else "session_ended", delivery.worker)
             if self._is_dead(delivery):
                 self._dead_letter(delivery)
         for delivery in reversed(taken):
@@ -582,6 +637,7 @@ class Queues(ObjectKind):
         if claim is None:
             return NOT_HOLDER
         self.nacked.add(operation.fence)
+        self._fail(claim, "nack", claim.worker, getattr(operation, "reason", None) or ops.NO_REASON)
         if self._is_dead(claim):
             self._dead_letter(claim)
         else:
@@ -593,6 +649,8 @@ class Queues(ObjectKind):
                 delay_ms = min(doubled_ms, max(first_ms, limits.RETRY_DELAY_MS_MAX))
             self._add(claim.queue, claim.items[0], delay_ms, is_retry=True)
         return Code.OK, None
+
+    do_nack_explained = do_nack
 
     def do_unclaim(self, session_id: int, sequence: int, operation: ops.Unclaim) -> OperationResult:
         claim = self._find_claim(session_id, operation.name, operation.fence)

@@ -23,7 +23,7 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation, name_of
 from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.sessions import Cancel, ClientNames, CloseSession, Confirm, Return
-from raftcoord.protocol.versions import BATCHED_CLEANUP_SINCE
+from raftcoord.protocol.versions import BATCHED_CLEANUP_SINCE, ITEM_FAILURES_SINCE
 from raftcoord.testing.simulation.model import limits
 
 OperationResult: TypeAlias = "tuple[Code, Any]"
@@ -289,6 +289,7 @@ class Model:
         self.sessions: dict[int, Session] = {}
         self.ending: dict[int, Session] = {}  # ended sessions that still have waits
         self.expired: set[int] = set()  # sessions that ended by expiry
+        self.recorded_expiries: set[int] = set()  # the subset that a queue item's failure reports as expired
         self.waits: list[Wait] = []
         self.effects: list[tuple[Wait, OperationResult]] = []
         # the order in which the machine served this batch's waits
@@ -468,6 +469,13 @@ class Model:
     def next_deadline_ms(self) -> int | None:
         """Return the time of the next timed change, or None."""
         return min((due[0] for kind in self.kinds.values() for due in kind.deadlines()), default=None)
+
+    def expire(self, session_ids: list[int]) -> None:
+        """End live sessions because they have expired."""
+        self.expired.update(session_ids)
+        if self.version >= ITEM_FAILURES_SINCE:
+            self.recorded_expiries.update(session_ids)
+        self.end(session_ids)
 
     def end(self, session_ids: list[int]) -> None:
         """End sessions, and start cleaning up their waits and grants."""

@@ -34,6 +34,7 @@ from raftcoord.testing.simulation.scenarios.directed_clients import (
     writer,
 )
 from raftcoord.testing.simulation.scenarios.directed_pipelines import busy_pipelines
+from raftcoord.testing.simulation.scenarios.directed_queues import dead_letters
 from raftcoord.testing.simulation.scenarios.directed_quota import lost_internal_entries, reserve_writes
 from raftcoord.testing.simulation.scenarios.directed_readers import (
     followers_read,
@@ -744,6 +745,7 @@ DIRECTED: Final[dict[str, Callable[[int], Scenario]]] = {
     "old_looks": stale_read_ages,
     "changes_together": multi_change_transactions,
     "pipelines": busy_pipelines,
+    "dead_letters": dead_letters,
     "old_messages": old_messages,
     "looks_at_nobody": stale_reads_during_outage,
     "probes": probes,

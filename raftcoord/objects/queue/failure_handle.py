@@ -1,0 +1,138 @@
+"""An item's last failure in the client: `DeliveryFailure`, and the bounded reason that a nack sends.
+
+Invariants:
+  1. Describing an exception never raises, so a failed item is always nacked.
+  2. A reason may contain secrets. It never appears in a log, and `repr` leaves it out.
+"""
+
+from __future__ import annotations
+
+import traceback
+from collections import deque
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from raftcoord.client.client import Client
+from raftcoord.objects.queue.operations import (
+    ERROR_TYPE_BYTES_MAX,
+    NO_REASON,
+    REASON_BYTES_MAX,
+    LastFailure,
+    Nack,
+    NackExplained,
+    Reason,
+)
+from raftcoord.protocol.public import public
+
+_FRAMES: Final = 8
+_ELLIPSIS: Final = "…".encode()
+_TEXT_BY_CAUSE: Final = {
+    "nack": "nacked without a reason",
+    "session_expired": "the claim expired: the worker crashed, stalled or lost its connection",
+    "session_ended": "the worker's session ended before it acknowledged the item",
+}
+
+
+@public("raftcoord")
+class DeliveryFailure(NamedTuple):
+    """Why an item's latest failed delivery failed. `str(failure)` is a summary. Long texts are truncated.
+
+    Attributes:
+        cause: "nack" if the worker raised an exception or called `nack`, "session_expired" if it stopped
+            renewing its session, or "session_ended" if the session ended otherwise, such as by `close`.
+        ago_s: seconds from the failure until the item was claimed or listed.
+        worker: the name of the worker's client; "" if unknown.
+        session_id: the worker's session.
+        error_type: the exception's class, such as "ValueError"; "" without an exception.
+        message: the exception's message, or the `reason` passed to `nack`.
+        details: the innermost frames of the traceback, or the end of a command's standard error.
+    """
+
+    cause: str
+    ago_s: float
+    worker: str
+    session_id: int
+    error_type: str
+    message: str
+    details: str
+
+    def __repr__(self) -> str:
+        return f"<DeliveryFailure {self.error_type or self.cause} worker={self.worker!r} ago_s={self.ago_s}>"
+
+    def __str__(self) -> str:
+        text = ": ".join(filter(None, (self.error_type, self.message)))
+        return text or _TEXT_BY_CAUSE.get(self.cause, self.cause)
+
+
+def decode_failure(fields: Sequence[Any] | None = None) -> DeliveryFailure | None:
+    """Decode the optional last element of an item in a response."""
+    if fields is None:
+        return None
+    cause, ago_ms, session_id, *texts = LastFailure._make(fields)
+    worker, error_type, message, details = (text.decode(errors="replace") for text in texts)
+    return DeliveryFailure(cause, ago_ms / 1000, worker, session_id, error_type, message, details)
+
+
+class Described(BaseException):
+    """Stands in for an exception whose reason is already built, so that the loop thread runs no `__str__`."""
+
+    def __init__(self, reason: Reason) -> None:
+        super().__init__()
+        self.reason = reason
+
+
+def described(cause: str | BaseException | None) -> Described | None:
+    """Build the reason for a nack in the calling thread. Raises TypeError."""
+    return None if cause is None else Described(reason_of(cause))
+
+
+def reason_of(cause: str | BaseException | None) -> Reason:
+    """Convert the `reason` argument of `nack`. Raises TypeError."""
+    if cause is None:
+        return NO_REASON
+    if isinstance(cause, str):
+        return bounded_reason(cause)
+    if isinstance(cause, Described):
+        return cause.reason
+    if not isinstance(cause, BaseException):
+        raise TypeError(f"reason must be a str or an exception, not {type(cause).__qualname__}")
+    while isinstance(cause, BaseExceptionGroup):  # its own message only counts the exceptions
+        cause = cause.exceptions[0]
+    try:
+        message = str(cause)
+    except Exception:
+        message = "<exception str() failed>"
+    # No source lines: reading them would block the event loop.
+    frames = (
+        f'File "{frame.f_code.co_filename}", line {line}, in {frame.f_code.co_name}'
+        for frame, line in deque(traceback.walk_tb(cause.__traceback__), _FRAMES)
+    )
+    kind = type(cause)
+    module = "" if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}."
+    return bounded_reason(message, "\n".join(frames), error_type=module + kind.__qualname__)
+
+
+def bounded_reason(message: str, details: str = "", *, error_type: str = "") -> Reason:
+    """Truncate the texts to their limits. Keeps the start of `message`, and the end of `details`."""
+    return Reason(
+        _truncate(error_type, ERROR_TYPE_BYTES_MAX, keep_end=True),
+        _truncate(message, REASON_BYTES_MAX, keep_end=False),
+        _truncate(details, REASON_BYTES_MAX, keep_end=True),
+    )
+
+
+def _truncate(text: str, bytes_max: int, *, keep_end: bool) -> bytes:
+    text = text[-bytes_max - 1 :] if keep_end else text[: bytes_max + 1]
+    encoded = text.encode(errors="backslashreplace")  # a file name can contain lone surrogates
+    if len(encoded) <= bytes_max:
+        return encoded
+    kept_bytes = bytes_max - len(_ELLIPSIS)
+    kept = (encoded[-kept_bytes:] if keep_end else encoded[:kept_bytes]).decode(errors="ignore").encode()
+    return _ELLIPSIS + kept if keep_end else kept + _ELLIPSIS
+
+
+def nack_operation(client: Client, key: bytes, fence: int, delay_ms: int | None, reason: Reason) -> Nack:
+    """Build a nack. It has no reason if the client records none, or if the cluster cannot store one."""
+    if reason == NO_REASON or not client._records_failures or client._is_unsupported(NackExplained):
+        return Nack(key, fence, delay_ms)
+    return NackExplained(key, fence, delay_ms, reason)

@@ -1,0 +1,53 @@
+"""Records why the delivery of a queue item failed, and reports that in results.
+
+Invariants:
+  1. A recorded failure is always the item's latest. One that cannot be recorded erases the previous one.
+  2. Over quota, no failure makes the store grow, so a nack never needs to be refused.
+  3. The result of a logged operation dates a failure by the batch's timestamp, never by a clock.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftcoord.machine.context import Context
+from raftcoord.machine.session import Session
+from raftcoord.objects.queue.items import Claim, FailedItem, Item, without_position
+from raftcoord.objects.queue.operations import NO_REASON, Cause, LastFailure, Reason
+from raftcoord.protocol.quota import QUOTA_STATE_KEY
+from raftcoord.protocol.versions import ITEM_FAILURES_SINCE
+
+
+def nacked(context: Context, claim: Claim, session: Session, reason: Reason) -> Claim:
+    """Return the claim with its nack recorded in the item."""
+    return _with_failure(context, claim, "nack", session.client_name, reason)
+
+
+def abandoned(context: Context, claim: Claim, session: Session | None) -> Claim:
+    """Return the claim with the end of its session recorded in the item.
+
+    Args:
+        session: None if an earlier batch removed the session, and left some of its holds.
+    """
+    cause: Cause = "session_expired" if session is not None and session.has_expired else "session_ended"
+    return _with_failure(context, claim, cause, "" if session is None else session.client_name, NO_REASON)
+
+
+def _with_failure(context: Context, claim: Claim, cause: Cause, worker: str, reason: Reason) -> Claim:
+    if context.version < ITEM_FAILURES_SINCE:
+        return claim
+    if context.metadata.get(QUOTA_STATE_KEY):
+        return claim.with_failure(None)
+    time_ms = context.now_ms + context.outages_ms
+    texts = worker.encode(), reason.error_type, reason.message, reason.details
+    return claim.with_failure(LastFailure(cause, time_ms, claim.session, *texts))
+
+
+def reported(item: Item, context: Context, *, is_read: bool = False) -> list[Any]:
+    """Return what an `…Explained` operation appends to an item: its last failure, or nothing."""
+    item = without_position(item)
+    if not isinstance(item, FailedItem):
+        return []
+    cause, time_ms, *others = item.failure
+    time_ms -= context.outages_ms
+    return [[cause, context.ago_ms(time_ms) if is_read else context.now_ms - time_ms, *others]]

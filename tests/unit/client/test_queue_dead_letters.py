@@ -1,0 +1,215 @@
+"""Failure reasons and `Queue.requeue_dead_letters`, against a replica at each cluster version."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from server_harness import serving
+
+from raftcoord import CallTimeout, UnsupportedVersion, aio
+from raftcoord.objects.queue import requeue_handle
+from raftcoord.objects.queue.failure_handle import bounded_reason, reason_of
+from raftcoord.objects.queue.operations import REASON_BYTES_MAX, Reason
+from raftcoord.protocol.versions import THIS_RELEASE, Release
+
+SECRET = "hunter2"
+
+
+@contextlib.asynccontextmanager
+async def jobs_at(folder: Path, version: int = 5, **options: Any) -> AsyncIterator[aio.Queue[Any]]:
+    """Yield a queue whose first failure dead-letters an item, in a cluster at this version."""
+    release = Release(THIS_RELEASE.name, THIS_RELEASE.first_releases[:version])
+    async with (
+        serving(folder, release=release) as server,
+        aio.Client(server.config.listen, name="w1", set_as_default=False, **options) as client,
+    ):
+        assert client.cluster_version == version
+        yield aio.Queue[Any]("jobs", client=client, deliveries_max=1, dead_letter="failed")
+
+
+def failed_of(jobs: aio.Queue[Any]) -> aio.Queue[Any]:
+    return aio.Queue("failed", client=jobs.client)
+
+
+async def contents(queue: aio.Queue[Any]) -> list[tuple[Any, int, dict[str, str]]]:
+    return [(item.value, item.priority, item.headers) async for item in queue.items()]
+
+
+async def fail_one(jobs: aio.Queue[Any]) -> None:
+    await jobs.put("job", headers={"trace": "a"})
+    with pytest.raises(KeyError):
+        async with jobs.claim():
+            raise KeyError(SECRET)
+
+
+async def test_an_exception_is_shown_wherever_the_item_is_but_never_logged(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.DEBUG)
+    async with jobs_at(tmp_path) as jobs:
+        await fail_one(jobs)
+        (item,) = [item async for item in failed_of(jobs).items()]
+        assert await jobs.requeue_dead_letters() == 1
+        claim = await jobs.claim()
+        assert (claim.deliveries, claim.headers) == (1, {"trace": "a"})
+        for failure in (item.last_failure, claim.last_failure):
+            assert failure is not None
+            assert (str(failure), failure.cause, failure.worker) == (f"KeyError: {SECRET!r}", "nack", "w1")
+            assert failure.details.endswith(", in fail_one")
+        await claim.nack(reason="no such order")
+        (claim,) = await failed_of(jobs).claim_many(5)
+        assert str(claim.last_failure) == "no such order"
+        assert SECRET not in caplog.text + repr(item)
+
+
+async def test_a_failed_batch_gives_its_exception_to_the_items_that_it_read(tmp_path: Path) -> None:
+    async with jobs_at(tmp_path) as jobs:
+        await jobs.put_many([0, 1])
+        with pytest.raises(ZeroDivisionError):
+            async with await jobs.claim_many(2) as claims:
+                1 / claims[0].value
+        assert [str(item.last_failure) async for item in failed_of(jobs).items()] == [
+            "ZeroDivisionError: division by zero"
+        ]
+        assert [item.last_failure async for item in jobs.items()] == [None]
+
+
+@pytest.mark.parametrize(
+    ("setting", "options"), [("0", {}), ("flase", {}), ("1", {"record_failures": False})]
+)
+async def test_recording_can_be_turned_off(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, setting: str, options: dict[str, bool]
+) -> None:
+    monkeypatch.setenv("RAFTCOORD_RECORD_FAILURES", setting)
+    async with jobs_at(tmp_path, **options) as jobs:
+        await fail_one(jobs)
+        failure = (await failed_of(jobs).claim()).last_failure
+        assert failure is not None
+        assert (str(failure), failure.worker, failure.details) == ("nacked without a reason", "w1", "")
+
+
+@pytest.mark.parametrize("version", [2, 3, 4])
+async def test_an_older_cluster_has_no_failures(tmp_path: Path, version: int) -> None:
+    async with jobs_at(tmp_path, version) as jobs:
+        await fail_one(jobs)
+        async with aio.Client(jobs.client.addresses, set_as_default=False) as other:
+            assert other.cluster_version == version
+        unconnected = aio.Client(jobs.client.addresses, set_as_default=False)  # does not know the version
+        try:
+            claim = await aio.Queue[str]("failed", client=unconnected).claim(0)
+            assert (claim.value, claim.headers, claim.last_failure) == ("job", {"trace": "a"}, None)
+        finally:
+            await unconnected.close()
+
+
+async def test_an_invalid_reason_keeps_the_claim(tmp_path: Path) -> None:
+    async with jobs_at(tmp_path) as jobs:
+        await jobs.put("job")
+        claim = await jobs.claim()
+        with pytest.raises(TypeError, match="reason must be a str or an exception, not int"):
+            await claim.nack(reason=7)  # type: ignore[arg-type]
+        await claim.ack()
+
+
+@pytest.mark.parametrize("character", ["x", "é", "🙂", "\udc80"])
+def test_long_texts_keep_the_start_of_the_message_and_the_end_of_the_details(character: str) -> None:
+    reason = bounded_reason("<" + character * 1024, character * 1024 + ">", error_type=character * 200)
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(reason), type=Reason) == reason  # within its bounds
+    assert min(len(reason.message), len(reason.details)) > REASON_BYTES_MAX - 4
+    assert (reason.message.decode()[0], reason.details.decode()[-1]) == ("<", ">")
+
+
+def test_unusual_exceptions_are_described() -> None:
+    class Unprintable(Exception):
+        def __str__(self) -> str:
+            raise RuntimeError
+
+    def recurse(depth: int) -> float:
+        return recurse(depth - 1) if depth else 1 / depth
+
+    assert reason_of(Unprintable()).message == b"<exception str() failed>"
+    assert reason_of(ExceptionGroup("in a TaskGroup", [OSError("disk")])).message == b"disk"
+    assert reason_of(asyncio.CancelledError()).error_type == b"asyncio.exceptions.CancelledError"
+    with pytest.raises(ZeroDivisionError) as caught:
+        recurse(50)
+    assert [line.split()[-1] for line in reason_of(caught.value).details.splitlines()] == [b"recurse"] * 8
+
+
+@pytest.mark.parametrize("version", [3, 4, 5])
+async def test_requeued_items_keep_their_priority_and_headers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int
+) -> None:
+    monkeypatch.setattr(requeue_handle, "MOVED_MAX", 1)
+    async with jobs_at(tmp_path, version) as jobs:
+        failed, progress = failed_of(jobs), []
+        await failed.put("same")
+        await failed.put("same", priority=3)
+        await failed.put("urgent", priority=9, headers={"trace": "a"})
+        before = await contents(failed)
+        typed = aio.Queue("jobs", client=jobs.client, dead_letter="failed", type=int)
+        assert await typed.requeue_dead_letters(limit=1) == 1
+        assert await jobs.requeue_dead_letters(on_progress=lambda *counts: progress.append(counts)) == 2
+        assert progress == [(1, 2), (2, 2)]
+        assert (await contents(jobs), await contents(failed)) == (before, [])
+        assert await jobs.requeue_dead_letters() == 0
+
+
+@pytest.mark.parametrize("version", [4, 5])
+async def test_a_full_queue_stops_or_delays_the_requeue(tmp_path: Path, version: int) -> None:
+    async with jobs_at(tmp_path, version) as jobs:
+        await jobs.configure(maxsize=2)
+        await failed_of(jobs).put_many(["a", "b", "c", "d"])
+        with pytest.raises(CallTimeout, match="queue 'jobs' stayed full") as caught:
+            await jobs.requeue_dead_letters(0)
+        assert caught.value.__notes__ == ["Requeued 2 of 4 dead letters before this error."]
+        requeue = asyncio.create_task(jobs.requeue_dead_letters())
+        assert [await jobs.get() for _ in range(4)] == ["a", "b", "c", "d"]
+        assert await requeue == 2
+
+
+async def test_an_item_that_overtakes_the_head_keeps_its_own_priority(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with jobs_at(tmp_path, 4) as jobs:
+        failed, fetch_page = failed_of(jobs), aio.Queue._page
+        await failed.put_many(["first", "second"], priority=1)
+
+        async def fetch_then_put(*arguments: Any) -> Any:
+            monkeypatch.setattr(aio.Queue, "_page", fetch_page)
+            page = await fetch_page(*arguments)
+            await failed.put("urgent", priority=9)
+            return page
+
+        monkeypatch.setattr(aio.Queue, "_page", fetch_then_put)
+        assert await jobs.requeue_dead_letters() == 2
+        assert await contents(jobs) == [("urgent", 9, {}), ("first", 1, {})]
+        assert await contents(failed) == [("second", 1, {})]
+
+
+async def test_a_cluster_that_cannot_list_items_still_requeues_them(tmp_path: Path) -> None:
+    async with jobs_at(tmp_path, 2) as jobs:
+        await fail_one(jobs)
+        assert await jobs.requeue_dead_letters() == 1
+        claim = await jobs.claim(0)
+        assert (claim.value, claim.headers, await failed_of(jobs).qsize()) == ("job", {"trace": "a"}, 0)
+
+
+async def test_a_cluster_without_transactions_keeps_its_dead_letters(tmp_path: Path) -> None:
+    async with jobs_at(tmp_path, 1) as jobs:
+        await failed_of(jobs).put("job")
+        with pytest.raises(UnsupportedVersion):
+            await jobs.requeue_dead_letters()
+        assert (await jobs.qsize(), await failed_of(jobs).qsize()) == (0, 1)
+
+
+async def test_a_queue_without_a_dead_letter_queue_says_so(tmp_path: Path) -> None:
+    async with jobs_at(tmp_path) as jobs:
+        with pytest.raises(ValueError, match="queue 'failed' has no dead-letter queue"):
+            await failed_of(jobs).requeue_dead_letters()
