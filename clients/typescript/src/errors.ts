@@ -1,0 +1,55 @@
+/**
+ * The HTTP API's error codes, and two of the client's own: `aborted` if your signal ended the call, and
+ * `bad_response` if something other than a gateway refused it.
+ */
+export type ErrorCode =
+  | "aborted"
+  | "bad_request"
+  | "bad_response"
+  | "closed"
+  | "conflict"
+  | "lease_lost"
+  | "limit_reached"
+  | "outcome_unknown"
+  | "overflow"
+  | "permission_denied"
+  | "store_full"
+  | "too_large"
+  | "unauthenticated"
+  | "unavailable"
+  | "upgrade_needed"
+  | "wrong_type"
+  | (string & {}); // later releases may add codes
+
+/** A failed call. */
+export class RaftcoordError extends Error {
+  override name = "RaftcoordError";
+
+  constructor(
+    readonly code: ErrorCode,
+    message: string,
+    /** "no" if none of the call's attempts took effect, and "unknown" if one may have. */
+    public applied: "no" | "unknown",
+    options?: ErrorOptions,
+    /** When a retry may succeed, if the gateway knows. */
+    readonly retryAfterMs?: number,
+  ) {
+    super(message, options);
+  }
+}
+
+export function hasCode<C extends ErrorCode>(
+  error: unknown,
+  ...codes: C[]
+): error is RaftcoordError & { code: C } {
+  return error instanceof RaftcoordError && codes.includes(error.code as C);
+}
+
+/** Whether a retry with the same idempotency key may succeed. */
+export function isTemporary(error: unknown): boolean {
+  return hasCode(error, "unavailable", "outcome_unknown", "limit_reached", "request_timeout", "internal");
+}
+
+export function messageOf(error: unknown): string {
+  return error instanceof Error ? error.message : String(error);
+}

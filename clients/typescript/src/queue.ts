@@ -1,0 +1,182 @@
+import { hasCode, messageOf } from "./errors.js";
+import { acquire, type Grant, Lease, type LeaseOptions } from "./lease.js";
+import type { Abortable } from "./signals.js";
+import { commit, type Transaction } from "./transaction.js";
+import { type Body, toFields, type Transport } from "./transport.js";
+
+const REASON_BYTES_MAX = 1024; // the gateway keeps no more
+
+export interface PutOptions {
+  /** Deliver the job only after this time. */
+  delayMs?: number;
+  /** Higher goes first. */
+  priority?: number;
+  headers?: Record<string, string>;
+  /** Drop this job if one with the same key is waiting. */
+  deduplicationKey?: string;
+  /** Keep the key reserved until this long after the job is acknowledged. */
+  deduplicationWindowMs?: number;
+}
+
+export interface NackOptions {
+  /** Redeliver after this time, instead of the queue's backoff. */
+  delayMs?: number;
+  /** Why the job failed. Anyone who can read the queue can see it. */
+  reason?: string;
+}
+
+export interface WorkOptions extends Abortable {
+  /** Whether to store the message of the handler's error with the job. Defaults to true. */
+  sendReason?: boolean;
+}
+
+/** Why a job's latest failed delivery failed. A text is empty if it is unknown or does not apply. */
+export interface Failure {
+  cause: string;
+  agoMs: number;
+  worker: string;
+  errorType: string;
+  message: string;
+  details: string;
+}
+
+interface Claim<T> extends Grant {
+  last_failure?: Omit<Failure, "agoMs" | "errorType"> & { ago_ms: number; error_type: string };
+  value: T;
+  deliveries: number;
+  headers: Record<string, string>;
+}
+
+/** A claimed job. End it with `ack`, `nack` or `release`, which requeues it without counting the delivery. */
+export class Job<T> extends Lease {
+  readonly value: T;
+  /** How often the job was claimed, including this time. */
+  readonly deliveries: number;
+  readonly headers: Record<string, string>;
+  readonly lastFailure?: Failure;
+  /** @internal */
+  isSettled = false;
+  /** @internal */
+  protected override readonly releaseRoute = "claim/return";
+
+  /** @internal */
+  constructor(transport: Transport, claim: Claim<T>) {
+    super(transport, claim);
+    this.value = claim.value;
+    this.deliveries = claim.deliveries;
+    this.headers = claim.headers;
+    if (claim.last_failure) {
+      const { ago_ms: agoMs, error_type: errorType, ...texts } = claim.last_failure;
+      this.lastFailure = { ...texts, agoMs, errorType };
+    }
+  }
+
+  /** Deletes the job. `changes` are applied in the same transaction, so a redelivery cannot repeat them. */
+  async ack(changes?: Transaction): Promise<void> {
+    if (changes) await commit(this.transport, changes, { lease: this.id, ack: true }, undefined);
+    this.#settle(); // not earlier: after a refused transaction, the job is still claimed
+    if (!changes) await this.transport.write("claim/ack", { lease: this.id });
+  }
+
+  /** Requeues the job. The delivery counts as failed. */
+  async nack({ delayMs, reason }: NackOptions = {}): Promise<void> {
+    this.#settle();
+    const shortened = reason && Buffer.from(reason).toString("utf8", 0, REASON_BYTES_MAX);
+    await this.transport.write("claim/nack", {
+      lease: this.id,
+      delay_ms: delayMs,
+      reason: shortened || undefined,
+    });
+  }
+
+  override async release(): Promise<void> {
+    this.#settle();
+    await super.release();
+  }
+
+  #settle(): void {
+    this.isSettled = true;
+    this.end();
+  }
+}
+
+/** A work queue with at-least-once delivery. */
+export class Queue<T> {
+  readonly #claimFields: Body;
+
+  /** @internal */
+  constructor(
+    private readonly transport: Transport,
+    readonly name: string,
+    options: LeaseOptions,
+  ) {
+    this.#claimFields = { name, ...toFields(options) };
+  }
+
+  /** Adds a job, waiting while the queue is full. Returns false if the job was dropped as a duplicate. */
+  async put(value: T, options: PutOptions & Abortable = {}): Promise<boolean> {
+    const body = { name: this.name, value, ...toFields(options) };
+    type Result = { enqueued: boolean };
+    return (await this.transport.writeWhenReady<Result>("queue/put", body, "full", options.signal)).enqueued;
+  }
+
+  /** Returns the number of ready and delayed jobs. */
+  async size({ signal }: Abortable = {}): Promise<number> {
+    return (await this.transport.call<{ size: number }>("queue/size", { name: this.name }, { signal })).size;
+  }
+
+  /** Waits for the next job. `signal` aborts only the wait. */
+  async claim({ signal }: Abortable = {}): Promise<Job<T>> {
+    // A wait that kept its position would outlive a killed worker, and take a job.
+    const options = { signal, wait: "unordered" } as const;
+    return new Job(
+      this.transport,
+      await acquire<Claim<T>>(this.transport, "queue/claim", this.#claimFields, options),
+    );
+  }
+
+  /** Like `claim`, but returns undefined instead of waiting. */
+  async tryClaim({ signal }: Abortable = {}): Promise<Job<T> | undefined> {
+    try {
+      const claim = await acquire<Claim<T>>(this.transport, "queue/claim", this.#claimFields, { signal });
+      return new Job(this.transport, claim);
+    } catch (error) {
+      if (hasCode(error, "empty")) return undefined;
+      throw error;
+    }
+  }
+
+  /**
+   * Handles jobs one at a time until `signal` aborts. For concurrency, call it several times.
+   *
+   * A job is acknowledged if the handler returns, and requeued if it throws. `signal` also aborts the job's
+   * signal; if the handler then throws, the delivery does not count.
+   */
+  async work(handler: (job: Job<T>) => unknown, options: WorkOptions = {}): Promise<void> {
+    for (;;) {
+      let job: Job<T>;
+      try {
+        job = await this.claim(options);
+      } catch (error) {
+        if (hasCode(error, "aborted")) return;
+        throw error;
+      }
+      await this.#handle(job, handler, options).catch((error: unknown) => {
+        this.transport.report(`a job in ${this.name} may be redelivered`, error);
+      });
+    }
+  }
+
+  async #handle(job: Job<T>, handler: (job: Job<T>) => unknown, { signal, sendReason = true }: WorkOptions) {
+    try {
+      await job.guard(handler, signal);
+    } catch (error) {
+      if (signal?.aborted && !job.isSettled) return job.release();
+      const reason = sendReason ? messageOf(error) : undefined;
+      const nacked = job.isSettled ? undefined : job.nack({ reason });
+      this.transport.report(`a job in ${this.name} failed`, error);
+      return nacked;
+    }
+    if (!job.isSettled) await job.ack();
+  }
+}

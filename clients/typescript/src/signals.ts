@@ -1,0 +1,31 @@
+import { setMaxListeners } from "node:events";
+
+export interface Abortable {
+  /** Ends the call with the error code `aborted`. Use `AbortSignal.timeout` for a time limit. */
+  signal?: AbortSignal | undefined;
+}
+
+/**
+ * Calls `listener` once the signal has aborted, and returns a function that unsubscribes.
+ * `AbortSignal.any` cannot unsubscribe, so on Node 20 it leaks memory for as long as the signal lives.
+ */
+export function onAbort(signal: AbortSignal | undefined, listener: () => void): () => void {
+  if (signal?.aborted) listener();
+  else if (signal) {
+    setMaxListeners(0, signal); // any number of calls may share one signal
+    signal.addEventListener("abort", listener, { once: true });
+  }
+  return () => signal?.removeEventListener("abort", listener);
+}
+
+/** Resolves after `ms`, or as soon as the signal aborts. */
+export async function sleep(ms: number, signal?: AbortSignal): Promise<void> {
+  let timer: NodeJS.Timeout | undefined;
+  let unsubscribe: (() => void) | undefined;
+  await new Promise<void>((resolve) => {
+    timer = setTimeout(resolve, Math.min(ms, 2 ** 31 - 1)); // a longer timer would fire immediately
+    unsubscribe = onAbort(signal, resolve);
+  });
+  clearTimeout(timer);
+  unsubscribe?.();
+}

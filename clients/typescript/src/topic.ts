@@ -1,0 +1,62 @@
+import type { Abortable } from "./signals.js";
+import { type Body, toFields, type Transport, WAIT_MS } from "./transport.js";
+
+/** A topic's retention limits. Giving any of them sets all three; giving none leaves them unchanged. */
+export interface Retention {
+  retentionCount?: number;
+  retentionBytes?: number;
+  retentionAgeMs?: number;
+}
+
+export interface Message<T> {
+  value: T;
+  /** Subscribe from `offset + 1` to resume after this message. */
+  offset: number;
+  /** How many messages before this one the retention limits dropped before they were read. */
+  missed: number;
+}
+
+/** A sequence of messages, which every subscriber receives in order. */
+export class Topic<T> {
+  /** @internal */
+  constructor(
+    private readonly transport: Transport,
+    readonly name: string,
+  ) {}
+
+  /** Publishes a message, and returns its offset. */
+  async publish(value: T, options: Retention & Abortable = {}): Promise<number> {
+    const body = publishFields({ ...options, name: this.name, value });
+    return (await this.transport.write<{ offset: number }>("topic/publish", body, options.signal)).offset;
+  }
+
+  /**
+   * Yields messages from `offset`, where 0 is the topic's start. By default, it yields the messages that are
+   * published after the iteration starts. Throws `closed` if the topic is deleted.
+   */
+  async *subscribe({ offset, signal }: { offset?: number } & Abortable = {}): AsyncGenerator<Message<T>> {
+    type Page = { messages: T[]; next_offset: number; missed: number };
+    const [{ name }, options] = [this, { signal, persistent: true }];
+    offset ??= (await this.transport.call<{ next_offset: number }>("topic/status", { name }, options))
+      .next_offset;
+    for (;;) {
+      const page: Page = await this.transport.call<Page>(
+        "topic/read",
+        { name, offset, wait_ms: WAIT_MS },
+        options,
+      );
+      const first = page.next_offset - page.messages.length;
+      yield* page.messages.map((value, index) => ({
+        value,
+        offset: first + index,
+        missed: index ? 0 : page.missed,
+      }));
+      offset = page.next_offset;
+    }
+  }
+}
+
+export function publishFields(message: { name: string; value: unknown } & Retention): Body {
+  const limit = message.retentionCount ?? message.retentionBytes ?? message.retentionAgeMs;
+  return { ...toFields(message), keep_retention: limit === undefined };
+}

@@ -1,0 +1,157 @@
+/** Each object against a real gateway, at `RAFTCOORD_HTTP_URLS`. `make test-typescript` starts one. */
+import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
+import { test } from "node:test";
+import { Client } from "../src/index.js";
+
+const LONG = { ttlMs: 600_000 };
+
+function newClient(onError: (error: Error) => void = (error) => assert.fail(error)): Client {
+  return new Client({ namespace: `${randomUUID()} &=`, onError });
+}
+
+async function next<T>(iterator: AsyncGenerator<T>): Promise<T> {
+  return (await iterator.next()).value as T;
+}
+
+test("variables", async () => {
+  const variable = newClient().variable("a");
+  const changes = variable.watch();
+  assert.deepEqual(await next(changes), { value: undefined, revision: 0 });
+  const revision = await variable.set({ camelCase: null }, LONG);
+  assert.deepEqual(await next(changes), { value: { camelCase: null }, revision });
+  assert.equal(await variable.compareAndSet(0, 1), false);
+  await assert.rejects(variable.add(), { code: "wrong_type", applied: "no" });
+  assert.equal(await variable.compareAndSet(revision, 1), true);
+  assert.equal(await variable.add(2), 3);
+  assert.deepEqual([await variable.delete(), await variable.get()], [true, undefined]);
+});
+
+test("transactions and prefixes", async () => {
+  const client = newClient();
+  const changes = client.watchPrefix("a/");
+  assert.deepEqual(await next(changes), new Map());
+  const create = {
+    conditions: [{ name: "a/1", revision: 0 }],
+    set: [{ name: "a/1", value: "x", ...LONG }],
+    add: [{ name: "count", delta: 2 }],
+    put: [{ name: "jobs", value: 1, delayMs: 600_000 }],
+    publish: [{ name: "news", value: 1 }],
+  };
+  assert.equal((await client.transaction(create)).add[0]?.value, 2);
+  await assert.rejects(client.transaction(create), { code: "conflict", applied: "no" });
+  assert.deepEqual(
+    [await next(changes), await client.list("a/")],
+    [new Map([["a/1", "x"]]), new Map([["a/1", "x"]])],
+  );
+  assert.deepEqual(
+    [await client.queue("jobs").size(), await client.queue("jobs").tryClaim()],
+    [1, undefined],
+  );
+  await client.transaction({ delete: [{ name: "a/1" }] });
+  assert.deepEqual(await next(changes), new Map());
+});
+
+test("locks and semaphores", async () => {
+  const client = newClient();
+  const lock = client.lock("a", LONG);
+  const ended = await lock.run(async (lease) => {
+    assert.equal(await lock.tryAcquire(), undefined);
+    await assert.rejects(lock.acquire({ signal: AbortSignal.timeout(200) }), {
+      code: "aborted",
+      applied: "no",
+    });
+    await lease.transaction({ set: [{ name: "a", value: 1 }] });
+    return lease;
+  });
+  assert.ok(ended.signal.aborted);
+  await assert.rejects(ended.transaction({ set: [{ name: "a", value: 2 }] }), { code: "lease_lost" });
+  for (const twice of [
+    client.lock("a", { shared: true, ...LONG }),
+    client.semaphore("a", { maxLeases: 2, ...LONG }),
+  ]) {
+    const leases = [await twice.tryAcquire(), await twice.tryAcquire()];
+    assert.ok(leases.every((lease) => lease && lease.fencingToken > ended.fencingToken));
+    for (const lease of leases) await lease?.release();
+  }
+});
+
+test("elections", async () => {
+  const client = newClient();
+  const election = client.election<string>("a", LONG);
+  const leaders = election.observe();
+  assert.equal(await next(leaders), undefined);
+  const first = await election.campaign("first");
+  const second = election.run("second", () => election.leader());
+  assert.equal(await next(leaders), "first");
+  await first.announce("moved");
+  assert.equal(await next(leaders), "moved");
+  await first.release();
+  assert.deepEqual([await second, await election.leader()], ["second", undefined]);
+
+  await client.variable("a").set("taken");
+  await assert.rejects(election.campaign("third"), { code: "conflict", applied: "no" });
+  const lease = await client.lock("a").tryAcquire();
+  assert.ok(lease);
+  await lease.release();
+});
+
+test("services", async () => {
+  const client = newClient();
+  const service = client.service("web", LONG);
+  await client.variable("web/settings").set(1);
+  const [own, nested] = [
+    await service.register("here"),
+    await client.service("web/eu", LONG).register("there"),
+  ];
+  const changes = service.watch();
+  assert.deepEqual([await next(changes), await service.addresses()], [["here"], ["here"]]);
+  await own.leave();
+  assert.deepEqual(await next(changes), []);
+  await nested.leave();
+});
+
+test("topics", async () => {
+  const topic = newClient().topic("a");
+  await topic.publish("dropped", { retentionCount: 2 });
+  const offset = await topic.publish("b");
+  await topic.publish("c");
+  const messages = topic.subscribe({ offset: 0 });
+  assert.deepEqual(await next(messages), { value: "b", offset, missed: 1 });
+  assert.deepEqual(await next(messages), { value: "c", offset: offset + 1, missed: 0 });
+  await assert.rejects(next(topic.subscribe({ signal: AbortSignal.timeout(200) })), { code: "aborted" });
+});
+
+test("rate limits", async () => {
+  const limit = newClient().rateLimit("a", { limit: 3, perMs: 86_400_000 });
+  await limit.acquire({ cost: 2 });
+  assert.deepEqual([await limit.tryAcquire(), await limit.tryAcquire()], [true, false]);
+  await assert.rejects(limit.acquire({ signal: AbortSignal.timeout(200) }), {
+    code: "aborted",
+    applied: "no",
+  });
+});
+
+test("a worker retries a failed job, and returns its job on shutdown", async () => {
+  const reported: string[] = [];
+  const client = newClient(({ message }) => reported.push(message));
+  const queue = client.queue<string>("jobs", LONG);
+  for (const value of ["plain", "fails"]) await queue.put(value, { deduplicationKey: value });
+  assert.equal(await queue.put("duplicate", { deduplicationKey: "plain" }), false);
+  const stop = new AbortController();
+  await queue.work(async (job) => {
+    if (job.value === "interrupted") stop.abort();
+    job.signal.throwIfAborted();
+    // The first transaction is refused, which leaves the job claimed.
+    const conditions = job.deliveries === 1 ? [{ name: "unset", revision: 1 }] : [];
+    const set = [{ name: "reason", value: job.lastFailure?.message ?? "" }];
+    if (job.value === "fails")
+      await job.ack({ conditions, set, put: [{ name: "jobs", value: "interrupted" }] });
+  }, stop);
+  const reason = await client.variable<string>("reason").get();
+  assert.match(reason ?? "", /^transaction: conditions\[0\]/);
+  assert.deepEqual(reported, [`a job in jobs failed: ${reason ?? ""}`]);
+  const job = await queue.claim();
+  await job.ack();
+  assert.deepEqual([job.value, job.deliveries, await queue.size()], ["interrupted", 1, 0]);
+});
