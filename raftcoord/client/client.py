@@ -305,9 +305,8 @@ class Client:
     @property
     def cluster_version(self) -> int | None:
         """The cluster version, or None until a replica has reported it."""
-        source = (
-            self._core or self._loops
-        )  # `release_on_close` asks on the loop thread, which borrows nothing
+        # `release_on_close` asks on the loop thread, which has borrowed no core.
+        source = self._core or self._loops
         return None if source is None else source.cluster_version
 
     def _cork_writes(self) -> None:
