@@ -36,6 +36,7 @@ from raftcoord.runtime.clock import wall_clock_ms
 from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.journal.owner_tag import tagged_salt
 from raftcoord.storage.snapshot.store import SnapshotStore
 
 NUMBERS_PER_MS: Final = 1000
@@ -231,7 +232,7 @@ def _create_journal(
         directory=data_directory.journal_directory,
         segment_bytes=segment_bytes,
         snapshot=None,
-        salt=runtime.rng.token(16),
+        salt=tagged_salt(data_directory.identity, runtime.rng.token(16)),
     )
     with contextlib.closing(journal):
         journal.set_hard_state(term, None)

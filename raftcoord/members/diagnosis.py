@@ -54,7 +54,7 @@ def diagnose_corruption(
     conditions = Condition.CORRUPT | Condition.TAIL_LOST.when(isinstance(corruption, LogEndUnproven))
     with suppress(OSError, FatalError):
         membership = salvage_membership(disk, path)
-        if not isinstance(corruption, MetadataFileDamaged):
+        if owner is not None and not isinstance(corruption, MetadataFileDamaged):
             log_end = proven_log_end(disk, path)
     join: tuple[str, ...] = ()
     if membership is not None:
@@ -68,6 +68,7 @@ def diagnose_corruption(
         name=own.name,
         path=path,
         address=own.peer_address,
+        identity="" if owner is None else owner.identity,
         join=join,
         log_end=log_end,
         has_intact_snapshot=not isinstance(corruption, SnapshotDamaged),

@@ -13,6 +13,7 @@ from raftcoord.runtime import Disk
 from raftcoord.storage.data_directory import DataDirectory, DataDirectoryError, Excluded, RestartRequired
 from raftcoord.storage.eligibility import Action, Condition, Diagnosis
 from raftcoord.storage.errors import FatalError, os_error_text
+from raftcoord.storage.journal.owner_tag import tagged_salt
 from raftcoord.storage.journal.synced_mark import SyncedMark
 from raftcoord.storage.rejoin import mark_for_rejoin
 from raftcoord.storage.repair import repair_log
@@ -86,5 +87,11 @@ def apply_policy(
 
 def _repair(diagnosis: Diagnosis, disk: Disk) -> None:
     assert diagnosis.log_end is not None
-    repair_log(disk, diagnosis.path, diagnosis.log_end, has_intact_snapshot=diagnosis.has_intact_snapshot)
+    repair_log(
+        disk,
+        diagnosis.path,
+        diagnosis.log_end,
+        has_intact_snapshot=diagnosis.has_intact_snapshot,
+        salt=tagged_salt(diagnosis.identity),
+    )
     logger.warning("damage_set_aside folder=%s/damaged", diagnosis.path)

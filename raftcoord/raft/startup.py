@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 from contextlib import ExitStack
+from typing import Final
 
 import msgspec
 
@@ -23,13 +24,16 @@ from raftcoord.members.membership_log import MembershipLog
 from raftcoord.raft.interface import EngineConfig, StateMachine
 from raftcoord.runtime import Disk, Runtime
 from raftcoord.storage.boot_history import BootHistory
-from raftcoord.storage.data_directory import DataDirectory, RestartRequired
+from raftcoord.storage.data_directory import DataDirectory, MetadataFileDamaged, RestartRequired
 from raftcoord.storage.errors import DataDirectoryDamaged, FatalError, journal_damaged, journal_failed
 from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.journal.owner_tag import find_foreign_segment, tagged_salt
 from raftcoord.storage.journal.synced_mark import SyncedMark
 from raftcoord.storage.snapshot.store import SnapshotMeta, SnapshotStore
 from raftcoord.storage.space_reserve import ReservedDisk, Reserves
 from raftcoord.storage.vote_floor import VoteFloor
+
+_OPEN_ATTEMPTS: Final = 5  # a rejoin takes two, and each further corrupt file can add one
 
 logger = logging.getLogger(__name__)
 
@@ -58,6 +62,19 @@ def recover(config: EngineConfig, runtime: Runtime, state_machine: StateMachine)
     """
     if config.name not in config.peers:
         raise FatalError(f"replica {config.name!r} is not in `peers`, which lists {sorted(config.peers)}")
+    for _ in range(_OPEN_ATTEMPTS):
+        if (recovered := _open_or_mark_for_rejoin(config, runtime, state_machine)) is not None:
+            return recovered
+    raise FatalError(
+        f"data directory {config.data_dir} is still corrupt after its files were archived for a rejoin: "
+        "check the disk, or start the replica with an empty data directory"
+    )
+
+
+def _open_or_mark_for_rejoin(
+    config: EngineConfig, runtime: Runtime, state_machine: StateMachine
+) -> RecoveredState | None:
+    """Return None if the replica must rejoin. The next open then archives the old files."""
     reserves = Reserves(
         disk=runtime.disk, clock=runtime.clock, data_dir=config.data_dir, segment_bytes=config.segment_bytes
     )
@@ -94,7 +111,7 @@ def recover(config: EngineConfig, runtime: Runtime, state_machine: StateMachine)
                     corruption.__cause__ = outcome.__cause__ or corruption.__cause__
                     raise
                 logger.warning("damage_found error=%s", corruption)
-    return recover(config, runtime, state_machine)  # rejoin: the next open archives the old files
+    return None
 
 
 def own_contact(config: EngineConfig, identity: str, disk: Disk) -> Contact:
@@ -114,6 +131,7 @@ def _load_state(
     disk = ReservedDisk(runtime.disk, reserves.journal)
     with ExitStack() as undo:
         undo.callback(state_machine.clear)
+        _check_log_is_own(disk, directory)
         vote_floor = VoteFloor(disk, directory.path)
         store = SnapshotStore.open(
             disk=ReservedDisk(runtime.disk, reserves.snapshot),
@@ -121,7 +139,8 @@ def _load_state(
             restore=state_machine.restore,
         )
         snapshot = store.latest
-        journal = _open_journal(config, disk, directory, snapshot, vote_floor, runtime.rng.token(16))
+        salt = tagged_salt(directory.identity, runtime.rng.token(16))
+        journal = _open_journal(config, disk, directory, snapshot, vote_floor, salt)
         undo.callback(journal.close)
         boot_history = BootHistory(disk, directory, runtime.rng)
         # After the journal: a single replica may bootstrap here, and a crash must not leave a bootstrapped
@@ -140,6 +159,18 @@ def _load_state(
     return RecoveredState(
         directory, store, journal, bootstrap, admission, boot_history, membership_log, reserves, vote_floor
     )
+
+
+def _check_log_is_own(disk: Disk, directory: DataDirectory) -> None:
+    """Refuse a log that says nothing about this identity's promises. It cannot be repaired either."""
+    # r1 bootstraps alone, adds r2 and r3, and rejoins. If its first identity file came back beside the new,
+    # empty log, r1 would be the only voter again and elect itself.
+    try:
+        foreign = find_foreign_segment(disk, directory.journal_directory, directory.identity)
+    except OSError as error:
+        raise journal_failed("recovering from", directory.journal_directory, error) from error
+    if foreign is not None:
+        raise MetadataFileDamaged(directory.path, foreign, "the file belongs to another replica identity")
 
 
 def _open_journal(

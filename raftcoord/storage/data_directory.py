@@ -37,6 +37,7 @@ from msgspec.structs import replace
 from raftcoord.runtime import Disk, File, Rng
 from raftcoord.storage.eligibility import Condition, Diagnosis
 from raftcoord.storage.errors import ADVICE_DAMAGED, DataDirectoryDamaged, FatalError, os_error_text
+from raftcoord.storage.journal.owner_tag import TAG_DIGITS
 from raftcoord.storage.metadata_file import read_fields, write_fields
 from raftcoord.storage.rejoin import archive_for_rejoin, clear_rejoin_marker
 from raftcoord.version import __version__
@@ -437,7 +438,7 @@ def _load_or_create_identity(disk: Disk, rng: Rng, path: str, name: str, joins: 
         raise Excluded(owner.second or diagnosis.advice, diagnosis.conditions)
     if owner.members is None and not owner.join and joins == (owner.id == owner.name):
         if owner.is_fresh:  # it has not voted or acknowledged anything, so treat it as empty
-            return _create_identity(disk, rng, path, name, joins=joins)
+            return _create_identity(disk, rng, path, name, joins=joins, tag=owner.identity[-TAG_DIGITS:])
         begun, now = ("to bootstrap a cluster", "--join") if joins else ("with --join", "no --join")
         raise DataDirectoryError(
             f"data directory {path} was created {begun}, but the replica was now started with {now}; "
@@ -451,10 +452,16 @@ def _load_or_create_identity(disk: Disk, rng: Rng, path: str, name: str, joins: 
 
 
 def _create_identity(
-    disk: Disk, rng: Rng, path: str, name: str, *, joins: bool, join: tuple[str, ...] = ()
+    disk: Disk, rng: Rng, path: str, name: str, *, joins: bool, join: tuple[str, ...] = (), tag: str = ""
 ) -> Owner:
-    """Generate and durably store the identity for an empty data directory."""
+    """Generate and durably store the identity for an empty data directory.
+
+    Args:
+        tag: the identity's last digits, if the directory has a blank log that is tagged with them.
+    """
     owner = _new_owner(rng, name, joins=joins, is_fresh=True, join=join, release=__version__)
+    if tag:
+        owner = replace(owner, identity=owner.identity[: -len(tag)] + tag)
     _store(disk, path, owner)
     return owner
 

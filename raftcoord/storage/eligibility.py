@@ -147,6 +147,7 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         name, address: the replica's name and peer address.
+        identity: the identity of a corrupt directory, if it is readable.
         others: the members that reported the problem.
         join: peer addresses of members through which the replica can rejoin.
         log_end: the last synced batch of a corrupt log, or None unless it is proven.
@@ -157,6 +158,7 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     path: str
     address: str = "HOST:PORT"
+    identity: str = ""
     others: str = ""
     join: tuple[str, ...] = ()
     log_end: SyncedBatch | None = None

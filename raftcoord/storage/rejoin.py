@@ -62,8 +62,8 @@ def archive_for_rejoin(disk: Disk, path: str) -> tuple[str, ...] | None:
     addresses = tuple(map(str, read_fields(disk, f"{path}/{_REJOIN_MARKER}")["join"]))
     target = f"{path}/{ARCHIVE_DIRECTORY}"
     # After a crash between creating the new identity and clearing the marker, archiving again would overwrite
-    # the old identity with the new one.
-    if not disk.exists(f"{target}/{_IDENTITY}"):
+    # the old identity with the new one. Without a new identity, any file that is here is an old one.
+    if not (disk.exists(f"{target}/{_IDENTITY}") and disk.exists(f"{path}/{_IDENTITY}")):
         for directory in _DIRECTORIES:
             if disk.exists(f"{path}/{directory}"):
                 _move(disk, f"{path}/{directory}", f"{target}/{directory}")

@@ -14,7 +14,7 @@ Invariants:
   2. Segment and batch numbers are never used again. So a file that reverts to its contents from before a
      repair cannot pass for the current log.
   3. A crash at any step leaves either the corruption, which is repaired again, or a WAL whose last segment
-     replaces all others (`journal/recovery.py`, invariant 5).
+     clears the log.
 """
 
 from __future__ import annotations
@@ -91,7 +91,9 @@ def _last_complete_batch(disk: Disk, journal: str) -> BatchHead | None:
     return None
 
 
-def repair_log(disk: Disk, data_dir: str, end: SyncedBatch, *, has_intact_snapshot: bool) -> None:
+def repair_log(
+    disk: Disk, data_dir: str, end: SyncedBatch, *, has_intact_snapshot: bool, salt: bytes
+) -> None:
     """Store the vote floor, continue the WAL after `end` with an empty log, and archive the old files.
 
     Raises:
@@ -106,7 +108,7 @@ def repair_log(disk: Disk, data_dir: str, end: SyncedBatch, *, has_intact_snapsh
             disk.remove(f"{archive}/{name}")
     first = SyncedBatch(end.number + 1, vote_floor.raise_to(end.durable_mark))
     old = segment_numbers(disk, journal)
-    _write_empty_log(disk, journal, max(old, default=1) + 1, first.number, first.durable_mark)
+    _write_empty_log(disk, journal, max(old, default=1) + 1, first, salt)
     SyncedMark(disk, data_dir).write(first)
     if not has_intact_snapshot:
         _move(disk, snapshots, archive, disk.list_directory(snapshots))
@@ -116,17 +118,17 @@ def repair_log(disk: Disk, data_dir: str, end: SyncedBatch, *, has_intact_snapsh
         vote_floor.rewrite()
 
 
-def _write_empty_log(disk: Disk, journal: str, segment: int, batch: int, floor: DurableMark) -> None:
-    """Write a segment whose only batch clears the log. It has no room for user data, so it needs no salt."""
+def _write_empty_log(disk: Disk, journal: str, segment: int, first: SyncedBatch, salt: bytes) -> None:
+    """Write a segment whose only batch clears the log. No user data fits, so the salt need not be random."""
     # The corrupt part may have held a vote (Raft, 5.2). Without the unknown vote, r2 votes for r1 in term 5,
     # loses the record, votes for r3 in term 5, and the term has two leaders.
-    body = hard_state_record(floor.term, _UNKNOWN_VOTE) + RECORD.pack(CLEAR, 0, 0, 0)
+    body = hard_state_record(first.durable_mark.term, _UNKNOWN_VOTE) + RECORD.pack(CLEAR, 0, 0, 0)
     size_bytes = segment_bytes_for(len(body), STAMPED)
     created = create_segment(
-        disk=disk, directory=journal, number=segment, size_bytes=size_bytes, salt=b"", format_=STAMPED
+        disk=disk, directory=journal, number=segment, size_bytes=size_bytes, salt=salt, format_=STAMPED
     )
     with contextlib.closing(created):
-        created.append(body, batch, floor)
+        created.append(body, *first)
 
 
 def _move(disk: Disk, source: str, target: str, names: Iterable[str]) -> None:

@@ -45,6 +45,21 @@ def test_a_sample_of_faults_loses_nothing_and_heals(group: str) -> None:
     assert not failures, "\n".join(failures)
 
 
+@pytest.mark.parametrize(
+    ("group", "fault"),
+    [
+        ("crash_and_fault/log_repair", "then starts: missing"),  # only the corrupt log names the members
+        ("crash_and_fault/rejoin", "then journal/: reverted"),  # old files appear after they were archived
+        ("crash_and_fault/rejoin", "then spare segment: reverted"),  # the old log under the new identity
+        ("crash_and_fault/grown_rejoin", "then identity: reverted"),  # the new log under the old identity
+    ],
+)
+def test_a_rare_second_fault_is_survived_at_every_step(group: str, fault: str) -> None:
+    verdicts = dict(run_group(group, only=fault))
+    assert verdicts
+    assert not {trial: verdict for trial, verdict in verdicts.items() if verdict.outcome.is_failure}
+
+
 @pytest.mark.parametrize("name", ["young", "several_segments", "after_vote"])
 def test_the_wal_reader_agrees_with_the_memory_of_the_replica(name: str) -> None:
     state = STATES[name]()

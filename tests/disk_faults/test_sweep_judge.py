@@ -18,7 +18,7 @@ from raftcoord.raft import elections, mark_writer, startup
 from raftcoord.storage import repair
 from raftcoord.storage.eligibility import Condition
 from raftcoord.storage.journal import recovery
-from raftcoord.storage.journal.synced_mark import SyncedMark
+from raftcoord.storage.journal.synced_mark import SyncedBatch, SyncedMark
 from raftcoord.storage.vote_floor import VoteFloor
 
 Patch = pytest.MonkeyPatch
@@ -89,7 +89,8 @@ def log_archived_before_the_floor_is_stored(patch: Patch) -> None:
         number = max(repair.segment_numbers(disk, f"{data_dir}/journal")) + 1
         forgetful = end.durable_mark._replace(last_term=0, last_index=0)
         SyncedMark(disk, data_dir).write(end._replace(durable_mark=forgetful))
-        repair._write_empty_log(disk, f"{data_dir}/journal", number, end.number + 1, forgetful)
+        first = SyncedBatch(end.number + 1, forgetful)
+        repair._write_empty_log(disk, f"{data_dir}/journal", number, first, options["salt"])
         repair.repair_log(disk, data_dir, end._replace(number=end.number + 1), **options)
 
     patch.setattr(eligibility_actions, "repair_log", repair_log)

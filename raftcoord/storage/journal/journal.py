@@ -133,7 +133,7 @@ class Journal:
             raise ValueError(f"segment_bytes={segment_bytes} not in {SEGMENT_BYTES_MIN}..{SEGMENT_BYTES_MAX}")
         if len(salt) > SALT_BYTES:
             raise ValueError(f"salt is too long: {len(salt)} bytes (limit {SALT_BYTES})")
-        recovered = recover(disk, directory, synced)
+        recovered = recover(disk, directory, synced, has_vote_floor=floor > (0, 0))
         if recovered is None:
             # A new WAL would forget the vote, and the replica could vote twice in one term.
             if snapshot is not None or must_exist:

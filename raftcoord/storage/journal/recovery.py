@@ -72,11 +72,15 @@ class RecoveredJournal(msgspec.Struct, frozen=True):
     next_batch: int
 
 
-def recover(disk: Disk, directory: str, synced: SyncedBatch | None = None) -> RecoveredJournal | None:
+def recover(
+    disk: Disk, directory: str, synced: SyncedBatch | None = None, *, has_vote_floor: bool = False
+) -> RecoveredJournal | None:
     """Replay and verify all segments, and truncate a torn tail. Return None if there are no segments.
 
     Args:
         synced: the synced mark, if there is one.
+        has_vote_floor: a log repair may have been interrupted. Corrupt older segments are then reported, so
+            that the repair archives them: they may hold the only copy of entries or of the membership.
 
     Raises:
         JournalDamaged: synced data is corrupt or missing. The segments are unchanged.
@@ -90,9 +94,9 @@ def recover(disk: Disk, directory: str, synced: SyncedBatch | None = None) -> Re
         try:
             return _recover(disk, directory, (), numbers, synced)
         except JournalDamaged as error:
-            # The replica may have found this corruption already, rewritten or repaired its log, and crashed
-            # before removing the corrupt segment (invariant 5).
-            first = _last_rewrite_position(disk, directory, numbers)
+            # The replica may have found this corruption already, rewritten its log, and crashed before
+            # removing the corrupt segment (invariant 5).
+            first = 0 if has_vote_floor else _last_rewrite_position(disk, directory, numbers)
             if not first:
                 raise
             recovered = _recover(disk, directory, numbers[:first], numbers[first:], synced)

@@ -260,6 +260,15 @@ class StoredSegment:
         self._file.close()
 
 
+def read_salt(disk: Disk, directory: str, number: int) -> bytes:
+    """Return a segment's salt, or nothing if its header is corrupt. Raises OSError."""
+    with contextlib.closing(BadSectorReader(disk, f"{directory}/{segment_name(number)}")) as file:
+        header = file.pread(HEADER_BYTES, 0)
+    page, crc = header[: -_CRC.size], header[-_CRC.size :]
+    is_intact = len(header) == HEADER_BYTES and crc == _CRC.pack(zlib.crc32(page))
+    return bytes(_HEADER.unpack_from(page)[-1]) if is_intact else b""
+
+
 def _verified_header(data: bytes, number: int) -> tuple[int, BatchLayout]:
     """Verify a segment header, and return its CRC and the batch format. Raises ValueError."""
     page = data[: HEADER_BYTES - _CRC.size]

@@ -176,8 +176,10 @@ class Host(ReplicaHost):
 
     def missing_values(self) -> int:
         """Count the acknowledged values that the replica's state machine lacks."""
-        state = b"".join(self.server._machine.begin_snapshot())
-        return sum(value.encode() not in state for value in self._cluster.values)
+        # Starting a snapshot here would abort one that the replica is writing.
+        objects = (each for kind in self.server._machine._kinds for each in kind.snapshot_objects())
+        state = repr([each.fields() for each in objects])
+        return sum(value not in state for value in self._cluster.values)
 
 
 class Cluster:

@@ -89,14 +89,15 @@ def damaged_replica_campaigns() -> Iterator[None]:
 
 @variant
 def old_identity_moves_first() -> Iterator[None]:
-    """A replica that archives its data directory moves the identity file before the other files."""
+    """A replica that archives its data directory moves the identity file first, and takes that as the end."""
 
     def broken(disk: Any, path: str) -> Any:
         target = f"{path}/{rejoin.ARCHIVE_DIRECTORY}"
         if disk.exists(f"{path}/giving_up") and not disk.exists(f"{target}/identity"):
             disk.rename(f"{path}/identity", f"{target}/identity")
             disk.sync_directory(path)
-        return rejoin.archive_for_rejoin(disk, path)
+        has_marker = disk.exists(f"{path}/giving_up")
+        return tuple(rejoin.read_fields(disk, f"{path}/giving_up")["join"]) if has_marker else None
 
     with patched(data_directory, archive_for_rejoin=broken):
         yield

@@ -16,6 +16,7 @@ from manual_replica import SeededRng
 from raftcoord.storage.data_directory import DataDirectory, DataDirectoryError
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.journal.owner_tag import tagged_salt
 from raftcoord.storage.metadata_file import read_fields, write_fields
 from raftcoord.testing.world.faulty_disk import FaultyDisk, PowerFailure
 
@@ -318,6 +319,7 @@ def test_a_replica_without_data_may_begin_in_the_other_way() -> None:
         disk.kill()
         second = DataDirectory.open(disk=disk, rng=rng, path=PATH, name="a", joins=not joins)
         assert second.identity != first.identity  # peers may already know the first identity
+        assert tagged_salt(second.identity) == tagged_salt(first.identity)  # the blank log stays usable
         assert (second.id == "a") == joins
         disk.kill()
         assert DataDirectory.open(disk=disk, rng=rng, path=PATH, name="a", joins=not joins).id == second.id
