@@ -11,12 +11,14 @@ Invariants:
   5. After a lost grant or a forwarded signal, the command's descendants exit too, unless the command owns the
      terminal. They are killed when the grace period ends.
   6. A signal that arrives after the command has exited does not affect what happens to the grant.
+  7. Everything written to a captured standard error is passed through, even after this process has exited.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -46,6 +48,8 @@ _SIGNAL_EXIT_BASE: Final = 128
 _DEAD_STATES: Final = (b"Z", b"X")
 _GROUP_POLL_S: Final = 0.05  # there is no notification when a process group exits
 _KILLED_WAIT_S: Final = 1.0  # SIGKILL is immediate, unless the process is blocked in the kernel
+_STDERR_TAIL_BYTES: Final = 4096
+_PIPE_BYTES: Final = 1024 * 1024  # one read of this size empties a pipe
 _DASHES_HINT: Final = "Put the COMMAND after --, as in: NAME -- COMMAND..."
 
 EXIT_CODES: Final = """\b
@@ -74,11 +78,14 @@ class Grant(NamedTuple):
         environment: environment variables for the command, keyed by name without the common prefix.
         release: called with the command's exit status. Raises LockLost if the grant was already lost.
         stdin: the command's standard input, or None to inherit it.
+        stderr_tail: receives the end of the command's standard error before `release` is called. With None,
+            the command inherits standard error.
     """
 
     environment: dict[str, str | bytes]
     release: Callable[[int], object]
     stdin: bytes | None = None
+    stderr_tail: bytearray | None = None
 
 
 Acquire: TypeAlias = Callable[[Client, Callable[[], object], float | None], Grant | None]
@@ -183,7 +190,8 @@ def run_while_held(
             # Keep handling signals during the release (invariant 6). An interrupted ack would requeue an item
             # that was already processed.
             with _handle_signals(guarded.forward_signal):
-                status = guarded.run(lost, kill_after)
+                with _captured_stderr(grant.stderr_tail) as stderr:
+                    status = guarded.run(lost, kill_after, stderr)
                 try:
                     grant.release(status)
                 except LockLost:
@@ -227,6 +235,47 @@ def _stdin_file(content: bytes | None) -> Iterator[IO[bytes] | None]:
         yield file
 
 
+@contextlib.contextmanager
+def _captured_stderr(tail: bytearray | None) -> Iterator[int | None]:
+    """Yield a descriptor whose data is copied to standard error, and keep the end of that data in `tail`."""
+    if tail is None:
+        yield None
+        return
+    (source, sink), (stopped, stop) = os.pipe(), os.pipe()
+    copier = threading.Thread(target=_copy_stderr, args=(source, stopped, tail), daemon=True)
+    copier.start()
+    try:
+        yield sink
+    finally:
+        os.close(sink)
+        os.close(stop)
+        copier.join()
+        os.close(source)
+        os.close(stopped)
+
+
+def _copy_stderr(source: int, stopped: int, tail: bytearray) -> None:
+    """Copy `source` to standard error until it ends, or until it is drained after `stopped` ends."""
+    reads_left = 2  # after the stop: one for the remaining data, and one for the end of the file
+    while reads_left:
+        ready = select.select([source, stopped], [], [])[0]
+        reads_left -= stopped in ready
+        if source in ready:
+            data = os.read(source, _PIPE_BYTES)
+            if not data:
+                return
+            tail[:] = (tail + data)[-_STDERR_TAIL_BYTES:]
+            with contextlib.suppress(OSError):  # nothing reads it, which must not block the command
+                while data:
+                    select.select([], [2], [])  # the descriptor may be non-blocking
+                    data = data[os.write(2, data) :]
+    # A descendant outlives the command. Without a reader, its next write would kill it with SIGPIPE.
+    if sys.platform != "win32":
+        actions = [(os.POSIX_SPAWN_DUP2, source, 0), (os.POSIX_SPAWN_DUP2, 2, 1)]
+        with contextlib.suppress(OSError):
+            os.posix_spawnp("cat", ["cat"], os.environ, file_actions=actions)
+
+
 class _LossFlag:
     """Records the loss of the grant. `changed` is set on a loss and when the command exits."""
 
@@ -255,11 +304,11 @@ class _GuardedProcess:
         self._early_signals: list[int] = []
         self._was_signalled = False
 
-    def run(self, lost: _LossFlag, kill_after_s: float) -> int:
+    def run(self, lost: _LossFlag, kill_after_s: float, stderr: int | None = None) -> int:
         """Run the command and return its exit status. Terminate it if the grant is lost."""
         lifeline = Lifeline(None)
         try:
-            process = self._start(lifeline)
+            process = self._start(lifeline, stderr)
             threading.Thread(target=self._wait_for_exit, args=(process, lost.changed), daemon=True).start()
             lost.changed.wait()
             if process.poll() is None:
@@ -286,11 +335,12 @@ class _GuardedProcess:
         self._was_signalled = True
         self._send_signal(signum)
 
-    def _start(self, lifeline: Lifeline) -> subprocess.Popen[bytes]:
+    def _start(self, lifeline: Lifeline, stderr: int | None) -> subprocess.Popen[bytes]:
         process = lifeline.start(
             self._command,
             env=self._environment,
             stdin=self._stdin,
+            stderr=stderr,
             process_group=0 if self._own_group else None,
         )
         self._process = process

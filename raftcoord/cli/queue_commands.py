@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
+import sys
+import textwrap
+import time
 from collections.abc import Callable
 from itertools import islice
 from typing import Final, Unpack
@@ -11,6 +15,7 @@ from typing import Final, Unpack
 import click
 
 from raftcoord import (
+    AccessDenied,
     CallTimeout,
     Claim,
     Client,
@@ -18,6 +23,9 @@ from raftcoord import (
     OutcomeUnknown,
     Queue,
     QueueClosed,
+    QueueItem,
+    RaftcoordError,
+    UnsupportedVersion,
 )
 from raftcoord.cli.exits import CommandError, Exit
 from raftcoord.cli.guarded_command import (
@@ -35,19 +43,25 @@ from raftcoord.cli.options import (
     combine_options,
     connected_client,
     python_spellings,
+    root_option,
     wait_options,
 )
-from raftcoord.cli.output import echo
+from raftcoord.cli.output import echo, echo_best_effort
 from raftcoord.cli.queue_get import print_all_items, print_items
 from raftcoord.cli.stdin_lines import check_source, put_lines, stdin_options
 from raftcoord.cli.values import format_value, parse_value
-from raftcoord.console.rows import item_notes, item_row
-from raftcoord.console.texts import json_text
+from raftcoord.console.commands import CommandFormatter
+from raftcoord.console.rows import failure_origin, item_notes, item_row
+from raftcoord.console.texts import count_text, json_text, name_text
+from raftcoord.objects.queue.failure_handle import Described, bounded_reason
 from raftcoord.objects.queue.operations import DELIVERIES_MAX, PRIORITY_MAX
 from raftcoord.objects.queue.options_handle import ItemsOptions
+from raftcoord.protocol.sanitize import escape_controls
 
 # Linux limits an environment variable, including its name, to 128 KiB. A larger one makes exec fail.
 _ITEM_VARIABLE_BYTES_MAX: Final = 100_000
+_QUEUES_SCANNED_MAX: Final = 20_000  # to find the queues that use a dead-letter queue
+_PROGRESS_S: Final = 1.0
 
 _maxsize_option: Final = click.option(
     "--maxsize",
@@ -77,6 +91,10 @@ _retry_options: Final = combine_options(  # the queue's policy for failed delive
 
 @click.group(
     no_args_is_help=False,
+    epilog="""\b
+To see why items failed, and to retry them:
+  raftcoord queue items jobs --dead-letters
+  raftcoord queue requeue jobs""",
     context_settings=python_spellings(
         deliveries_max="max-deliveries", dead_letter="dead-letters", headers="header", batch="count"
     ),
@@ -231,6 +249,9 @@ def claim(
     claim is lost, the command receives SIGTERM, then SIGKILL after --kill-after. Delivery is at-least-once,
     so the command should be idempotent.
 
+    A failed item remembers the exit code and the end of the command's standard error, which `raftcoord queue
+    items` shows. Standard error is passed through a pipe, unless RAFTCOORD_RECORD_FAILURES=0 turns this off.
+
     --retry-delay, --max-deliveries and --dead-letters are stored with the queue. The first client to pass one
     sets it; change it with `raftcoord queue configure`.
 
@@ -268,17 +289,25 @@ def _make_claim_grant(claimed: Claim, raw: bool) -> Grant:
     if len(content) <= _ITEM_VARIABLE_BYTES_MAX and b"\0" not in content:
         environment["ITEM"] = content
 
+    stderr_tail = bytearray() if claimed.client.aio._records_failures else None
+
     def release(status: int) -> None:
         try:
             if status == 0:
                 claimed.ack()
             else:
-                claimed.nack()
+                claimed.nack(reason=_command_failure(status, stderr_tail or b""))
         except (OutcomeUnknown, QueueClosed) as error:
             # Do not exit with the command's status: 0 would imply that the item was acknowledged.
             raise CommandError(str(error), Exit.LOCK_LOST) from None
 
-    return Grant(environment, release, content + line_end)
+    return Grant(environment, release, content + line_end, stderr_tail)
+
+
+def _command_failure(status: int, stderr_tail: bytes | bytearray) -> Described:
+    """Describe a failed command. Its last line of standard error usually names the cause."""
+    lines = stderr_tail.decode(errors="replace").strip().splitlines()
+    return Described(bounded_reason(": ".join([f"exit code {status}", *lines[-1:]]), "\n".join(lines)))
 
 
 @queue.command(
@@ -322,33 +351,125 @@ def configure(
     epilog="""\b
 Examples:
   raftcoord queue items jobs --limit 10
-  raftcoord queue items jobs --dead-letters
+  raftcoord queue items jobs --dead-letters --details
   raftcoord queue items jobs --json | jq .value""",
 )
 @click.argument("name")
 @click.option("--limit", type=click.IntRange(min=1), help="Maximum number of items to list.")
 @click.option("--dead-letters", is_flag=True, help="List the queue's dead letters instead.")
 @click.option("--delayed", is_flag=True, help="List only delayed items.")
+@click.option("--details", is_flag=True, help="Also print each failure's traceback or standard error.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 @address_option
-def items(name: str, limit: int | None, dead_letters: bool, delayed: bool, as_json: bool) -> None:
-    """List the waiting items without removing them.
+def items(
+    name: str, limit: int | None, dead_letters: bool, delayed: bool, details: bool, as_json: bool
+) -> None:
+    """List waiting items or dead letters, and why they failed.
 
-    Items are listed in delivery order, with delayed items last. Claimed items are not listed.
+    Items are listed in delivery order, with delayed items last, and are not removed. Claimed items are not
+    listed.
     """
     with connected_client() as client:
-        source: Queue | None = Queue(name, client=client)
-        if dead_letters and source is not None:
-            source = source.dead_letters()
-        if source is None:
-            raise CommandError(
-                f"queue {name!r} has no dead-letter queue; set one with `raftcoord queue configure`"
-            )
+        source = _dead_letters_of(client, name) if dead_letters else Queue(name, client=client)
+        has_failures = False
         for item in islice(source.items(delayed=delayed), limit):
-            if as_json:
-                echo(json_text(item_row(item)))
-            else:
-                echo("  ".join([json_text(item.plain), *item_notes(item)]))
+            echo(json_text(item_row(item)) if as_json else _item_text(item, details=details))
+            has_failures |= item.last_failure is not None
+        if not as_json:
+            sys.stdout.flush()  # the hint comes last, even if both streams go to one file
+            with contextlib.suppress(RaftcoordError, ValueError):  # the token may not read the other queues
+                _print_dead_letter_hint(client, name, are_listed=dead_letters, has_failures=has_failures)
+
+
+def _item_text(item: QueueItem, *, details: bool) -> str:
+    line, failure = "  ".join([json_text(item.plain), *item_notes(item)]), item.last_failure
+    if failure is None:
+        return line
+    line += f"  {failure_origin(failure)}: {escape_controls(str(failure))}"
+    return f"{line}\n{textwrap.indent(failure.details, '    ')}" if details and failure.details else line
+
+
+def _print_dead_letter_hint(client: Client, name: str, *, are_listed: bool, has_failures: bool) -> None:
+    """Say on stderr how to inspect and requeue the dead letters that belong to a listing."""
+    dead = Queue(name, client=client).dead_letters()
+    count, hint = 0 if dead is None else dead.qsize(), ""
+    if count and are_listed:
+        hint = f"{count_text(count, 'dead letter')}. To requeue: {_suggest('requeue', name)}"
+    elif count:
+        listing = _suggest("items", name, "--dead-letters")
+        hint = f"Queue {name!r} also has {count_text(count, 'dead letter')}. To see why: {listing}"
+    elif dead is None and has_failures and (sources := _queues_using(client, name)):
+        hint = f"These are dead letters. To requeue: {_suggest('requeue', sources[0])}"
+    if hint:
+        echo_best_effort(hint, sys.stderr)
+
+
+def _suggest(*words: str) -> str:
+    """Return a `raftcoord queue` command line for the same cluster and namespace."""
+    namespace = root_option("namespace")
+    options = ("--namespace", namespace) if namespace else ()
+    return CommandFormatter(root_option("address") or "")(*options, "queue", *words)
+
+
+def _queues_using(client: Client, dead_letters: object) -> list[str]:
+    """Return the names of the queues with this dead-letter queue; none if the token may not list queues."""
+    with contextlib.suppress(AccessDenied, UnsupportedVersion):
+        found = islice(client.names(kind="queue"), _QUEUES_SCANNED_MAX)
+        return [name_text(info.name) for info in found if info.dead_letters == dead_letters]
+    return []
+
+
+def _dead_letters_of(client: Client, name: str) -> Queue:
+    """Return a queue's dead-letter queue. Raises CommandError if it has none."""
+    dead = Queue(name, client=client).dead_letters()
+    if dead is not None:
+        return dead
+    advice = "set one with `raftcoord queue configure`"
+    if sources := _queues_using(client, name):
+        advice = f"it is the dead-letter queue of {sources[0]!r}, so pass that name"
+    raise CommandError(f"queue {name!r} has no dead-letter queue; {advice}")
+
+
+@queue.command(
+    "requeue",
+    epilog="""\b
+Examples:
+  raftcoord queue requeue jobs
+  raftcoord queue requeue jobs --limit 1""",
+)
+@click.argument("name")
+@click.option("--limit", type=click.IntRange(min=1), help="Maximum number of dead letters to requeue.")
+@click.option("--force", is_flag=True, help="Requeue even if other queues share the dead-letter queue.")
+@wait_options
+@address_option
+def requeue(name: str, limit: int | None, force: bool, timeout: float, wait: bool) -> None:
+    """Retry dead letters: move them back to their queue.
+
+    NAME is the queue in which the items failed, not its dead-letter queue. Items keep their priority and
+    headers, and their delivery count starts again. Each item moves atomically, so it is safe to interrupt the
+    command and run it again. Progress is printed to standard error once a second.
+
+    Exits with 1 if the queue is full and stays full until the timeout.
+    """
+    report_at = time.monotonic() + _PROGRESS_S
+
+    def report(moved: int, total: int) -> None:
+        nonlocal report_at
+        if time.monotonic() >= report_at:
+            echo_best_effort(f"Requeued {moved:,} of {total:,}", sys.stderr)
+            report_at = time.monotonic() + _PROGRESS_S
+
+    with connected_client() as client:
+        dead = _dead_letters_of(client, name)
+        others = [] if force else [other for other in _queues_using(client, dead.name) if other != name]
+        if others:
+            raise CommandError(
+                f"queue {others[0]!r} shares the dead-letter queue {dead.name!r}, and its dead letters would "
+                f"move to {name!r} too; pass --force to requeue them all"
+            )
+        target = Queue(name, client=client)
+        moved = target.requeue_dead_letters(None if wait else timeout, limit=limit, on_progress=report)
+    echo_best_effort(f"Requeued {count_text(moved, 'dead letter')} from {dead.name!r} to {name!r}.")
 
 
 @queue.command("clear", epilog="\b\nExample:\n  raftcoord queue clear jobs")

@@ -4,14 +4,12 @@ Responses carry each object name twice: as display text, and as an opaque key th
 
 Invariants:
   1. A variable is written only if it still has the revision that the user saw, and it keeps its TTL.
-  2. A requeued item is in one of the two queues at all times, whatever fails.
 """
 
 from __future__ import annotations
 
 import asyncio
 import base64
-import functools
 import shlex
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
@@ -23,7 +21,7 @@ from raftcoord.admin.admin import LastRefusal
 from raftcoord.console.health import replica_label, replica_role
 from raftcoord.console.overview import Overview, fetch_overview
 from raftcoord.console.queue_counts import count_items
-from raftcoord.console.rows import item_notes
+from raftcoord.console.rows import failure_origin, item_notes
 from raftcoord.console.schedules import ScheduleView, removal_command, time_text
 from raftcoord.console.tasks import find_task
 from raftcoord.console.texts import (
@@ -38,8 +36,8 @@ from raftcoord.console.viewer import Cursor, Viewer
 from raftcoord.objects.queue.operations import Clear
 from raftcoord.objects.queue.operations import Place as ItemPlace
 from raftcoord.objects.store.names_handle import KINDS
-from raftcoord.protocol.errors import AccessDenied, Conflict, RaftcoordError, UnsupportedVersion
-from raftcoord.protocol.sanitize import escape_controls
+from raftcoord.protocol.errors import AccessDenied, Conflict, RaftcoordError
+from raftcoord.protocol.sanitize import escape_controls, escape_lines
 from raftcoord.protocol.values import Name, pack_value, unpack_value
 
 TABLE_ROWS_MAX: Final = 200
@@ -230,8 +228,10 @@ class Api:
         await set_variable(self._client, info.name, int(revision), text)
         return {}
 
-    async def _requeue(self, source: str, target: str) -> dict[str, Any]:
-        return {"moved": await requeue(self._client, self._name(source), self._name(target))}
+    async def _requeue(self, key: str, limit: int) -> dict[str, Any]:
+        """Requeue some of a queue's dead letters. The page repeats the request, and shows the progress."""
+        queue = aio.Queue[Any](self._name(key), client=self._client)
+        return {"moved": await queue.requeue_dead_letters(0, limit=min(limit, REQUEUE_MAX))}
 
     async def _purge(self, key: str) -> dict[str, Any]:
         return {"removed": await aio.Queue[Any](self._name(key), client=self._client).clear()}
@@ -379,7 +379,7 @@ def _replica_rows(summary: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _item_row(item: QueueItem[Any]) -> dict[str, Any]:
-    task = find_task(item.plain)
+    task, failure = find_task(item.plain), item.last_failure
     return {
         "value": _truncate(task.message if task else json_lines(item.plain), ITEM_CHARS_MAX),
         "task": task
@@ -388,6 +388,12 @@ def _item_row(item: QueueItem[Any]) -> dict[str, Any]:
             for part in ("name", "id", "arguments")
         },
         "notes": item_notes(item),
+        "failure": failure
+        and {
+            "summary": escape_lines(str(failure)),
+            "origin": failure_origin(failure),
+            "details": escape_lines(failure.details),
+        },
     }
 
 
@@ -478,55 +484,3 @@ async def set_variable(client: aio.Client, name: Name, revision: int, text: str)
     ttl_s = await variable.ttl()
     if not await variable.compare_and_set(revision=revision, value=value, ttl=ttl_s):
         raise Conflict("another client has changed the variable: reload it and try again")
-
-
-async def requeue(client: aio.Client, source: Name, target: Name) -> int:
-    """Move up to `REQUEUE_MAX` items to the tail of `target`, and return the number moved.
-
-    Items keep their headers and, since cluster version 3, their priority. A claim does not report the
-    priority, so each item is listed just before it is claimed.
-
-    The count is fixed at the start, because requeued items may fail again and return to `source` immediately.
-
-    Raises:
-        CallTimeout: the target queue is full.
-    """
-    failed, queue = aio.Queue[Any](source, client=client), aio.Queue[Any](target, client=client)
-    attempts, moved = min(await failed.qsize(), REQUEUE_MAX), 0
-    if attempts:
-        head = await _peek(failed)
-        async for claim in failed.claims(timeout=0):
-            async with claim:
-                priority = 0 if head is None else _find_priority(claim, head)
-                if priority is None:  # the head changed after it was listed
-                    await claim.nack(delay=0)
-                else:
-                    await client.transact(functools.partial(_move, claim, queue, priority))
-                    moved += 1
-            attempts -= 1
-            if not attempts:
-                break
-            head = await _peek(failed)
-    return moved
-
-
-async def _peek(queue: aio.Queue[Any]) -> Sequence[aio.QueueItem[Any]] | None:
-    """List at most the first item of a queue. Return None if the cluster version cannot list items."""
-    try:
-        return (await queue._page(None, None, 1)).items
-    except UnsupportedVersion:
-        return None
-
-
-def _find_priority(claim: aio.Claim[Any], listed: Iterable[aio.QueueItem[Any]]) -> int | None:
-    """Return the priority of the claimed item, or None if it is not among the listed items."""
-    for item in listed:
-        # Compare the encodings: a value such as NaN is not equal to itself.
-        if item.headers == claim.headers and pack_value(item.value) == pack_value(claim.value):
-            return item.priority
-    return None
-
-
-def _move(claim: Any, queue: aio.Queue[Any], priority: int, transaction: aio.Transaction) -> None:
-    transaction.ack(claim)
-    transaction.put(queue, claim.value, priority=priority, headers=claim.headers or None)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from raftcoord import ClientInfo, ObjectInfo, QueueItem
+from raftcoord import ClientInfo, DeliveryFailure, ObjectInfo, QueueItem
 from raftcoord.console.texts import duration_text, json_text, jsonable, name_text
 from raftcoord.protocol.sanitize import escape_controls
 
@@ -43,7 +43,14 @@ def item_row(item: QueueItem) -> dict[str, Any]:
         "deliveries": item.deliveries,
         "due_in_s": item.due_in_s,
         "expires_in_s": item.expires_in_s,
+        **({} if item.last_failure is None else {"last_failure": item.last_failure._asdict()}),
     }
+
+
+def failure_origin(failure: DeliveryFailure) -> str:
+    """Say when and on which worker a delivery failed."""
+    worker = escape_controls(failure.worker) or f"session {failure.session_id}"
+    return f"failed {duration_text(failure.ago_s)} ago on {worker}"
 
 
 def item_notes(item: QueueItem) -> list[str]:

@@ -304,7 +304,7 @@ class _Consumer(dramatiq.Consumer):
                 logger.warning("dead_letter_not_stored queue=%r error=%r", claim.name, error)
                 if delivery is not None and not isinstance(error, Indeterminate):
                     delivery.is_abandoned = True
-                await claim.nack()
+                await claim.nack(reason=error)
 
         return move_to_dead_letters
 

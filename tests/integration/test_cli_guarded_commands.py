@@ -76,6 +76,31 @@ def test_a_command_that_fails_puts_its_item_back_until_it_is_dead(cli: Run, clie
     assert cli(*claim, "--", "cat") == (124, "", "raftcoord: queue 'failing' has too few items\n")
 
 
+def test_a_failed_item_has_the_exit_code_and_the_end_of_standard_error(cli: Run, client: Client) -> None:
+    jobs = Queue("noisy", client=client, retry_delay=0)
+    jobs.put("item")
+    script = "seq 50000 >&2; echo no such order >&2; exit 3"  # more than a pipe holds
+    stderr = "".join(f"{number + 1}\n" for number in range(50_000)) + "no such order\n"
+    assert cli("queue", "claim", "noisy", "--", "sh", "-c", script) == (3, "", stderr)
+    with jobs.claim() as claim:
+        assert claim.last_failure is not None
+        assert str(claim.last_failure) == "exit code 3: no such order"
+        assert claim.last_failure.details == "…" + stderr[-1022:-1]
+
+
+def test_a_descendant_that_outlives_the_command_keeps_its_standard_error(
+    cluster: LocalCluster, client: Client, tmp_path: Path
+) -> None:
+    Queue("daemons", client=client).put("item")
+    os.mkfifo(go := tmp_path / "go")
+    script = f"(read line < {go}; echo late >&2) &"
+    claim = ("--address", cluster.address, "queue", "claim", "daemons", "--", "sh", "-c", script)
+    with subprocess.Popen([*CLI, *claim], stderr=subprocess.PIPE) as process:
+        assert process.wait(60) == 0
+        go.write_text("\n")
+        assert process.communicate(timeout=60)[1] == b"late\n"
+
+
 @pytest.mark.parametrize(("command", "code"), [("no-such-command-anywhere", 127), ("/", 126)])
 def test_a_command_that_cannot_run_takes_no_item(cli: Run, client: Client, command: str, code: int) -> None:
     jobs = Queue("untouched", client=client)

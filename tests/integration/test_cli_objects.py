@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import re
+import shlex
 import subprocess
 import sys
 import threading
@@ -90,11 +91,13 @@ def test_items_are_shown_and_stay(cli: Run, client: Client) -> None:
     source.put_many(["bad", "a\x1b[31m"])
     source.put("urgent", priority=2, key="k", headers={"from": "web"})
     with source.claim() as claim:
-        claim.nack(0)
+        claim.nack(0, reason="two\nlines\x1b[31m")
     source.put("later", delay="10m")
     assert cli("queue", "items", "shown").out == '"bad"\n"a\\u001b[31m"\n"later"  due in 9 min\n'
     letters = cli("queue", "items", "shown", "--dead-letters")
-    assert letters.out == '"urgent"  priority 2  headers {"from": "web"}\n'
+    value, _, failure = letters.out.partition("  failed ")
+    assert value == '"urgent"  priority 2  headers {"from": "web"}'
+    assert failure.endswith(" ago on tester: two\\nlines\\u001b[31m\n")
     (line,) = cli("queue", "items", "shown", "--json", "--limit", "1").out.splitlines()
     assert json.loads(line) == {
         "value": "bad",
@@ -107,6 +110,38 @@ def test_items_are_shown_and_stay(cli: Run, client: Client) -> None:
     }
     assert source.qsize() == 3
     assert "has no dead-letter queue" in cli("queue", "items", "letters", "--dead-letters").err
+
+
+def test_the_output_leads_from_a_queue_to_its_failures_and_their_requeue(cli: Run, client: Client) -> None:
+    def follow(hint: str) -> list[str]:
+        return shlex.split(hint.partition(": raftcoord ")[2])
+
+    jobs = Queue("my jobs", client=client, deliveries_max=1, dead_letter="my letters")
+    jobs.put_many([1, 2], priority=4)
+    with pytest.raises(KeyError), jobs.claim():
+        raise KeyError("id")
+    with Client(client.addresses, name="quitter", set_as_default=False) as other:
+        Queue("my jobs", client=other).claim()
+    letters = cli(*follow(cli("queue", "items", "my jobs").err), "--details")
+    assert re.sub(r"failed \d+ \w+ ago|File .*, in", "…", letters.out).splitlines() == [
+        "1  priority 4  … on tester: KeyError: 'id'",
+        "    … test_the_output_leads_from_a_queue_to_its_failures_and_their_requeue",
+        "2  priority 4  … on quitter: the worker's session ended before it acknowledged the item",
+    ]
+    row = json.loads(cli("queue", "items", "my letters", "--json", "--limit", "1").out)
+    assert (row["last_failure"]["error_type"], row["last_failure"]["message"]) == ("KeyError", "'id'")
+    assert follow(cli("queue", "items", "my letters").err) == follow(letters.err)
+    assert "it is the dead-letter queue of 'my jobs'" in cli("queue", "requeue", "my letters").err
+    requeued = cli(*follow(letters.err), "--limit", "1")
+    assert requeued.out == "Requeued 1 dead letter from 'my letters' to 'my jobs'.\n"
+    Queue("other jobs", client=client).configure(deliveries_max=1, dead_letter="my letters")
+    assert "queue 'other jobs' shares the dead-letter queue" in cli(*follow(letters.err)).err
+    jobs.configure(maxsize=1)
+    full = cli(*follow(letters.err), "--force")
+    assert (full.code, "Requeued 0 of 1 dead letters" in full.err) == (1, True)
+    assert jobs.get() == 1
+    assert cli(*follow(letters.err), "--force").code == 0
+    assert [(item.value, item.priority) for item in jobs.items()] == [(2, 4)]
 
 
 def test_queues_go_in_and_come_out(cli: Run, client: Client) -> None:

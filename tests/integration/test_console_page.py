@@ -182,13 +182,18 @@ def test_it_shows_what_waits_in_a_queue_and_its_dead_letters(
     failing = Queue("items", client=client, deliveries_max=1, dead_letter="items that failed")
     failing.put(hostile)
     with contextlib.suppress(RuntimeError), failing.claim(timeout=60):
-        raise RuntimeError
+        raise RuntimeError(hostile)
     failing.put_many([f"photo {number}" for number in range(30)], headers={"from": "web"})
     with page_of(cluster) as url, Browser(tmp_path / "profile") as browser:
         browser.open(url)
         show_view(browser, "Queues")
         click(browser, "#queues button.name", "items")
         browser.until(f"{text_of('dialog .dead')}.includes({json.dumps(hostile)})")
+        failure = browser.run(text_of("dialog .dead .last-failure"))
+        assert f"RuntimeError: {hostile}" in failure
+        assert "ago on tester" in failure
+        click(browser, "dialog .dead summary", "Details")
+        browser.until(f"{text_of('dialog .dead')}.includes('in test_it_shows_what_waits')")
         browser.until(f"{text_of('dialog .items')}.includes('photo 19')")
         shown = browser.run(text_of("dialog .items"))
         assert '{"from": "web"}' in shown

@@ -101,7 +101,17 @@ const details = find("#queue");
 const outcome = find("#object [role=status]"); // outside `details`, because a purged queue may cease to exist
 let opened = null; // the open queue's row
 
-function item({ task, value, notes }) {
+/** Show why an item's last delivery failed. `id` keeps the details open across renders. */
+const lastFailure = ({ summary: text, origin, details: trace }, id) =>
+  make(
+    "div",
+    { class: "last-failure" },
+    make("strong", { class: "written" }, text),
+    make("div", { class: "quiet written" }, origin),
+    trace && make("details", { "data-id": id }, make("summary", { "data-focus": id }, "Details"), make("pre", { class: "written" }, trace)),
+  );
+
+function item({ task, value, notes, failure: last }, place) {
   const body = make("pre", { class: "written" }, value);
   return make(
     "li",
@@ -113,6 +123,7 @@ function item({ task, value, notes }) {
           make("details", { "data-id": task.id }, make("summary", { "data-focus": task.id }, "Message"), body),
         ]
       : body,
+    last && lastFailure(last, `failure ${place}`),
     notes.length > 0 && make("div", { class: "tags" }, notes.map(written)),
   );
 }
@@ -154,13 +165,28 @@ const purge = (queue) =>
     async () => `${plural((await post("purge", { key: queue.key })).removed, "item")} deleted`,
   );
 
+/** Requeue the dead letters that exist now, in batches: requeued items may fail again and return at once. */
+async function requeueAll(dead, queue) {
+  const key = route().object;
+  let total = 0;
+  while (total < dead.length) {
+    const { moved } = await post("put_back", { key: queue.key, limit: dead.length - total }).catch((error) => {
+      throw new Error(`${error.message}. The remaining dead letters are still in ${dead.name}.`);
+    });
+    if (!moved) break;
+    total += moved;
+    if (route().object === key) outcome.replaceChildren(note(`Requeued ${number(total)} of ${number(dead.length)}…`));
+  }
+  return `${plural(total, "item")} requeued`;
+}
+
 const requeue = (dead, queue) =>
   action(
     "Requeue",
     dead,
     dead.may_write && queue.may_write,
-    `This moves the dead letters, up to 500 at a time, to the end of ${queue.name}. If other queues share this dead-letter queue, their items move too.`,
-    async () => `${plural((await post("put_back", { source: dead.key, target: queue.key })).moved, "item")} requeued`,
+    `This moves ${plural(dead.length, "dead letter")} to the end of ${queue.name}. If other queues share this dead-letter queue, their items move too.`,
+    () => requeueAll(dead, queue),
   );
 
 const heading = (title, isAllowed, buttons) => [

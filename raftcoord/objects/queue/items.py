@@ -297,8 +297,9 @@ class Claim(Struct, eq=False):
 
     def with_failure(self, failure: LastFailure | None) -> Claim:
         """Return a copy whose item has this last failure, or none."""
-        fields: tuple[Any, ...] = self.content[: len(LabelledItem._fields)]
-        content = item_of(*fields, failure=failure)
+        item = self.content
+        priority, once_for_ms = (item.priority, item.once_for_ms) if isinstance(item, WITH_LABELS) else (0, 0)
+        content = item_of(item.value, item.deliveries, item.key, priority, self.headers, once_for_ms, failure)
         assert not isinstance(content, bytes)  # it has a delivery count
         return Claim(self.session, self.sequence, self.number, content, self.place)
 

@@ -447,7 +447,7 @@ class Queues(ObjectKind):
         self._on_dequeued(item)
         worker = (self.store.sessions.get(session_id) or self.store.ending[session_id]).name
         self.deliveries.append(Delivery(session_id, sequence, queue, [item], Number(), worker))
-        result = [self.deliveries[-1].fence, item.value, item.deliveries, item.headers]
+        result: list[Any] = [self.deliveries[-1].fence, item.value, item.deliveries, item.headers]
         if item.failure is not None and isinstance(operation, ops.ClaimExplained | ops.ClaimManyExplained):
             cause, time_ms, *others = item.failure
             result.append([cause, self.store.now_ms + self._outages_ms - time_ms, *others])
