@@ -17,7 +17,7 @@ MUTATE_ARGS ?=
 SWEEP_ARGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check unit-tests test test-slow test-all compatible package pins simulate disk-sweep jepsen model-check mutate coverage docs generate screenshot lint format bench bench-dask celery-suites clean
+.PHONY: help demo check unit-tests test test-slow test-all test-go compatible package pins simulate disk-sweep jepsen model-check mutate coverage docs generate screenshot lint format bench bench-dask celery-suites clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -39,6 +39,11 @@ test-slow: $(VENV)/.installed $(VENV)/.installed-schemathesis $(VENV)/.installed
 	$(BIN)/python -m pytest $(IN_PARALLEL) -m slow
 
 test-all: test test-slow ## The quick suite, then broken variants, Jepsen-style runs, runbooks and other slow suites
+
+test-go: $(VENV)/.installed ## Check the Go client: gofmt, go vet, and its tests with the race detector on a real gateway
+	@diff="$$(gofmt -d clients/go examples/http/go)" && [ -z "$$diff" ] || { echo "$$diff"; exit 1; }
+	cd examples/http/go && go vet ./...
+	cd clients/go && go vet ./... && $(abspath $(BIN))/python ../../tests/support/with_gateway.py go test -race -count=1 .
 
 compatible: $(VENV)/.created ## Test with the lowest supported dependencies and with every installed Python
 	.ci/compatible $(BIN)/python $(VENV)/compatible

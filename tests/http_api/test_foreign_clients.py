@@ -124,6 +124,7 @@ def start(token, tmp_path):
 
         def start(url, *command):
             environment = {**os.environ, "GATEWAY_URL": url, "RAFTCOORD_TOKEN": token}
+            environment["RAFTCOORD_HTTP_URLS"] = url
             process = subprocess.Popen(
                 list(map(str, command)), cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True
             )
@@ -186,42 +187,33 @@ def test_a_retry_by_curl_counts_once_only_with_its_key(balancer, token, name, fo
 
 
 @pytest.fixture(scope="module")
-def worker(tmp_path_factory):
-    program = tmp_path_factory.mktemp("go") / "worker"
-    environment = {**os.environ, "CGO_ENABLED": "0", "GOPROXY": "off"}
-    subprocess.run(["go", "build", "-o", program, "worker.go"], cwd=EXAMPLES, env=environment, check=True)
-    return program
-
-
-def results(count):
-    """Return the next results, and check that no job or result remains."""
-    found = [Queue("results").get(timeout=TIMEOUT_S) for _ in range(count)]
-    assert (Queue("jobs").unfinished(), Queue("results").unfinished()) == (0, 0)
-    return sorted(found)
+def go_examples(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("go")
+    subprocess.run(
+        ["go", "build", "-buildvcs=false", "-o", directory, "./..."], cwd=EXAMPLES / "go", check=True
+    )
+    return directory
 
 
 @needs("go")
-def test_go_workers_finish_each_job_once_through_faults(worker, balancer, cluster, start):
-    jobs = [f"job {number:02}" for number in range(40)]
+def test_the_go_worker_stores_each_result_once_and_stops_cleanly(go_examples, balancer, start):
     balancer.lose_next = {"queue/claim", "transaction"}
-    workers = [start(balancer.url, worker) for _ in range(2)]
-    Queue("jobs").put_many(jobs[:30])
-    assert eventually(lambda: Queue("results").qsize() >= 5)
-    kill_gateway_and_leader(balancer, cluster)
-    Queue("jobs").put_many(jobs[30:])
-    assert results(len(jobs)) == [job.upper() for job in jobs]
-    assert balancer.is_every_loss_retried()
-    assert [each.poll() for each in workers] == [None, None]
+    worker = start(balancer.url, go_examples / "worker")
+    Queue("jobs").put_many(["a", "b"])
+    assert [Queue("results").get(timeout=TIMEOUT_S) for _ in range(2)] == ["A", "B"]
+    worker.terminate()
+    assert worker.wait(TIMEOUT_S) == 0
+    assert (Queue("jobs").unfinished(), Queue("results").unfinished()) == (0, 0)
 
 
 @needs("go")
-def test_a_go_worker_renews_its_claim(worker, balancer, start):
-    balancer.lose_next = {"lease/renew"}
-    Queue("jobs").put("slow")
-    start(balancer.url, worker, f"-job-time={LONGER_THAN_TTL_S}s")
-    assert results(1) == ["SLOW"]
-    assert balancer.is_every_loss_retried()
-    assert "lease_lost" not in balancer.errors
+def test_the_go_lock_waits_for_python(go_examples, gateway, start):
+    with Lock("report") as lock:
+        program = start(gateway.url, go_examples / "lock")
+        assert eventually(lock.waiters)
+        Variable("reports").set(41)
+    assert program.wait(TIMEOUT_S) == 0
+    assert (Variable("reports").get(), Lock("report").locked()) == (42, False)
 
 
 # Node

@@ -23,6 +23,7 @@ MANUAL_ADDRESS = "127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"
 # The openssl example builds its ports by appending the replica's number to these prefixes.
 PORT_PREFIXES = ("127.0.0.1:750", "127.0.0.1:751")
 GATEWAY_ADDRESS = "127.0.0.1:7403"
+CLONE = "$HOME/raftcoord"
 UP = "$ raftcoord up\n"
 PATTERNS = (
     "README.md",
@@ -90,6 +91,7 @@ def test_a_page_does_what_it_says(
         if shutil.which(program) is None:
             pytest.skip(f"{program} is not installed")
     environment = {**environment, "RAFTCOORD_HTTP_LISTEN": gateway_address}
+    environment["RAFTCOORD_HTTP_URLS"] = f"http://{gateway_address}"
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv(ADDRESS_ENVIRONMENT, address)
     if UP in text:  # the page's clients must discover the cluster, or the page must export its address
@@ -98,7 +100,7 @@ def test_a_page_does_what_it_says(
         text = text.replace(UP + shown, "")
     else:
         environment = {**environment, ADDRESS_ENVIRONMENT: address}
-    replacements = {**free_ports, MANUAL_ADDRESS: address, GATEWAY_ADDRESS: gateway_address}
+    replacements = {**free_ports, MANUAL_ADDRESS: address, GATEWAY_ADDRESS: gateway_address, CLONE: str(ROOT)}
     Reader(tmp_path, environment, replacements).follow(text)
 
 

@@ -1,0 +1,3 @@
+module raftcoord
+
+go 1.19

@@ -1,0 +1,154 @@
+package raftcoord
+
+import (
+	"context"
+	"errors"
+)
+
+// Queue is a work queue with at-least-once delivery.
+type Queue struct {
+	// OmitReasons keeps Work from storing the handler's error text with a failed job. Set it before calling
+	// Work if errors may contain secrets.
+	OmitReasons bool
+
+	client *Client
+	name   string
+	claim  grantCall
+}
+
+// Item is the content of a job.
+type Item struct {
+	Value   Value
+	Headers map[string]string
+	// Deliveries counts the claims of this item, including this one.
+	Deliveries int
+	// LastFailure says why the previous delivery failed. It is nil if that is not known.
+	LastFailure *Failure `json:"last_failure"`
+}
+
+// Failure describes a failed delivery.
+type Failure struct {
+	Cause     string // "nack", "session_expired" or "session_ended"
+	Worker    string // the name of the client that held the claim
+	Message   string // the reason of the nack, or the message of a Python exception
+	ErrorType string `json:"error_type"` // the class of a Python exception
+	Details   string // the end of a Python traceback
+	AgoMs     int64  `json:"ago_ms"`
+}
+
+// Job is a claimed item. End it with Ack, Nack or Return. If its lease is lost, the item is redelivered.
+type Job struct {
+	Item
+	*Lease
+}
+
+// NewQueue returns the queue with this name. It accepts WithTTL, which applies to claims.
+func NewQueue(client *Client, name string, options ...Option) *Queue {
+	claim := client.newGrantCall("queue/claim", object{"name": name}, options)
+	claim.releaseRoute = "claim/return"
+	return &Queue{client: client, name: name, claim: claim}
+}
+
+// Put adds the JSON encoding of value to the queue. It blocks while the queue is full.
+func (q *Queue) Put(ctx context.Context, value any, options ...Option) error {
+	// Gateways limit the number of waiting calls, so the first try does not wait.
+	body := apply(object{"name": q.name, "value": value}, options)
+	for {
+		if err := q.client.waitingWrite(ctx, "queue/put", body); !errors.Is(err, ErrFull) {
+			return err
+		}
+		body["wait_ms"] = pollMs
+	}
+}
+
+// Size counts the ready and delayed items.
+func (q *Queue) Size(ctx context.Context) (int, error) {
+	var result struct{ Size int }
+	err := q.client.read(ctx, "queue/size", object{"name": q.name}, &result)
+	return result.Size, err
+}
+
+// Claim blocks until it has claimed the next item.
+func (q *Queue) Claim(ctx context.Context) (*Job, error) {
+	// Without keep_position, the wait of a killed worker ends with its connection, and takes no job.
+	return newJob(q.client.acquire(ctx, q.claim.with("wait_ms", pollMs)))
+}
+
+// TryClaim is like Claim, but fails with ErrEmpty instead of waiting.
+func (q *Queue) TryClaim(ctx context.Context) (*Job, error) {
+	return newJob(q.client.acquire(ctx, q.claim))
+}
+
+func newJob(lease *Lease, item Item, err error) (*Job, error) {
+	if err != nil {
+		return nil, err
+	}
+	return &Job{item, lease}, nil
+}
+
+// Work handles one job at a time until ctx ends, and then returns nil. It rides out outages, and returns an
+// error only if it is permanent, such as ErrPermissionDenied. For concurrency, call it in several goroutines.
+//
+// The handler's context ends with ctx, or before the claim can expire. Unless the handler ends the job
+// itself, Work acknowledges it if the handler returns nil, and otherwise nacks it with the error as the
+// reason. If the handler fails after ctx has ended, the job is returned without using up a delivery.
+func (q *Queue) Work(ctx context.Context, handler func(context.Context, *Job) error) error {
+	for ctx.Err() == nil {
+		job, err := q.Claim(ctx)
+		if err == nil {
+			err = q.handle(ctx, job, handler)
+		}
+		isStopped := ctx.Err() != nil && errors.Is(err, ctx.Err())
+		if err == nil || isStopped && !errors.Is(err, ErrOutcomeUnknown) {
+			continue
+		}
+		if !isStopped && !isTemporary(err) && !errors.Is(err, ErrLeaseLost) {
+			return err
+		}
+		q.client.config.Logger.Printf("%v; a job of %s may be redelivered", err, q.name)
+	}
+	return nil
+}
+
+func (q *Queue) handle(ctx context.Context, job *Job, handler func(context.Context, *Job) error) error {
+	defer job.end(context.Canceled) // stops the renewals if the handler panics
+	handlerCtx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	go func() {
+		<-job.Done()
+		cancel()
+	}()
+	err := handler(handlerCtx, job)
+	if err != nil && ctx.Err() == nil {
+		q.client.config.Logger.Printf("raftcoord: a job of %s failed in delivery %d: %v", q.name, job.Deliveries, err)
+	}
+	switch {
+	case job.settled():
+		return nil
+	case err == nil:
+		return job.Ack()
+	case ctx.Err() != nil:
+		return job.Return()
+	case q.OmitReasons:
+		return job.Nack()
+	default:
+		return job.Nack(WithReason(err.Error()))
+	}
+}
+
+// Ack deletes the item. Like Lease.Release, it takes no context and gives up after 10 s.
+func (j *Job) Ack() error { return j.settle("claim/ack", nil) }
+
+// Nack requeues the item after the queue's retry delay, and counts the delivery as failed. It accepts
+// WithDelay and WithReason.
+func (j *Job) Nack(options ...Option) error { return j.settle("claim/nack", options) }
+
+// Return requeues the item immediately without using up a delivery, for a clean shutdown.
+func (j *Job) Return() error { return j.Release() }
+
+func (j *Job) settle(route string, options []Option) error {
+	defer j.end(context.Canceled) // after a failure, the claim expires
+	return j.ending(func() error {
+		return j.client.cleanUp(route, apply(object{"lease": j.id}, options), "", nil)
+	})()
+}
