@@ -148,6 +148,7 @@ SOON = {  # by profile: the first seed that catches each variant
     },
     "full_disks": {"no_room_for_ever": 4, "half_written_snapshots_stay": 1},
     "late_answers": {"older_answers_confirm_reads": 22},
+    "dead_letters": {"dead_letters_lose_their_failures": 1},
     "many_names": {"emptied_blocks_keep_their_first_name": 1},
     "one_theme": {
         "unprocessed_items_stay_claimed": 1,

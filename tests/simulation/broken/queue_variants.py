@@ -7,7 +7,7 @@ from typing import Any
 
 from broken.registry import patched, variant
 from raftcoord.machine.sharded_dict import ShardedDict
-from raftcoord.objects.queue import items
+from raftcoord.objects.queue import items, state
 from raftcoord.objects.queue.batch_handle import BatchItem
 from raftcoord.objects.queue.groups import Groups
 from raftcoord.objects.queue.items import (
@@ -102,6 +102,19 @@ def deliveries_not_in_snapshots() -> Iterator[None]:
         return [[value_of(item) for item in part] for part in frozen(ready)]
 
     with patched(ReadyItems, frozen=broken):
+        yield
+
+
+@variant
+def dead_letters_lose_their_failures() -> Iterator[None]:
+    """An item loses its last failure when it moves to or from a dead-letter queue."""
+    for_other_queue = items.for_other_queue
+
+    def broken(item: Item) -> Item:
+        moved = for_other_queue(item)
+        return item_of(*moved[:-1]) if isinstance(moved, items.FailedItem) else moved
+
+    with patched(state, for_other_queue=broken):
         yield
 
 
