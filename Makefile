@@ -17,7 +17,7 @@ MUTATE_ARGS ?=
 SWEEP_ARGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check unit-tests test test-slow test-all test-go compatible package pins simulate disk-sweep jepsen model-check mutate coverage docs generate screenshot lint format bench bench-dask celery-suites clean
+.PHONY: help demo check unit-tests test test-slow test-all test-go compatible package pins simulate disk-sweep gateway-limits jepsen model-check mutate coverage docs generate screenshot lint format bench bench-dask celery-suites clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -59,6 +59,9 @@ simulate: $(VENV)/.installed ## Deterministic simulation with fresh seeds and al
 
 disk-sweep: $(VENV)/.installed ## Every disk fault in every state of one replica (SWEEP_ARGS="at_rest/busy" selects)
 	PYTHONPATH=tests/disk_faults:tests/support $(BIN)/python -m disk_sweep $(SWEEP_ARGS)
+
+gateway-limits: $(VENV)/.installed ## An HTTP gateway at all its limits within 1 GiB, and 50 s waits through proxies
+	RAFTCOORD_TEST_FULL_SIZE=1 $(BIN)/pytest -s tests/http_api/test_http_memory.py tests/http_api/test_http_proxies.py
 
 jepsen: $(VENV)/.installed ## Jepsen-style suite: 24 runs of about 50 s on real replicas (JEPSEN_ARGS="--time-limit 10" is quicker)
 	$(BIN)/python -m jepsen_tests matrix --diagonal --time-limit 50 $(JEPSEN_ARGS)

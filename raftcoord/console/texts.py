@@ -12,9 +12,11 @@ import decimal
 import json
 import math
 import uuid
-from typing import Any, NoReturn
+from typing import Any, Final, NoReturn
 
 from raftcoord.protocol.sanitize import CONTROL_CHARS, escape_controls, escape_lines
+
+_JSON_SCALARS: Final = frozenset({type(None), bool, int, str})
 
 
 def json_text(value: Any) -> str:
@@ -83,27 +85,44 @@ def name_text(name: Any) -> str:
     return name if isinstance(name, str) and name and not CONTROL_CHARS.search(name) else json_text(name)
 
 
-def jsonable(value: Any) -> Any:
+def jsonable(value: Any, *, quotes_non_finite: bool = False) -> Any:
     """Convert a stored value to JSON-compatible types.
 
     Tuples and sets become lists, dates and times ISO 8601 strings, timedeltas seconds, and bytes {"base64":
-    text}. UUIDs, Decimals and dict keys become strings.
+    text}. UUIDs, Decimals and dict keys become strings. If that would merge two keys, the dict becomes
+    {"entries": [[key, value], …]}.
+
+    Args:
+        quotes_non_finite: convert the floats that strict JSON lacks to "NaN", "Infinity" and "-Infinity".
     """
+
+    def convert(part: Any) -> Any:
+        if type(part) in _JSON_SCALARS:
+            return part
+        if isinstance(part, float):
+            return json.dumps(part) if quotes_non_finite and not math.isfinite(part) else part
+        if isinstance(part, dict):
+            members = {_json_key(key): item for key, item in part.items()}
+            if len(members) < len(part):
+                return {"entries": convert(list(part.items()))}
+            return {key: convert(item) for key, item in members.items()}
+        if isinstance(part, list | tuple):
+            return [convert(item) for item in part]
+        if isinstance(part, set | frozenset):  # sorted for deterministic output
+            return sorted(map(convert, part), key=json.dumps)
+        return _json_scalar(part)
+
+    return convert(value)
+
+
+def _json_scalar(value: Any) -> Any:
     if isinstance(value, bytes):
         return {"base64": base64.b64encode(value).decode()}
     if isinstance(value, datetime.date | datetime.time):
         return value.isoformat()
     if isinstance(value, uuid.UUID | decimal.Decimal):
         return str(value)
-    if isinstance(value, datetime.timedelta):
-        return value.total_seconds()
-    if isinstance(value, list | tuple):
-        return [jsonable(item) for item in value]
-    if isinstance(value, set | frozenset):  # sorted for deterministic output
-        return sorted((jsonable(item) for item in value), key=json.dumps)
-    if isinstance(value, dict):
-        return {_json_key(key): jsonable(item) for key, item in value.items()}
-    return value
+    return value.total_seconds() if isinstance(value, datetime.timedelta) else value
 
 
 def _json_key(key: Any) -> str:

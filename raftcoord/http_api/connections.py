@@ -1,4 +1,4 @@
-"""HTTP connections: who is at the other end, and how many are admitted.
+"""HTTP connections: who is at the other end, how many are admitted, and what they buffer.
 
 Invariants:
   1. At most `connections_max` connections are served. Further ones get a 503 for their first API request,
@@ -6,6 +6,8 @@ Invariants:
   2. At the limit, a connection that has never authenticated makes room: the oldest of the host with the most.
      So idle or slow unauthenticated clients cannot lock out other callers.
   3. No part of a request is logged or echoed, because a malformed header may contain a token.
+  4. A connection buffers only what the budgets in `buffers.py` allow. When a request exceeds its budget, the
+     rest of the connection's input is discarded, and the connection closes after the next response.
 """
 
 from __future__ import annotations
@@ -13,25 +15,38 @@ from __future__ import annotations
 import asyncio
 import logging
 from functools import cached_property
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 from aiohttp import web
+from aiohttp.http import HttpProcessingError
 
+from raftcoord.http_api.buffers import REQUEST_FREE_BYTES, RequestBudget, ResponseBudget
 from raftcoord.http_api.errors import ApiError
 from raftcoord.protocol.addresses import is_loopback
 from raftcoord.runtime.load_shedding import from_busiest_host, peer_host
 from raftcoord.runtime.socket_owner import peer_uid, process_owner_uids
+from raftcoord.runtime.tls_transport import TlsTransport
 
 logger = logging.getLogger(__name__)
 
+BODY_BYTES_MAX: Final = 4 * 1024 * 1024  # JSON needs more bytes than the 1 MiB of a packed value
+BODY_TIMEOUT_S: Final = 10.0
+SEND_TIMEOUT_S: Final = 30.0
 IDLE_TIMEOUT_S: Final = 75.0  # longer than a load balancer's usual 60 s, so that the balancer closes first
 SURPLUS_MAX: Final = 64  # connections over the limit; beyond this, the oldest of them is aborted
 EVICTION_GRACE_S: Final = 1.0
 LINGER_S: Final = (
     2.0  # how long the rest of a refused body is discarded, so that the caller gets the response
 )
-_ERROR_HEADERS: Final = {401: {"WWW-Authenticate": "Bearer"}, 503: {"Retry-After": "1"}}
+_SLICE_BYTES: Final = 64 * 1024  # of a large response; the transport copies what it is given
+_ERROR_HEADERS: Final = {
+    401: {"WWW-Authenticate": "Bearer"},
+    415: {"Accept-Encoding": "identity"},
+    429: {"Retry-After": "1"},
+    503: {"Retry-After": "1"},
+}
+_REQUEST_LINE_BYTES: Final = len("POST  HTTP/1.1\r\n\r\n")
 _JSON: Final = {"Content-Type": "application/json", "Server": "raftcoord"}
 _encode: Final = msgspec.json.Encoder().encode
 
@@ -48,12 +63,21 @@ def error_response(error: ApiError) -> web.Response:
     return response
 
 
+def _overloaded(what: str) -> ApiError:
+    return ApiError("unavailable", f"this gateway is handling too many large {what}: retry later")
+
+
+def _body_too_large() -> ApiError:
+    return ApiError("too_large", f"the body exceeds the limit of {BODY_BYTES_MAX} bytes")
+
+
 class HttpConnection(web.RequestHandler):
     """aiohttp's protocol for one connection, with what the gateway knows about the caller.
 
     Attributes:
         is_private: whether the connection uses TLS or loopback.
         is_surplus: whether it was accepted over the limit.
+        is_discarding: whether further input is ignored (invariant 4).
     """
 
     def __init__(self, server: web.Server, table: ConnectionTable) -> None:
@@ -67,16 +91,114 @@ class HttpConnection(web.RequestHandler):
         )
         self._table = table
         self.host = ""
-        self.is_private = self.is_surplus = False
+        self.is_private = self.is_surplus = self.is_discarding = False
+        self._received_bytes = 0  # of the requests that are not finished
+        self._finished_count = 0
+        self._body_timeout: asyncio.Timeout | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         self.host = peer_host(transport).removeprefix("::ffff:")
         self.is_private = transport.get_extra_info("sslcontext") is not None or is_loopback(self.host)
+        cast(asyncio.Transport, transport).set_write_buffer_limits(0)  # a drain waits until all is sent
+        if isinstance(transport, TlsTransport):
+            transport.keep_buffers_small()
         self._table.add(self)
+
+    def data_received(self, data: bytes) -> None:
+        if self.is_discarding:
+            return
+        if not self._set_received(self._received_bytes + len(data)):
+            data = data[: max(0, REQUEST_FREE_BYTES - self._received_bytes)]  # the headers, to respond to
+            self.is_discarding = True
+            if self._body_timeout is not None and not self._body_timeout.expired():
+                self._body_timeout.reschedule(0)
+        super().data_received(data)
+        if self._request_count == self._finished_count and (
+            self.is_discarding or self._received_bytes > REQUEST_FREE_BYTES
+        ):
+            self.abort()  # endless headers, with which an unauthenticated client could hold the budget
+
+    def _set_received(self, size_bytes: int) -> bool:
+        has_room = self._table.requests.resize(self._received_bytes, size_bytes)
+        if has_room:
+            self._received_bytes = size_bytes
+        return has_room
+
+    async def read_body(self, request: web.BaseRequest) -> bytes:
+        """Read a request's body, within the limits on its size and time. Raises ApiError."""
+        content = request.content
+        if max(content.total_bytes, request.content_length or 0) > BODY_BYTES_MAX:
+            raise _body_too_large()
+        if content.is_eof():  # a small body arrives together with the headers
+            return content.read_nowait()
+        body = bytearray()
+        try:
+            async with asyncio.timeout(0 if self.is_discarding else BODY_TIMEOUT_S) as self._body_timeout:
+                if request.headers.get("Expect", "").lower() == "100-continue":  # curl's, for large bodies
+                    await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+                while chunk := await content.readany():
+                    body += chunk
+                    if len(body) > BODY_BYTES_MAX:
+                        raise _body_too_large()
+        except TimeoutError:
+            if self.is_discarding:
+                raise _overloaded("requests") from None
+            raise ApiError(
+                "request_timeout", f"the body did not arrive within {BODY_TIMEOUT_S:g} s"
+            ) from None
+        except (web.RequestPayloadError, HttpProcessingError, ConnectionError):
+            raise ApiError("bad_request", "the body is incomplete, or its chunks are malformed") from None
+        finally:
+            self._body_timeout = None
+        return bytes(body)
+
+    def finish_request(self, request: web.BaseRequest) -> None:
+        """Stop counting a request against the budget. Pipelined requests behind it still count."""
+        self._finished_count += 1
+        self.is_discarding |= not request.content.is_eof()
+        if self._request_count == self._finished_count:
+            self._set_received(0)
+        else:
+            head_bytes = sum(len(name) + len(value) + 4 for name, value in request.raw_headers)
+            size_bytes = (
+                len(request.raw_path) + _REQUEST_LINE_BYTES + head_bytes + request.content.total_bytes
+            )
+            self._set_received(max(0, self._received_bytes - size_bytes))
+
+    async def send_large(
+        self, request: web.BaseRequest, response: web.Response, *, may_refuse: bool
+    ) -> web.StreamResponse:
+        """Send a large response within the limits on memory and time, and return it without its body.
+
+        aiohttp would keep the body, and a copy, for as long as the caller takes, and until the next request.
+
+        Raises:
+            ApiError: there is no room for the response.
+        """
+        body, budget = memoryview(cast(bytes, response.body)), self._table.responses
+        if not budget.add(self.abort, len(body), asyncio.get_running_loop().time(), may_refuse=may_refuse):
+            raise _overloaded("responses")
+        stream = web.StreamResponse(status=response.status, headers=response.headers)
+        stream.content_length = len(body)
+        if response.keep_alive is False:
+            stream.force_close()
+        try:
+            async with asyncio.timeout(SEND_TIMEOUT_S):
+                writer = await stream.prepare(request)
+                assert writer is not None
+                for start in range(0, len(body), _SLICE_BYTES):
+                    await writer.write(body[start : start + _SLICE_BYTES])
+                    await writer.drain()
+        except (TimeoutError, ConnectionError):
+            self.abort()
+        finally:
+            budget.remove(self.abort)
+        return stream
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self._table.remove(self)
+        self._set_received(0)
         super().connection_lost(exc)
 
     @cached_property
@@ -121,6 +243,7 @@ class ConnectionTable:
 
     def __init__(self, connections_max: int) -> None:
         self.connections_max = connections_max
+        self.requests, self.responses = RequestBudget(), ResponseBudget()
         self.unauthenticated: dict[HttpConnection, float] = {}
         self._admitted: set[HttpConnection] = set()
         self._surplus: dict[HttpConnection, None] = {}  # oldest first

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import re
 from collections.abc import Mapping
 from typing import Any, Final
@@ -16,11 +17,17 @@ from raftcoord.protocol.values import DEPTH_MAX
 IDEMPOTENCY_KEY_PATTERN: Final = "^[!-~]{1,255}$"
 NO_NAMESPACE: Final = Namespace()
 _DECODERS: Final = {route: msgspec.json.Decoder(route).decode for route in ROUTES}
+_GZIP_MAGIC: Final = b"\x1f\x8b"
+_JSON_OBJECT: Final = re.compile(rb'\s*{\s*["}]')
 _USER_DATA_FIELDS: Final = frozenset({"value", "expected_value", "delta", "request"})
 
 
-def decode_call(route: type[Call], body: bytes) -> Call:
+def decode_call(route: type[Call], body: bytes, content_encoding: str | None = None) -> Call:
     """Decode and validate a request body. Raises ApiError."""
+    body = body.removeprefix(codecs.BOM_UTF8)  # Windows tools write it
+    # The header alone is no reason to refuse: some callers put a charset there.
+    if body.startswith(_GZIP_MAGIC) or (_is_compression(content_encoding) and not _JSON_OBJECT.match(body)):
+        raise ApiError("unsupported_encoding", "the gateway does not decompress bodies: send plain JSON")
     try:
         try:
             call: Call = _DECODERS[route](body)
@@ -31,6 +38,10 @@ def decode_call(route: type[Call], body: bytes) -> Call:
     except ValueError as error:
         raise ApiError("bad_request", sanitize_error(f"invalid request body: {error!s:.300}")) from None
     return call
+
+
+def _is_compression(content_encoding: str | None) -> bool:
+    return content_encoding is not None and content_encoding.lower() != "identity"
 
 
 def decode_cancelled_call(cancel: WaitCancel) -> Call:

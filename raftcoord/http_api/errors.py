@@ -44,6 +44,7 @@ ERROR_CODES: Final = {
     "upgrade_needed": ErrorCode(409, "the cluster version is too old for this route"),
     "lease_lost": ErrorCode(410, "the lease has ended"),
     "too_large": ErrorCode(413, "the body, a value or a name exceeds its size limit"),
+    "unsupported_encoding": ErrorCode(415, "the body is compressed"),
     "rate_limited": ErrorCode(429, "the rate limit has too few permits"),
     "limit_reached": ErrorCode(429, "a limit of the cluster or the gateway is reached"),
     "internal": ErrorCode(500, "the gateway has a bug"),

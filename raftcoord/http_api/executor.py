@@ -18,6 +18,7 @@ Invariants:
      session.
   5. Requests at one gateway use a session one after the other, except for `wait/cancel`.
   6. A session that `wait/cancel` has cancelled is kept, so that late duplicates of the call have no effect.
+  7. While a call is suspended, it keeps the caller's values only in packed form.
 """
 
 from __future__ import annotations
@@ -36,8 +37,8 @@ from raftcoord.http_api import responses, routes
 from raftcoord.http_api.capacity import LEADER_TIMEOUT_S, WAITING_CALLS_MAX, shutting_down
 from raftcoord.http_api.decoding import decode_cancelled_call
 from raftcoord.http_api.errors import ApiError, from_status
+from raftcoord.http_api.json_values import json_value
 from raftcoord.http_api.leases import Lease, LeaseKind, idempotency_nonce, parse_lease
-from raftcoord.http_api.responses import json_value
 from raftcoord.http_api.routes import AcquireCall, Call, GrantCall, Namespace
 from raftcoord.http_api.sessions import (
     ACK,
@@ -79,21 +80,29 @@ class Context(Struct, gc=False):
     Attributes:
         key: the idempotency key.
         started_at: when the request arrived, on the client's clock.
+        key_nonce: identifies a call that has a key; set by `identify`.
     """
 
     client: TokenClient
     namespace: Namespace
     key: str | None
     started_at: float
+    key_nonce: bytes | None = None
 
-    def nonce(self, call: Call) -> bytes:
-        if self.key is None:
-            return os.urandom(NONCE_BYTES)
-        return idempotency_nonce(self.client.principal, self.namespace.text, self.key, call.path, call)
+    def identify(self, call: Call) -> None:
+        """Derive the call's nonce, and drop its values (invariant 7). Build the call's operation first."""
+        if self.key is not None:
+            principal, namespace = self.client.principal, self.namespace.text
+            self.key_nonce = idempotency_nonce(principal, namespace, self.key, call.path, call)
+        call.forget_values()
+
+    def nonce(self) -> bytes:
+        assert (self.key is None) == (self.key_nonce is None)
+        return self.key_nonce or os.urandom(NONCE_BYTES)
 
     def call_session(self, call: Call) -> CallerSession:
         """Return the session that exists only for this call and its retries."""
-        nonce, has_key = self.nonce(call), self.key is not None
+        nonce, has_key = self.nonce(), self.key is not None
         if isinstance(call, GrantCall):
             return CallerSession(self.client, nonce, ttl_ms=call.ttl_ms, name=call.holder)
         ttl_ms = IDEMPOTENCY_TTL_MS if has_key else WAIT_TTL_MS
@@ -151,9 +160,10 @@ class Executor:
             return await self._write(call, context)
         lease = parse_lease(call.lease)
         operation = call.operation(context.namespace, lease)
+        context.identify(call)
         async with _lease_session(lease, context) as session:
             code, payload = await _request_under_lease(
-                session, context.nonce(call), operation, ends_claim=call.ack
+                session, context.nonce(), operation, ends_claim=call.ack
             )
             if call.ack and not code:
                 await _close_if_crowded(session)
@@ -161,6 +171,7 @@ class Executor:
 
     async def _write(self, call: Call, context: Context) -> Struct:
         operation, client = call.operation(context.namespace), context.client
+        context.identify(call)
         if context.key is None:
             code, payload = await client.request(without_waiting(operation))
             if not (operation.waits and code in routes.NOT_READY):
@@ -180,6 +191,7 @@ class Executor:
         operation, client = call.operation(context.namespace), context.client
         if isinstance(operation, queue.Claim) and context.supports(queue.ClaimExplained):
             operation = queue.ClaimExplained(operation.name, wait=operation.wait)
+        context.identify(call)
         session = context.call_session(call)
         async with self._new_call(session, call, operation, context):
             code, payload = await _call_and_wait(session, call, operation, context)
@@ -210,7 +222,9 @@ class Executor:
         except (ApiError, asyncio.CancelledError) as error:
             has_left = isinstance(error, asyncio.CancelledError) and operation.waits
             if context.key is None:
-                self._in_background(session, functools.partial(_undo_call, operation))
+                self._in_background(
+                    session, functools.partial(_undo_call, operation if operation.grants else None)
+                )
             elif has_left and isinstance(call, AcquireCall) and not call.keep_position:
                 self._in_background(session, _withdraw_wait)
             raise
@@ -306,11 +320,11 @@ async def _close_quietly(session: CallerSession) -> None:
         await session.close()
 
 
-async def _undo_call(operation: Operation[Any], session: CallerSession) -> None:
+async def _undo_call(granting: Operation[Any] | None, session: CallerSession) -> None:
     """Undo a call whose response nobody will get. An item returns without counting as a delivery."""
     code, payload = await _cancel(session)
-    if code == Code.OK and operation.grants:
-        await session.request(UNDO, operation.undo(CALL, payload))
+    if code == Code.OK and granting is not None:
+        await session.request(UNDO, granting.undo(CALL, payload))
     await session.close()
 
 
@@ -338,6 +352,8 @@ async def _cancel_by_key(cancel: routes.WaitCancel, context: Context) -> Struct:
     if context.key is None:
         raise ValueError("`wait/cancel` needs the Idempotency-Key header of the call to cancel")
     call = decode_cancelled_call(cancel)
+    context.identify(call)
+    cancel.forget_values()
     for _ in range(_CANCEL_ATTEMPTS):
         session = context.call_session(call)
         await context.client.capacity.start_short_call()
@@ -482,6 +498,8 @@ async def _announce(call: routes.ElectionAnnounce, context: Context) -> Struct:
     lease, client = parse_lease(call.lease), context.client
     if lease.kind is not LeaseKind.LOCK:
         raise ValueError("this lease does not belong to a lock: pass the `lease` of `lock/acquire`")
+    change = call.change(lease)
+    context.identify(call)
     code, payload = await client.request(store.Find([lease.name]))
     if code:
         raise from_status(code, payload)
@@ -494,7 +512,7 @@ async def _announce(call: routes.ElectionAnnounce, context: Context) -> Struct:
                 async with client.capacity.timeout(PREDECESSOR_GRACE_S):
                     await client.request(Watch(lease.name, entry.revision))
     async with _lease_session(lease, context) as session:
-        response = await _request_under_lease(session, context.nonce(call), call.commit(lease, replaced))
+        response = await _request_under_lease(session, context.nonce(), call.commit(lease, change, replaced))
     return call.respond(*response)
 
 

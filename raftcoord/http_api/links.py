@@ -59,6 +59,7 @@ class Link:
         self._reader: asyncio.Future[None] | None = None
         if connection.is_open:  # a new `on_closed` would make a closed connection look open
             connection.on_message, connection.on_closed = self._on_message, self._on_closed
+            connection.keep_buffers_small()
 
     def send(self, frame: bytes) -> None:
         """Send a request. The caller clears `quiet_ticks` when its response arrives."""

@@ -16,6 +16,8 @@ _DURATION_S_BOUNDS: Final = (*LATENCY_S_BOUNDS, 5.0, 10.0, 30.0, 60.0)
 _GAUGES: Final = {
     "connections": "Open HTTP connections.",
     "requests_in_progress": "API requests in progress, including waiting requests.",
+    "request_buffer_bytes": "Large requests in progress. Above 64 MiB, further ones get status 503.",
+    "response_buffer_bytes": "Large responses that are not yet sent. The limit is 128 MiB.",
     "tokens": "Tokens for which the gateway is connected to the cluster.",
 }
 

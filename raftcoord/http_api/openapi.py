@@ -18,7 +18,7 @@ from raftcoord.http_api.routes import ROUTES, Call, LeaseCall, WaitCancel
 _SCHEMAS: Final = "#/components/schemas/"
 _COMMON_ERRORS: Final = (
     *("bad_request", "unauthenticated", "permission_denied", "request_timeout", "upgrade_needed"),
-    *("too_large", "limit_reached", "unavailable"),
+    *("too_large", "unsupported_encoding", "limit_reached", "unavailable"),
 )
 _WRITE_ERRORS: Final = ("outcome_unknown", "store_full")
 _DESCRIPTION: Final = (

@@ -6,32 +6,15 @@ Invariants:
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final, TypeAlias
+from typing import Annotated, Any, TypeAlias
 
 from msgspec import UNSET, Meta, Struct, UnsetType
-
-from raftcoord.console.texts import jsonable
-from raftcoord.protocol.errors import RaftcoordError
-from raftcoord.protocol.values import unpack_value
-
-_JSON_SCALARS: Final = frozenset({type(None), bool, int, float, str})
 
 Value: TypeAlias = Annotated[Any, Meta(description="Any JSON value.")]
 Revision: TypeAlias = Annotated[int, Meta(description="Grows with each change; 0 if the variable is unset.")]
 ValidMs: TypeAlias = Annotated[
     int, Meta(description="The lease is valid for this long, counted from when you *sent* the request.")
 ]
-
-
-def json_value(blob: bytes | None) -> Any:
-    """Convert a stored value to JSON types. A value that this process cannot decode is given as bytes."""
-    if blob is None:
-        return None
-    try:
-        value = unpack_value(blob)
-    except RaftcoordError:  # failing instead would block a queue or a listing
-        value = blob
-    return value if type(value) in _JSON_SCALARS else jsonable(value)
 
 
 class Empty(Struct):

@@ -15,8 +15,8 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from raftcoord.http_api import responses
 from raftcoord.http_api.errors import ApiError, from_status
+from raftcoord.http_api.json_values import json_value
 from raftcoord.http_api.leases import Lease, LeaseKind
-from raftcoord.http_api.responses import json_value
 from raftcoord.objects.limit.operations import Period, Permits, Take
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.lock.announcement_handle import leader_value
@@ -41,6 +41,7 @@ PAGE_SIZE_MAX: Final = 1000
 NOT_READY: Final = frozenset({Code.HELD, Code.EMPTY, Code.FULL, Code.CANCELLED})  # with or without a wait
 _SAFE_INTEGER_MAX: Final = 2**53 - 1  # JavaScript rounds larger integers
 _NAME_LENGTH_MAX: Final = NAME_BYTES_MAX - 3  # in ASCII, after the MessagePack header
+_VALUE_FIELDS: Final = frozenset({"value", "expected_value", "headers", "request"})
 _EXAMPLE_LEASE: Final = Lease(LeaseKind.CLAIM, "", 1, bytes(16), 2, pack_name("jobs")).text
 
 Text: TypeAlias = Annotated[str, Meta(min_length=1, max_length=_NAME_LENGTH_MAX)]
@@ -76,6 +77,15 @@ class Namespace(Struct, frozen=True, gc=False):
 
 class Body(Struct, forbid_unknown_fields=True):
     """A JSON object in a request. Unknown fields are refused, so that a misspelled option is noticed."""
+
+    def forget_values(self) -> None:
+        """Drop the caller's values, which as Python objects can be 40 times as large as their JSON."""
+        for name in self.__struct_fields__:
+            if name in _VALUE_FIELDS:
+                setattr(self, name, None)
+            elif type(parts := getattr(self, name)) is list:
+                for part in parts:
+                    part.forget_values()
 
 
 class Call(Body):
@@ -643,9 +653,11 @@ class ElectionAnnounce(Call):
     lease: LeaseText
     value: Value
 
-    def commit(self, lease: Lease, replaced: int | None) -> Operation[Any]:
+    def change(self, lease: Lease) -> variable.Set:
+        return variable.Set(lease.name, pack_value(self.value), ephemeral=True)
+
+    def commit(self, lease: Lease, change: variable.Set, replaced: int | None) -> Operation[Any]:
         """Return the write, which replaces only the revision `replaced` (None: an unset variable)."""
-        change = variable.Set(lease.name, pack_value(self.value), ephemeral=True)
         return store.Commit([store.Holds(lease.fence), store.Is(lease.name, replaced)], [change])
 
     def result(self, payload: Any) -> Struct:

@@ -2,6 +2,7 @@
 
 Invariants:
   1. A request with an `Origin` header is refused, so no web page can use the gateway, even on loopback.
+     Without a token, so is a request whose `Host` header suggests DNS rebinding.
   2. An API request must arrive over TLS or loopback, unless the operator has declared a proxy that
      terminates TLS.
   3. A cluster on loopback sees this process's user instead of the caller's. So without a token, only that
@@ -15,15 +16,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import socket
+import traceback
 from collections.abc import Awaitable, Callable
 from typing import Final, cast
 
 import msgspec
 from aiohttp import web
-from aiohttp.http import HttpProcessingError
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
 
 from raftcoord.client.addresses import KnownReplicas
+from raftcoord.http_api.buffers import RESPONSE_FREE_BYTES
 from raftcoord.http_api.capacity import LEADER_TIMEOUT_S, Capacity
 from raftcoord.http_api.connections import ConnectionTable, HttpConnection, error_response, json_response
 from raftcoord.http_api.decoding import NO_NAMESPACE, check_idempotency_key, decode_call, decode_namespace
@@ -42,14 +45,19 @@ from raftcoord.runtime.tls import Certificate
 
 logger = logging.getLogger(__name__)
 
-BODY_BYTES_MAX: Final = 4 * 1024 * 1024  # JSON needs more bytes than the 1 MiB of a packed value
-BODY_TIMEOUT_S: Final = 10.0
-BODIES_BYTES_MAX: Final = 256 * 1024 * 1024  # the bodies of all requests in progress
-SMALL_BODY_BYTES: Final = 16 * 1024  # exempt from that limit, so that releases always work
 DRAIN_TIMEOUT_S: Final = LEADER_TIMEOUT_S + 2
 METRICS_CACHE_S: Final = 1.0
 _CALLER_DISCONNECTED: Final = 499  # as in nginx
 _LISTENER_LIMITS: Final = ListenerLimits(accepts_per_turn=32)
+_PRIVATE_DOMAINS: Final = frozenset({"localhost", "localdomain", "local", "internal", "svc", "lan", "test"})
+_PROXY_HEADERS: Final = (
+    "Forwarded",
+    "Via",
+    "X-Forwarded-For",
+    "X-Forwarded-Host",
+    "X-Forwarded-Proto",
+    "X-Real-IP",
+)
 _ROUTES: Final = {f"/v1/{route.path}": route for route in ROUTES}
 
 
@@ -83,7 +91,7 @@ class HttpServer:
         self._connections = ConnectionTable(config.connections_max)
         self._server = web.Server(self._handle, handler_cancellation=True)
         self._listener: asyncio.AbstractServer | None = None
-        self._requests = self._bodies_bytes = 0  # in progress
+        self._requests = 0  # in progress
         self._metrics = HttpMetrics(self._gauge)
         registry = CollectorRegistry()
         registry.register(self._metrics)
@@ -128,31 +136,48 @@ class HttpServer:
         await asyncio.gather(*self._executor.withdrawals, return_exceptions=True)
         await self._clients.close()
 
-    async def _handle(self, request: web.BaseRequest) -> web.Response:
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         connection = cast(HttpConnection, request.protocol)
         route = _ROUTES.get(request.path)
-        if route is None and request.path in self._pages:
-            response = await self._serve_page(request, connection)
-        else:
-            started_at, status = self._now(), 500
-            self._requests += 1
+        is_page = route is None and request.path in self._pages
+        started_at, status = self._now(), 500
+        self._requests += not is_page
+        try:
             try:
-                try:
-                    response = json_response(await self._serve_call(request, connection, route, started_at))
-                except ApiError as error:
-                    response = error_response(error)
-                    if response.status == 405:
-                        response.headers["Allow"] = "POST"
-                status = response.status
-            except asyncio.CancelledError:
-                status = _CALLER_DISCONNECTED
-                raise
-            finally:
+                if is_page:
+                    result = await self._serve_page(request, connection)
+                else:
+                    result = json_response(await self._serve_call(request, connection, route, started_at))
+                response = await self._respond(request, result, may_refuse=route is None or route.is_read)
+            except ApiError as error:
+                result = error_response(error)
+                if result.status == 405:
+                    result.headers["Allow"] = "GET, HEAD" if is_page else "POST"
+                # The frames have the request's data, and a reference cycle could keep them for a long time.
+                traceback.clear_frames(error.__traceback__)
+                response = await self._respond(request, result, may_refuse=False)
+            status = response.status
+        except asyncio.CancelledError:
+            status = _CALLER_DISCONNECTED
+            raise
+        finally:
+            connection.finish_request(request)
+            if not is_page:
                 self._requests -= 1
                 self._metrics.record(route.path if route else "unknown", status, self._now() - started_at)
-        if self._capacity.is_draining or connection.is_surplus or not request.content.is_eof():
-            response.force_close()
         return response
+
+    async def _respond(
+        self, request: web.BaseRequest, response: web.Response, *, may_refuse: bool
+    ) -> web.StreamResponse:
+        """Return a small response for aiohttp to send, or send a large one. Raises ApiError."""
+        connection = cast(HttpConnection, request.protocol)
+        is_cut_off = connection.is_discarding or not request.content.is_eof()
+        if self._capacity.is_draining or connection.is_surplus or is_cut_off:
+            response.force_close()
+        if len(cast(bytes, response.body)) <= RESPONSE_FREE_BYTES or request.method == "HEAD":
+            return response
+        return await connection.send_large(request, response, may_refuse=may_refuse)
 
     async def _serve_call(
         self,
@@ -170,6 +195,8 @@ class HttpServer:
             limit = self._connections.connections_max
             raise ApiError("unavailable", f"this gateway has reached its limit of {limit} connections")
         token = _bearer_token(request)
+        if not token:
+            self._check_host(request)
         client = self._clients.cached.get(token) or await self._clients.authenticate(token, connection.host)
         if not token and client.is_local and (self._config.is_behind_proxy or not connection.is_from_owner):
             message = "a token is required: without one, a local cluster admits only the user who runs it"
@@ -194,6 +221,23 @@ class HttpServer:
             if needs_privacy:
                 raise ApiError("bad_request", "this gateway serves other machines only over TLS: use https")
 
+    def _check_host(self, request: web.BaseRequest) -> None:
+        """Refuse DNS rebinding, which can reach only a plaintext gateway on loopback (invariant 1).
+
+        A proxy on this machine may pass on a public name. A page cannot pose as that proxy: a form cannot add
+        headers, and a script's POST has an `Origin`.
+        """
+        config, host = self._config, request.headers.get("Host", "")
+        if not _is_rebindable(host) or config.is_behind_proxy or request.secure:
+            return
+        is_own_name = host.partition(":")[0].lower() in (config.host.lower(), socket.gethostname().lower())
+        if not (is_own_name or any(name in request.headers for name in _PROXY_HEADERS)):
+            raise ApiError(
+                "permission_denied",
+                "without a token, the Host header must not be a public DNS name: use localhost or an IP "
+                "address, send a token, or let the proxy add X-Forwarded-For",
+            )
+
     async def _run(
         self, request: web.BaseRequest, route: type[Call], client: TokenClient, started_at: float
     ) -> msgspec.Struct:
@@ -201,43 +245,21 @@ class HttpServer:
         key = request.headers.get("Idempotency-Key")
         if key is not None:
             check_idempotency_key(key)
-        reserved_bytes = self._reserve_body(request)
         try:
-            is_complete = request.content.is_eof()  # a small body arrives together with the headers
-            call = decode_call(
-                route, request.content.read_nowait() if is_complete else await _read_body(request)
-            )
+            body = await cast(HttpConnection, request.protocol).read_body(request)
+            call = decode_call(route, body, request.headers.get("Content-Encoding"))
+            del body  # the call may wait for a long time
             return await self._executor.handlers[route](call, Context(client, namespace, key, started_at))
         except ValueError as error:
             raise from_exception(error) from None
-        finally:
-            self._bodies_bytes -= reserved_bytes
-
-    def _reserve_body(self, request: web.BaseRequest) -> int:
-        """Check the size of a body, count it against `BODIES_BYTES_MAX`, and return the bytes counted."""
-        content = request.content
-        size_bytes = content.total_bytes if content.is_eof() else request.content_length or BODY_BYTES_MAX
-        if size_bytes <= SMALL_BODY_BYTES:
-            return 0
-        if size_bytes > BODY_BYTES_MAX:
-            raise _body_too_large()
-        if self._bodies_bytes + size_bytes > BODIES_BYTES_MAX:
-            raise ApiError("unavailable", "this gateway is handling too many large requests: retry later")
-        self._bodies_bytes += size_bytes
-        return size_bytes
 
     # Pages, which need no token
 
     async def _serve_page(self, request: web.BaseRequest, connection: HttpConnection) -> web.Response:
-        try:
-            self._check_transport(request, connection, needs_privacy=False)
-        except ApiError as error:
-            return error_response(error)
-        if request.method in ("GET", "HEAD"):
-            return await self._pages[request.path]()
-        response = error_response(ApiError("method_not_allowed", "use GET"))
-        response.headers["Allow"] = "GET, HEAD"
-        return response
+        self._check_transport(request, connection, needs_privacy=False)
+        if request.method not in ("GET", "HEAD"):
+            raise ApiError("method_not_allowed", "use GET")
+        return await self._pages[request.path]()
 
     async def _healthz(self) -> web.Response:
         return json_response({"healthy": True})
@@ -261,6 +283,8 @@ class HttpServer:
         values = {
             "connections": len(self._connections),
             "requests_in_progress": self._requests,
+            "request_buffer_bytes": self._connections.requests.used_bytes,
+            "response_buffer_bytes": self._connections.responses.used_bytes,
             "tokens": len(self._clients.cached),
         }
         return values[name]
@@ -277,23 +301,8 @@ def _bearer_token(request: web.BaseRequest) -> str:
     return token.strip()  # empty if a script's variable is unset, as it is for a cluster without tokens
 
 
-async def _read_body(request: web.BaseRequest) -> bytes:
-    """Read a body that has not fully arrived yet. Raises ApiError."""
-    body = bytearray()
-    try:
-        async with asyncio.timeout(BODY_TIMEOUT_S):
-            if request.headers.get("Expect", "").lower() == "100-continue":  # curl sends it for large bodies
-                await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-            while chunk := await request.content.readany():
-                body += chunk
-                if len(body) > BODY_BYTES_MAX:
-                    raise _body_too_large()
-    except TimeoutError:
-        raise ApiError("request_timeout", f"the body did not arrive within {BODY_TIMEOUT_S:g} s") from None
-    except (web.RequestPayloadError, HttpProcessingError, ConnectionError):
-        raise ApiError("bad_request", "the body is incomplete, or its chunks are malformed") from None
-    return bytes(body)
-
-
-def _body_too_large() -> ApiError:
-    return ApiError("too_large", f"the body exceeds the limit of {BODY_BYTES_MAX} bytes")
+def _is_rebindable(host: str) -> bool:
+    """Whether a web page's author could own the name in a Host header, and point it at this machine."""
+    name = (host.rpartition(":")[0] if ":" in host else host).lower().removesuffix(".")
+    suffix = name.rpartition(".")[2]
+    return "." in name and not (host.startswith("[") or suffix.isdigit() or suffix in _PRIVATE_DOMAINS)

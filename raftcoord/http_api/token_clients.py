@@ -185,7 +185,7 @@ class TokenClients:
         rejections = self._rejections_by_host
         if rejections[host] >= REJECTIONS_PER_HOST_MAX or rejections.total() >= REJECTIONS_MAX:
             message = f"too many requests had invalid tokens: retry in {REJECTION_WINDOW_S:g} s"
-            raise ApiError("limit_reached", message)
+            raise ApiError("limit_reached", message, retry_after_ms=round(REJECTION_WINDOW_S * 1000))
 
     async def _authenticate(self, token: str, host: str) -> TokenClient | ApiError:
         client = TokenClient(token, self._new_replicas(), self._runtime, self._capacity, self._on_state)

@@ -26,6 +26,7 @@ from typing import Any, Final, TypeAlias, cast
 _RECORD_BYTES_MAX: Final = 16 * 1024  # the TLS maximum, so each read returns a whole record
 _RECORD_OVERHEAD_BYTES: Final = 22  # header, type and tag
 _IDLE_BYTES_MAX: Final = 32 * 1024  # cumulative; allows a partial record and many key updates
+_SMALL_SLICE_BYTES: Final = 4 * 1024
 _NULL_PROTOCOL: Final = asyncio.Protocol()  # replaces the protocol once the connection is lost
 
 # Runs a handshake step in another thread. The step returns the error that interrupted it, or None when done.
@@ -52,6 +53,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         "_outgoing",
         "_raw_transport",
         "_read",
+        "_slice_bytes",
         "_step",
         "_tls",
         "_write",
@@ -75,12 +77,17 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._incoming, self._outgoing, server_side=host is None, server_hostname=host
         )
         self._read, self._write = self._tls.read, self._tls.write
+        self._slice_bytes = _IDLE_BYTES_MAX  # how much OpenSSL gets at a time, in each direction
         self._is_open = self._is_closing = False
         self._idle_bytes = 0  # received since the handshake without yielding application data
         self._opened: asyncio.Future[OSError | None] = asyncio.get_running_loop().create_future()
 
     def __repr__(self) -> str:
         return f"<TlsTransport open={self._is_open} closing={self._is_closing} over {self._raw_transport!r}>"
+
+    def keep_buffers_small(self) -> None:
+        """Trade some CPU time on large messages for memory, in a process with thousands of connections."""
+        self._slice_bytes = _SMALL_SLICE_BYTES
 
     async def wait_for_handshake(self) -> None:
         """Wait for the handshake to complete. Cancellation aborts the connection.
@@ -110,8 +117,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         chunks: list[bytes] = []
         is_eof = has_failed = False
         try:
-            for start in range(0, len(data), _IDLE_BYTES_MAX):
-                is_eof = self._decrypt(data[start : start + _IDLE_BYTES_MAX], chunks)
+            for start in range(0, len(data), self._slice_bytes):
+                is_eof = self._decrypt(data[start : start + self._slice_bytes], chunks)
                 if is_eof or self._is_closing:
                     break
         except ssl.SSLError:
@@ -228,13 +235,23 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if self._is_closing or not data:
             return
         try:
-            written = self._write(data)
-            while written < len(data):
-                written += self._write(memoryview(data)[written:])
+            written = self._write(data) if len(data) <= self._slice_bytes else 0
+            is_done = written == len(data)
+            encrypted = (
+                self._outgoing.read() if is_done else self._encrypt_in_slices(memoryview(data)[written:])
+            )
         except ssl.SSLError:  # a corrupt record followed the request that this responds to
             self.abort()
             return
-        self._raw_transport.write(self._outgoing.read())
+        self._raw_transport.write(encrypted)
+
+    def _encrypt_in_slices(self, data: memoryview) -> bytes:
+        """OpenSSL's buffer never shrinks, so in one piece, each connection would keep its largest write."""
+        records, written = [], 0
+        while written < len(data):
+            written += self._write(data[written : written + self._slice_bytes])
+            records.append(self._outgoing.read())
+        return b"".join(records)
 
     def close(self) -> None:
         """Flush written data, send close_notify and close."""

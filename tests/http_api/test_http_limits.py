@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import codecs
 import contextlib
+import gzip
 import json
 import socket
 import subprocess
 import sys
+import zlib
+from http.client import parse_headers
 
 import pytest
 from gateway_process import TIMEOUT_S, GatewayProcess, PendingRequest, read_reply
@@ -15,7 +19,7 @@ from waiting import eventually
 from raftcoord import Lock
 from raftcoord.cli import http_command
 from raftcoord.cli.app import run
-from raftcoord.http_api.server import BODY_BYTES_MAX
+from raftcoord.http_api.connections import BODY_BYTES_MAX
 
 BAD, LARGE = (400, "bad_request", "no"), (413, "too_large", "no")
 SET = {"name": "refused", "value": 1}
@@ -90,6 +94,30 @@ def test_the_largest_requests_are_accepted(gateway, name):
     gateway.ok("variable/set", {"name": "n" * 509, "value": "x" * (2**20 - 5)}, key="k" * 255)
 
 
+def test_body_encodings(gateway, name):
+    body = json.dumps({"name": name}).encode()
+    gateway.ok("variable/get", codecs.BOM_UTF8 + body)
+    for harmless in ("identity", "UTF-8"):
+        gateway.ok("variable/get", body, headers={"Content-Encoding": harmless})
+    for encoding, compress in (("gzip", gzip.compress), (None, gzip.compress), ("deflate", zlib.compress)):
+        reply = gateway.post("variable/get", compress(body), headers={"Content-Encoding": encoding})
+        assert reply.error == (415, "unsupported_encoding", "no")
+        assert reply.headers["Accept-Encoding"] == "identity"
+
+
+def test_without_a_token_the_host_must_not_be_a_public_name(gateway):
+    def status(host, **headers):
+        return gateway.post("variable/get", {"name": "a"}, headers={"Host": host, **headers}).status
+
+    for host in ("example.com", "Example.com.:7403", "localhost.example.com", "127.0.0.1.example.com:80"):
+        assert status(host) == 403
+        assert status(host, **{"X-Forwarded-For": "192.0.2.1"}) == 200
+        assert gateway.get("/healthz", {"Host": host}).status == 200
+    local = "localhost:1", "192.0.2.1", "[::1]:7403", "[::ffff:127.0.0.1]", "gateway", "host.docker.internal"
+    for host in (*local, "raftcoord-http.default.svc:7403", "raftcoord-http.default.svc.cluster.local."):
+        assert status(host) == 200
+
+
 def test_bad_headers_and_methods(gateway):
     for key in ("k" * 256, "two words", "é"):
         assert gateway.post("variable/set", SET, key=key).error == BAD
@@ -135,7 +163,12 @@ def test_bodies_that_arrive_in_parts(gateway, name):
 
 @pytest.fixture(scope="module")
 def small(cluster):
-    limits = {"BODY_TIMEOUT_S": 1, "BODIES_BYTES_MAX": 150_000, "WAITING_CALLS_MAX": 4, "SHORT_CALLS_MAX": 1}
+    limits = {
+        "BODY_TIMEOUT_S": 1,
+        "REQUESTS_BYTES_MAX": 100_000,
+        "WAITING_CALLS_MAX": 4,
+        "SHORT_CALLS_MAX": 1,
+    }
     constants = {**limits, "LINGER_S": 0.1, "EVICTION_GRACE_S": 0, "METRICS_CACHE_S": 0}
     with GatewayProcess(cluster.address, "--connections-max", 8, constants=constants) as gateway:
         yield gateway
@@ -155,12 +188,40 @@ def test_the_bodies_in_progress_are_bounded(small, name):
     assert first.reply().status == small.post("variable/watch", watch).status == 200
 
 
+def test_a_body_counts_only_with_the_bytes_that_have_arrived(small, name):
+    watch = json.dumps({"name": name, "revision": 0, "wait_ms": 50_000}).encode()
+    head = HEAD.replace(b"set", b"watch") + b"Transfer-Encoding: chunked\r\nExpect: 100-continue\r\n\r\n"
+    with raw(small, head) as (connection, responses):
+        assert responses.readline() + responses.readline() == b"HTTP/1.1 100 Continue\r\n\r\n"
+        connection.sendall(b"%x\r\n%s\r\n0\r\n\r\n" % (len(watch), watch))
+        small.ok("variable/set", {"name": name, "value": "x" * 100_000})
+        assert responses.readline().startswith(b"HTTP/1.1 200 ")
+
+
+def test_finished_requests_leave_the_budget_even_if_they_are_pipelined(small, name):
+    body = json.dumps({"name": name, "value": "x" * 30_000}).encode()
+    request = HEAD + b"Content-Length: %d\r\n\r\n%s" % (len(body), body)
+    with raw(small, request) as (connection, responses):
+        for _ in range(20):
+            connection.sendall(request)
+            assert responses.readline().startswith(b"HTTP/1.1 200 ")
+            responses.read(int(parse_headers(responses)["Content-Length"]))
+        assert eventually(lambda: small.metric("raftcoord_http_request_buffer_bytes") == 0)
+
+
+def test_endless_headers_end_the_connection(small):
+    head = HEAD + b"Padding: %s\r\n" % (b"x" * 8000) * 5
+    with raw(small, head) as (_, responses), contextlib.suppress(ConnectionResetError):
+        assert responses.read() == b""
+
+
 def test_waiting_calls_are_bounded_and_do_not_block_a_release(small, client, name):
     body = {"name": name, "wait_ms": 50_000, "shared": True}
     lease = small.ok("lock/acquire", {"name": name})["lease"]
     waits = [small.send("lock/acquire", body) for _ in range(2)]
     assert eventually(lambda: len(Lock(name, client).waiters()) == 2)
-    assert small.post("lock/acquire", body).error == (429, "limit_reached", "no")
+    refused = small.post("lock/acquire", body)
+    assert (refused.error, refused.headers["Retry-After"]) == ((429, "limit_reached", "no"), "1")
     waits += [small.send("variable/add", {"name": name}, key=f"{number}") for number in range(3)]
     small.ok("lease/release", {"lease": lease})
     assert [wait.reply().status for wait in waits] == [200] * 5

@@ -11,7 +11,29 @@ from waiting import eventually
 
 from raftcoord import Client as PythonClient
 from raftcoord import Lock, Pub, Queue, RateLimit, RWLock, Semaphore, Variable
+from raftcoord.http_api import json_values
 from raftcoord.http_api.routes import ROUTES
+from raftcoord.protocol.values import pack_value
+
+
+def test_values_that_json_lacks_are_not_lost(gateway, client, name):
+    variable = Variable(name, client)
+    for stored, expected in (
+        (float("inf"), "Infinity"),
+        ({"a": [float("nan"), -float("inf"), 1.5, None]}, {"a": ["NaN", "-Infinity", 1.5, None]}),
+        ({1: "a", "1": "b"}, {"entries": [[1, "a"], ["1", "b"]]}),
+    ):
+        variable.set(stored)
+        assert gateway.ok("variable/get", {"name": name})["value"] == expected
+
+
+def test_a_value_is_converted_once_while_it_fits_in_the_cache(monkeypatch):
+    monkeypatch.setattr(json_values, "CACHE_BYTES_MAX", 5000)
+    convert = json_values.JsonValues().convert
+    first, second, third = (pack_value([letter * 1000]) for letter in "abc")
+    texts = [convert(blob) for blob in (first, second, first, third)]
+    assert convert(bytes(bytearray(first))) is texts[0]
+    assert convert(second) is not texts[1]
 
 
 def test_variables(gateway, client, name):
@@ -56,7 +78,7 @@ def test_add(gateway, client, name):
 
 def test_python_values_become_json(gateway, client, name):
     Variable(name, client).set({1: (b"\xff", datetime.date(2030, 1, 2), {2, 1}, float("nan"))})
-    expected = {"1": [{"base64": "/w=="}, "2030-01-02", [1, 2], None]}
+    expected = {"1": [{"base64": "/w=="}, "2030-01-02", [1, 2], "NaN"]}
     assert gateway.ok("variable/get", {"name": name})["value"] == expected
 
 

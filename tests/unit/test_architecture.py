@@ -136,7 +136,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "links",
         "decoding",
         "routes",
-        "capacity leases responses",
+        "buffers capacity json_values leases responses",
         "errors",
     ),
     "storage": (

@@ -120,6 +120,11 @@ class ClientLink(asyncio.Protocol):
             self._transport.close()
         self._finish()
 
+    def keep_buffers_small(self) -> None:
+        """Save memory if this is one of thousands of TLS connections."""
+        if self.is_open and self._transport.get_extra_info("sslcontext") is not None:
+            self._transport.keep_buffers_small()
+
     def connection_made(self, transport: Any) -> None:
         if self.on_closed is None:  # closed while connecting
             transport.abort()

@@ -65,6 +65,7 @@ def test_broken_json_is_refused_with_its_position(text: str, place: str) -> None
     ("value", "shown"),
     [
         ((1, (2,)), [1, [2]]),
+        ([{1: "a", "1": (2,)}], [{"entries": [[1, "a"], ["1", [2]]]}]),
         (b"\x00\xff", {"base64": "AP8="}),
         (datetime.datetime(2024, 1, 2, 3, 4, 5), "2024-01-02T03:04:05"),
         (datetime.timedelta(minutes=1.5), 90.0),
