@@ -9,11 +9,15 @@ Invariants:
   2. `"applied": "no"` is a definite failure, unless an earlier attempt of the call may have taken effect. The
      checkers then verify that the call had no effect.
   3. A response that the API rules out raises `ContractViolated`, which makes the run INVALID.
+  4. The client renews some leases before it ends them, a few of them until their first validity is over.
+  5. It abandons `CANCELLED_SHARE` of its acquires and claims, and sends `wait/cancel`. `"cancelled": true` is
+     a definite failure, unless a grant could have expired in the meantime.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import json
 import os
@@ -34,6 +38,10 @@ from raftcoord import UNSET
 from raftcoord.protocol.errors import NotApplied, OutcomeUnknown
 
 DROPPED_SHARE: Final = 0.2
+CANCELLED_SHARE: Final = 0.15
+CANCEL_AFTER_S: Final = (0.001, 0.005, 0.02, 0.1)
+RENEWED_SHARE: Final = 0.3
+LONG_HOLD_SHARE: Final = 0.03  # of the renewed leases
 ATTEMPT_TIMEOUT_S: Final = 25.0  # a gateway without a leader gives up sooner, and says what happened
 RETRY_PAUSE_S: Final = 0.02
 _CONFLICT: Final = 409
@@ -78,8 +86,8 @@ class HttpObjects:
     def __init__(self, settings: Settings, gateways: Sequence[str], ttl_s: float, rng: Random) -> None:
         self.ttl_ms = _ms(ttl_s)
         self.trusts_validity = "tokens" not in settings.nemesis
-        self._sends_keys = settings.variant != NO_IDEMPOTENCY_KEYS
-        self._gateways, self._rng = gateways, rng
+        self.sends_keys = settings.variant != NO_IDEMPOTENCY_KEYS
+        self._gateways, self.rng = gateways, rng
         self._http = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=ATTEMPT_TIMEOUT_S))
 
     async def make_handle(
@@ -102,25 +110,27 @@ class HttpObjects:
     async def close(self) -> None:
         await self._http.close()
 
+    def new_key(self) -> dict[str, str]:
+        """Return the headers of a new call that needs an `Idempotency-Key` to be retried safely."""
+        return _authorization() | ({"Idempotency-Key": str(uuid.uuid4())} if self.sends_keys else {})
+
     async def call(
-        self, route: str, body: dict[str, Any], *, has_key: bool = False, refusal: str = ""
+        self, route: str, body: dict[str, Any], *, key: dict[str, str] | None = None, refusal: str = ""
     ) -> Response:
         """Make a call, with retries (invariant 1). Return a 200, or the error whose code is `refusal`.
 
         Args:
-            has_key: whether the route needs an `Idempotency-Key` to be retried safely.
+            key: the result of `new_key`.
 
         Raises:
             NotApplied: the call had no effect.
             OutcomeUnknown: the call may have taken effect.
         """
         # Retries keep the token, because removing a token also forgets its idempotency keys.
-        headers = _authorization()
-        if has_key and self._sends_keys:
-            headers["Idempotency-Key"] = str(uuid.uuid4())
+        headers = _authorization() if key is None else key
         deadline = time.monotonic() + body.get("wait_ms", 0) / 1000 + CALL_TIMEOUT_S
         is_retry, reason = False, ""
-        for gateway in itertools.cycle(self._rng.sample(self._gateways, len(self._gateways))):
+        for gateway in itertools.cycle(self.rng.sample(self._gateways, len(self._gateways))):
             sent_at = time.monotonic()
             IS_RETRIED.set(is_retry)
             try:
@@ -144,7 +154,7 @@ class HttpObjects:
     async def _post(self, url: str, body: dict[str, Any], headers: dict[str, str]) -> tuple[int, bytes]:
         async with self._http.post(url, json=body, headers=headers) as response:
             content = await response.read()
-        if self._rng.random() < DROPPED_SHARE:
+        if self.rng.random() < DROPPED_SHARE:
             raise aiohttp.ServerDisconnectedError("the response was dropped")
         return response.status, content
 
@@ -188,8 +198,31 @@ class _Lease:
 
     def __init__(self, client: HttpObjects, grant: Response) -> None:
         self._client, self._text = client, grant.body["lease"]
-        valid_s = grant.body["valid_ms"] / 1000 * (1 - CLOCK_DRIFT_MAX)
-        self._valid_until = grant.sent_at + valid_s if client.trusts_validity else 0.0
+        self._extend(grant)
+
+    def _extend(self, response: Response) -> None:
+        valid_s = response.body["valid_ms"] / 1000 * (1 - CLOCK_DRIFT_MAX)
+        self._valid_until = response.sent_at + valid_s if self._client.trusts_validity else 0.0
+
+    async def _renew(self) -> bool:
+        """Renew the lease, and return whether that worked."""
+        try:
+            response = await self._client.call("lease/renew", {"lease": self._text}, refusal="lease_lost")
+        except (NotApplied, OutcomeUnknown):
+            return False
+        if response.status == 200:
+            self._extend(response)
+        elif self.is_valid:
+            raise ContractViolated(f"lease/renew lost a lease within its valid_ms: {response.body}")
+        return response.status == 200
+
+    async def _sometimes_renew(self) -> None:
+        """Invariant 4. After a long hold, only the renewals can have kept the lease."""
+        rng = self._client.rng
+        if rng.random() < RENEWED_SHARE:
+            held_until = self._valid_until if rng.random() < LONG_HOLD_SHARE else 0.0
+            while await self._renew() and time.monotonic() < held_until:  # noqa: ASYNC110
+                await asyncio.sleep(self._client.ttl_ms / 3000)
 
     @property
     def is_valid(self) -> bool:
@@ -202,6 +235,7 @@ class _Lease:
         Args:
             remembers_retries: whether a retry gets the first response for as long as the lease is valid.
         """
+        await self._sometimes_renew()
         response = await self._client.call(route, {"lease": self._text, **fields}, refusal="lease_lost")
         if response.status != 200 and self.is_valid and (remembers_retries or not response.is_retry):
             raise ContractViolated(f"{route} lost a lease within its valid_ms: {response.body}")
@@ -218,10 +252,47 @@ class _Handle:
         return (await self._client.call(route, {"name": self._name})).body
 
     async def _write(self, route: str, refusal: str = "", **fields: Any) -> Response:
-        return await self._client.call(route, {"name": self._name, **fields}, has_key=True, refusal=refusal)
+        body = {"name": self._name, **fields}
+        return await self._client.call(route, body, key=self._client.new_key(), refusal=refusal)
 
     async def _request_lease(self, route: str, refusal: str, wait_s: float) -> Response:
-        return await self._write(route, refusal, ttl_ms=self._client.ttl_ms, wait_ms=_ms(wait_s))
+        client, key = self._client, self._client.new_key()
+        body = {"name": self._name, "ttl_ms": client.ttl_ms, "wait_ms": _ms(wait_s)}
+        is_abandoned = client.sends_keys and client.rng.random() < CANCELLED_SHARE
+        lasts_until = time.monotonic() + client.ttl_ms / 1000 * (1 - CLOCK_DRIFT_MAX)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(client.rng.choice(CANCEL_AFTER_S) if is_abandoned else None):
+                return await client.call(route, body, key=key, refusal=refusal)
+        try:
+            cancellation = (await client.call("wait/cancel", {"route": route, "request": body}, key=key)).body
+            # A grant that came first is not undone. Repeating the call fetches it.
+            grant = (
+                None
+                if cancellation["cancelled"]
+                else await client.call(route, body, key=key, refusal=refusal)
+            )
+        except NotApplied as error:
+            raise OutcomeUnknown(f"the call was abandoned: {error}") from None
+        finally:
+            IS_RETRIED.set(True)
+        return _after_cancellation(
+            cancellation, grant, client.trusts_validity and time.monotonic() < lasts_until
+        )
+
+
+def _after_cancellation(cancellation: dict[str, Any], grant: Response | None, is_in_time: bool) -> Response:
+    """Return the grant that preceded a cancellation, or raise the call's outcome (invariant 5).
+
+    Args:
+        is_in_time: whether a grant of this call cannot have expired yet.
+    """
+    if grant is None:
+        raise NotApplied("cancelled") if is_in_time else OutcomeUnknown("cancelled late")
+    if is_in_time and (grant.status != 200 or grant.body["lease"] != cancellation.get("lease")):
+        raise ContractViolated(f"wait/cancel returned {cancellation}, but the call {grant.body}")
+    if grant.status != 200:
+        raise OutcomeUnknown("the abandoned grant has expired")
+    return grant
 
 
 class _Variable(_Handle):

@@ -13,7 +13,9 @@ from jepsen_tests import __main__ as command_line
 from jepsen_tests.clients import http
 from jepsen_tests.clients.worker import Worker
 from jepsen_tests.history import Recorder, calls_of, read_events
+from jepsen_tests.http_calls import ContractViolated
 from jepsen_tests.settings import Settings
+from raftcoord.protocol.errors import NotApplied, OutcomeUnknown
 
 LOST = None  # the connection breaks before the response
 OK = 200, {"revision": 1}
@@ -32,7 +34,8 @@ LEASE_LOST = error(410, "lease_lost", "unknown")
 @pytest.fixture
 def record(tmp_path, monkeypatch):
     """Return a function that records one call to two scripted gateways, and returns it with the requests."""
-    monkeypatch.setattr(http, "DROPPED_SHARE", 0)
+    for share in ("DROPPED_SHARE", "CANCELLED_SHARE", "RENEWED_SHARE", "LONG_HOLD_SHARE"):
+        monkeypatch.setattr(http, share, 0)
     monkeypatch.setattr(http, "CALL_TIMEOUT_S", 600)
 
     async def run(work, responses):
@@ -92,6 +95,37 @@ async def acquire_and_release(objects):
 def test_responses_decide_the_outcome(record, work, responses, outcome, exception):
     call, _ = record(work, responses)
     assert (call.type, (call.error or "").partition(":")[0]) == (outcome, exception)
+
+
+@pytest.mark.parametrize(
+    ("responses", "exception"),
+    [
+        ([VALID_LEASE, VALID_LEASE, OK], ""),
+        ([VALID_LEASE, UNAVAILABLE, OK], ""),
+        ([VALID_LEASE, LEASE_LOST], "ContractViolated"),
+        ([EXPIRED_LEASE, VALID_LEASE, LEASE_LOST], "ContractViolated"),
+        ([EXPIRED_LEASE, LEASE_LOST, LEASE_LOST], "OutcomeUnknown"),
+    ],
+)
+def test_a_renewal_is_a_promise(record, monkeypatch, responses, exception):
+    monkeypatch.setattr(http, "RENEWED_SHARE", 1)
+    assert (record(acquire_and_release, responses)[0].error or "").partition(":")[0] == exception
+
+
+@pytest.mark.parametrize(
+    ("lease", "repeated", "is_in_time", "exception"),
+    [
+        (None, None, True, NotApplied),
+        (None, None, False, OutcomeUnknown),
+        ("another", VALID_LEASE, True, ContractViolated),
+        ("a", error(409, "held", "no"), True, ContractViolated),
+        ("a", error(409, "held", "no"), False, OutcomeUnknown),
+    ],
+)
+def test_a_cancellation_is_definite_until_a_grant_could_expire(lease, repeated, is_in_time, exception):
+    grant = repeated and http.Response(*repeated, sent_at=0, is_retry=False)
+    with pytest.raises(exception):
+        http._after_cancellation({"cancelled": lease is None, "lease": lease}, grant, is_in_time)
 
 
 def test_a_retry_goes_to_the_other_gateway_with_the_same_key_and_body(record):
