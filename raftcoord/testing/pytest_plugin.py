@@ -25,6 +25,10 @@ _MARK: Final = "raftcoord_seeds"
 _ONE_RUN: Final = "raftcoord.testing.accidents.one_run"  # imported only in test interpreters
 
 
+class ChaosWarning(UserWarning):
+    """A `raftcoord_chaos` test has passed, but may not have tested anything."""
+
+
 @pytest.fixture(scope="session")
 def raftcoord_cluster() -> Iterator[LocalCluster]:
     """A three-replica `LocalCluster` on loopback, shared by the whole test session."""
@@ -144,8 +148,11 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
         tasks = default_tasks(count)
     else:
         tasks = [Task(1 if seed is None else seed, fault=fault or "")]
+    search = run_tasks(pyfuncitem, tasks, _progress(config))
     # A user property also reaches the summary from a pytest-xdist worker.
-    pyfuncitem.user_properties.append((_CHAOS, run_tasks(pyfuncitem, tasks, _progress(config))))
+    pyfuncitem.user_properties.append((_CHAOS, search.coverage()))
+    for text in search.warnings():
+        pyfuncitem.warn(ChaosWarning(text))
     return True
 
 

@@ -124,7 +124,8 @@ def test_a_lock_without_its_fencing_token(raftcoord_chaos: Any, tmp_path: Path, 
                 sales.append(sold + 1)
 
     raftcoord_chaos.run(seller, seller)
-    assert execute(database, "SELECT sold FROM stock") == [(len(sales),)]
+    [(sold,)] = execute(database, "SELECT sold FROM stock")
+    assert sold >= len(sales)  # a seller can be killed between its commit and its receipt
 
 
 @buggy_and_correct

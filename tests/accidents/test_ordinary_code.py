@@ -136,6 +136,7 @@ def test_what_is_refused(raftcoord_chaos: Any, refused: Callable[[], object], in
         raftcoord_chaos.run(refused, kinds=())
 
 
+@pytest.mark.filterwarnings("ignore:`until=` was already true")
 def test_a_program_that_does_not_end(raftcoord_chaos: Any) -> None:
     with pytest.raises(AssertionError, match="sleeper did not finish within 5 s of the last fault"):
         raftcoord_chaos.run(sleeper, kinds=(), timeout=5)
@@ -188,6 +189,7 @@ def test_cause_ignores_responses_before_at(raftcoord_chaos: Any) -> None:
     assert seen == [1, 3, 4]
 
 
+@pytest.mark.filterwarnings("ignore:the test never calls `run`")
 def test_cause_refuses_an_unknown_target(raftcoord_chaos: Any) -> None:
     raftcoord_chaos.cause("kill", program=sleeper)
     with pytest.raises(ValueError, match="sleeper, is not a worker"):

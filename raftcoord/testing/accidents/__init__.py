@@ -12,5 +12,7 @@ A *worker* is one of the application's functions, running as a simulated process
     table                  a simulated database
     points, calls          injection points: client calls, sleeps and mock calls
     plan, injector         choose and inject faults
+    sqlite                 injection points at commits, and lock waits in simulated time
+    audit                  warns about a test that passes without testing anything
     report                 the trace of a run
 """

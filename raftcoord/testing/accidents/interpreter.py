@@ -10,6 +10,8 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
+import importlib
 import os
 import sys
 import traceback
@@ -76,6 +78,7 @@ class Outcome(msgspec.Struct):
         systematic_fault: a description of the task's fault, if it was injected.
         responses: for each call of `Chaos.run`, how many responses each worker received.
         seen, reached, candidates: see `points.InjectionPoints`.
+        warnings, doubts: see `audit.py`.
     """
 
     failure: str = ""
@@ -89,12 +92,16 @@ class Outcome(msgspec.Struct):
     seen: list[str] = []
     reached: list[str] = []
     candidates: list[str] = []
+    warnings: list[str] = []
+    doubts: list[str] = []
 
 
 def main() -> None:
     """Serve the parent process over stdin and stdout."""
     stdlib_patches.install()
     points.install()
+    with contextlib.suppress(ModuleNotFoundError):  # Python can be built without sqlite3
+        importlib.import_module("raftcoord.testing.accidents.sqlite").install()
     tasks, outcomes = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
     devnull = os.open(os.devnull, os.O_WRONLY)
     os.dup2(devnull, 1)

@@ -21,7 +21,7 @@ from raftcoord.testing.accidents.report import Timeline
 from raftcoord.testing.accidents.run import Chaos
 from raftcoord.testing.accidents.shared_clients import share_clients
 from raftcoord.testing.raft_checks.safety import RaftChecks
-from raftcoord.testing.world import stdlib_patches
+from raftcoord.testing.world import stdlib_patches, threads
 from raftcoord.testing.world.hosts import ReplicaHost, server_config
 from raftcoord.testing.world.programs import patch_for_programs
 from raftcoord.testing.world.violation import Violation
@@ -74,7 +74,9 @@ def run_item(item: Any, task: Task) -> Outcome:
     chaos = Chaos(world, timeline, task, waits_for_recovery=not uses_former_name(item))
     _current[:] = [chaos]
     watch_calls(chaos.on_point, chaos.on_response)
-    watch_application(chaos.on_point)
+    watch_application(chaos.on_point, chaos.log_event)
+    stdlib_patches.on_refusal[:] = [chaos.on_refusal]
+    threads.on_uncaught[:] = [chaos.on_uncaught]
     share_clients()
     return msgspec.structs.replace(
         _run_test(item, world, chaos, timeline),
@@ -85,6 +87,8 @@ def run_item(item: Any, task: Task) -> Outcome:
         seen=list(chaos.points.seen),
         reached=chaos.points.reached,
         candidates=chaos.points.candidates,
+        warnings=chaos.audit.warnings,
+        doubts=chaos.doubts(),
     )
 
 
@@ -111,7 +115,11 @@ def _run_test(item: Any, world: World[ReplicaHost], chaos: Chaos, timeline: Time
             return Outcome(failure=str(violation), kind="raftcoord", lines=timeline.as_data())
     if test.error is not None:
         raise test.error
-    return _outcome_from_reports(reports, timeline)
+    outcome, refusal = _outcome_from_reports(reports, timeline), chaos.audit.refusal
+    if refusal is None or outcome.failure:
+        return outcome
+    failure = f"{''.join(traceback.format_exception(refusal))}\nThe error was caught, but the call never ran."
+    return Outcome(failure=failure, kind=type(refusal).__name__, lines=timeline.as_data())
 
 
 def _hang_outcome(test: ProgramHost, timeline: Timeline) -> Outcome:

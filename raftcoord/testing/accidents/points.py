@@ -1,12 +1,13 @@
 """Injection points: the places in a worker's code at which the systematic search injects a fault.
 
 The search records a fault-free run, then repeats it once per point and fault kind. A worker passes a point
-before and after each client call (see `calls.py`), after each table access, when it sleeps, and before it
-calls a mock. The code between two points is atomic, so no fault splits a statement on a list or SQLite file.
+before and after each client call (see `calls.py`), before and after each SQLite commit (see `sqlite.py`),
+after each table access, when it sleeps, and before it calls a mock. Code between two points is atomic.
 
 Invariants:
   1. Points are numbered in order of first appearance. A run equals the fault-free run until its fault is
      injected, so the seed and the number identify a point without the recording.
+  2. SQLite commits are numbered separately, so that the numbers recorded with earlier releases stay valid.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from types import FrameType
 from typing import Any, Final
 from unittest import mock
@@ -26,10 +28,14 @@ from raftcoord.testing.world.threads import current_gate, pause
 SYSTEMATIC_KINDS: Final = ("kill", "pause")
 POINTS_MAX: Final = 50  # the search skips later points, and the summary counts them as not reached
 NO_FAULT: Final = "none"
+COMMIT: Final = "the SQLite commit"
+COMMITS_FROM: Final = 1000  # `POINTS_MAX` applies separately to the points above this number
 
 PointCallback = Callable[[Process, str], None]
+TraceCallback = Callable[[str, str], None]
 
-_callbacks: list[PointCallback] = []
+_callbacks: list[tuple[PointCallback, TraceCallback]] = []
+is_evaluating_until: Final = ContextVar("is_evaluating_until", default=False)
 
 
 class InjectionPoints:
@@ -46,6 +52,7 @@ class InjectionPoints:
 
     def __init__(self, fault: str) -> None:
         self._fault = fault
+        self._counts = {False: 0, True: 0}  # by whether the point is a commit
         self.seen: dict[str, int] = {}
         self.reached: list[str] = []
         self.candidates: list[str] = []
@@ -54,9 +61,11 @@ class InjectionPoints:
         """Record a point at which `kinds` are allowed; return the fault kind to inject now, if any."""
         if point in self.seen:
             return None
-        self.seen[point] = number = len(self.seen) + 1
+        is_commit = COMMIT in point
+        self._counts[is_commit] = count = self._counts[is_commit] + 1
+        self.seen[point] = number = count + COMMITS_FROM * is_commit
         faults = {f"{kind}@{number}": kind for kind in SYSTEMATIC_KINDS if kind in kinds}
-        if number <= POINTS_MAX:
+        if count <= POINTS_MAX:
             self.candidates += faults
         return faults.get(self._fault)
 
@@ -70,9 +79,9 @@ def block_if_paused_or_killed(process: Process) -> None:
         pause(0)
 
 
-def watch_application(on_point: PointCallback) -> None:
-    """Call `on_point(process, description)` before each sleep and mock call. It may pause or kill."""
-    _callbacks[:] = [on_point]
+def watch_application(on_point: PointCallback, log_event: TraceCallback) -> None:
+    """Call `on_point(process, description)` at each sleep, mock call and commit. It may pause or kill."""
+    _callbacks[:] = [(on_point, log_event)]
 
 
 def install() -> None:
@@ -82,7 +91,7 @@ def install() -> None:
     sleep = asyncio.sleep
 
     async def watched_sleep(delay: float, result: Any = None) -> Any:
-        _pass_point("the sleep", sys._getframe(1))
+        _pass_call("the sleep", sys._getframe(1))
         return await sleep(delay, result)
 
     setattr(asyncio, "sleep", watched_sleep)  # noqa: B010
@@ -90,17 +99,24 @@ def install() -> None:
 
 def _with_point(function: Callable[..., Any], what: str) -> Callable[..., Any]:
     def watched(*args: Any, **kwargs: Any) -> Any:
-        _pass_point(what, sys._getframe(1))
+        _pass_call(what, sys._getframe(1))
         return function(*args, **kwargs)
 
     return watched
 
 
-def _pass_point(what: str, caller: FrameType) -> None:
+def _pass_call(what: str, caller: FrameType) -> None:
+    if not caller.f_globals.get("__name__", "").startswith("raftcoord."):
+        pass_point(f"before {what} at {os.path.basename(caller.f_code.co_filename)}:{caller.f_lineno}")
+
+
+def pass_point(point: str, trace_line: str = "") -> None:
+    """Pass an injection point in application code, where the calling thread may be paused or killed."""
     gate = current_gate()
-    if gate is None or caller.f_globals.get("__name__", "").startswith("raftcoord."):
+    if gate is None:
         return
-    place = f"{os.path.basename(caller.f_code.co_filename)}:{caller.f_lineno}"
-    for on_point in _callbacks:
-        on_point(gate.process, f"before {what} at {place}")
+    for on_point, log_event in _callbacks:
+        if trace_line and not is_evaluating_until.get():
+            log_event(gate.process.name, trace_line)
+        on_point(gate.process, point)
     block_if_paused_or_killed(gate.process)

@@ -2,7 +2,8 @@
 
 Invariants:
   1. A worker that is killed or raises a raftcoord error is restarted, as a production supervisor would do,
-     because faults cause both. Any other exception is a bug and ends the run.
+     because faults cause both. So is a worker that finds SQLite locked after a fault. Any other exception is
+     a bug and ends the run.
 """
 
 from __future__ import annotations
@@ -67,10 +68,12 @@ class ProgramHost:
     Args:
         log_event: records `(actor, text, is_fault)` in the trace.
         on_end: called when the worker has ended and will not be restarted.
+        has_faults: returns whether any fault has been injected.
 
     Attributes:
         response_count: the number of responses that the worker has received, across restarts.
         error: the unexpected exception that ended the worker, or None.
+        crash: the first exception that caused a restart before any fault, or None.
     """
 
     def __init__(
@@ -82,12 +85,15 @@ class ProgramHost:
         number: int,
         log_event: EventLogger,
         on_end: Callable[[], None],
+        has_faults: Callable[[], bool] = lambda: False,
     ) -> None:
         self.name, self.number = name, number
         self.process: Process | None = None
         self.response_count = 0
         self.is_done = False
         self.error: BaseException | None = None
+        self.crash: BaseException | None = None
+        self._has_faults = has_faults
         self.function, self._world, self._log_event, self._on_end = function, world, log_event, on_end
         self._rng = seeded_rng(world.seed, name)
         self._starts = 0
@@ -129,15 +135,25 @@ class ProgramHost:
             self._shut_down(process.loop.program)
         except RaftcoordError as error:
             self._log_event(self.name, f"raises {type(error).__name__}: {error}", True)
+            self._note_crash(error)
         except SystemExit as system_exit:
             self.is_done = system_exit.code in (None, 0)
             if not self.is_done:
                 self._log_event(self.name, f"exits with {system_exit.code!r}", True)
+                self._note_crash(system_exit)
         except BaseException as error:
-            self.is_done, self.error = True, error
+            if self._has_faults() and getattr(error, "sqlite_errorname", "").startswith("SQLITE_BUSY"):
+                # Not logged as a fault, which would extend the run for as long as the lock is held.
+                self._log_event(self.name, f"raises {type(error).__name__}: {error}", False)
+            else:
+                self.is_done, self.error = True, self.error or error
         else:
             self.is_done = True
         process.kill()
+
+    def _note_crash(self, error: BaseException) -> None:
+        if self.crash is None and not self._has_faults():
+            self.crash = error
 
     def _shut_down(self, program: UserLoop) -> None:
         """Imitate interpreter shutdown: join the non-daemon threads, then close the clients."""

@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
+import inspect
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from raftcoord.client.timeouts import Timeout, parse_duration, parse_timeout
+from raftcoord.testing.accidents.audit import Audit, is_import
 from raftcoord.testing.accidents.injector import FaultInjector
 from raftcoord.testing.accidents.interpreter import Task
 from raftcoord.testing.accidents.plan import KIND_ALIASES, KINDS, RESPONSES_MAX, PlannedFault, draw_plan
-from raftcoord.testing.accidents.points import InjectionPoints
+from raftcoord.testing.accidents.points import InjectionPoints, block_if_paused_or_killed, is_evaluating_until
 from raftcoord.testing.accidents.program import ProgramHost
 from raftcoord.testing.accidents.report import Timeline
 from raftcoord.testing.accidents.table import Table
 from raftcoord.testing.world.hosts import ReplicaHost
+from raftcoord.testing.world.loops import report_failed_tasks
 from raftcoord.testing.world.process import Process
 from raftcoord.testing.world.scheduler import seeded_rng
+from raftcoord.testing.world.stdlib_patches import NotSimulated
 from raftcoord.testing.world.threads import ThreadGate, pause
 from raftcoord.testing.world.world import World
 
@@ -39,6 +44,13 @@ class _ManualFault(NamedTuple):
     after: str
     worker: Callable[[], object] | None
 
+    def __str__(self) -> str:
+        at, after = (
+            f", at={self.at_s:g}" if self.at_s else "",
+            f", after={self.after!r}" if self.after else "",
+        )
+        return f"cause({self.kind!r}{at}{after})"
+
 
 class Chaos:
     """Runs application code against simulated replicas, and injects faults that the seed determines.
@@ -60,6 +72,7 @@ class Chaos:
         self.systematic_fault = ""  # its description, once it is injected
         self.responses: list[list[int]] = []  # see `Outcome`
         self.points = InjectionPoints(task.fault)
+        self.audit = Audit()
         self._world, self._timeline, self._task = world, timeline, task
         self._waits_for_recovery = waits_for_recovery
         self._recovered_at_s = 0.0
@@ -69,6 +82,7 @@ class Chaos:
         self._workers: list[ProgramHost] = []
         self._plan: list[PlannedFault] = []
         self._manual_faults: list[_ManualFault] = []
+        self._unused: list[_ManualFault] = []  # manual faults that were not injected yet
         self._injector: FaultInjector | None = None
         self._waiting: tuple[ThreadGate, object] | None = None
         self._is_evaluating_until = False  # calls that `until` makes are left out of the trace
@@ -112,6 +126,7 @@ class Chaos:
         else:
             _validate_target(manual_fault, [host.function for host in self._workers])
             self._schedule_manual(manual_fault)
+        self._unused.append(manual_fault)
 
     def run(
         self,
@@ -126,13 +141,15 @@ class Chaos:
 
         Args:
             programs: the workers: functions or `async def` functions without arguments.
-            until: a predicate; once it returns true, the workers are stopped. After a systematic fault, they
-                first get time to recover, so that a redelivery or a stale write can happen.
+            until: a predicate, which may be `async`; once it returns true, the workers are stopped. After a
+                systematic fault, they first get time to recover, so that a redelivery or a stale write can
+                happen.
             kinds: the fault types to inject; all by default.
             timeout: the simulated time allowed after the last fault.
 
         Raises:
             NotEnded: the workers did not finish within `timeout`.
+            NotSimulated: a worker opened a socket or started a process, even if it catches the error.
             Exception: any other exception that a worker raised.
         """
         __tracebackhide__ = True
@@ -143,22 +160,14 @@ class Chaos:
         for manual_fault in manual_faults:
             _validate_target(manual_fault, programs)
         self._runs += 1
-        first, names = 100 * self._runs, _names(programs)
-        self._workers = [
-            ProgramHost(
-                self._world, name, worker, number=number, log_event=self.log_event, on_end=self._wake_test
-            )
-            for number, (name, worker) in enumerate(zip(names, programs, strict=True), start=first)
-        ]
-        suffix = f" (run {self._runs})" if self._runs > 1 else ""
-        self._roles = {host: names[programs.index(host.function)] + suffix for host in self._workers}
+        self._create_workers(programs)
         self._plan = [] if self._task.fault else self._draw_plan()
         self._injector = FaultInjector(self._world, self._workers, self.log_event)
         for host in self._workers:
             host.start()
         for manual_fault in manual_faults:
             self._schedule_manual(manual_fault)
-        self._wait(until, timeout_s)
+        was_met_at_once = self._wait(until, timeout_s)
         self.responses.append([host.response_count for host in self._workers])
         self._injector.heal()
         self._injector = None
@@ -168,6 +177,24 @@ class Chaos:
         for host in self._workers:
             if host.error is not None:
                 raise host.error
+        self._audit_run(was_met_at_once=was_met_at_once)
+
+    def _create_workers(self, programs: Sequence[Callable[[], object]]) -> None:
+        names = _names(programs)
+        self._workers = [
+            ProgramHost(
+                self._world,
+                name,
+                worker,
+                number=number,
+                log_event=self.log_event,
+                on_end=self._wake_test,
+                has_faults=lambda: self.fault_count > 0,
+            )
+            for number, (name, worker) in enumerate(zip(names, programs, strict=True), start=100 * self._runs)
+        ]
+        suffix = f" (run {self._runs})" if self._runs > 1 else ""
+        self._roles = {host: names[programs.index(host.function)] + suffix for host in self._workers}
 
     def _draw_plan(self) -> list[PlannedFault]:
         expected = self._task.responses[self._runs - 1] if self._runs <= len(self._task.responses) else []
@@ -176,29 +203,40 @@ class Chaos:
         plan = draw_plan(self.seed, self._runs, expected, self._kinds)
         return [fault for fault in plan if fault.number not in self._task.skipped]
 
-    def _wait(self, until: Callable[[], object] | None, timeout_s: float) -> None:
-        """Wait until all workers finish, one fails or `until` is true; then stop the remaining ones."""
+    def _wait(self, until: Callable[[], object] | None, timeout_s: float) -> bool:
+        """Wait until all workers finish, one fails or `until` is true; then stop the remaining ones.
+
+        Return whether `until` was true the first time, before any fault or response.
+        """
         __tracebackhide__ = True
-        is_met = False
-        while not all(host.is_done for host in self._workers):
-            if any(host.error is not None for host in self._workers):
-                break
-            is_met = is_met or self._is_until_met(until)
-            if is_met and self._world.scheduler.now >= self._recovered_at_s:
-                break
+        is_met = self._is_until_met(until)
+        was_met_at_once = is_met and not (
+            self.fault_count or any(host.response_count for host in self._workers)
+        )
+        while not (is_met and self._world.scheduler.now >= self._recovered_at_s):
             if not is_met and self._world.scheduler.now > self._last_fault_s + timeout_s:
                 raise NotEnded(self._timeout_message(until, timeout_s))
             pause(POLL_INTERVAL_S if until is not None else timeout_s / 10, self._register)
+            if all(host.is_done for host in self._workers) or any(
+                host.error is not None for host in self._workers
+            ):
+                break
+            is_met = is_met or self._is_until_met(until)
         for host in self._workers:
             if not host.is_done:
                 host.end()
+        return was_met_at_once
 
     def _is_until_met(self, until: Callable[[], object] | None) -> bool:
-        self._is_evaluating_until = True
+        self._is_evaluating_until, token = True, is_evaluating_until.set(True)
         try:
-            return until is not None and bool(until())
+            result = until is not None and until()
+            return bool(
+                asyncio.run(result) if inspect.iscoroutine(result) else result
+            )  # a coroutine is truthy
         finally:
             self._is_evaluating_until = False
+            is_evaluating_until.reset(token)
 
     def _timeout_message(self, until: Callable[[], object] | None, timeout_s: float) -> str:
         late = ", ".join(host.name for host in self._workers if not host.is_done)
@@ -217,6 +255,46 @@ class Chaos:
         if self._waiting is not None:
             (gate, end), self._waiting = self._waiting, None
             gate.process.loop.call_soon(gate.resume, end)
+
+    # Runs that test nothing.
+
+    def _audit_run(self, *, was_met_at_once: bool) -> None:
+        for host, role in self._roles.items():
+            if host.crash is not None:
+                self.audit.note_crash(role, host.crash)
+        if not self.fault_count:  # a killed worker may have been about to await its task
+            report_failed_tasks()
+        self.audit.end_run(
+            self._roles.values(),
+            responses=sum(self.responses[-1]),
+            was_met_at_once=was_met_at_once,
+            has_kinds=bool(self._kinds),
+            has_faults=self.fault_count > 0,
+        )
+
+    def doubts(self) -> list[str]:
+        """Return the reasons to doubt that this run has tested anything; see `audit.py`."""
+        return self.audit.doubts(
+            map(str, self._unused), has_run=self._runs > 0, has_faults=self.fault_count > 0
+        )
+
+    def on_refusal(self, process: Process, error: NotSimulated) -> None:
+        """Fail the run for a call that is not simulated. A worker ends here, so it cannot catch the error."""
+        host = self._host_of(process)
+        if is_import(error):
+            self.audit.note_probe(error)
+        elif host is None:
+            self.audit.refusal = self.audit.refusal or error
+        else:
+            host.error = error
+            host.end()
+            block_if_paused_or_killed(process)
+
+    def on_uncaught(self, process: Process, what: str, error: BaseException) -> None:
+        """Record an exception that ended a thread or task of a worker."""
+        for host, role in self._roles.items():
+            if host.name == process.name:
+                self.audit.note_uncaught(role, what, error, has_faults=self.fault_count > 0)
 
     # Events and faults.
 
@@ -244,11 +322,15 @@ class Chaos:
         assert self._injector is not None
         if not fault.after:
             host = next(host for host in self._workers if fault.worker in (None, host.function))
-            self._injector.later(fault.at_s, lambda: self._inject(fault.kind, host, fault.duration_s))
+            self._injector.later(fault.at_s, lambda: self._inject_manual(fault, host))
         elif fault.at_s:
             self._injector.later(fault.at_s, lambda: self._armed.append(fault))
         else:
             self._armed.append(fault)
+
+    def _inject_manual(self, fault: _ManualFault, host: ProgramHost) -> None:
+        self._unused.remove(fault)
+        self._inject(fault.kind, host, fault.duration_s)
 
     def _inject_planned(self, fault: PlannedFault, host: ProgramHost, point: str = "") -> None:
         if self._injector is not None and not host.is_done:
@@ -263,6 +345,7 @@ class Chaos:
         host = self._host_of(process)
         if host is None or self._injector is None:
             return
+        self.audit.note_point(self._roles[host], point)
         shared_point = f"{self._roles[host]} {point}"
         kind = self.points.visit(shared_point, self._kinds)
         if kind is not None:
@@ -292,7 +375,7 @@ class Chaos:
         for manual_fault in self._armed:
             if manual_fault.after in text and manual_fault.worker in (None, host.function):
                 self._armed.remove(manual_fault)
-                self._inject(manual_fault.kind, host, manual_fault.duration_s)
+                self._inject_manual(manual_fault, host)
                 break
 
 

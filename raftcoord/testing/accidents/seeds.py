@@ -4,6 +4,7 @@ The systematic search (see `points.py`) comes first, then the seeds with their r
 
 Invariants:
   1. The test's code never runs in this process.
+  2. The reported failure is that of the first failing task in order, however many cores run the tasks.
 """
 
 from __future__ import annotations
@@ -47,6 +48,7 @@ class Interpreter:
         self._spec = InterpreterSpec(arguments, "::".join([path, *names]))
         self._directory = item.config.invocation_params.dir
         self._process: subprocess.Popen[bytes] | None = None
+        self._is_stopped = False
 
     def _start(self) -> subprocess.Popen[bytes]:
         paths = os.pathsep.join(path or os.getcwd() for path in sys.path)
@@ -76,12 +78,15 @@ class Interpreter:
             if line:
                 return msgspec.json.decode(line, type=Outcome)
             self.close()
+            if self._is_stopped:
+                break
         return Outcome(failure="the test interpreter exited unexpectedly", kind=NOT_STARTED)
 
     def stop(self) -> None:
         """Kill the interpreter, to unblock another thread that is inside `run`."""
-        if self._process is not None:
-            self._process.kill()
+        self._is_stopped = True
+        if (process := self._process) is not None:
+            process.kill()
 
     def close(self) -> None:
         """Kill the interpreter and wait for it to exit."""
@@ -118,10 +123,14 @@ class Search:
         self._passed = self._faults = 0
         self._seen: set[str] = set()
         self._reached: set[str] = set()
-        self._is_replay = len(tasks) == 1
+        self._warnings: dict[str, Task] = {}  # with the first run that had each
+        self._doubts: list[str] | None = None  # those that every run has had
+        self._is_replay = len(tasks) == 1 and tasks[0] is not FAULT_FREE  # a search may have no seeds
         self._scales_plans = not uses_former_name(item)
         self._responses: list[list[int]] = []  # of the fault-free run
         self._interpreters = [Interpreter(item) for _ in range(1 if self._is_replay else available_cores())]
+        self._started: list[Interpreter] = []  # in task order, with the interpreter that got each task
+        self._failed_position = 0
         self.failed: tuple[Task, Outcome] | None = None
 
     def run(self) -> None:
@@ -129,7 +138,7 @@ class Search:
         try:
             if self._is_replay and self._scales_plans and not self._tasks[0].fault:
                 self._responses = self._interpreters[0].run(FAULT_FREE).responses
-            self._run_task(self._interpreters[0], self._tasks.popleft())  # alone, because it may add tasks
+            self._run_next(self._interpreters[0])  # alone, because it may add tasks
             with ThreadPoolExecutor(len(self._interpreters)) as pool:
                 for done in [pool.submit(self._work, interpreter) for interpreter in self._interpreters]:
                     done.result()
@@ -144,35 +153,57 @@ class Search:
             f"injection points reached: {len(self._reached)} of {len(self._seen)}"
         )
 
+    def warnings(self) -> list[str]:
+        """Return the reasons why the runs that passed may not have tested anything."""
+        found = [f"{text} (replay with {_replay_options(task)})" for text, task in self._warnings.items()]
+        return found if self._is_replay else [*found, *(self._doubts or ())]
+
+    def _note_warnings(self, task: Task, outcome: Outcome) -> None:
+        for text in outcome.warnings:
+            self._warnings.setdefault(text, task)
+        if self._is_replay and task.fault not in ("", NO_FAULT) and not outcome.systematic_fault:
+            self._warnings[f"the test never reached the injection point of {task.fault}"] = task
+        self._doubts = [text for text in outcome.doubts if self._doubts is None or text in self._doubts]
+
     def _work(self, interpreter: Interpreter) -> None:
-        while (task := self._next()) is not None:
-            self._run_task(interpreter, task)
+        while self._run_next(interpreter):
+            pass
 
-    def _next(self) -> Task | None:
+    def _run_next(self, interpreter: Interpreter) -> bool:
+        """Run the next task. Return False if there is none, or if a task has failed."""
         with self._lock:
-            return self._tasks.popleft() if self._tasks and self.failed is None else None
+            if not self._tasks or self.failed is not None:
+                return False
+            task, position = self._tasks.popleft(), len(self._started)
+            self._started.append(interpreter)
+        self._run_task(interpreter, task, position)
+        return True
 
-    def _run_task(self, interpreter: Interpreter, task: Task) -> None:
+    def _run_task(self, interpreter: Interpreter, task: Task, position: int) -> None:
         task = msgspec.structs.replace(task, responses=self._responses)
         outcome = interpreter.run(task)
         with self._lock:
-            if self.failed is not None:
+            if self.failed is not None and self._failed_position < position:
                 return
             if outcome.failure:
-                self.failed = task, outcome
-                for other in self._interpreters:
-                    if other is not interpreter:
-                        other.stop()
+                self.failed, self._failed_position = (task, outcome), position
+                for later in self._started[position + 1 :]:  # earlier tasks go on, and may still fail
+                    later.stop()
                 return
             if task.fault == NO_FAULT and not self._is_replay:
                 self._tasks.extendleft(Task(task.seed, fault=fault) for fault in reversed(outcome.candidates))
                 self._total += len(outcome.candidates)
                 self._responses = outcome.responses if self._scales_plans else []
+            self._note_warnings(task, outcome)
             self._passed += 1
             self._faults += outcome.fault_count
             self._seen.update(outcome.seen)
             self._reached.update(outcome.reached)
             self._progress(self._passed, self._total)
+
+
+def _replay_options(task: Task) -> str:
+    return f"--raftcoord-seed {task.seed}" + (f" --raftcoord-fault {task.fault}" if task.fault else "")
 
 
 def shrink_candidates(parts: Sequence[int]) -> Iterator[list[int]]:
@@ -227,9 +258,7 @@ def describe_failure(item: pytest.Item, task: Task, found: Outcome) -> str:
     seed = task.seed
     file = os.path.relpath(item.path, item.config.invocation_params.dir)
     test = "::".join([file, *item.nodeid.split("::")[1:]])
-    command = f'Reproduce with: pytest "{test}" --raftcoord-seed {seed}'
-    if task.fault:
-        command += f" --raftcoord-fault {task.fault}"
+    command = f'Reproduce with: pytest "{test}" {_replay_options(task)}'
     if found.kind == NO_RESPONSE:
         return f"{found.failure}\n\n{command}"
     interpreter = Interpreter(item)
@@ -260,12 +289,12 @@ def describe_failure(item: pytest.Item, task: Task, found: Outcome) -> str:
     return "\n".join([*parts, "", command])
 
 
-def run_tasks(item: pytest.Item, tasks: Sequence[Task], progress: Callable[[int, int], object]) -> str:
-    """Run a test with each task, and return its coverage. Otherwise call `pytest.fail` or `pytest.skip`."""
+def run_tasks(item: pytest.Item, tasks: Sequence[Task], progress: Callable[[int, int], object]) -> Search:
+    """Run a test with each task, and return the search if all pass. Otherwise fail or skip the test."""
     search = Search(item, tasks, progress)
     search.run()
     if search.failed is None:
-        return search.coverage()
+        return search
     task, outcome = search.failed
     if outcome.kind == "skipped":
         pytest.skip(outcome.failure)

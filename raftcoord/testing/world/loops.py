@@ -8,6 +8,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections.abc import Callable
 from itertools import count
 from typing import Any, Final, TypeVar
@@ -15,10 +16,11 @@ from typing import Any, Final, TypeVar
 from raftcoord.runtime.network import ProtocolFactory
 from raftcoord.testing.world.network import HostNetwork, SimNetwork
 from raftcoord.testing.world.process import Process, ProcessLoop
-from raftcoord.testing.world.threads import ThreadGate, current_process, pause
+from raftcoord.testing.world.threads import ThreadGate, current_process, pause, report_uncaught
 
 _T = TypeVar("_T")
 _numbers: Final = count()
+_tasks: Final[weakref.WeakSet[asyncio.Task[Any]]] = weakref.WeakSet()  # of all `ThreadLoop`s
 
 
 class SimTask(asyncio.Task[_T]):
@@ -91,6 +93,12 @@ class ThreadLoop(asyncio.BaseEventLoop):
         """Return a future with a deterministic hash."""
         return SimFuture(loop=self)
 
+    def default_exception_handler(self, context: dict[str, Any]) -> None:
+        """Report an exception that no code has handled, then log it as usual."""
+        if (error := context.get("exception")) is not None:
+            report_uncaught(self.sim_process, "task", error)
+        super().default_exception_handler(context)
+
     def _process_events(self, events: object) -> None:
         """Do nothing: there are no I/O events."""
 
@@ -106,7 +114,17 @@ class ThreadLoop(asyncio.BaseEventLoop):
 
 
 def _new_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
-    return SimTask(work, loop=loop, **options)
+    task = SimTask(work, loop=loop, **options)
+    _tasks.add(task)
+    return task
+
+
+def report_failed_tasks() -> None:
+    """Report the exceptions that were never retrieved. asyncio only does so when it collects the task."""
+    for task in list(_tasks):
+        loop: Any = task.get_loop()
+        if task._log_traceback and (error := task._exception) is not None:
+            report_uncaught(loop.sim_process, "task", error)
 
 
 class _ThreadProcessView:

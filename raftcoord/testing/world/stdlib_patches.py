@@ -6,7 +6,8 @@ originals with `from time import sleep`.
 
 Invariants:
   1. The times and random values that a simulated process sees depend only on the seed.
-  2. An operation that cannot be simulated raises an error that suggests an alternative.
+  2. An operation that cannot be simulated raises an error that suggests an alternative. It is also
+     reported to `on_refusal`, because the application may catch the error.
 """
 
 from __future__ import annotations
@@ -30,10 +31,11 @@ from typing import Any, Final
 
 from raftcoord.testing.world import threads
 from raftcoord.testing.world.loops import ThreadLoop
-from raftcoord.testing.world.process import ProcessLoop
+from raftcoord.testing.world.process import Process, ProcessLoop
 from raftcoord.testing.world.threads import current_process
 
 START_TIME_S: Final = 1_767_268_800  # the wall clock at the start of a world: 2026-01-01 12:00 UTC
+_CALLERS: Final = ("raftcoord.testing.", "_pytest.")  # the packages that call application code
 _NODE: Final = 0x0200_0000_0001  # the MAC address for `uuid1`
 
 
@@ -219,15 +221,21 @@ def _install_loops() -> None:
 
 
 # The forbidden audit events: event -> (what the program did, suggested alternative).
-_TABLE: Final = "use the fixture's `table` as the database, or replace the call with a stub in the test"
+_STUB: Final = (
+    'stub it in the test, as in `monkeypatch.setattr("app.send_webhook", unittest.mock.Mock())`. A call of '
+    "the mock is an injection point"
+)
+_TABLE: Final = f"{_STUB}. For a database, use sqlite3 or the fixture's `table`"
 _REFUSED: Final = {
     "socket.__new__": ("opens a socket", _TABLE),
     "socket.getaddrinfo": ("resolves a host name", _TABLE),
-    "subprocess.Popen": ("starts a process", "wrap the call in a function, and stub it in the test"),
+    "subprocess.Popen": ("starts a process", _STUB),
     "os.fork": ("forks", "pass the function to `run`, which simulates a separate process"),
-    "os.system": ("starts a process", "wrap the call in a function, and stub it in the test"),
+    "os.system": ("starts a process", _STUB),
     "os.posix_spawn": ("starts a process", "pass the function to `run`, which simulates a separate process"),
 }
+# Called with the process and an error that has the whole stack as its traceback. May kill the process.
+on_refusal: Final[list[Callable[[Process, NotSimulated], None]]] = []
 
 
 def _refuse(event: str, _arguments: object) -> None:
@@ -236,7 +244,19 @@ def _refuse(event: str, _arguments: object) -> None:
         process = current_process()
         if process is not None:
             what, instead = refused
-            raise NotSimulated(f"{process.name} {what}, which is not simulated: {instead}")
+            text = f"{process.name} {what}, which is not simulated: {instead}"
+            for report in on_refusal:
+                report(process, NotSimulated(text).with_traceback(_stack_from(sys._getframe(1))))
+            raise NotSimulated(text)
+
+
+def _stack_from(frame: types.FrameType | None) -> types.TracebackType | None:
+    """Return the application's frames up to `frame`, as a traceback."""
+    stack = None
+    while frame is not None and not frame.f_globals.get("__name__", "").startswith(_CALLERS):
+        stack = types.TracebackType(stack, frame, frame.f_lasti, frame.f_lineno)
+        frame = frame.f_back
+    return stack
 
 
 def _signal(number: int, handler: Any) -> Any:
@@ -256,4 +276,4 @@ def install() -> None:
     sys.addaudithook(_refuse)
 
 
-__all__ = ["START_TIME_S", "NotSimulated", "ProcessLoop", "entropy", "install"]
+__all__ = ["START_TIME_S", "NotSimulated", "ProcessLoop", "entropy", "install", "on_refusal"]

@@ -290,6 +290,16 @@ def start(thread: Any) -> None:
     simulated.start()
 
 
+on_uncaught: Final[list[Callable[[Process, str, BaseException], None]]] = []
+
+
+def report_uncaught(process: Process | None, what: str, error: BaseException) -> None:
+    """Tell `on_uncaught` that a thread or task ended with an exception, which its process survives."""
+    if process is not None:
+        for report in on_uncaught:
+            report(process, what, error)
+
+
 def run_as(thread: Any) -> None:
     """Run a `Thread` object on the calling thread, which takes on its identity."""
     me = get_ident()
@@ -301,7 +311,8 @@ def run_as(thread: Any) -> None:
         thread.run()
     except SystemExit:
         pass
-    except BaseException:
+    except BaseException as error:
+        report_uncaught(current_process(), "thread", error)
         threading.excepthook(threading.ExceptHookArgs((*sys.exc_info(), thread)))
     finally:
         active.pop(me, None)

@@ -1,0 +1,51 @@
+"""A chaos test that has tested nothing fails or warns. The tests in question are in `vacuous.py`."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+VACUOUS = Path(__file__).with_name("vacuous.py")
+WARNINGS = [
+    "the test never calls `run`",
+    "consumer never completed a call",
+    "`until=` was already true",
+    "rejected items of queue 'jobs' and acknowledged none",
+    r"crash_loop .* crashed with WrongType at vacuous.py:\d+ without any fault",
+    "no worker completed a raftcoord call",
+    "generator .* never completed a call",
+    "a thread of dying_thread .* ended with ZeroDivisionError at vacuous.py",
+    "a task of dying_task .* ended with KeyError at vacuous.py",
+    "during an import at probing.py:2, probing opens a socket",
+    r"cause\('kill', after='never matches'\) never injected its fault",
+    "no run injected a fault",
+]
+
+
+def run_pytest(selection: str, *options: str) -> str:
+    """Run the selected tests, with warnings that are not errors, and return the output."""
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-W", "default", "--tb=short"]
+    command += [str(VACUOUS), "-k", selection, *options]
+    return subprocess.run(command, capture_output=True, text=True, check=False).stdout
+
+
+def test_a_refusal_fails_the_test_although_it_is_caught() -> None:
+    output = run_pytest("catches_refusal")
+    assert "2 failed" in output, output
+    for actor in ("worker", "the test"):
+        pattern = rf"in call_webhook(\n.*){{4}}{actor} opens a socket, which is not simulated: stub it"
+        assert re.search(pattern, output), output
+
+
+def test_each_mistake_has_one_warning_and_a_sound_test_has_none() -> None:
+    output = run_pytest("not catches_refusal")
+    assert f"3 passed, 2 deselected, {len(WARNINGS)} warnings" in output, output
+    assert [text for text in WARNINGS if not re.search(f"ChaosWarning: .*{text}", output)] == [], output
+    assert "::test_sound: runs: 3, faults injected: 2" in output  # the search runs without any seeds
+
+
+def test_replaying_a_fault_that_is_never_injected_warns() -> None:
+    output = run_pytest("sound", "--raftcoord-fault", "kill@40")
+    assert "ChaosWarning: the test never reached the injection point of kill@40" in output
