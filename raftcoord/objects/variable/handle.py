@@ -291,7 +291,7 @@ class Variable(TypedHandle[T]):
     ) -> AsyncIterator[Versioned[T | Unset]]: ...
     def watch(
         self, timeout: Timeout = None, *, deleted: bool = True, skip_invalid: bool = False
-    ) -> AsyncIterator[Versioned[T | Unset]]:
+    ) -> AsyncIterator[Versioned[Any]]:
         """Yield the current value, if there is one, and then the latest value after each change.
 
         Watches coalesce: intermediate values may be skipped when writes come in quick succession, but the

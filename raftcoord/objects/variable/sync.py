@@ -250,7 +250,7 @@ class Variable(SyncVariable, Generic[T]):
 
     def watch(
         self, timeout: Timeout = None, *, deleted: bool = True, skip_invalid: bool = False
-    ) -> Iterator[Versioned[T | Unset]]:
+    ) -> Iterator[Versioned[Any]]:
         """Yield the current value, if there is one, and then the latest value after each change.
 
         Watches coalesce: intermediate values may be skipped when writes come in quick succession, but the

@@ -114,7 +114,7 @@ class ThreadLoop(asyncio.BaseEventLoop):
 
 
 def _new_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
-    task = SimTask(work, loop=loop, **options)
+    task: asyncio.Task[Any] = SimTask(work, loop=loop, **options)
     _tasks.add(task)
     return task
 
