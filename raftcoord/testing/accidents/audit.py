@@ -34,11 +34,14 @@ class Audit:
         self._active_roles: set[str] = set()
         self._queues: dict[str, set[str]] = {"ack": set(), "nack": set()}
         self._may_have_acknowledged = False
+        self._runs_schedule = False
         self._expects_faults = False
 
     def note_point(self, role: str, point: str) -> None:
         """Record that a worker has passed an injection point."""
-        if point.startswith(("after ", "before the ")):  # anything but the start of a call
+        runs_schedule = point.startswith("before schedule ")  # that call works without returning
+        self._runs_schedule |= runs_schedule
+        if runs_schedule or point.startswith(("after ", "before the ")):  # not just the start of a call
             self._active_roles.add(role)
         if settled := _SETTLED.match(point):
             self._queues[settled[2]].add(settled[1])
@@ -87,7 +90,7 @@ class Audit:
                 "as the test, and is not a generator function"
                 for role in idle
             ]
-        elif not responses:
+        elif not (responses or self._runs_schedule):
             self._doubts.append("no worker completed a raftcoord call: check that the client is not a mock")
         else:
             self._expects_faults |= has_kinds
