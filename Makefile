@@ -17,10 +17,10 @@ MUTATE_ARGS ?=
 SWEEP_ARGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check unit-tests test test-slow test-all test-go compatible package pins simulate disk-sweep gateway-limits jepsen model-check mutate coverage docs generate screenshot lint format bench bench-dask celery-suites clean
+.PHONY: help demo check unit-tests test test-slow test-all test-go test-typescript compatible package pins simulate disk-sweep gateway-limits jepsen model-check mutate coverage docs generate screenshot lint format bench bench-dask celery-suites clean
 
 help: ## List the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 demo: $(VENV)/.installed ## Run ten workers on an embedded cluster and kill its leader
 	$(BIN)/raftcoord demo
@@ -44,6 +44,9 @@ test-go: $(VENV)/.installed ## Check the Go client: gofmt, go vet, and its tests
 	@diff="$$(gofmt -d clients/go examples/http/go)" && [ -z "$$diff" ] || { echo "$$diff"; exit 1; }
 	cd examples/http/go && go vet ./...
 	cd clients/go && go vet ./... && $(abspath $(BIN))/python ../../tests/support/with_gateway.py go test -race -count=1 .
+
+test-typescript: $(VENV)/.installed clients/typescript/node_modules ## Check the TypeScript client: Prettier, ESLint, tsc --strict, and its tests
+	cd clients/typescript && npm run lint && $(abspath $(BIN))/python ../../tests/support/with_gateway.py npm test
 
 compatible: $(VENV)/.created ## Test with the lowest supported dependencies and with every installed Python
 	.ci/compatible $(BIN)/python $(VENV)/compatible
@@ -109,7 +112,7 @@ celery-suites: $(VENV)/.installed-bench ## Run Celery's and kombu's test suites 
 	$(BIN)/python .ci/celery_suites.py $(if $(CELERY),--celery $(CELERY)) $(if $(KOMBU),--kombu $(KOMBU))
 
 clean: ## Remove build output and caches
-	rm -rf build .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf build clients/typescript/build clients/typescript/node_modules .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 $(VENV)/.created:
@@ -139,6 +142,10 @@ $(VENV)/.installed-uwsgi: $(VENV)/.created
 	@if command -v cc >/dev/null; then \
 		CFLAGS=-O0 UWSGI_PROFILE=pyonly $(PIP) install "uwsgi>=2.0.27,<3" && touch $@; \
 	else echo "without a C compiler: uWSGI tests are skipped (Debian: gcc libc6-dev python3-dev)" >&2; fi
+
+clients/typescript/node_modules: clients/typescript/package-lock.json
+	cd clients/typescript && npm ci --no-audit --no-fund
+	@touch $@
 
 $(VENV)/.installed-bench: $(VENV)/.installed
 	$(PIP) install --editable ".[bench]"

@@ -258,11 +258,11 @@ def http_errors() -> str:
 
 
 def excerpt(source: str) -> str:
-    """Return part of an example: the functions in `FILE.go:NAME,…`, or `FILE.mjs` after its imports."""
+    """Return part of an example: the functions in `FILE.go:NAME,…`, or `FILE.mts` from its first import."""
     file, _, names = source.partition(":")
     text = (HERE.parent / "examples" / file).read_text("utf-8")
-    if file.endswith(".mjs"):
-        return "```javascript\n" + re.split(r"(?m)^import .+\n\n", text)[-1] + "```"
+    if file.endswith(".mts"):
+        return "```typescript\n" + text[text.index("\nimport ") + 1 :] + "```"
     functions = {
         name: code for code, name in re.findall(r"(?ms)^(// (\w+) [^\n]+\n(?://[^\n]+\n)*func .+?^}\n)", text)
     }

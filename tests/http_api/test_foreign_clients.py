@@ -21,7 +21,7 @@ import yaml
 from gateway_process import TIMEOUT_S, GatewayProcess
 from waiting import eventually
 
-from raftcoord import Admin, Client, LocalCluster, Lock, Queue, Variable
+from raftcoord import Admin, Client, Election, LocalCluster, Lock, Queue, Variable
 from raftcoord.objects.variable.history import CHANGES_MAX
 
 pytestmark = pytest.mark.slow
@@ -41,6 +41,7 @@ class LossyBalancer(ThreadingHTTPServer):
 
     Attributes:
         lose_next: the routes whose next successful response is lost.
+        ignore_next: the routes whose next request gets no response, as from a hanging gateway.
         lost_keys: the idempotency keys of the lost responses, until a retry with that key arrives.
         forwards_keys: False removes the idempotency keys.
         errors: the error codes that callers have received.
@@ -51,7 +52,7 @@ class LossyBalancer(ThreadingHTTPServer):
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.gateways = gateways
         self.turns = itertools.cycle(gateways)
-        self.lose_next, self.lost_keys = set(), set()
+        self.lose_next, self.ignore_next, self.lost_keys = set(), set(), set()
         self.forwards_keys, self.errors = True, []
 
     def is_every_loss_retried(self):
@@ -62,6 +63,11 @@ class Forwarder(BaseHTTPRequestHandler):
     def do_POST(self):
         balancer, route = self.server, self.path.removeprefix("/v1/")
         body = self.rfile.read(int(self.headers["Content-Length"]))
+        if route in balancer.ignore_next:
+            balancer.ignore_next.discard(route)
+            with contextlib.suppress(OSError):
+                self.rfile.read()  # until the caller gives up
+            return
         key = self.headers["Idempotency-Key"] if balancer.forwards_keys else None
         balancer.lost_keys.discard(key)
         headers = {"Authorization": self.headers["Authorization"]}
@@ -216,35 +222,64 @@ def test_the_go_lock_waits_for_python(go_examples, gateway, start):
     assert (Variable("reports").get(), Lock("report").locked()) == (42, False)
 
 
-# Node
+# TypeScript
 
 
-def started_report(process):
-    """Return the number and the fencing token that `lock.mjs` prints once it has the lock."""
-    number, fence = (int(word) for word in process.stdout.readline().split() if word.isdigit())
-    return number, fence
+@pytest.fixture(scope="module")
+def project(tmp_path_factory):
+    """A project outside the checkout, in which the manual's commands have built the examples."""
+    if not all(map(shutil.which, ("node", "npm"))):
+        pytest.skip("needs node and npm")
+    project, clone = tmp_path_factory.mktemp("project"), tmp_path_factory.mktemp("clone")
+    built = shutil.ignore_patterns("node_modules", "build")
+    shutil.copytree(ROOT / "clients" / "typescript", clone / "clients" / "typescript", ignore=built)
+    shutil.copytree(EXAMPLES / "typescript", project, dirs_exist_ok=True)
+    page = (ROOT / "docs" / "integrations" / "typescript.md").read_text("utf-8")
+    script = "".join(re.findall(r"(?ms)^```sh\n(.+?)^```", page)).replace("$HOME/raftcoord", str(clone))
+    options = {"npm_config_audit": "false", "npm_config_prefer_offline": "true"}
+    subprocess.run(["sh", "-ec", f"npm init -y\n{script}"], cwd=project, env=os.environ | options, check=True)
+    shutil.rmtree(clone)
+    return project
 
 
-@needs("node")
-def test_node_keeps_its_lock_through_faults(balancer, cluster, start, tmp_path):
-    Variable("reports").set(0)
-    balancer.lose_next = {"lock/acquire", "lease/renew", "transaction", "lease/release"}
-    node = start(balancer.url, "node", EXAMPLES / "lock.mjs", LONGER_THAN_TTL_S)
-    number, fence = started_report(node)
-    kill_gateway_and_leader(balancer, cluster)
-    with Lock("report") as lock:
-        assert Variable("reports").get() == number == 1
-        assert lock.fence > fence
-    assert node.wait(TIMEOUT_S) == 0
-    assert (tmp_path / f"report-{fence}.txt").read_text() == "report 1\n"
+def test_the_typescript_leader_takes_over_from_python(project, balancer, start):
+    balancer.lose_next = {"lock/acquire", "election/announce"}
+    with Election("scheduler", "python") as election:
+        node = start(balancer.url, "node", project / "leader.mjs")
+        assert eventually(election.waiters)
+        fence = election.fence
+    assert int(node.stdout.readline().split()[-1]) > fence
+    assert election.leader() == "10.0.0.5:8000"
     assert balancer.is_every_loss_retried()
 
 
-@needs("node")
+def test_the_typescript_worker_stores_each_result_once_and_stops_cleanly(project, balancer, start):
+    balancer.lose_next = {"queue/claim", "transaction"}
+    Queue("jobs").put_many(["a", "b"])
+    node = start(balancer.url, "node", project / "worker.mjs")
+    assert [Queue("results").get(timeout=TIMEOUT_S) for _ in range(2)] == ["A", "B"]
+    node.terminate()
+    assert node.wait(TIMEOUT_S) == 0
+    assert (Queue("jobs").unfinished(), Queue("results").unfinished()) == (0, 0)
+
+
+def test_the_typescript_lock_survives_a_renewal_that_gets_no_response(project, balancer, start):
+    Variable("reports").set(0)
+    balancer.ignore_next = {"lease/renew"}
+    balancer.lose_next = {"lock/acquire", "transaction", "lease/release"}
+    node = start(balancer.url, "node", project / "lock.mjs", LONGER_THAN_TTL_S)
+    fence = int(node.stdout.readline().split()[-1])
+    with Lock("report") as lock:
+        assert (Variable("reports").get(), lock.fence > fence) == (1, True)
+    assert node.wait(TIMEOUT_S) == 0
+    assert not balancer.ignore_next
+    assert balancer.is_every_loss_retried()
+
+
 @pytest.mark.parametrize("work_s", [3, 3600], ids=["work ends in the pause", "work is aborted"])
-def test_a_paused_node_process_cannot_overwrite_the_next_holder(gateway, start, work_s):
-    node = start(gateway.url, "node", EXAMPLES / "lock.mjs", work_s)
-    started_report(node)
+def test_a_paused_node_process_cannot_overwrite_the_next_holder(project, gateway, start, work_s):
+    node = start(gateway.url, "node", project / "lock.mjs", work_s)
+    assert node.stdout.readline()
     node.send_signal(signal.SIGSTOP)
     with Lock("report"):
         Variable("reports").set(-1)
@@ -253,13 +288,12 @@ def test_a_paused_node_process_cannot_overwrite_the_next_holder(gateway, start, 
     assert Variable("reports").get() == -1
 
 
-@needs("node")
-def test_node_follows_a_prefix_and_lists_it_again_after_a_gap(balancer, client, start):
+def test_node_follows_a_prefix_and_lists_it_again_after_a_gap(project, balancer, client, start):
     def shows(expected):
         return any(json.loads(line) == expected for line in node.stdout)
 
     Variable("config/a").set(1)
-    node = start(balancer.url, "node", EXAMPLES / "watch.mjs")
+    node = start(balancer.url, "node", project / "watch.mjs")
     assert shows({"config/a": 1})
     Variable("config/b").set(None)
     Variable("config/a").delete()
@@ -276,49 +310,6 @@ def test_node_follows_a_prefix_and_lists_it_again_after_a_gap(balancer, client, 
     node.send_signal(signal.SIGCONT)
     assert shows(many)
     assert "revision_too_old" in balancer.errors
-
-
-# TypeScript
-
-
-@pytest.fixture(scope="module")
-def typed(tmp_path_factory):
-    """A copy of the TypeScript example, with its packages and generated types."""
-    root = tmp_path_factory.mktemp("typed")
-    (root / "docs").symlink_to(ROOT / "docs")
-    folder = root / "examples" / "http" / "typed"
-    shutil.copytree(EXAMPLES / "typed", folder, ignore=shutil.ignore_patterns("node_modules"))
-    for arguments in ("install --ignore-scripts --no-audit --no-fund --prefer-offline", "run types"):
-        done = npm(folder, arguments)
-        assert done.returncode == 0, done.stdout + done.stderr
-    return folder
-
-
-def npm(folder, arguments):
-    return subprocess.run(["npm", *arguments.split()], cwd=folder, capture_output=True, text=True)
-
-
-@needs("node", "npm")
-def test_a_client_with_generated_types_exchanges_jobs_with_python(typed, gateway, start):
-    build = npm(typed, "run build")
-    assert build.returncode == 0, build.stdout
-    node = start(gateway.url, "node", typed / "producer.js")
-    Queue("results").put(Queue("jobs").get(timeout=TIMEOUT_S).upper())
-    assert node.communicate(timeout=TIMEOUT_S)[0] == "HELLO, delivery 1\n"
-    assert (node.returncode, Queue("results").unfinished()) == (0, 0)
-
-
-@needs("node", "npm")
-def test_misspelled_routes_and_fields_do_not_compile(typed):
-    source = (typed / "producer.ts").read_text()
-    typos = {"priority": "priorty", "deliveries": "deliverys", "claim/ack": "claim/akc"}
-    for number, (right, wrong) in enumerate(typos.items()):
-        (typed / f"typo{number}.ts").write_text(source.replace(right, wrong))
-    build = npm(typed, "run build -- --noEmit typo0.ts typo1.ts typo2.ts")
-    assert build.returncode != 0
-    for number, wrong in enumerate(typos.values()):
-        errors = [line for line in build.stdout.splitlines() if line.startswith(f"typo{number}.ts")]
-        assert any(wrong in line for line in errors), build.stdout
 
 
 # Compose
