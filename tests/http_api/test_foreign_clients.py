@@ -129,8 +129,7 @@ def start(token, tmp_path):
     with contextlib.ExitStack() as stack:
 
         def start(url, *command):
-            environment = {**os.environ, "GATEWAY_URL": url, "RAFTCOORD_TOKEN": token}
-            environment["RAFTCOORD_HTTP_URLS"] = url
+            environment = {**os.environ, "RAFTCOORD_HTTP_URLS": url, "RAFTCOORD_TOKEN": token}
             process = subprocess.Popen(
                 list(map(str, command)), cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True
             )
