@@ -121,12 +121,12 @@ groups:
             Every write waits for a quorum of disks, so give each replica a dedicated SSD. If only one disk is slow,
             leadership moves away from it, and it may be about to fail.
       - alert: RaftcoordDiskDamaged
-        expr: raftcoord_disk_damages_total > 0 or raftcoord_disk_set_aside > 0
+        expr: raftcoord_disk_damages_total > 0 or raftcoord_disk_set_aside > 0 or raftcoord_log_end_lost > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} found corrupt files."
           description: >-
-            The replica continues with data from its peers; its log has the details. If the disk has errors, replace the
+            `raftcoord status` and the replica's log have the details. If the disk has errors, replace the
             replica. Otherwise delete `damaged` and `given_up` from its data directory, and restart it to clear the
             alert.
       - alert: RaftcoordStatesDiffer
@@ -163,6 +163,14 @@ groups:
           description: >-
             `raftcoord ui` shows recent denials and the missing permissions; `audit.jsonl` in the data directory has the
             full record. If the client is yours, create a token with `raftcoord token add`.
+      - alert: RaftcoordBackupFailing
+        expr: max by (job, namespace, app_kubernetes_io_instance) (raftcoord_backup_failures) >= 3
+        labels: {severity: warning}
+        annotations:
+          summary: "The scheduled backup has failed three times in a row."
+          description: >-
+            `raftcoord status` shows the cause. Check that `backup_dir` exists on every replica, is writable and has
+            free space. The leader keeps retrying.
       - alert: RaftcoordBackupOld
         expr: >-
           max by (job, namespace, app_kubernetes_io_instance) (raftcoord_backup_ago_seconds) > 2 * 86400
@@ -178,6 +186,14 @@ groups:
           description: >-
             Check that `backup_dir` is set, and look for `backup_failed` in the leader's log. If an upgrade has not been
             finalized, run `raftcoord upgrade`.
+      - alert: RaftcoordTaskFailing
+        expr: raftcoord_task_failing == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The background task {{ $labels.task }} keeps failing on {{ $labels.instance }}."
+          description: >-
+            `raftcoord status` shows the cause and what to do.
       - alert: RaftcoordCertificateEnds
         expr: 4 * 86400 < raftcoord_certificate_left_seconds < 21 * 86400
         labels: {severity: warning}

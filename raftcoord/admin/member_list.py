@@ -64,7 +64,7 @@ def list_members(results: Mapping[str, dict[str, Any] | ObserveError]) -> list[d
             "is_leader": False,
             "connected": False,
             "behind": None,
-            "problem": "it has not come yet",
+            "problem": "has not joined yet",
         }
         for name, address in status["expected"]
     ]

@@ -95,7 +95,7 @@ def _take_backup(request: BackupRequest, rotation: Rotation) -> dict[str, Any]:
             rotation.remove_oldest(path)
         rotation.remove_partial_files(path)
     except OSError as error:
-        result["objection"] = str(error)
+        result["objection"] = result["removal_error"] = str(error)
     return result
 
 

@@ -25,7 +25,7 @@ from raftcoord.cli.exits import CommandError, Exit, interrupt, reject_on_windows
 from raftcoord.cli.operator import make_admin, operator_options
 from raftcoord.cli.options import Duration, combine_options
 from raftcoord.cli.output import echo, echo_best_effort
-from raftcoord.console.texts import name_text
+from raftcoord.console.texts import count_text, name_text, objects_text
 from raftcoord.protocol.cluster_identity import describe_cluster
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.runtime.clock import wall_clock_ms
@@ -147,13 +147,14 @@ def inspect(file: str) -> None:
         info, contents = opened.info, opened.examine()
     counts = dict(contents.counts)
     sessions = counts.pop("sessions", 0)
+    counts.pop("locks", None)  # counts holders and waiters, all of which end on restore
     lines = {
         "taken": format_utc_time(info.taken_at_ms),
         "from": f"replica {info.replica} at {info.address}, raftcoord {info.release}",
         "identity": info.identity,
         "cluster": describe_cluster(info.founders),
         "log": f"up to entry {info.index} of term {info.term}",
-        "objects": _format_counts(counts),
+        "objects": objects_text(counts),
         "sessions": f"{sessions} (ended on restore)",
         "state": f"intact, {info.size_bytes:,} bytes",
     }
@@ -162,12 +163,6 @@ def inspect(file: str) -> None:
     width = max(map(len, lines))
     for name, text in lines.items():
         echo(f"{name:<{width}}  {text}")
-
-
-def _format_counts(counts: dict[str, int]) -> str:
-    """Format the object counts by kind, omitting the internal kind "store"."""
-    shown = (f"{count} {kind}" for kind, count in counts.items() if count and kind != "store")
-    return ", ".join(shown) or "none"
 
 
 without_options = combine_options(
@@ -202,24 +197,13 @@ def restore(file: str, data_dir: str, name: str, **without: bool) -> None:
     """
     reject_on_windows("replicas run")
     info, new_cluster = restore_to(file, data_dir, name, **without)
-    echo(
-        f"restored the backup from {format_utc_time(info.taken_at_ms)}: "
-        f"{_format_counts(_object_counts(new_cluster))}"
-    )
+    echo(f"restored the backup from {format_utc_time(info.taken_at_ms)}: {objects_text(new_cluster.counts)}")
     _print_next_steps(new_cluster)
-
-
-def _object_counts(new_cluster: NewCluster) -> dict[str, int]:
-    return {
-        kind: new_cluster.counts[kind]
-        for kind in new_cluster.counts
-        if kind not in ("sessions", "waiters", "answers")
-    }
 
 
 def _print_next_steps(new_cluster: NewCluster) -> None:
     if new_cluster.ended_sessions:
-        echo(f"{new_cluster.ended_sessions} sessions of the old cluster have ended")
+        echo(f"ended {count_text(new_cluster.ended_sessions, 'session')} of the old cluster")
     if new_cluster.tokens:
         echo(
             f"restored tokens: {', '.join(new_cluster.tokens)}. They are valid again even if they "
@@ -290,7 +274,7 @@ def recover(folders: tuple[str, ...], yes: bool, to: str | None, name: str | Non
         if name is None:
             raise CommandError("cannot determine the old replica's name: pass --name", Exit.USAGE)
         new_cluster = recover_from(most_up_to_date, to, name, **without)
-    echo(f"recovered {_format_counts(_object_counts(new_cluster))}")
+    echo(f"recovered {objects_text(new_cluster.counts)}")
     _print_next_steps(new_cluster)
 
 

@@ -59,7 +59,11 @@ def up(replicas: int, data_dir: str | None, port: int | None) -> None:
     try:
         port_preferred = PORT_DEFAULT if port is None else 0
         with LocalCluster(replicas, data_dir, port=port or 0, port_preferred=port_preferred) as cluster:
-            echo_best_effort(f"{replicas} replicas are up. Ctrl-C stops them.")
+            echo_best_effort(
+                "1 replica is up. Ctrl-C stops it."
+                if replicas == 1
+                else f"{replicas} replicas are up. Ctrl-C stops them."
+            )
             echo_best_effort(f"export {ADDRESS_ENVIRONMENT}={cluster.address}")
             if not register_cluster(UP, cluster.address):
                 echo_best_effort(

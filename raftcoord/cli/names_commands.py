@@ -19,11 +19,12 @@ from raftcoord.cli.output import echo
 from raftcoord.client.client_info import client_infos
 from raftcoord.client.deadline import Deadline
 from raftcoord.console.rows import clients_text, object_row
-from raftcoord.console.texts import duration_text, json_text, name_text
+from raftcoord.console.texts import count_text, duration_text, json_text, name_text, size_text
 from raftcoord.console.viewer import Viewer
 from raftcoord.objects.store.names_handle import KINDS
 
 _DELETE_BATCH_SIZE: Final = 200
+_CONTENTS: Final = {"queue": "item", "topic": "message"}
 _Delete: TypeAlias = "Callable[[Any, aio.Client], Coroutine[Any, Any, Any]]"
 _DELETE: Final[dict[str, _Delete]] = {  # locks and barriers end with their clients' sessions
     "variable": lambda name, client: aio.Variable(name, client=client).delete(),
@@ -44,15 +45,24 @@ def ls(prefix: str, kind: str | None, values: bool, as_json: bool) -> None:
     """List objects, optionally filtered by name prefix.
 
     Each line shows the object's kind, approximate size in bytes, name, holders, and the time since its last
-    change.
+    change. On a terminal, the list also has a header, units, and the number of items or messages.
     """
+    is_terminal = sys.stdout.isatty()  # scripts read the plain columns
     with connected_client() as client:
-        for info in client.names(prefix, kind=kind, values=values):
-            echo(json_text(object_row(info, values=values)) if as_json else _format_object(info, values))
+        for number, info in enumerate(client.names(prefix, kind=kind, values=values)):
+            if as_json:
+                echo(json_text(object_row(info, values=values)))
+                continue
+            if is_terminal and not number:
+                echo(f"{'kind':<9} {'size':>9}  name")
+            echo(_format_object(info, values=values, is_terminal=is_terminal))
 
 
-def _format_object(info: ObjectInfo, values: bool) -> str:
-    line = f"{info.kind:<9} {info.size_bytes:>9}  {name_text(info.name)}"
+def _format_object(info: ObjectInfo, *, values: bool, is_terminal: bool) -> str:
+    size = size_text(info.size_bytes) if is_terminal else info.size_bytes
+    line = f"{info.kind:<9} {size:>9}  {name_text(info.name)}"
+    if is_terminal and info.kind in _CONTENTS and info.length is not None:
+        line += f"  {count_text(info.length, _CONTENTS[info.kind])}"
     if values and info.kind == "variable":
         line += f" = {json_text(info.value)}"
     ago = "" if info.changed_ago_s is None else duration_text(info.changed_ago_s)
@@ -97,9 +107,7 @@ def rm(name: str, prefix: str, kind: str | None, yes: bool) -> None:
         if not infos:
             raise CommandError(f"found no deletable objects {selection}; list objects with `raftcoord ls`")
         counts = Counter(info.kind for info in infos)
-        what = ", ".join(
-            f"{count} {object_kind}{'s' if count > 1 else ''}" for object_kind, count in counts.items()
-        )
+        what = ", ".join(count_text(count, object_kind) for object_kind, count in counts.items())
         if not yes:
             _confirm(f"Delete {what} {selection}?")
         client.run(_delete_all(infos, client.aio))

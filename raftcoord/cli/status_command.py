@@ -12,8 +12,14 @@ from raftcoord.cli.operator import make_admin, make_command_formatter, operator_
 from raftcoord.cli.output import echo
 from raftcoord.cli.tables import make_table, table_console
 from raftcoord.console.commands import DEFAULT_FORMATTER, CommandFormatter
-from raftcoord.console.health import find_problems, replica_label, replica_role, verdict_line
-from raftcoord.console.texts import count_text, json_text, size_text, uptime_text
+from raftcoord.console.health import (
+    find_problems,
+    is_stale_address,
+    replica_label,
+    replica_role,
+    verdict_line,
+)
+from raftcoord.console.texts import json_text, objects_text, size_text, uptime_text
 from raftcoord.protocol.cluster_identity import describe_cluster
 from raftcoord.protocol.sanitize import escape_controls
 
@@ -83,7 +89,8 @@ def _print_summary(summary: dict[str, Any], commands: CommandFormatter = DEFAULT
     rows = summary["replicas"]
     table = make_table(_COLUMNS)
     for row in rows:
-        cells = [replica_label(row, rows), row["address"], replica_role(row)]
+        is_stale = not row["reachable"] and is_stale_address(summary, row)
+        cells = [replica_label(row, rows), row["address"], "not a member" if is_stale else replica_role(row)]
         if row["reachable"]:
             cells += [f"{row['lag']:,}", size_text(row["log_bytes"]), uptime_text(row["uptime_s"])]
         table.add_row(*cells, *[""] * (len(_COLUMNS) - len(cells)))
@@ -99,8 +106,7 @@ def _format_summary(summary: dict[str, Any]) -> str:
     """Format the cluster-wide summary, as reported by the reachable replicas."""
     lines = [f"leader: {summary['leader'] or 'none'}   term: {summary['term']}"]
     if summary["is_applied"]:
-        counts = [count_text(count, kind) for kind, count in summary["objects"].items() if count]
-        objects = ", ".join(counts) or "none"
+        objects = objects_text(summary["objects"])
         lines[0] += f"   sessions: {summary['sessions']}   objects: {objects}"
     if summary["founders"]:
         lines.append(f"cluster: {describe_cluster(summary['founders'])}")

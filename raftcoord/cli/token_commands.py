@@ -13,7 +13,7 @@ from raftcoord.cli.operator import make_admin, operator_options
 from raftcoord.cli.options import AliasedGroup, Duration, combine_options
 from raftcoord.cli.output import echo
 from raftcoord.cli.tables import make_table, table_console
-from raftcoord.console.texts import duration_text, json_text
+from raftcoord.console.texts import count_text, duration_text, json_text
 from raftcoord.protocol.errors import RaftcoordError
 
 _COLUMNS: Final = ("token", "read", "write", "admin", "sessions")
@@ -207,4 +207,4 @@ def _print_auth_mode(access: str) -> None:
 
 
 def _format_denial(denial: Refusal) -> str:
-    return f"{denial.who} lacks {denial.missing} ({denial.times} times)"
+    return f"{denial.who} lacks {denial.missing} ({count_text(denial.times, 'time')})"

@@ -18,7 +18,7 @@ import msgspec
 
 from raftcoord import ClientInfo, ObjectInfo, QueueItem, aio
 from raftcoord.admin.admin import LastRefusal
-from raftcoord.console.health import replica_label, replica_role
+from raftcoord.console.health import is_denied, replica_label, replica_role, verdict_of
 from raftcoord.console.overview import Overview, fetch_overview
 from raftcoord.console.queue_counts import count_items
 from raftcoord.console.rows import failure_origin, item_notes
@@ -85,6 +85,9 @@ class Api:
         overview = await fetch_overview(self._viewer)
         return {
             "status": overview.summary,
+            "verdict": "Access denied"
+            if is_denied(overview.summary)
+            else verdict_of(overview.summary, overview.problems),
             "replicas": _replica_rows(overview.summary),
             "problems": [
                 {**problem._asdict(), "text": escape_controls(problem.text)} for problem in overview.problems
@@ -143,10 +146,11 @@ class Api:
         return {"rows": rows, "rest": _encode_cursor(cursor)}
 
     async def _clients(self) -> dict[str, Any]:
-        """Return what each client holds and waits for. This scans all variables, so it can take seconds."""
+        """Return each session, with what it holds and waits for. Scanning the variables can take seconds."""
         listings = [await self._viewer.objects(kind="variable", held=True), *await self._viewer.in_use()]
         found = [info for listing in listings for info in listing.objects]
-        return {**_client_table(found), "is_whole": all(listing.next_cursor is None for listing in listings)}
+        table = _client_table(await self._viewer.sessions(), found)
+        return {**table, "is_whole": all(listing.next_cursor is None for listing in listings)}
 
     async def _find(self, begin: str, place: str) -> dict[str, Any]:
         """Return a page of objects with the prefix `begin`. `place` is the previous page's `rest` cursor."""
@@ -415,20 +419,22 @@ def _client_rows(clients: Iterable[ClientInfo]) -> list[dict[str, Any]]:
     return [{"session": client.session_id, "name": escape_controls(client.name)} for client in clients]
 
 
-def _client_table(objects: Iterable[ObjectInfo]) -> dict[str, Any]:
-    """Return the table of clients that hold or wait for objects, sorted by the number held."""
+def _client_table(sessions: Iterable[ClientInfo], objects: Iterable[ObjectInfo]) -> dict[str, Any]:
+    """Return the table of clients, sorted by the number of objects held. `sessions` may be incomplete."""
     clients: dict[int, dict[str, Any]] = {}
+
+    def row_of(client: ClientInfo) -> dict[str, Any]:
+        return clients.setdefault(client.session_id, {**_client_rows([client])[0], "holds": [], "waits": []})
+
+    for client in sessions:
+        row_of(client)
     for info in objects:
         for role, infos in (("holds", info.holders), ("waits", info.waiters)):
             for client in infos:
-                new = {
-                    "session": client.session_id,
-                    "name": escape_controls(client.name),
-                    "holds": [],
-                    "waits": [],
-                }
-                clients.setdefault(client.session_id, new)[role].append(name_text(info.name))
-    rows = sorted(clients.values(), key=lambda row: (-len(row["holds"]), row["name"], row["session"]))
+                row_of(client)[role].append(name_text(info.name))
+    rows = sorted(
+        clients.values(), key=lambda row: (-len(row["holds"]), not row["waits"], row["name"], row["session"])
+    )
     for row in rows:
         for role in ("holds", "waits"):
             row[f"{role}_count"], row[role] = len(row[role]), row[role][:NAMES_MAX]

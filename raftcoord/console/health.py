@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftcoord.console.commands import CommandFormatter
-from raftcoord.console.texts import duration_text, size_text
+from raftcoord.console.texts import count_text, duration_text, size_text
 from raftcoord.protocol.addresses import is_local
 
+SCHEDULE_LATE_S: Final = 60  # tolerate a queue that is briefly full
 _LAG_MAX: Final = 10_000  # log entries; a replica this far behind needs seconds to take over as leader
 
 
@@ -40,18 +41,50 @@ class Problem(NamedTuple):
         return f"{self.text}  →  {self.command}" if self.command else self.text
 
 
-def find_problems(summary: dict[str, Any], commands: CommandFormatter) -> list[Problem]:
-    """Return the problems in a status summary, urgent problems first."""
-    return sorted(_iter_problems(summary, commands), key=lambda problem: not problem.is_urgent)
+def find_problems(
+    summary: dict[str, Any], commands: CommandFormatter, schedule_problems: Sequence[Problem] = ()
+) -> list[Problem]:
+    """Return the problems in a status summary, urgent problems first.
+
+    Args:
+        schedule_problems: replace the leader's count of overdue schedules, because they name a schedule.
+    """
+    problems = [
+        *_iter_problems(summary, commands),
+        *(schedule_problems or _late_schedules(summary, commands)),
+    ]
+    return sorted(problems, key=lambda problem: not problem.is_urgent)
 
 
-def verdict_line(summary: dict[str, Any], problems: Iterable[Problem]) -> str:
-    """Return HEALTHY, DEGRADED or UNAVAILABLE, with the first sentence of the most urgent problem."""
-    fault = next((problem for problem in problems if not problem.is_advisory), None)
-    if fault is None:
-        return f"HEALTHY: {summary['leader']} is the leader, and all replicas are reachable"
-    state = "UNAVAILABLE" if summary["leader"] is None else "DEGRADED"
-    return f"{state}: {fault.text.partition('. ')[0]}"
+def verdict_of(summary: dict[str, Any], problems: Iterable[Problem]) -> str:
+    """Return the verdict that `status`, `top` and the web UI show: Healthy, Degraded or Unavailable."""
+    if all(problem.is_advisory for problem in problems):
+        return "Healthy"
+    return "Unavailable" if summary["leader"] is None else "Degraded"
+
+
+def verdict_line(summary: dict[str, Any], problems: Sequence[Problem]) -> str:
+    """Return the verdict in capitals, with the first sentence of the most urgent problem."""
+    reason = next((each.text.partition(". ")[0] for each in problems if not each.is_advisory), None)
+    if reason is None:
+        reason = _healthy_reason(summary)
+    return f"{verdict_of(summary, problems).upper()}: {reason}"
+
+
+def _healthy_reason(summary: dict[str, Any]) -> str:
+    others = "the only replica" if summary["reachable"] == 1 else "all replicas are reachable"
+    reason = f"{summary['leader']} is the leader, and {others}"
+    stale = sum(not row["reachable"] for row in summary["replicas"])  # such as after `raftcoord recover`
+    if stale:
+        verb = "is" if stale == 1 else "are"
+        reason += f"; {count_text(stale, 'address')} in your list {verb} not in the cluster"
+    return reason
+
+
+def is_denied(summary: dict[str, Any]) -> bool:
+    """Return whether no replica reported its status, and at least one because it denied access."""
+    rows = summary["replicas"]
+    return not any(row["reachable"] for row in rows) and any(row["refused"] for row in rows)
 
 
 def replica_label(row: dict[str, Any], rows: Iterable[dict[str, Any]]) -> str:
@@ -102,15 +135,15 @@ def _has_lost_quorum(summary: dict[str, Any]) -> bool:
     return False
 
 
-def _leader_peers(summary: dict[str, Any]) -> list[dict[str, Any]] | None:
-    """Return the other members as the leader reports them, or None if no leader responded."""
+def _leader_row(summary: dict[str, Any]) -> dict[str, Any]:
+    """Return the leader's status, or {} if no leader responded."""
     leaders = (row for row in summary["replicas"] if row["reachable"] and row.get("role") == "leader")
-    return next((row["peers"] for row in leaders if row["name"] == summary["leader"]), None)
+    return next((row for row in leaders if row["name"] == summary["leader"]), {})
 
 
-def _is_stale_address(summary: dict[str, Any], row: dict[str, Any]) -> bool:
+def is_stale_address(summary: dict[str, Any], row: dict[str, Any]) -> bool:
     """Return whether nothing responds at the row's address, and every voter is known by another one."""
-    peers = _leader_peers(summary)
+    peers = _leader_row(summary).get("peers")
     if peers is None or row["name"] or row["runs"]:
         return False
     names = {each["name"] for each in summary["replicas"]}
@@ -118,14 +151,27 @@ def _is_stale_address(summary: dict[str, Any], row: dict[str, Any]) -> bool:
 
 
 def _membership_problems(summary: dict[str, Any], commands: CommandFormatter) -> Iterator[Problem]:
-    peers = _leader_peers(summary) or []
+    leader = _leader_row(summary)
+    peers = leader.get("peers", [])
     for peer in peers:
         if peer["standing"] != "voter" and not (peer["connected"] or peer["client_address"]):
             text = f"{peer['name']} was added but has not joined. Start it at {peer['address']}"
             yield Problem(text, False, commands("member", "list"))
+    for name, address in leader.get("expected", ()):
+        text = f"{name} is expected to join. Start it at {address} with an empty data directory"
+        yield Problem(text, False, is_advisory=True)
     if sum(peer["standing"] == "voter" for peer in peers) == 1:
         text = "The cluster has two voters, so it is unavailable if either fails. Add a third"
         yield Problem(text, False, is_advisory=True)
+
+
+def _late_schedules(summary: dict[str, Any], commands: CommandFormatter) -> Iterator[Problem]:
+    for row in summary["replicas"]:
+        blocked = row.get("schedules_blocked")  # reported by the leader, since 0.5.0
+        if blocked and row["schedules_late_s"] > SCHEDULE_LATE_S:
+            late = duration_text(row["schedules_late_s"])
+            text = f"{count_text(blocked, 'schedule')} cannot enqueue, and the oldest run is {late} overdue"
+            yield Problem(text, False, commands("schedule", "ls"))
 
 
 def _iter_problems(summary: dict[str, Any], commands: CommandFormatter) -> Iterator[Problem]:
@@ -136,13 +182,14 @@ def _iter_problems(summary: dict[str, Any], commands: CommandFormatter) -> Itera
         return
     rows = summary["replicas"]
     unreachable = [row for row in rows if not row["reachable"]]
-    denials = [row["error"] for row in unreachable if row["refused"]]
-    if denials and len(unreachable) == len(rows):
+    if is_denied(summary):
+        denial = next(row["error"] for row in rows if row["refused"])
         auth_hint = "Set RAFTCOORD_TOKEN or pass a replica's configuration file with --config"
-        yield Problem(f"Access denied. {denials[0]}. {auth_hint}, then run this command again", True)
+        yield Problem(f"Access denied. {denial}. {auth_hint}, then run this command again", True)
         return
     if summary["leader"] is None:
-        count = f"{summary['reachable']} of {len(rows)} replicas are reachable"
+        verb = "is" if 1 in (summary["reachable"], len(rows)) else "are"
+        count = f"{summary['reachable']} of {count_text(len(rows), 'replica')} {verb} reachable"
         if summary["reachable"]:
             yield Problem(f"There is no leader, so clients are blocked: {count}", True)
         else:
@@ -190,7 +237,7 @@ def _unreachable_problems(
         label, error = row["name"] or f"The replica at {row['address']}", row["error"]
         if row["refused"]:
             yield Problem(f"{label} denied access ({error})", False)
-        elif _is_stale_address(summary, row):
+        elif is_stale_address(summary, row):
             text = f"{row['address']} is not a member's address. Remove it from your address list"
             yield Problem(text, False, is_advisory=True)
         elif row["reached_by"]:

@@ -99,7 +99,7 @@ async def fetch_overview(viewer: Viewer) -> Overview:
         read_error = read_error or _NOT_APPLIED
     return Overview(
         summary,
-        [*find_problems(summary, viewer.commands), *find_schedule_problems(schedules, viewer.commands)],
+        find_problems(summary, viewer.commands, find_schedule_problems(schedules, viewer.commands)),
         sort_by_contention(info for listing in listings for info in listing.objects),
         None if None in ages else max((age_s for age_s in ages if age_s is not None), default=None),
         all(listing.next_cursor is None for listing in listings),

@@ -8,13 +8,13 @@ from typing import Any, Final, NamedTuple
 
 from raftcoord import ScheduleStatus
 from raftcoord.console.commands import CommandFormatter
-from raftcoord.console.health import Problem
+from raftcoord.console.health import SCHEDULE_LATE_S, Problem
 from raftcoord.console.texts import jsonable, name_text
 from raftcoord.protocol.sanitize import escape_controls
 from raftcoord.protocol.values import Name
 
 COLUMNS: Final = ("schedule", "due", "queue", "next run", "last run", "missed", "")
-_LATE_AFTER: Final = timedelta(minutes=1)  # tolerate a queue that is briefly full
+_LATE_AFTER: Final = timedelta(seconds=SCHEDULE_LATE_S)
 
 
 class ScheduleView(NamedTuple):

@@ -12,6 +12,7 @@ import decimal
 import json
 import math
 import uuid
+from collections.abc import Mapping
 from typing import Any, Final, NoReturn
 
 from raftcoord.protocol.sanitize import CONTROL_CHARS, escape_controls, escape_lines
@@ -68,8 +69,18 @@ def uptime_text(seconds: float) -> str:
 
 def count_text(count: int, noun: str) -> str:
     """Format a count with its noun, such as "1 lock" or "2 latches"."""
-    suffix = "" if count == 1 else "es" if noun.endswith("ch") else "s"
+    suffix = "" if count == 1 else "es" if noun.endswith(("ch", "ss")) else "s"
     return f"{count:,} {noun}{suffix}"
+
+
+def objects_text(counts: Mapping[str, int]) -> str:
+    """Format the state machine's counts, such as "2 variables, 1 queue". Only objects are included."""
+    shown = (
+        count_text(count, "latch" if kind == "latches" else kind.removesuffix("s"))
+        for kind, count in counts.items()
+        if count and kind not in ("sessions", "waiters", "answers", "store")
+    )
+    return ", ".join(shown) or "none"
 
 
 def size_text(size_bytes: int) -> str:

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from raftcoord import Admin, ObjectInfo, ScheduleStatus, aio
+from raftcoord import Admin, ClientInfo, ObjectInfo, ScheduleStatus, aio
 from raftcoord.admin.summary import summarize_all
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.stale_reads import request_any_replica, stale_read
@@ -99,6 +99,16 @@ class Viewer:
             raise exception_for(code, f"cannot read the token's permissions: {payload}")
         self._cached_rights = now, msgspec.convert(payload, Permissions)
         return self._cached_rights[1]
+
+    async def sessions(self) -> list[ClientInfo]:
+        """List the oldest sessions that the token may see. Returns [] before cluster version 5."""
+        deadline = self._deadline("the sessions")
+        code, payload = await request_any_replica(self.client, deadline, "sessions")
+        if code in (Code.UNKNOWN_OPERATION, Code.UPGRADE_NEEDED):
+            return []
+        if code:
+            raise exception_for(code, f"cannot list the sessions: {payload}")
+        return [ClientInfo(*row) for row in payload]
 
     async def objects(
         self,

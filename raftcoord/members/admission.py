@@ -23,12 +23,17 @@ from raftcoord.members.membership_log import MembershipLog
 from raftcoord.members.peer_hello import NAMES_MAX, PeerHello, PeerRejected
 from raftcoord.protocol.versions import GUARDED_SINCE
 from raftcoord.storage.data_directory import DataDirectory
-from raftcoord.storage.eligibility import Condition, Diagnosis
+from raftcoord.storage.eligibility import Condition, Diagnosis, without_fallback
 
-_WIPED = (
-    "its data directory was wiped or replaced; restore the original directory, or stop the replica, "
-    "empty its directory and run: raftcoord member replace"
-)
+
+def _wiped_advice(name: str, address: str, *, rejoins: bool) -> str:
+    """Say what to do about a replica with a new data directory, which may ask to rejoin automatically."""
+    if rejoins:  # if the cluster does not admit it, its `waiting_for` message has the manual steps
+        return "its data directory is empty, and it asks to rejoin as a new member"
+    return (
+        "its data directory was wiped or replaced; restore the original directory, or stop the replica, "
+        f"empty its directory and run: raftcoord member replace {name} --peer {address or 'HOST:PORT'}"
+    )
 
 
 class Admission:
@@ -128,7 +133,8 @@ class Admission:
             self.apply_policy(Condition.EXPECTED_ELSEWHERE | empty | awaited, own_address, hello.name, join)
         except PeerRejected as rejection:
             self._bootstrap.rejoin_advice = str(rejection)
-            raise PeerRejected(f"replica {self._directory.name!r} is waiting for {rejection}") from None
+            need = without_fallback(str(rejection)) if self.requests_rejoin else rejection
+            raise PeerRejected(f"replica {self._directory.name!r} is waiting for {need}") from None
 
     # Restored clusters
 
@@ -234,9 +240,12 @@ class Admission:
         # A wiped replica has forgotten its hard state and log. Under its old id it could vote twice in a
         # term, or help elect a leader that lacks an entry which it had acknowledged.
         if not hello.joins and known is not None and known != hello.identity:
+            advice = _wiped_advice(
+                hello.name, hello.peer_address, rejoins=self._may_heal and bool(hello.folder)
+            )
             return (
                 f"replica {hello.name!r} is known by another identity ({known}, not "
-                f"{hello.identity}): {_WIPED} {hello.name} --peer {hello.peer_address or 'HOST:PORT'}"
+                f"{hello.identity}): {advice}"
             )
         # Log matching holds only within one cluster: another has different entries at the same index and
         # term, which the consistency check would accept.
@@ -270,10 +279,8 @@ class Admission:
         if not hello.joins and hello.name not in self._bootstrap.names:
             return f"replica {hello.name!r} is not a peer of {own.name!r}"
         if hello.members.get(own.name, own.identity) != own.identity:
-            return (
-                f"replica {hello.sender!r} knows {own.name!r} by another identity: "
-                f"{_WIPED} {own.name} --peer HOST:PORT"
-            )
+            advice = _wiped_advice(own.name, "", rejoins=self.requests_rejoin)
+            return f"replica {hello.sender!r} knows {own.name!r} by another identity: {advice}"
         return self._identity_conflict(hello)
 
     def _newcomer_rejection(self, hello: PeerHello) -> str | None:

@@ -76,6 +76,7 @@ UPLOAD_ACKS_SINCE: Final = 5  # a replica tells a client that a slow request is 
 FIRST_DELIVERY_BATCHED_SINCE: Final = 5  # a first delivery shares a batch, even if it is also the last
 ITEM_FAILURES_SINCE: Final = 5  # a queue item remembers its last failure, and a session whether it expired
 EXACT_FIRED_RUNS_SINCE: Final = 5  # a schedule tells the runs that have fired from those that it skipped
+SESSION_LIST_SINCE: Final = 5  # a replica lists its sessions on request
 
 
 class Release(msgspec.Struct, frozen=True):

@@ -635,6 +635,8 @@ class RaftEngine:
             founded=tuple(sorted(bootstrap.stored_identities)) if bootstrap.has_bootstrapped else (),
             founders=dict(bootstrap.stored_identities),
             disk_checked_ago_s=self._scrubber.last_scrub_age_s,
+            unrepaired=self._scrubber.unrepaired,
+            has_lost_log_end=recovered.has_lost_log_end,
             counters=self._counters(),
             sync_s=self._sync_s,
         )

@@ -171,6 +171,8 @@ class EngineStatus(msgspec.Struct, frozen=True):
         founders: the identities of the initial members, by name. They are unique to this cluster: even one
             restored from its backup has different identities.
         disk_checked_ago_s: the time since the last complete scrub; None before the first.
+        unrepaired: corruption that was found while running and is still on disk; empty if there is none.
+        has_lost_log_end: whether the replica started without the end of its log (`Action.ACCEPT_LOSS`).
         sync_s: the latency of journal syncs.
     """
 
@@ -198,6 +200,8 @@ class EngineStatus(msgspec.Struct, frozen=True):
     founded: tuple[str, ...] = ()
     founders: Mapping[str, str] = {}
     disk_checked_ago_s: float | None = None
+    unrepaired: str = ""
+    has_lost_log_end: bool = False
     counters: Mapping[str, float] = {}
     sync_s: Histogram = msgspec.field(default_factory=lambda: Histogram(LATENCY_S_BOUNDS))
 

@@ -36,7 +36,8 @@ PIECE_BYTES: Final = 128 * 1024
 READ_ATTEMPTS: Final = 3
 REWRITE_RETRY_S: Final = 60.0  # between rewrites of a snapshot that followers reject
 EARLY_SCRUB_S: Final = 3600.0  # delay before the first round, and after a failed rewrite
-_REFUSED: Final = "a follower rejected the snapshot as corrupt; set heal = on to rewrite it automatically"
+_REJECTED: Final = "a follower rejected the snapshot"
+_REFUSED: Final = f"{_REJECTED} as corrupt; set heal = on to rewrite it automatically"
 _T = TypeVar("_T")
 
 logger = logging.getLogger(__name__)
@@ -72,6 +73,7 @@ class Scrubber:
         self._refused_index = 0  # index of a rejected snapshot that still needs rewriting
         self._is_scrubbing = self._is_rewriting = False
         self.rounds = self.corruptions = 0
+        self.unrepaired = ""  # corruption that is still on disk, for `status`
         self._ended_at: float | None = None
 
     def __repr__(self) -> str:
@@ -101,19 +103,19 @@ class Scrubber:
                 self._spawn(self._rewrite_refused_snapshot())
             else:
                 logger.error("snapshot_refused index=%d text=%r", self._refused_index, _REFUSED)
-                self._refused_index = 0
+                self._refused_index, self.unrepaired = 0, _REJECTED
         if self._interval_s and not self._is_scrubbing and now >= self._next_at:
             self._is_scrubbing = True
             self._spawn(self._scrub())
 
     async def _rewrite_refused_snapshot(self) -> None:
-        await self._rewrite("a follower rejected the snapshot")
+        await self._rewrite(_REJECTED)
 
     async def _rewrite(self, reason: str) -> bool:
         """Rewrite the snapshot and the log from memory. Return False if the disk is too full."""
         self._is_rewriting = True
         is_done = await self._compaction.rewrite_from_memory()
-        self._is_rewriting = False
+        self._is_rewriting, self.unrepaired = False, "" if is_done else reason
         if is_done:
             self._refused_index = 0
             logger.warning("files_written_anew folder=%s why=%s", self._directory.path, reason)
@@ -127,15 +129,17 @@ class Scrubber:
             if corruption is not None:
                 self.corruptions += 1
                 logger.error("damage_found path=%s problem=%s", path, corruption)
-                if path not in metadata_files:
+                if path not in metadata_files or not self._may_heal:
                     problem = f"{path}: {corruption}"
-                elif self._may_heal:
+                else:
                     metadata_files[path].rewrite()
                     logger.warning("file_written_anew path=%s", path)
         self.rounds += 1
         self._ended_at = self._clock.now()
         pause_s = self._interval_s
-        if problem is not None and self._may_heal and not await self._rewrite(problem):
+        if problem is None or not self._may_heal:
+            self.unrepaired = problem or ""
+        elif not await self._rewrite(problem):
             pause_s = min(pause_s, EARLY_SCRUB_S)
         self._is_scrubbing, self._next_at = False, self._clock.now() + pause_s
 

@@ -25,6 +25,7 @@ from raftcoord.raft.interface import EngineConfig, StateMachine
 from raftcoord.runtime import Disk, Runtime
 from raftcoord.storage.boot_history import BootHistory
 from raftcoord.storage.data_directory import DataDirectory, MetadataFileDamaged, RestartRequired
+from raftcoord.storage.eligibility import Action
 from raftcoord.storage.errors import DataDirectoryDamaged, FatalError, journal_damaged, journal_failed
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.owner_tag import find_foreign_segment, tagged_salt
@@ -50,6 +51,7 @@ class RecoveredState(msgspec.Struct, frozen=True):
     membership_log: MembershipLog
     reserves: Reserves
     vote_floor: VoteFloor
+    has_lost_log_end: bool = False
 
 
 def recover(config: EngineConfig, runtime: Runtime, state_machine: StateMachine) -> RecoveredState:
@@ -82,6 +84,7 @@ def _open_or_mark_for_rejoin(
     with ExitStack() as opened:
         outcome: FatalError | None = None
         directory: DataDirectory | None = None
+        has_lost_log_end = False
         while outcome is None:
             try:
                 if directory is None:
@@ -95,7 +98,7 @@ def _open_or_mark_for_rejoin(
                     opened.callback(directory.close)
                 recovered = _load_state(config, runtime, state_machine, directory, reserves)
                 opened.pop_all()
-                return recovered
+                return msgspec.structs.replace(recovered, has_lost_log_end=has_lost_log_end)
             except DataDirectoryDamaged as corruption:
                 diagnosis = diagnose_corruption(
                     disk,
@@ -110,6 +113,7 @@ def _open_or_mark_for_rejoin(
                     corruption.args = (f"{corruption}. {outcome}",)
                     corruption.__cause__ = outcome.__cause__ or corruption.__cause__
                     raise
+                has_lost_log_end |= diagnosis.action is Action.ACCEPT_LOSS
                 logger.warning("damage_found error=%s", corruption)
     return None
 

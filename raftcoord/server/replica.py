@@ -30,9 +30,10 @@ from raftcoord.runtime.listener import ListenerLimits
 from raftcoord.runtime.redaction import describe_error, is_out_of_memory
 from raftcoord.runtime.tls import Certificate, TlsFiles
 from raftcoord.server.api.handshake import Phase
+from raftcoord.server.auth.audit_file import audit_log_error
 from raftcoord.server.config.settings import ServerConfig
 from raftcoord.server.gateway import Gateway
-from raftcoord.server.health.operator_warnings import QUARANTINE_DIRECTORIES, OperatorWarnings
+from raftcoord.server.health.operator_warnings import QUARANTINE_DIRECTORIES, BackupHealth, OperatorWarnings
 from raftcoord.server.health.quarantine import check_not_diverged, record_divergence
 from raftcoord.server.health.reports import has_applied
 from raftcoord.server.host.fd_limit import FdBudget
@@ -205,7 +206,7 @@ class ReplicaServer:
 
     def operator_warnings(self) -> OperatorWarnings:
         """Collect the facts from which operator warnings are derived."""
-        data_dir, disk = self.config.data_dir, self._runtime.disk
+        data_dir, disk, status = self.config.data_dir, self._runtime.disk, self._engine.status()
         return OperatorWarnings(
             now_s=wall_clock_ms() / 1000,
             certificates=self._tls_files.expiries(),
@@ -214,6 +215,10 @@ class ReplicaServer:
             since_backup_s=self._since_backup_s(),
             has_backup=self._machine.backup_ms is not None,
             quarantined=tuple(name for name in QUARANTINE_DIRECTORIES if disk.exists(f"{data_dir}/{name}")),
+            backups=self._auto_backup.health if self.gateway.is_serving else BackupHealth(),
+            audit_error=audit_log_error(),
+            unrepaired=status.unrepaired,
+            has_lost_log_end=status.has_lost_log_end,
         )
 
     def _since_backup_s(self) -> float | None:

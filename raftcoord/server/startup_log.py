@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 
 from raftcoord.raft.interface import EngineStatus
 from raftcoord.server.replica import ReplicaServer
+from raftcoord.storage.eligibility import without_fallback
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -44,8 +45,8 @@ async def report_startup_progress(status: Callable[[], EngineStatus | None]) -> 
         current = status()
         if current is None:
             return
-        for text in current.missing:
-            logger.warning("waiting_for text=%r", text)
+        for text in current.missing:  # manual steps are premature in the first report
+            logger.warning("waiting_for text=%r", without_fallback(text) if previous is None else text)
         if current.founded and not has_bootstrapped:
             has_bootstrapped = True
             logger.warning("bootstrapped text=%r", _bootstrap_message(current))

@@ -83,9 +83,12 @@ _DIVERGED: Final = (
     "the state of {name} diverged from the quorum, so the replica has stopped permanently. Keep "
     "{path} for analysis, and replace the replica: `" + _REPLACE + "`"
 )
+_IF_IT_PERSISTS: Final = "; if this persists, "
 _AWAITING_REJOIN: Final = (
-    "admission to the cluster of {others}, which knows {name!r} by a different data directory; if "
-    "this persists, put that directory back, or run: " + _REPLACE
+    "admission to the cluster of {others}, which knows {name!r} by a different data directory"
+    + _IF_IT_PERSISTS
+    + "put that directory back, or run: "
+    + _REPLACE
 )
 # `Action.EXCLUDE` stores the next two messages in the identity file (`Owner.second`), to show them again at
 # later starts. They are never parsed.
@@ -142,6 +145,11 @@ POLICY: Final = (
 )
 
 
+def without_fallback(advice: str) -> str:
+    """Remove the manual steps from the advice for a wait that normally ends automatically."""
+    return advice.partition(_IF_IT_PERSISTS)[0]
+
+
 class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
     """What is known about a data directory with a problem: the input to `POLICY`.
 
@@ -176,6 +184,11 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
             for conditions, action, advice in POLICY
             if conditions in self.conditions
         )
+
+    @property
+    def action(self) -> Action:
+        """The preferred action."""
+        return next(self.actions())[0]
 
     @property
     def advice(self) -> str:

@@ -235,11 +235,11 @@ def test_the_commands_of_an_operator(tmp_path: Path, raftcoord: Run) -> None:
         assert (code, out.startswith(f"{path}: ")) == (0, True)
     code, out, _ = raftcoord("backup", "inspect", path)
     shown = dict(line.split(maxsplit=1) for line in out.splitlines())
-    assert (code, shown["objects"]) == (0, "1 variables")
+    assert (code, shown["objects"]) == (0, "1 variable")
     assert shown["sessions"] == "1 (ended on restore)"
     code, out, _ = raftcoord("restore", path, "--data-dir", data_of(tmp_path / "new"), "--name", NAME)
     assert code == 0
-    assert "1 sessions of the old cluster have ended" in out
+    assert "ended 1 session of the old cluster" in out
     with new_cluster(tmp_path / "new") as client:
         assert Variable("answer", client=client).get(timeout=0) == 42
     code, out, _ = raftcoord("recover", "--data-dir", data_of(tmp_path / "old"))

@@ -222,7 +222,7 @@ def test_up_runs_until_interrupted_and_keeps_its_data(tmp_path: Path) -> None:
         )
         try:
             assert up.stdout is not None
-            assert "1 replicas are up" in up.stdout.readline()
+            assert "1 replica is up" in up.stdout.readline()
             name, _, address = up.stdout.readline().strip().partition("=")
             assert name == "export RAFTCOORD_ADDRESS"
             with Client(address) as client:

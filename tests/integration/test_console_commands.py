@@ -48,7 +48,7 @@ def test_top_shows_who_waits_for_whom(cli: Run, cluster: LocalCluster, client: C
 def test_top_says_so_if_no_replica_answers(raftcoord: Run, nobody: str) -> None:
     shown = raftcoord("top", address=nobody)
     assert shown.code == 3
-    assert "Cannot tell whether there is a leader: 0 of 1 replicas are reachable" in shown.out
+    assert "Cannot tell whether there is a leader: 0 of 1 replica is reachable" in shown.out
 
 
 def test_top_shows_what_is_left_without_a_majority(raftcoord: Run) -> None:

@@ -235,7 +235,7 @@ def test_lines_show_how_numbers_went_and_where_nobody_has_looked(tmp_path: Path)
         assert browser.run(pieces) == 1
         cluster.kill(0)
         browser.until(f"{text_of('#verdict')} === 'Unavailable'")
-        assert "0 of 1 replicas are reachable" in browser.run(text_of("#health"))
+        assert "0 of 1 replica is reachable" in browser.run(text_of("#health"))
         cluster.restart(0)
         browser.until(f"{pieces} === 2")
 
@@ -249,7 +249,7 @@ def test_nobody_reads_of_services_if_the_cluster_is_local(tmp_path: Path) -> Non
         for _ in range(2):
             cluster.kill(cluster.leader())
         browser.open(url)
-        browser.until(f"{text_of('#health')}.includes('1 of 3 replicas are reachable')")
+        browser.until(f"{text_of('#health')}.includes('1 of 3 replicas is reachable')")
         browser.until(f"{text_of('#health')}.includes('raftcoord up restarts it automatically')")
         assert "systemctl" not in browser.run("document.body.innerText")
 
@@ -299,6 +299,23 @@ def test_on_a_phone_nothing_stands_behind_long_lists(
             browser.until(f"{text_of('main')}.includes({json.dumps(text)})")
             assert browser.run("document.documentElement.scrollWidth") == 390
             assert browser.run(f"document.querySelector('#{title.lower()}').offsetTop") < 800 / 3
+
+
+def test_a_long_name_takes_one_line_and_is_complete_on_hover(cluster: LocalCluster, tmp_path: Path) -> None:
+    name = "a long client name " * 6 + "end"
+    cell = "document.querySelector('#locks td[data-title=Holder] .written')"
+    with (
+        Client(cluster.address, name=name, set_as_default=False) as holder,
+        Lock("long/" + "name/" * 30, client=holder),
+        page_of(cluster) as url,
+        Browser(tmp_path / "profile") as browser,
+    ):
+        browser.open(f"{url}#/locks")
+        browser.until(f"{cell}?.title === {json.dumps(name)}")
+        assert browser.run(f"{cell}.scrollWidth > {cell}.clientWidth")
+        assert browser.run(f"{cell}.closest('tr').offsetHeight < 3 * {cell}.offsetHeight")
+        browser.run("document.querySelector('#locks tbody button').click()")
+        browser.until(f"{text_of('dialog')}.includes({json.dumps(name)})")
 
 
 def test_somebody_follows_a_schedule_until_it_is_removed(

@@ -18,9 +18,12 @@ from typing import Any
 
 import pytest
 
-from raftcoord import Client, LocalCluster, Variable
+from raftcoord import Admin, Client, LocalCluster, Variable
+from raftcoord.admin.summary import summarize_all
 from raftcoord.backup.backup_file import open_backup
 from raftcoord.backup.restore import restore
+from raftcoord.console.commands import DEFAULT_FORMATTER
+from raftcoord.console.health import find_problems
 from raftcoord.server.leader import auto_backup
 from raftcoord.server.leader.auto_backup import AutoBackup
 
@@ -90,8 +93,15 @@ def test_without_the_folder_the_cluster_goes_on_and_says_why_until_it_is_there(
     assert f"{folder} does not exist: create it first" in logs(cluster, tmp_path)
     with Client(cluster.address) as client:
         Variable("kept", client=client).set("meanwhile")
+
+    def problems() -> str:
+        summary = summarize_all(Admin(cluster.address).statuses())
+        return "\n".join(problem.text for problem in find_problems(summary, DEFAULT_FORMATTER))
+
+    wait_for(lambda: "times in a row" in (text := problems()) and f"{folder} does not exist" in text)
     folder.mkdir()
     wait_for(lambda: latest_backup_with(folder, "meanwhile"))
+    wait_for(lambda: "backup" not in problems())
 
 
 def backup_request(folder: Path, data_dir: Path, **changes: Any) -> str:

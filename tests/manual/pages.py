@@ -5,7 +5,8 @@ Blocks run in page order, with these conventions:
   2. A titled block, such as ```` ```python title="worker.py" ````, is written to the working directory.
   3. A `console` block is a terminal session: commands after `$ `, their output, and the keys `^C` and `^\`.
      Blocks with the same title share a terminal.
-  4. `…` matches any text. On a line of its own, it matches any number of lines.
+  4. `…` matches any text. On a line of its own, it matches any number of lines. Use it only for values
+     that vary, and for logs and the output of other programs.
   5. `<!-- not run: REASON -->` skips the next block. `<!-- numbers vary -->` makes it accept any numbers.
   6. `<!-- meanwhile: EVENT -->` triggers an event before the next block; see `runbook.py`.
   7. A Python block may use top-level `await`, as in IPython. The event loop runs only during that block.
@@ -78,7 +79,10 @@ def pattern_of(shown: str, *, numbers_vary: bool = False) -> re.Pattern[str]:
         for line in shown.splitlines(keepends=True)
     )
     text = re.sub(r"(?:\\ ){2,}", "  +", text)
-    return re.compile(re.sub(r"\d[\d,]*", r"\\d[\\d,]*", text) if numbers_vary else text)
+    if numbers_vary:
+        text = re.sub(r"(?<=\d\\ )([a-z]+)s\b", r"\1s?", text)  # and with a number, its noun
+        text = re.sub(r"\d[\d,]*", r"\\d[\\d,]*", text)
+    return re.compile(text)
 
 
 class Reader:

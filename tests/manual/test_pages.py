@@ -127,6 +127,13 @@ def test_only_the_block_after_a_comment_is_skipped() -> None:
     assert run == [False, True, False]
 
 
+def test_no_page_hides_lines_that_a_command_prints() -> None:
+    hiding = re.compile(r"^\$ (raftcoord (?!serve).*)\n(?:(?!\$ |```).*\n)*?…$", re.MULTILINE)
+    assert hiding.findall("$ raftcoord status\nHEALTHY\n…\n") == ["raftcoord status"]
+    pages = Path(__file__).parents[2].glob("docs/**/*.md")
+    assert [(page.name, found) for page in pages for found in hiding.findall(page.read_text("utf-8"))] == []
+
+
 def test_what_varies_is_marked() -> None:
     assert pattern_of("a … c\n…\nend\n").fullmatch("a b c\n1\n2\nend\n")
     assert not pattern_of("fence 7").fullmatch("fence 8")

@@ -10,7 +10,7 @@ const heldFor = (row) => (row.holders.length ? row.changed_ago_s : null);
 
 const waitQueue = (row) =>
   row.waiting > 0 && [
-    make("ol", { class: "waiters" }, row.waiters.map((client) => make("li", { class: "written" }, clientName(client)))),
+    make("ol", { class: "waiters" }, row.waiters.map((client) => make("li", {}, written(clientName(client))))),
     row.waiting > row.waiters.length && quiet(`and ${number(row.waiting - row.waiters.length)} more`),
   ];
 

@@ -17,13 +17,7 @@ find("#health .charts").append(
   chart("waiters", "Waiting calls"),
 );
 
-const isDenied = (status) => !status.reachable && status.replicas.some((row) => row.refused);
-
-function verdictOf({ status, problems }) {
-  if (isDenied(status)) return ["bad", "Access denied"];
-  if (status.leader === null) return ["bad", "Unavailable"];
-  return problems.some((problem) => !problem.is_advisory) ? ["warn", "Degraded"] : ["good", "Healthy"];
-}
+const TONES = { Healthy: "good", Degraded: "warn" }; // any other verdict is "bad"
 
 function summaryOf(status, replicas) {
   const parts = [`${status.reachable} of ${plural(replicas.length, "replica")} reachable`];
@@ -112,8 +106,8 @@ function stalenessOf({ refusal, age_s: ageS }) {
 
 export function showOverview(seen) {
   const { status, replicas } = seen;
-  const verdict = verdictOf(seen);
-  document.body.classList.toggle("denied", isDenied(status)); // hides everything but the verdict
+  const verdict = [TONES[seen.verdict] ?? "bad", seen.verdict];
+  document.body.classList.toggle("denied", seen.verdict === "Access denied"); // hides everything but the verdict
   showVerdict(verdict, summaryOf(status, replicas), seen.problems);
   show(find("#staleness"), stalenessOf(seen), (text) => text && make("p", { class: "notice warn" }, written(text)));
   show(find("#health .replicas"), replicas, (rows) => rows.map(replicaCard));

@@ -16,6 +16,7 @@ export const numeric = (title, of, format = number) => ({ title, cell: (row) => 
 export function table(columns, rows, heading = (column) => make("th", { scope: "col", class: column.kind }, column.title)) {
   const cell = ({ title, cell: content, kind }, row) => {
     const inner = make("div", {}, content(row));
+    for (const text of inner.querySelectorAll(".written:not(.prose)")) text.title = text.textContent; // the style sheet truncates it
     return make("td", { "data-title": title, class: kind }, inner.hasChildNodes() && inner);
   };
   return make(

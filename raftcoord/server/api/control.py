@@ -16,6 +16,7 @@ import asyncio
 import functools
 import logging
 from collections.abc import Callable, Coroutine, Mapping
+from itertools import islice
 from typing import Any, Final, TypeAlias
 
 from raftcoord.machine import Machine
@@ -24,7 +25,7 @@ from raftcoord.protocol.operation import SEQUENCE_MAX, Operation, name_of
 from raftcoord.protocol.permissions import MissingPermission
 from raftcoord.protocol.requests import Command, Operations, operation_converter, validate_operation
 from raftcoord.protocol.sessions import CloseSession
-from raftcoord.protocol.versions import DETACH_SINCE
+from raftcoord.protocol.versions import DETACH_SINCE, SESSION_LIST_SINCE
 from raftcoord.raft.interface import Engine, NotLeaderError
 from raftcoord.server.admin.dispatch import READ_ONLY_REQUESTS, AdminApi, validate_arguments
 from raftcoord.server.api.read_barrier import ReadBarrier
@@ -48,6 +49,7 @@ from raftcoord.storage.errors import FatalError
 logger = logging.getLogger(__name__)
 
 _LOGGED_ARGUMENTS_LENGTH_MAX: Final = 200
+SESSIONS_LISTED: Final = 1000
 ADMIN_TASKS_MAX: Final = 16  # concurrent admin requests
 
 _ReadHandler: TypeAlias = Callable[[Connection, int, Any], None]
@@ -98,6 +100,7 @@ class Control:
             "detach": (self._handle_detach, 1),
             "status": (self._handle_status, 0),
             "rights": (self._handle_rights, 0),
+            "sessions": (self._handle_sessions, 0),
             "subscribers": (self._handle_subscribers, 0),
             **{name: (functools.partial(self._handle_read, name), 1) for name in self._reads},
         }
@@ -203,6 +206,22 @@ class Control:
     def _handle_rights(self, connection: Connection, request_id: int) -> None:
         """Return the caller's permissions as [reads, writes, admin], from this replica's applied state."""
         connection.respond(request_id, Code.OK, self._authorizer.effective_permissions(connection.principal))
+
+    def _handle_sessions(self, connection: Connection, request_id: int) -> None:
+        """Return [[session, client name], …] for the oldest 1,000 sessions in this replica's applied state.
+        Unless the caller is an admin or may read everything, only the sessions of its own token are included.
+        """
+        if self._machine.version < SESSION_LIST_SINCE:
+            text = f"sessions needs cluster version {SESSION_LIST_SINCE}: run `raftcoord upgrade`"
+            connection.respond(request_id, Code.UPGRADE_NEEDED, text)
+            return
+        rights = self._authorizer.effective_permissions(connection.principal)
+        sees_all = rights.admin or "*" in (*rights.reads, *rights.writes)
+        sessions = islice(self._machine.sessions(), SESSIONS_LISTED)
+        rows = [
+            (each.id, each.client_name) for each in sessions if sees_all or each.token == connection.principal
+        ]
+        connection.respond(request_id, Code.OK, rows)
 
     def _handle_subscribers(self, connection: Connection, request_id: int) -> None:
         """Return [[lag, topic, client], …]: how many messages each subscriber here has yet to request."""

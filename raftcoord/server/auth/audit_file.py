@@ -1,7 +1,7 @@
 """Audit log files: rotated JSON lines in the data directory.
 
 Invariants:
-  1. A failed write, for example on a full disk, does not stop the replica.
+  1. A failed write, for example on a full disk, does not stop the replica. It shows in `status`.
   2. Admin requests also go to a separate file, so that other clients cannot rotate them away.
 """
 
@@ -10,11 +10,13 @@ from __future__ import annotations
 import json
 import logging
 import os
+import sys
 from io import TextIOWrapper
 from logging.handlers import RotatingFileHandler
 from typing import Any, Final
 
 from raftcoord.runtime.disk import make_file
+from raftcoord.runtime.redaction import describe_error
 from raftcoord.server.auth.audit import ADMIN_EVENT, audit_logger
 from raftcoord.server.logs import timestamp
 
@@ -26,6 +28,17 @@ OLD_FILES_MAX: Final = 4
 
 
 class _Handler(RotatingFileHandler):
+    error = ""  # why the latest write failed
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.error = ""
+        super().emit(record)
+
+    def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802
+        error = sys.exception()
+        assert error is not None
+        self.error = str(error) if isinstance(error, OSError) else describe_error(error)
+
     def _open(self) -> TextIOWrapper:
         make_file(self.baseFilename)  # when running as root, give it to the owner of the directory
         return super()._open()
@@ -40,6 +53,13 @@ class _Formatter(logging.Formatter):
 def _is_admin_event(record: logging.LogRecord) -> bool:
     entry: Any = record.args
     return bool(entry["event"] == ADMIN_EVENT)
+
+
+def audit_log_error() -> str:
+    """Return why the latest write to an audit log file failed, or "" if it succeeded."""
+    return next(
+        (each.error for each in audit_logger.handlers if isinstance(each, _Handler) and each.error), ""
+    )
 
 
 def configure_audit_log(data_dir: str) -> None:

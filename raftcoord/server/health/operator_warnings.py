@@ -1,4 +1,4 @@
-"""Warnings that need an operator's attention: expiring certificates, slow or corrupt disks, missing backups.
+"""Warnings that need an operator's attention: certificates, disks, backups and failing background work.
 
 `cluster/alerts.yml` derives the same conditions from the metrics.
 
@@ -40,6 +40,20 @@ _UNITS: Final = ((DAY_S, "days"), (3600, "hours"), (60, "minutes"), (1, "seconds
 logger = logging.getLogger(__name__)
 
 
+class BackupHealth(msgspec.Struct, frozen=True, kw_only=True):
+    """The outcome of the leader's latest scheduled backups.
+
+    Attributes:
+        failures: the number of consecutive failed attempts.
+        error: why the latest attempt failed.
+        retention_error: why older backups were not removed after the latest backup.
+    """
+
+    failures: int = 0
+    error: str = ""
+    retention_error: str = ""
+
+
 class OperatorWarnings(msgspec.Struct, frozen=True, kw_only=True):
     """The facts from which operator warnings are derived.
 
@@ -52,6 +66,10 @@ class OperatorWarnings(msgspec.Struct, frozen=True, kw_only=True):
             follower, and in an embedded cluster, which ends with its parent process.
         has_backup: whether a backup was ever taken.
         quarantined: the `QUARANTINE_DIRECTORIES` that exist in the data directory.
+        backups: the outcome of scheduled backups; empty on a follower.
+        audit_error: why the latest write to the audit log failed.
+        unrepaired: corruption that a disk check or a follower found, and that is still on disk.
+        has_lost_log_end: whether this replica started without the end of its log (`end_of_log_lost`).
     """
 
     now_s: float = 0.0
@@ -61,12 +79,34 @@ class OperatorWarnings(msgspec.Struct, frozen=True, kw_only=True):
     since_backup_s: float | None = None
     has_backup: bool = False
     quarantined: tuple[str, ...] = ()
+    backups: BackupHealth = BackupHealth()
+    audit_error: str = ""
+    unrepaired: str = ""
+    has_lost_log_end: bool = False
 
     def warnings(self) -> dict[str, str]:
         """Return the current warning messages, keyed by kind."""
         return dict(self._iter_warnings())
 
+    def failing_tasks(self) -> dict[str, bool]:
+        """Return whether each background task that has no metric of its own is failing."""
+        return {
+            "audit_log": bool(self.audit_error),
+            "backup_retention": bool(self.backups.retention_error),
+            "disk_repair": bool(self.unrepaired),
+            "tls_reload": bool(self.tls_problem),
+        }
+
     def _iter_warnings(self) -> Iterator[tuple[str, str]]:
+        if self.has_lost_log_end:
+            text = "the disk lost the end of the log, so the latest writes before this start may be missing"
+            yield (
+                "log_end",
+                f"{text}. Check the disk and your data, then restart the replica to clear this warning",
+            )
+        if self.unrepaired:
+            text = f"corruption has not been repaired ({self.unrepaired})"
+            yield "corruption", f"{text}. Check the disk. A repair needs `heal = on` and free disk space"
         for file in self.certificates:
             left_s, (name, advice) = file.at_s - self.now_s, _NAMES[file.setting]
             where = f"({file.setting} = {file.path}). {advice}"
@@ -86,10 +126,25 @@ class OperatorWarnings(msgspec.Struct, frozen=True, kw_only=True):
                 "only after this replica has caught up with a leader: `raftcoord recover` may need them"
             )
             yield "set_aside", text
+        if self.audit_error:
+            text = f"the audit log cannot be written ({self.audit_error})"
+            yield "audit_log", f"{text}. Check the free space and permissions of the data directory"
+        yield from self._backup_warnings()
+
+    def _backup_warnings(self) -> Iterator[tuple[str, str]]:
+        backups = self.backups
+        if backups.failures:
+            times = "" if backups.failures == 1 else f" {backups.failures:,} times in a row"
+            text = f"the scheduled backup failed{times}: {backups.error}"
+            yield "backup_failed", f"{text}. The leader keeps retrying"
+        if backups.retention_error:
+            text = f"older backups were not removed: {backups.retention_error}"
+            yield "backups_kept", f"{text}. Check `backup_dir` before it fills up"
         if self.since_backup_s is not None and self.since_backup_s >= BACKUP_WARNING_S:
             age = _format_duration(self.since_backup_s)
             text = f"the latest backup is {age} old" if self.has_backup else f"no backup was taken in {age}"
-            yield "backup", f"{text}. Set `backup_dir`, or run `raftcoord backup` every night"
+            advice = "" if backups.failures else ". Set `backup_dir`, or run `raftcoord backup` every night"
+            yield "backup", text + advice
 
 
 def _format_duration(seconds: float) -> str:

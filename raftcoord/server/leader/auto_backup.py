@@ -7,7 +7,7 @@ Invariants:
      so it does not matter which replica took them, or whether the replicas share the directory.
   2. A replica runs at most one backup process, with a timeout. A process that cannot be terminated blocks the
      next one.
-  3. Every failure is logged and retried.
+  3. Every failure is logged and retried, and stays in the leader's status until an attempt succeeds.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from raftcoord.runtime.redaction import describe_error
 from raftcoord.server.admin.backup import open_for_backup
 from raftcoord.server.admin.dispatch import AdminHandler
 from raftcoord.server.config.settings import ServerConfig
+from raftcoord.server.health.operator_warnings import BackupHealth
 from raftcoord.server.proposals.internal_proposer import InternalProposer
 from raftcoord.version import __version__
 
@@ -51,6 +52,9 @@ class AutoBackup:
 
     Args:
         record_backup: records in the log that a backup was taken the given number of milliseconds ago.
+
+    Attributes:
+        health: the outcome of the latest attempts. It is reset when this replica stops being the leader.
     """
 
     def __init__(
@@ -60,6 +64,7 @@ class AutoBackup:
         self._engine = engine
         self._proposer = proposer
         self._record_backup = record_backup
+        self.health = BackupHealth()
         self._process: subprocess.Popen[bytes] | None = None
         self._task: asyncio.Task[None] | None = None
 
@@ -91,11 +96,16 @@ class AutoBackup:
             try:
                 if self._engine.is_ready_leader:
                     pause_s = await self._take_if_due()
+                    self.health = BackupHealth(retention_error=self.health.retention_error)
+                else:
+                    self.health = BackupHealth()
                 retry_s = RETRY_S
             except NotLeaderError:
                 continue
             except Exception as error:  # no error may end the retry loop
                 pause_s, retry_s = min(retry_s, every_s), min(2 * retry_s, every_s)
+                cause = str(error) if isinstance(error, BackupFailed) else describe_error(error)
+                self.health = BackupHealth(failures=self.health.failures + 1, error=cause)
                 logger.error(
                     "backup_failed folder=%r next_try_s=%g error=%r",
                     backup_dir,
@@ -120,6 +130,7 @@ class AutoBackup:
         logger.info(
             "backup_taken path=%r bytes=%d index=%d", response["path"], snapshot.size_bytes, snapshot.index
         )
+        self.health = BackupHealth(retention_error=response.get("removal_error", ""))
         if response["objection"] is not None:
             text = f"older backups were not removed: {response['objection']}"
             logger.warning("backups_kept text=%r", text)

@@ -69,6 +69,7 @@ class ReplicaCollector(Collector):
         yield from _gateway_families(observation)
         yield from _disk_families(observation, self._data_dir)
         yield _certificate_family(observation)
+        yield from _background_families(observation)
         yield from _queue_families(observation)
         yield from _schedule_families(observation)
 
@@ -94,6 +95,22 @@ def _certificate_family(observation: Observation) -> Metric:
     for file in observation.operator_warnings.certificates:
         left_s.add_metric([file.setting], file.at_s - observation.operator_warnings.now_s)
     return left_s
+
+
+def _background_families(observation: Observation) -> Iterator[Metric]:
+    facts = observation.operator_warnings
+    yield _gauge(
+        "backup_failures",
+        "Consecutive failed attempts at a scheduled backup; 0 on a follower.",
+        facts.backups.failures,
+    )
+    text = "1 while a background task fails: `audit_log`, `backup_retention`, `disk_repair` or `tls_reload`."
+    failing = GaugeMetricFamily(_PREFIX + "task_failing", text, labels=["task"])
+    for task, is_failing in facts.failing_tasks().items():
+        failing.add_metric([task], int(is_failing))
+    yield failing
+    text = "1 if this replica started without the end of its log (`end_of_log_lost`)."
+    yield _gauge("log_end_lost", text, int(facts.has_lost_log_end))
 
 
 def _queue_families(observation: Observation) -> Iterator[Metric]:

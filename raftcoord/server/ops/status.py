@@ -70,7 +70,7 @@ def status_map(observation: Observation) -> dict[str, Any]:
     engine_status, objects = observation.engine, observation.counts()
     sessions = objects.pop("sessions")
     waiters = objects.pop("waiters")
-    usage = observation.quota_usage
+    usage, lateness = observation.quota_usage, observation.lateness or Lateness(0, 0.0)
     return {
         "name": engine_status.name,
         "id": engine_status.id,
@@ -108,6 +108,8 @@ def status_map(observation: Observation) -> dict[str, Any]:
         "fullness": usage.fullness.name.lower(),
         "disk_has_room": observation.disk_has_room,
         "disk_checked_ago_s": engine_status.disk_checked_ago_s,
+        "schedules_blocked": lateness.blocked,
+        "schedules_late_s": lateness.late_s,
         "problem": None if observation.failure is None else str(observation.failure),
         **_security_status(observation),
         "ends_with_owner": observation.ends_with_owner,

@@ -341,6 +341,27 @@ async def test_a_client_holds_its_ephemeral_variables(tmp_path: Path) -> None:
     assert (clients["is_whole"], seen["held"]["count"]) == (True, NAMES_MAX + 1)
 
 
+async def test_the_clients_table_includes_idle_sessions(tmp_path: Path) -> None:
+    async with (
+        serving(tmp_path) as server,
+        aio.Client(server.config.listen, name="idle", set_as_default=False) as idle,
+        aio.Client(server.config.listen, name="worker", set_as_default=False) as worker,
+    ):
+        await aio.Variable("v", client=idle).set(1)
+        await aio.Lock("l", client=worker).acquire()
+        clients = await Api(Viewer(idle, Admin(server.config.listen))).read_handlers["clients"]()
+    assert [(row["name"], row["holds"]) for row in clients["rows"]] == [("worker", ["l"]), ("idle", [])]
+
+
+@pytest.mark.parametrize(
+    ("late_s", "verdict"),
+    [(59, "HEALTHY"), (130, "DEGRADED: 2 schedules cannot enqueue, and the oldest run is 2 min overdue")],
+)
+def test_status_shows_blocked_schedules(late_s: int, verdict: str) -> None:
+    summary = {**WELL, "reachable": 1, "replicas": [replica(schedules_blocked=2, schedules_late_s=late_s)]}
+    assert verdict_line(summary, find_problems(summary, DEFAULT_FORMATTER)).startswith(verdict)
+
+
 class SlowVariables(Viewer):
     """A fake store with so many variables that scanning them is slow."""
 
@@ -384,14 +405,19 @@ STALE = {**SILENT, "name": None, "peer_address": None}
 @pytest.mark.parametrize(
     ("peers", "others", "verdict", "advice"),
     [
-        ([], [STALE], "HEALTHY: r1 is the leader", "h:1 is not a member's address"),
+        (
+            [],
+            [STALE],
+            "HEALTHY: r1 is the leader, and the only replica; 1 address in your list is not",
+            "h:1 is not a member's address",
+        ),
         ([voter(2), voter(3)], [STALE], "DEGRADED: The replica at h:1 is not running", "Start it"),
         ([JOINING], [], "DEGRADED: r4 was added but has not joined", "Start it at p:4"),
         ([voter(2)], [], "HEALTHY", "two voters"),
     ],
 )
 def test_membership_is_diagnosed(peers: list[Any], others: list[Any], verdict: str, advice: str) -> None:
-    summary = {**WELL, "replicas": [replica(role="leader", peers=peers), *others]}
+    summary = {**WELL, "reachable": 1, "replicas": [replica(role="leader", peers=peers), *others]}
     [problem] = find_problems(summary, DEFAULT_FORMATTER)
     assert advice in problem.text
     assert verdict_line(summary, [problem]).startswith(verdict)

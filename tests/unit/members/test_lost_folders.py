@@ -47,6 +47,7 @@ async def test_a_new_member_takes_the_place_of_a_lost_folder(caplog: pytest.LogC
         await running.write(b"after")
         await running.agree()
     assert sum("folder_lost" in each.message for each in caplog.records) == 1
+    assert "member replace" not in caplog.text
 
 
 @pytest.mark.parametrize("off_at", ["members", "replica"])

@@ -94,6 +94,10 @@ async def test_a_lost_end_stops_no_replica_that_is_alone(caplog: pytest.LogCaptu
         await members["a"].start()
         members.acked.clear()
         await members.write(b"later")
+        assert members["a"].engine.status().has_lost_log_end
+        await members["a"].kill()
+        await members["a"].start()
+        assert not members["a"].engine.status().has_lost_log_end
     assert "end_of_log_lost" in caplog.text
 
 

@@ -139,6 +139,7 @@ async def test_with_healing_off_damage_is_only_told(caplog: pytest.LogCaptureFix
         await rounds(members["a"], 2)
         assert rot.is_present(members["a"].disk)
         assert engine._scrubber.corruptions >= 2
+        assert rot.path in engine.status().unrepaired
     assert "snapshot_refused" in caplog.text
 
 
@@ -218,9 +219,12 @@ async def test_a_renewal_without_room_is_tried_again(monkeypatch: pytest.MonkeyP
         a.disk.on_operation = refuse
         await rounds(a, 1)
         assert rot.is_present(a.disk)
+        await let_pass(1)
+        assert rot.path in a.engine.status().unrepaired
         a.disk.on_operation = None
         await rounds(a, 1)
         assert rot.path not in a.disk.files or not rot.is_present(a.disk)
+        assert not a.engine.status().unrepaired
 
 
 def test_a_file_with_many_batches_is_checked_in_short_steps() -> None:

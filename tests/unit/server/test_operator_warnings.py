@@ -18,8 +18,11 @@ from server_harness import RawClient, serving
 from raftcoord.protocol.errors import Code
 from raftcoord.runtime.certificate_expiry import expiry_times
 from raftcoord.runtime.tls import CertificateExpiry
+from raftcoord.server.auth.audit import audit_logger
+from raftcoord.server.auth.audit_file import configure_audit_log
 from raftcoord.server.health import operator_warnings
 from raftcoord.server.health.operator_warnings import DAY_S, OperatorWarnings, log_warnings
+from raftcoord.server.leader.auto_backup import POLL_EVERY_S, RETRY_S, AutoBackup, BackupFailed
 from raftcoord.server.ops.prometheus import make_registry
 from raftcoord.server.replica import ReplicaServer
 
@@ -194,3 +197,60 @@ async def test_a_cluster_that_a_program_runs_needs_no_backups(tmp_path: Path) ->
         server._ends_with_owner = True
         await let_pass(200)
         assert await warnings_of(server) == []
+
+
+async def test_a_failing_backup_shows_from_its_first_attempt_until_one_succeeds(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    outcomes: list[Any] = [BackupFailed("no space")] * 3 + [{"ago_s": 0}]
+
+    async def run_process(*arguments: object) -> Any:  # a real process does not follow virtual time
+        if isinstance(outcome := outcomes.pop(0), BackupFailed):
+            raise outcome
+        return outcome
+
+    monkeypatch.setattr(AutoBackup, "_run_process", run_process)
+    async with serving(tmp_path, backup_dir=str(tmp_path / "backups")) as server:
+        registry = make_registry(server.observe, str(tmp_path))
+        await let_pass(POLL_EVERY_S + 1)
+        assert await warnings_of(server) == [
+            "the scheduled backup failed: no space. The leader keeps retrying"
+        ]
+        await let_pass(3 * RETRY_S)
+        assert "failed 3 times in a row: no space" in (await warnings_of(server))[0]
+        assert registry.get_sample_value("raftcoord_backup_failures") == 3
+        await let_pass(4 * RETRY_S)
+        assert await warnings_of(server) == []
+        assert registry.get_sample_value("raftcoord_backup_failures") == 0
+
+
+async def test_an_audit_log_that_cannot_be_written_shows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for attribute in ("handlers", "propagate", "level"):
+        monkeypatch.setattr(audit_logger, attribute, getattr(audit_logger, attribute))
+    configure_audit_log(str(tmp_path / "audit"))
+    async with serving(tmp_path) as server:
+        registry = make_registry(server.observe, str(tmp_path))
+        audit_logger.info("%s", {"event": "denied"})
+        (warning,) = await warnings_of(server)
+        assert warning.startswith("the audit log cannot be written ([Errno 2] No such file")
+        assert registry.get_sample_value("raftcoord_task_failing", {"task": "audit_log"}) == 1
+        (tmp_path / "audit").mkdir()
+        audit_logger.info("%s", {"event": "denied"})
+        assert await warnings_of(server) == []
+    for handler in audit_logger.handlers:
+        handler.close()
+
+
+@pytest.mark.parametrize(
+    ("facts", "text"),
+    [
+        ({"has_lost_log_end": True}, "the latest writes before this start may be missing"),
+        ({"unrepaired": "a: bad checksum"}, "not been repaired (a: bad checksum)"),
+        ({"backups": operator_warnings.BackupHealth(retention_error="busy")}, "were not removed: busy"),
+    ],
+)
+def test_a_warning_has_its_cause_in_the_first_sentence(facts: dict[str, Any], text: str) -> None:
+    (warning,) = OperatorWarnings(**facts).warnings().values()
+    assert text in warning.partition(". ")[0]

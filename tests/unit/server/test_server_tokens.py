@@ -488,6 +488,16 @@ async def test_who_reads_which_topic_is_no_reason_to_note_a_missing_grant(server
     assert await asked(admin, "access_notes") == []
 
 
+async def test_a_restricted_token_lists_only_its_own_sessions(server: ReplicaServer) -> None:
+    admin = await administrator(server)
+    for name, grants in (("worker", ("jobs/",)), ("other", ("jobs/",)), ("viewer", ("*",))):
+        await asked(admin, "token_add", name, KEY, Permissions(grants))
+    (worker, _), (other, _) = await connected(server, "worker"), await connected(server, "other")
+    own, others = await asked(worker, "sessions"), await asked(other, "sessions")
+    assert (len(own), len(others)) == (1, 1)
+    assert await asked(await administrator(server, "viewer"), "sessions") == own + others
+
+
 @pytest.mark.parametrize(
     ("request_", "arguments", "answer"),
     [

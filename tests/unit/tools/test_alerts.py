@@ -46,6 +46,9 @@ HEALTHY = {
     'raftcoord_queue_idle_seconds{@, queue="jobs"}': "30",
     "raftcoord_schedules_late_seconds{@}": "200",
     "raftcoord_backup_ago_seconds{@}": "86400",
+    "raftcoord_backup_failures{@}": "2",
+    'raftcoord_task_failing{@, task="audit_log"}': "0",
+    "raftcoord_log_end_lost{@}": "0",
     'raftcoord_certificate_left_seconds{@, setting="tls_cert"}': "2592000",
     "raftcoord_cluster_version{@}": "2",
     "raftcoord_cluster_version_max{@}": "2",
@@ -80,7 +83,9 @@ FAULTS: dict[str, dict[str, str]] = {
     "RaftcoordQueueIdle": {'raftcoord_queue_idle_seconds{@, queue="jobs"}': "1200"},
     "RaftcoordSchedulesLate": {"raftcoord_schedules_late_seconds{@}": "0+60"},
     "RaftcoordClientsRefused": {"raftcoord_refusals_total{@}": "0+1"},
+    "RaftcoordBackupFailing": {"raftcoord_backup_failures{@}": "3"},
     "RaftcoordBackupOld": {"raftcoord_backup_ago_seconds{@}": "200000"},
+    "RaftcoordTaskFailing": {'raftcoord_task_failing{@, task="audit_log"}': "1"},
     "RaftcoordCertificateEnds": {'raftcoord_certificate_left_seconds{@, setting="tls_cert"}': "1728000"},
     "RaftcoordCertificateEndsNow": {'raftcoord_certificate_left_seconds{@, setting="tls_cert"}': "-60"},
     "RaftcoordUpgradeUnfinished": {"raftcoord_cluster_version_max{@}": "3"},
@@ -94,6 +99,7 @@ MORE_FAULTS: list[tuple[str, dict[str, str]]] = [
         {f'raftcoord_sync_duration_seconds_bucket{{@, le="{le}"}}': "0+90" for le in (0.05, 0.2)},
     ),
     ("RaftcoordDiskDamaged", {"raftcoord_disk_set_aside{@}": "1"}),
+    ("RaftcoordDiskDamaged", {"raftcoord_log_end_lost{@}": "1"}),
 ]
 
 
