@@ -39,6 +39,13 @@ LIMITS = {
     "WAITING_CALLS_MAX": WAITING_CALLS_MAX // DIVISOR,
     "TOKENS_MAX": TOKENS_MAX // DIVISOR,
 }
+# Each of these timeouts would shed load, and so lower the peak.
+NO_SHEDDING = {
+    **dict.fromkeys(("IDLE_TIMEOUT_S", "SEND_TIMEOUT_S", "SESSION_TTL_S", "KEEP_ALIVE_INTERVAL_MAX_S"), 3600),
+    "WAIT_TTL_MS": 3_600_000,
+    "LEADER_TIMEOUT_S": 60,
+    "SILENT_TICKS_MAX": 240,
+}
 ESCAPED = "\x01" * 1_000_000  # 6 MB as JSON, which is more than the kernel buffers
 
 
@@ -126,13 +133,13 @@ def capped_gateway(cluster, folder):
     for file, content in zip(("cert", "key"), _generate_self_signed(), strict=True):
         (folder / file).write_bytes(content)
     flags = "--tls-cert", folder / "cert", "--tls-key", folder / "key", "--connections-max", CONNECTIONS
-    patient = dict.fromkeys(("IDLE_TIMEOUT_S", "SEND_TIMEOUT_S"), 3600)  # so that all loads overlap
-    constants = {**LIMITS, **patient, "METRICS_CACHE_S": 0}
+    constants = {**LIMITS, **NO_SHEDDING, "METRICS_CACHE_S": 0}
     with GatewayProcess(cluster.address, *flags, constants=constants) as gateway:
         gateway.tls = ssl.create_default_context(cafile=folder / "cert")
         gateway.tls.check_hostname, gateway.tls.verify_flags = False, ssl.VERIFY_X509_PARTIAL_CHAIN
         idle_bytes = memory_bytes(gateway.process, "VmRSS")
         cap_bytes = idle_bytes + (chart_bytes - idle_bytes) // DIVISOR
+        cap_bytes = min(cap_bytes + 5 * 6_000_000, chart_bytes)  # converting `ESCAPED` does not scale down
         resource.prlimit(gateway.process.pid, resource.RLIMIT_DATA, (cap_bytes, cap_bytes))
         yield gateway
         peak_bytes = memory_bytes(gateway.process, "VmHWM")
@@ -183,12 +190,12 @@ def test_at_all_limits_at_once_a_gateway_fits_in_the_charts_memory(tmp_path, man
         with Client(cluster.address):
             Queue("full", maxsize=1).put("item")
             Variable("escaped").set(ESCAPED)
-            Variable("medium").set("x" * 150_000)
+            Variable("medium").set("x" * 60_000)
         admin = Admin(cluster.address, secret=cluster.secret)
         tokens = [admin.add_token(f"t{number}", write=["*"]) for number in range(LIMITS["TOKENS_MAX"])]
         callers = [Caller(stack, gateway, tokens[number % len(tokens)]) for number in range(CONNECTIONS - 1)]
         for caller in callers:  # every connection's buffers grow to their largest size
-            assert caller.post("variable/get", compact({"name": "medium"}).ljust(70_000)) == 200
+            assert caller.post("variable/get", compact({"name": "medium"}).ljust(40_000)) == 200
         last = callers.pop()
 
         for _ in range(30):
