@@ -492,7 +492,8 @@ class LockAcquire(AcquireCall):
 class LockHolders(Call):
     """Return who holds a lock, and who waits for it."""
 
-    path, returns, is_read = "lock/holders", responses.LockState, True
+    path, is_read = "lock/holders", True
+    returns: ClassVar[type[Struct]] = responses.LockState
     example: ClassVar = {"name": "nightly-report"}
     name: Name
 

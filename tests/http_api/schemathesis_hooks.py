@@ -15,6 +15,7 @@ WAITS_BY_DEFAULT = ("/v1/variable/watch", "/v1/prefix/watch")
 CANCELLED_FIELDS = {  # the schema of `wait/cancel` does not describe the body that it repeats
     "semaphore/acquire": {"max_leases": 1},
     "queue/put": {"value": 1},
+    "variable/set-ephemeral": {"value": 1},
     "rate-limit/acquire": {"limit": 1, "per_ms": 1},
 }
 # The only accepted disagreements: requests that the schema allows, and the gateway refuses with this message.
