@@ -24,7 +24,7 @@ from raftcoord.sync import client as sync_client
 
 # Suites that start clusters of real processes. Each runs serially on one worker, so that few clusters are up
 # at a time. They are scheduled first, longest first; all other tests fill the remaining time file by file.
-WITH_PROCESSES: Final = ("integration", "manual", "hosts", "dask", "jepsen", "http_api")
+WITH_PROCESSES: Final = ("integration", "manual", "hosts", "dask", "jepsen", "http_api", "conformance")
 # `integration` alone would keep one worker busy after the others finish, so it is split in two at this file.
 SECOND_HALF: Final = "test_first_release.py"
 
@@ -32,6 +32,7 @@ SECOND_HALF: Final = "test_first_release.py"
 SLOW: Final = frozenset(
     {
         "accidents",
+        "conformance",
         "dask",
         "disk_faults",
         "hosts",

@@ -1,0 +1,280 @@
+"""The Go, TypeScript and Python clients keep the same guarantees together, also through faults."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from gateway_process import TIMEOUT_S
+from waiting import eventually
+from workloads import TTL_MS, Holds, Writes, check_holds
+
+from raftcoord import Lock, Pub, Queue, RateLimit, Semaphore, Variable
+from raftcoord.objects.variable.history import CHANGES_MAX
+
+ALL = math.inf
+
+
+class Load:
+    """Repeats the rounds of each workload with each driver, concurrently, until the block ends."""
+
+    def __init__(self, workloads, drivers):
+        self.pairs = [(workload, driver) for workload in workloads for driver in drivers]
+        self.rounds, self.is_stopping = Counter(), threading.Event()
+        self.pool = ThreadPoolExecutor(len(self.pairs))
+        self.loops = [self.pool.submit(self._loop, *pair) for pair in self.pairs]
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *error):
+        self.is_stopping.set()
+        self.pool.shutdown()
+        for loop in self.loops:
+            loop.result()
+
+    def _loop(self, workload, driver):
+        while not self.is_stopping.wait(0.2):
+            workload.round(driver)
+            self.rounds[workload, driver] += 1
+
+    def await_progress(self):
+        """Wait until every loop has finished another round."""
+        before = self.rounds.copy()
+        assert eventually(
+            lambda: (
+                any(loop.done() for loop in self.loops)
+                or all(self.rounds[pair] >= before[pair] + 1 for pair in self.pairs)
+            ),
+            TIMEOUT_S,
+        )
+
+
+def test_all_clients_work_together_through_faults(
+    drivers, http_drivers, client, cluster, gateways, history, name
+):
+    writes = Writes(name, drivers)
+    holds = [Holds(kind, name, drivers) for kind in ("lock", "semaphore", "election")]
+    with Load([writes, *holds], drivers) as load:
+        load.await_progress()
+        gateways[0].kill()
+        gateways.replace(0)
+        leader = cluster.leader(TIMEOUT_S)
+        cluster.pause(leader)
+        try:
+            load.await_progress()
+        finally:
+            cluster.resume(leader)
+        gateways[1].kill()
+        gateways.replace(1)
+        load.await_progress()
+        assert eventually(writes.has_everyone_worked)
+    assert writes.check(client) == []
+    assert [violation for each in holds for violation in each.check(history.events)] == []
+    assert [event for event in history.events if event["event"] == "failed"] == []
+    routes = "variable/add queue/put queue/claim topic/publish lock/acquire semaphore/acquire transaction"
+    for driver in http_drivers:
+        assert all(driver.proxy.seen[route, "drop"] for route in routes.split()), driver.proxy.seen
+
+
+@pytest.mark.parametrize("forwards_keys", [True, False])
+def test_the_checker_fails_without_idempotency_keys(drivers, http_drivers, client, name, forwards_keys):
+    """The proxy drops the first response of each route, so each of the round's three writes is sent twice."""
+    writes = Writes(name, drivers[-1:])  # Python consumes: a lost claim without a key would stay held
+    for driver in http_drivers:
+        driver.proxy.forwards_keys = forwards_keys
+        writes.round(driver)
+    duplicates = [
+        violation
+        for language in ("go", "typescript")
+        for violation in (
+            f"{language}: 1 adds gave 2",
+            f"{language}: job {language}-0 was applied 2 times",
+            f"{language}: published {[f'{language}-0']}, but subscribers got {[f'{language}-0'] * 2}",
+        )
+    ]
+    assert writes.check(client) == ([] if forwards_keys else duplicates)
+
+
+@pytest.mark.parametrize(
+    ("steps", "holders_max", "violation"),
+    [
+        ("held 1, held 2, ended 1", 1, "commands [1, 2] hold at the same time"),
+        ("held 1, held 2, ended 1, held 3, held 4", 2, "commands [2, 3, 4] hold at the same time"),
+        ("held 2, ended 2, held 1", 1, "fencing token 1 follows 2"),
+    ],
+)
+def test_the_checker_finds_overlapping_holds(steps, holders_max, violation):
+    pairs = [step.split() for step in steps.split(", ")]
+    events = [{"event": kind, "id": int(number), "fencing_token": int(number)} for kind, number in pairs]
+    assert check_holds(events, holders_max) == [violation]
+
+
+def test_all_clients_find_each_other(drivers, name):
+    Variable(f"{name}/not-an-instance").set(1)
+    registered = {
+        driver.language: driver.start("hold", kind="service", name=name, ttl_ms=TTL_MS, value=driver.language)
+        for driver in drivers
+    }
+    for registration in registered.values():
+        registration.expect("held")
+    while registered:
+        for driver in drivers:
+            assert sorted(driver.call("instances", name=name)) == sorted(registered), driver.language
+        registered.popitem()[1].cancel()
+    for driver in drivers:
+        assert driver.call("instances", name=name) == []
+        assert driver.call("leader", name=name) is None
+
+
+def test_a_permit_is_taken_once_and_a_publish_keeps_the_retention(http_drivers, name):
+    topic = Pub(name, retention_count=1)
+    first_offset = topic.put("first")
+    for driver in http_drivers:
+        driver.call("permit", name=name, limit=len(http_drivers) + 1, per_ms=86_400_000)
+        driver.call("publish", name=name, value="next")
+    limit = RateLimit(name, len(http_drivers) + 1, "24h")
+    assert [limit.acquire(timeout=0), limit.acquire(timeout=0)] == [True, False]
+    assert topic.status().first_offset == first_offset + len(http_drivers)
+
+
+def test_python_sees_why_a_job_failed(http_drivers, name):
+    queue = Queue(name, deliveries_max=1, dead_letter=f"{name}-dead")
+    for driver in http_drivers:
+        queue.put({"fail": f"{driver.language} failed"})
+        worker = driver.start("work", name=name, ttl_ms=TTL_MS)
+        with Queue(f"{name}-dead").claim(timeout=TIMEOUT_S) as claim:
+            assert claim.last_failure.message == f"{driver.language} failed"
+        worker.cancel()
+
+
+def test_a_watcher_that_falls_behind_lists_the_prefix_again(http_drivers, client, name):
+    def shows(watcher, values):
+        return eventually(lambda: watcher.events("values")[-1]["values"] == values)
+
+    Variable(f"{name}/deleted").set(1)
+    for driver in http_drivers:
+        driver.proxy.stall_requests["prefix/watch"] = ALL
+    watchers = [driver.start("watch", prefix=f"{name}/") for driver in http_drivers]
+    for watcher in watchers:
+        assert watcher.expect("values")["values"] == {f"{name}/deleted": 1}
+    Variable(f"{name}/deleted").delete()
+    Variable(f"{name}/added").set(2)
+    with client.pipeline() as pipeline:
+        for number in range(CHANGES_MAX):
+            pipeline.set(Variable(f"{name}-elsewhere/{number}"), number)
+    for watcher in watchers:
+        watcher.driver.proxy.reset()
+        assert shows(watcher, {f"{name}/added": 2})
+        assert watcher.driver.proxy.seen["prefix/watch", "revision_too_old"]
+    Variable(f"{name}/added").set(3)
+    assert all(shows(watcher, {f"{name}/added": 3}) for watcher in watchers)
+
+
+# Renewals
+
+
+def test_a_lease_survives_a_renewal_that_gets_no_response(http_drivers, name):
+    ttl_s, holds = 12, []
+    for driver in http_drivers:
+        driver.proxy.stall_requests["lease/renew"] = 1
+        holds.append(driver.start("hold", kind="lock", name=name + driver.language, ttl_ms=1000 * ttl_s))
+    for hold in holds:
+        hold.expect("held")
+    time.sleep(ttl_s + 1)
+    for hold in holds:
+        assert hold.driver.proxy.seen["lease/renew", "stalled"] == 1
+        hold.driver.call("set", name=name, value=1, under=hold.id)
+        hold.cancel()
+        assert not hold.expect("ended")["lost"]
+
+
+def test_a_holder_that_cannot_renew_stops_before_its_successor_starts(drivers, http_drivers, history, name):
+    pairs = []
+    for driver in http_drivers:
+        driver.proxy.understate_ms = 3000  # the time that a busy machine may take to run the holder
+        lock = {"kind": "lock", "name": name + driver.language, "ttl_ms": 7000}
+        driver.proxy.stall_requests["lease/release"] = ALL
+        hold = driver.start("hold", **lock)
+        hold.expect("held")
+        driver.proxy.stall_requests["lease/renew"] = ALL
+        pairs.append((hold, drivers[-1].start("hold", **lock)))
+    for hold, successor in pairs:
+        successor.expect("held")
+        assert hold.expect("ended")["lost"]
+        assert (
+            check_holds([event for event in history.events if event["id"] in (hold.id, successor.id)], 1)
+            == []
+        )
+        late = hold.driver.start("set", name=name, value=1, under=hold.id)
+        assert late.expect("failed")["code"] == "lease_lost"
+    assert Variable(name).get(default=None) is None
+
+
+# Cancellation. Each check follows the cancelled call immediately, long before any lease could expire.
+
+
+def cancel_without_effect(command):
+    final = command.cancel()
+    assert (final["event"], final.get("code"), final.get("applied")) == ("failed", "cancelled", "no"), final
+
+
+def test_a_cancelled_wait_leaves_the_wait_queue(http_drivers, name):
+    with Lock(name) as lock, Semaphore(1, name) as semaphore:
+        waiters = {
+            "lock": lock.waiters,
+            "election": lock.waiters,
+            "semaphore": lambda: semaphore.status().waiting,
+        }
+        for driver in http_drivers:
+            for kind, waiting in waiters.items():
+                hold = driver.start("hold", kind=kind, name=name, ttl_ms=TTL_MS, max_leases=1, value=1)
+                assert eventually(waiting)
+                cancel_without_effect(hold)
+                assert not waiting(), (driver.language, kind)
+
+
+@pytest.mark.parametrize(("kind", "route"), [("lock", "lock/acquire"), ("election", "election/announce")])
+def test_a_cancelled_call_gives_up_a_grant_that_it_never_received(http_drivers, name, kind, route):
+    for driver in http_drivers:
+        driver.proxy.stall_responses[route] = ALL
+        hold = driver.start("hold", kind=kind, name=name, ttl_ms=TTL_MS, value=1)
+        assert eventually(lambda driver=driver: driver.proxy.seen[route, "stalled"])
+        assert Lock(name).locked()
+        assert hold.cancel()["code"] == "cancelled"
+        assert not Lock(name).locked(), driver.language
+        assert Variable(name).get(default=None) is None
+
+
+def test_a_stopped_worker_uses_up_no_delivery(http_drivers, client, name):
+    def start_worker(moment):
+        queue = Queue(f"{name}-{driver.language}-{moment}")
+        return queue, driver.start("work", name=queue.name, ttl_ms=TTL_MS)
+
+    def is_waited_for(queue):
+        return any(info.waiting for info in client.names(kind="queue") if info.name == queue.name)
+
+    for driver in http_drivers:
+        idle, worker = start_worker("idle")
+        assert eventually(lambda idle=idle: is_waited_for(idle))
+        worker.cancel()
+        idle.put({"block": True})
+
+        busy, worker = start_worker("busy")
+        busy.put({"block": True})
+        worker.expect("job")
+        worker.cancel()
+
+        driver.proxy.stall_responses["queue/claim"] = ALL
+        granted, worker = start_worker("granted")
+        granted.put({"block": True})
+        assert eventually(lambda driver=driver: driver.proxy.seen["queue/claim", "stalled"])
+        worker.cancel()
+
+        for queue in (idle, busy, granted):
+            with queue.claim(timeout=0) as claim:
+                assert claim.deliveries == 1, queue.name
