@@ -31,7 +31,7 @@ interface CallOptions extends Abortable {
 }
 
 export class Transport {
-  #current = 0; // the index of the gateway in use
+  #current = 0; // the index of the gateway that a new call tries first
 
   constructor(
     /** The gateways' base URLs, which end with a slash. */
@@ -60,16 +60,23 @@ export class Transport {
     const startedAt = performance.now();
     let reportAt: number | undefined;
     let applied: RaftcoordError["applied"] = "no";
-    for (let pauseMs = 25; !signal?.aborted; pauseMs = Math.min(2 * pauseMs, PAUSE_MS_MAX)) {
-      const [sentAt, gateway] = [performance.now(), this.#current];
+    // Each call goes through the URLs on its own, so that other calls cannot keep it on a dead gateway.
+    const first = this.#current;
+    for (let gateway = first, pauseMs = 25; !signal?.aborted;) {
+      const sentAt = performance.now();
       const outcome = await this.#attempt(gateway, route, text, attemptMs(), options);
+      const hasResponded = !(outcome instanceof RaftcoordError && isTemporary(outcome));
+      if (hasResponded && gateway !== first) this.#current = gateway;
       if (!(outcome instanceof RaftcoordError)) return { ...(outcome as T), sentAt };
       if (key !== undefined && outcome.applied === "unknown") applied = "unknown";
       outcome.applied = hasCode(outcome, ...STORED_REFUSALS) ? "no" : applied;
       if (!isTemporary(outcome)) throw outcome;
       if (signal?.aborted) break;
-      this.#current = (gateway + 1) % this.urls.length;
-      await sleep(Math.min(pauseMs, attemptMs() / 2) * (0.5 + Math.random() / 2), signal);
+      gateway = (gateway + 1) % this.urls.length;
+      if (gateway === first) {
+        await sleep(Math.min(pauseMs, attemptMs() / 2) * (0.5 + Math.random() / 2), signal);
+        pauseMs = Math.min(2 * pauseMs, PAUSE_MS_MAX);
+      }
       const now = performance.now();
       if (!persistent && now > startedAt + RETRY_MS) throw outcome; // invariant 2
       if (persistent && now > (reportAt ??= now + REPORT_MS)) {
