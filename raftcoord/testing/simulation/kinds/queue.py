@@ -46,6 +46,7 @@ DEAD_LETTERS: Final = "dead"
 _REPLIES: Final = "replies"  # a queue that expires when it is unused
 _UNUSED_S: Final = 0.15
 _GROUP: Final = ("ranked", "work3")
+_REASON_CHARS: Final = 500  # compared; the product cuts a longer reason to about 1 KiB
 _ITEM_HEADER: Final = "item"  # a header that repeats the item's value
 _DELAYS_MS: Final = (0, 1, 20, 150, 900)
 
@@ -184,8 +185,9 @@ async def _claim(caller: Caller, step: Step) -> aio.Claim | None:
         return None
     if claim.headers.get(_ITEM_HEADER, claim.value) != claim.value:
         caller.fail("items keep their headers", f"{record} has the headers of {claim.headers[_ITEM_HEADER]}")
-    if claim.last_failure is not None and claim.last_failure.message not in ("", claim.value):
-        caller.fail("items keep their failures", f"{record} has the reason {claim.last_failure}")
+    failure = claim.last_failure
+    if failure is not None and failure.message[:_REASON_CHARS] not in ("", claim.value[:_REASON_CHARS]):
+        caller.fail("items keep their failures", f"{record} has the reason {failure}")
     await asyncio.sleep(step.hold_ms / 1000)
     return claim
 
