@@ -26,6 +26,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_sta
 from hypothesis_profiles import examples
 from machine_actions import (
     FOCUSES,
+    Acked,
     Act,
     Fill,
     Focus,
@@ -44,6 +45,7 @@ from raftcoord.machine import Applied, Machine
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.queue.operations import ALL, RETRY_DELAY_MS_MAX, Get
 from raftcoord.objects.store.operations import Commit, UseReserve
+from raftcoord.objects.variable.operations import Reserve
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.quota import QuotaState, SetFullness
@@ -76,7 +78,9 @@ class Comparison:
     def step(self, step: Step | Restore | Fill) -> None:
         """Run one step on both, and compare their states."""
         if isinstance(step, Fill):
-            self.machine.apply(0, [by_leader(SetFullness(step.fullness))])
+            applied = self.machine.apply(0, [by_leader(SetFullness(step.fullness))])
+            self.model.advance(0)
+            self._compare_effects(self.model.effects, applied.completed)
             self.model.fullness = step.fullness
         elif isinstance(step, Restore):
             data = snapshot(self.machine)
@@ -253,6 +257,13 @@ def test_what_a_full_store_accepts_leaves_nothing_behind(seed: int) -> None:
         left_bytes = work(60)
         assert left_bytes <= data_bytes
         data_bytes = left_bytes
+
+
+def test_a_change_of_fullness_is_a_batch_that_reaches_deadlines() -> None:
+    both = Comparison()
+    fields = (("name", b"a"), ("limit", 1), ("per_ms", 2), ("cost", 2), ("wait_ms_max", 200))
+    both.step(Act(0, 0, Acked(1, ()), Template(Reserve, fields), 0))  # due at once, but queued
+    both.step(Fill(QuotaState.HAS_ROOM))
 
 
 def _bytes_in(value: Any) -> int:
