@@ -53,6 +53,15 @@ class QueueItem(Generic[T]):
         self.expires_in_s = None if listed.expires_in_ms is None else listed.expires_in_ms / 1000
         self.last_failure = decode_failure(failure)
 
+    def __getstate__(self) -> tuple[None, dict[str, Any]]:
+        # Releases before 0.5.0 have no slot for `last_failure`, and their pickles lack it.
+        names = (name for name in QueueItem.__slots__ if name != "last_failure" or self.last_failure)
+        return None, {name: getattr(self, name) for name in names}
+
+    def __setstate__(self, state: tuple[None, dict[str, Any]]) -> None:
+        for name, value in {"last_failure": None, **state[1]}.items():
+            setattr(self, name, value)
+
     def __repr__(self) -> str:
         names = ("priority", "headers", "key", "deliveries", "due_in_s", "expires_in_s", "last_failure")
         others = {name: getattr(self, name) for name in names}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import pickle
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -172,6 +173,42 @@ async def test_a_full_queue_stops_or_delays_the_requeue(tmp_path: Path, version:
         requeue = asyncio.create_task(jobs.requeue_dead_letters())
         assert [await jobs.get() for _ in range(4)] == ["a", "b", "c", "d"]
         assert await requeue == 2
+
+
+@pytest.mark.parametrize("version", [3, 4, 5])
+async def test_waiting_for_a_full_queue_does_not_use_up_a_dead_letters_deliveries(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int
+) -> None:
+    monkeypatch.setattr(requeue_handle, "_FULL_PAUSE_S", 0.001)
+    async with jobs_at(tmp_path, version) as jobs:
+        await jobs.configure(maxsize=1)
+        await jobs.put("occupant")
+        await failed_of(jobs).configure(deliveries_max=2)
+        await failed_of(jobs).put("job")
+        with pytest.raises(CallTimeout, match="stayed full"):
+            await jobs.requeue_dead_letters(0.2)
+        left = [(item.value, item.deliveries) async for item in failed_of(jobs).items()]
+        assert left == [("job", 1 if version == 3 else 0)]  # version 3 counts every claim
+
+
+async def test_a_subclass_with_its_own_constructor_can_requeue(tmp_path: Path) -> None:
+    class Jobs(aio.Queue[str]):
+        def __init__(self, client: aio.Client) -> None:
+            super().__init__("jobs", client=client)
+
+    async with jobs_at(tmp_path) as jobs:
+        await fail_one(jobs)
+        assert await Jobs(jobs.client).requeue_dead_letters() == 1
+
+
+async def test_listed_items_are_pickled_compatibly_with_older_releases(tmp_path: Path) -> None:
+    async with jobs_at(tmp_path) as jobs:
+        await fail_one(jobs)
+        await failed_of(jobs).put("plain")
+        failed, plain = [pickle.dumps(item) async for item in failed_of(jobs).items()]
+    assert b"last_failure" not in plain  # as in 0.4.0, which has no such slot
+    first, second = map(pickle.loads, (failed, plain))
+    assert (first.last_failure.error_type, second.value, second.last_failure) == ("KeyError", "plain", None)
 
 
 async def test_an_item_that_overtakes_the_head_keeps_its_own_priority(
