@@ -209,7 +209,7 @@ class Viewer:
             delayed: list only delayed items.
         """
         deadline = self._deadline("the queue items")
-        for variant in (ItemsExplained, Items):
+        for variant in (Items,) if self.client._is_unsupported(ItemsExplained) else (ItemsExplained, Items):
             operation = variant(queue, items_max, after, delayed)
             code, payload, age_s = await stale_read(self.client, operation, deadline)
             if not (is_old := code in (Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION)):

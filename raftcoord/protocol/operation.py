@@ -69,6 +69,7 @@ class Operation(Struct, Generic[ResultT], array_like=True, forbid_unknown_fields
 
     Attributes:
         label: the name in metrics, the audit log and errors, as KIND_ACTION. It is public and never changes.
+            A variant that replaces a released operation in the same client call inherits its label.
         needs: the required permission. It has no default: defining a subclass without it is an error.
         is_read: the leader first tries to serve the operation from its state, after a read barrier.
         is_logged: the operation always goes through the log.

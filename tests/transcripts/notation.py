@@ -252,7 +252,7 @@ def _made(operation: type[Operation[Any]], words: Sequence[str]) -> Operation[An
     return operation(**{field.name: _field(word, hints[field.name]) for field, word in zip(fields, words)})  # noqa: B905
 
 
-_BY_NAME = {name_of(operation): operation for operation in Machine(KINDS).requests}
+_BY_NAME = {name_of(one): one for one in Machine(KINDS).requests if "label" in vars(one)}
 
 
 def _operation(words: Sequence[str]) -> tuple[Operation[Any], Show]:

@@ -365,7 +365,6 @@ class ClaimLabelled(Claim, tag=42):
 class ClaimExplained(ClaimLabelled, tag=241):
     """Like `queue_claim_labelled`, but the result ends with the item's `LastFailure` if it has one."""
 
-    label: ClassVar[str] = "queue_claim_explained"
     since: ClassVar[int] = 5
 
 
@@ -404,7 +403,6 @@ class ClaimMany(WaitOperation[list[Claimed]], tag=47):
 class ClaimManyExplained(ClaimMany, tag=242):
     """Like `queue_claim_many`, but each item ends with its `LastFailure` if it has one."""
 
-    label: ClassVar[str] = "queue_claim_many_explained"
     since: ClassVar[int] = 5
 
 
@@ -432,7 +430,6 @@ class Nack(WriteOperation[None], tag=38):
 class NackExplained(Nack, tag=243):
     """Like `queue_nack`, with a reason for the item's `LastFailure`: [error type, message, details]."""
 
-    label: ClassVar[str] = "queue_nack_explained"
     since: ClassVar[int] = 5
     reason: Reason | None = None
 
@@ -527,5 +524,4 @@ class Items(ReadOperation["tuple[Place | None, list[ListedItem]]"], tag=43):
 class ItemsExplained(Items, tag=244):
     """Like `queue_items`, but each item ends with its `LastFailure` if it has one."""
 
-    label: ClassVar[str] = "queue_items_explained"
     since: ClassVar[int] = 5

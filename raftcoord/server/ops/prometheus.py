@@ -6,6 +6,7 @@ Values are read at scrape time, so the hot path only updates the plain counters 
 from __future__ import annotations
 
 import os
+from collections import Counter
 from collections.abc import Callable, Iterator
 
 from prometheus_client import CollectorRegistry, ProcessCollector
@@ -185,7 +186,9 @@ def _gateway_families(observation: Observation) -> Iterator[Metric]:
         "Operations completed, by operation and result code.",
         labels=["operation", "code"],
     )
-    counts = {(name_of(kind), _code_label(code)): count for (kind, code), count in metrics.operations.items()}
+    counts: Counter[tuple[str, str]] = Counter()
+    for (kind, code), count in metrics.operations.items():
+        counts[name_of(kind), _code_label(code)] += count  # variants can share a label
     for labels, count in sorted(counts.items()):
         operations.add_metric(labels, count)
     yield operations

@@ -35,7 +35,7 @@ _PUBLIC_NAMES: Final = {
     "store_commit_in_order": ("pipeline", "write"),
     "store_read_together": ("store", "read"),
 }
-_VARIANT_SUFFIX: Final = re.compile(r"_(explained|labelled|timed)$")
+_VARIANT_SUFFIX: Final = re.compile(r"_(labelled|timed)$")
 _ID: Final = re.compile(r"\b[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\b|[0-9a-f]{8,}|\d+")
 
 ResponseCallback = Callable[[Process, str, str], None]

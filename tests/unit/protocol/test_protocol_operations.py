@@ -104,7 +104,8 @@ def test_every_tag_has_one_meaning_for_ever() -> None:
 
 def test_every_operation_states_a_label_of_its_own() -> None:
     assert Mark in defined()  # imported here, so that the result does not depend on which other tests run
-    labels = [vars(operation)["label"] for operation in defined()]
+    variants = {queue.ClaimExplained, queue.ClaimManyExplained, queue.NackExplained, queue.ItemsExplained}
+    labels = [vars(operation)["label"] for operation in defined() if operation not in variants]
     assert len(set(labels)) == len(labels)
 
 

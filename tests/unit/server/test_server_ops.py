@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import logging
+import re
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any
@@ -14,12 +16,16 @@ from autojump_loop import jumping_loop, let_pass, until
 from prometheus_client.parser import text_string_to_metric_families
 from server_harness import NAME, VALUE, RawClient, free_address, make_config, serving, session_options
 
+from raftcoord import Admin, aio
+from raftcoord.console.viewer import Viewer
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.addresses import parse_address
 from raftcoord.protocol.values import pack_name
+from raftcoord.protocol.versions import THIS_RELEASE, Release
 from raftcoord.raft.interface import EngineStatus, Role, TurnEvents
 from raftcoord.runtime.histogram import Histogram
 from raftcoord.runtime.tls import client_context
+from raftcoord.server.auth.audit import audit_logger
 from raftcoord.server.host.fd_limit import OPS_BOUNDS, OPS_REQUESTS_MAX
 from raftcoord.server.ops import http_server, prometheus
 from raftcoord.server.ops.status import is_ready, unready_reason
@@ -90,6 +96,37 @@ async def test_health_readiness_and_metrics(server: ReplicaServer) -> None:
     assert values["raftcoord_commit_latency_seconds_count",] >= 4
     assert values["raftcoord_applied_index",] == server.engine_status().applied_index
     assert (await get(server, "other"))[0] == 404
+
+
+async def test_queue_calls_keep_their_released_labels(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, audit_logger.name)
+    async with (
+        serving(tmp_path, ops_listen=free_address(), audit="writes") as server,
+        aio.Client(server.config.listen, set_as_default=False) as client,
+    ):
+        jobs = aio.Queue[int]("jobs", client=client)
+        await jobs.put(1)
+        await (await jobs.claim()).nack(0)
+        await (await jobs.claim_many(1))[0].nack(0, reason="a reason")
+        assert [str(item.last_failure) async for item in jobs.items()] == ["a reason"]
+        values = parse_metrics((await get(server, "metrics"))[1])
+    writes = {"queue_put": 1, "queue_claim_labelled": 1, "queue_claim_many": 1}
+    others = {"queue_nack": 2, "queue_items": 1}  # not audited
+    counts = {key[1]: count for key, count in values.items() if key[0] == "raftcoord_operations_total"}
+    assert {name: counts[name] for name in counts if name.startswith("queue_")} == writes | others
+    assert set(re.findall(r"'operation': '(queue_\w+)'", caplog.text)) == set(writes)
+
+
+async def test_the_ui_lists_items_of_an_older_cluster_without_counting_errors(tmp_path: Path) -> None:
+    release = Release(THIS_RELEASE.name, THIS_RELEASE.first_releases[:4])
+    async with (
+        serving(tmp_path, release=release) as server,
+        aio.Client(server.config.listen, set_as_default=False) as client,
+    ):
+        await Viewer(client, Admin(server.config.listen)).items(NAME)
+        assert {code for _, code in server.metrics.operations} == {0}
 
 
 async def test_a_token_in_plain_text_is_refused_beyond_loopback(

@@ -465,7 +465,7 @@ class Queues(ObjectKind):
             return Code.OK, result if isinstance(operation, ops.ClaimLabelled) else result[:-1]
         return None if operation.wait else (Code.EMPTY, None)
 
-    do_claim_labelled = do_claim_explained = do_claim
+    do_claim_labelled = do_claim
 
     def do_claim_many(
         self, session_id: int, sequence: int, operation: ops.ClaimMany
@@ -498,8 +498,6 @@ class Queues(ObjectKind):
             if sum(len(claim[2]) + len(claim[4] or b"") for claim in claims) > RESULT_BYTES_MAX:
                 break
         return (Code.OK, claims) if claims else None if operation.wait else (Code.EMPTY, None)
-
-    do_claim_many_explained = do_claim_many
 
     def _admit_all(self, operation: ops.ClaimMany, *, waits: bool) -> OperationResult | None:
         options = dict(zip(operation.names, operation.options, strict=False))
@@ -538,8 +536,6 @@ class Queues(ObjectKind):
             return Code.OK, [ANYTHING, _ContiguousSliceOf(items)]
         page = items[: operation.count_max]
         return Code.OK, [None if len(page) == len(items) else ANYTHING, page]
-
-    read_items_explained = read_items
 
     def read_unfinished(self, state: list[Any] | None, operation: ops.Unfinished) -> OperationResult:
         return Code.OK, ANYTHING  # the readable state has no loans or claims
@@ -649,8 +645,6 @@ class Queues(ObjectKind):
                 delay_ms = min(doubled_ms, max(first_ms, limits.RETRY_DELAY_MS_MAX))
             self._add(claim.queue, claim.items[0], delay_ms, is_retry=True)
         return Code.OK, None
-
-    do_nack_explained = do_nack
 
     def do_unclaim(self, session_id: int, sequence: int, operation: ops.Unclaim) -> OperationResult:
         claim = self._find_claim(session_id, operation.name, operation.fence)
