@@ -12,6 +12,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/rand"
+	"crypto/tls"
 	"encoding/hex"
 	"encoding/json"
 	"errors"
@@ -42,6 +43,8 @@ var defaultHTTPClient = &http.Client{Transport: &http.Transport{
 	Proxy:               http.ProxyFromEnvironment,
 	MaxIdleConnsPerHost: 64,               // with net/http's 2, concurrent calls keep opening connections
 	IdleConnTimeout:     60 * time.Second, // a gateway closes idle connections after 75 s
+	// No HTTP/2: it would send every retry and renewal on the connection that has just gone silent.
+	TLSNextProto: map[string]func(string, *tls.Conn) http.RoundTripper{},
 }}
 
 // Config configures a Client. The zero value reads the environment.
@@ -56,6 +59,7 @@ type Config struct {
 	// Name is shown as the holder of this client's locks and claims. It defaults to PROGRAM-PID.
 	Name string
 	// HTTPClient can add a private CA or a proxy. Leave its Timeout at 0: requests may wait for 30 s.
+	// Redirects are never followed.
 	HTTPClient *http.Client
 	// Logger reports failures that no call returns, such as a failed job. It defaults to log.Default().
 	Logger *log.Logger
@@ -85,7 +89,10 @@ func New(config Config) (*Client, error) {
 	config.Token = strings.TrimSpace(or(config.Token, os.Getenv("RAFTCOORD_TOKEN")))
 	config.Namespace = or(config.Namespace, os.Getenv("RAFTCOORD_NAMESPACE"))
 	config.Name = or(config.Name, fmt.Sprintf("%.40s-%d", filepath.Base(os.Args[0]), os.Getpid()))
-	config.HTTPClient = or(config.HTTPClient, defaultHTTPClient)
+	// A redirect would repeat a write as a GET, whose 200 would pass for the write's success.
+	httpClient := *or(config.HTTPClient, defaultHTTPClient)
+	httpClient.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+	config.HTTPClient = &httpClient
 	config.Logger = or(config.Logger, log.Default())
 	return &Client{config: config}, nil
 }

@@ -200,3 +200,24 @@ func TestAnUntrustedCertificateIsNotRetried(t *testing.T) {
 	failsWith(t, err, ErrUnavailable)
 	equal(t, isTemporary(err), false)
 }
+
+// Following a redirect would turn a write into a GET with the token, and any JSON page into its success.
+func TestARedirectIsNotFollowed(t *testing.T) {
+	ctx, client := setup(t)
+	redirected := withFault(client, func(_ string, r *http.Request, send sender) (*http.Response, error) {
+		if r.Method == http.MethodGet {
+			return send()
+		}
+		response, err := respond(http.StatusFound, "")
+		response.Header = http.Header{"Location": {"/openapi.json"}}
+		return response, err
+	})
+	equal(t, errors.Is(NewQueue(redirected, "q").Put(ctx, 1), ErrUnavailable), true)
+	equal(t, errors.Is(errorOf(redirected.Set(ctx, "v", 1)), ErrUnavailable), true)
+}
+
+func TestTheDefaultTransportDoesNotOfferHTTP2(t *testing.T) {
+	if config := defaultHTTPClient.Transport.(*http.Transport).Clone().TLSClientConfig; config != nil {
+		equal(t, config.NextProtos, nil)
+	}
+}

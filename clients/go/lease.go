@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -24,17 +25,22 @@ type Lease struct {
 	// applied must not cancel the context while the call is still retrying for its lost response.
 	endingCall sync.Mutex
 
-	mutex     sync.Mutex
-	deadline  time.Time
-	err       error
-	isSettled bool // a call of the holder has ended the lease
+	isSettled atomic.Bool // a call of the holder has ended the lease
+	isGivenUp atomic.Bool // the holder has tried to release or nack it
+
+	mutex    sync.Mutex
+	deadline time.Time
+	err      error
 }
 
 // Context returns a context that ends before the lease can expire, or when the lease is released.
-func (l *Lease) Context() context.Context { return l.ctx }
+func (l *Lease) Context() context.Context {
+	_ = l.Err() // after a process pause, the timer may not have fired yet
+	return l.ctx
+}
 
 // Done is short for Context().Done().
-func (l *Lease) Done() <-chan struct{} { return l.ctx.Done() }
+func (l *Lease) Done() <-chan struct{} { return l.Context().Done() }
 
 // Err returns nil while the lease is held, context.Canceled after its release, and an error that matches
 // ErrLeaseLost if it may have been lost. It reads the clock, so it is accurate right after a process pause.
@@ -52,8 +58,9 @@ func (l *Lease) Err() error {
 // that it also works during a shutdown, and gives up after 10 s: the lease then expires. Releasing a lease
 // that has already ended is not an error.
 func (l *Lease) Release() error {
+	l.isGivenUp.Store(true)
 	l.end(context.Canceled)
-	if l.settled() {
+	if l.isSettled.Load() {
 		return nil
 	}
 	return l.ending(func() error { return l.client.release(l.releaseRoute, l.id) })()
@@ -73,19 +80,11 @@ func (l *Lease) ending(call func() error) func() error {
 		defer l.endingCall.Unlock()
 		err := call()
 		if err == nil {
+			l.isSettled.Store(true)
 			l.end(context.Canceled)
-			l.mutex.Lock()
-			defer l.mutex.Unlock()
-			l.isSettled = true
 		}
 		return err
 	}
-}
-
-func (l *Lease) settled() bool {
-	l.mutex.Lock()
-	defer l.mutex.Unlock()
-	return l.isSettled
 }
 
 func (l *Lease) end(reason error) {

@@ -74,11 +74,19 @@ func TestAGrantThatExpiredInTransitIsAcquiredAgain(t *testing.T) {
 	equal(t, lease.FencingToken > rival.Load(), true)
 }
 
-func TestErrNoticesAnExpiryBeforeTheTimerFires(t *testing.T) {
-	lease := &Lease{deadline: time.Now()}
-	lease.ctx, lease.cancel = context.WithCancel(context.Background())
-	failsWith(t, lease.Err(), ErrLeaseLost)
-	failsWith(t, lease.Context().Err(), context.Canceled)
+func TestALeaseNoticesItsExpiryBeforeTheTimerFires(t *testing.T) {
+	expired := func() *Lease {
+		lease := &Lease{deadline: time.Now()}
+		lease.ctx, lease.cancel = context.WithCancel(context.Background())
+		return lease
+	}
+	failsWith(t, expired().Err(), ErrLeaseLost)
+	failsWith(t, expired().Context().Err(), context.Canceled)
+	select {
+	case <-expired().Done():
+	default:
+		t.Fatal("Done is still open")
+	}
 }
 
 func TestElection(t *testing.T) {

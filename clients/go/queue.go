@@ -123,7 +123,7 @@ func (q *Queue) handle(ctx context.Context, job *Job, handler func(context.Conte
 		q.client.config.Logger.Printf("raftcoord: a job of %s failed in delivery %d: %v", q.name, job.Deliveries, err)
 	}
 	switch {
-	case job.settled():
+	case job.isSettled.Load() || job.isGivenUp.Load(): // after a failed Nack, an Ack would lose the job
 		return nil
 	case err == nil:
 		return job.Ack()
@@ -141,7 +141,10 @@ func (j *Job) Ack() error { return j.settle("claim/ack", nil) }
 
 // Nack requeues the item after the queue's retry delay, and counts the delivery as failed. It accepts
 // WithDelay and WithReason.
-func (j *Job) Nack(options ...Option) error { return j.settle("claim/nack", options) }
+func (j *Job) Nack(options ...Option) error {
+	j.isGivenUp.Store(true)
+	return j.settle("claim/nack", options)
+}
 
 // Return requeues the item immediately without using up a delivery, for a clean shutdown.
 func (j *Job) Return() error { return j.Release() }

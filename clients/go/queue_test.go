@@ -48,6 +48,29 @@ func TestWorkNacksWithTheReasonAndThenAcks(t *testing.T) {
 	}
 }
 
+func TestWorkDoesNotAckAJobThatItsHandlerFailedToRequeue(t *testing.T) {
+	background, client := setup(t)
+	for _, requeue := range []func(*Job) error{(*Job).Return, func(job *Job) error { return job.Nack() }} {
+		ctx, stop := context.WithCancel(background)
+		defer stop()
+		lossy := withFault(client, func(route string, _ *http.Request, send sender) (*http.Response, error) {
+			if route == "claim/ack" {
+				t.Error("the job was acknowledged")
+			} else if strings.HasPrefix(route, "claim/") {
+				return respond(404, "Not Found")
+			}
+			return send()
+		})
+		queue := NewQueue(lossy, "q", longTTL)
+		succeeds(t, queue.Put(ctx, 1))
+		succeeds(t, queue.Work(ctx, func(_ context.Context, job *Job) error {
+			equal(t, errors.Is(requeue(job), ErrUnavailable), true)
+			stop()
+			return nil
+		}))
+	}
+}
+
 func TestWorkReturnsAPermanentError(t *testing.T) {
 	ctx, client := setup(t)
 	failsWith(t, NewQueue(client, "").Work(ctx, nil), ErrBadRequest)
