@@ -44,7 +44,9 @@ export class Client {
     if (!urls.length) throw new TypeError("`urls` is empty: give at least one gateway URL");
     const query = namespace === undefined ? "" : `?namespace=${encodeURIComponent(namespace)}`;
     const headers = new Headers({ "Content-Type": "application/json" });
-    if (token) headers.set("Authorization", `Bearer ${token}`);
+    // Checked here, because the error from `Headers` would quote the token.
+    if (token && /[^ -~]/.test(token.trim())) throw new TypeError("the token must be one line of ASCII text");
+    if (token) headers.set("Authorization", `Bearer ${token.trim()}`);
     this.#transport = new Transport(urls.map(baseUrl), query, headers, name, onError);
   }
 

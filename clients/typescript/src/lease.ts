@@ -151,7 +151,7 @@ export class Lease {
   }
 
   /** @internal Stops renewing. */
-  protected end(reason = new RaftcoordError("lease_lost", "the lease was released", "no")): void {
+  end(reason = new RaftcoordError("lease_lost", "the lease was released", "no")): void {
     clearTimeout(this.#expiry);
     this.#renewal.abort();
     this.#work.abort(reason);

@@ -73,9 +73,18 @@ export class Job<T> extends Lease {
 
   /** Deletes the job. `changes` are applied in the same transaction, so a redelivery cannot repeat them. */
   async ack(changes?: Transaction): Promise<void> {
-    if (changes) await commit(this.transport, changes, { lease: this.id, ack: true }, undefined);
-    this.#settle(); // not earlier: after a refused transaction, the job is still claimed
-    if (!changes) await this.transport.write("claim/ack", { lease: this.id });
+    const wasSettled = this.isSettled;
+    this.isSettled = true; // now, or the worker's own ack could overtake a transaction that is not awaited
+    try {
+      if (changes) await commit(this.transport, changes, { lease: this.id, ack: true }, undefined);
+      else await this.transport.write("claim/ack", { lease: this.id });
+    } catch (error) {
+      // After a refused transaction, the job is still claimed.
+      if (changes) this.isSettled = wasSettled;
+      else this.end();
+      throw error;
+    }
+    this.end(); // not earlier: the claim must outlast a gateway that hangs
   }
 
   /** Requeues the job. The delivery counts as failed. */
@@ -164,6 +173,7 @@ export class Queue<T> {
       await this.#handle(job, handler, options).catch((error: unknown) => {
         this.transport.report(`a job in ${this.name} may be redelivered`, error);
       });
+      job.end();
     }
   }
 

@@ -32,16 +32,19 @@ interface CallOptions extends Abortable {
 
 export class Transport {
   #current = 0; // the index of the gateway that a new call tries first
+  readonly #headers: Headers; // not a property, or `console.log(job)` would print the token
 
   constructor(
     /** The gateways' base URLs, which end with a slash. */
     private readonly urls: URL[],
     private readonly query: string,
-    private readonly headers: Headers,
+    headers: Headers,
     /** The client name that others see for this client's leases. */
     readonly holder: string,
     private readonly onError: (error: Error) => void,
-  ) {}
+  ) {
+    this.#headers = headers;
+  }
 
   /** Reports a failure that no caller can receive. */
   report(what: string, cause: unknown): void {
@@ -105,6 +108,8 @@ export class Transport {
 
   /** Makes a write that waits while the gateway responds with `notReady`, and withdraws it on abort. */
   async writeWhenReady<T>(route: string, body: Body, notReady: string, signal?: AbortSignal): Promise<T> {
+    // The caller may modify its value meanwhile, and a cancellation with another body would miss the write.
+    body = JSON.parse(JSON.stringify(body, refuseNonFinite)) as Body;
     for (let waitMs = 0; ; waitMs = WAIT_MS) {
       const [request, key, startedAt] = [{ ...body, wait_ms: waitMs }, randomUUID(), performance.now()];
       try {
@@ -127,7 +132,7 @@ export class Transport {
   /** Sends one request. Returns the response body, or the error. */
   async #attempt(gateway: number, route: string, body: string, limitMs: number, options: CallOptions) {
     const url = new URL(`v1/${route}${this.query}`, this.urls[gateway]);
-    const headers = new Headers(this.headers);
+    const headers = new Headers(this.#headers);
     if (options.key !== undefined) headers.set("Idempotency-Key", options.key);
     const attempt = new AbortController();
     const timer = setTimeout(() => attempt.abort(new Error("the request timed out")), limitMs);

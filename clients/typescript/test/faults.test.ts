@@ -5,6 +5,7 @@ import { createServer, type ServerResponse } from "node:http";
 import type { AddressInfo } from "node:net";
 import { json } from "node:stream/consumers";
 import { test, type TestContext } from "node:test";
+import { inspect } from "node:util";
 import { Client, type RaftcoordError } from "../src/index.js";
 
 type Step = (response: ServerResponse) => unknown;
@@ -245,3 +246,46 @@ for (const sendReason of [undefined, false]) {
     assert.deepEqual(reported, ["a job in jobs failed: no \ud800 file"]);
   });
 }
+
+test("the token appears neither in a logged job nor in an error", async (t) => {
+  const { url } = await serve(t, grant(), ok());
+  const job = await new Client({ urls: [url], token: "s3cret\n" }).queue("a").claim();
+  await job.release();
+  assert.doesNotMatch(inspect(job), /s3cret/);
+  assert.throws(
+    () => new Client({ urls: [url], token: "s3cret\nsecond line" }),
+    (error) => error instanceof TypeError && !error.message.includes("s3cret"),
+  );
+});
+
+test("a put is repeated and withdrawn with the value that it was given", async (t) => {
+  const [stop, value] = [new AbortController(), { count: 1 }];
+  const steps = [refuse("full"), after(() => stop.abort(), hang), ok({ cancelled: true })];
+  const { client, requests } = await serve(t, ...steps);
+  const put = client.queue("a").put(value, { signal: stop.signal });
+  value.count++;
+  await assert.rejects(put, { code: "aborted", applied: "no" });
+  assert.deepEqual(requests[1]?.body.value, { count: 1 });
+  assert.deepEqual(requests[2]?.body.request, requests[1].body);
+});
+
+test("a worker's ack does not overtake a transaction that its handler did not await", async (t) => {
+  const { client, routes } = await serve(t, grant(), ok(), ok());
+  const stop = new AbortController();
+  let acked: Promise<void> | undefined;
+  await client.queue("a").work((job) => {
+    acked = job.ack({ put: [{ name: "results", value: 1 }] });
+    stop.abort();
+  }, stop);
+  await acked;
+  assert.deepEqual(routes(), ["queue/claim", "transaction"]);
+});
+
+test("a claim is renewed while its ack gets no response", async (t) => {
+  let respondToAck = (): unknown => undefined;
+  const held: Step = (response) => (respondToAck = () => ok()(response));
+  const renewal = after(() => respondToAck(), grant());
+  const { client, routes } = await serve(t, grant({ valid_ms: 12_000 }), held, renewal);
+  await (await client.queue("a").claim()).ack();
+  assert.deepEqual(routes(), ["queue/claim", "claim/ack", "lease/renew"]);
+});
