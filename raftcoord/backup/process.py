@@ -64,6 +64,8 @@ def main(arguments: list[str]) -> int:
         )
     except (BackupError, OSError) as error:
         result = {"error": str(error)}
+        if isinstance(error, OSError) and error.strerror:  # its own text names a temporary file
+            result = {"error": f"cannot back up to `backup_dir` {request.folder}: {error.strerror}"}
     sys.stdout.buffer.write(msgspec.json.encode(result))
     return 0
 

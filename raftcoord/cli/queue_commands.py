@@ -102,7 +102,8 @@ To see why items failed, and to retry them:
 def queue() -> None:
     """Enqueue, consume and manage work queue items.
 
-    Values are parsed as JSON. A broken JSON object or array is refused, and anything else is text.
+    Values are parsed as JSON. Broken JSON that starts with {", [{ or a bracket on its own line is
+    refused. Anything else is text.
     """
 
 
@@ -424,7 +425,7 @@ def _dead_letters_of(client: Client, name: str) -> Queue:
     dead = Queue(name, client=client).dead_letters()
     if dead is not None:
         return dead
-    advice = "set one with `raftcoord queue configure`"
+    advice = "check the name with `raftcoord ls`, or set one with `raftcoord queue configure`"
     if sources := _queues_using(client, name):
         advice = f"it is the dead-letter queue of {sources[0]!r}, so pass that name"
     raise CommandError(f"queue {name!r} has no dead-letter queue; {advice}")

@@ -38,7 +38,8 @@ from raftcoord.objects.topic.handle import RETENTION_BYTES, RETENTION_COUNT, STA
 def topic() -> None:
     """Publish and subscribe to topics.
 
-    Messages are parsed as JSON. A broken JSON object or array is refused, and anything else is text.
+    Messages are parsed as JSON. Broken JSON that starts with {", [{ or a bracket on its own line is
+    refused. Anything else is text.
     """
 
 

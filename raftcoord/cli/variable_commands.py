@@ -32,7 +32,8 @@ _RAW_IN = click.option("--raw", is_flag=True, help="Store the value as text, wit
 def variable() -> None:
     """Read, write and watch shared variables.
 
-    Values are parsed as JSON. A broken JSON object or array is refused, and anything else is text.
+    Values are parsed as JSON. Broken JSON that starts with {", [{ or a bracket on its own line is
+    refused. Anything else is text.
     """
 
 

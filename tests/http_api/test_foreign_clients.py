@@ -250,6 +250,9 @@ def test_the_typescript_leader_takes_over_from_python(project, balancer, start):
     assert int(node.stdout.readline().split()[-1]) > fence
     assert election.leader() == "10.0.0.5:8000"
     assert balancer.is_every_loss_retried()
+    node.terminate()
+    assert node.wait(TIMEOUT_S) == 0
+    assert not Lock("scheduler").locked()  # it has resigned
 
 
 def test_the_typescript_worker_stores_each_result_once_and_stops_cleanly(project, balancer, start):
