@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
+import sys
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias, cast
 
@@ -53,10 +54,11 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         "_outgoing",
         "_raw_transport",
         "_read",
-        "_slice_bytes",
+        "_read_slice_bytes",
         "_step",
         "_tls",
         "_write",
+        "_write_slice_bytes",
     )
 
     def __init__(
@@ -77,7 +79,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._incoming, self._outgoing, server_side=host is None, server_hostname=host
         )
         self._read, self._write = self._tls.read, self._tls.write
-        self._slice_bytes = _IDLE_BYTES_MAX  # how much OpenSSL gets at a time, in each direction
+        # How much OpenSSL gets at a time. A 1 MiB write in slices takes about four times the CPU time.
+        self._read_slice_bytes, self._write_slice_bytes = _IDLE_BYTES_MAX, sys.maxsize
         self._is_open = self._is_closing = False
         self._idle_bytes = 0  # received since the handshake without yielding application data
         self._opened: asyncio.Future[OSError | None] = asyncio.get_running_loop().create_future()
@@ -87,7 +90,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def keep_buffers_small(self) -> None:
         """Trade some CPU time on large messages for memory, in a process with thousands of connections."""
-        self._slice_bytes = _SMALL_SLICE_BYTES
+        self._read_slice_bytes = self._write_slice_bytes = _SMALL_SLICE_BYTES
 
     async def wait_for_handshake(self) -> None:
         """Wait for the handshake to complete. Cancellation aborts the connection.
@@ -117,8 +120,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         chunks: list[bytes] = []
         is_eof = has_failed = False
         try:
-            for start in range(0, len(data), self._slice_bytes):
-                is_eof = self._decrypt(data[start : start + self._slice_bytes], chunks)
+            for start in range(0, len(data), self._read_slice_bytes):
+                is_eof = self._decrypt(data[start : start + self._read_slice_bytes], chunks)
                 if is_eof or self._is_closing:
                     break
         except ssl.SSLError:
@@ -235,7 +238,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if self._is_closing or not data:
             return
         try:
-            written = self._write(data) if len(data) <= self._slice_bytes else 0
+            written = self._write(data) if len(data) <= self._write_slice_bytes else 0
             is_done = written == len(data)
             encrypted = (
                 self._outgoing.read() if is_done else self._encrypt_in_slices(memoryview(data)[written:])
@@ -249,7 +252,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         """OpenSSL's buffer never shrinks, so in one piece, each connection would keep its largest write."""
         records, written = [], 0
         while written < len(data):
-            written += self._write(data[written : written + self._slice_bytes])
+            written += self._write(data[written : written + self._write_slice_bytes])
             records.append(self._outgoing.read())
         return b"".join(records)
 

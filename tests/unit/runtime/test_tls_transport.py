@@ -13,6 +13,7 @@ import ssl
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
+from unittest import mock
 
 import pytest
 from autojump_loop import jumping_loop, run, until
@@ -104,6 +105,22 @@ async def test_it_understands_the_tls_of_python_in_both_directions(tls_server: T
     await until(lambda: near.events[-1] == "lost")
     events = [event for event in near.events if event not in ("paused", "resumed")]
     assert events == ["made", "eof", "lost"]
+
+
+@pytest.mark.parametrize("is_small", [False, True])
+async def test_only_small_buffers_slice_a_large_write(tls_server: TlsServer, is_small: bool) -> None:
+    reader, writer = await tls_server.stream()
+    await until(lambda: bool(tls_server.protocols[0].events))
+    transport = tls_server.protocols[0].transport
+    transport._write = encrypt = mock.Mock(wraps=transport._write)
+    if is_small:
+        transport.keep_buffers_small()
+    transport.write(LARGE)
+    transport.write(b"end")
+    assert await reader.readexactly(len(LARGE) + 3) == LARGE + b"end"
+    assert max(len(call.args[0]) for call in encrypt.call_args_list) == (4096 if is_small else len(LARGE))
+    writer.close()
+    await until(lambda: tls_server.protocols[0].events[-1] == "lost")
 
 
 async def test_what_was_written_before_a_close_arrives_and_nothing_after_it(tls_server: TlsServer) -> None:
