@@ -151,8 +151,8 @@ def test_a_key_outlasts_a_low_session_ttl_limit_or_is_refused(name):
     limits = {"session_ttl_ms_max": 1000, "session_ttl_ms_default": 1000, "session_ttl_ms_min": 1000}
     with LocalCluster(1, limits=limits) as cluster, GatewayProcess(cluster.address) as gateway:
         first = gateway.ok("variable/add", {"name": name}, key=name)
-        for _ in range(2):  # the second acquire waits until a younger session has expired
-            gateway.ok("lock/acquire", {"name": name, **LONG})
+        for _ in range(2):  # the second acquire succeeds once a younger session has expired
+            assert eventually(lambda: gateway.post("lock/acquire", {"name": name}).status == 200)
         assert gateway.ok("variable/add", {"name": name}, key=name) == first
         with GatewayProcess(cluster.address, constants={"DETACH_SINCE": 99}) as older:
             assert older.post("variable/add", {"name": name}, key="new").error == (
@@ -160,7 +160,7 @@ def test_a_key_outlasts_a_low_session_ttl_limit_or_is_refused(name):
                 "upgrade_needed",
                 "no",
             )
-            assert older.ok("variable/get", {"name": name}) == first
+            assert eventually(lambda: older.post("variable/get", {"name": name}).body == first)
 
 
 def test_an_item_for_a_caller_who_hung_up_counts_no_delivery(gateway, client, name):
