@@ -25,7 +25,9 @@ class ErrorCode(NamedTuple):
 ERROR_CODES: Final = {
     "bad_request": ErrorCode(400, "the request is invalid"),
     "unauthenticated": ErrorCode(401, "the token is missing or invalid"),
-    "permission_denied": ErrorCode(403, "the token lacks a permission, or the request came from a browser"),
+    "permission_denied": ErrorCode(
+        403, "the token lacks a permission, or the request may come from a browser"
+    ),
     "not_found": ErrorCode(404, "there is no such route"),
     "method_not_allowed": ErrorCode(405, "the route needs another HTTP method"),
     "request_timeout": ErrorCode(408, "the request body did not arrive in time"),
@@ -122,3 +124,9 @@ def from_status(code: int, payload: Any) -> ApiError:
     if code in _CODE_BY_STATUS:
         return ApiError(_CODE_BY_STATUS[code])
     return from_exception(errors.exception_for(code, explain_limit(str(payload))))
+
+
+def upgrade_needed(feature: str, version: int) -> ApiError:
+    """Name the feature that a cluster lacks. A replica of an older release knows only an operation's tag."""
+    advice = "upgrade the replicas, and run `raftcoord upgrade`"
+    return ApiError("upgrade_needed", f"{feature} needs cluster version {version}: {advice}")

@@ -14,7 +14,7 @@ from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from raftcoord.http_api import responses
-from raftcoord.http_api.errors import ApiError, from_status
+from raftcoord.http_api.errors import ApiError, from_status, upgrade_needed
 from raftcoord.http_api.json_values import json_value
 from raftcoord.http_api.leases import Lease, LeaseKind
 from raftcoord.objects.limit.operations import Period, Permits, Take
@@ -39,6 +39,7 @@ WATCH_MS_DEFAULT: Final = 25_000
 LEASE_TTL_MS_MIN: Final = 1000
 PAGE_SIZE_MAX: Final = 1000
 NOT_READY: Final = frozenset({Code.HELD, Code.EMPTY, Code.FULL, Code.CANCELLED})  # with or without a wait
+_TOO_NEW: Final = frozenset({Code.UNKNOWN_OPERATION, Code.UPGRADE_NEEDED})  # for the release, or the cluster
 _SAFE_INTEGER_MAX: Final = 2**53 - 1  # JavaScript rounds larger integers
 _NAME_LENGTH_MAX: Final = NAME_BYTES_MAX - 3  # in ASCII, after the MessagePack header
 _VALUE_FIELDS: Final = frozenset({"value", "expected_value", "headers", "request"})
@@ -370,6 +371,11 @@ class TopicPublish(Call):
 
     def result(self, payload: Any) -> Struct:
         return responses.PublishResult(payload[0])
+
+    def otherwise(self, code: int, payload: Any) -> Struct:
+        if code in _TOO_NEW and self.keep_retention:
+            raise upgrade_needed("`keep_retention`", topic.Append.since)
+        return super().otherwise(code, payload)
 
 
 class TopicRead(Call):
@@ -760,6 +766,8 @@ class Transaction(Call):
         return responses.TransactionResult(*groups)
 
     def otherwise(self, code: int, payload: Any) -> Struct:
+        if code in _TOO_NEW and any(each.keep_retention for each in self.publish):
+            raise upgrade_needed("`keep_retention`", topic.Append.since)
         if type(payload) is not list:  # the whole transaction was refused, not one of its parts
             raise from_status(code, payload)
         index, detail = payload

@@ -12,7 +12,9 @@ from waiting import eventually
 from raftcoord import Client as PythonClient
 from raftcoord import Lock, Pub, Queue, RateLimit, RWLock, Semaphore, Variable
 from raftcoord.http_api import json_values
-from raftcoord.http_api.routes import ROUTES
+from raftcoord.http_api.errors import ApiError
+from raftcoord.http_api.routes import ROUTES, TopicPublish, Transaction
+from raftcoord.protocol.errors import Code
 from raftcoord.protocol.values import pack_value
 
 
@@ -349,3 +351,12 @@ def test_keep_retention_sets_the_limits_only_of_a_new_topic(gateway, client, nam
     Pub(name, retention_count=3).put_many([3, 4])
     assert publish(5, keep_retention=True, retention_count=1) == [3, 4, 5]
     assert publish(6, retention_count=1) == [6]
+
+
+@pytest.mark.parametrize("code", [Code.UNKNOWN_OPERATION, Code.UPGRADE_NEEDED])
+def test_an_older_cluster_refuses_keep_retention_by_name(code):
+    publish = TopicPublish("news", 1, keep_retention=True)
+    for call in (publish, Transaction(publish=[publish])):
+        with pytest.raises(ApiError, match="upgrade_needed") as raised:
+            call.respond(code, "unknown operation 132: not supported by this release")
+        assert raised.value.body.message.startswith("`keep_retention` needs cluster version 5: upgrade")
