@@ -49,6 +49,11 @@ def _setting(flag: str, text: str, **options: Any) -> Callable[[Any], Any]:
 @_setting("--tls-key", "Private key file for --tls-cert.", metavar="PATH")
 @_setting("--behind-proxy", "Accept plaintext from other machines: a proxy terminates TLS.", is_flag=True)
 @_setting(
+    "--allowed-hosts",
+    "Public DNS names that callers without a token may use for a plaintext gateway, separated by commas.",
+    metavar="NAMES",
+)
+@_setting(
     "--connections-max",
     "Maximum number of HTTP connections.",
     default=CONNECTIONS_DEFAULT,
@@ -68,6 +73,7 @@ def http(
     tls_cert: str | None,
     tls_key: str | None,
     behind_proxy: bool,
+    allowed_hosts: str | None,
     connections_max: int,
     log_level: str,
     log_format: str,
@@ -99,6 +105,7 @@ def http(
         make_replicas=_replica_source(),
         certificate=certificate,
         is_behind_proxy=behind_proxy,
+        allowed_hosts=tuple((allowed_hosts or "").replace(",", " ").split()),
         connections_max=connections_max,
     )
     _run(config, log_level, log_format)

@@ -6,6 +6,7 @@ Invariants:
   2. A large response counts until the kernel has taken all of it.
   3. Stalled readers make room for other responses, so they cannot lock out callers that do read.
   4. The response of a write is never refused, because the write has taken effect.
+  5. Unfinished headers, whose sender is not authenticated yet, get at most a quarter of the request budget.
 """
 
 from __future__ import annotations
@@ -35,6 +36,10 @@ class RequestBudget:
             return False
         self.used_bytes += growth_bytes
         return True
+
+    def has_room_for_headers(self, size_bytes: int) -> bool:
+        """Whether a connection may keep unfinished headers, which are already counted (invariant 5)."""
+        return size_bytes <= REQUEST_FREE_BYTES or self.used_bytes <= REQUESTS_BYTES_MAX // 4
 
 
 class ResponseBudget:

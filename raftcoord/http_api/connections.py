@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 
 BODY_BYTES_MAX: Final = 4 * 1024 * 1024  # JSON needs more bytes than the 1 MiB of a packed value
 BODY_TIMEOUT_S: Final = 10.0
-SEND_TIMEOUT_S: Final = 30.0
+SEND_TIMEOUT_S: Final = 30.0  # without progress, so that a slow network can take longer
 IDLE_TIMEOUT_S: Final = 75.0  # longer than a load balancer's usual 60 s, so that the balancer closes first
 SURPLUS_MAX: Final = 64  # connections over the limit; beyond this, the oldest of them is aborted
 EVICTION_GRACE_S: Final = 1.0
@@ -115,9 +115,9 @@ class HttpConnection(web.RequestHandler):
                 self._body_timeout.reschedule(0)
         super().data_received(data)
         if self._request_count == self._finished_count and (
-            self.is_discarding or self._received_bytes > REQUEST_FREE_BYTES
+            self.is_discarding or not self._table.requests.has_room_for_headers(self._received_bytes)
         ):
-            self.abort()  # endless headers, with which an unauthenticated client could hold the budget
+            self.abort()  # there is no request to respond to yet
 
     def _set_received(self, size_bytes: int) -> bool:
         has_room = self._table.requests.resize(self._received_bytes, size_bytes)
@@ -184,10 +184,10 @@ class HttpConnection(web.RequestHandler):
         if response.keep_alive is False:
             stream.force_close()
         try:
-            async with asyncio.timeout(SEND_TIMEOUT_S):
-                writer = await stream.prepare(request)
-                assert writer is not None
-                for start in range(0, len(body), _SLICE_BYTES):
+            writer = await stream.prepare(request)
+            assert writer is not None
+            for start in range(0, len(body), _SLICE_BYTES):
+                async with asyncio.timeout(SEND_TIMEOUT_S):
                     await writer.write(body[start : start + _SLICE_BYTES])
                     await writer.drain()
         except (TimeoutError, ConnectionError):

@@ -68,6 +68,7 @@ class HttpConfig(msgspec.Struct, frozen=True, kw_only=True):
         make_replicas: returns the cluster's addresses.
         certificate: None serves only plaintext.
         is_behind_proxy: whether a proxy terminates TLS in front of the gateway.
+        allowed_hosts: further names that may be in the `Host` header of a request without a token.
     """
 
     host: str
@@ -75,6 +76,7 @@ class HttpConfig(msgspec.Struct, frozen=True, kw_only=True):
     make_replicas: Callable[[], KnownReplicas]
     certificate: Certificate | None = None
     is_behind_proxy: bool = False
+    allowed_hosts: tuple[str, ...] = ()
     connections_max: int = 4096
 
 
@@ -83,6 +85,7 @@ class HttpServer:
 
     def __init__(self, config: HttpConfig) -> None:
         self._config = config
+        self._own_names = set(map(_host_name, (config.host, socket.gethostname(), *config.allowed_hosts)))
         self._runtime = Runtime()
         self._now = self._runtime.clock.now
         self._capacity = Capacity()
@@ -227,15 +230,15 @@ class HttpServer:
         A proxy on this machine may pass on a public name. A page cannot pose as that proxy: a form cannot add
         headers, and a script's POST has an `Origin`.
         """
-        config, host = self._config, request.headers.get("Host", "")
-        if not _is_rebindable(host) or config.is_behind_proxy or request.secure:
+        host = request.headers.get("Host", "")
+        if not _is_rebindable(host) or self._config.is_behind_proxy or request.secure:
             return
-        is_own_name = host.partition(":")[0].lower() in (config.host.lower(), socket.gethostname().lower())
-        if not (is_own_name or any(name in request.headers for name in _PROXY_HEADERS)):
+        is_proxied = any(name in request.headers for name in _PROXY_HEADERS)
+        if not (is_proxied or _host_name(host) in self._own_names):
             raise ApiError(
                 "permission_denied",
                 "without a token, the Host header must not be a public DNS name: use localhost or an IP "
-                "address, send a token, or let the proxy add X-Forwarded-For",
+                "address, or start the gateway with `--allowed-hosts NAME`",
             )
 
     async def _run(
@@ -301,8 +304,13 @@ def _bearer_token(request: web.BaseRequest) -> str:
     return token.strip()  # empty if a script's variable is unset, as it is for a cluster without tokens
 
 
+def _host_name(host: str) -> str:
+    """Normalize a DNS name, and drop its port."""
+    return host.partition(":")[0].lower().removesuffix(".")
+
+
 def _is_rebindable(host: str) -> bool:
     """Whether a web page's author could own the name in a Host header, and point it at this machine."""
-    name = (host.rpartition(":")[0] if ":" in host else host).lower().removesuffix(".")
+    name = _host_name(host)
     suffix = name.rpartition(".")[2]
-    return "." in name and not (host.startswith("[") or suffix.isdigit() or suffix in _PRIVATE_DOMAINS)
+    return "." in name and not (suffix.isdigit() or suffix in _PRIVATE_DOMAINS)

@@ -22,6 +22,7 @@ from raftcoord.cli.app import run
 from raftcoord.http_api.connections import BODY_BYTES_MAX
 
 BAD, LARGE = (400, "bad_request", "no"), (413, "too_large", "no")
+PADDING = b"Padding: %s\r\n" % (b"x" * 8000)
 SET = {"name": "refused", "value": 1}
 HEAD = b"POST /v1/variable/set HTTP/1.1\r\nHost: gateway\r\n"
 
@@ -118,6 +119,17 @@ def test_without_a_token_the_host_must_not_be_a_public_name(gateway):
         assert status(host) == 200
 
 
+def test_the_operator_can_allow_public_names(cluster):
+    def get(host):
+        return gateway.post("variable/get", {"name": "a"}, headers={"Host": host})
+
+    with GatewayProcess(cluster.address, "--allowed-hosts", "a.example.com, B.example.com:7403") as gateway:
+        assert get("A.example.com.:80").status == get("b.example.com").status == 200
+        for host in ("example.com", "c.a.example.com"):
+            assert get(host).status == 403
+            assert "--allowed-hosts" in get(host).body["message"]
+
+
 def test_bad_headers_and_methods(gateway):
     for key in ("k" * 256, "two words", "é"):
         assert gateway.post("variable/set", SET, key=key).error == BAD
@@ -209,8 +221,16 @@ def test_finished_requests_leave_the_budget_even_if_they_are_pipelined(small, na
         assert eventually(lambda: small.metric("raftcoord_http_request_buffer_bytes") == 0)
 
 
-def test_endless_headers_end_the_connection(small):
-    head = HEAD + b"Padding: %s\r\n" % (b"x" * 8000) * 5
+def test_long_headers_may_arrive_in_parts(gateway, name):
+    body = json.dumps({"name": name, "value": 1}).encode()
+    with raw(gateway, HEAD + PADDING * 100) as (connection, responses):
+        assert eventually(lambda: gateway.metric("raftcoord_http_request_buffer_bytes") > 700_000)
+        connection.sendall(b"Content-Length: %d\r\n\r\n%s" % (len(body), body))
+        assert responses.readline().startswith(b"HTTP/1.1 200 ")
+
+
+def test_unfinished_headers_cannot_use_up_the_budget(small):
+    head = HEAD + PADDING * 8
     with raw(small, head) as (_, responses), contextlib.suppress(ConnectionResetError):
         assert responses.read() == b""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 import os
@@ -12,9 +13,12 @@ import ssl
 import sys
 from http.client import HTTPResponse
 from pathlib import Path
+from unittest import mock
 
+import autojump_loop
 import pytest
 import yaml
+from aiohttp import HttpVersion11
 from gateway_process import TIMEOUT_S, GatewayProcess
 from waiting import eventually
 
@@ -22,7 +26,13 @@ from raftcoord import Admin, Client, LocalCluster, Queue, Variable
 from raftcoord.cli.http_command import CONNECTIONS_DEFAULT
 from raftcoord.http_api.buffers import REQUEST_FREE_BYTES, REQUESTS_BYTES_MAX, RESPONSES_BYTES_MAX
 from raftcoord.http_api.capacity import WAITING_CALLS_MAX
-from raftcoord.http_api.connections import BODY_BYTES_MAX
+from raftcoord.http_api.connections import (
+    BODY_BYTES_MAX,
+    SEND_TIMEOUT_S,
+    ConnectionTable,
+    HttpConnection,
+    json_response,
+)
 from raftcoord.http_api.token_clients import TOKENS_MAX
 from raftcoord.runtime.tls import _generate_self_signed
 
@@ -105,6 +115,18 @@ def test_an_unread_response_is_cut_off(cluster, client, name):
         gateway.await_requests(0)
         assert is_cut_off(response)
         assert gateway.metric(UNSENT) == 0
+
+
+def test_a_slow_reader_gets_the_whole_response():
+    async def main():
+        writer, response = mock.AsyncMock(), json_response("x" * 1_000_000)
+        writer.drain = lambda: asyncio.sleep(SEND_TIMEOUT_S / 2)
+        writer.send_headers = mock.Mock()
+        request = mock.Mock(_payload_writer=writer, _prepare_hook=mock.AsyncMock(), version=HttpVersion11)
+        await HttpConnection(mock.Mock(), ConnectionTable(1)).send_large(request, response, may_refuse=True)
+        assert sum(len(call.args[0]) for call in writer.write.call_args_list) == len(response.body)
+
+    autojump_loop.run(main())
 
 
 def test_a_stalled_reader_makes_room(cluster, client, name):
