@@ -50,7 +50,7 @@ def _setting(flag: str, text: str, **options: Any) -> Callable[[Any], Any]:
 @_setting("--behind-proxy", "Accept plaintext from other machines: a proxy terminates TLS.", is_flag=True)
 @_setting(
     "--allowed-hosts",
-    "Public DNS names that callers without a token may use for a plaintext gateway, separated by commas.",
+    "Public DNS names that a browser User-Agent may send as Host without a token, separated by commas.",
     metavar="NAMES",
 )
 @_setting(

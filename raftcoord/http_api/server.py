@@ -2,7 +2,7 @@
 
 Invariants:
   1. A request with an `Origin` header is refused, so no web page can use the gateway, even on loopback.
-     Without a token, so is a request whose `Host` header suggests DNS rebinding.
+     Without a token, so is a browser's request whose `Host` header suggests DNS rebinding.
   2. An API request must arrive over TLS or loopback, unless the operator has declared a proxy that
      terminates TLS.
   3. A cluster on loopback sees this process's user instead of the caller's. So without a token, only that
@@ -227,18 +227,19 @@ class HttpServer:
     def _check_host(self, request: web.BaseRequest) -> None:
         """Refuse DNS rebinding, which can reach only a plaintext gateway on loopback (invariant 1).
 
-        A proxy on this machine may pass on a public name. A page cannot pose as that proxy: a form cannot add
-        headers, and a script's POST has an `Origin`.
+        Only a browser can be tricked like that, and a program or a local proxy may use a public name. A page
+        cannot pose as either: a form cannot set headers, and a script's POST has an `Origin`.
         """
         host = request.headers.get("Host", "")
         if not _is_rebindable(host) or self._config.is_behind_proxy or request.secure:
             return
+        is_browser = request.headers.get("User-Agent", "").startswith("Mozilla/")
         is_proxied = any(name in request.headers for name in _PROXY_HEADERS)
-        if not (is_proxied or _host_name(host) in self._own_names):
+        if is_browser and not (is_proxied or _host_name(host) in self._own_names):
             raise ApiError(
                 "permission_denied",
-                "without a token, the Host header must not be a public DNS name: use localhost or an IP "
-                "address, or start the gateway with `--allowed-hosts NAME`",
+                "without a token, a browser's Host header must not be a public DNS name: use localhost or an "
+                "IP address, or start the gateway with `--allowed-hosts NAME`",
             )
 
     async def _run(

@@ -106,12 +106,18 @@ def test_body_encodings(gateway, name):
         assert reply.headers["Accept-Encoding"] == "identity"
 
 
-def test_without_a_token_the_host_must_not_be_a_public_name(gateway):
+BROWSER = {"User-Agent": "Mozilla/5.0"}
+
+
+def test_without_a_token_a_browsers_host_must_not_be_a_public_name(gateway):
     def status(host, **headers):
-        return gateway.post("variable/get", {"name": "a"}, headers={"Host": host, **headers}).status
+        return gateway.post(
+            "variable/get", {"name": "a"}, headers={"Host": host, **BROWSER, **headers}
+        ).status
 
     for host in ("example.com", "Example.com.:7403", "localhost.example.com", "127.0.0.1.example.com:80"):
         assert status(host) == 403
+        assert status(host, **{"User-Agent": "curl/8"}) == 200
         assert status(host, **{"X-Forwarded-For": "192.0.2.1"}) == 200
         assert gateway.get("/healthz", {"Host": host}).status == 200
     local = "localhost:1", "192.0.2.1", "[::1]:7403", "[::ffff:127.0.0.1]", "gateway", "host.docker.internal"
@@ -121,7 +127,7 @@ def test_without_a_token_the_host_must_not_be_a_public_name(gateway):
 
 def test_the_operator_can_allow_public_names(cluster):
     def get(host):
-        return gateway.post("variable/get", {"name": "a"}, headers={"Host": host})
+        return gateway.post("variable/get", {"name": "a"}, headers={"Host": host, **BROWSER})
 
     with GatewayProcess(cluster.address, "--allowed-hosts", "a.example.com, B.example.com:7403") as gateway:
         assert get("A.example.com.:80").status == get("b.example.com").status == 200
