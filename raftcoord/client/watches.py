@@ -1,18 +1,20 @@
 """The iterators behind watches, and the reporting of values that a watch or subscription cannot read.
 
-They are not generators, because an exception would end a generator, and with it the watch.
+They implement the generator protocol by hand, because any exception would end a generator function.
 
 Invariants:
-  1. After any exception, the iterator continues with the next change.
+  1. The iterator continues after an invalid value, a timeout or a cancellation. Any other error ends it, so
+     that a loop which logs errors and goes on does not spin, for example on a closed client.
   2. Changes are decoded by the consumer, since decoding a typed value runs user code.
   3. An invalid value is logged by name and position only. The error's text contains user data.
 """
 
 from __future__ import annotations
 
+import contextlib
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
-from typing import Any, Generic, Literal, TypeVar
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable, Iterator
+from typing import Any, Generic, Literal, NoReturn, TypeVar
 
 from raftcoord.client.logs import get_logger
 from raftcoord.protocol.errors import RaftcoordError, WrongType
@@ -71,38 +73,54 @@ class ChangeBuffer(Generic[_T]):
                     raise
         return None
 
+    @contextlib.contextmanager
+    def closing_on_error(self) -> Iterator[None]:
+        """Wrap a call of `fill`, to end the watch after an error that is not a timeout (invariant 1)."""
+        try:
+            yield
+        except Exception as error:
+            self.is_closed |= not isinstance(error, TimeoutError)
+            raise
 
-class AsyncWatch(AsyncIterator[_T]):
+    def throw(self, error: Any, value: Any, traceback: Any) -> NoReturn:
+        """End the watch and raise the exception that the arguments of `Generator.throw` describe."""
+        self.is_closed = True
+        if isinstance(error, type):
+            error = value if isinstance(value, error) else error() if value is None else error(value)
+        raise error.with_traceback(traceback or error.__traceback__)
+
+
+class AsyncWatch(AsyncGenerator[_T, None]):
     """Iterates over a watch's changes in asyncio."""
 
     def __init__(self, changes: ChangeBuffer[_T]) -> None:
         self._changes = changes
 
-    async def __anext__(self) -> _T:
+    async def asend(self, value: None, /) -> _T:
         while not self._changes.is_closed:
             if (change := self._changes.take()) is not None:
                 return change
-            await self._changes.fill()
+            with self._changes.closing_on_error():
+                await self._changes.fill()
         raise StopAsyncIteration
 
-    async def aclose(self) -> None:
-        """End the iteration, as `contextlib.aclosing` does."""
-        self._changes.is_closed = True
+    async def athrow(self, error: Any, value: Any = None, traceback: Any = None, /) -> _T:
+        self._changes.throw(error, value, traceback)
 
 
-class SyncWatch(Iterator[_T]):
+class SyncWatch(Generator[_T, None, None]):
     """Iterates over a watch's changes in a thread. `run` runs a coroutine on the loop thread."""
 
     def __init__(self, changes: ChangeBuffer[_T], run: Callable[[Coroutine[Any, Any, None]], object]) -> None:
         self._changes, self._run = changes, run
 
-    def __next__(self) -> _T:
+    def send(self, value: None, /) -> _T:
         while not self._changes.is_closed:
             if (change := self._changes.take()) is not None:
                 return change
-            self._run(self._changes.fill())
+            with self._changes.closing_on_error():
+                self._run(self._changes.fill())
         raise StopIteration
 
-    def close(self) -> None:
-        """End the iteration, as `contextlib.closing` does."""
-        self._changes.is_closed = True
+    def throw(self, error: Any, value: Any = None, traceback: Any = None, /) -> _T:
+        self._changes.throw(error, value, traceback)

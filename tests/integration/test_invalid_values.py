@@ -4,14 +4,25 @@ from __future__ import annotations
 
 import pickle
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncGenerator, Callable, Generator, Iterator
 from typing import Any
 
 import pytest
 from waiting import eventually
 
 import raftcoord
-from raftcoord import UNSET, CallTimeout, Client, LocalCluster, Pub, Sub, Variable, WrongType, aio
+from raftcoord import (
+    UNSET,
+    CallTimeout,
+    Client,
+    LocalCluster,
+    Pub,
+    RaftcoordError,
+    Sub,
+    Variable,
+    WrongType,
+    aio,
+)
 
 pytest_plugins = ["cluster_fixtures"]
 SECRET = "user data"
@@ -83,6 +94,34 @@ def test_a_watch_skips_a_wrong_type_and_outlasts_a_timeout(
     assert_logged(caplog, f"name='limit' revision={revision}")
     store("limit", 5)
     assert api.next(watch).value == 5
+
+
+def test_a_watch_ends_after_an_error_that_would_repeat(api: Api) -> None:
+    watch = api.module.Variable("limit", api.client).watch("not a duration")
+    with pytest.raises(ValueError, match="not a duration"):
+        api.next(watch)
+    assert api.next(watch) is None
+
+
+def test_a_watch_ends_with_its_client(client: Client) -> None:
+    watches: list[Iterator[Any]] = [Variable("limit").watch(), client.watch("w/")]
+    client.close()
+    for watch in watches:
+        with pytest.raises(RaftcoordError):
+            next(watch)
+        assert next(watch, None) is None  # otherwise a loop that logs errors and goes on would spin
+
+
+def test_a_watch_has_the_methods_of_a_generator(api: Api) -> None:
+    store("limit", 5)
+    watch = api.module.Variable("limit", api.client).watch()
+    is_async = api.module is aio
+    assert isinstance(watch, AsyncGenerator if is_async else Generator)
+    send, throw = (getattr(watch, "a" * is_async + method) for method in ("send", "throw"))
+    assert api.result(lambda: send(None)).value == 5
+    with pytest.raises(KeyError):
+        api.result(lambda: throw(KeyError()))
+    assert api.next(watch) is None
 
 
 @pytest.mark.parametrize("skip_invalid", [False, True])
