@@ -115,6 +115,22 @@ def test_workers_can_share_a_connection(raftcoord_chaos: Any) -> None:
         assert connection.execute("SELECT sum(n), count(*) >= 4 FROM log").fetchone() == (0, 1)
 
 
+def test_a_factory_may_call_its_base_class_by_name(raftcoord_chaos: Any, database: Path) -> None:
+    class Connection(sqlite3.Connection):
+        def __init__(self, *arguments: Any, **options: Any) -> None:
+            sqlite3.Connection.__init__(self, *arguments, **options)
+            self.execute("PRAGMA foreign_keys = ON")
+
+    def worker() -> None:
+        with connect(database, factory=Connection) as connection, connection:
+            connection.execute(DEBIT)
+            connection.execute(CREDIT)
+        Variable("transfers").add()
+
+    raftcoord_chaos.run(worker, worker, kinds=["kill"])
+    assert sum(balances(database)) == 0
+
+
 def test_commits_do_not_renumber_other_points() -> None:
     points = InjectionPoints("")
     for point in ("before get", f"after {COMMIT}", "after get"):

@@ -65,11 +65,14 @@ class _State:
         began: the process and line that began the open transaction.
     """
 
-    def __init__(self, connection: _Connection, timeout_s: float, *, checks_thread: bool) -> None:
+    def __init__(
+        self, connection: _Connection, timeout_s: float, owner: Process | None, *, checks_thread: bool
+    ) -> None:
         self._connection = weakref.ref(connection)
+        _connections[id(connection)] = connection
         self.timeout_s = timeout_s
         self._thread = get_ident() if checks_thread else None
-        self._owner: Process | None = current_process()  # None if shared
+        self._owner = owner  # None if shared
         self.cursors: weakref.WeakSet[sqlite3.Cursor] = weakref.WeakSet()
         self.first_write = self.began = ""
         if self._owner is not None:
@@ -190,15 +193,23 @@ class _Cursor(sqlite3.Cursor):
 
 
 class _Connection(sqlite3.Connection):
-    _simulated: _State
-
     def __init__(self, *arguments: Any, **options: Any) -> None:
         names = ("database", "timeout", "detect_types", "isolation_level", "check_same_thread", "factory")
         options |= dict(zip((*names, "cached_statements", "uri"), arguments, strict=False))
         timeout_s, checks_thread = options.get("timeout", 5.0), options.get("check_same_thread", True)
         super().__init__(**{**options, "timeout": 0, "check_same_thread": False})
-        self._simulated = _State(self, timeout_s, checks_thread=checks_thread)
-        _connections[id(self)] = self
+        self._simulated = _State(self, timeout_s, current_process(), checks_thread=checks_thread)
+
+    @functools.cached_property
+    def _simulated(self) -> _State:
+        """The state of a connection whose class has called `sqlite3.Connection.__init__` by name.
+
+        It counts as shared (invariant 3), because SQLite's thread check would prevent a rollback on a kill.
+        """
+        cursor = sqlite3.Cursor(self)
+        [(timeout_ms,)] = cursor.execute("PRAGMA busy_timeout")
+        cursor.execute("PRAGMA busy_timeout = 0").fetchall()
+        return _State(self, timeout_ms / 1000, None, checks_thread=False)
 
     def cursor(self, factory: Any = sqlite3.Cursor) -> Any:
         cursor = super().cursor(_extended(factory, _Cursor))
