@@ -11,6 +11,7 @@ a method of `Scene` that changes the cluster. Standard error is marked with `2>`
 from __future__ import annotations
 
 import difflib
+import math
 import re
 import shlex
 import socket
@@ -57,6 +58,7 @@ MASKS = [
     (r"(?<=  )[\d.]+ (Ki)?B(?= +AGE$)|[\d,]+(?= bytes\b)", "SIZE"),
     # `top` opens its own session while it reads the status, so it may or may not count that session.
     (r"(replicas: \d of \d)(   sessions: \d+)?", r"\1"),
+    (r"   objects: (AGE old|of unknown age)$", ""),  # `top` adds this if a slow replica served its listing
 ]
 
 
@@ -129,11 +131,11 @@ class Scene:
         self.variables["$ADDRESS"] = self.address
         self.leader, self.running = "replica-0", 1
 
-    def at_rest(self) -> object:
-        """Wait until `leader` leads and all running replicas agree. Return the term."""
-        return self.leader is None or wait_for(self._position)
+    def at_rest(self) -> tuple[int, int]:
+        """Wait until `leader` leads and all running replicas agree. Return the term and the last index."""
+        return (0, 0) if self.leader is None else wait_for(self._position)
 
-    def _position(self) -> object:
+    def _position(self) -> tuple[int, int] | None:
         admin = Admin(self.cluster.address, secret=self.cluster.secret)
         rows = [row for row in admin.statuses().values() if isinstance(row, dict)]
         if len(rows) < self.running or not all(row["ready"] for row in rows):
@@ -148,7 +150,8 @@ class Scene:
         is_at_rest = indexes == {index} and len(connected) == self.running - 1
         is_refused = all(peer["connected"] or "refused" in str(peer["problem"]) for peer in leader["peers"])
         is_at_rest &= len(leader["store_limit_of"]) >= self.running  # the leader has each report
-        return is_at_rest and is_refused and leader["sessions"] == self.sessions and leader["term"]
+        is_at_rest &= is_refused and leader["sessions"] == self.sessions
+        return (leader["term"], index) if is_at_rest else None
 
     def output_of(self, line: str) -> str:
         prompt, _, command = line.partition("$ raftcoord ")
@@ -156,17 +159,24 @@ class Scene:
         with self.patch.context() as patch:
             patch.setattr(sys.stdout, "isatty", lambda: prompt == "tty")
             while True:
-                before = command.startswith(OPERATORS) and self.at_rest()
+                before = self.at_rest() if is_one_of(command, OPERATORS) else ()
                 result = self.run(*arguments, address=self.address)
-                # An observer that overlapped an election saw a state that no script can name.
-                if not command.startswith(OBSERVERS) or self.at_rest() == before:
+                # An observer that overlapped an election, or an entry of the leader's, saw a state that no
+                # script can name. `top` shows no lag, and adds entries for its own session.
+                compared = slice(1 if command == "top" else 2)
+                if not is_one_of(command, OBSERVERS) or self.at_rest()[compared] == before[compared]:
                     break
         self.last_output = result.out
         lines = [*result.out.splitlines(), *(f"2> {each}" for each in result.err.splitlines())]
         lines += [f"[exit {result.code}]"] if result.code else []
         text = "".join(f"{mask(each.replace(str(self.folder), '.'))}\n" for each in lines)
         # Masked values decide the width of a table's columns.
-        return re.sub("  +", "  ", text) if command.startswith((*OBSERVERS, "schedule ls")) else text
+        return re.sub("  +", "  ", text) if is_one_of(command, (*OBSERVERS, "schedule ls")) else text
+
+
+def is_one_of(command: str, names: tuple[str, ...]) -> bool:
+    """Compare whole words, so that `topic publish` is not taken for `top`."""
+    return any(f"{command} ".startswith(f"{name} ") for name in names)
 
 
 def mask(line: str) -> str:
@@ -180,6 +190,7 @@ def test_every_command_prints_its_snapshot(
     raftcoord: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rewrite: bool
 ) -> None:
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("raftcoord.cli.queue_commands._PROGRESS_S", math.inf)  # only a slow run reports it
     expected, printed = SNAPSHOT.read_text("utf-8"), ""
     with ExitStack() as stack:
         scene = Scene(stack, tmp_path, raftcoord, monkeypatch)
