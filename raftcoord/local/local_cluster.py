@@ -273,7 +273,7 @@ class LocalCluster:
         saved = None if self._directory.temporary else self._directory.load()
         if saved and len(saved.client_ports) != self._count:
             raise DirectoryError(
-                f"{self._directory.path} contains a cluster of {len(saved.client_ports)} replicas, "
+                f"{self._directory.path} contains a cluster of size {len(saved.client_ports)}, "
                 f"not {self._count}"
             )
         self._secret = secret = saved.secret if saved else secrets.token_hex(16)

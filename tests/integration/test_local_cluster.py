@@ -285,7 +285,7 @@ def test_a_kept_folder_belongs_to_one_cluster_at_a_time(
     with LocalCluster(1, tmp_path) as again:
         assert again.status(0)["identity"] == identity
         assert again.address == address
-    with pytest.raises(LocalClusterError, match="contains a cluster of 1 replicas, not 3"):
+    with pytest.raises(LocalClusterError, match="contains a cluster of size 1, not 3"):
         LocalCluster(3, tmp_path)
 
 
