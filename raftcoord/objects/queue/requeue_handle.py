@@ -12,7 +12,6 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import functools
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeAlias
 
@@ -50,10 +49,10 @@ class Requeueing:
             found = await self._queue.dead_letters()
             if found is None:
                 raise ValueError(f"{self._queue._what} has no dead-letter queue; set one with `configure`")
-            # Plain handles, without `type`: an item may have failed because it does not match.
-            plain = functools.partial(type(found), client=found.client)
             self.total = min(self.total, await found.qsize())
-            self._source, self._queue = plain(found.name), plain(self._queue.name)
+            # Plain handles, without `type`: an item may have failed because it does not match.
+            self._source = type(found)(found.name, client=found.client)
+            self._queue = type(found)(self._queue.name, client=found.client)
         if self.moved == self.total:
             return False
         try:
