@@ -196,7 +196,7 @@ SOON = {  # by profile: the first seed that catches each variant
     "commands": {"failed_command_says_nothing": 1, "request_of_operator_not_repeated": 4},
     "dask_programs": {"grant_of_cancelled_task_stays": 28, "last_message_read_twice": 16},
     "probes": {"replica_that_waits_for_room_is_unhealthy": 4},
-    "cut_leaders": {"operators_wait_for_a_leader_that_was_cut_off": 18},
+    "cut_leaders": {"operators_wait_for_a_leader_that_was_cut_off": 23},
     "program_blocks": {"block_ends_without_a_release": 1},
     "interrupted_threads": {"interrupted_thread_keeps_its_grant": 1, "slow_thread_loses_its_grant": 1},
     "cancelled_tasks": {"cancelled_client_stays_away": 3},
