@@ -18,6 +18,8 @@ ITEMS = [("a", 0), ("a", 1), ("b", 0), ("a", 2), ("b", 1), ("b", 2)]
 EXPECTED = {"a": [0, 1, 2], "b": [0, 1, 2]}
 
 broken = pytest.mark.xfail(raises=pytest.fail.Exception, strict=True)
+# For tests that use the fixture only as a simulated cluster.
+without_faults = pytest.mark.filterwarnings("ignore:the test never calls `run`")
 
 
 class SharedQueue(KeyedQueue):
@@ -127,6 +129,7 @@ def test_only_faults_expose_the_subtle_variants(raftcoord_chaos, kind):
 
 
 @pytest.mark.raftcoord_seeds(1)
+@without_faults
 def test_a_claimed_or_failing_item_blocks_only_its_own_key(raftcoord_chaos):
     events = KeyedQueue(NAME, get_client())
     for key, value in ITEMS[:3]:
@@ -144,6 +147,7 @@ def test_a_claimed_or_failing_item_blocks_only_its_own_key(raftcoord_chaos):
 
 
 @pytest.mark.raftcoord_seeds(1)
+@without_faults
 def test_a_dead_letter_blocks_its_key_until_it_is_requeued(raftcoord_chaos):
     events = KeyedQueue(NAME, get_client())
     events.heads.configure(deliveries_max=1, dead_letter="failed")
@@ -160,6 +164,7 @@ def test_a_dead_letter_blocks_its_key_until_it_is_requeued(raftcoord_chaos):
 
 
 @pytest.mark.raftcoord_seeds(1)
+@without_faults
 def test_the_longest_key_that_put_accepts_can_be_processed(raftcoord_chaos):
     events, key = KeyedQueue(NAME, get_client()), "k" * 512
     while True:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from systemd_sandbox import run_on_machine
 
-# Starts three replicas; the service runs r1. `back` waits until all are voters again and r1 has caught up.
+# Starts three replicas; the service runs r1. `voters` waits until all are voters and have caught up.
 SETUP = r"""
 useradd --system raftcoord
 FOLDER=/var/lib/raftcoord
@@ -29,22 +29,26 @@ for number in 2 3; do
         /etc/raftcoord.toml > /srv/r$number.toml
     raftcoord serve --config /srv/r$number.toml > /srv/r$number.log 2>&1 &
 done
-back() {
+voters() {
     for _ in $(seq 100); do
         raftcoord member list > /tmp/members 2>&1
-        if [ "$(grep -c '  voter.* 0 *$' /tmp/members)" = 3 ]; then
-            echo "$1: $(systemctl is-active raftcoord), $(raftcoord variable get data --raw)"
-            return
-        fi
+        [ "$(grep -c '  voter.* 0 *$' /tmp/members)" = 3 ] && return
         sleep 0.2
     done
-    echo "$1: $(systemctl is-active raftcoord)"; systemctl status raftcoord; cat /tmp/members
+    return 1
+}
+back() {
+    if voters; then
+        echo "$1: $(systemctl is-active raftcoord), $(raftcoord variable get data --raw)"
+    else
+        echo "$1: $(systemctl is-active raftcoord)"; systemctl status raftcoord; cat /tmp/members
+    fi
 }
 install -d -o raftcoord /var/lib/raftcoord  # as older manuals said
 install -m 644 /opt/source/cluster/raftcoord.service /etc/systemd/system/
 systemctl daemon-reload
 systemctl enable --now raftcoord
-raftcoord variable set data kept
+voters && raftcoord variable set data kept
 back "as before"
 """
 FAULTS = {
