@@ -169,7 +169,8 @@ def any_value(kind: inspect.Type, choose: Choose) -> Any:
                 [low + 1] * 3 + [low] * 2 + [n for n in (low + 2, low + 3, 15, 60, 200) if n <= high]
             )
         case inspect.BytesType(max_length=length):
-            return choose(_NAMES if length == NAME_BYTES_MAX else _VALUES)
+            values = _NAMES if length == NAME_BYTES_MAX else _VALUES
+            return choose([each for each in values if length is None or len(each) <= length])
         case inspect.ListType(item_type=inspect.BytesType(max_length=length)) if length == NAME_BYTES_MAX:
             return list(dict.fromkeys(choose(_MANY_NAMES) for _ in range(choose([1, 2, 2, 3, 4]))))
         case inspect.ListType(item_type=item):
