@@ -30,6 +30,7 @@ from raftcoord.storage.errors import DataDirectoryDamaged, FatalError, journal_d
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.owner_tag import find_foreign_segment, tagged_salt
 from raftcoord.storage.journal.synced_mark import SyncedMark
+from raftcoord.storage.repair import enforce_floor_term
 from raftcoord.storage.snapshot.store import SnapshotMeta, SnapshotStore
 from raftcoord.storage.space_reserve import ReservedDisk, Reserves
 from raftcoord.storage.vote_floor import VoteFloor
@@ -205,6 +206,7 @@ def _open_journal(
                 synced=mark.read(is_required=is_bootstrapped and directory.owner.has_mark),
             )
             undo.callback(journal.close)
+            enforce_floor_term(journal, vote_floor, directory.journal_directory)
             mark.write(journal.synced)
         except OSError as error:
             raise journal_failed("using", mark.path, error) from error

@@ -24,8 +24,9 @@ from collections.abc import Iterable
 from typing import Final
 
 from raftcoord.runtime import Disk
-from raftcoord.storage.errors import DurableMark
+from raftcoord.storage.errors import DurableMark, LogEndUnproven, journal_damaged
 from raftcoord.storage.journal.batch_format import STAMPED, BatchHead
+from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.memory_log import CLEAR, RECORD, hard_state_record
 from raftcoord.storage.journal.segment import (
     HEADER_BYTES,
@@ -129,6 +130,23 @@ def _write_empty_log(disk: Disk, journal: str, segment: int, first: SyncedBatch,
     )
     with contextlib.closing(created):
         created.append(body, *first)
+
+
+def enforce_floor_term(journal: Journal, vote_floor: VoteFloor, path: str) -> None:
+    """Prevent a second vote in the floor's term, even if the log has lost the repair's hard state.
+
+    Only releases before 0.5.0 can leave such a log unnoticed, because their repair deletes the synced mark.
+
+    Raises:
+        LogEndUnproven: the log has not reached the floor's term, so it has lost its tail.
+    """
+    if (floor := vote_floor.durable_mark) is None:
+        return
+    if journal.term < floor.term:
+        raise journal_damaged(path, "the log's term is lower than the vote floor's", kind=LogEndUnproven)
+    if journal.term == floor.term and journal.vote is None:
+        journal.set_hard_state(floor.term, _UNKNOWN_VOTE)
+        journal.sync()
 
 
 def _move(disk: Disk, source: str, target: str, names: Iterable[str]) -> None:

@@ -18,6 +18,11 @@ from disk_sweep.states import STATES
 from disk_sweep.trials import GROUPS, run_group
 
 from jepsen_tests.releases import is_in_git_history
+from raftcoord.storage.errors import DurableMark, LogEndUnproven
+from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.repair import enforce_floor_term
+from raftcoord.storage.vote_floor import VoteFloor
+from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 SEED = 1
 SHARES = {"crash": 0.15, "running": 0.03, "crash_and_fault": 0.02}  # by family of groups
@@ -58,6 +63,22 @@ def test_a_rare_second_fault_is_survived_at_every_step(group: str, fault: str) -
     verdicts = dict(run_group(group, only=fault))
     assert verdicts
     assert not {trial: verdict for trial, verdict in verdicts.items() if verdict.outcome.is_failure}
+
+
+@pytest.mark.parametrize("term", [2, 3])
+def test_a_log_without_the_repairs_hard_state_cannot_vote_in_the_floors_term(term: int) -> None:
+    disk = FaultyDisk()
+    disk.make_directory("/data")
+    floor = VoteFloor(disk, "/data")
+    floor.raise_to(DurableMark(3, 1, 1))
+    journal = Journal.open(disk=disk, directory="/data", segment_bytes=65536, snapshot=None)
+    journal.set_hard_state(term, None)
+    if term < 3:
+        with pytest.raises(LogEndUnproven):
+            enforce_floor_term(journal, floor, "/data")
+    else:
+        enforce_floor_term(journal, floor, "/data")
+        assert journal.vote == ""
 
 
 @pytest.mark.parametrize("name", ["young", "several_segments", "after_vote"])
