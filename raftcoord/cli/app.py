@@ -39,41 +39,41 @@ Exit codes:
 # because importing all of them would take longer than most commands run.
 _SECTIONS: Final = {
     "Data commands": {
-        "variable": "variable_commands",
-        "queue": "queue_commands",
-        "topic": "topic_commands",
-        "event": "event_commands",
-        "lock": "lock_commands",
-        "multilock": "lock_commands",
-        "rwlock": "lock_commands",
-        "semaphore": "lock_commands",
-        "schedule": "schedule_commands",
-        "ls": "names_commands",
-        "rm": "names_commands",
+        "variable": "variable",
+        "queue": "queue",
+        "topic": "topic",
+        "event": "event",
+        "lock": "lock",
+        "multilock": "lock",
+        "rwlock": "lock",
+        "semaphore": "lock",
+        "schedule": "schedule",
+        "ls": "names",
+        "rm": "names",
     },
     "Cluster commands": {
-        "serve": "cluster_commands",
-        "http": "http_command",
-        "status": "status_command",
-        "top": "top_command",
-        "ui": "ui_command",
-        "member": "member_commands",
-        "end-session": "names_commands",
-        "upgrade": "maintenance_commands",
-        "verify": "maintenance_commands",
-        "bench": "bench_command",
-        "backup": "backup_commands",
-        "restore": "backup_commands",
-        "recover": "backup_commands",
+        "serve": "cluster",
+        "http": "http",
+        "status": "status",
+        "top": "top",
+        "ui": "ui",
+        "member": "member",
+        "end-session": "names",
+        "upgrade": "maintenance",
+        "verify": "maintenance",
+        "bench": "bench",
+        "backup": "backup",
+        "restore": "backup",
+        "recover": "backup",
     },
     "Security commands": {
-        "auth": "token_commands",
-        "token": "token_commands",
+        "auth": "token",
+        "token": "token",
     },
     "Development commands": {
-        "up": "cluster_commands",
-        "demo": "cluster_commands",
-        "completion": "completion_command",
+        "up": "cluster",
+        "demo": "cluster",
+        "completion": "completion",
     },
 }
 _MODULES: Final = {name: module for section in _SECTIONS.values() for name, module in section.items()}
@@ -83,7 +83,7 @@ class _Commands(Mapping[str, click.Command]):
     """A mapping of subcommands that imports each one on first lookup."""
 
     def __getitem__(self, name: str) -> click.Command:
-        module = import_module(f"raftcoord.cli.{_MODULES[name]}")
+        module = import_module(f"raftcoord.cli.commands.{_MODULES[name]}")
         command: click.Command = getattr(module, name.replace("-", "_"))
         return command
 

@@ -17,8 +17,8 @@ from gateway_process import TIMEOUT_S, GatewayProcess, PendingRequest, read_repl
 from waiting import eventually
 
 from raftcoord import Lock
-from raftcoord.cli import http_command
 from raftcoord.cli.app import run
+from raftcoord.cli.commands import http as http_command
 from raftcoord.http_api.connections import BODY_BYTES_MAX
 
 BAD, LARGE = (400, "bad_request", "no"), (413, "too_large", "no")

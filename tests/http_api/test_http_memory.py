@@ -23,7 +23,7 @@ from gateway_process import TIMEOUT_S, GatewayProcess
 from waiting import eventually
 
 from raftcoord import Admin, Client, LocalCluster, Queue, Variable
-from raftcoord.cli.http_command import CONNECTIONS_DEFAULT
+from raftcoord.cli.commands.http import CONNECTIONS_DEFAULT
 from raftcoord.http_api.buffers import REQUEST_FREE_BYTES, REQUESTS_BYTES_MAX, RESPONSES_BYTES_MAX
 from raftcoord.http_api.capacity import WAITING_CALLS_MAX
 from raftcoord.http_api.connections import (

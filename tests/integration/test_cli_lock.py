@@ -239,7 +239,8 @@ def test_up_runs_until_interrupted_and_keeps_its_data(tmp_path: Path) -> None:
 
 # Lowers the restart limit, because the delay grows with each restart.
 FEW_RESTARTS = """
-from raftcoord.cli import cluster_commands, main
+from raftcoord.cli import main
+from raftcoord.cli.commands import cluster as cluster_commands
 cluster_commands._RESTARTS_MAX = 2
 main()
 """

@@ -190,7 +190,7 @@ def test_every_command_prints_its_snapshot(
     raftcoord: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rewrite: bool
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("raftcoord.cli.queue_commands._PROGRESS_S", math.inf)  # only a slow run reports it
+    monkeypatch.setattr("raftcoord.cli.commands.queue._PROGRESS_S", math.inf)  # only a slow run reports it
     expected, printed = SNAPSHOT.read_text("utf-8"), ""
     with ExitStack() as stack:
         scene = Scene(stack, tmp_path, raftcoord, monkeypatch)

@@ -54,7 +54,7 @@ from raftcoord.cli.app import _MODULES
 for name in dir(raftcoord):
     getattr(raftcoord, name)
 for module in set(_MODULES.values()):
-    importlib.import_module(f"raftcoord.cli.{module}")
+    importlib.import_module(f"raftcoord.cli.commands.{module}")
 print("loaded")
 """
 RAFTCOORD = "import sys; from raftcoord.cli import main; sys.exit(main())"

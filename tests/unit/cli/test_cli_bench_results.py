@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftcoord import ObserveError
-from raftcoord.cli.bench_command import fsync_latencies, percentiles, print_results
+from raftcoord.cli.commands.bench import fsync_latencies, percentiles, print_results
 
 
 def status(syncs: int, sync_s: float, uptime_s: float = 60) -> dict[str, Any]:

@@ -26,7 +26,7 @@ import sys
 from raftcoord.cli.app import run
 
 assert run(["variable", "get"]) == 2
-print(*(name for name in sys.modules if name.startswith("raftcoord.cli.") and "_command" in name))
+print(*(name for name in sys.modules if name.startswith("raftcoord.cli.commands.")))
 """
 
 
@@ -75,7 +75,7 @@ def test_a_command_does_not_import_the_other_commands() -> None:
     process = subprocess.run(
         [sys.executable, "-c", LOADED_COMMAND_MODULES], capture_output=True, text=True, check=True
     )
-    assert process.stdout.split() == ["raftcoord.cli.variable_commands"]
+    assert process.stdout.split() == ["raftcoord.cli.commands.variable"]
 
 
 @pytest.mark.parametrize("synonyms", [("ls", "list"), ("rm", "remove", "delete")])

@@ -12,9 +12,9 @@ from server_harness import serving_three
 from raftcoord.admin.admin import Comparison
 from raftcoord.admin.observer import ObserveError, RequestRefused
 from raftcoord.admin.summary import summarize, upgrade_hint
+from raftcoord.cli.commands.maintenance import format_verdict
+from raftcoord.cli.commands.status import _print_summary
 from raftcoord.cli.exits import CommandError
-from raftcoord.cli.maintenance_commands import format_verdict
-from raftcoord.cli.status_command import _print_summary
 from raftcoord.protocol.errors import Code
 
 

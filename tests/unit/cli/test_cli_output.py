@@ -23,9 +23,10 @@ from fake_replica import Peer, answer, ok, scripted
 from rich.table import Table
 
 from raftcoord import NotConnected
-from raftcoord.cli import backup_commands, cluster_commands
 from raftcoord.cli.app import run
-from raftcoord.cli.queue_get import _Printer
+from raftcoord.cli.commands import backup as backup_commands
+from raftcoord.cli.commands import cluster as cluster_commands
+from raftcoord.cli.commands.queue_get import _Printer
 from raftcoord.cli.tables import table_console
 from raftcoord.cli.values import print_value
 from raftcoord.local.replica_process import ProcessState
@@ -200,7 +201,7 @@ def test_ctrl_c_takes_back_only_what_was_not_read(is_read: bool, monkeypatch: py
 
     with open(reading, "rb"), open(writing, "w") as output:
         monkeypatch.setattr(sys, "stdout", output)
-        monkeypatch.setattr("raftcoord.cli.queue_get.print_value", print_and_interrupt)
+        monkeypatch.setattr("raftcoord.cli.commands.queue_get.print_value", print_and_interrupt)
         with pytest.raises(KeyboardInterrupt):
             _Printer(client, raw=False).print_loans([loan])
     assert kept == [True] * is_read

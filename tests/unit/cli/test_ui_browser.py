@@ -9,7 +9,7 @@ from urllib.request import url2pathname
 
 import pytest
 
-from raftcoord.cli import ui_command
+from raftcoord.cli.commands import ui as ui_command
 
 URL = "http://127.0.0.1:7500/secret/"
 

@@ -80,8 +80,8 @@ def test_handlers_of_a_program_get_visible_text(caplog: pytest.LogCaptureFixture
 
 def test_commands_print_through_one_function() -> None:
     """Any other code that prints would have to sanitize its own output."""
-    allowed = {"__init__.py", "output.py", "completion_command.py"}  # the last prints a fixed script
-    for path in (ROOT / "raftcoord/cli").glob("*.py"):
+    allowed = {"__init__.py", "output.py", "completion.py"}  # the last prints a fixed script
+    for path in (ROOT / "raftcoord/cli").rglob("*.py"):
         calls = [node for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.Call)]
         prints = [call.lineno for call in calls if getattr(call.func, "id", "") == "print"]
         assert path.name in allowed or not prints, f"{path.name}:{prints}: use `say` or `announce`"

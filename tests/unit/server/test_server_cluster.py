@@ -22,7 +22,7 @@ from server_harness import (
 
 from raftcoord import Admin
 from raftcoord.admin.summary import summarize
-from raftcoord.cli.status_command import _print_summary
+from raftcoord.cli.commands.status import _print_summary
 from raftcoord.machine import MachineError
 from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.variable import operations as variable

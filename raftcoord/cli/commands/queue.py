@@ -27,6 +27,7 @@ from raftcoord import (
     RaftcoordError,
     UnsupportedVersion,
 )
+from raftcoord.cli.commands.queue_get import print_all_items, print_items
 from raftcoord.cli.exits import CommandError, Exit
 from raftcoord.cli.guarded_command import (
     EXIT_CODES,
@@ -47,7 +48,6 @@ from raftcoord.cli.options import (
     wait_options,
 )
 from raftcoord.cli.output import echo, echo_best_effort
-from raftcoord.cli.queue_get import print_all_items, print_items
 from raftcoord.cli.stdin_lines import check_source, put_lines, stdin_options
 from raftcoord.cli.values import format_value, parse_value
 from raftcoord.console.commands import CommandFormatter
