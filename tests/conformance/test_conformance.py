@@ -54,7 +54,7 @@ class Load:
         )
 
 
-def test_all_clients_work_together_through_faults(
+def test_go_typescript_and_python_clients_keep_guarantees_under_faults(
     drivers, http_drivers, client, cluster, gateways, history, name
 ):
     writes = Writes(name, drivers)
@@ -82,7 +82,9 @@ def test_all_clients_work_together_through_faults(
 
 
 @pytest.mark.parametrize("forwards_keys", [True, False])
-def test_the_checker_fails_without_idempotency_keys(drivers, http_drivers, client, name, forwards_keys):
+def test_conformance_checker_detects_duplicates_without_idempotency_keys(
+    drivers, http_drivers, client, name, forwards_keys
+):
     """The proxy drops the first response of each route, so each of the round's three writes is sent twice."""
     writes = Writes(name, drivers[-1:])  # Python consumes: a lost claim without a key would stay held
     for driver in http_drivers:
@@ -108,13 +110,13 @@ def test_the_checker_fails_without_idempotency_keys(drivers, http_drivers, clien
         ("held 2, ended 2, held 1", 1, "fencing token 1 follows 2"),
     ],
 )
-def test_the_checker_finds_overlapping_holds(steps, holders_max, violation):
+def test_conformance_checker_detects_overlapping_lock_holds(steps, holders_max, violation):
     pairs = [step.split() for step in steps.split(", ")]
     events = [{"event": kind, "id": int(number), "fencing_token": int(number)} for kind, number in pairs]
     assert check_holds(events, holders_max) == [violation]
 
 
-def test_all_clients_find_each_other(drivers, name):
+def test_service_discovery_works_across_client_languages(drivers, name):
     Variable(f"{name}/not-an-instance").set(1)
     registered = {
         driver.language: driver.start("hold", kind="service", name=name, ttl_ms=TTL_MS, value=driver.language)
@@ -131,7 +133,7 @@ def test_all_clients_find_each_other(drivers, name):
         assert driver.call("leader", name=name) is None
 
 
-def test_a_permit_is_taken_once_and_a_publish_keeps_the_retention(http_drivers, name):
+def test_http_clients_take_rate_permit_once_and_keep_topic_retention(http_drivers, name):
     topic = Pub(name, retention_count=1)
     first_offset = topic.put("first")
     for driver in http_drivers:
@@ -142,7 +144,7 @@ def test_a_permit_is_taken_once_and_a_publish_keeps_the_retention(http_drivers, 
     assert topic.status().first_offset == first_offset + len(http_drivers)
 
 
-def test_python_sees_why_a_job_failed(http_drivers, name):
+def test_failure_reason_from_http_client_reaches_dead_letter(http_drivers, name):
     queue = Queue(name, deliveries_max=1, dead_letter=f"{name}-dead")
     for driver in http_drivers:
         queue.put({"fail": f"{driver.language} failed"})
@@ -152,7 +154,7 @@ def test_python_sees_why_a_job_failed(http_drivers, name):
         worker.cancel()
 
 
-def test_a_watcher_that_falls_behind_lists_the_prefix_again(http_drivers, client, name):
+def test_lagging_http_client_watcher_relists_prefix(http_drivers, client, name):
     def shows(watcher, values):
         return eventually(lambda: watcher.events("values")[-1]["values"] == values)
 
@@ -178,7 +180,7 @@ def test_a_watcher_that_falls_behind_lists_the_prefix_again(http_drivers, client
 # Renewals
 
 
-def test_a_lease_survives_a_renewal_that_gets_no_response(http_drivers, name):
+def test_http_client_lease_survives_renewal_without_response(http_drivers, name):
     ttl_s, holds = 12, []
     for driver in http_drivers:
         driver.proxy.stall_requests["lease/renew"] = 1
@@ -193,7 +195,9 @@ def test_a_lease_survives_a_renewal_that_gets_no_response(http_drivers, name):
         assert not hold.expect("ended")["lost"]
 
 
-def test_a_holder_that_cannot_renew_stops_before_its_successor_starts(drivers, http_drivers, history, name):
+def test_http_client_unable_to_renew_stops_before_next_lock_holder_starts(
+    drivers, http_drivers, history, name
+):
     pairs = []
     for driver in http_drivers:
         driver.proxy.understate_ms = 3000  # the time that a busy machine may take to run the holder
@@ -223,7 +227,7 @@ def cancel_without_effect(command):
     assert (final["event"], final.get("code"), final.get("applied")) == ("failed", "cancelled", "no"), final
 
 
-def test_a_cancelled_wait_leaves_the_wait_queue(http_drivers, name):
+def test_cancelled_http_client_acquire_leaves_wait_queue(http_drivers, name):
     with Lock(name) as lock, Semaphore(1, name) as semaphore:
         waiters = {
             "lock": lock.waiters,
@@ -239,7 +243,7 @@ def test_a_cancelled_wait_leaves_the_wait_queue(http_drivers, name):
 
 
 @pytest.mark.parametrize(("kind", "route"), [("lock", "lock/acquire"), ("election", "election/announce")])
-def test_a_cancelled_call_gives_up_a_grant_that_it_never_received(http_drivers, name, kind, route):
+def test_cancelled_http_client_acquire_releases_undelivered_grant(http_drivers, name, kind, route):
     for driver in http_drivers:
         driver.proxy.stall_responses[route] = ALL
         hold = driver.start("hold", kind=kind, name=name, ttl_ms=TTL_MS, value=1)
@@ -250,7 +254,7 @@ def test_a_cancelled_call_gives_up_a_grant_that_it_never_received(http_drivers, 
         assert Variable(name).get(default=None) is None
 
 
-def test_a_stopped_worker_uses_up_no_delivery(http_drivers, client, name):
+def test_stopped_http_client_worker_returns_item_without_counting_delivery(http_drivers, client, name):
     def start_worker(moment):
         queue = Queue(f"{name}-{driver.language}-{moment}")
         return queue, driver.start("work", name=queue.name, ttl_ms=TTL_MS)

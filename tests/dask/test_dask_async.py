@@ -19,7 +19,9 @@ from raftcoord.protocol.errors import SessionLost
 pytest_plugins = ["dask_fixtures"]
 
 
-def test_every_method_returns_an_awaitable(dask_cluster: DaskCluster, name: str) -> None:
+def test_dask_variable_queue_and_event_are_awaitable_with_async_client(
+    dask_cluster: DaskCluster, name: str
+) -> None:
     async def body(client: Client) -> None:
         variable, queue, event = Variable(name), await Queue(name), await Event(name)
         await variable.set([1])
@@ -40,7 +42,9 @@ def test_every_method_returns_an_awaitable(dask_cluster: DaskCluster, name: str)
     in_async_client(dask_cluster, body)
 
 
-def test_locks(dask_cluster: DaskCluster, name: str) -> None:
+def test_dask_locks_and_semaphore_exclude_holders_with_async_client(
+    dask_cluster: DaskCluster, name: str
+) -> None:
     async def body(client: Client) -> None:
         lock, other = Lock(name), await Lock(name)
         assert await lock.acquire() is True
@@ -70,7 +74,7 @@ def test_locks(dask_cluster: DaskCluster, name: str) -> None:
     in_async_client(dask_cluster, body)
 
 
-def test_topics(dask_cluster: DaskCluster, name: str) -> None:
+def test_dask_subscribers_get_all_messages_with_async_client(dask_cluster: DaskCluster, name: str) -> None:
     async def body(client: Client) -> None:
         pub, first, second = Pub(name), Sub(name), Sub(name)
         for number in range(10):
@@ -88,7 +92,7 @@ def test_topics(dask_cluster: DaskCluster, name: str) -> None:
     in_async_client(dask_cluster, body)
 
 
-def test_tasks_wait_for_each_other(dask_cluster: DaskCluster, name: str) -> None:
+def test_dask_lock_and_bounded_queue_synchronize_asyncio_tasks(dask_cluster: DaskCluster, name: str) -> None:
     async def body(client: Client) -> None:
         queue, lock, total = await Queue(name, maxsize=1), Lock(name), Variable(name)
         await total.set(0)
@@ -107,7 +111,7 @@ def test_tasks_wait_for_each_other(dask_cluster: DaskCluster, name: str) -> None
 
 
 @pytest.mark.parametrize("pause_s", [0, 0.0005, 0.002])
-def test_a_getter_that_gives_up_eats_no_item(dask_cluster: DaskCluster, name: str, pause_s: float) -> None:
+def test_cancelled_dask_queue_get_loses_no_item(dask_cluster: DaskCluster, name: str, pause_s: float) -> None:
     async def body(client: Client) -> None:
         queue, taken = await Queue(name), []
         for item in range(30):
@@ -127,7 +131,7 @@ def test_a_getter_that_gives_up_eats_no_item(dask_cluster: DaskCluster, name: st
 
 
 @pytest.mark.parametrize("pause_s", [0, 0.001])
-def test_an_acquirer_that_gives_up_holds_nothing(
+def test_cancelled_dask_lock_acquire_leaves_lock_free(
     dask_cluster: DaskCluster, name: str, pause_s: float
 ) -> None:
     async def body(client: Client) -> None:
@@ -145,7 +149,7 @@ def test_an_acquirer_that_gives_up_holds_nothing(
     in_async_client(dask_cluster, body)
 
 
-def test_a_lease_belongs_to_the_task_that_asked_for_it(dask_cluster: DaskCluster, name: str) -> None:
+def test_dask_lease_belongs_to_asyncio_task_that_requested_it(dask_cluster: DaskCluster, name: str) -> None:
     async def body(client: Client) -> None:
         lock, seats, both_have_one = Lock(name), Semaphore(2, name), asyncio.Barrier(2)
 
@@ -173,7 +177,7 @@ def test_a_lease_belongs_to_the_task_that_asked_for_it(dask_cluster: DaskCluster
     in_async_client(dask_cluster, body)
 
 
-def test_an_address_is_enough(raftcoord_cluster: LocalCluster, name: str) -> None:
+def test_dask_queue_works_in_asyncio_with_only_address(raftcoord_cluster: LocalCluster, name: str) -> None:
     async def body() -> Any:
         queue = Queue(name, address=raftcoord_cluster.address)
         await queue.put(1)
@@ -182,7 +186,7 @@ def test_an_address_is_enough(raftcoord_cluster: LocalCluster, name: str) -> Non
     assert asyncio.run(body()) == 1
 
 
-def test_what_was_lost_on_its_way_is_replaced_by_the_next_item() -> None:
+def test_dask_get_takes_next_item_if_session_is_lost_during_delivery() -> None:
     items = iter(["lost", "next"])
 
     async def get() -> str:

@@ -54,7 +54,7 @@ def submit_one(client: Client, name: str, number: int = 1) -> Any:
     return client.submit(operator.add, number, 1, key=(name, number))
 
 
-def test_a_variable_hands_out_live_futures_and_keeps_its_own(client: Client, name: str) -> None:
+def test_dask_variable_pins_future_result_and_returns_live_future(client: Client, name: str) -> None:
     variable = Variable(name)
     future = submit_one(client, name)
     key = future.key
@@ -71,7 +71,9 @@ def test_a_variable_hands_out_live_futures_and_keeps_its_own(client: Client, nam
 
 
 @pytest.mark.parametrize("end", ["set", "future", "delete"])
-def test_a_result_is_let_go_when_the_variable_does_not_hold_it(client: Client, name: str, end: str) -> None:
+def test_dask_variable_releases_future_result_on_overwrite_or_delete(
+    client: Client, name: str, end: str
+) -> None:
     Variable(name).set(submit_one(client, name))
     Variable((name, "other")).set(submit_one(client, name, 5))
     assert known_to_scheduler(client, (name, 1))
@@ -89,7 +91,7 @@ def test_a_result_is_let_go_when_the_variable_does_not_hold_it(client: Client, n
     assert not holders(client)
 
 
-def test_a_result_outlives_the_client_that_made_it(
+def test_stored_dask_future_outlives_client_that_submitted_it(
     client: Client, dask_cluster: DaskCluster, name: str
 ) -> None:
     with Client(dask_cluster, set_as_default=False) as maker:
@@ -102,7 +104,7 @@ def test_a_result_outlives_the_client_that_made_it(
     assert is_released(client, (name, 5))
 
 
-def test_a_result_stays_if_its_record_may_have_been_stored(client: Client, name: str) -> None:
+def test_dask_future_stays_pinned_if_store_outcome_is_unknown(client: Client, name: str) -> None:
     future, records = submit_one(client, name), []
 
     async def store(error: Exception) -> None:
@@ -119,7 +121,9 @@ def test_a_result_stays_if_its_record_may_have_been_stored(client: Client, name:
     futures.unpin(client, records[-1])
 
 
-def test_a_handle_outlives_its_dask_client(client: Client, dask_cluster: DaskCluster, name: str) -> None:
+def test_dask_variable_works_after_its_dask_client_closes(
+    client: Client, dask_cluster: DaskCluster, name: str
+) -> None:
     with Client(dask_cluster, set_as_default=False) as other:
         variable = Variable(name, client=other)
         variable.set(submit_one(other, name))
@@ -129,7 +133,7 @@ def test_a_handle_outlives_its_dask_client(client: Client, dask_cluster: DaskClu
     assert is_released(client, (name, 1))
 
 
-def test_a_future_stays_in_a_queue_whose_dask_client_was_closed(dask_cluster: DaskCluster, name: str) -> None:
+def test_dask_future_stays_queued_if_dask_client_is_closed(dask_cluster: DaskCluster, name: str) -> None:
     with Client(dask_cluster, set_as_default=False) as maker:
         queue = Queue(name, client=maker)
         queue.put(submit_one(maker, name))
@@ -140,7 +144,7 @@ def test_a_future_stays_in_a_queue_whose_dask_client_was_closed(dask_cluster: Da
         assert queue.get(timeout=60).result() == 2
 
 
-def test_a_queue_holds_a_result_until_it_is_handed_out(client: Client, name: str) -> None:
+def test_dask_queue_pins_future_result_until_dequeued(client: Client, name: str) -> None:
     queue = Queue(name)
     future = submit_one(client, name)
     for _ in range(2):
@@ -158,7 +162,7 @@ def test_a_queue_holds_a_result_until_it_is_handed_out(client: Client, name: str
     assert not holders(client)
 
 
-def test_closing_a_queue_lets_go_of_the_results_in_it(client: Client, name: str) -> None:
+def test_dask_queue_close_releases_future_results(client: Client, name: str) -> None:
     queue = Queue(name)
     queue.put(submit_one(client, name))
     queue.put("plain")
@@ -167,7 +171,7 @@ def test_closing_a_queue_lets_go_of_the_results_in_it(client: Client, name: str)
     assert is_released(client, (name, 1))
 
 
-def test_an_error_comes_with_the_future(client: Client, name: str) -> None:
+def test_stored_dask_future_keeps_its_exception(client: Client, name: str) -> None:
     future = client.submit(operator.truediv, 1, 0, key=(name, 1))
     wait(future)
     Variable(name).set(future)
@@ -181,7 +185,7 @@ def test_an_error_comes_with_the_future(client: Client, name: str) -> None:
     Variable(name).delete()
 
 
-def test_a_future_that_is_not_done_yet_can_be_read(client: Client, name: str) -> None:
+def test_dask_variable_returns_pending_future(client: Client, name: str) -> None:
     event = Event(name)
     Variable(name).set(client.submit(event.wait, key=(name, 1)))
     found = Variable(name).get()
@@ -199,7 +203,7 @@ def is_cancelled(future: Any) -> bool:
 
 
 @IGNORE_UNKNOWN_KEY
-def test_a_cancelled_future_says_so(client: Client, name: str) -> None:
+def test_cancelled_dask_future_is_read_back_as_cancelled(client: Client, name: str) -> None:
     future = client.submit(Event(name).wait, key=(name, 1))
     Variable(name).set(future)
     Queue(name).put(future)
@@ -212,7 +216,9 @@ def test_a_cancelled_future_says_so(client: Client, name: str) -> None:
     Variable(name).delete()
 
 
-def test_a_lost_future_says_so(raftcoord_cluster: LocalCluster, name: str) -> None:
+def test_future_from_lost_dask_scheduler_is_read_back_as_cancelled(
+    raftcoord_cluster: LocalCluster, name: str
+) -> None:
     options: dict[str, Any] = {"workers": 1, "processes": False}
     with start_dask(**options) as cluster, Client(cluster) as client:
         client.register_plugin(RaftcoordPlugin(raftcoord_cluster.address))
@@ -228,7 +234,7 @@ def test_a_lost_future_says_so(raftcoord_cluster: LocalCluster, name: str) -> No
 
 
 @IGNORE_UNKNOWN_KEY
-def test_a_restart_of_the_workers_loses_results_and_says_so(
+def test_stored_future_is_cancelled_after_dask_worker_restart(
     raftcoord_cluster: LocalCluster, name: str
 ) -> None:
     with start_dask(workers=1, processes=True) as cluster, Client(cluster) as client:
@@ -244,7 +250,7 @@ def read_in_a_task(variable: Variable, queue: Queue) -> list[Any]:
     return [variable.get().result(), queue.get(timeout=60).result()]
 
 
-def test_futures_are_read_in_tasks(client: Client, name: str) -> None:
+def test_dask_tasks_can_read_stored_futures(client: Client, name: str) -> None:
     (future,) = client.scatter([[1, 2, 3]], hash=False)
     variable, queue = Variable(name), Queue(name)
     variable.set(future)
@@ -260,7 +266,7 @@ def replace_in_a_task(name: str) -> None:
         Variable(name).set(submit_one(client, name))
 
 
-def test_a_result_is_let_go_by_one_who_saw_the_variable_without_it(client: Client, name: str) -> None:
+def test_dask_overwrite_from_stale_client_still_releases_future_result(client: Client, name: str) -> None:
     Variable(name).set("plain")
     client.submit(replace_in_a_task, name).result()
     assert known_to_scheduler(client, (name, 1))
@@ -268,7 +274,7 @@ def test_a_result_is_let_go_by_one_who_saw_the_variable_without_it(client: Clien
     assert is_released(client, (name, 1))
 
 
-def test_futures_in_async_clients(
+def test_dask_futures_round_trip_with_async_client(
     dask_cluster: DaskCluster, raftcoord_cluster: LocalCluster, name: str
 ) -> None:
     raftcoord_cluster.heal()
@@ -291,7 +297,7 @@ def test_futures_in_async_clients(
     in_async_client(dask_cluster, body)
 
 
-def test_a_future_that_the_scheduler_does_not_know_is_refused(client: Client, name: str) -> None:
+def test_dask_variable_rejects_future_unknown_to_scheduler(client: Client, name: str) -> None:
     from distributed import Future
 
     unknown = Future((name, "unknown"), client)
@@ -302,7 +308,7 @@ def test_a_future_that_the_scheduler_does_not_know_is_refused(client: Client, na
     assert not holders(client)
 
 
-def test_a_future_inside_a_value_is_refused(client: Client, name: str) -> None:
+def test_dask_variable_rejects_future_nested_in_value(client: Client, name: str) -> None:
     with pytest.raises(TypeError):
         Variable(name).set([submit_one(client, name)])
 
@@ -320,7 +326,7 @@ print(Queue(name, address=address).qsize())
 """
 
 
-def test_a_future_needs_a_dask_client_and_stays_where_there_is_none(
+def test_reading_future_without_dask_client_raises_and_keeps_item(
     client: Client, raftcoord_cluster: LocalCluster, name: str
 ) -> None:
     Variable(name).set(submit_one(client, name))
@@ -332,7 +338,7 @@ def test_a_future_needs_a_dask_client_and_stays_where_there_is_none(
     Variable(name).delete()
 
 
-def test_a_plain_value_that_looks_like_a_record_is_not_one() -> None:
+def test_value_resembling_dask_future_record_decodes_as_plain_value() -> None:
     record = names.Record("key", "holder")
     looks_alike = ("\0raftcoord.dask", "future", "key", "holder")
     assert names.decode(names.encode(record)) == record
@@ -340,7 +346,7 @@ def test_a_plain_value_that_looks_like_a_record_is_not_one() -> None:
     assert names.decode(names.encode(looks_alike)) == looks_alike
 
 
-def test_a_task_that_runs_again_puts_nothing_twice(client: Client, name: str) -> None:
+def test_dask_queue_put_deduplicates_by_key(client: Client, name: str) -> None:
     queue = Queue(name)
     assert queue.put(1, key="task 1", once_for="1 day") is True
     assert queue.put(client.submit(int, "2"), key=("task", 2)) is True

@@ -14,7 +14,7 @@ from raftcoord.dask import Event, Lock, MultiLock, Semaphore
 pytest_plugins = ["dask_fixtures"]
 
 
-def test_lock(client: Client, name: str) -> None:
+def test_dask_lock_excludes_second_holder_until_released(client: Client, name: str) -> None:
     lock, other = Lock(name), Lock(name)
     assert lock.acquire() is True
     assert other.acquire(timeout="100ms") is False
@@ -30,20 +30,20 @@ def test_lock(client: Client, name: str) -> None:
         lock.acquire(blocking=False, timeout=1)
 
 
-def test_a_lock_is_given_back_by_any_thread(client: Client, name: str) -> None:
+def test_dask_lock_can_be_released_from_another_thread(client: Client, name: str) -> None:
     lock = Lock(name)
     with ThreadPoolExecutor(1) as pool:
         assert pool.submit(lock.acquire).result()
     assert lock.release()
 
 
-def test_a_block_keeps_its_own_exception(client: Client, name: str) -> None:
+def test_dask_lock_block_propagates_exception_and_releases(client: Client, name: str) -> None:
     with pytest.raises(KeyError), Lock(name):
         raise KeyError(name)
     assert not Lock(name).locked()
 
 
-def test_semaphore(client: Client, name: str) -> None:
+def test_dask_semaphore_grants_at_most_max_leases(client: Client, name: str) -> None:
     seats = Semaphore(2, name)
     assert seats.acquire()
     assert seats.acquire(timeout=60)
@@ -58,7 +58,7 @@ def test_semaphore(client: Client, name: str) -> None:
         seats.release()
 
 
-def test_the_number_of_leases_is_agreed_on(client: Client, name: str) -> None:
+def test_dask_semaphore_rejects_conflicting_max_leases(client: Client, name: str) -> None:
     Semaphore(1, name).register()
     for use in (Semaphore(3, name).register, Semaphore(3, name).acquire):
         with pytest.raises(ValueError, match="leases"):
@@ -66,7 +66,7 @@ def test_the_number_of_leases_is_agreed_on(client: Client, name: str) -> None:
     assert Semaphore(1, name).get_value() == 0
 
 
-def test_a_closed_semaphore_is_refused(client: Client, name: str) -> None:
+def test_closed_dask_semaphore_rejects_acquire(client: Client, name: str) -> None:
     seats = Semaphore(1, name)
     assert seats.acquire()
     seats.close()
@@ -75,7 +75,7 @@ def test_a_closed_semaphore_is_refused(client: Client, name: str) -> None:
     assert Semaphore(5, name).acquire(timeout=60)
 
 
-def test_multilock(client: Client, name: str) -> None:
+def test_dask_multilock_excludes_overlapping_lock_sets(client: Client, name: str) -> None:
     both, one, third = MultiLock([name, (name, 2)]), MultiLock([name]), MultiLock([(name, 3)])
     assert both.locked() is False
     assert both.acquire() is True
@@ -94,7 +94,7 @@ def test_multilock(client: Client, name: str) -> None:
         MultiLock().acquire()
 
 
-def test_multilocks_in_any_order_do_not_block_each_other_for_ever(client: Client, name: str) -> None:
+def test_dask_multilocks_in_opposite_order_do_not_deadlock(client: Client, name: str) -> None:
     def use(names: list[str]) -> bool:
         for _ in range(10):
             with MultiLock(names):
@@ -111,7 +111,7 @@ def count_with_seat(name: str, seats: Semaphore, inside: Semaphore) -> bool:
         return bool(inside.acquire(timeout=0) and inside.release())
 
 
-def test_a_semaphore_is_never_overbooked_by_tasks(client: Client, name: str) -> None:
+def test_dask_semaphore_limit_holds_across_worker_tasks(client: Client, name: str) -> None:
     seats, inside = Semaphore(2, name), Semaphore(2, (name, "inside"))
     inside.register()
     tasks = [client.submit(count_with_seat, name, seats, inside, pure=False) for _ in range(16)]
@@ -126,7 +126,7 @@ def hold_forever(name: str) -> None:
     Event((name, "never")).wait()
 
 
-def test_a_worker_that_dies_frees_what_its_tasks_held(client: Client, name: str) -> None:
+def test_killed_dask_worker_releases_locks_of_its_tasks(client: Client, name: str) -> None:
     address = next(iter(client.scheduler_info()["workers"]))
     future = client.submit(hold_forever, name, workers=[address], allow_other_workers=False)
     assert Event((name, "held")).wait(timeout=60)
@@ -144,7 +144,7 @@ def wait_for_a_lock(name: str) -> None:
     Semaphore(1, name).acquire()
 
 
-def test_a_dead_acquirer_is_not_granted(client: Client, name: str) -> None:
+def test_killed_dask_worker_does_not_keep_lock_it_waited_for(client: Client, name: str) -> None:
     lock, seat = Lock(name), Semaphore(1, name)
     assert lock.acquire()
     assert seat.acquire()

@@ -49,7 +49,7 @@ def get_all_on_a_loop(queue: Queue) -> Any:
 
 
 @pytest.mark.parametrize("get", [get_all, get_all_on_a_loop])
-def test_if_a_later_part_fails_the_first_ones_are_returned(
+def test_dask_batch_get_returns_first_part_if_later_request_fails(
     store: raftcoord.Client, name: str, get: Callable[[Queue], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     raftcoord.Queue(name).put_many(range(BATCH_ITEMS_MAX))
@@ -69,7 +69,7 @@ def test_if_a_later_part_fails_the_first_ones_are_returned(
 
 
 @pytest.mark.parametrize("get", [get_all, get_all_on_a_loop])
-def test_a_future_that_cannot_be_received_ends_a_batch_and_stays(
+def test_dask_batch_get_stops_at_unreceivable_future_and_keeps_it(
     store: raftcoord.Client, name: str, get: Callable[[Queue], Any]
 ) -> None:
     raftcoord.Queue(name).put_many(range(BATCH_ITEMS_MAX))
@@ -92,7 +92,7 @@ def unreadable(store: raftcoord.Client, name: str) -> Queue:
 
 
 @pytest.mark.parametrize("get", [get_all, get_all_on_a_loop])
-def test_items_that_cannot_be_read_stay(
+def test_dask_queue_keeps_items_when_decoding_fails(
     unreadable: Queue, get: Callable[[Queue], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Queue, "_can_receive", lambda self: True)
@@ -102,14 +102,12 @@ def test_items_that_cannot_be_read_stay(
     assert unreadable.get() == "first"
 
 
-def test_a_queue_with_items_that_cannot_be_read_can_be_closed(
-    store: raftcoord.Client, unreadable: Queue
-) -> None:
+def test_dask_queue_with_undecodable_items_can_be_closed(store: raftcoord.Client, unreadable: Queue) -> None:
     assert store.run(unreadable._object.remove()) == [Record("key", "holder")]
     assert unreadable.qsize() == 0
 
 
-def test_an_item_that_went_back_before_a_blocked_loop_saw_it_is_delivered_once(
+def test_dask_get_delivers_once_if_session_is_lost_while_loop_is_blocked(
     store: raftcoord.Client, other: raftcoord.Client, name: str
 ) -> None:
     raftcoord.Queue(name).put("job")
@@ -141,9 +139,7 @@ def run(source: str, *arguments: str) -> str:
     return process.stdout
 
 
-def test_a_process_publishes_its_last_messages_although_its_client_has_no_address(
-    store: raftcoord.Client, name: str
-) -> None:
+def test_dask_pub_flushes_at_exit_with_auto_discovered_cluster(store: raftcoord.Client, name: str) -> None:
     run(
         """
 import os, sys
@@ -164,7 +160,7 @@ for number in range(3000):
     assert [sub.get(timeout=0) for _ in range(3000)] == list(range(3000))
 
 
-def test_objects_find_the_cluster_of_raftcoord_up(store: raftcoord.Client, name: str) -> None:
+def test_dask_objects_discover_raftcoord_up_cluster(store: raftcoord.Client, name: str) -> None:
     """A token in the environment, which belongs to another cluster, does not interfere."""
     program = """
 import os, sys
@@ -186,7 +182,7 @@ else:
     assert run(program, "", name, token) == "True\n"
 
 
-def test_a_child_publishes_although_its_parent_was_publishing(store: raftcoord.Client, name: str) -> None:
+def test_dask_pub_works_in_child_forked_during_publish(store: raftcoord.Client, name: str) -> None:
     run(
         """
 import os, sys

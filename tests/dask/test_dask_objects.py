@@ -29,7 +29,7 @@ VALUES: list[Any] = [
 ]
 
 
-def test_values_come_back_as_they_were(client: Client, name: str) -> None:
+def test_dask_variable_and_queue_round_trip_values(client: Client, name: str) -> None:
     variable, queue = Variable(name), Queue(name)
     for value in VALUES:
         variable.set(value)
@@ -39,7 +39,7 @@ def test_values_come_back_as_they_were(client: Client, name: str) -> None:
     assert queue.get(batch=True) == VALUES
 
 
-def test_values_from_plain_types_are_made_plain(client: Client, name: str) -> None:
+def test_dask_variable_converts_builtin_subclasses_to_base_types(client: Client, name: str) -> None:
     class Words(str):
         pass
 
@@ -54,7 +54,7 @@ def test_values_from_plain_types_are_made_plain(client: Client, name: str) -> No
 
 
 @pytest.mark.parametrize("value", [object(), 1j, [object()], 2**70, "x" * 2_000_000, {(1, 2): 3}])
-def test_what_cannot_be_stored_is_refused_before_anything_happens(
+def test_dask_objects_reject_unserializable_value_without_side_effects(
     client: Client, name: str, value: Any
 ) -> None:
     variable, queue, sub = Variable(name), Queue(name), Sub(name)
@@ -70,12 +70,12 @@ def test_what_cannot_be_stored_is_refused_before_anything_happens(
 
 @pytest.mark.parametrize("kind", [Variable, Queue, Lock, Event, Pub, lambda name: Semaphore(1, name)])
 @pytest.mark.parametrize("bad", [object(), {1}, ("a", object()), "x" * 600, 2**70])
-def test_names_that_cannot_be_stored_are_refused(kind: Any, bad: Any) -> None:
+def test_dask_objects_reject_invalid_names(kind: Any, bad: Any) -> None:
     with pytest.raises((TypeError, ValueError)):
         kind(bad)
 
 
-def test_names_are_those_that_dask_takes(client: Client, name: str) -> None:
+def test_dask_variable_accepts_same_names_as_dask(client: Client, name: str) -> None:
     names: list[Any] = [name, (name, 1), (name, None, ("x", b"y")), (name, 1.5), (name, "")]
     for number, one in enumerate(names):
         Variable(one).set(number)
@@ -86,7 +86,7 @@ def test_names_are_those_that_dask_takes(client: Client, name: str) -> None:
     assert Variable((name, 1)).name == (name, 1)
 
 
-def test_variable(client: Client, name: str) -> None:
+def test_dask_variable_get_returns_set_value_or_times_out(client: Client, name: str) -> None:
     variable = Variable(name)
     started = time.monotonic()
     with pytest.raises(TimeoutError):
@@ -101,14 +101,14 @@ def test_variable(client: Client, name: str) -> None:
         variable.get(timeout=0)
 
 
-def test_a_reader_waits_for_the_first_value(client: Client, name: str) -> None:
+def test_dask_variable_get_blocks_until_first_set(client: Client, name: str) -> None:
     with ThreadPoolExecutor(1) as pool:
         reading = pool.submit(Variable(name).get, timeout="60s")
         Variable(name).set("there")
         assert reading.result() == "there"
 
 
-def test_setters_do_not_lose_a_set_that_another_one_made(client: Client, name: str) -> None:
+def test_concurrent_dask_variable_sets_end_with_one_writers_last_value(client: Client, name: str) -> None:
     def last_of(start: int) -> int:
         variable = Variable(name)
         for value in range(start, start + 20):
@@ -120,7 +120,7 @@ def test_setters_do_not_lose_a_set_that_another_one_made(client: Client, name: s
     assert Variable(name).get() in last
 
 
-def test_a_set_is_one_call_once_the_process_has_seen_the_variable(
+def test_dask_variable_set_takes_one_request_once_revision_is_cached(
     client: Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls: list[type[Operation[Any]]] = []
@@ -146,7 +146,7 @@ def test_a_set_is_one_call_once_the_process_has_seen_the_variable(
     assert Variable(name).get() == 3
 
 
-def test_urgent_items_come_first(client: Client, name: str) -> None:
+def test_dask_queue_delivers_higher_priority_first(client: Client, name: str) -> None:
     queue = Queue(name)
     queue.put("later")
     queue.put(client.submit(int, "7"), priority=1)
@@ -156,7 +156,7 @@ def test_urgent_items_come_first(client: Client, name: str) -> None:
     assert queue.get() == "later"
 
 
-def test_queue(client: Client, name: str) -> None:
+def test_dask_queue_is_fifo_and_enforces_maxsize(client: Client, name: str) -> None:
     queue = Queue(name, maxsize=3)
     for item in ("a", "b", "c"):
         assert queue.put(item) is None
@@ -172,7 +172,7 @@ def test_queue(client: Client, name: str) -> None:
     assert time.monotonic() - started > 0.1
 
 
-def test_a_batch_with_a_timeout_takes_all_or_nothing(client: Client, name: str) -> None:
+def test_dask_batch_get_takes_nothing_on_timeout(client: Client, name: str) -> None:
     queue = Queue(name)
     queue.put([1])
     with pytest.raises(TimeoutError):
@@ -181,7 +181,7 @@ def test_a_batch_with_a_timeout_takes_all_or_nothing(client: Client, name: str) 
     assert queue.get(timeout=60, batch=2) == [[1], (2,)]
 
 
-def test_closing_a_queue_removes_it(client: Client, name: str) -> None:
+def test_dask_queue_close_drops_items_and_fails_waiters(client: Client, name: str) -> None:
     queue = Queue(name)
     queue.put(1)
     assert queue.close() is None
@@ -199,7 +199,7 @@ def close_until(queue: Queue, waiting: Any) -> bool:
     return bool(waiting.done())
 
 
-def test_event(client: Client, name: str) -> None:
+def test_dask_event_wait_succeeds_only_while_set(client: Client, name: str) -> None:
     event = Event(name)
     assert event.is_set() is False
     assert event.wait(timeout="100ms") is False
@@ -210,7 +210,7 @@ def test_event(client: Client, name: str) -> None:
     assert event.wait(timeout=0) is False
 
 
-def test_pub_and_sub(client: Client, name: str) -> None:
+def test_dask_subscribers_get_only_messages_published_after_subscribing(client: Client, name: str) -> None:
     Pub(name).put("before")
     first, second = Sub(name), Sub(name)
     pub = Pub(name)
@@ -223,7 +223,7 @@ def test_pub_and_sub(client: Client, name: str) -> None:
     assert first.missed == 0
 
 
-def test_many_messages_arrive_once_and_in_order(client: Client, name: str) -> None:
+def test_dask_sub_gets_many_messages_once_in_order(client: Client, name: str) -> None:
     sub, pub = Sub(name), Pub(name)
     for number in range(5000):
         pub.put(number)
@@ -231,7 +231,7 @@ def test_many_messages_arrive_once_and_in_order(client: Client, name: str) -> No
     assert [sub.get(timeout=0) for _ in range(5000)] == list(range(5000))
 
 
-def test_a_pickled_subscription_goes_on_where_it_stands(client: Client, name: str) -> None:
+def test_pickled_dask_sub_resumes_at_its_offset(client: Client, name: str) -> None:
     sub, pub = Sub(name), Pub(name)
     pub.put(1)
     pub.put(2)
@@ -247,7 +247,7 @@ def in_a_task(variable: Variable, queue: Queue, lock: Lock, event: Event, number
     return threading.get_ident()
 
 
-def test_handles_work_in_tasks(client: Client, name: str) -> None:
+def test_handles_work_as_dask_task_arguments(client: Client, name: str) -> None:
     variable, queue, lock, event = Variable(name), Queue(name), Lock(name), Event(name)
     variable.set(1)
     tasks = [client.submit(in_a_task, variable, queue, lock, event, number) for number in range(10)]
@@ -264,7 +264,7 @@ def subscribe_in_a_task(name: str, read_from_followers: bool) -> list[int]:
     return [sub.get(timeout=60) for _ in range(10)]
 
 
-def test_every_subscriber_in_a_task_gets_all_messages(client: Client, name: str) -> None:
+def test_subscribers_in_dask_tasks_get_all_messages(client: Client, name: str) -> None:
     subscribers = [client.submit(subscribe_in_a_task, name, followers) for followers in (False, True)]
     assert Queue(name).get(timeout=60, batch=2) == ["subscribed"] * 2
     pub = Pub(name)
@@ -280,7 +280,7 @@ async def in_an_async_task(name: str) -> Any:
         return [await queue.get(), await lock.locked(), await Event(name).wait(timeout="50ms")]
 
 
-def test_handles_work_in_async_tasks(client: Client, name: str) -> None:
+def test_handles_work_in_async_dask_tasks(client: Client, name: str) -> None:
     found = client.submit(in_an_async_task, name).result()
     assert found == ["from the event loop of the worker", True, False]
 
@@ -290,12 +290,14 @@ def from_a_worker_client(name: str) -> Any:
         return client.submit(lambda queue: queue.get(timeout=60), Queue(name, client=client)).result()
 
 
-def test_handles_work_with_a_worker_client(client: Client, name: str) -> None:
+def test_handles_work_with_dask_worker_client(client: Client, name: str) -> None:
     Queue(name).put(7)
     assert client.submit(from_a_worker_client, name).result() == 7
 
 
-def test_handles_work_with_nothing_but_an_address(raftcoord_cluster: LocalCluster, name: str) -> None:
+def test_dask_handle_works_with_address_and_no_dask_client(
+    raftcoord_cluster: LocalCluster, name: str
+) -> None:
     queue = Queue(name, address=raftcoord_cluster.address)
     queue.put(1)
     assert pickle.loads(pickle.dumps(queue)).get() == 1  # noqa: S301  # trusted data
@@ -307,7 +309,7 @@ def block_on_a_queue(name: str) -> Any:
     return Queue(name).get()
 
 
-def test_a_getter_that_dies_while_it_waits_eats_no_item(client: Client, name: str) -> None:
+def test_dask_worker_killed_during_queue_get_loses_no_item(client: Client, name: str) -> None:
     address = next(iter(client.scheduler_info()["workers"]))
     future = client.submit(block_on_a_queue, name, workers=[address], allow_other_workers=False)
     assert Event((name, "blocks")).wait(timeout=60)
@@ -319,7 +321,9 @@ def test_a_getter_that_dies_while_it_waits_eats_no_item(client: Client, name: st
 
 
 @pytest.mark.parametrize("callback_timeout", [None, "300ms"])
-def test_timeouts_hold_without_a_server(name: str, nobody: str, callback_timeout: str | None) -> None:
+def test_dask_calls_honor_timeouts_when_cluster_is_unreachable(
+    name: str, nobody: str, callback_timeout: str | None
+) -> None:
     timeout = None if callback_timeout else 0.3
     started = time.monotonic()
     for get in (Variable(name, address=nobody).get, Queue(name, address=nobody).get):

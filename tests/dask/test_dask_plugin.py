@@ -40,7 +40,7 @@ def use_many(names: list[str]) -> tuple[int, int]:
     return os.getpid(), threading.active_count()
 
 
-def test_a_process_has_one_connection_for_all_its_objects(
+def test_dask_worker_shares_one_connection_across_objects(
     client: Client, raftcoord_cluster: LocalCluster, name: str
 ) -> None:
     few, many = [f"{name}-{n}" for n in range(3)], [f"{name}-{n}" for n in range(60)]
@@ -58,7 +58,7 @@ def take_handles(*handles: Any) -> int:
     return len(handles)
 
 
-def test_handles_as_arguments_cost_the_scheduler_nothing(client: Client, name: str) -> None:
+def test_handles_as_task_arguments_create_no_dask_scheduler_clients(client: Client, name: str) -> None:
     def clients_of_workers() -> int:
         found: int = client.run_on_scheduler(lambda dask_scheduler: len(dask_scheduler.clients))
         return found
@@ -69,7 +69,7 @@ def test_handles_as_arguments_cost_the_scheduler_nothing(client: Client, name: s
     assert clients_of_workers() == before
 
 
-def test_waking_up_handles_opens_nothing(name: str, nobody: str) -> None:
+def test_unpickling_dask_handles_starts_no_thread(name: str, nobody: str) -> None:
     handles: list[Any] = [Variable(f"{name}-{n}") for n in range(5000)]
     handles += [Semaphore(2, name), MultiLock([name]), Queue(name, maxsize=3), Event(name), Lock(name)]
     script = (
@@ -88,14 +88,16 @@ def test_waking_up_handles_opens_nothing(name: str, nobody: str) -> None:
     assert output.split() == [b"5005", b"1", b"2", b"3"]
 
 
-def test_the_environment_of_dask_is_enough(raftcoord_cluster: LocalCluster, name: str) -> None:
+def test_dask_objects_use_address_from_dask_environment_variable(
+    raftcoord_cluster: LocalCluster, name: str
+) -> None:
     script = "import sys; from raftcoord.dask import Queue; Queue(sys.argv[1]).put('from the environment')"
     environment = {**os.environ, "DASK_RAFTCOORD__ADDRESSES": raftcoord_cluster.address}
     subprocess.run([sys.executable, "-c", script, name], check=True, env=environment)
     assert Queue(name, address=raftcoord_cluster.address).get(timeout=60) == "from the environment"
 
 
-def test_objects_carry_what_their_client_has_learned_of_the_replicas() -> None:
+def test_pickled_dask_handle_carries_discovered_replica_addresses() -> None:
     client = raftcoord.Client("127.0.0.1:1")
     client.aio.replicas.update_advertised(["127.0.0.1:2"])
     client.aio.replicas.cluster = "P"
@@ -108,7 +110,9 @@ def test_objects_carry_what_their_client_has_learned_of_the_replicas() -> None:
     client_for_address("127.0.0.1:1").close()  # other tests unpickle handles with this address
 
 
-def test_the_configuration_of_dask_is_used(raftcoord_cluster: LocalCluster, name: str, nobody: str) -> None:
+def test_dask_objects_use_addresses_from_dask_config(
+    raftcoord_cluster: LocalCluster, name: str, nobody: str
+) -> None:
     with dask.config.set({"raftcoord.addresses": raftcoord_cluster.addresses}):
         assert RaftcoordPlugin().addresses == tuple(raftcoord_cluster.addresses)
         variable = Variable(name)
@@ -120,12 +124,12 @@ def test_the_configuration_of_dask_is_used(raftcoord_cluster: LocalCluster, name
 
 
 @pytest.mark.parametrize("addresses", [None, "", "no port:x"])
-def test_a_plugin_needs_addresses(addresses: Any) -> None:
+def test_dask_plugin_rejects_missing_addresses(addresses: Any) -> None:
     with pytest.raises(ValueError):
         RaftcoordPlugin(addresses)
 
 
-def test_without_an_address_the_error_says_what_to_do(name: str) -> None:
+def test_dask_error_without_address_names_environment_variable(name: str) -> None:
     script = (
         "from raftcoord.dask import Lock\n"
         "try: Lock('x').acquire(timeout=1)\n"
@@ -137,7 +141,7 @@ def test_without_an_address_the_error_says_what_to_do(name: str) -> None:
     assert "DASK_RAFTCOORD__ADDRESSES" in output.stdout
 
 
-def test_nothing_else_of_raftcoord_imports_dask() -> None:
+def test_importing_raftcoord_does_not_import_dask() -> None:
     script = (
         "import sys, raftcoord, raftcoord.aio, raftcoord.cli.app, raftcoord.testing\n"
         "print(*{'dask', 'distributed'} & sys.modules.keys())\n"
@@ -152,9 +156,7 @@ def hold(name: str) -> None:
     Event((name, "held")).set()
 
 
-def test_a_worker_that_is_stopped_frees_what_its_tasks_held_at_once(
-    raftcoord_cluster: LocalCluster, name: str
-) -> None:
+def test_retired_dask_worker_releases_locks_immediately(raftcoord_cluster: LocalCluster, name: str) -> None:
     with start_dask(workers=1, processes=True) as cluster, Client(cluster) as client:
         client.register_plugin(RaftcoordPlugin(raftcoord_cluster.address, session_ttl="10m"))
         client.submit(hold, name).result()
@@ -169,7 +171,7 @@ def test_a_worker_that_is_stopped_frees_what_its_tasks_held_at_once(
         assert eventually(lambda: not psutil.pid_exists(pid))
 
 
-def test_the_last_worker_of_a_process_leaves_nothing_behind(
+def test_last_dask_worker_in_process_closes_connection_and_threads(
     raftcoord_cluster: LocalCluster, name: str
 ) -> None:
     stop_loop_thread()
@@ -186,7 +188,7 @@ def test_the_last_worker_of_a_process_leaves_nothing_behind(
         assert not [name for name in names if name.startswith("raftcoord")]
 
 
-def test_a_plugin_does_not_keep_workers_from_starting(name: str, nobody: str) -> None:
+def test_dask_workers_start_even_if_plugin_cluster_is_unreachable(name: str, nobody: str) -> None:
     with start_dask(workers=1, processes=False) as cluster, Client(cluster) as client:
         client.register_plugin(RaftcoordPlugin(nobody))
         assert client.submit(sum, [1, 2]).result() == 3

@@ -25,7 +25,7 @@ def run_here(program: str, monkeypatch: pytest.MonkeyPatch, *arguments: str) -> 
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_an_example_explains_itself(
+def test_dask_example_help_shows_docstring_and_options(
     program: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run_here(program, monkeypatch, "--help") == 0
@@ -36,14 +36,14 @@ def test_an_example_explains_itself(
     assert "--kill-leader" in text
 
 
-def test_an_example_kills_only_what_it_started(
+def test_dask_example_refuses_to_kill_leader_of_external_cluster(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run_here("lost_updates.py", monkeypatch, "--kill-leader", "--raftcoord", "127.0.0.1:1") == 2
     assert "only kills replicas that this example started" in capsys.readouterr().err
 
 
-def test_an_example_runs_as_a_program() -> None:
+def test_dask_example_runs_as_script_with_leader_killed() -> None:
     command = [sys.executable, str(EXAMPLES / "lost_updates.py"), "--kill-leader", "--workers", "1"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.returncode, "Traceback" in done.stderr) == (0, False), done.stderr
@@ -51,7 +51,7 @@ def test_an_example_runs_as_a_program() -> None:
     assert f"under the lock: {[*range(2, 12)]} and the counter is 11" in done.stdout
 
 
-def test_the_list_of_examples_is_complete() -> None:
+def test_examples_readme_lists_every_dask_example() -> None:
     text = (EXAMPLES / "README.md").read_text("utf-8")
     assert [program for program in PROGRAMS if f"[`{program}`]({program})" not in text] == []
     assert len(PROGRAMS) == 6

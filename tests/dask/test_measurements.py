@@ -18,13 +18,13 @@ CALLS = {
 
 
 @pytest.mark.parametrize("system", ["raftcoord", "dask"])
-def test_each_call_is_measured_here_and_in_a_task(client: Client, system: str) -> None:
+def test_dask_benchmark_times_each_call_locally_and_in_task(client: Client, system: str) -> None:
     times_ms = objects.measure(client, system, count=3)
     assert times_ms.keys() == CALLS
     assert all(len(times) == 3 and min(times) > 0 for times in times_ms.values())
 
 
-def test_thousands_of_handles_share_one_client(client: Client) -> None:
+def test_thousands_of_dask_handles_share_one_client(client: Client) -> None:
     found = handles.measure(client, "raftcoord", HANDLES)
     [connections] = found["handles, connections"]
     assert 1 <= connections <= 3  # to the leader, and a standby connection to each follower

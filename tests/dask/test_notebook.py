@@ -13,17 +13,17 @@ from run_notebook import code_cells, run, saved_text
 NOTEBOOK = Path(__file__).resolve().parents[2] / "docs" / "dask-tutorial.ipynb"
 
 
-def test_the_notebook_is_valid() -> None:
+def test_docs_notebook_is_valid_nbformat() -> None:
     nbformat.validate(json.loads(NOTEBOOK.read_text("utf-8")))
 
 
-def test_the_cells_were_run_in_order_without_an_error() -> None:
+def test_docs_notebook_was_saved_in_order_without_errors() -> None:
     cells = code_cells(NOTEBOOK)
     assert [cell["execution_count"] for cell in cells] == [*range(1, len(cells) + 1)]
     assert not [output for cell in cells for output in cell["outputs"] if output["output_type"] == "error"]
 
 
-def test_the_notebook_shows_what_it_was_saved_with() -> None:
+def test_docs_notebook_reproduces_saved_output() -> None:
     done = subprocess.run(
         [sys.executable, str(Path(__file__).with_name("run_notebook.py")), str(NOTEBOOK)],
         capture_output=True,
@@ -37,7 +37,7 @@ def test_the_notebook_shows_what_it_was_saved_with() -> None:
     assert shown == saved
 
 
-def test_a_cell_shows_what_it_prints_and_its_last_value() -> None:
+def test_notebook_runner_returns_printed_text_and_last_value() -> None:
     names: dict[str, object] = {}
     assert run("x = 1\nprint(x)\nx + 1", names) == "1\n2"
     assert run("y = x", names) == ""

@@ -53,15 +53,15 @@ def meet(number: int) -> None:
         assert Event(f"read {1 - number}").wait(60)
 
 
-def test_ten_tasks_read_a_global_variable(client: Client, killer: Killer) -> None:
+def test_dask_tasks_read_shared_variable_across_failover(client: Client, killer: Killer) -> None:
     assert global_variable.powers(client, killer) == POWERS_OF_FIVE
 
 
-def test_ten_tasks_read_an_array_through_a_variable(client: Client, killer: Killer) -> None:
+def test_dask_tasks_read_scattered_array_via_variable_across_failover(client: Client, killer: Killer) -> None:
     assert scattered_array.all_doubled(client, killer) == [*range(2, 21, 2)]
 
 
-def test_error_messages_come_through_a_queue(client: Client, killer: Killer) -> None:
+def test_dask_tasks_report_errors_via_queue_across_failover(client: Client, killer: Killer) -> None:
     results, messages = error_messages.failures(client, killer)
     assert results == [x**3 if x % 2 else None for x in range(1, 11)]
     assert messages == [
@@ -70,21 +70,21 @@ def test_error_messages_come_through_a_queue(client: Client, killer: Killer) -> 
     ]
 
 
-def test_updates_are_lost_without_a_lock(client: Client, killer: Killer) -> None:
+def test_dask_tutorial_loses_updates_without_lock(client: Client, killer: Killer) -> None:
     *values, last = lost_updates.values_without_lock(client, killer, meet)
     assert len(values) == 10
     assert last in values
     assert last < 11
 
 
-def test_under_the_lock_ten_tasks_write_ten_values(client: Client, killer: Killer) -> None:
+def test_dask_tutorial_loses_no_update_under_lock(client: Client, killer: Killer) -> None:
     *values, last = lost_updates.values_under_lock(client, killer, lambda _: None)
     assert sorted(values) == [*range(2, 12)]
     assert last == 11
 
 
 @pytest.mark.parametrize("drained", [drained_queue.drained_without_lock, drained_queue.drained_under_lock])
-def test_a_queue_hands_out_each_item_once(
+def test_dask_queue_delivers_each_item_once_across_failover(
     client: Client, killer: Killer, drained: Callable[[Client, Killer], list[list[int]]]
 ) -> None:
     shares = drained(client, killer)
@@ -92,6 +92,6 @@ def test_a_queue_hands_out_each_item_once(
     assert all(share == sorted(share) for share in shares), "a consumer received items out of order"
 
 
-def test_both_subscribers_get_all_messages_in_order(client: Client, killer: Killer) -> None:
+def test_dask_subscribers_get_all_messages_in_order_across_failover(client: Client, killer: Killer) -> None:
     messages = [f"message {number}" for number in range(10)]
     assert publish_subscribe.received(client, killer) == [messages, messages]

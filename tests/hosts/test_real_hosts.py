@@ -145,7 +145,9 @@ def check_orders(order: Callable[[], dict[str, Any]], cluster: LocalCluster) -> 
 
 
 @pytest.mark.parametrize("name", SERVERS)
-def test_server(name: str, raftcoord_env: Client, raftcoord_cluster: LocalCluster, tmp_path: Path) -> None:
+def test_lock_loses_no_update_under_each_web_server_across_failover(
+    name: str, raftcoord_env: Client, raftcoord_cluster: LocalCluster, tmp_path: Path
+) -> None:
     command, path = SERVERS[name]
 
     def order() -> dict[str, Any]:
@@ -163,7 +165,9 @@ def test_server(name: str, raftcoord_env: Client, raftcoord_cluster: LocalCluste
 
 
 @pytest.mark.parametrize("name", POOLS)
-def test_celery(name: str, raftcoord_env: Client, raftcoord_cluster: LocalCluster, tmp_path: Path) -> None:
+def test_lock_loses_no_update_under_each_celery_pool_across_failover(
+    name: str, raftcoord_env: Client, raftcoord_cluster: LocalCluster, tmp_path: Path
+) -> None:
     url = f"raftcoord://{raftcoord_env.address}/{raftcoord_env.namespace}"
     app = Celery("shop", broker=url, backend="raftcoord://", set_as_current=False)
     with app, contextlib.closing(app.backend.client) as publisher:

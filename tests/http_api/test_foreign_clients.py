@@ -163,7 +163,7 @@ def curl(url, token, route, body, *flags):
 
 
 @needs("curl")
-def test_curl_shares_objects_with_python_and_fails_unless_the_call_took_effect(gateway, token, name):
+def test_curl_shares_objects_with_python_and_exits_nonzero_on_refusal(gateway, token, name):
     large = "x" * (1024 * 1024 - 8)  # the body exceeds 1 MiB, so curl sends `Expect: 100-continue`
     assert curl(gateway.url, token, "variable/set", {"name": name, "value": large})[0] == 0
     assert Variable(name).get() == large
@@ -181,7 +181,7 @@ def test_curl_shares_objects_with_python_and_fails_unless_the_call_took_effect(g
 
 @needs("curl")
 @pytest.mark.parametrize(("forwards_keys", "total"), [(True, 1), (False, 2)])
-def test_a_retry_by_curl_counts_once_only_with_its_key(balancer, token, name, forwards_keys, total):
+def test_curl_retry_is_deduplicated_only_with_idempotency_key(balancer, token, name, forwards_keys, total):
     balancer.lose_next, balancer.forwards_keys = {"variable/add"}, forwards_keys
     flags = "--retry", "5", "--retry-all-errors", "-H", f"Idempotency-Key: {name}"
     assert curl(balancer.url, token, "variable/add", {"name": name}, *flags)[0] == 0
@@ -201,7 +201,7 @@ def go_examples(tmp_path_factory):
 
 
 @needs("go")
-def test_the_go_worker_stores_each_result_once_and_stops_cleanly(go_examples, balancer, start):
+def test_go_example_worker_stores_each_result_once_and_stops_cleanly(go_examples, balancer, start):
     balancer.lose_next = {"queue/claim", "transaction"}
     worker = start(balancer.url, go_examples / "worker")
     Queue("jobs").put_many(["a", "b"])
@@ -212,7 +212,7 @@ def test_the_go_worker_stores_each_result_once_and_stops_cleanly(go_examples, ba
 
 
 @needs("go")
-def test_the_go_lock_waits_for_python(go_examples, gateway, start):
+def test_go_example_waits_for_lock_held_by_python(go_examples, gateway, start):
     with Lock("report") as lock:
         program = start(gateway.url, go_examples / "lock")
         assert eventually(lock.waiters)
@@ -241,7 +241,7 @@ def project(tmp_path_factory):
     return project
 
 
-def test_the_typescript_leader_takes_over_from_python(project, balancer, start):
+def test_typescript_example_takes_over_election_from_python(project, balancer, start):
     balancer.lose_next = {"lock/acquire", "election/announce"}
     with Election("scheduler", "python") as election:
         node = start(balancer.url, "node", project / "leader.mjs")
@@ -255,7 +255,7 @@ def test_the_typescript_leader_takes_over_from_python(project, balancer, start):
     assert not Lock("scheduler").locked()  # it has resigned
 
 
-def test_the_typescript_worker_stores_each_result_once_and_stops_cleanly(project, balancer, start):
+def test_typescript_example_worker_stores_each_result_once_and_stops(project, balancer, start):
     balancer.lose_next = {"queue/claim", "transaction"}
     Queue("jobs").put_many(["a", "b"])
     node = start(balancer.url, "node", project / "worker.mjs")
@@ -265,7 +265,7 @@ def test_the_typescript_worker_stores_each_result_once_and_stops_cleanly(project
     assert (Queue("jobs").unfinished(), Queue("results").unfinished()) == (0, 0)
 
 
-def test_the_typescript_lock_survives_a_renewal_that_gets_no_response(project, balancer, start):
+def test_typescript_lock_survives_renewal_without_response(project, balancer, start):
     Variable("reports").set(0)
     balancer.ignore_next = {"lease/renew"}
     balancer.lose_next = {"lock/acquire", "transaction", "lease/release"}
@@ -279,7 +279,7 @@ def test_the_typescript_lock_survives_a_renewal_that_gets_no_response(project, b
 
 
 @pytest.mark.parametrize("work_s", [3, 3600], ids=["work ends in the pause", "work is aborted"])
-def test_a_paused_node_process_cannot_overwrite_the_next_holder(project, gateway, start, work_s):
+def test_paused_typescript_lock_holder_is_fenced_from_writing(project, gateway, start, work_s):
     node = start(gateway.url, "node", project / "lock.mjs", work_s)
     assert node.stdout.readline()
     node.send_signal(signal.SIGSTOP)
@@ -290,7 +290,7 @@ def test_a_paused_node_process_cannot_overwrite_the_next_holder(project, gateway
     assert Variable("reports").get() == -1
 
 
-def test_node_follows_a_prefix_and_lists_it_again_after_a_gap(project, balancer, client, start):
+def test_typescript_prefix_watch_relists_after_revision_too_old(project, balancer, client, start):
     def shows(expected):
         return any(json.loads(line) == expected for line in node.stdout)
 
@@ -317,7 +317,7 @@ def test_node_follows_a_prefix_and_lists_it_again_after_a_gap(project, balancer,
 # Compose
 
 
-def test_the_compose_service_serves_callers_and_passes_its_health_check(cluster, token, name):
+def test_compose_http_gateway_serves_requests_and_passes_health_check(cluster, token, name):
     service = yaml.safe_load((ROOT / "cluster" / "compose.yaml").read_text())["services"]["http"]
     image = dict(re.findall(r"(RAFTCOORD_\w+)=(\S+)", (ROOT / "cluster" / "Dockerfile").read_text()))
     assert (service["command"], service["ports"]) == (["http"], ["127.0.0.1:7403:7403"])

@@ -19,7 +19,7 @@ def await_waiters(client, name, count):
     assert eventually(lambda: sum(info.waiting for info in client.names() if info.name == name) == count)
 
 
-def test_a_hang_up_ends_the_wait_unless_it_keeps_its_position(gateway, client, name):
+def test_http_disconnect_ends_lock_wait_unless_keep_position_is_set(gateway, client, name):
     lock = Lock(name, client)
     calls = {None: {}, "plain": {}, "kept": {"keep_position": True}}
     bodies = {key: {"name": name, "holder": f"{key}", **LONG, **more} for key, more in calls.items()}
@@ -36,7 +36,7 @@ def test_a_hang_up_ends_the_wait_unless_it_keeps_its_position(gateway, client, n
     assert retry.reply().status == 200
 
 
-def test_a_late_hang_up_leaves_the_grant_that_a_retry_received(gateway, second_gateway, client, name):
+def test_late_http_disconnect_does_not_undo_claim_received_by_retry(gateway, second_gateway, client, name):
     body = {"name": name, **LONG}
     first = gateway.send("queue/claim", body, key=name)
     await_waiters(client, name, 1)
@@ -51,7 +51,7 @@ def test_a_late_hang_up_leaves_the_grant_that_a_retry_received(gateway, second_g
 
 @pytest.mark.parametrize("hangs_up", [False, True])
 @pytest.mark.parametrize("is_same_gateway", [False, True])
-def test_a_cancelled_claim_takes_no_item(gateway, second_gateway, client, name, is_same_gateway, hangs_up):
+def test_cancelled_http_claim_takes_no_item(gateway, second_gateway, client, name, is_same_gateway, hangs_up):
     body = {"name": name, **LONG}
     claim = gateway.send("queue/claim", body, key=name)
     await_waiters(client, name, 1)
@@ -77,7 +77,7 @@ def test_a_cancelled_claim_takes_no_item(gateway, second_gateway, client, name, 
         ("queue/put", {"value": [1.0, {"a": 2**63}]}, "full"),
     ],
 )
-def test_a_cancellation_either_overtakes_its_call_or_reports_it(gateway, name, route, fields, error):
+def test_http_cancel_either_prevents_call_or_reports_its_grant(gateway, name, route, fields, error):
     body = {"name": name, **fields}
     assert cancel(gateway, route, body, "early") == {"cancelled": True}
     assert gateway.post(route, {**body, "wait_ms": 1}, key="early").error == (409, error, "no")
@@ -89,7 +89,7 @@ def test_a_cancellation_either_overtakes_its_call_or_reports_it(gateway, name, r
         gateway.ok("lease/release", lease)
 
 
-def test_a_cancellation_gives_up_a_kept_position(gateway, client, name):
+def test_http_cancel_gives_up_kept_wait_queue_position(gateway, client, name):
     body = {"name": name, **LONG, "wait_ms": 1, "keep_position": True}
     with Lock(name, client):
         assert gateway.post("lock/acquire", body, key=name).error[1] == "waiting"
@@ -101,6 +101,6 @@ def test_a_cancellation_gives_up_a_kept_position(gateway, client, name):
     ("route", "request_body", "key"),
     [("lock/acquire", {"name": "a"}, None), ("lock/acquire", {}, "k"), ("variable/add", {"name": "a"}, "k")],
 )
-def test_invalid_cancellations(gateway, route, request_body, key):
+def test_invalid_http_cancel_request_returns_400(gateway, route, request_body, key):
     reply = gateway.post("wait/cancel", {"route": route, "request": request_body}, key=key)
     assert reply.error == (400, "bad_request", "no")

@@ -28,7 +28,7 @@ def leader(gateway, name):
     return found["holder"], found["value"]
 
 
-def test_the_holders_and_waiters_of_a_lock(gateway, name):
+def test_http_lock_holders_lists_holders_and_waiters(gateway, name):
     def state():
         return gateway.ok("lock/holders", {"name": name})
 
@@ -41,7 +41,7 @@ def test_the_holders_and_waiters_of_a_lock(gateway, name):
         assert state() == {"holders": ["python", "reader"], "waiters": ["writer"]}
 
 
-def test_leadership_passes_from_python_to_http_and_back(gateway, second_gateway, name):
+def test_election_leadership_passes_between_python_and_http_clients(gateway, second_gateway, name):
     assert leader(gateway, name) == (None, None)
     with ThreadPoolExecutor(1) as pool:
         with Election(name, {"port": 1}):
@@ -59,7 +59,7 @@ def test_leadership_passes_from_python_to_http_and_back(gateway, second_gateway,
         assert leader(gateway, name) == ("python", "next")
 
 
-def test_a_leader_changes_its_value_and_a_late_retry_does_not_change_it_back(gateway, second_gateway, name):
+def test_late_retry_of_http_announce_does_not_revert_leader_value(gateway, second_gateway, name):
     lease = gateway.ok("lock/acquire", {"name": name, "holder": "go", **LONG})["lease"]
     assert leader(gateway, name) == ("go", None)
     first = gateway.ok("election/announce", {"lease": lease, "value": 1}, key=name)
@@ -72,7 +72,7 @@ def test_a_leader_changes_its_value_and_a_late_retry_does_not_change_it_back(gat
 
 
 @pytest.mark.parametrize("is_ephemeral", [False, True])
-def test_an_announcement_never_overwrites_the_value_of_another_client(gateway, name, is_ephemeral):
+def test_http_announce_never_overwrites_value_of_another_client(gateway, name, is_ephemeral):
     Variable(name).set("mine", ephemeral=is_ephemeral)
     lease = gateway.ok("lock/acquire", {"name": name, **LONG})["lease"]
     assert gateway.post("election/announce", {"lease": lease, "value": 1}).error == (409, "conflict", "no")
@@ -81,7 +81,7 @@ def test_an_announcement_never_overwrites_the_value_of_another_client(gateway, n
     assert Variable(name).get() == "mine"
 
 
-def test_an_announcement_waits_for_the_value_of_the_previous_leader_to_go(cluster, name):
+def test_http_announce_waits_for_previous_leader_value_to_be_removed(cluster, name):
     Variable(name).set("previous", ephemeral=True)
     constants = {"PREDECESSOR_GRACE_S": TIMEOUT_S, "METRICS_CACHE_S": 0}
     with GatewayProcess(cluster.address, constants=constants) as gateway:
@@ -93,12 +93,12 @@ def test_an_announcement_waits_for_the_value_of_the_previous_leader_to_go(cluste
     assert Election(name).leader() == "next"
 
 
-def test_only_the_lease_of_a_lock_can_announce(gateway, name):
+def test_http_announce_rejects_non_lock_lease(gateway, name):
     lease = gateway.ok("semaphore/acquire", {"name": name, "max_leases": 1})["lease"]
     assert gateway.post("election/announce", {"lease": lease, "value": 1}).error == (400, "bad_request", "no")
 
 
-def test_python_and_http_instances_of_a_service_find_each_other(gateway, second_gateway, name):
+def test_python_and_http_service_instances_discover_each_other(gateway, second_gateway, name):
     body = {"name": f"{name}/{uuid.uuid4().hex}", "value": "go:80", **LONG}
     grant = gateway.ok("variable/set-ephemeral", body, key=name)
     assert second_gateway.ok("variable/set-ephemeral", body, key=name)["lease"] == grant["lease"]
@@ -113,20 +113,20 @@ def test_python_and_http_instances_of_a_service_find_each_other(gateway, second_
         assert service.addresses() == ["python:80"]
 
 
-def test_an_ephemeral_variable_expires_with_its_lease(gateway, name):
+def test_http_ephemeral_variable_expires_with_lease(gateway, name):
     lease = gateway.ok("variable/set-ephemeral", {"name": name, "value": 1, "ttl_ms": 1000})["lease"]
     assert eventually(lambda: Variable(name).get(default=None) is None)
     assert gateway.post("lease/renew", {"lease": lease}).error[1] == "lease_lost"
 
 
-def test_a_later_write_detaches_an_ephemeral_variable(gateway, name):
+def test_overwrite_detaches_http_ephemeral_variable_from_lease(gateway, name):
     lease = gateway.ok("variable/set-ephemeral", {"name": name, "value": 1, **LONG})["lease"]
     Variable(name).set(2)
     gateway.ok("lease/release", {"lease": lease})
     assert Variable(name).get() == 2
 
 
-def test_an_abandoned_registration_is_cancelled_by_its_key(gateway, name):
+def test_http_ephemeral_set_can_be_cancelled_by_idempotency_key(gateway, name):
     route, body = "variable/set-ephemeral", {"name": name, "value": 1, **LONG}
     cancel = {"route": route, "request": body}
     assert gateway.ok("wait/cancel", cancel, key="overtaken") == {"cancelled": True}

@@ -39,7 +39,7 @@ def counting_relay(target):
         loop.close()
 
 
-def test_a_key_applies_a_write_once_at_any_gateway(gateway, second_gateway, name):
+def test_idempotency_key_deduplicates_write_across_gateways(gateway, second_gateway, name):
     first = gateway.ok("variable/add", {"name": name, "delta": 2}, key=name)
     assert second_gateway.ok("variable/add", {"delta": 2, "ttl_ms": 0, "name": name}, key=name) == first
     assert gateway.ok("variable/add", {"name": name, "delta": 2}, key="other")["value"] == 4
@@ -48,12 +48,12 @@ def test_a_key_applies_a_write_once_at_any_gateway(gateway, second_gateway, name
     assert gateway.ok("variable/get", {"name": name}, key=name)["value"] == 7
 
 
-def test_concurrent_copies_of_a_write_apply_once(gateway, second_gateway, name):
+def test_concurrent_http_writes_with_same_idempotency_key_apply_once(gateway, second_gateway, name):
     copies = [each.send("variable/add", {"name": name}, key=name) for each in (gateway, second_gateway) * 4]
     assert [copy.reply().body["value"] for copy in copies] == [1] * 8
 
 
-def test_a_refused_write_stays_refused(gateway, client, name):
+def test_idempotency_key_replays_failed_compare_and_set(gateway, client, name):
     swap = {"name": name, "expected_value": "a", "value": "b"}
     assert gateway.post("variable/compare-and-set", swap, key=name).status == 409
     Variable(name, client).set("a")
@@ -62,7 +62,7 @@ def test_a_refused_write_stays_refused(gateway, client, name):
 
 
 @pytest.mark.parametrize("wait_ms", [0, 20])
-def test_a_refused_acquire_can_be_tried_again_with_its_key(gateway, client, name, wait_ms):
+def test_refused_http_acquire_can_be_retried_with_same_idempotency_key(gateway, client, name, wait_ms):
     body = {"name": name, "wait_ms": wait_ms}
     with Lock(name, client):
         assert gateway.post("lock/acquire", body, key=name).error == (409, "held", "no")
@@ -72,7 +72,7 @@ def test_a_refused_acquire_can_be_tried_again_with_its_key(gateway, client, name
     )
 
 
-def test_a_lease_outlives_its_gateway(cluster, gateway, client, name):
+def test_http_lease_survives_gateway_crash(cluster, gateway, client, name):
     Queue(name, client=client).put_many(["first", "second"])
     with GatewayProcess(cluster.address) as doomed:
         grant = doomed.ok("lock/acquire", {"name": name})
@@ -86,7 +86,7 @@ def test_a_lease_outlives_its_gateway(cluster, gateway, client, name):
     assert Queue(name, client=client).qsize() == 1
 
 
-def test_a_lease_ends_unless_renewed_but_a_waiting_request_is_kept_alive(gateway, client, name):
+def test_http_lease_expires_unless_renewed_but_not_while_waiting(gateway, client, name):
     Queue(name, client=client, retry_delay=0).put("job")
     first = gateway.ok("queue/claim", {"name": name, "ttl_ms": 2500})
     sent_at = time.monotonic()
@@ -101,7 +101,7 @@ def test_a_lease_ends_unless_renewed_but_a_waiting_request_is_kept_alive(gateway
     assert gateway.ok("variable/get", {"name": name})["revision"] == 0
 
 
-def test_a_closed_semaphore_fails_transactions_but_not_renewals(gateway, client, name):
+def test_http_lease_of_closed_semaphore_fails_transactions_but_renews(gateway, client, name):
     lease = {"lease": gateway.ok("semaphore/acquire", {"name": name, "max_leases": 2})["lease"]}
     Semaphore(2, name, client=client).close()
     gateway.ok("lease/renew", lease)
@@ -110,7 +110,7 @@ def test_a_closed_semaphore_fails_transactions_but_not_renewals(gateway, client,
     assert gateway.ok("variable/get", {"name": name})["revision"] == 0
 
 
-def test_keep_position(gateway, second_gateway, client, name):
+def test_http_keep_position_preserves_lock_wait_order_across_polls(gateway, second_gateway, client, name):
     lock, body = Lock(name, client), {"name": name, "wait_ms": 20, "keep_position": True}
     assert gateway.post("lock/acquire", body).error == (400, "bad_request", "no")
     with lock:
@@ -125,7 +125,7 @@ def test_keep_position(gateway, second_gateway, client, name):
 
 @pytest.mark.parametrize("has_waited", [False, True])
 @pytest.mark.parametrize("route", ["claim/ack", "claim/nack", "transaction"])
-def test_a_settled_claim_leaves_no_copy_of_its_item(cluster, gateway, client, name, route, has_waited):
+def test_finished_http_claim_retains_no_copy_of_item(cluster, gateway, client, name, route, has_waited):
     queue, claim = Queue(name, client=client), {"name": name, "ttl_ms": 3_600_000}
     before_bytes = cluster.status(0)["store_bytes"]
     if has_waited:
@@ -147,7 +147,7 @@ def test_a_settled_claim_leaves_no_copy_of_its_item(cluster, gateway, client, na
     assert cluster.status(0)["store_bytes"] < before_bytes + 100_000
 
 
-def test_a_key_outlasts_a_low_session_ttl_limit_or_is_refused(name):
+def test_idempotency_key_outlasts_low_session_ttl_limit_or_is_refused(name):
     limits = {"session_ttl_ms_max": 1000, "session_ttl_ms_default": 1000, "session_ttl_ms_min": 1000}
     with LocalCluster(1, limits=limits) as cluster, GatewayProcess(cluster.address) as gateway:
         first = gateway.ok("variable/add", {"name": name}, key=name)
@@ -163,7 +163,7 @@ def test_a_key_outlasts_a_low_session_ttl_limit_or_is_refused(name):
             assert eventually(lambda: older.post("variable/get", {"name": name}).body == first)
 
 
-def test_an_item_for_a_caller_who_hung_up_counts_no_delivery(gateway, client, name):
+def test_item_for_disconnected_http_caller_counts_no_delivery(gateway, client, name):
     queue = Queue(name, client=client)
     claim = gateway.send("queue/claim", {"name": name, "ttl_ms": 3_600_000, **LONG})
     assert eventually(
@@ -177,7 +177,7 @@ def test_an_item_for_a_caller_who_hung_up_counts_no_delivery(gateway, client, na
     assert gateway.ok("queue/claim", {"name": name, **LONG})["deliveries"] == 1
 
 
-def test_concurrent_requests_on_one_lease_all_finish(gateway, second_gateway, name):
+def test_concurrent_http_requests_on_one_lease_all_succeed(gateway, second_gateway, name):
     lease = {"lease": gateway.ok("lock/acquire", {"name": name})["lease"]}
     calls = [("lease/renew", lease), ("transaction", {**lease, "add": [{"name": name}]})]
     requests = [each.send(*call) for _ in range(3) for call in calls for each in (gateway, second_gateway)]
@@ -185,7 +185,7 @@ def test_concurrent_requests_on_one_lease_all_finish(gateway, second_gateway, na
     assert gateway.ok("variable/get", {"name": name})["value"] == 6
 
 
-def test_copies_of_a_wait_at_two_gateways_get_the_same_grant(gateway, second_gateway, client, name):
+def test_duplicate_lock_waits_at_two_gateways_get_same_lease(gateway, second_gateway, client, name):
     with Lock(name, client):
         copies = [
             each.send("lock/acquire", {"name": name, **LONG}, key=name)
@@ -198,7 +198,7 @@ def test_copies_of_a_wait_at_two_gateways_get_the_same_grant(gateway, second_gat
 
 
 @pytest.mark.parametrize("change", [{"nonce": bytes(16)}, {"session": 1}, {"cluster": "another"}])
-def test_an_altered_lease_is_not_honored(gateway, client, name, change):
+def test_gateway_rejects_tampered_lease(gateway, client, name, change):
     lease = parse_lease(gateway.ok("lock/acquire", {"name": name})["lease"])
     altered = {"lease": msgspec.structs.replace(lease, **change).text}
     for route in ("lease/renew", "lease/release", "transaction"):
@@ -208,7 +208,7 @@ def test_an_altered_lease_is_not_honored(gateway, client, name, change):
     assert Lock(name, client).holder()[0] == lease.session
 
 
-def test_callers_who_share_pooled_connections_exclude_each_other(gateway, second_gateway, name):
+def test_http_lock_excludes_callers_sharing_pooled_connections(gateway, second_gateway, name):
     def increment(through):
         for _ in range(5):
             lease = {"lease": through.ok("lock/acquire", {"name": name, **LONG})["lease"]}
@@ -233,7 +233,7 @@ def use_every_kind_of_session(gateway, name):
     assert gateway.ok("queue/size", {"name": name})["size"] == 0
 
 
-def test_calls_reuse_their_connections_to_the_leader(cluster, name):
+def test_gateway_reuses_connections_to_leader(cluster, name):
     with counting_relay(cluster.address) as (address, accepted), GatewayProcess(address) as gateway:
         for _ in range(10):
             use_every_kind_of_session(gateway, name)
@@ -241,7 +241,7 @@ def test_calls_reuse_their_connections_to_the_leader(cluster, name):
 
 
 @pytest.mark.slow
-def test_without_detach_each_call_has_its_own_connection_and_the_gateway_bounds_sessions(cluster, name):
+def test_gateway_without_detach_connects_per_call_and_caps_sessions(cluster, name):
     older = {"DETACH_SINCE": 99, "RETAINED_SESSIONS_MAX": 4}
     with (
         counting_relay(cluster.address) as (address, accepted),

@@ -84,18 +84,18 @@ REFUSALS = {
 
 @pytest.mark.parametrize("case", REFUSALS)
 @pytest.mark.parametrize("key", [None, "key"])
-def test_bad_requests(gateway, case, key):
+def test_gateway_rejects_invalid_request_without_side_effects(gateway, case, key):
     route, body, error = REFUSALS[case]
     assert gateway.post(route, body, key=key).error == error
     assert gateway.ok("variable/get", {"name": "refused"})["revision"] == 0
 
 
-def test_the_largest_requests_are_accepted(gateway, name):
+def test_gateway_accepts_requests_at_size_limits(gateway, name):
     gateway.ok("variable/set", nested(64).replace(b"refused", name.encode()))
     gateway.ok("variable/set", {"name": "n" * 509, "value": "x" * (2**20 - 5)}, key="k" * 255)
 
 
-def test_body_encodings(gateway, name):
+def test_gateway_accepts_bom_and_rejects_compressed_body_with_415(gateway, name):
     body = json.dumps({"name": name}).encode()
     gateway.ok("variable/get", codecs.BOM_UTF8 + body)
     for harmless in ("identity", "UTF-8"):
@@ -109,7 +109,7 @@ def test_body_encodings(gateway, name):
 BROWSER = {"User-Agent": "Mozilla/5.0"}
 
 
-def test_without_a_token_a_browsers_host_must_not_be_a_public_name(gateway):
+def test_gateway_rejects_tokenless_browser_request_to_public_host_name(gateway):
     def status(host, **headers):
         return gateway.post(
             "variable/get", {"name": "a"}, headers={"Host": host, **BROWSER, **headers}
@@ -125,7 +125,7 @@ def test_without_a_token_a_browsers_host_must_not_be_a_public_name(gateway):
         assert status(host) == 200
 
 
-def test_the_operator_can_allow_public_names(cluster):
+def test_gateway_allowed_hosts_option_admits_listed_host_names(cluster):
     def get(host):
         return gateway.post("variable/get", {"name": "a"}, headers={"Host": host, **BROWSER})
 
@@ -136,7 +136,7 @@ def test_the_operator_can_allow_public_names(cluster):
             assert "--allowed-hosts" in get(host).body["message"]
 
 
-def test_bad_headers_and_methods(gateway):
+def test_gateway_rejects_bad_key_origin_method_and_path(gateway):
     for key in ("k" * 256, "two words", "é"):
         assert gateway.post("variable/set", SET, key=key).error == BAD
     for origin in ("https://example.com", "null"):
@@ -161,13 +161,13 @@ def test_bad_headers_and_methods(gateway):
     ],
     ids=["binary", "no colon", "long header", "two lengths", "bad chunk"],
 )
-def test_malformed_http_gets_json_and_is_not_logged(gateway, data):
+def test_malformed_http_gets_json_error_and_is_not_logged(gateway, data):
     with raw(gateway, data) as (_, responses):
         assert raw_error(responses) == BAD[:2]
     assert "secret" not in gateway.log
 
 
-def test_bodies_that_arrive_in_parts(gateway, name):
+def test_gateway_accepts_chunked_body_up_to_size_limit(gateway, name):
     body = json.dumps({"name": name, "value": 1}).encode()
     expecting = HEAD + b"Expect: 100-continue\r\nConnection: close\r\nTransfer-Encoding: chunked\r\n\r\n"
     with raw(gateway, expecting) as (connection, responses):
@@ -192,12 +192,12 @@ def small(cluster):
         yield gateway
 
 
-def test_a_body_must_arrive_in_time(small):
+def test_gateway_returns_408_for_stalled_request_body(small):
     with raw(small, HEAD + b"Content-Length: 100\r\n\r\n{") as (_, responses):
         assert raw_error(responses) == (408, "request_timeout")
 
 
-def test_the_bodies_in_progress_are_bounded(small, name):
+def test_gateway_returns_503_when_request_buffer_budget_is_used_up(small, name):
     watch = json.dumps({"name": name, "revision": 0, "wait_ms": 50_000}).encode().ljust(100_000)
     first = small.send("variable/watch", watch)
     small.await_requests(1)
@@ -206,7 +206,7 @@ def test_the_bodies_in_progress_are_bounded(small, name):
     assert first.reply().status == small.post("variable/watch", watch).status == 200
 
 
-def test_a_body_counts_only_with_the_bytes_that_have_arrived(small, name):
+def test_gateway_request_budget_counts_only_received_bytes(small, name):
     watch = json.dumps({"name": name, "revision": 0, "wait_ms": 50_000}).encode()
     head = HEAD.replace(b"set", b"watch") + b"Transfer-Encoding: chunked\r\nExpect: 100-continue\r\n\r\n"
     with raw(small, head) as (connection, responses):
@@ -216,7 +216,7 @@ def test_a_body_counts_only_with_the_bytes_that_have_arrived(small, name):
         assert responses.readline().startswith(b"HTTP/1.1 200 ")
 
 
-def test_finished_requests_leave_the_budget_even_if_they_are_pipelined(small, name):
+def test_finished_pipelined_http_requests_free_buffer_budget(small, name):
     body = json.dumps({"name": name, "value": "x" * 30_000}).encode()
     request = HEAD + b"Content-Length: %d\r\n\r\n%s" % (len(body), body)
     with raw(small, request) as (connection, responses):
@@ -227,7 +227,7 @@ def test_finished_requests_leave_the_budget_even_if_they_are_pipelined(small, na
         assert eventually(lambda: small.metric("raftcoord_http_request_buffer_bytes") == 0)
 
 
-def test_long_headers_may_arrive_in_parts(gateway, name):
+def test_gateway_accepts_long_headers_arriving_in_parts(gateway, name):
     body = json.dumps({"name": name, "value": 1}).encode()
     with raw(gateway, HEAD + PADDING * 100) as (connection, responses):
         assert eventually(lambda: gateway.metric("raftcoord_http_request_buffer_bytes") > 700_000)
@@ -235,13 +235,13 @@ def test_long_headers_may_arrive_in_parts(gateway, name):
         assert responses.readline().startswith(b"HTTP/1.1 200 ")
 
 
-def test_unfinished_headers_cannot_use_up_the_budget(small):
+def test_gateway_closes_connection_if_unfinished_headers_exceed_budget(small):
     head = HEAD + PADDING * 8
     with raw(small, head) as (_, responses), contextlib.suppress(ConnectionResetError):
         assert responses.read() == b""
 
 
-def test_waiting_calls_are_bounded_and_do_not_block_a_release(small, client, name):
+def test_gateway_limits_waiting_calls_without_blocking_release(small, client, name):
     body = {"name": name, "wait_ms": 50_000, "shared": True}
     lease = small.ok("lock/acquire", {"name": name})["lease"]
     waits = [small.send("lock/acquire", body) for _ in range(2)]
@@ -253,7 +253,7 @@ def test_waiting_calls_are_bounded_and_do_not_block_a_release(small, client, nam
     assert [wait.reply().status for wait in waits] == [200] * 5
 
 
-def test_connections_are_bounded_and_unauthenticated_ones_make_room(small):
+def test_gateway_connection_limit_evicts_unauthenticated_connections(small):
     def connect():
         connection = stack.enter_context(contextlib.closing(small.connect()))
         connection.request("POST", "/v1/variable/get", b'{"name": "a"}')
@@ -280,13 +280,13 @@ def test_connections_are_bounded_and_unauthenticated_ones_make_room(small):
         (["--namespace", "shop", "http"], "?namespace="),
     ],
 )
-def test_the_command_refuses_bad_options(capsys, monkeypatch, nobody, arguments, advice):
+def test_cli_http_rejects_invalid_options(capsys, monkeypatch, nobody, arguments, advice):
     monkeypatch.setattr(http_command, "_run", lambda *_: pytest.fail("the gateway was started"))
     assert run([*arguments, "--address", nobody]) == 2
     assert advice in capsys.readouterr().err
 
 
-def test_help_needs_no_aiohttp_and_the_command_says_how_to_install_it(nobody):
+def test_cli_http_without_aiohttp_shows_help_and_install_command(nobody):
     program = f"""
 import sys
 sys.modules["aiohttp"] = None

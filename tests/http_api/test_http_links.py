@@ -27,7 +27,7 @@ def pool():
     return LinkPool(core, mock.Mock(), Runtime(), Capacity())
 
 
-def test_a_connection_that_closed_together_with_its_handshake_stays_closed():
+def test_gateway_link_closed_during_handshake_stays_closed():
     async def main():
         closed = connection()
         closed.close()
@@ -37,7 +37,7 @@ def test_a_connection_that_closed_together_with_its_handshake_stays_closed():
 
 
 @pytest.mark.parametrize(("code", "is_reused"), [(Code.OK, True), (Code.BUSY, False)])
-def test_a_link_is_reused_only_after_its_detach_and_without_old_messages(code, is_reused):
+def test_gateway_link_is_reused_only_after_detach_without_stale_messages(code, is_reused):
     async def main():
         links = pool()
         link = Link(connection(), links)
@@ -57,7 +57,7 @@ def test_a_link_is_reused_only_after_its_detach_and_without_old_messages(code, i
     asyncio.run(main())
 
 
-def test_a_link_that_owes_a_response_is_closed_after_a_silence():
+def test_gateway_closes_link_when_leader_response_is_overdue():
     async def main():
         links = pool()
         links.put_back(link := Link(connection(), links))

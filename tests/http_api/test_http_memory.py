@@ -110,14 +110,14 @@ def is_cut_off(response):
         return True
 
 
-def test_an_unread_response_is_cut_off(cluster, client, name):
+def test_gateway_aborts_unread_response_after_send_timeout(cluster, client, name):
     with stalled_reader(cluster, client, name, SEND_TIMEOUT_S=0.5) as (gateway, response):
         gateway.await_requests(0)
         assert is_cut_off(response)
         assert gateway.metric(UNSENT) == 0
 
 
-def test_a_slow_reader_gets_the_whole_response():
+def test_gateway_sends_whole_response_to_slow_reader():
     async def main():
         writer, response = mock.AsyncMock(), json_response("x" * 1_000_000)
         writer.drain = lambda: asyncio.sleep(SEND_TIMEOUT_S / 2)
@@ -129,13 +129,13 @@ def test_a_slow_reader_gets_the_whole_response():
     autojump_loop.run(main())
 
 
-def test_a_stalled_reader_makes_room(cluster, client, name):
+def test_gateway_evicts_stalled_reader_to_free_response_budget(cluster, client, name):
     with stalled_reader(cluster, client, name, STALL_S=0, SEND_TIMEOUT_S=600) as (gateway, response):
         assert gateway.ok("variable/get", {"name": name})["value"] == ESCAPED
         assert is_cut_off(response)
 
 
-def test_without_room_a_large_read_is_refused_but_never_a_claim(cluster, client, name):
+def test_full_gateway_response_budget_refuses_large_read_but_not_claim(cluster, client, name):
     with stalled_reader(cluster, client, name, STALL_S=600, SEND_TIMEOUT_S=600) as (gateway, response):
         assert gateway.post("variable/get", {"name": name}).error == (503, "unavailable", "no")
         assert gateway.ok("variable/get", {"name": f"{name}-small"})["revision"] == 0
@@ -203,7 +203,7 @@ def fill_waiting_calls(gateway, callers, pacer):
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit")
-def test_at_all_limits_at_once_a_gateway_fits_in_the_charts_memory(tmp_path, many_files):
+def test_gateway_at_all_limits_fits_helm_chart_memory_limit(tmp_path, many_files):
     with (
         LocalCluster(1) as cluster,
         capped_gateway(cluster, tmp_path) as gateway,

@@ -20,7 +20,7 @@ LONG = {"wait_ms": 50_000}
 IMPATIENT = {"LEADER_TIMEOUT_S": 2, "METRICS_CACHE_S": 0}
 
 
-def test_metrics_count_each_route_and_status(gateway, name):
+def test_gateway_metrics_count_requests_by_route_and_status(gateway, name):
     samples = [
         'raftcoord_http_requests_total{route="queue/size",status="200"}',
         'raftcoord_http_requests_total{route="queue/size",status="400"}',
@@ -34,7 +34,7 @@ def test_metrics_count_each_route_and_status(gateway, name):
     assert name not in gateway.get("/metrics").body
 
 
-def test_a_gateway_without_a_cluster_is_healthy_but_not_ready(nobody):
+def test_gateway_without_cluster_is_healthy_but_not_ready(nobody):
     with GatewayProcess(nobody, constants={"LEADER_TIMEOUT_S": 0.2}) as gateway:
         assert (gateway.get("/healthz").status, gateway.get("/readyz").status) == (200, 503)
         reply = gateway.post("variable/add", {"name": "a"})
@@ -44,14 +44,14 @@ def test_a_gateway_without_a_cluster_is_healthy_but_not_ready(nobody):
 
 
 @pytest.mark.slow
-def test_a_port_in_use_is_reported(cluster, gateway):
+def test_gateway_reports_port_in_use_and_exits_1(cluster, gateway):
     listen = ["--listen", f"{gateway.host}:{gateway.port}", "--address", cluster.address]
     command = [sys.executable, "-m", "raftcoord.cli", "http", *listen]
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S)
     assert (done.returncode, done.stderr.count("\n"), "cannot listen" in done.stderr) == (1, 1, True)
 
 
-def test_sigterm_ends_waits_and_leaves_leases_alone(cluster, gateway, client, name):
+def test_gateway_sigterm_ends_waits_and_keeps_leases(cluster, gateway, client, name):
     Queue(name, client=client, maxsize=1).put("old")
     lock, body = Lock(name, client), {"name": name, **LONG}
     with GatewayProcess(cluster.address, constants={"METRICS_CACHE_S": 0}) as draining:
@@ -79,7 +79,7 @@ def test_sigterm_ends_waits_and_leaves_leases_alone(cluster, gateway, client, na
 
 
 @pytest.mark.slow
-def test_sigterm_finishes_a_write_in_progress(cluster, name):
+def test_gateway_sigterm_finishes_in_flight_write(cluster, name):
     with GatewayProcess(cluster.address, constants={"METRICS_CACHE_S": 0}) as gateway:
         gateway.ok("variable/add", {"name": name})
         cluster.pause(0)
@@ -96,7 +96,7 @@ def test_sigterm_finishes_a_write_in_progress(cluster, name):
 
 
 @pytest.mark.parametrize("fault", ["kill", pytest.param("pause", marks=pytest.mark.slow)])
-def test_calls_leases_and_waits_survive_the_loss_of_the_leader(fault):
+def test_http_calls_leases_and_waits_survive_leader_failover(fault):
     # A silent link is never given up, so only the shared client's failover can end a stall.
     with (
         LocalCluster(3) as cluster,
@@ -121,7 +121,7 @@ def test_calls_leases_and_waits_survive_the_loss_of_the_leader(fault):
 
 
 @pytest.mark.slow
-def test_errors_say_whether_a_call_may_have_been_applied():
+def test_http_errors_state_whether_call_may_have_been_applied():
     with LocalCluster(1) as cluster, GatewayProcess(cluster.address, constants=IMPATIENT) as gateway:
         assert eventually(lambda: gateway.post("variable/get", {"name": "a"}).status == 200)
         put = {"name": "full", "value": 1, **LONG}
@@ -142,7 +142,7 @@ def test_errors_say_whether_a_call_may_have_been_applied():
 
 
 @pytest.mark.slow
-def test_a_full_store_refuses_data_but_lets_work_finish():
+def test_full_store_refuses_http_put_but_allows_claim_and_ack():
     limits = {"store_bytes_max": STORE_BYTES_MAX, "frame_bytes_max": 2 * 2**20}
     with LocalCluster(1, limits=limits) as cluster, GatewayProcess(cluster.address) as gateway:
         gateway.ok("queue/put", {"name": "jobs", "value": 1})
@@ -162,7 +162,7 @@ def test_a_full_store_refuses_data_but_lets_work_finish():
 
 
 @pytest.mark.slow
-def test_neither_a_restored_nor_another_cluster_honors_a_lease(cluster, tmp_path):
+def test_http_lease_is_invalid_in_restored_or_different_cluster(cluster, tmp_path):
     # A restore gives a local cluster an id, as a production cluster has from the start.
     Admin(cluster.address).backup(tmp_path / "seed")
     restore(str(tmp_path / "seed"), str(tmp_path / "old/replica-0/data"), "replica-0")
@@ -189,7 +189,7 @@ def test_neither_a_restored_nor_another_cluster_honors_a_lease(cluster, tmp_path
 
 
 @pytest.mark.slow
-def test_keys_and_finished_claims_at_two_gateways_leave_sessions_for_python_clients(monkeypatch):
+def test_gateways_cannot_exhaust_sessions_needed_by_python_clients(monkeypatch):
     small_table = (
         "import runpy; from raftcoord.server.leader import session_expiry; session_expiry.SESSIONS_MAX = 40; "
         "runpy.run_module('raftcoord.server', run_name='__main__')"

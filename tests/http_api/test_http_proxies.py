@@ -78,13 +78,13 @@ def proxy(request, site, tmp_path_factory):
             process.kill()
 
 
-def test_the_largest_body_and_value_pass(proxy, name):
+def test_reverse_proxy_config_passes_maximum_body_size(proxy, name):
     value = "x" * (2**20 - 5)
     proxy.ok("variable/set", f'{{"name": "{name}", "value": "{value}"}}'.encode().ljust(BODY_BYTES_MAX))
     assert proxy.ok("variable/get", {"name": name}, headers={"Host": "api.example.com"})["value"] == value
 
 
-def test_a_stopped_worker_takes_no_job(site, proxy, name):
+def test_disconnect_behind_reverse_proxy_cancels_waiting_claim(site, proxy, name):
     def waiting():
         return sum(info.waiting for info in client.names() if info.name == name)
 
@@ -98,11 +98,11 @@ def test_a_stopped_worker_takes_no_job(site, proxy, name):
 
 
 @pytest.mark.parametrize("program", CONFIGS)
-def test_the_timeouts_exceed_the_longest_call(program):
+def test_reverse_proxy_timeouts_exceed_longest_http_call(program):
     timeouts = re.findall(r"(?:proxy_read_timeout|timeout client|timeout server) (\d+)s", CONFIGS[program])
     assert min(map(int, timeouts)) > WAIT_MS_MAX / 1000 + LEADER_TIMEOUT_S
 
 
 @pytest.mark.skipif("RAFTCOORD_TEST_FULL_SIZE" not in os.environ, reason="`make gateway-limits` runs it")
-def test_the_longest_wait_passes(proxy, name):
+def test_longest_http_wait_completes_through_reverse_proxy(proxy, name):
     assert proxy.post("queue/claim", {"name": name, "wait_ms": WAIT_MS_MAX}).error == (409, "empty", "no")

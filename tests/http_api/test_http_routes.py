@@ -18,7 +18,7 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.values import pack_value
 
 
-def test_values_that_json_lacks_are_not_lost(gateway, client, name):
+def test_http_get_preserves_nan_infinity_and_colliding_keys(gateway, client, name):
     variable = Variable(name, client)
     for stored, expected in (
         (float("inf"), "Infinity"),
@@ -29,7 +29,7 @@ def test_values_that_json_lacks_are_not_lost(gateway, client, name):
         assert gateway.ok("variable/get", {"name": name})["value"] == expected
 
 
-def test_a_value_is_converted_once_while_it_fits_in_the_cache(monkeypatch):
+def test_gateway_caches_json_conversion_until_evicted(monkeypatch):
     monkeypatch.setattr(json_values, "CACHE_BYTES_MAX", 5000)
     convert = json_values.JsonValues().convert
     first, second, third = (pack_value([letter * 1000]) for letter in "abc")
@@ -38,7 +38,7 @@ def test_a_value_is_converted_once_while_it_fits_in_the_cache(monkeypatch):
     assert convert(second) is not texts[1]
 
 
-def test_variables(gateway, client, name):
+def test_http_variable_routes_set_get_delete_and_expire(gateway, client, name):
     assert gateway.ok("variable/get", {"name": name}) == {"value": None, "revision": 0}
     value = {"list": [1, 2.0, None, True], "text": "é"}
     revision = gateway.ok("variable/set", {"name": name, "value": value})["revision"]
@@ -52,7 +52,7 @@ def test_variables(gateway, client, name):
     assert eventually(lambda: gateway.ok("variable/get", {"name": name})["revision"] == 0)
 
 
-def test_compare_and_set(gateway, name):
+def test_http_compare_and_set_requires_matching_revision_or_value(gateway, name):
     def swap(value, **expected):
         return gateway.post("variable/compare-and-set", {"name": name, "value": value, **expected})
 
@@ -69,7 +69,7 @@ def test_compare_and_set(gateway, name):
     assert gateway.ok("variable/get", {"name": name})["value"] == "c"
 
 
-def test_add(gateway, client, name):
+def test_http_add_increments_and_rejects_overflow_and_wrong_type(gateway, client, name):
     Variable(name, client).add(5)
     assert gateway.ok("variable/add", {"name": name})["value"] == 6
     assert gateway.post("variable/add", {"name": name, "delta": 2**63 - 1}).error == (409, "overflow", "no")
@@ -78,13 +78,13 @@ def test_add(gateway, client, name):
     assert gateway.post("variable/add", {"name": name}).error == (409, "wrong_type", "no")
 
 
-def test_python_values_become_json(gateway, client, name):
+def test_http_get_converts_python_only_types_to_json(gateway, client, name):
     Variable(name, client).set({1: (b"\xff", datetime.date(2030, 1, 2), {2, 1}, float("nan"))})
     expected = {"1": [{"base64": "/w=="}, "2030-01-02", [1, 2], "NaN"]}
     assert gateway.ok("variable/get", {"name": name})["value"] == expected
 
 
-def test_whole_floats_are_integers_except_in_values(gateway, client, name):
+def test_gateway_reads_whole_floats_as_integers_except_in_values(gateway, client, name):
     body = {
         "conditions": [{"name": name, "revision": 0.0}],
         "set": [{"name": name, "value": [3.0], "ttl_ms": 6e5}],
@@ -95,7 +95,7 @@ def test_whole_floats_are_integers_except_in_values(gateway, client, name):
         assert gateway.post("variable/set", {"name": name, "value": 1, "ttl_ms": ttl_ms}).status == 400
 
 
-def test_namespaces(gateway, cluster, name):
+def test_http_namespace_parameter_matches_python_client_namespace(gateway, cluster, name):
     with PythonClient(cluster.address, namespace="shop/é", set_as_default=False) as shop:
         Variable(f"{name}/a", shop).set(1)
     assert gateway.ok("variable/get?namespace=shop/%C3%A9", {"name": f"{name}/a"})["value"] == 1
@@ -104,7 +104,7 @@ def test_namespaces(gateway, cluster, name):
     assert listed["name"] == f"{name}/a"
 
 
-def test_variable_watch(gateway, client, name):
+def test_http_variable_watch_long_polls_until_change(gateway, client, name):
     for wait_ms in (0, 20):
         reply = gateway.post("variable/watch", {"name": name, "revision": 0, "wait_ms": wait_ms})
         assert reply.error == (409, "unchanged", "no")
@@ -118,7 +118,7 @@ def test_variable_watch(gateway, client, name):
     assert deleted == {"value": None, "revision": 0}
 
 
-def test_prefix_list_and_watch(gateway, client, name):
+def test_http_prefix_list_paginates_and_watch_reports_changes(gateway, client, name):
     prefix = f"{name}/"
     for key in "abc":
         Variable(prefix + key, client).set(key)
@@ -134,7 +134,7 @@ def test_prefix_list_and_watch(gateway, client, name):
     assert watch.reply().body["changes"] == [{"name": prefix + "b", "value": None, "revision": 0}]
 
 
-def test_prefix_watch_reports_a_revision_that_is_too_old(gateway, name):
+def test_http_prefix_watch_reports_revision_too_old(gateway, name):
     revision = gateway.ok("prefix/list", {"prefix": f"{name}/"})["revision"]
     for _ in range(10_000 // 64 + 1):
         gateway.ok("transaction", {"set": [{"name": f"busy/{index}", "value": 0} for index in range(64)]})
@@ -142,7 +142,7 @@ def test_prefix_watch_reports_a_revision_that_is_too_old(gateway, name):
     assert reply.error == (409, "revision_too_old", "no")
 
 
-def test_put_with_options(gateway, client, name):
+def test_http_put_honors_priority_delay_headers_and_deduplication(gateway, client, name):
     item = {"name": name, "value": "once", "deduplication_key": "k", "deduplication_window_ms": 60_000}
     assert gateway.ok("queue/put", item) == {"enqueued": True}
     gateway.ok("queue/put", {"name": name, "value": "urgent", "priority": 9, "headers": {"trace": "7"}})
@@ -156,7 +156,7 @@ def test_put_with_options(gateway, client, name):
 
 
 @pytest.mark.parametrize("key", [None, "key"])
-def test_put_waits_for_room(gateway, client, name, key):
+def test_http_put_waits_for_space_in_full_queue(gateway, client, name, key):
     queue = Queue(name, client=client, maxsize=1)
     queue.put(1)
     for wait_ms in (0, 20):
@@ -169,7 +169,7 @@ def test_put_waits_for_room(gateway, client, name, key):
     assert (queue.get(), queue.qsize()) == (2, 0)
 
 
-def test_claim_ack_and_nack(gateway, client, name):
+def test_http_nack_redelivers_and_ack_removes_claimed_item(gateway, client, name):
     waiting = gateway.send("queue/claim", {"name": name, "wait_ms": 50_000})
     gateway.await_requests(1)
     Queue(name, client=client).put("job")
@@ -189,7 +189,7 @@ def test_claim_ack_and_nack(gateway, client, name):
     assert gateway.post("queue/claim", {"name": name, "wait_ms": 20}).error == (409, "empty", "no")
 
 
-def test_a_claim_has_the_reason_of_the_last_nack(gateway, client, name):
+def test_http_claim_includes_reason_of_last_nack(gateway, client, name):
     Queue(name, client=client).put("job")
     first = gateway.ok("queue/claim", {"name": name, "holder": "go worker"})
     assert "last_failure" not in first
@@ -200,7 +200,7 @@ def test_a_claim_has_the_reason_of_the_last_nack(gateway, client, name):
     assert failure == {"cause": "nack", "worker": "go worker", **texts}
 
 
-def test_locks(gateway, client, name):
+def test_http_lock_and_python_lock_exclude_each_other(gateway, client, name):
     lock = Lock(name, client)
     grant = gateway.ok("lock/acquire", {"name": name, "holder": "go worker"})
     lease = {"lease": grant["lease"]}
@@ -222,13 +222,13 @@ def test_locks(gateway, client, name):
         assert lock.waiters() == []
 
 
-def test_shared_locks(gateway, client, name):
+def test_http_shared_lock_admits_readers_and_excludes_writer(gateway, client, name):
     with RWLock(name, client).read():
         gateway.ok("lock/acquire", {"name": name, "shared": True})
         assert gateway.post("lock/acquire", {"name": name}).error == (409, "held", "no")
 
 
-def test_semaphores(gateway, client, name):
+def test_http_semaphore_enforces_max_leases_shared_with_python(gateway, client, name):
     body = {"name": name, "max_leases": 2}
     with Semaphore(2, name, client=client):
         lease = gateway.ok("semaphore/acquire", body)["lease"]
@@ -238,7 +238,7 @@ def test_semaphores(gateway, client, name):
         gateway.ok("semaphore/acquire", body)
 
 
-def test_transactions(gateway, client, name):
+def test_http_transaction_applies_all_changes_or_none(gateway, client, name):
     Variable(f"{name}/old", client).set(1)
     changes = {
         "set": [{"name": name, "value": "done"}],
@@ -260,7 +260,7 @@ def test_transactions(gateway, client, name):
     assert Queue(name, client=client).qsize() == 2
 
 
-def test_a_transaction_acknowledges_a_claim(gateway, client, name):
+def test_http_transaction_acks_claim_atomically_with_writes(gateway, client, name):
     Queue(name, client=client).put("job")
     body = {"lease": gateway.ok("queue/claim", {"name": name})["lease"], "ack": True, "add": [{"name": name}]}
     refused = gateway.post("transaction", {**body, "conditions": [{"name": name, "revision": 1}]})
@@ -270,7 +270,7 @@ def test_a_transaction_acknowledges_a_claim(gateway, client, name):
     assert Variable(name, client).get() == 1
 
 
-def test_topics(gateway, client, name):
+def test_http_topic_read_long_polls_and_reports_missed_messages(gateway, client, name):
     assert gateway.ok("topic/read", {"name": name, "wait_ms": 20}) == {
         "messages": [],
         "next_offset": 0,
@@ -291,7 +291,7 @@ def test_topics(gateway, client, name):
     }
 
 
-def test_rate_limits(gateway, client, name):
+def test_http_rate_limit_returns_429_with_retry_after(gateway, client, name):
     body = {"name": name, "limit": 2, "per_ms": 3_600_000}
     RateLimit(name, 2, "1h", client=client).acquire()
     gateway.ok("rate-limit/acquire", body)
@@ -306,7 +306,7 @@ def test_rate_limits(gateway, client, name):
 
 
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: route.path)
-def test_the_example_of_each_route_works_and_its_response_fits_the_schema(gateway, route):
+def test_openapi_example_of_each_route_works_and_matches_schema(gateway, route):
     document = gateway.get("/openapi.json").body
     operation = document["paths"][f"/v1/{route.path}"]["post"]
     request = operation["requestBody"]["content"]["application/json"]
@@ -327,7 +327,7 @@ def test_the_example_of_each_route_works_and_its_response_fits_the_schema(gatewa
     )
 
 
-def test_a_returned_item_keeps_its_place_and_its_deliveries(gateway, second_gateway, client, name):
+def test_http_claim_return_keeps_queue_position_and_delivery_count(gateway, second_gateway, client, name):
     queue = Queue(name, deliveries_max=1)
     queue.put_many(["first", "second"])
     for _ in range(2):
@@ -340,7 +340,7 @@ def test_a_returned_item_keeps_its_place_and_its_deliveries(gateway, second_gate
 
 
 @pytest.mark.parametrize("route", ["topic/publish", "transaction"])
-def test_keep_retention_sets_the_limits_only_of_a_new_topic(gateway, client, name, route):
+def test_http_keep_retention_sets_limits_only_for_new_topic(gateway, client, name, route):
     def publish(value, **options):
         body = {"name": name, "value": value, **options}
         gateway.ok(route, {"publish": [body]} if route == "transaction" else body)
@@ -354,7 +354,7 @@ def test_keep_retention_sets_the_limits_only_of_a_new_topic(gateway, client, nam
 
 
 @pytest.mark.parametrize("code", [Code.UNKNOWN_OPERATION, Code.UPGRADE_NEEDED])
-def test_an_older_cluster_refuses_keep_retention_by_name(code):
+def test_http_keep_retention_reports_upgrade_needed_on_older_cluster(code):
     publish = TopicPublish("news", 1, keep_retention=True)
     for call in (publish, Transaction(publish=[publish])):
         with pytest.raises(ApiError, match="upgrade_needed") as raised:

@@ -90,11 +90,11 @@ def unknown_token():
     return Token("w", os.urandom(32)).text
 
 
-def test_no_route_is_missing_from_the_table_of_permissions():
+def test_permission_table_covers_every_http_route():
     assert {route for route, _, _ in NEEDED} | {"wait/cancel"} == {route.path for route in ROUTES}
 
 
-def test_only_its_own_token_can_cancel_a_call(gateway, tokens):
+def test_http_call_can_be_cancelled_only_with_same_token(gateway, tokens):
     request = {"name": f"a/{uuid.uuid4()}"}
     cancel = {"route": "lock/acquire", "request": request}
     lease = gateway.ok("lock/acquire", request, token=tokens["w"], key="k")["lease"]
@@ -104,7 +104,7 @@ def test_only_its_own_token_can_cancel_a_call(gateway, tokens):
 
 
 @pytest.mark.parametrize(("route", "body", "needed"), NEEDED)
-def test_each_route_needs_its_permission(gateway, tokens, route, body, needed):
+def test_each_http_route_requires_its_token_permission(gateway, tokens, route, body, needed):
     if needed == "own":
         own = {"name": f"a/{uuid.uuid4()}"}
         gateway.ok("queue/put", {**own, "value": 1}, token=tokens["w"])
@@ -126,13 +126,13 @@ def test_each_route_needs_its_permission(gateway, tokens, route, body, needed):
         assert gateway.post(f"{route}?namespace=b", body, token=tokens[needed[0]]).status == 403
 
 
-def test_a_lease_gives_no_permission(gateway, tokens):
+def test_http_lease_grants_no_extra_permission(gateway, tokens):
     lease = gateway.ok("lock/acquire", B, token=tokens["none"])["lease"]
     reply = gateway.post("transaction", {"lease": lease, "add": [A]}, token=tokens["none"])
     assert reply.error == (403, "permission_denied", "no")
 
 
-def test_invalid_credentials(gateway, tokens):
+def test_gateway_returns_401_for_invalid_credentials(gateway, tokens):
     for header in ("Basic dXNlcg==", "Bearer", "Bearer nonsense", f"Bearer {tokens['w'][:-1]}", tokens["w"]):
         reply = gateway.post(*GET, headers={"Authorization": header})
         assert (reply.error, reply.headers["WWW-Authenticate"]) == ((401, "unauthenticated", "no"), "Bearer")
@@ -141,7 +141,7 @@ def test_invalid_credentials(gateway, tokens):
     assert gateway.post(*GET, token=unknown_token()).status == 401  # although a token of this name is cached
 
 
-def test_keys_belong_to_their_token(gateway, secured, tokens, name, monkeypatch):
+def test_idempotency_keys_are_scoped_to_token(gateway, secured, tokens, name, monkeypatch):
     body = {"name": f"a/{name}"}
     assert [
         gateway.ok("variable/add", body, token=tokens[each], key="k")["value"] for each in ("w", "all")
@@ -153,7 +153,7 @@ def test_keys_belong_to_their_token(gateway, secured, tokens, name, monkeypatch)
         assert reply.error == (409, "idempotency_key_in_use", "no")
 
 
-def test_rotation_keeps_leases_and_keys(gateway, admin, name):
+def test_token_rotation_keeps_http_leases_and_idempotency_keys(gateway, admin, name):
     old, body = admin.add_token(f"t{name[:8]}", write=["*"]), {"name": name}
     lease = {"lease": gateway.ok("lock/acquire", body, token=old)["lease"]}
     gateway.ok("variable/add", body, token=old, key="k")
@@ -168,7 +168,7 @@ def test_rotation_keeps_leases_and_keys(gateway, admin, name):
     gateway.ok("lease/release", lease, token=new)
 
 
-def test_removing_a_token_ends_its_leases_and_its_waits(gateway, admin, tokens, name):
+def test_token_removal_ends_its_http_leases_and_waits(gateway, admin, tokens, name):
     token, body = admin.add_token(f"t{name[:8]}", write=["*"]), {"name": name, "wait_ms": 50_000}
     gateway.ok("lock/acquire", {**body, "ttl_ms": 3_600_000}, token=token)
     revision = gateway.ok("prefix/list", {"prefix": "a/"}, token=token)["revision"]
@@ -185,7 +185,7 @@ def test_removing_a_token_ends_its_leases_and_its_waits(gateway, admin, tokens, 
     gateway.ok("lock/acquire", {"name": name}, token=tokens["all"])
 
 
-def test_cached_tokens_and_attempts_with_bad_tokens_are_bounded(secured, admin, tokens):
+def test_gateway_bounds_token_cache_and_failed_auth_attempts(secured, admin, tokens):
     limits = {"TOKENS_MAX": 2, "REJECTIONS_PER_HOST_MAX": 3, "REJECTION_WINDOW_S": 600, "METRICS_CACHE_S": 0}
     with GatewayProcess(secured.address, constants=limits) as gateway:
         for name in ("r", "w", "all"):
@@ -203,7 +203,7 @@ def test_cached_tokens_and_attempts_with_bad_tokens_are_bounded(secured, admin, 
         gateway.ok(*GET, token=tokens["w"])
 
 
-def test_a_late_duplicate_that_is_denied_does_not_release_the_lock(gateway, secured, admin, tokens, name):
+def test_denied_duplicate_http_acquire_does_not_release_lock(gateway, secured, admin, tokens, name):
     body = {"name": name}
     admin.access("observe")
     try:
@@ -214,7 +214,7 @@ def test_a_late_duplicate_that_is_denied_does_not_release_the_lock(gateway, secu
     gateway.ok("lease/renew", {"lease": lease}, token=tokens["w"])
 
 
-def test_tls_is_required_of_other_machines(secured, tokens, tmp_path):
+def test_gateway_requires_tls_for_non_loopback_callers(secured, tokens, tmp_path):
     for file, content in zip(("cert", "key"), _generate_self_signed(), strict=True):
         (tmp_path / file).write_bytes(content)
     flags = "--tls-cert", tmp_path / "cert", "--tls-key", tmp_path / "key"
@@ -232,7 +232,7 @@ def test_tls_is_required_of_other_machines(secured, tokens, tmp_path):
 
 
 @pytest.mark.slow
-def test_behind_a_proxy_plaintext_is_accepted_but_a_local_cluster_needs_a_token():
+def test_gateway_behind_proxy_accepts_plaintext_but_requires_token():
     with LocalCluster(1) as cluster:
         proxied = {"environment": {"RAFTCOORD_HTTP_BEHIND_PROXY": "1"}}
         with GatewayProcess(cluster.address, **proxied) as gateway:
@@ -243,7 +243,7 @@ def test_behind_a_proxy_plaintext_is_accepted_but_a_local_cluster_needs_a_token(
 
 
 @pytest.mark.skipif(not supports_peer_uid(), reason="this system does not reveal who owns a socket")
-def test_a_local_cluster_admits_only_its_user(cluster):
+def test_gateway_of_local_cluster_rejects_other_os_users(cluster):
     with GatewayProcess(cluster.address, constants={"process_owner_uids": [os.geteuid() + 1]}) as gateway:
         reply = gateway.post(*GET)
         assert (reply.error, "user" in reply.body["message"]) == ((401, "unauthenticated", "no"), True)

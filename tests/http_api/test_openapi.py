@@ -102,7 +102,7 @@ def incompatibilities(old, new):
             yield f"newly required: {place}"
 
 
-def test_the_api_keeps_its_promises(rewrite):
+def test_openapi_document_is_backward_compatible_with_baseline(rewrite):
     current = promises(document())
     current |= {f"error:{code}": {"name": status} for code, (status, _) in ERROR_CODES.items()}
     baseline = dict(map(json.loads, BASELINE.read_text().splitlines()))
@@ -153,12 +153,12 @@ def changed(path, value):
         ("Error properties applied enum", ["no", "unknown", "yes"], "returns more"),
     ],
 )
-def test_the_checker_catches_each_kind_of_incompatible_change(path, value, complaint):
+def test_openapi_compatibility_check_detects_each_breaking_change(path, value, complaint):
     found = list(incompatibilities(promises(document()), promises(changed(path, value))))
     assert any(each.startswith(complaint) for each in found), found
 
 
-def test_the_checker_catches_a_new_required_field():
+def test_openapi_compatibility_check_detects_new_required_field():
     spec = changed("QueueSize properties shard", {"type": "integer"})
     assert not list(incompatibilities(promises(document()), promises(spec)))
     spec["components"]["schemas"]["QueueSize"]["required"].append("shard")
@@ -175,15 +175,15 @@ def test_the_checker_catches_a_new_required_field():
         ("paths /v1/queue/size post summary", "Other words"),
     ],
 )
-def test_the_checker_allows_compatible_changes(path, value):
+def test_openapi_compatibility_check_allows_compatible_changes(path, value):
     assert not list(incompatibilities(promises(document()), promises(changed(path, value))))
 
 
-def test_the_committed_document_is_current():
+def test_committed_openapi_document_is_up_to_date():
     assert (Path(__file__).parents[2] / "docs/reference/openapi.json").read_text("utf-8") == document_text()
 
 
-def test_every_route_has_its_own_id_and_summary_and_a_valid_example():
+def test_openapi_routes_have_unique_id_summary_and_valid_example():
     operations = [methods["post"] for methods in document()["paths"].values()]
     for key in ("operationId", "summary"):
         assert len({operation[key] for operation in operations}) == len(ROUTES)
@@ -191,7 +191,7 @@ def test_every_route_has_its_own_id_and_summary_and_a_valid_example():
         decode_call(route, json.dumps(route.example).encode())
 
 
-def test_leases_and_keys_mean_the_same_to_gateways_of_every_release():
+def test_lease_and_idempotency_key_encodings_are_stable_across_releases():
     lease = Lease(LeaseKind.LOCK, "cluster", 7, bytes(range(16)), 8, b"\xa1a")
     assert lease.text == "lgGnY2x1c3RlcgfEEAABAgMEBQYHCAkKCwwNDg8IxAKhYQ"
     assert parse_lease(lease.text) == lease

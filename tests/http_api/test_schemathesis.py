@@ -50,7 +50,7 @@ def fuzz(gateway, schema, folder, *flags):
     )
 
 
-def test_every_route_behaves_as_documented(gateway, tmp_path):
+def test_fuzzed_http_routes_conform_to_openapi_document(gateway, tmp_path):
     done = fuzz(gateway, f"{gateway.url}/openapi.json", tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
     metrics = gateway.get("/metrics").body
@@ -60,7 +60,7 @@ def test_every_route_behaves_as_documented(gateway, tmp_path):
             assert f'requests_total{{route="{route.path}",status="{status}"}}' in metrics
 
 
-def test_a_wrong_document_is_noticed(gateway, tmp_path):
+def test_http_fuzzer_detects_wrong_openapi_document(gateway, tmp_path):
     wrong = document()
     schemas = wrong["components"]["schemas"]
     schemas["SizeResult"]["properties"]["size"] = {"type": "string"}

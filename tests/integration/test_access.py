@@ -26,7 +26,7 @@ from raftcoord.cli.app import run
 from raftcoord.protocol.tokens import Token
 
 
-def test_what_a_token_permits_and_what_ends_with_it(
+def test_token_permissions_and_revocation_are_enforced_over_tls(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with LocalCluster(1, data_dir=tmp_path) as cluster:
@@ -89,7 +89,9 @@ def test_what_a_token_permits_and_what_ends_with_it(
         ]
 
 
-def test_an_administrator_needs_no_grants_for_objects(capsys: pytest.CaptureFixture[str]) -> None:
+def test_admin_token_runs_operator_commands_without_object_permissions(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     with LocalCluster(1) as cluster, pytest.MonkeyPatch.context() as environment:
         admin = Admin(cluster.address, secret=cluster.secret)
         with Client(cluster.address, token=admin.add_token("worker", write=["jobs/"])) as worker:
@@ -102,7 +104,7 @@ def test_an_administrator_needs_no_grants_for_objects(capsys: pytest.CaptureFixt
                 lock.release()
 
 
-def test_after_a_power_failure_whoever_proves_the_secret_sees_all(
+def test_cluster_secret_shows_full_status_without_quorum(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with LocalCluster(3, data_dir=tmp_path) as cluster:

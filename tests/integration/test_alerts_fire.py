@@ -15,7 +15,7 @@ needs_prometheus = pytest.mark.skipif(PROMETHEUS is None, reason="prometheus is 
 
 
 @needs_prometheus
-def test_alerts_fire_with_their_faults_and_end_with_them(tmp_path: Path) -> None:
+def test_prometheus_alerts_fire_on_fault_and_resolve_after_it(tmp_path: Path) -> None:
     with Monitored(tmp_path, metrics_queues="jobs") as site:
         leader = site.leader()
         site.until_firing()
@@ -36,7 +36,7 @@ def test_alerts_fire_with_their_faults_and_end_with_them(tmp_path: Path) -> None
 
 
 @needs_prometheus
-def test_a_new_secret_is_no_reason_for_an_alert(tmp_path: Path) -> None:
+def test_secret_rotation_fires_no_prometheus_alert(tmp_path: Path) -> None:
     """Rotating the secret takes two rolling restarts. Here almost every restart hits the leader."""
     new = SECRET[::-1]
     with Monitored(tmp_path) as site:

@@ -113,7 +113,7 @@ def in_child(work: Callable[[], object]) -> int:
 
 @pytest.mark.usefixtures("_service")
 @pytest.mark.parametrize("name", THINGS)
-def test_what_was_made_before_a_fork_works_in_both_processes(cluster: LocalCluster, name: str) -> None:
+def test_handle_created_before_fork_works_in_parent_and_child(cluster: LocalCluster, name: str) -> None:
     thing = THINGS[name]
     with raftcoord.Client(cluster.address, set_as_default=False) as client:
         made = thing.make(client.aio)
@@ -135,7 +135,7 @@ OPEN_SOCKETS = pytest.mark.filterwarnings(
 @OPEN_SOCKETS  # left by event loops that ended before their client was closed
 @pytest.mark.usefixtures("_service")
 @pytest.mark.parametrize("name", THINGS)
-def test_what_was_made_in_one_event_loop_works_in_the_next(cluster: LocalCluster, name: str) -> None:
+def test_asyncio_handle_works_across_successive_event_loops(cluster: LocalCluster, name: str) -> None:
     client = aio.Client(cluster.address, set_as_default=False, session_ttl="1s")
     made = THINGS[name].make(client)
     for number in (0, 1, 3):
@@ -146,7 +146,7 @@ def test_what_was_made_in_one_event_loop_works_in_the_next(cluster: LocalCluster
 
 @pytest.mark.usefixtures("_service")
 @pytest.mark.parametrize("name", THINGS)
-def test_nothing_goes_on_after_a_close(cluster: LocalCluster, name: str) -> None:
+def test_client_close_leaves_no_background_tasks(cluster: LocalCluster, name: str) -> None:
     async def scenario() -> None:
         client = aio.Client(cluster.address, set_as_default=False)
         made = THINGS[name].make(client)
@@ -164,7 +164,7 @@ def addresses(client: raftcoord.Client, service: str) -> list[Any]:
     return [info.value for info in client.names(f"{service}/", values=True)]
 
 
-def test_a_forked_child_leaves_the_address_of_its_parent_alone(cluster: LocalCluster) -> None:
+def test_forked_child_does_not_remove_parent_service_registration(cluster: LocalCluster) -> None:
     with raftcoord.Client(cluster.address, set_as_default=False) as client:
         with raftcoord.Service("parents", client).register("parent") as offered:
 
@@ -181,7 +181,7 @@ def test_a_forked_child_leaves_the_address_of_its_parent_alone(cluster: LocalClu
         assert addresses(client, "parents") == []
 
 
-def test_forked_children_draw_different_numbers(tmp_path: Path) -> None:
+def test_forked_children_reseed_client_rng(tmp_path: Path) -> None:
     rng = aio.Client("127.0.0.1:1", set_as_default=False).rng
     for number in range(3):
         assert in_child(lambda number=number: (tmp_path / str(number)).write_text(str(rng.random()))) == 0
@@ -189,7 +189,7 @@ def test_forked_children_draw_different_numbers(tmp_path: Path) -> None:
 
 
 @OPEN_SOCKETS
-def test_an_address_returns_in_the_next_event_loop(cluster: LocalCluster) -> None:
+def test_expired_service_registration_is_restored_in_next_event_loop(cluster: LocalCluster) -> None:
     client = aio.Client(cluster.address, set_as_default=False, session_ttl="1s")
     with raftcoord.Client(cluster.address, set_as_default=False) as reader:
         service = aio.Service("returning", client)

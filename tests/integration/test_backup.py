@@ -98,7 +98,7 @@ def numbers_of(path: Path) -> int:
     return int(answer[1])
 
 
-def test_a_backup_has_everything_that_was_acknowledged_before_it_began(tmp_path: Path) -> None:
+def test_backup_contains_all_writes_acknowledged_before_its_start(tmp_path: Path) -> None:
     paths = [tmp_path / f"{number}.backup" for number in range(4)]
     steps: list[tuple[int, int]] = []
     with LocalCluster() as cluster, Writer(cluster.address) as writer:
@@ -116,7 +116,7 @@ def test_a_backup_has_everything_that_was_acknowledged_before_it_began(tmp_path:
         assert numbers_in(client) == list(range(numbers_of(paths[-1])))
 
 
-def test_a_snapshot_that_its_disk_damages_while_it_is_fetched_is_written_anew(tmp_path: Path) -> None:
+def test_backup_restarts_download_of_snapshot_corrupted_midway(tmp_path: Path) -> None:
     attempts = []
 
     def corrupt(done: int, size: int) -> None:
@@ -137,7 +137,7 @@ def test_a_snapshot_that_its_disk_damages_while_it_is_fetched_is_written_anew(tm
         backup.examine()
 
 
-def test_what_the_old_cluster_gave_out_is_void_in_every_cluster_from_its_backup(tmp_path: Path) -> None:
+def test_restored_cluster_invalidates_fencing_tokens_and_offsets_of_original(tmp_path: Path) -> None:
     path, identities = tmp_path / "store.backup", set()
     with LocalCluster(1) as cluster, Client(cluster.address) as client:
         lock, variable, publisher = (
@@ -179,7 +179,7 @@ def test_what_the_old_cluster_gave_out_is_void_in_every_cluster_from_its_backup(
     assert len(identities) == 3
 
 
-def test_what_a_lost_majority_left_behind_begins_a_new_cluster(tmp_path: Path) -> None:
+def test_recovery_after_quorum_loss_keeps_acknowledged_writes(tmp_path: Path) -> None:
     old = tmp_path / "old"
     with LocalCluster(3, old) as cluster:
         with Writer(cluster.address) as writer:
@@ -214,7 +214,7 @@ def test_what_a_lost_majority_left_behind_begins_a_new_cluster(tmp_path: Path) -
     assert files_in(old) == before
 
 
-def test_a_copy_says_what_it_will_put_into_queues_before_it_does(tmp_path: Path, raftcoord: Run) -> None:
+def test_restore_reports_schedules_or_omits_them_on_request(tmp_path: Path, raftcoord: Run) -> None:
     path = tmp_path / "store.backup"
     with LocalCluster(1, tmp_path / "old") as cluster, Client(cluster.address) as client:
         Schedule("report", "jobs", every="1s", client=client).start()
@@ -227,7 +227,7 @@ def test_a_copy_says_what_it_will_put_into_queues_before_it_does(tmp_path: Path,
         assert is_reported == (status is not None) == (not options)
 
 
-def test_the_commands_of_an_operator(tmp_path: Path, raftcoord: Run) -> None:
+def test_cli_backup_inspect_restore_and_recover_preserve_data(tmp_path: Path, raftcoord: Run) -> None:
     path = tmp_path / "store.backup"
     with LocalCluster(1, tmp_path / "old") as cluster, Client(cluster.address) as client:
         Variable("answer", client=client).set(42)
@@ -257,7 +257,7 @@ def test_the_commands_of_an_operator(tmp_path: Path, raftcoord: Run) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can change a directory's owner")
-def test_whatever_root_does_the_files_belong_to_the_user_of_the_service(
+def test_backup_restore_and_recover_as_root_keep_service_user_ownership(
     tmp_path: Path, raftcoord: Run
 ) -> None:
     def owners(folder: Path) -> set[tuple[int, int]]:
@@ -280,7 +280,7 @@ def test_whatever_root_does_the_files_belong_to_the_user_of_the_service(
     assert owners(data) == owners(backups) == owners(restored) == owners(recovered) == {(4321, 1234)}
 
 
-def test_backups_are_repeated_until_the_command_is_stopped(tmp_path: Path) -> None:
+def test_periodic_backup_command_prunes_old_files_until_stopped(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "raftcoord.cli", "backup", str(tmp_path / "store.backup")]
     with (
         LocalCluster(1) as cluster,
@@ -321,7 +321,7 @@ def test_backups_are_repeated_until_the_command_is_stopped(tmp_path: Path) -> No
         (["recover", "--data-dir", ".", "--to", "d"], Exit.USAGE, "--yes and --to must be used together"),
     ],
 )
-def test_what_cannot_be_done_is_said_in_one_line(
+def test_backup_and_restore_commands_report_errors_in_one_line(
     arguments: list[str],
     code: Exit,
     message: str,

@@ -17,7 +17,7 @@ from raftcoord.protocol.addresses import parse_address
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="benchmarks run on Linux")
 
 
-def test_all_arrives_in_order_and_then_the_end_though_nobody_read_meanwhile(tmp_path: Path) -> None:
+def test_latency_relay_delivers_all_bytes_then_eof_to_late_reader(tmp_path: Path) -> None:
     far, target = free_addresses(2)
     data = random.Random(1).randbytes(20_000_000)
     with Servers("distance", tmp_path) as relay:
@@ -32,7 +32,7 @@ def test_all_arrives_in_order_and_then_the_end_though_nobody_read_meanwhile(tmp_
     assert arrived == data
 
 
-def test_a_byte_is_delayed_in_both_directions(tmp_path: Path) -> None:
+def test_latency_relay_delays_both_directions(tmp_path: Path) -> None:
     far, target, other, unused = free_addresses(4)
     with Servers("distance", tmp_path) as relay:
         run_relay(relay, 20, {far: target, other: unused})

@@ -33,13 +33,13 @@ def end_member(app, number):
     app.backend.on_chord_part_return(request, states.SUCCESS, number)
 
 
-def test_a_group_reaches_the_queues_that_it_binds_itself(app):
+def test_celery_group_reaches_queues_bound_during_publish(app):
     app.conf.task_queues = [KombuQueue(name, Exchange("tasks", "topic"), name) for name in "ab"]
     group([app.tasks["add"].s(1, 1).set(queue=name) for name in "ab"], app=app).apply_async()
     assert [waiting_in(app, name) for name in "ab"] == [1, 1]
 
 
-def test_a_broadcast_of_beat_reaches_workers_that_come_later(app):
+def test_celery_beat_broadcast_reaches_workers_that_join_later(app):
     now = [app.now()]
     app.now = lambda: now[0]
     app.conf.task_queues = [Broadcast("all")]
@@ -55,14 +55,14 @@ def test_a_broadcast_of_beat_reaches_workers_that_come_later(app):
         assert [waiting_in(app, queue.name) for queue in (first, second)] == [1, 1]
 
 
-def test_an_entry_that_stays_with_beat_keeps_the_time_zone_of_its_app(app):
+def test_celery_beat_local_entry_keeps_app_time_zone(app):
     app.conf.timezone = "Asia/Tokyo"
     with beat_of(app, own={"schedule": crontab(0, 9, day_of_week=5, day_of_month=13)}) as beat:
         beat.tick()
         assert str(beat.schedule["own"].schedule.now().tzinfo) == "Asia/Tokyo"
 
 
-def test_each_member_gives_all_of_its_chord_a_new_time_to_live(app):
+def test_celery_chord_member_renews_ttl_of_all_chord_state(app):
     backend, inner = app.backend, app.GroupResult("inner", [app.AsyncResult("m0"), app.AsyncResult("m1")])
     backend.apply_chord(("g", [inner]), None)
     backend.set_chord_size("g", 2)
@@ -72,7 +72,7 @@ def test_each_member_gives_all_of_its_chord_a_new_time_to_live(app):
     assert eventually(lambda: names_in(app, "") == [], 20), names_in(app, "")
 
 
-def test_a_chord_that_is_sent_again_counts_members_that_end_before_its_last_is_sent(app):
+def test_resent_celery_chord_counts_members_finished_before_size_is_set(app):
     for runs in (1, 2):
         app.backend.apply_chord(("g", [app.AsyncResult("m0"), app.AsyncResult("m1")]), None)
         end_member(app, 0)
@@ -85,7 +85,7 @@ def full(app, **options):
     return full_store(app.backend.client, **options)
 
 
-def test_a_new_consumer_can_empty_a_full_store(small_cluster):
+def test_new_celery_consumer_can_drain_full_store(small_cluster):
     with app_at(small_cluster.address) as app:
         app.tasks["add"].delay(1, 2)
         with full(app, is_overfull=True), app.connection() as connection:
@@ -95,7 +95,7 @@ def test_a_new_consumer_can_empty_a_full_store(small_cluster):
                 KombuQueue("new", Exchange("celery"), "new")(connection).declare()
 
 
-def test_beat_waits_for_room_in_a_full_store(small_cluster):
+def test_celery_beat_retries_schedule_update_until_store_has_space(small_cluster):
     entry = {"schedule": 3600, "options": {"queue": "first"}}
     with app_at(small_cluster.address) as app:
         with beat_of(app, prices=entry) as beat:
@@ -109,7 +109,7 @@ def test_beat_waits_for_room_in_a_full_store(small_cluster):
             assert (names_in(app, "beat/"), names_in(app, "sent/")) == (["beat/shop/prices"], [])
 
 
-def test_a_group_gets_the_result_that_another_thread_has_learned(app, monkeypatch):
+def test_celery_group_get_returns_results_fetched_by_another_thread(app, monkeypatch):
     backend, collect_into = app.backend, app.backend._collect_into
 
     def learn_first(member, bucket):  # simulates another thread that shares the backend
@@ -121,7 +121,7 @@ def test_a_group_gets_the_result_that_another_thread_has_learned(app, monkeypatc
     assert app.GroupResult("g", [app.AsyncResult("m0"), app.AsyncResult("m1")]).get(60) == ["m0", "m1"]
 
 
-def test_a_wait_for_a_result_outlives_its_client(app):
+def test_celery_result_wait_survives_close_of_backend_client(app):
     first = app.backend.client
 
     def close_and_finish():

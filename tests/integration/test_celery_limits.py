@@ -72,7 +72,7 @@ def worker_for(shop, log):
     return worker_of(shop, "test_celery_limits", log, "-c1")
 
 
-def test_a_new_worker_finishes_accepted_work_in_a_full_store(small_cluster, tmp_path):
+def test_new_celery_worker_finishes_accepted_tasks_in_full_store(small_cluster, tmp_path):
     with shop_at(small_cluster) as shop:
         same = shop.tasks["same"]
         expired = same.apply_async([0], expires=0.001)
@@ -91,7 +91,7 @@ def test_a_new_worker_finishes_accepted_work_in_a_full_store(small_cluster, tmp_
             assert shop.control.ping(timeout=WAIT_S, limit=1)
 
 
-def test_a_worker_waits_once_the_reserve_is_exhausted(small_cluster, tmp_path):
+def test_celery_worker_waits_for_space_when_quota_reserve_is_exhausted(small_cluster, tmp_path):
     log = tmp_path / "log"
     with shop_at(small_cluster) as shop, worker_for(shop, log) as worker:
         same, client = shop.tasks["same"], shop.backend.client
@@ -105,13 +105,13 @@ def test_a_worker_waits_once_the_reserve_is_exhausted(small_cluster, tmp_path):
         assert worker.process.poll() is None
 
 
-def test_an_eager_task_does_not_use_the_reserve(small_cluster):
+def test_eager_celery_task_cannot_use_quota_reserve(small_cluster):
     request = Context(id="eager", called_directly=False, is_eager=True)
     with shop_at(small_cluster) as shop, full_store(shop.backend.client), pytest.raises(BackendStoreError):
         shop.backend.mark_as_failure("eager", KeyError(), request=request)
 
 
-def test_a_main_loop_that_waits_for_space_stops_at_shutdown(small_cluster, monkeypatch):
+def test_celery_main_loop_waiting_for_quota_exits_at_shutdown(small_cluster, monkeypatch):
     monkeypatch.setattr("celery.worker.state.should_stop", 0)
     raised = []
 
@@ -130,7 +130,7 @@ def test_a_main_loop_that_waits_for_space_stops_at_shutdown(small_cluster, monke
 
 
 @pytest.mark.parametrize("with_worker", [False, True])
-def test_a_chord_ends_if_its_member_dies_after_storing_success(shop, tmp_path, with_worker):
+def test_celery_chord_completes_if_member_dies_after_storing_result(shop, tmp_path, with_worker):
     member = shop.tasks["die_before_reporting"].s(with_worker=with_worker)
     result = chord([member], shop.tasks["same"].s())()
     with worker_for(shop, tmp_path / "log") as worker:
@@ -147,7 +147,7 @@ def as_read_by_0_3(shop, task_id):
 
 
 @pytest.mark.parametrize("serializer", ["json", "pickle", "msgpack"])
-def test_a_large_result_is_stored_in_chunks_until_it_is_replaced_or_forgotten(cluster, serializer):
+def test_large_celery_result_is_chunked_until_replaced_or_forgotten(cluster, serializer):
     with make_app(f"raftcoord://{cluster.address}/{uuid.uuid4().hex}") as shop:
         shop.conf.update(result_serializer=serializer, result_accept_content=[serializer])
         with contextlib.closing(shop.backend.client):
@@ -161,7 +161,7 @@ def test_a_large_result_is_stored_in_chunks_until_it_is_replaced_or_forgotten(cl
             assert names_in(shop, "") == []
 
 
-def test_large_data_may_have_the_longest_ttl(shop):
+def test_chunked_celery_results_accept_maximum_ttl(shop):
     backend = shop.backend
     backend.expires = TTL_MS_MAX / 1000
     backend.mark_as_done("1", TEXT)
@@ -171,7 +171,7 @@ def test_large_data_may_have_the_longest_ttl(shop):
     assert names_in(shop, "chunks/groups/g/")
 
 
-def test_a_result_may_have_16_mib_and_a_failure_is_always_stored(shop):
+def test_celery_stores_16_mib_result_and_replaces_oversized_failure(shop):
     shop.backend.mark_as_done("1", "x" * 16 * MIB)
     assert len(shop.AsyncResult("1").get(WAIT_S)) == 16 * MIB
     shop.backend.mark_as_failure("2", KeyError("x" * 17 * MIB))
@@ -180,7 +180,7 @@ def test_a_result_may_have_16_mib_and_a_failure_is_always_stored(shop):
 
 
 @pytest.mark.parametrize(("argument_bytes", "is_kept"), [(2 * MIB, True), (17 * MIB, False)])
-def test_large_metadata_never_fails_a_task(shop, argument_bytes, is_kept):
+def test_large_celery_result_metadata_never_fails_task(shop, argument_bytes, is_kept):
     shop.conf.result_extended = True
     children = [shop.AsyncResult(str(number)) for number in range(3)]
     request = SimpleNamespace(args=["x" * argument_bytes], children=children)
@@ -190,7 +190,7 @@ def test_large_metadata_never_fails_a_task(shop, argument_bytes, is_kept):
     assert (result.args, result.children or []) == ((request.args, children) if is_kept else (None, []))
 
 
-def test_a_message_whose_chunks_are_gone_fails_its_task(shop, tmp_path, monkeypatch):
+def test_celery_message_with_missing_chunks_fails_task(shop, tmp_path, monkeypatch):
     monkeypatch.setattr(quota, "is_in_worker", lambda: True)
     result, client = shop.tasks["same"].delay(TEXT), shop.backend.client
     (item,) = Queue("queues/celery", client=client).items()
@@ -200,7 +200,7 @@ def test_a_message_whose_chunks_are_gone_fails_its_task(shop, tmp_path, monkeypa
         result.get(WAIT_S)
 
 
-def test_a_large_group_is_stored_in_chunks_until_it_is_replaced_or_deleted(shop):
+def test_large_celery_group_is_chunked_until_replaced_or_deleted(shop):
     def save(task_id):
         shop.GroupResult("g", [shop.AsyncResult(task_id)]).save()
 
@@ -218,7 +218,7 @@ def test_a_large_group_is_stored_in_chunks_until_it_is_replaced_or_deleted(shop)
     assert names_in(shop, "") == []
 
 
-def test_a_chord_renews_the_chunks_of_its_header(shop, monkeypatch):
+def test_celery_chord_renews_ttl_of_header_chunks(shop, monkeypatch):
     monkeypatch.setattr("raftcoord.celery.backend.CHUNKS_EXTRA_TTL_S", 0)
     shop.backend.apply_chord(("g", [shop.GroupResult("inner", [shop.AsyncResult(TEXT)])]), None)
     assert names_in(shop, "chunks/")
@@ -243,7 +243,7 @@ def end_member(shop, number):
     shop.backend.mark_as_done(request.id, number, request)
 
 
-def test_a_member_in_the_middle_of_a_chord_costs_one_write(shop, sent):
+def test_non_final_celery_chord_member_costs_one_write(shop, sent):
     end_member(shop, 0)
     sent.clear()
     end_member(shop, 1)  # while the chord is still being sent
@@ -254,7 +254,7 @@ def test_a_member_in_the_middle_of_a_chord_costs_one_write(shop, sent):
     assert sorted(sent) == ["store_commit", "variable_get"]
 
 
-def test_results_are_read_together_even_if_they_exceed_one_response(shop, sent):
+def test_celery_results_are_batch_read_across_several_responses(shop, sent):
     expected = dict.fromkeys(map(str, range(1200)))
     for number in (*range(0, 24, 2), 1199):
         expected[str(number)] = f"{number}" + "x" * 900_000
@@ -267,7 +267,7 @@ def test_results_are_read_together_even_if_they_exceed_one_response(shop, sent):
     assert sent == ["store_find"] * 4
 
 
-def test_members_count_once_whatever_state_they_had(shop):
+def test_celery_chord_counts_each_member_once_whatever_its_state(shop):
     shop.backend.set_chord_size("g", 3)
     shop.backend.mark_as_started("m1")
     shop.backend.mark_as_done("m2", 2)  # its first run died before reporting
@@ -278,7 +278,7 @@ def test_members_count_once_whatever_state_they_had(shop):
     assert decode_message(callback.value)["headers"]["argsrepr"] == "([0, 1, 2],)"
 
 
-def test_a_caller_of_a_chord_checks_its_members_together_and_watches_none(shop, sent, monkeypatch):
+def test_celery_chord_get_polls_members_in_batch_without_watching_them(shop, sent, monkeypatch):
     result = chord([shop.tasks["same"].s(number) for number in range(20)], shop.tasks["same"].s())()
     reads, read = [], Backend._read
     monkeypatch.setattr(Backend, "_read", lambda *arguments: reads.append(0) or read(*arguments))

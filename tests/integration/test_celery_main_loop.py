@@ -131,7 +131,7 @@ def queue_of(shop):
     return Queue("queues/celery", client=shop.backend.client)
 
 
-def test_terminal_states_are_stored_after_an_outage(cluster, tmp_path):
+def test_celery_worker_stores_terminal_states_after_outage(cluster, tmp_path):
     with worker_at(cluster, tmp_path, "-c2") as worker:
         hang, same = worker.app.tasks["hang"], worker.app.tasks["same"]
         expires = worker.app.now() + timedelta(seconds=5)  # before the time limit frees a process
@@ -152,7 +152,7 @@ def test_terminal_states_are_stored_after_an_outage(cluster, tmp_path):
         queue_of(worker.app).join(WAIT_S)
 
 
-def test_an_errback_that_raises_a_timeout_is_not_retried(cluster, tmp_path):
+def test_celery_errback_raising_timeout_is_not_retried(cluster, tmp_path):
     with worker_at(cluster, tmp_path, "-c1") as worker:
         hang, notify = worker.app.tasks["hang"], worker.app.tasks["notify"]
         hang.apply_async(["first"], time_limit=1, link_error=notify.s())
@@ -163,7 +163,7 @@ def test_an_errback_that_raises_a_timeout_is_not_retried(cluster, tmp_path):
 
 
 @pytest.mark.parametrize("backend", ["raftcoord://", "rpc://"])
-def test_time_limits_end_a_warm_shutdown_in_an_outage(cluster, tmp_path, backend):
+def test_celery_time_limits_end_warm_shutdown_during_outage(cluster, tmp_path, backend):
     with worker_at(cluster, tmp_path, "-c2", BACKEND=backend) as worker:
         for name, limit_s in (("first", 4), ("second", 8)):
             worker.app.tasks["hang"].apply_async([name], time_limit=limit_s)
@@ -175,7 +175,7 @@ def test_time_limits_end_a_warm_shutdown_in_an_outage(cluster, tmp_path, backend
             assert worker.process.wait(WAIT_S) == 0
 
 
-def test_a_revoke_and_its_reply_wait_for_the_cluster_in_the_background(cluster, tmp_path):
+def test_celery_revoke_during_outage_completes_in_background(cluster, tmp_path):
     with worker_at(cluster, tmp_path, "-c1") as worker:
         worker.app.backend.mark_as_started("elsewhere")
         running = worker.app.tasks["hang"].delay("running")
@@ -199,7 +199,7 @@ def test_a_revoke_and_its_reply_wait_for_the_cluster_in_the_background(cluster, 
         assert worker.app.AsyncResult("elsewhere").state == states.STARTED
 
 
-def test_an_expired_task_stays_queued_until_its_state_is_stored(small_cluster, tmp_path):
+def test_expired_celery_task_stays_queued_until_state_is_stored(small_cluster, tmp_path):
     with worker_at(small_cluster, tmp_path, "-c1") as worker:
         shop = worker.app
         os.killpg(worker.process.pid, signal.SIGSTOP)
@@ -215,7 +215,7 @@ def test_an_expired_task_stays_queued_until_its_state_is_stored(small_cluster, t
             queue_of(shop).join(WAIT_S)
 
 
-def test_a_result_that_is_too_large_fails_its_task_in_a_full_store(small_cluster, tmp_path):
+def test_oversized_celery_result_fails_task_in_full_store(small_cluster, tmp_path):
     with app_at(small_cluster.address, make_app) as shop:
         result = shop.tasks["too_large"].delay()
         arguments = ("test_celery_main_loop", tmp_path / "log", "-Pthreads", "--without-mingle")
@@ -223,7 +223,7 @@ def test_a_result_that_is_too_large_fails_its_task_in_a_full_store(small_cluster
             assert "16 MiB" in str(result.get(WAIT_S, propagate=False))
 
 
-def test_a_reply_may_have_16_mib(cluster, tmp_path):
+def test_celery_control_reply_is_limited_to_16_mib(cluster, tmp_path):
     def reply_of(length):
         arguments = {"length": length}
         (reply,) = worker.app.control.broadcast("text_of", arguments, ["w@test"], reply=True, timeout=WAIT_S)

@@ -40,7 +40,7 @@ def in_worker(monkeypatch):
     monkeypatch.setattr(events, "worker_exchanges", {"celeryev"})
 
 
-def test_a_workers_events_arrive_in_batches(app, in_worker, monkeypatch):
+def test_celery_worker_events_are_batched_in_order(app, in_worker, monkeypatch):
     monkeypatch.setattr(events, "LINGER_S", 1)
     with app.connection() as monitor:
         queue = app.events.Receiver(monitor).queue(monitor)
@@ -57,7 +57,7 @@ def test_a_workers_events_arrive_in_batches(app, in_worker, monkeypatch):
     assert len(messages) < 10
 
 
-def test_events_are_dropped_in_an_outage(in_worker, monkeypatch, caplog):
+def test_celery_events_are_dropped_during_outage(in_worker, monkeypatch, caplog):
     monkeypatch.setattr(events, "SEND_TIMEOUT_S", 0.05)
     caplog.set_level("INFO", events.__name__)
     with LocalCluster(1) as cluster, app_at(cluster.address) as app, app.connection() as connection:
@@ -67,7 +67,7 @@ def test_events_are_dropped_in_an_outage(in_worker, monkeypatch, caplog):
         assert eventually(lambda: "events_dropped" in caplog.text)
 
 
-def test_results_keep_the_callers_timeout_in_an_outage(nobody, monkeypatch):
+def test_celery_result_get_honors_timeout_during_outage(nobody, monkeypatch):
     monkeypatch.setattr("raftcoord.celery.backend.READ_TIMEOUT_S", 0.05)
     with app_at(nobody) as app:
         with pytest.raises(ConnectionError, match=r"within 0\.05 s"):
@@ -78,7 +78,7 @@ def test_results_keep_the_callers_timeout_in_an_outage(nobody, monkeypatch):
         app.backend.result_consumer.stop()
 
 
-def test_the_hub_gets_control_after_each_message(app):
+def test_kombu_transport_yields_to_hub_after_each_message(app):
     with app.connection() as connection, contextlib.closing(Hub()) as hub:
         for number in range(5):
             Producer(connection).publish(number, routing_key="q")
@@ -101,7 +101,7 @@ def node_of(app, handlers):
         yield connection
 
 
-def test_nodes_with_one_name_each_get_every_command_and_no_stale_one(app):
+def test_celery_nodes_with_same_name_get_all_commands_except_stale_ones(app):
     seen = []
     handlers = {"note": lambda _, number: seen.append(number)}
     with node_of(app, handlers) as first, node_of(app, handlers) as second:
@@ -115,7 +115,7 @@ def test_nodes_with_one_name_each_get_every_command_and_no_stale_one(app):
     assert seen == [1, 1, 2]
 
 
-def test_a_command_holds_all_revoked_ids_that_celery_keeps(app):
+def test_celery_control_command_carries_50000_revoked_ids(app):
     revoked, seen = [str(uuid.uuid4()) for _ in range(50_000)], []
     with node_of(app, {"hello": lambda _, revoked: seen.extend(revoked)}) as connection:
         app.control.broadcast("hello", {"revoked": revoked})
@@ -124,7 +124,7 @@ def test_a_command_holds_all_revoked_ids_that_celery_keeps(app):
 
 
 @pytest.mark.parametrize("serializer", ["json", "msgpack"])
-def test_a_command_that_does_not_fit_when_compressed_is_split(app, serializer):
+def test_oversized_celery_control_command_is_sent_in_chunks(app, serializer):
     app.conf.update(task_serializer=serializer, accept_content=[serializer])
     text, seen = os.urandom(2**20 + 1).hex(), []
     handlers = {"note": lambda _, text: seen.append(text)}
@@ -136,7 +136,7 @@ def test_a_command_that_does_not_fit_when_compressed_is_split(app, serializer):
     assert eventually(lambda: not names_in(app, "chunks/"))
 
 
-def test_a_command_whose_chunks_are_gone_is_logged_as_in_release_0_3(app, caplog):
+def test_celery_control_command_with_missing_chunks_logs_upgrade_hint(app, caplog):
     with node_of(app, {}) as connection:
         app.control.broadcast("note", {"text": os.urandom(2**20 + 1).hex()})
         Variable(names_in(app, "chunks/")[0], client=app.backend.client).delete()
@@ -144,7 +144,7 @@ def test_a_command_whose_chunks_are_gone_is_logged_as_in_release_0_3(app, caplog
     assert "requires raftcoord 0.4.0" in caplog.text
 
 
-def test_mingle_continues_if_the_revoked_ids_do_not_fit(app, caplog):
+def test_celery_mingle_continues_if_revoked_ids_exceed_size_limit(app, caplog):
     revoked = [str(number) * 2**20 for number in range(17)]
     state = SimpleNamespace(revoked=LimitedSet(data=revoked))
     with node_of(app, {}), app.connection() as connection:
@@ -156,7 +156,7 @@ def test_mingle_continues_if_the_revoked_ids_do_not_fit(app, caplog):
 
 
 @pytest.mark.parametrize("url", ["raftcoord://:s3cr3t@a:1,b:2", "raftcoord://s3cr3t@a;raftcoord://s3cr3t@b"])
-def test_worker_stats_mask_the_token(url):
+def test_celery_worker_stats_redact_token(url):
     consumer = SimpleNamespace(connection=Celery(broker=url, set_as_current=False).connection())
     for _ in range(2):
         assert "s3cr3t" not in repr(worker._redacted_connection_info(ConnectionStep, consumer))
@@ -164,21 +164,21 @@ def test_worker_stats_mask_the_token(url):
             consumer.connection.maybe_switch_next()
 
 
-def test_a_late_rpc_reply_expires_with_its_queue(app):
+def test_late_celery_rpc_reply_expires_with_its_queue(app):
     with Celery(broker=app.conf.broker_url, backend="rpc://", set_as_current=False) as rpc:
         rpc.conf.result_expires = 0.05
         rpc.backend.store_result("id", 1, "SUCCESS", request=celery.app.task.Context(reply_to="caller"))
     assert eventually(lambda: not names_in(app, "queues/"))
 
 
-def test_a_task_migrates_from_a_broker_that_encodes_bodies(app):
+def test_celery_task_migrates_from_broker_that_encodes_bodies(app):
     with app.connection_for_write("memory://") as source, app.connection() as destination:
         app.tasks["add"].apply_async((1, 2), connection=source)
         migrate_task(Producer(destination), None, source.default_channel.basic_get("celery", no_ack=True))
         assert destination.default_channel.basic_get("celery", no_ack=True).payload[0] == [1, 2]
 
 
-def test_a_local_entry_goes_through_apply_entry_and_survives_an_outage(app, monkeypatch):
+def test_celery_beat_retries_local_entry_via_apply_entry_after_outage(app, monkeypatch):
     now, applied, apply_entry = [app.now()], [], celery.beat.Scheduler.apply_entry
 
     def monitored(scheduler, entry, producer):
@@ -203,7 +203,7 @@ def test_a_local_entry_goes_through_apply_entry_and_survives_an_outage(app, monk
     assert Queue("queues/celery", client=app.backend.client).qsize() == 1
 
 
-def test_scheduled_runs_share_no_trace(app):
+def test_celery_beat_strips_trace_headers_from_scheduled_tasks(app):
     def trace(headers, **_):
         headers.update({"traceparent": "TRACE", "headers": {"sentry-trace": "TRACE"}, "tenant": "kept"})
 
@@ -218,7 +218,7 @@ def test_scheduled_runs_share_no_trace(app):
     assert headers["tenant"] == "kept"
 
 
-def test_long_entry_names_are_shortened(app):
+def test_celery_beat_shortens_long_entry_names_without_collisions(app):
     long, local = "ü" * 300, {"schedule": 3600, "options": {"countdown": 1}}
     entries = {f"{long}1": {"schedule": 3600}, f"{long}2": {"schedule": 3600}, f"{long}3": local}
     for kept, counts in ((entries, (2, 1)), (entries, (2, 1)), ({}, (0, 0))):

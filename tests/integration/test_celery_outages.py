@@ -28,7 +28,7 @@ OUTAGES = {
 
 
 @pytest.mark.parametrize("outage", OUTAGES)
-def test_every_workflow_outlasts_an_outage(cluster, tmp_path, outage):
+def test_celery_and_dramatiq_workflows_complete_after_outage(cluster, tmp_path, outage):
     assert outages.run(cluster, tmp_path, OUTAGES[outage]) == []
 
 
@@ -64,7 +64,7 @@ def arguments_in(app):
     return [decode_message(item.value)["headers"]["argsrepr"] for item in items]
 
 
-def test_a_pipeline_in_a_task_continues_after_its_session_has_ended(app, pause_until, caplog):
+def test_publish_pipeline_in_celery_task_resumes_after_session_expiry(app, pause_until, caplog):
     def has_retried():
         return "job_will_retry" in caplog.text
 
@@ -81,9 +81,7 @@ def test_a_pipeline_in_a_task_continues_after_its_session_has_ended(app, pause_u
     assert sent.count("(0, 0)") == 1
 
 
-def test_a_chord_with_a_nested_group_outlasts_an_outage_during_its_join(
-    app, pause_until, monkeypatch, caplog
-):
+def test_celery_chord_with_nested_group_survives_outage_during_join(app, pause_until, monkeypatch, caplog):
     def pause_once():
         monkeypatch.undo()
         pause_until(lambda: "job_will_retry" in caplog.text or "Chord 'g' raised" in caplog.text)
@@ -105,7 +103,7 @@ def test_a_chord_with_a_nested_group_outlasts_an_outage_during_its_join(
     assert arguments_in(app) == ["([[7]], [])"]
 
 
-def test_a_redelivered_task_runs_if_an_outage_hides_whether_it_has_succeeded(app, pause_until):
+def test_redelivered_celery_task_runs_if_outage_blocks_deduplication_check(app, pause_until):
     @app.task(name="note", shared=False)
     def note():
         runs.append(1)
@@ -118,7 +116,7 @@ def test_a_redelivered_task_runs_if_an_outage_hides_whether_it_has_succeeded(app
     assert app.AsyncResult("id").state == states.SUCCESS
 
 
-def test_an_eager_task_waits_if_an_accepted_task_runs_it(app, pause_until, caplog):
+def test_eager_celery_task_inside_worker_task_waits_out_outage(app, pause_until, caplog):
     @app.task(name="inner", shared=False)
     def inner():
         return app.AsyncResult("other").state

@@ -35,7 +35,7 @@ can_spawn = pytest.mark.skipif(celery.version_info < (5, 7), reason="requires Ce
     ("has_address", "start_method"),
     [(False, "fork"), (True, "fork"), pytest.param(False, "spawn", marks=can_spawn)],
 )
-def test_objects_use_the_address_in_the_environment_or_else_the_brokers(
+def test_objects_in_celery_task_use_env_address_or_else_broker_address(
     cluster, tmp_path, has_address, start_method
 ):
     name = f"counted in a task {has_address} {start_method}"

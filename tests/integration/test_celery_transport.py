@@ -77,7 +77,7 @@ def waiting_in(store, queue):
     return Queue(f"queues/{queue}", client=store).qsize()
 
 
-def test_what_is_not_acknowledged_returns_in_its_order(connection, store):
+def test_kombu_redelivers_unacked_messages_in_order(connection, store):
     send(connection, "q", 1, 2, 3, 4, 5)
     with consuming(connection, "q", prefetch_count=3) as receive:
         first, second, third = receive(), receive(), receive()
@@ -97,7 +97,7 @@ def test_what_is_not_acknowledged_returns_in_its_order(connection, store):
     ]
 
 
-def test_ten_queues_have_one_wait_and_take_turns(connection, store):
+def test_kombu_consumer_round_robins_queues_with_one_shared_wait(connection, store):
     send(connection, "0", "a", "a", "a")
     send(connection, "9", "b", "b")
     send(connection, "5", "urgent", priority=9)
@@ -111,7 +111,7 @@ def test_ten_queues_have_one_wait_and_take_turns(connection, store):
         assert eventually(lambda: [one.waiting for one in store.names("queues/")] == [1] * 10)
 
 
-def test_a_worker_whose_wait_is_refused_asks_again(connection, store, caplog):
+def test_kombu_consumer_retries_when_wait_is_refused_by_waiter_limit(connection, store, caplog):
     names = [f"queues/{number}" for number in range(256)]
 
     async def crowd():
@@ -134,7 +134,7 @@ def test_a_worker_whose_wait_is_refused_asks_again(connection, store, caplog):
     store.run(end())
 
 
-def test_exchanges_route_for_a_publisher_that_has_declared_nothing(connection, url, store):
+def test_kombu_exchanges_route_for_publisher_that_declared_nothing(connection, url, store):
     for name, kind, key in (
         ("a", "topic", "x.#"),
         ("b", "topic", "*.z"),
@@ -155,7 +155,7 @@ def test_exchanges_route_for_a_publisher_that_has_declared_nothing(connection, u
     assert [waiting_in(store, name) for name in "abcd"] == [0, 2, 0, 1]
 
 
-def test_a_temporary_queue_goes_with_its_last_consumer(connection, url, store):
+def test_kombu_auto_delete_queue_is_removed_with_last_consumer(connection, url, store):
     news = KombuQueue("news", Exchange("all", "fanout"), auto_delete=True, expires=0.2)
     with Connection(url) as first, consuming(first, news) as receive:
         with Connection(url) as second:
@@ -166,7 +166,7 @@ def test_a_temporary_queue_goes_with_its_last_consumer(connection, url, store):
     assert eventually(lambda: not list(store.names()))  # including the unacknowledged message
 
 
-def test_messages_expire(connection, store):
+def test_kombu_messages_expire_by_message_or_queue_ttl(connection, store):
     short = KombuQueue("short", Exchange("e"), "k", message_ttl=0.05)
     send(connection, "q", "expires", expiration=0.05)
     send(connection, "q", "stays")
@@ -175,7 +175,7 @@ def test_messages_expire(connection, store):
     assert KombuQueue("q")(connection).get(no_ack=True).payload == "stays"
 
 
-def test_the_end_of_the_session_is_a_lost_connection(cluster, connection, store):
+def test_kombu_treats_session_end_as_recoverable_connection_error(cluster, connection, store):
     send(connection, "q", 1, 2)
     with consuming(connection, "q", prefetch_count=1) as receive:
         message = receive()
@@ -194,13 +194,13 @@ kombu.Connection(sys.argv[1]).SimpleQueue("q").get_nowait().ack()
 """
 
 
-def test_what_a_program_acknowledges_just_before_its_end_is_done(connection, url, store):
+def test_kombu_ack_just_before_process_exit_takes_effect(connection, url, store):
     send(connection, "q", 1, 2)
     subprocess.run([sys.executable, "-c", _ENDS_AT_ONCE, url], check=True)
     assert KombuQueue("q")(connection).get(no_ack=True).payload == 2
 
 
-def test_a_foreign_item_stops_no_consumer(connection, store, caplog):
+def test_kombu_consumer_drops_and_logs_non_kombu_item(connection, store, caplog):
     Queue("queues/q", client=store).put({"private": 1})
     send(connection, "q", "a message")
     with consuming(connection, "q", no_ack=True) as receive:
@@ -211,7 +211,7 @@ def test_a_foreign_item_stops_no_consumer(connection, store, caplog):
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_a_child_that_closes_the_connection_takes_nothing_from_its_parent(connection, url, store):
+def test_kombu_close_in_forked_child_leaves_parent_consumer_intact(connection, url, store):
     send(connection, "q", 1)
     with consuming(connection, KombuQueue("q", Exchange("e"), auto_delete=True)) as receive:
         message = receive()
@@ -230,7 +230,9 @@ def test_a_child_that_closes_the_connection_takes_nothing_from_its_parent(connec
         assert receive().payload == 1
 
 
-def test_pipelines_and_groups_need_few_entries_of_the_log(cluster, connection, url, store, monkeypatch):
+def test_celery_pipelines_and_groups_batch_tasks_into_few_log_entries(
+    cluster, connection, url, store, monkeypatch
+):
     def entries():
         return cluster.status(0)["commit_index"]
 
@@ -251,7 +253,7 @@ def test_pipelines_and_groups_need_few_entries_of_the_log(cluster, connection, u
 
 
 @pytest.mark.skipif(not hasattr(Producer, "batch"), reason="requires kombu 5.7")
-def test_a_batch_of_kombu_is_discarded_by_an_error(connection, store):
+def test_kombu_batch_discards_unsent_messages_on_exception(connection, store):
     producer = Producer(connection)
     with contextlib.suppress(KeyError), producer.batch(max_size=2):
         for number in range(3):
@@ -260,12 +262,12 @@ def test_a_batch_of_kombu_is_discarded_by_an_error(connection, store):
     assert eventually(lambda: waiting_in(store, "q") == 2)
 
 
-def test_a_refusal_is_not_repeated_as_an_outage(connection):
+def test_kombu_does_not_retry_oversized_publish(connection):
     with pytest.raises(ValueTooLarge):
         send(connection, "q", "x" * 2**20, retry=True, retry_policy={"errback": pytest.fail})
 
 
-def test_an_outage_is_no_timeout(nobody):
+def test_kombu_reports_outage_as_operational_error_not_timeout(nobody):
     with Connection(f"raftcoord://{nobody}", connect_timeout=0.05) as connection:
         with pytest.raises(OperationalError, match=nobody) as raised:
             connection.ensure_connection(max_retries=0)
@@ -273,7 +275,7 @@ def test_an_outage_is_no_timeout(nobody):
         connection.transport.raftcoord.close()
 
 
-def test_a_url_without_hosts_starts_no_cluster(monkeypatch, tmp_path, cluster):
+def test_broker_url_without_hosts_starts_no_local_cluster(monkeypatch, tmp_path, cluster):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     monkeypatch.setattr("raftcoord.local.shared_cluster._own_cluster.address", None)
     monkeypatch.delenv("RAFTCOORD_ADDRESS", raising=False)
@@ -285,7 +287,7 @@ def test_a_url_without_hosts_starts_no_cluster(monkeypatch, tmp_path, cluster):
         connection.transport.raftcoord.close()
 
 
-def test_redis_settings_are_ignored_unless_two_key_prefixes_share_a_namespace(url, store, cli):
+def test_kombu_ignores_redis_options_but_rejects_conflicting_key_prefixes(url, store, cli):
     def publish(prefix, url=url):
         with Connection(url, ssl=True, transport_options={"global_keyprefix": prefix}) as connection:
             try:
@@ -303,7 +305,7 @@ def test_redis_settings_are_ignored_unless_two_key_prefixes_share_a_namespace(ur
     publish("bank:")
 
 
-def test_a_key_prefix_needs_no_permission_of_its_own(caplog):
+def test_kombu_global_keyprefix_needs_no_extra_token_permission(caplog):
     with LocalCluster(1) as cluster:
         token = Admin(cluster.address, secret=cluster.secret).add_token("shop", write=["shop/queues/"])
         url = f"raftcoord://:{token}@{cluster.address}/shop"
@@ -313,7 +315,7 @@ def test_a_key_prefix_needs_no_permission_of_its_own(caplog):
     assert "global_keyprefix_not_checked" in caplog.text
 
 
-def test_a_token_permits_a_namespace():
+def test_broker_url_token_grants_access_only_to_its_namespace():
     with LocalCluster(1) as cluster:
         token = Admin(cluster.address, secret=cluster.secret).add_token("shop", write=["shop/"])
         for url, error in (

@@ -53,7 +53,7 @@ def tasks_in(app):
     return [decode_message(item.value)["headers"]["argsrepr"] for item in items]
 
 
-def test_chains_groups_and_chords(served):
+def test_celery_chains_groups_and_chords_return_ordered_results(served):
     add, total = served.tasks["add"], served.tasks["note"]
     assert chain(add.s(1, 1), add.s(2), group(add.s(1), add.s(2)), total.s())().get(WAIT_S) == 11
     assert group(add.s(n, n) for n in range(30))().get(WAIT_S) == list(range(0, 60, 2))
@@ -67,12 +67,12 @@ def test_chains_groups_and_chords(served):
     )
 
 
-def test_a_result_that_is_too_large_is_a_failure(served):
+def test_oversized_celery_result_is_stored_as_failure(served):
     with pytest.raises(celery.exceptions.BackendStoreError, match="16 MiB"):
         chain(served.tasks["times"].s("x", 17 * 2**20))().get(WAIT_S)
 
 
-def test_large_results_pass_through_chains_and_chords(served):
+def test_large_celery_results_pass_through_chains_and_chords(served):
     times, add, text = served.tasks["times"], served.tasks["add"], random.Random(0).randbytes(300_000).hex()
     assert chain(times.s(text, 3), add.s("!"))().get(WAIT_S) == 3 * text + "!"
     joined = chord([times.s(text, 2), times.s(text, 1)], add.s([]).set(compression="zlib"))()
@@ -82,7 +82,7 @@ def test_large_results_pass_through_chains_and_chords(served):
     assert eventually(lambda: not any("/chunks/" in one.name for one in client.names("chords/")))
 
 
-def test_the_cluster_holds_a_delayed_task_and_inspect_shows_it(served):
+def test_delayed_celery_task_stays_in_cluster_and_shows_in_inspect(served):
     later, soon = (served.tasks["add"].apply_async((n, 1), countdown=n) for n in (3600, 0.3))
     assert soon.get(WAIT_S) == 1.3
     inspect = served.control.inspect(["w@test"], timeout=WAIT_S)
@@ -93,12 +93,12 @@ def test_the_cluster_holds_a_delayed_task_and_inspect_shows_it(served):
     assert served.control.purge() == 1
 
 
-def test_an_expired_task_is_revoked(served):
+def test_expired_celery_task_is_revoked(served):
     with pytest.raises(celery.exceptions.TaskRevokedError):
         served.tasks["add"].apply_async((1, 1), countdown=0.2, expires=0.1).get(WAIT_S)
 
 
-def test_events(served):
+def test_celery_event_receiver_gets_task_succeeded_event(served):
     seen, results = [], []
     with served.connection() as connection:
         receiver = served.events.Receiver(connection, handlers={"task-succeeded": seen.append})
@@ -109,7 +109,7 @@ def test_events(served):
     assert seen[-1]["result"] == "42"
 
 
-def test_success_is_never_replaced_and_results_expire(app):
+def test_celery_success_state_is_final_and_results_expire(app):
     backend = app.backend
     backend.mark_as_started("1")
     backend.mark_as_done("1", "first")
@@ -123,7 +123,7 @@ def test_success_is_never_replaced_and_results_expire(app):
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
-def test_threads_wait_for_more_results_than_are_followed(app, monkeypatch, is_shared):
+def test_celery_threads_get_all_results_beyond_watch_limit(app, monkeypatch, is_shared):
     app.conf.result_backend_thread_safe = is_shared
     monkeypatch.setattr(waiting, "_watch_slots", waiting.LoopLocal())
     monkeypatch.setattr(waiting, "WATCHES_MAX", 2)
@@ -165,7 +165,7 @@ def member(app, number):
     return SimpleNamespace(id=f"m{number}", group="g", group_index=number, chord=callback)
 
 
-def test_a_member_that_runs_again_counts_once_and_completes_its_chord(app, monkeypatch):
+def test_rerun_celery_chord_member_counts_once_and_completes_chord(app, monkeypatch):
     backend = app.backend
     backend.set_chord_size("g", 2)
     backend.add_to_chord("g", SimpleNamespace(id="m2"))
@@ -188,7 +188,7 @@ def test_a_member_that_runs_again_counts_once_and_completes_its_chord(app, monke
     assert tasks_in(app) == ["([0, 1, 2], [])"]
 
 
-def test_the_cluster_runs_entries_without_beat_and_the_newest_beat_decides(app, caplog):
+def test_cluster_runs_celery_schedules_without_beat_and_newest_beat_wins(app, caplog):
     def kept():
         return [one.name for one in app.backend.client.names("beat/", kind="schedule")]
 
@@ -211,7 +211,7 @@ def test_the_cluster_runs_entries_without_beat_and_the_newest_beat_decides(app, 
     assert kept() == ["beat/measured/new"]
 
 
-def test_what_stays_with_beat_is_sent_once_for_all_beats(app):
+def test_celery_beat_local_entry_is_sent_once_across_beat_instances(app):
     now = [app.now()]
     each_hour = {"schedule": celery.schedules.schedule(3600, nowfun=lambda: now[0]), "args": (1, 2)}
     with beat_of(app, own=each_hour) as first, beat_of(app, own=each_hour) as second:
@@ -236,7 +236,7 @@ def notes_of(app, cluster, folder):
     return contextlib.closing(program), lambda: [run.what for run in crashes.read_task_runs(folder / "notes")]
 
 
-def test_a_countdown_keeps_running_during_an_outage(tmp_path):
+def test_celery_countdown_keeps_running_during_outage(tmp_path):
     with LocalCluster(1) as cluster, app_at(cluster.address, make_app) as app:
         worker, notes = notes_of(app, cluster, tmp_path)
         with worker:
@@ -249,7 +249,7 @@ def test_a_countdown_keeps_running_during_an_outage(tmp_path):
     assert notes() == ["overdue", "new"]
 
 
-def test_beat_keeps_running_behind_many_countdown_tasks(app, cluster, tmp_path):
+def test_celery_beat_tasks_are_not_blocked_by_many_countdown_tasks(app, cluster, tmp_path):
     app.tasks["nothing"].apply_async(countdown=3600)
     queue = Queue("queues/celery", client=app.backend.client)
     (item,) = queue.items(delayed=True)
@@ -262,7 +262,7 @@ def test_beat_keeps_running_behind_many_countdown_tasks(app, cluster, tmp_path):
         assert eventually(lambda: len(notes()) >= 3)
 
 
-def test_nothing_is_lost_under_each_kind_of_fault(tmp_path):
+def test_celery_loses_no_task_under_each_kind_of_fault(tmp_path):
     plan = crashes.Plan(faults=len(crashes.FAULTS), pause_s=1, per_s=10, session_ttl_s=2)
     with raftcoord_broker(tmp_path, limits=crashes.LIMITS) as broker:
         assert crashes.run(broker, tmp_path, plan) == []

@@ -16,7 +16,7 @@ pytest_plugins = ["cluster_fixtures"]
 SHORT = ("bench", "--duration", "50ms", "--clients", "3")
 
 
-def test_it_reports_both_phases_and_leaves_the_store_as_it_was(cli: Run, client: Client) -> None:
+def test_cli_bench_reports_writes_and_reads_and_leaves_store_unchanged(cli: Run, client: Client) -> None:
     Variable("kept/0", client=client).set("mine")
     result = cli(*SHORT, "--prefix", "kept/", "--json")
     assert (result.code, result.err) == (0, "Measuring writes for 0.05 s\nMeasuring reads for 0.05 s\n")
@@ -30,7 +30,9 @@ def test_it_reports_both_phases_and_leaves_the_store_as_it_was(cli: Run, client:
 
 
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGKILL])
-def test_its_variables_do_not_outlive_it(cluster: LocalCluster, client: Client, signum: int) -> None:
+def test_cli_bench_variables_are_removed_after_interrupt_or_kill(
+    cluster: LocalCluster, client: Client, signum: int
+) -> None:
     with started("bench", "--address", cluster.address, "--duration", "10m", "--clients", "2") as process:
         assert eventually(lambda: len(list(client.names("bench/"))) == 2)
         process.send_signal(signum)
@@ -44,7 +46,7 @@ def test_its_variables_do_not_outlive_it(cluster: LocalCluster, client: Client, 
     assert list(client.names("bench/")) == []
 
 
-def test_a_token_needs_permission_only_for_the_prefix(
+def test_cli_bench_needs_token_permission_only_for_its_prefix(
     raftcoord: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with LocalCluster(1) as own:
@@ -57,6 +59,6 @@ def test_a_token_needs_permission_only_for_the_prefix(
 
 
 @pytest.mark.parametrize("option", [("--duration", "0"), ("--clients", "0"), ("--value-bytes", "2000000")])
-def test_an_invalid_option_is_a_usage_error(cli: Run, option: tuple[str, str]) -> None:
+def test_cli_bench_rejects_invalid_option_as_usage_error(cli: Run, option: tuple[str, str]) -> None:
     result = cli("bench", *option)
     assert (result.code, option[0] in result.err) == (2, True)

@@ -26,7 +26,7 @@ def start(cluster: LocalCluster, *arguments: str) -> subprocess.Popen[str]:
     )
 
 
-def test_events(cli: Run, cluster: LocalCluster, client: Client) -> None:
+def test_cli_event_commands_set_wait_and_clear(cli: Run, cluster: LocalCluster, client: Client) -> None:
     assert cli("event", "status", "go") == Result(1, "clear\n", "")
     late = cli("event", "wait", "go", "--timeout", "100ms")
     assert late == Result(1, "", "raftcoord: event 'go' was not set within 0.1 s\n")
@@ -39,7 +39,9 @@ def test_events(cli: Run, cluster: LocalCluster, client: Client) -> None:
     assert not Event("go", client).is_set()
 
 
-def test_messages_go_out_and_come_in(cli: Run, cluster: LocalCluster, client: Client) -> None:
+def test_cli_topic_commands_publish_subscribe_and_delete(
+    cli: Run, cluster: LocalCluster, client: Client
+) -> None:
     published = cli("topic", "publish", "news", '{"n": 1}', "two")
     first = int(published.out)
     read = cli("topic", "subscribe", "news", "--from-start", "--count", "2")
@@ -59,7 +61,7 @@ def test_messages_go_out_and_come_in(cli: Run, cluster: LocalCluster, client: Cl
     assert cli("topic", "delete", "news") == Result(1, "", "raftcoord: topic 'news' does not exist\n")
 
 
-def test_a_subscriber_follows_and_is_told_what_it_missed(
+def test_cli_topic_subscribe_follows_and_reports_missed_messages(
     cli: Run, cluster: LocalCluster, client: Client
 ) -> None:
     pub = Pub("flow", client, retention_count=3)
@@ -79,7 +81,9 @@ def test_a_subscriber_follows_and_is_told_what_it_missed(
     ]
 
 
-def test_a_semaphore_bounds_how_many_commands_run(cli: Run, cluster: LocalCluster, client: Client) -> None:
+def test_cli_semaphore_run_limits_concurrent_commands(
+    cli: Run, cluster: LocalCluster, client: Client
+) -> None:
     missing = cli("semaphore", "status", "slots")
     assert missing == Result(1, "", "raftcoord: semaphore 'slots' does not exist\n")
     command = ("semaphore", "run", "--max-leases", "2", "slots", "--", sys.executable, "-c")
@@ -117,7 +121,7 @@ def test_a_semaphore_bounds_how_many_commands_run(cli: Run, cluster: LocalCluste
     assert cli("semaphore", "status", "slots").code == 1
 
 
-def test_the_status_of_a_lock(cli: Run, cluster: LocalCluster, client: Client) -> None:
+def test_cli_lock_status_shows_holder_and_waiters(cli: Run, cluster: LocalCluster, client: Client) -> None:
     assert json.loads(cli("lock", "--status", "door").out) == {"holder": None, "waiters": []}
     other = Client(cluster.address, name="next", set_as_default=False)
     with ThreadPoolExecutor(1) as threads, Lock("door", client) as held:

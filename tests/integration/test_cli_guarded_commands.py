@@ -53,7 +53,7 @@ def line_of(process: subprocess.Popen[str]) -> str:
     return process.stdout.readline()
 
 
-def test_a_command_that_ends_well_acknowledges_its_item(cli: Run, client: Client) -> None:
+def test_cli_claim_acks_item_when_command_succeeds(cli: Run, client: Client) -> None:
     jobs = Queue("acknowledged", client=client)
     jobs.put_many([{"id": 7}, "next"])
     code, out, err = cli("queue", "claim", "acknowledged", "--", *REPORT)
@@ -64,7 +64,7 @@ def test_a_command_that_ends_well_acknowledges_its_item(cli: Run, client: Client
     assert jobs.get(timeout=0, batch=True) == ["next"]
 
 
-def test_a_command_that_fails_puts_its_item_back_until_it_is_dead(cli: Run, client: Client) -> None:
+def test_cli_claim_requeues_failed_item_until_dead_lettered(cli: Run, client: Client) -> None:
     Queue("failing", client=client).put_many(["poison", "good"])
     options = ("--retry-delay", "0", "--max-deliveries", "2", "--dead-letters", "dead")
     claim = ("queue", "claim", "failing", *options, "--timeout", "0")
@@ -76,7 +76,7 @@ def test_a_command_that_fails_puts_its_item_back_until_it_is_dead(cli: Run, clie
     assert cli(*claim, "--", "cat") == (124, "", "raftcoord: queue 'failing' has too few items\n")
 
 
-def test_a_failed_item_has_the_exit_code_and_the_end_of_standard_error(cli: Run, client: Client) -> None:
+def test_cli_claim_records_exit_code_and_stderr_tail_of_failure(cli: Run, client: Client) -> None:
     jobs = Queue("noisy", client=client, retry_delay=0)
     jobs.put("item")
     script = "seq 50000 >&2; echo no such order >&2; exit 3"  # more than a pipe holds
@@ -88,7 +88,7 @@ def test_a_failed_item_has_the_exit_code_and_the_end_of_standard_error(cli: Run,
         assert claim.last_failure.details == "…" + stderr[-1022:-1]
 
 
-def test_a_descendant_that_outlives_the_command_keeps_its_standard_error(
+def test_cli_claim_keeps_stderr_open_for_background_descendant(
     cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
     Queue("daemons", client=client).put("item")
@@ -102,7 +102,9 @@ def test_a_descendant_that_outlives_the_command_keeps_its_standard_error(
 
 
 @pytest.mark.parametrize(("command", "code"), [("no-such-command-anywhere", 127), ("/", 126)])
-def test_a_command_that_cannot_run_takes_no_item(cli: Run, client: Client, command: str, code: int) -> None:
+def test_cli_claim_keeps_item_queued_if_command_cannot_start(
+    cli: Run, client: Client, command: str, code: int
+) -> None:
     jobs = Queue("untouched", client=client)
     jobs.put("item")
     assert cli("queue", "claim", "untouched", "--retry-delay", "0", "--", command)[0] == code
@@ -120,7 +122,7 @@ def test_a_command_that_cannot_run_takes_no_item(cli: Run, client: Client, comma
     ],
     ids=["text", "bytes", "not text", "bytes as JSON", "large"],
 )
-def test_an_item_is_handed_over_as_it_is_printed(
+def test_cli_claim_passes_item_on_stdin_and_in_environment(
     cli: Run,
     client: Client,
     monkeypatch: pytest.MonkeyPatch,
@@ -138,7 +140,7 @@ def test_an_item_is_handed_over_as_it_is_printed(
     assert told.get("item") == item
 
 
-def test_a_signal_that_ends_the_command_puts_the_item_back(cluster: LocalCluster, client: Client) -> None:
+def test_cli_claim_requeues_item_when_signal_ends_command(cluster: LocalCluster, client: Client) -> None:
     jobs = Queue("interrupted", client=client, retry_delay="100ms")
     jobs.put("item")
     with started(cluster, "queue", "claim", "interrupted", "--", *LISTEN, "33") as run:
@@ -149,7 +151,7 @@ def test_a_signal_that_ends_the_command_puts_the_item_back(cluster: LocalCluster
         assert (claim.value, claim.deliveries) == ("item", 2)
 
 
-def test_a_signal_after_the_end_of_the_command_does_not_repeat_its_work(
+def test_cli_claim_signal_after_command_exit_keeps_success_status(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     given_back: list[int] = []
@@ -178,7 +180,7 @@ def test_a_signal_after_the_end_of_the_command_does_not_repeat_its_work(
 
 
 @pytest.mark.parametrize("has_terminal", [True, False])
-def test_ctrl_c_just_before_the_command_starts_ends_it(
+def test_ctrl_c_just_before_guarded_command_starts_terminates_it(
     monkeypatch: pytest.MonkeyPatch, has_terminal: bool
 ) -> None:
     class InterruptedLifeline(Lifeline):
@@ -195,7 +197,7 @@ def test_ctrl_c_just_before_the_command_starts_ends_it(
         assert command.run(guarded_command._LossFlag(), 1) == 128 + signal.SIGINT
 
 
-def test_a_killed_claim_takes_its_command_along(cluster: LocalCluster, client: Client) -> None:
+def test_killing_cli_claim_kills_command_and_requeues_item(cluster: LocalCluster, client: Client) -> None:
     jobs = Queue("orphaned", client=client)
     jobs.put("item")
     script = ("sh", "-c", "echo $$; sleep 600")
@@ -215,7 +217,7 @@ for module, name in ((os, "memfd_create"), (os, "pidfd_open"), (signal, "pidfd_s
 """
 
 
-def test_a_killed_claim_takes_its_command_along_with_any_build_of_python(
+def test_killing_cli_claim_kills_command_on_any_python_build(
     cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
     Queue("any build", client=client).put("item")
@@ -238,7 +240,7 @@ main()
         assert eventually(lambda: not is_alive(pid))
 
 
-def test_a_queue_that_is_closed_meanwhile_is_exit_code_125(cluster: LocalCluster, client: Client) -> None:
+def test_cli_claim_exits_125_if_queue_closes_during_command(cluster: LocalCluster, client: Client) -> None:
     jobs = Queue("closed", client=client)
     jobs.put("item")
     with started(cluster, "queue", "claim", "closed", "--", *LISTEN, "0") as run:
@@ -249,7 +251,7 @@ def test_a_queue_that_is_closed_meanwhile_is_exit_code_125(cluster: LocalCluster
     assert (code, err) == (125, "raftcoord: queue 'closed' was closed, which voided its claims\n")
 
 
-def test_a_queue_that_is_closed_before_is_exit_code_124(cluster: LocalCluster, client: Client) -> None:
+def test_cli_claim_exits_124_if_queue_closes_while_waiting(cluster: LocalCluster, client: Client) -> None:
     with started(cluster, "queue", "claim", "never", "--", "echo", "x") as run:
         assert eventually(lambda: cluster.status(cluster.leader())["waiters"] == 1)
         Queue("never", client=client).close()
@@ -265,7 +267,7 @@ def test_a_queue_that_is_closed_before_is_exit_code_124(cluster: LocalCluster, c
         (("multilock", "lost", "gone"), "multilock 'lost gone'"),
     ],
 )
-def test_the_command_is_killed_when_what_it_needs_is_lost(
+def test_guarded_command_is_killed_when_its_claim_or_lock_is_lost(
     cluster: LocalCluster, client: Client, arguments: tuple[str, ...], what: str
 ) -> None:
     jobs = Queue("lost", client=client)
@@ -286,7 +288,7 @@ def test_the_command_is_killed_when_what_it_needs_is_lost(
     multilock.release()
 
 
-def test_readers_run_together_and_a_writer_alone(cluster: LocalCluster, cli: Run) -> None:
+def test_cli_rwlock_runs_readers_concurrently_and_writer_exclusively(cluster: LocalCluster, cli: Run) -> None:
     program = "import os, sys; print(os.environ['RAFTCOORD_RWLOCK_FENCE'], flush=True); sys.stdin.read()"
     read = ("rwlock", "read", "table", "--", sys.executable, "-c", program)
     with started(cluster, *read) as one, started(cluster, *read) as other:
@@ -308,7 +310,7 @@ def test_readers_run_together_and_a_writer_alone(cluster: LocalCluster, cli: Run
     assert json.loads(status) == {"writers": 1, "readers": 0, "waiting": 0}
 
 
-def test_a_multilock_takes_all_or_as_many_as_it_needs(cli: Run, client: Client) -> None:
+def test_cli_multilock_acquires_all_locks_or_requested_number(cli: Run, client: Client) -> None:
     names = ("gpu-0", "gpu-1", "gpu-2")
     script = ("--", "sh", "-c", 'echo "$RAFTCOORD_MULTILOCK_NAMES"; [ "$RAFTCOORD_MULTILOCK_FENCE" -gt 0 ]')
     code, out, _ = cli("multilock", *names, *script)

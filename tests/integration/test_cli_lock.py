@@ -70,7 +70,7 @@ def lock_command(
     return started("lock", "--address", cluster.address, *arguments)
 
 
-def test_the_command_runs_under_the_lock(cli: Run) -> None:
+def test_cli_lock_runs_command_with_lock_name_and_fencing_token(cli: Run) -> None:
     code, out, err = cli("lock", "a", "--", "sh", "-c", 'echo "$RAFTCOORD_LOCK_NAME $RAFTCOORD_LOCK_FENCE"')
     name, fence = out.split()
     assert (code, name, err) == (0, "a", "")
@@ -85,11 +85,11 @@ def test_the_command_runs_under_the_lock(cli: Run) -> None:
         (("sh", "-c", "yes | head -1 >/dev/null; exit 3"), 3),
     ],
 )
-def test_the_exit_status_is_the_commands(cli: Run, command: tuple[str, ...], code: int) -> None:
+def test_cli_lock_exits_with_command_exit_status(cli: Run, command: tuple[str, ...], code: int) -> None:
     assert cli("lock", "a", "--", *command).code == code
 
 
-def test_a_lock_that_is_held_is_exit_code_124(cli: Run, client: Client) -> None:
+def test_cli_lock_exits_124_on_acquire_timeout(cli: Run, client: Client) -> None:
     with Lock("held", client=client):
         code, out, err = cli("lock", "held", "--timeout", "100ms", "--", "echo", "x")
     assert (code, out) == (124, "")
@@ -97,7 +97,9 @@ def test_a_lock_that_is_held_is_exit_code_124(cli: Run, client: Client) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
-def test_signals_reach_the_command(cluster: LocalCluster, client: Client, number: signal.Signals) -> None:
+def test_cli_lock_forwards_signals_to_command(
+    cluster: LocalCluster, client: Client, number: signal.Signals
+) -> None:
     with (
         inherited(number, signal.SIG_DFL),
         lock_command(cluster, "signals", "--", sys.executable, "-c", LISTENER, str(int(number))) as run,
@@ -109,7 +111,7 @@ def test_signals_reach_the_command(cluster: LocalCluster, client: Client, number
     assert not Lock("signals", client=client).locked()
 
 
-def test_a_signal_while_waiting_ends_the_wait(cluster: LocalCluster, client: Client) -> None:
+def test_cli_lock_signal_while_waiting_cancels_wait(cluster: LocalCluster, client: Client) -> None:
     with Lock("busy", client=client), lock_command(cluster, "busy", "--", "echo", "x") as run:
         assert eventually(lambda: cluster.status(cluster.leader())["waiters"] == 1)
         run.send_signal(signal.SIGTERM)
@@ -123,7 +125,7 @@ def slow_job(cleaning_s: float) -> tuple[str, ...]:
     return ("sh", "-c", '"$0" -c "$1" "$2"; true', sys.executable, SLOW, str(cleaning_s))
 
 
-def test_what_the_command_started_is_killed_when_the_lock_is_lost(cluster: LocalCluster) -> None:
+def test_cli_lock_kills_command_descendants_when_lock_is_lost(cluster: LocalCluster) -> None:
     options = ("--ttl", "1s", "--kill-after", "300ms")
     with lock_command(cluster, *options, "left", "--", *slow_job(600)) as run:
         assert run.stdout is not None
@@ -139,7 +141,7 @@ def test_what_the_command_started_is_killed_when_the_lock_is_lost(cluster: Local
 
 
 @pytest.mark.parametrize(("cleaning_s", "kill_after"), [(0.5, "60s"), (600, "300ms")])
-def test_the_lock_is_held_until_all_have_handled_a_signal(
+def test_cli_lock_waits_for_command_descendants_after_signal(
     cluster: LocalCluster, cleaning_s: float, kill_after: str
 ) -> None:
     with lock_command(cluster, "--kill-after", kill_after, "slow", "--", *slow_job(cleaning_s)) as run:
@@ -154,7 +156,7 @@ def test_the_lock_is_held_until_all_have_handled_a_signal(
                 os.kill(job, signal.SIGKILL)
 
 
-def test_a_command_that_ends_by_itself_may_leave_a_daemon(cli: Run) -> None:
+def test_cli_lock_leaves_daemon_running_after_normal_command_exit(cli: Run) -> None:
     code, out, _ = cli("lock", "daemon", "--", "sh", "-c", "sleep 600 >&- 2>&- & echo $!")
     daemon = int(out)
     try:
@@ -163,7 +165,7 @@ def test_a_command_that_ends_by_itself_may_leave_a_daemon(cli: Run) -> None:
         os.kill(daemon, signal.SIGKILL)
 
 
-def test_a_hangup_that_nohup_ignores_does_not_reach_the_command(cluster: LocalCluster) -> None:
+def test_cli_lock_under_nohup_does_not_forward_sighup(cluster: LocalCluster) -> None:
     listen = (sys.executable, "-c", LISTENER, str(int(signal.SIGTERM)))
     with (
         inherited(signal.SIGHUP, signal.SIG_IGN),
@@ -177,7 +179,7 @@ def test_a_hangup_that_nohup_ignores_does_not_reach_the_command(cluster: LocalCl
         assert finished(run)[0] == 33
 
 
-def test_the_command_does_not_outlive_a_killed_guard(cluster: LocalCluster, client: Client) -> None:
+def test_killing_cli_lock_kills_its_command(cluster: LocalCluster, client: Client) -> None:
     with lock_command(cluster, "--ttl", "1s", "orphan", "--", "sh", "-c", "echo $$; sleep 600") as run:
         assert run.stdout is not None
         command_pid = int(run.stdout.readline())
@@ -195,7 +197,7 @@ def read_until(terminal: int, text: bytes) -> None:
         shown += os.read(terminal, 1024)
 
 
-def test_ctrl_c_at_a_terminal_reaches_the_command_once(cluster: LocalCluster) -> None:
+def test_cli_lock_delivers_terminal_ctrl_c_to_command_once(cluster: LocalCluster) -> None:
     pid, terminal = pty.fork()
     if pid == 0:
         arguments = ("lock", "--address", cluster.address, "terminal", "--", sys.executable, "-c", COUNTER)
@@ -212,7 +214,7 @@ def test_ctrl_c_at_a_terminal_reaches_the_command_once(cluster: LocalCluster) ->
     assert os.waitstatus_to_exitcode(status) == 5
 
 
-def test_up_runs_until_interrupted_and_keeps_its_data(tmp_path: Path) -> None:
+def test_cli_up_runs_until_sigint_and_keeps_data(tmp_path: Path) -> None:
     for expected in (None, "kept"):
         up = subprocess.Popen(
             [*CLI, "up", "--replicas", "1", "--data-dir", str(tmp_path / "data")],
@@ -246,7 +248,7 @@ main()
 """
 
 
-def test_up_starts_a_killed_replica_again_until_it_was_killed_too_often(tmp_path: Path) -> None:
+def test_cli_up_restarts_killed_replica_until_restart_limit(tmp_path: Path) -> None:
     up = subprocess.Popen(
         [
             sys.executable,
@@ -297,12 +299,12 @@ def process_with(folder: str) -> int:
     raise AssertionError(f"no replica runs with {folder}")
 
 
-def test_serve_says_what_is_wrong_in_one_line(raftcoord: Run, tmp_path: Path) -> None:
+def test_cli_serve_reports_invalid_setting_in_one_line(raftcoord: Run, tmp_path: Path) -> None:
     failed = raftcoord("serve", "--name", "solo", "--data-dir", tmp_path, "--listen", "nowhere")
     assert (failed.code, failed.err.count("\n"), "listen" in failed.err) == (2, 1, True)
 
 
-def test_a_signal_before_the_command_has_started_reaches_it() -> None:
+def test_cli_lock_forwards_signal_received_before_command_start() -> None:
     guarded = _GuardedProcess(("sleep", "60"), dict(os.environ), None)
     guarded.forward_signal(signal.SIGTERM)
     assert guarded.run(_LossFlag(), 1.0) == 128 + signal.SIGTERM

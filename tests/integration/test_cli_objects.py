@@ -25,7 +25,7 @@ pytest_plugins = ["cluster_fixtures"]
 NOBODY = "nobody:1"  # placeholder for the address of the `nobody` fixture
 
 
-def test_variables_go_in_and_come_out(cli: Run, client: Client) -> None:
+def test_cli_variable_commands_set_get_and_delete(cli: Run, client: Client) -> None:
     assert cli("variable", "set", "answer", '{"n": 42}').code == 0
     assert Variable("answer", client=client).get(timeout=0) == {"n": 42}
     shown = cli("variable", "get", "answer")
@@ -35,7 +35,7 @@ def test_variables_go_in_and_come_out(cli: Run, client: Client) -> None:
     assert (again.code, again.err) == (1, "raftcoord: variable 'answer' is not set\n")
 
 
-def test_a_namespace_is_that_of_a_program(cli: Run, cluster: LocalCluster) -> None:
+def test_cli_namespace_option_matches_client_namespace(cli: Run, cluster: LocalCluster) -> None:
     with Client(cluster.address, namespace="tests/17", set_as_default=False) as program:
         Variable("apart", client=program).set(1)
     inside = ("--namespace", "tests/17", "variable", "get", "apart")
@@ -43,7 +43,7 @@ def test_a_namespace_is_that_of_a_program(cli: Run, cluster: LocalCluster) -> No
     assert cli(*inside[2:]).code == 1
 
 
-def test_raw_text_is_left_alone(cli: Run, client: Client) -> None:
+def test_cli_raw_option_skips_json_conversion(cli: Run, client: Client) -> None:
     cli("variable", "set", "--raw", "text", "42")
     assert Variable("text", client=client).get(timeout=0) == "42"
     assert cli("variable", "get", "text").out == '"42"\n'
@@ -52,13 +52,13 @@ def test_raw_text_is_left_alone(cli: Run, client: Client) -> None:
     assert cli("variable", "get", "--raw", "text").out == "\x00bytes"
 
 
-def test_an_unset_variable_is_exit_code_1(cli: Run) -> None:
+def test_cli_variable_get_exits_1_if_unset(cli: Run) -> None:
     missing = cli("variable", "get", "missing", "--timeout", "200ms")
     assert (missing.code, missing.out) == (1, "")
     assert missing.err == "raftcoord: variable 'missing' was not set within 0.2 s\n"
 
 
-def test_a_value_with_a_ttl_unsets_itself(cli: Run, client: Client) -> None:
+def test_cli_variable_set_with_ttl_expires(cli: Run, client: Client) -> None:
     variable = Variable("brief", client=client)
     assert cli("variable", "set", "brief", "1", "--ttl", "1h").code == 0
     value, revision = variable.get_versioned(timeout=0)
@@ -70,7 +70,9 @@ def test_a_value_with_a_ttl_unsets_itself(cli: Run, client: Client) -> None:
         seen = variable.next_change(seen.revision, timeout=60)
 
 
-def test_watch_shows_changes_and_deletion(raftcoord: Run, cluster: LocalCluster, client: Client) -> None:
+def test_cli_variable_watch_prints_changes_and_deletion(
+    raftcoord: Run, cluster: LocalCluster, client: Client
+) -> None:
     variable = Variable("followed", client=client)
     variable.set("first")
     command = [sys.executable, "-m", "raftcoord.cli", "--address", cluster.address]
@@ -86,7 +88,7 @@ def test_watch_shows_changes_and_deletion(raftcoord: Run, cluster: LocalCluster,
         assert watch.wait(60) == 0
 
 
-def test_items_are_shown_and_stay(cli: Run, client: Client) -> None:
+def test_cli_queue_items_lists_without_consuming(cli: Run, client: Client) -> None:
     source = Queue("shown", client=client, deliveries_max=1, dead_letter="letters")
     source.put_many(["bad", "a\x1b[31m"])
     source.put("urgent", priority=2, key="k", headers={"from": "web"})
@@ -112,7 +114,7 @@ def test_items_are_shown_and_stay(cli: Run, client: Client) -> None:
     assert "has no dead-letter queue" in cli("queue", "items", "letters", "--dead-letters").err
 
 
-def test_the_output_leads_from_a_queue_to_its_failures_and_their_requeue(cli: Run, client: Client) -> None:
+def test_cli_queue_hints_lead_to_dead_letters_and_requeue(cli: Run, client: Client) -> None:
     def follow(hint: str) -> list[str]:
         return shlex.split(hint.partition(": raftcoord ")[2])
 
@@ -125,7 +127,7 @@ def test_the_output_leads_from_a_queue_to_its_failures_and_their_requeue(cli: Ru
     letters = cli(*follow(cli("queue", "items", "my jobs").err), "--details")
     assert re.sub(r"failed \d+ \w+ ago|File .*, in", "…", letters.out).splitlines() == [
         "1  priority 4  … on tester: KeyError: 'id'",
-        "    … test_the_output_leads_from_a_queue_to_its_failures_and_their_requeue",
+        "    … test_cli_queue_hints_lead_to_dead_letters_and_requeue",
         "2  priority 4  … on quitter: the worker's session ended before it acknowledged the item",
     ]
     row = json.loads(cli("queue", "items", "my letters", "--json", "--limit", "1").out)
@@ -144,7 +146,7 @@ def test_the_output_leads_from_a_queue_to_its_failures_and_their_requeue(cli: Ru
     assert [(item.value, item.priority) for item in jobs.items()] == [(2, 4)]
 
 
-def test_queues_go_in_and_come_out(cli: Run, client: Client) -> None:
+def test_cli_queue_commands_put_size_and_get(cli: Run, client: Client) -> None:
     assert cli("queue", "put", "jobs", "1", "two", "[3]").code == 0
     assert cli("queue", "size", "jobs").out == "3\n"
     assert cli("queue", "get", "jobs").out == "1\n"
@@ -154,7 +156,7 @@ def test_queues_go_in_and_come_out(cli: Run, client: Client) -> None:
     assert (empty.code, empty.err) == (1, "raftcoord: queue 'jobs' had too few items within 0.1 s\n")
 
 
-def test_negative_numbers_are_values(cli: Run, client: Client) -> None:
+def test_cli_parses_negative_numbers_as_values_not_options(cli: Run, client: Client) -> None:
     assert cli("variable", "set", "below 0", "-5").code == 0
     assert Variable("below 0", client=client).get() == -5
     assert cli("variable", "set", "below 0", "--", "-v").code == 0
@@ -166,7 +168,7 @@ def test_negative_numbers_are_values(cli: Run, client: Client) -> None:
     assert cli("topic", "publish", "below 0", "-7", "--raw").code == 0
 
 
-def test_shells_complete_commands(
+def test_cli_shell_completion_suggests_commands_and_options(
     raftcoord: Run, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     for shell in ("bash", "zsh", "fish"):
@@ -181,7 +183,7 @@ def test_shells_complete_commands(
         assert capfd.readouterr().out == f"plain,{expected}\n"
 
 
-def test_items_for_later_and_items_with_a_key(cli: Run) -> None:
+def test_cli_queue_put_supports_delay_and_deduplication_key(cli: Run) -> None:
     def queue(*arguments: str) -> tuple[int, str]:
         result = cli("queue", *arguments)
         assert result.err == ""
@@ -194,7 +196,7 @@ def test_items_for_later_and_items_with_a_key(cli: Run) -> None:
     assert queue("get", "scheduled", "--all") == (0, "3\n4\n")
 
 
-def test_options_of_a_queue_are_changed_for_all(cli: Run) -> None:
+def test_cli_queue_configure_changes_options_for_all_clients(cli: Run) -> None:
     put = ("queue", "put", "shared", "1", "--maxsize")
     assert cli(*put, "1").code == 0
     refused = cli(*put, "2")
@@ -213,7 +215,7 @@ def test_options_of_a_queue_are_changed_for_all(cli: Run) -> None:
     assert cli(*put, "2").code == 0
 
 
-def test_a_full_queue_is_exit_code_1(cli: Run) -> None:
+def test_cli_queue_put_exits_1_if_full(cli: Run) -> None:
     put = ("queue", "put", "--maxsize", "1", "bounded")
     assert cli(*put, "a").code == 0
     full = cli(*put, "b")
@@ -270,7 +272,7 @@ def test_a_full_queue_is_exit_code_1(cli: Run) -> None:
         (("multilock", "--status", "x", "--", "true"), 2, "--status cannot be combined with a COMMAND"),
     ],
 )
-def test_errors_are_one_line(
+def test_cli_reports_errors_in_one_line_with_exit_code(
     raftcoord: Run,
     monkeypatch: pytest.MonkeyPatch,
     nobody: str,
@@ -296,7 +298,7 @@ def test_errors_are_one_line(
         (("variable", "set", "x", "1", "--ttl", "0"), "greater than 0"),
     ],
 )
-def test_names_and_values_that_cannot_be_are_one_line(
+def test_cli_reports_invalid_names_and_values_in_one_line(
     cli: Run, arguments: tuple[str, ...], text: str
 ) -> None:
     failed = cli(*arguments)
@@ -305,7 +307,7 @@ def test_names_and_values_that_cannot_be_are_one_line(
     assert text in failed.err
 
 
-def test_every_command_has_help(raftcoord: Run) -> None:
+def test_every_cli_command_has_help(raftcoord: Run) -> None:
     commands: list[tuple[tuple[str, ...], click.Command]] = [((), app.cli)]
     for path, command in commands:  # subcommands are appended during the loop
         shown = raftcoord(*path, "--help")
@@ -315,11 +317,11 @@ def test_every_command_has_help(raftcoord: Run) -> None:
     assert len(commands) > 40
 
 
-def test_version(raftcoord: Run) -> None:
+def test_cli_version_option_prints_package_version(raftcoord: Run) -> None:
     assert raftcoord("--version").out == f"raftcoord {__version__}\n"
 
 
-def test_status_shows_every_replica_and_exit_codes_tell_the_state(
+def test_cli_status_lists_replicas_and_exit_code_reflects_health(
     raftcoord: Run, raftcoord_cluster: LocalCluster, raftcoord_client: Client
 ) -> None:
     cluster = raftcoord_cluster
@@ -352,7 +354,7 @@ def test_status_shows_every_replica_and_exit_codes_tell_the_state(
 
 
 @pytest.mark.parametrize("missing", ["click", "rich"])
-def test_without_the_extra_the_command_says_what_to_install(missing: str) -> None:
+def test_cli_without_extra_prints_install_command(missing: str) -> None:
     script = f"import sys; sys.modules[{missing!r}] = None; from raftcoord.cli import main; main()"
     failed = subprocess.run(
         [sys.executable, "-c", script, "status"], capture_output=True, text=True, check=False
@@ -363,7 +365,7 @@ def test_without_the_extra_the_command_says_what_to_install(missing: str) -> Non
     )
 
 
-def test_an_administrator_looks_and_cleans_up(
+def test_cli_ls_and_rm_list_and_delete_objects(
     cli: Run, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Variable("old/a", client=client).set({"x": 1})
@@ -403,7 +405,7 @@ def test_an_administrator_looks_and_cleans_up(
     lock.release()
 
 
-def test_an_operator_ends_the_session_that_holds_a_forgotten_lock(
+def test_cli_end_session_releases_locks_of_session(
     cluster: LocalCluster, client: Client, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert run(["--address", cluster.address, "end-session", "42"]) == 1
@@ -418,7 +420,7 @@ def test_an_operator_ends_the_session_that_holds_a_forgotten_lock(
         assert Variable("goes on", client=forgetful).add() == 1
 
 
-def test_the_command_line_puts_labelled_items(
+def test_cli_queue_put_sets_priority_and_headers(
     cluster: LocalCluster, capfd: pytest.CaptureFixture[str]
 ) -> None:
     address, put = ["--address", cluster.address], ["queue", "put", "labelled by hand"]

@@ -32,7 +32,7 @@ def leave_after(process: subprocess.Popen[str], count: int) -> list[str]:
 
 
 @pytest.mark.parametrize("item", ["x", "x" * 1000], ids=["small", "larger than the pipe"])
-def test_items_that_were_not_read_stay_in_their_order(
+def test_cli_queue_get_keeps_unread_items_in_order_on_broken_pipe(
     cluster: LocalCluster, client: Client, item: str
 ) -> None:
     jobs = Queue(f"left {len(item)}", client=client)
@@ -44,7 +44,9 @@ def test_items_that_were_not_read_stay_in_their_order(
     assert jobs.get(batch=True) == [f"{number} {item}" for number in range(3, 500)]
 
 
-def test_items_that_are_all_or_none_all_stay(cluster: LocalCluster, client: Client) -> None:
+def test_cli_queue_get_count_requeues_whole_batch_on_broken_pipe(
+    cluster: LocalCluster, client: Client
+) -> None:
     jobs = Queue("together", client=client)
     jobs.put_many(range(10))
     with start(cluster, "queue", "get", "together", "--count", "5") as get:
@@ -53,7 +55,7 @@ def test_items_that_are_all_or_none_all_stay(cluster: LocalCluster, client: Clie
     assert jobs.get(batch=True) == list(range(10))
 
 
-def test_an_item_that_cannot_be_written_stays_and_is_no_delivery(
+def test_cli_queue_get_requeues_item_uncounted_on_stdout_write_error(
     cluster: LocalCluster, client: Client
 ) -> None:
     jobs = Queue("full disk", client=client, deliveries_max=1)
@@ -69,7 +71,7 @@ def test_an_item_that_cannot_be_written_stays_and_is_no_delivery(
         assert (claim.value, claim.deliveries) == ("item", 1)
 
 
-def test_ctrl_c_leaves_what_a_slow_reader_has_not_read(cluster: LocalCluster, client: Client) -> None:
+def test_cli_queue_get_keeps_unread_items_on_ctrl_c(cluster: LocalCluster, client: Client) -> None:
     jobs = Queue("slow", client=client)
     jobs.put_many(range(100))
     with start(cluster, "queue", "get", "slow", "--all") as get:
@@ -81,7 +83,9 @@ def test_ctrl_c_leaves_what_a_slow_reader_has_not_read(cluster: LocalCluster, cl
     assert jobs.get(batch=True) == list(range(1, 100))
 
 
-def test_a_program_that_reads_after_the_end_gets_all(cluster: LocalCluster, client: Client) -> None:
+def test_cli_queue_get_output_is_complete_for_reader_after_exit(
+    cluster: LocalCluster, client: Client
+) -> None:
     Queue("late", client=client).put_many(range(300))
     with start(cluster, "queue", "get", "late", "--all") as get:
         assert get.wait(60) == 0
@@ -99,7 +103,7 @@ def test_a_program_that_reads_after_the_end_gets_all(cluster: LocalCluster, clie
         ("queue", "get", "quiet", "--wait"),
     ],
 )
-def test_a_command_that_waits_ends_with_its_reader(
+def test_waiting_cli_command_exits_when_pipe_reader_closes(
     cluster: LocalCluster, client: Client, follow: tuple[str, ...]
 ) -> None:
     with start(cluster, *follow) as following:
@@ -109,14 +113,14 @@ def test_a_command_that_waits_ends_with_its_reader(
     assert cluster.status(cluster.leader())["waiters"] == 0
 
 
-def test_output_that_cannot_be_written_is_one_line(cluster: LocalCluster, client: Client) -> None:
+def test_cli_reports_stdout_write_error_in_one_line(cluster: LocalCluster, client: Client) -> None:
     with open("/dev/full", "w") as full, start(cluster, "queue", "size", "any", stdout=full.fileno()) as size:
         assert size.wait(60) == 1
         assert size.stderr is not None
         assert size.stderr.read() == "raftcoord: [Errno 28] No space left on device\n"
 
 
-def test_lines_from_windows_are_values(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
+def test_cli_stdin_accepts_bom_and_crlf_lines(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
     lines = tmp_path / "lines"
     lines.write_bytes(b"\xef\xbb\xbf1\r\n--raw\r\ncaf\xc3\xa9\r\n")
     values = [1, "--raw", "café"]
@@ -136,7 +140,7 @@ def test_lines_from_windows_are_values(cluster: LocalCluster, client: Client, tm
     assert Variable("x", client=client).get() == "1\r\n--raw\r\ncafé"
 
 
-def test_lines_are_put_as_they_come(cluster: LocalCluster, client: Client) -> None:
+def test_cli_queue_put_streams_stdin_line_by_line(cluster: LocalCluster, client: Client) -> None:
     log = Queue("log", 2, client=client)
     with start(cluster, "queue", "put", "log", "--stdin", "--wait") as put:
         assert put.stdin is not None

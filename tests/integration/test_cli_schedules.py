@@ -14,7 +14,7 @@ from raftcoord import Client, Queue, Schedule
 pytest_plugins = ["cluster_fixtures"]
 
 
-def test_a_schedule_is_added_seen_run_and_removed(cli: Run, client: Client) -> None:
+def test_cli_schedule_commands_add_list_run_and_remove(cli: Run, client: Client) -> None:
     add = ("schedule", "add", "report", "--into", "jobs", "--cron", "0 6 * * mon-fri")
     made = cli(*add, "--tz", "Europe/Zurich", "--item", '{"do": "report"}')
     assert (made.code, made.out[:10]) == (0, "next run: ")
@@ -46,7 +46,7 @@ def test_a_schedule_is_added_seen_run_and_removed(cli: Run, client: Client) -> N
         (("--cron", "0 25 * * *"), "25"),
     ],
 )
-def test_a_wrong_schedule_is_refused_in_terms_of_the_command(
+def test_cli_schedule_add_reports_invalid_options_as_usage_error(
     cli: Run, options: tuple[str, ...], text: str
 ) -> None:
     refused = cli("schedule", "add", "report", "--into", "jobs", *options)
@@ -54,7 +54,7 @@ def test_a_wrong_schedule_is_refused_in_terms_of_the_command(
     assert text in refused.err
 
 
-def test_an_error_says_what_is_in_the_way(cli: Run, client: Client) -> None:
+def test_cli_schedule_errors_explain_full_queue_and_running_clients(cli: Run, client: Client) -> None:
     full = Queue("full", client=client, maxsize=1)
     full.put(1)
     ticks = Schedule("ticks", full, every="1d", client=client)
@@ -65,7 +65,7 @@ def test_an_error_says_what_is_in_the_way(cli: Run, client: Client) -> None:
     assert (refused.code, "clients are running it, and it ends when they stop" in refused.err) == (1, True)
 
 
-def test_the_schedules_of_an_old_project_go_with_the_rest(cli: Run, client: Client) -> None:
+def test_cli_rm_prefix_deletes_only_matching_schedules(cli: Run, client: Client) -> None:
     for name in ("old/report", "new/report"):
         Schedule(name, "jobs", every="1d", client=client).start()
     assert cli("rm", "--prefix", "old/", "--kind", "schedule", "--yes").out == "deleted 1 schedule\n"

@@ -186,7 +186,7 @@ def mask(line: str) -> str:
     return line
 
 
-def test_every_command_prints_its_snapshot(
+def test_cli_output_matches_golden_file(
     raftcoord: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rewrite: bool
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -215,7 +215,7 @@ def command_paths(group: click.Group) -> Iterator[str]:
             yield name
 
 
-def test_every_command_has_a_snapshot() -> None:
+def test_golden_file_covers_every_cli_command() -> None:
     text = SNAPSHOT.read_text("utf-8")
     missing = {path for path in command_paths(cli) if not re.search(rf"\$ raftcoord {path}( |\n)", text)}
     assert missing - {"backup take"} == WITHOUT_SNAPSHOT  # `take` is implied, and cannot be typed

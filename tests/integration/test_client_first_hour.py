@@ -17,7 +17,9 @@ pytest_plugins = ["cluster_fixtures"]
 
 
 @both_flavours
-def test_an_update_changes_deletes_or_says_why_not(cluster: LocalCluster, flavour: Flavour) -> None:
+def test_variable_update_rejects_accidental_none_and_deletes_on_unset(
+    cluster: LocalCluster, flavour: Flavour
+) -> None:
     async def scenario(client: Any) -> None:
         names = flavour.Variable(("names", flavour.__name__), client)
         with pytest.raises(TypeError, match="returned None, so nothing was changed"):
@@ -46,7 +48,9 @@ def other(cluster: LocalCluster) -> Iterator[raftcoord.Client]:
 
 
 @pytest.mark.parametrize("kind", HOLDERS)
-def test_threads_hold_a_lock_with_a_timeout(kind: str, client: raftcoord.Client, other: Any) -> None:
+def test_sync_lock_hold_acquires_with_timeout_and_releases_on_exit(
+    kind: str, client: raftcoord.Client, other: Any
+) -> None:
     lock: raftcoord.Lock = HOLDERS[kind](raftcoord, client)
     rival = HOLDERS[kind](raftcoord, other)
 
@@ -84,7 +88,9 @@ def test_threads_hold_a_lock_with_a_timeout(kind: str, client: raftcoord.Client,
     assert is_free()
 
 
-def test_tasks_hold_a_lock_with_a_timeout(cluster: LocalCluster, other: raftcoord.Client) -> None:
+def test_asyncio_lock_hold_acquires_with_timeout_and_releases_on_exit(
+    cluster: LocalCluster, other: raftcoord.Client
+) -> None:
     rival = raftcoord.Lock("held", other)
 
     async def scenario(client: aio.Client) -> None:
@@ -113,7 +119,7 @@ def test_tasks_hold_a_lock_with_a_timeout(cluster: LocalCluster, other: raftcoor
     play(cluster, aio, scenario)
 
 
-def test_readers_and_writers_decorate_functions_as_well(client: raftcoord.Client) -> None:
+def test_rwlock_read_and_write_work_as_decorators(client: raftcoord.Client) -> None:
     table = raftcoord.RWLock("table", client)
 
     @table.read(timeout="60s")
@@ -131,7 +137,7 @@ def test_readers_and_writers_decorate_functions_as_well(client: raftcoord.Client
     assert not table.locked()
 
 
-def test_a_lock_cannot_decorate_a_generator(client: raftcoord.Client) -> None:
+def test_lock_decorator_rejects_generator_function(client: raftcoord.Client) -> None:
     with pytest.raises(TypeError, match="cannot decorate a generator; use `with` inside the generator"):
 
         @raftcoord.Lock("generator").hold()
@@ -139,7 +145,7 @@ def test_a_lock_cannot_decorate_a_generator(client: raftcoord.Client) -> None:
             yield 1
 
 
-def test_what_a_lock_cannot_decorate_is_refused(client: raftcoord.Client) -> None:
+def test_lock_decorator_rejects_sync_async_mismatch_and_bad_timeout(client: raftcoord.Client) -> None:
     async def work() -> None: ...
 
     with pytest.raises(TypeError, match=r"use its raftcoord\.aio equivalent"):
@@ -151,7 +157,7 @@ def test_what_a_lock_cannot_decorate_is_refused(client: raftcoord.Client) -> Non
         asynchronous.hold("soon")
 
 
-def test_what_acquire_returns_is_like_a_bool(client: raftcoord.Client) -> None:
+def test_lock_acquire_result_behaves_like_bool(client: raftcoord.Client) -> None:
     lock = raftcoord.Lock("like a bool", client)
     taken = lock.acquire()
     assert (taken, repr(taken), str(taken), f"{taken}") == (True, "True", "True", "True")
@@ -159,7 +165,7 @@ def test_what_acquire_returns_is_like_a_bool(client: raftcoord.Client) -> None:
     lock.release()
 
 
-def test_dead_letters_stay_in_the_namespace(cluster: LocalCluster) -> None:
+def test_dead_letter_queue_stays_in_client_namespace(cluster: LocalCluster) -> None:
     with raftcoord.Client(cluster.address, namespace="letters", set_as_default=False) as client:
         jobs = raftcoord.Queue("jobs", client=client, deliveries_max=1, dead_letter="failed")
         jobs.put("job")
@@ -169,5 +175,5 @@ def test_dead_letters_stay_in_the_namespace(cluster: LocalCluster) -> None:
 
 
 @pytest.mark.parametrize("again", [1, 2])
-def test_the_fixture_gives_each_test_a_namespace(raftcoord_client: raftcoord.Client, again: int) -> None:
+def test_pytest_fixture_gives_each_test_own_namespace(raftcoord_client: raftcoord.Client, again: int) -> None:
     assert raftcoord.Variable("counter").add() == 1

@@ -50,7 +50,7 @@ with raftcoord.Client(sys.argv[1]):
 """
 
 
-def test_a_block_that_is_interrupted_at_its_end_gives_everything_back(cluster: LocalCluster) -> None:
+def test_interrupt_at_with_block_exit_still_releases_everything(cluster: LocalCluster) -> None:
     run = subprocess.run([sys.executable, "-c", BLOCKS, cluster.address], capture_output=True, text=True)
     assert (run.stdout, run.stderr) == ("interrupted\ninterrupted\nTrue\nTrue\n0\n", "")
 
@@ -90,7 +90,7 @@ def run(program: str, *arguments: str) -> tuple[str, str]:
     return process.stdout, process.stderr
 
 
-def test_a_signal_handler_uses_the_client_in_the_middle_of_a_call(cluster: LocalCluster) -> None:
+def test_signal_handler_can_use_client_during_another_call(cluster: LocalCluster) -> None:
     assert run(HANDLER, cluster.address) == ("True True\n", "")
 
 
@@ -126,7 +126,7 @@ began.wait()
 
 
 @pytest.mark.parametrize("case", AT_EXIT)
-def test_a_program_ends_whatever_it_still_holds(cluster: LocalCluster, case: str) -> None:
+def test_interpreter_exit_is_silent_and_releases_held_locks(cluster: LocalCluster, case: str) -> None:
     # A slow exit handler runs after the clients are closed, while other threads keep running.
     begin = "import atexit, time; atexit.register(time.sleep, 0.2); import raftcoord, sys"
     program = f"{begin}\nraftcoord.Client(sys.argv[1], session_ttl='1h')\n{AT_EXIT[case]}"

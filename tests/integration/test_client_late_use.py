@@ -39,14 +39,16 @@ HEAD = "import atexit, os, threading\naddress = os.environ['ADDRESS'].replace('1
 
 @pytest.mark.parametrize("moment", MOMENTS)
 @pytest.mark.parametrize(("use", "early"), [*((use, "import raftcoord") for use in USES), ("sync", "")])
-def test_the_first_use_may_follow_the_main_thread(
+def test_client_can_be_first_used_after_main_thread_exits(
     cluster: LocalCluster, moment: str, use: str, early: str
 ) -> None:
     assert run_script(HEAD, early, USES[use], MOMENTS[moment], ADDRESS=cluster.address) == "False\n"
 
 
 @pytest.mark.parametrize("moment", MOMENTS)
-def test_a_late_session_ends_with_the_process(cluster: LocalCluster, client: Client, moment: str) -> None:
+def test_session_opened_during_shutdown_closes_with_process(
+    cluster: LocalCluster, client: Client, moment: str
+) -> None:
     work = """
         import raftcoord
         def work():

@@ -87,7 +87,9 @@ def run_commands(source: str, address: str, directory: Path) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_page_examples_give_the_results_shown(page: str, cluster: LocalCluster, tmp_path: Path) -> None:
+def test_primitives_docs_examples_give_documented_results(
+    page: str, cluster: LocalCluster, tmp_path: Path
+) -> None:
     names: dict[str, Any] = {"raftcoord": raftcoord, "asyncio": asyncio}
     printed, checked = "", 0
     with raftcoord.Client(cluster.address):
@@ -104,7 +106,7 @@ def test_page_examples_give_the_results_shown(page: str, cluster: LocalCluster, 
     assert checked
 
 
-def test_the_guard_example_runs(cluster: LocalCluster) -> None:
+def test_docs_lock_guard_example_runs(cluster: LocalCluster) -> None:
     names: dict[str, Any] = {"raftcoord": raftcoord, "asyncio": asyncio}
     run(block_with("primitives/locks.md", "lock.guard("), names)
 
@@ -115,7 +117,7 @@ def test_the_guard_example_runs(cluster: LocalCluster) -> None:
     asyncio.run(report())
 
 
-def test_the_sigterm_handler_releases_locks_immediately(cluster: LocalCluster) -> None:
+def test_docs_sigterm_handler_releases_locks_immediately(cluster: LocalCluster) -> None:
     source = f"""
 {block_with("concepts/sessions.md", "signal.SIGTERM")}
 import threading, raftcoord
@@ -131,7 +133,7 @@ with raftcoord.Client({cluster.address!r}, session_ttl="1h"), raftcoord.Lock("st
             assert worker.wait(60) == 143
 
 
-def test_every_primitive_has_an_example() -> None:
+def test_every_primitive_has_docs_example() -> None:
     sources = "".join(source for page in PAGES for _, source in blocks_of(f"primitives/{page}"))
     assert set(re.findall(r"raftcoord\.(\w+)\(", sources)) >= {
         *("Variable", "Queue", "QueueGroup", "Lock", "RLock", "RWLock", "MultiLock", "Semaphore", "Pub"),
@@ -139,7 +141,7 @@ def test_every_primitive_has_an_example() -> None:
     }
 
 
-def test_comments_are_paired_with_results() -> None:
+def test_docs_example_runner_pairs_comments_with_results() -> None:
     assert run("x = 1\nx + 1  # 2 of them\nx  # nothing", {}) == [("2 of them", 2), ("nothing", 1)]
 
 
@@ -147,6 +149,6 @@ def test_comments_are_paired_with_results() -> None:
     ("comment", "value"),
     [("2", 3), ("True: it was set", False), ("CallTimeout", None), ("blocks", TypeError())],
 )
-def test_a_wrong_result_is_rejected(comment: str, value: Any) -> None:
+def test_docs_example_runner_rejects_wrong_result(comment: str, value: Any) -> None:
     with pytest.raises(AssertionError):
         check_result(comment, value)

@@ -58,7 +58,7 @@ async def session_of_loop() -> int | None:
 
 
 @pytest.mark.parametrize("is_global", [False, True], ids=["objects in the view", "objects at import"])
-def test_concurrent_requests_reuse_a_few_sessions(is_global: bool) -> None:
+def test_per_request_event_loops_reuse_pooled_sessions(is_global: bool) -> None:
     at_import = aio.Lock("stock"), aio.Variable("orders")
 
     async def view() -> int | None:
@@ -73,7 +73,7 @@ def test_concurrent_requests_reuse_a_few_sessions(is_global: bool) -> None:
     assert len(used) <= THREADS
 
 
-def test_concurrent_requests_share_a_handle_that_has_several_holders() -> None:
+def test_per_request_event_loops_share_semaphore_handle_safely() -> None:
     slots = aio.Semaphore(THREADS, "slots")
 
     def switch_threads(frame: Any, event: str, argument: object) -> None:
@@ -88,7 +88,7 @@ def test_concurrent_requests_share_a_handle_that_has_several_holders() -> None:
     serve(view, 100)
 
 
-def test_an_exit_handler_may_run_after_the_pooled_sessions_were_closed() -> None:
+def test_atexit_handler_can_call_after_pooled_sessions_close() -> None:
     source = """
         import asyncio, atexit
         from raftcoord import aio
@@ -107,7 +107,7 @@ def test_an_exit_handler_may_run_after_the_pooled_sessions_were_closed() -> None
     assert run_script(source) == "1\n2\n"
 
 
-def test_later_loops_of_the_main_thread_share_a_session() -> None:
+def test_later_event_loops_in_main_thread_share_one_session() -> None:
     script = """
 import asyncio
 from raftcoord import aio
@@ -148,14 +148,16 @@ async def leave_variable_in_transaction() -> None:
 
 
 @pytest.mark.parametrize("view", [leave_lock, leave_claim, leave_variable, leave_variable_in_transaction])
-def test_what_a_request_leaves_behind_is_released(view: Callable[[], Any], cluster: LocalCluster) -> None:
+def test_pooled_session_is_closed_if_request_leaves_objects_held(
+    view: Callable[[], Any], cluster: LocalCluster
+) -> None:
     [first] = serve(session_of_loop)
     serve(view)
     assert eventually(lambda: sessions(cluster) == 1, 5)
     assert serve(session_of_loop) != [first]
 
 
-def test_a_cancelled_call_undoes_a_grant_that_is_on_its_way() -> None:
+def test_cancelled_call_on_pooled_session_undoes_in_flight_grant() -> None:
     async def view() -> None:
         await aio.get_client().connect()
         raftcoord.Queue("jobs").put("job")
@@ -171,7 +173,7 @@ def test_a_cancelled_call_undoes_a_grant_that_is_on_its_way() -> None:
     serve(view)
 
 
-def test_a_cancelled_release_is_still_sent() -> None:
+def test_cancelled_lock_release_on_pooled_session_is_still_sent() -> None:
     async def view() -> None:
         lock = aio.Lock("stock")
         await lock.acquire()
@@ -184,7 +186,7 @@ def test_a_cancelled_release_is_still_sent() -> None:
     serve(view)
 
 
-def test_a_grant_from_a_lost_session_is_lost(cluster: LocalCluster) -> None:
+def test_lock_granted_to_ended_pooled_session_is_reported_lost(cluster: LocalCluster) -> None:
     async def view() -> None:
         session, lost = await session_of_loop(), asyncio.Event()
         lock = aio.Lock("stock", on_lost=lost.set)
@@ -207,7 +209,7 @@ def test_a_grant_from_a_lost_session_is_lost(cluster: LocalCluster) -> None:
     serve(view)
 
 
-def test_a_late_response_does_not_bring_back_a_lost_session(cluster: LocalCluster) -> None:
+def test_late_response_does_not_revive_ended_pooled_session(cluster: LocalCluster) -> None:
     async def view() -> None:
         session, core = await session_of_loop(), aio.get_client().core
         task = asyncio.create_task(aio.Variable("visits").add())
@@ -224,7 +226,7 @@ def test_a_late_response_does_not_bring_back_a_lost_session(cluster: LocalCluste
     serve(view)
 
 
-def test_a_guard_is_cancelled_and_a_service_registers_again(cluster: LocalCluster) -> None:
+def test_pooled_session_loss_cancels_guard_and_reregisters_service(cluster: LocalCluster) -> None:
     async def view() -> None:
         service = await aio.Service("api").register("here")
         session = aio.get_client().session_id
@@ -243,7 +245,7 @@ def test_a_guard_is_cancelled_and_a_service_registers_again(cluster: LocalCluste
     serve(view)
 
 
-def test_objects_with_background_work() -> None:
+def test_pipelines_subscriptions_and_watches_work_on_pooled_session() -> None:
     async def view() -> None:
         client, jobs = aio.get_client(), aio.Queue("jobs")
         async with client.pipeline() as pipeline:  # the loop's first calls stay in order
@@ -264,7 +266,7 @@ def test_objects_with_background_work() -> None:
     serve(view)
 
 
-def test_closing_the_client_is_a_loss_only_for_other_requests() -> None:
+def test_closing_shared_client_calls_on_lost_only_in_other_requests() -> None:
     lost: list[str] = []
     is_holding = threading.Event()
 
@@ -284,7 +286,7 @@ def test_closing_the_client_is_a_loss_only_for_other_requests() -> None:
     assert lost == ["other"]
 
 
-def test_a_loop_that_is_closed_abruptly_stops_waiting() -> None:
+def test_abruptly_closed_event_loop_cancels_its_queue_wait() -> None:
     def abandon() -> None:
         loop = asyncio.new_event_loop()
         loop.set_exception_handler(lambda *_: None)  # it reports the pending task
@@ -298,17 +300,17 @@ def test_a_loop_that_is_closed_abruptly_stops_waiting() -> None:
     assert raftcoord.Queue("jobs").get(timeout=5) == "job"
 
 
-def test_the_loop_thread_can_borrow_a_session(observer: Client) -> None:
+def test_loop_thread_can_borrow_pooled_session(observer: Client) -> None:
     assert observer.run(session_of_loop()) not in (None, observer.session_id)
 
 
-def test_an_idle_session_is_closed(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_pooled_session_is_closed(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay_pool, "IDLE_S_MAX", 0.0)
     serve(session_of_loop)
     assert eventually(lambda: sessions(cluster) == 1, 5)
 
 
-def test_open_loops_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_pool_rejects_event_loops_over_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     async def view() -> None:
         await session_of_loop()
         with pytest.raises(LimitReached, match="close each loop"):
@@ -318,7 +320,7 @@ def test_open_loops_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     serve(view)
 
 
-def test_a_forked_child_borrows_its_own_sessions() -> None:
+def test_forked_child_gets_own_session_pool() -> None:
     script = f"""
 import os, sys
 from {__name__} import serve, session_of_loop
@@ -361,7 +363,7 @@ asyncio.run(view())
 """
 
 
-def test_a_call_fails_if_the_loop_thread_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pooled_session_call_fails_if_loop_thread_crashes(monkeypatch: pytest.MonkeyPatch) -> None:
     with LocalCluster(1) as cluster, monkeypatch.context() as patch:  # the script leaves its session behind
         patch.setenv("RAFTCOORD_ADDRESS", cluster.address)
         command = [sys.executable, "-c", LOOP_THREAD_FAILS]

@@ -22,7 +22,9 @@ def output_of(*command: str) -> str:
 
 
 @pytest.mark.parametrize("attempt", [1, 2])
-def test_every_client_of_a_test_shares_its_namespace(raftcoord_env: Client, attempt: int) -> None:
+def test_env_fixture_shares_namespace_with_clients_and_subprocesses(
+    raftcoord_env: Client, attempt: int
+) -> None:
     async def visit() -> int:
         async with aio.Client():
             return await aio.Variable("visits").add()
@@ -43,7 +45,7 @@ def unlocked_afterwards(raftcoord_client: Client) -> Iterator[None]:
     assert not Lock("left", raftcoord_client).locked()
 
 
-def test_the_fixture_ends_the_session_of_asyncio_objects(
+def test_env_fixture_closes_implicit_asyncio_session(
     unlocked_afterwards: None, raftcoord_env: Client
 ) -> None:
     assert asyncio.run(aio.Lock("left").acquire())
@@ -54,12 +56,12 @@ def foreign_token(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTCOORD_TOKEN", "for another cluster")
 
 
-def test_the_fixture_hides_a_token(foreign_token: None, raftcoord_env: Client) -> None:
+def test_env_fixture_hides_inherited_token(foreign_token: None, raftcoord_env: Client) -> None:
     with Client():
         assert Variable("visits").add() == 1
 
 
-def test_an_argument_replaces_the_variable(raftcoord_env: Client) -> None:
+def test_namespace_argument_overrides_environment_variable(raftcoord_env: Client) -> None:
     other = f"other-{raftcoord_env.namespace}"
     with Client(namespace=other):
         Variable("mode").set(1)
@@ -69,13 +71,15 @@ def test_an_argument_replaces_the_variable(raftcoord_env: Client) -> None:
     assert Variable("mode").get(default=None) is None
 
 
-def test_a_blank_variable_is_unset(raftcoord_env: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blank_namespace_environment_variable_counts_as_unset(
+    raftcoord_env: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("RAFTCOORD_NAMESPACE", " ")
     assert Client(set_as_default=False).namespace is None
 
 
 @pytest.mark.parametrize("kind", [(Client, Variable), (aio.Client, aio.Variable)], ids=["threads", "asyncio"])
-def test_an_unpickled_handle_stays_outside_the_namespace(
+def test_unpickled_handle_ignores_namespace_environment_variable(
     raftcoord_env: Client, kind: tuple[type, type]
 ) -> None:
     client, variable = kind
@@ -83,7 +87,7 @@ def test_an_unpickled_handle_stays_outside_the_namespace(
     assert pickle.loads(pickle.dumps(handle)).client.namespace is None  # noqa: S301
 
 
-def test_brokers_and_dask_ignore_the_variable(raftcoord_env: Client) -> None:
+def test_brokers_and_dask_ignore_namespace_environment_variable(raftcoord_env: Client) -> None:
     with contextlib.closing(client_for_config(parse_url("raftcoord://", "celery"))) as broker:
         assert broker.namespace == "celery"
     with contextlib.closing(client_for_config(BrokerConfig("", None))) as for_task_objects:

@@ -23,7 +23,7 @@ def client(cluster: LocalCluster) -> Iterator[raftcoord.Client]:
         yield client
 
 
-def test_a_drain_takes_everything_however_much_it_is(client: raftcoord.Client) -> None:
+def test_queue_batch_get_drains_many_and_large_items(client: raftcoord.Client) -> None:
     queue = raftcoord.Queue("many")
     for start in range(0, 25_000, 5_000):
         queue.put_many(range(start, start + 5_000))
@@ -35,7 +35,7 @@ def test_a_drain_takes_everything_however_much_it_is(client: raftcoord.Client) -
     assert queue.qsize() == 0
 
 
-def test_items_are_listed_without_taking_them(client: raftcoord.Client) -> None:
+def test_queue_items_pages_through_without_consuming(client: raftcoord.Client) -> None:
     queue = raftcoord.Queue[int]("listed", type=int)
     for start in range(0, 25_000, 5_000):
         queue.put_many(range(start, start + 5_000))
@@ -46,7 +46,7 @@ def test_items_are_listed_without_taking_them(client: raftcoord.Client) -> None:
     assert queue.qsize() == 24_000
 
 
-def test_a_lock_excludes_the_threads_of_one_client(client: raftcoord.Client) -> None:
+def test_lock_excludes_threads_of_same_client(client: raftcoord.Client) -> None:
     inside: list[int] = []
     most = []
 
@@ -62,7 +62,7 @@ def test_a_lock_excludes_the_threads_of_one_client(client: raftcoord.Client) -> 
     assert most == [1] * 50
 
 
-def test_an_rlock_is_the_threads_that_took_it(client: raftcoord.Client) -> None:
+def test_rlock_is_reentrant_only_for_owning_thread(client: raftcoord.Client) -> None:
     lock = raftcoord.RLock("deep")
 
     def other() -> tuple[bool, str]:
@@ -85,7 +85,7 @@ def test_an_rlock_is_the_threads_that_took_it(client: raftcoord.Client) -> None:
     assert not lock.locked()
 
 
-def test_updates_from_many_threads_lose_nothing(client: raftcoord.Client) -> None:
+def test_concurrent_variable_updates_from_threads_lose_nothing(client: raftcoord.Client) -> None:
     variable = raftcoord.Variable("log")
     threads_seen = set()
 

@@ -43,7 +43,7 @@ def finish(process: subprocess.Popen[str], *, status: int = 0) -> str:
     return out
 
 
-def test_a_paused_client_knows_that_it_lost_its_lock(cluster: LocalCluster, client: raftcoord.Client) -> None:
+def test_paused_client_detects_lock_loss_on_resume(cluster: LocalCluster, client: raftcoord.Client) -> None:
     holder = script(
         """
 import sys, time, raftcoord
@@ -87,7 +87,7 @@ def finish_with(process: subprocess.Popen[str], text: str) -> str:
     return finish(process)
 
 
-def test_a_forked_child_goes_on_with_a_session_of_its_own(cluster: LocalCluster) -> None:
+def test_forked_child_opens_own_session(cluster: LocalCluster) -> None:
     out = finish(
         script(
             """
@@ -130,7 +130,7 @@ client.close()
     assert out == "42 [0, 1]\n"
 
 
-def test_an_interrupted_wait_takes_nothing(cluster: LocalCluster, client: raftcoord.Client) -> None:
+def test_interrupted_queue_get_consumes_no_item(cluster: LocalCluster, client: raftcoord.Client) -> None:
     waiter = script(
         """
 import signal, sys, raftcoord
@@ -159,9 +159,7 @@ with raftcoord.Client(sys.argv[1]):
     assert finish_with(waiter, "\n") == "yours\n"
 
 
-def test_a_process_that_ends_leaves_no_session_behind(
-    cluster: LocalCluster, client: raftcoord.Client
-) -> None:
+def test_process_exit_closes_all_sessions(cluster: LocalCluster, client: raftcoord.Client) -> None:
     finish(
         script(
             """
@@ -179,7 +177,7 @@ del forgotten
     assert raftcoord.Lock("of a client that nobody has any more").acquire(timeout="60s")
 
 
-def test_a_call_on_the_loop_thread_is_refused_and_listeners_may_call(client: raftcoord.Client) -> None:
+def test_sync_call_raises_on_loop_thread_but_works_in_listener(client: raftcoord.Client) -> None:
     async def inside() -> None:
         raftcoord.Variable("x").get()
 
@@ -203,7 +201,7 @@ def test_a_call_on_the_loop_thread_is_refused_and_listeners_may_call(client: raf
     assert seen == ["value"]
 
 
-def test_a_process_that_ends_says_nothing_of_threads_that_still_wait(cluster: LocalCluster) -> None:
+def test_process_exit_is_silent_while_threads_still_wait(cluster: LocalCluster) -> None:
     process = script(
         """
 import sys, threading, raftcoord
@@ -248,7 +246,7 @@ raftcoord.Event("silence").wait("300ms")
         assert raftcoord.Lock("held at the end", client).acquire(timeout="60s")
 
 
-def test_a_client_that_was_never_used_starts_no_thread_at_the_end() -> None:
+def test_unused_client_starts_no_thread_at_exit() -> None:
     """Python 3.12 refuses to start a thread during interpreter shutdown."""
     source = """
 import atexit, threading
@@ -259,7 +257,7 @@ client = raftcoord.Client("127.0.0.1:1")
     assert finish(script(source)) == "['MainThread']\n"
 
 
-def test_a_block_of_a_client_that_ends_amid_a_wait_says_nothing(cluster: LocalCluster) -> None:
+def test_asyncio_client_close_during_wait_prints_nothing(cluster: LocalCluster) -> None:
     process = script(
         """
 import asyncio, sys

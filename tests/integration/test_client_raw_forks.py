@@ -64,12 +64,12 @@ FIRST_USES = {
 
 
 @pytest.mark.parametrize("use", FIRST_USES)
-def test_a_child_notices_the_fork_at_its_first_use(cluster: LocalCluster, use: str) -> None:
+def test_child_detects_fork_without_atfork_handlers_on_first_call(cluster: LocalCluster, use: str) -> None:
     check = "print(count.get() == 1, client.session_id == session, lock.locked())"
     assert run_script(HEAD, PARENT, FIRST_USES[use], check, ADDRESS=cluster.address) == "True True True\n"
 
 
-def test_a_child_that_exits_leaves_the_local_cluster_running() -> None:
+def test_forked_child_exit_leaves_local_cluster_running() -> None:
     source = """
         with raftcoord.LocalCluster(1) as cluster:
             if (child := ctypes.PyDLL(None).fork()) == 0:
@@ -81,7 +81,7 @@ def test_a_child_that_exits_leaves_the_local_cluster_running() -> None:
     assert run_script(HEAD, source) == "1\n"
 
 
-def test_a_call_fails_in_the_child_if_a_signal_handler_forks(cluster: LocalCluster) -> None:
+def test_call_raises_outcome_unknown_in_child_forked_by_signal_handler(cluster: LocalCluster) -> None:
     source = """
         def fork(*_):
             if child := os.fork():
@@ -101,7 +101,7 @@ def test_a_call_fails_in_the_child_if_a_signal_handler_forks(cluster: LocalClust
     assert out == "the process forked during the call, which continues in the parent\n"
 
 
-def test_an_earlier_fork_handler_may_make_a_call(cluster: LocalCluster) -> None:
+def test_atfork_handler_registered_before_import_can_use_client(cluster: LocalCluster) -> None:
     early = """
         import os
         os.register_at_fork(after_in_child=lambda: raftcoord.Lock("child").acquire())

@@ -80,7 +80,7 @@ def isolated_environment(folder: Path) -> dict[str, str]:
     return {**environment, "TMPDIR": str(folder)}
 
 
-def test_workers_meet_in_the_cluster_of_their_parent(run: Run) -> None:
+def test_child_processes_discover_private_cluster_of_parent(run: Run) -> None:
     ended = run(WORKERS, "with a cluster")
     assert (ended.returncode, ended.stdout) == (0, "[1, 2]\n[3, 4]\n"), ended.stderr
     assert ended.stderr.startswith(
@@ -89,21 +89,21 @@ def test_workers_meet_in_the_cluster_of_their_parent(run: Run) -> None:
     assert ended.stderr.count("\n") == 1
 
 
-def test_a_worker_that_finds_no_cluster_is_told_what_to_do(run: Run) -> None:
+def test_child_process_without_cluster_gets_setup_hint(run: Run) -> None:
     ended = run(WORKERS)
     assert ended.returncode == 1
     assert "create a Client in the main process before starting workers" in ended.stderr
     assert "started 3 replicas" not in ended.stderr
 
 
-def test_clients_of_one_process_meet_whatever_their_flavour(run: Run) -> None:
+def test_sync_and_asyncio_clients_share_one_private_cluster(run: Run) -> None:
     ended = run(BOTH_FLAVOURS)
     value, address = ended.stdout.rsplit(maxsplit=1)
     assert value == "by threads"
     assert f"RAFTCOORD_ADDRESS={address}" in ended.stderr
 
 
-def test_programs_find_what_raftcoord_up_runs_until_it_ends(run: Run, tmp_path: Path) -> None:
+def test_clients_discover_raftcoord_up_cluster_until_it_stops(run: Run, tmp_path: Path) -> None:
     up = subprocess.Popen([*CLI, "up"], stdout=subprocess.PIPE, text=True, env=isolated_environment(tmp_path))
     try:
         assert up.stdout is not None
@@ -137,7 +137,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / f"raftcoord-user-{os.getuid()}"
 
 
-def test_the_first_cluster_keeps_a_name_while_its_process_lives(folder: Path) -> None:
+def test_local_cluster_registration_is_exclusive_until_owner_exits(folder: Path) -> None:
     script = """
 import sys
 from raftcoord.local.shared_cluster import register_cluster
@@ -167,7 +167,9 @@ sys.stdin.read()
 
 
 @pytest.mark.parametrize("harm", ["unlocked", "folder that others write", "link to another folder"])
-def test_what_anybody_could_have_written_does_not_count(folder: Path, tmp_path: Path, harm: str) -> None:
+def test_local_cluster_discovery_ignores_untrusted_registration_file(
+    folder: Path, tmp_path: Path, harm: str
+) -> None:
     real = tmp_path / "elsewhere" if harm.startswith("link") else folder
     real.mkdir(mode=0o700)
     if real is not folder:

@@ -34,7 +34,7 @@ def client(cluster: LocalCluster) -> Iterator[raftcoord.Client]:
         yield client
 
 
-def test_a_variable_with_a_type(client: raftcoord.Client) -> None:
+def test_typed_variable_validates_writes_and_reads(client: raftcoord.Client) -> None:
     limit = raftcoord.Variable("limit", type=int)
     assert_type(limit, raftcoord.Variable[int])
     assert assert_type(limit.get(default=None), int | None) is None
@@ -58,7 +58,7 @@ def test_a_variable_with_a_type(client: raftcoord.Client) -> None:
     assert not limit.compare_and_set(8, 9)
 
 
-def test_types_for_the_checker_alone(client: raftcoord.Client) -> None:
+def test_variable_type_parameter_sets_static_types(client: raftcoord.Client) -> None:
     named = raftcoord.Variable[int]("named")
     assert_type(named.get(default=0), int)
     plain = raftcoord.Variable("plain")
@@ -69,7 +69,7 @@ def test_types_for_the_checker_alone(client: raftcoord.Client) -> None:
     assert assert_type(maybe.get(), int | None) is None
 
 
-def test_a_queue_and_a_topic_with_a_type(client: raftcoord.Client) -> None:
+def test_typed_queue_and_topic_decode_values_to_declared_type(client: raftcoord.Client) -> None:
     jobs = raftcoord.Queue("jobs", type=Job)
     one, two = Job("one"), Job("two", State.DONE)
     jobs.put_many([one, two, one, two, one])
@@ -95,7 +95,7 @@ def test_a_queue_and_a_topic_with_a_type(client: raftcoord.Client) -> None:
         break
 
 
-def test_the_same_for_asyncio(cluster: LocalCluster) -> None:
+def test_asyncio_typed_variable_and_queue_decode_to_declared_type(cluster: LocalCluster) -> None:
     async def finish(job: Job) -> Job:
         return replace(job, state=State.DONE)
 
@@ -113,7 +113,7 @@ def test_the_same_for_asyncio(cluster: LocalCluster) -> None:
     asyncio.run(asyncio.wait_for(run(), 30))
 
 
-def test_a_transaction_keeps_the_types(client: raftcoord.Client) -> None:
+def test_transaction_enforces_types_of_typed_objects(client: raftcoord.Client) -> None:
     newest, jobs = raftcoord.Variable("newest", type=Job), raftcoord.Queue("typed", type=Job)
 
     def next_job(transaction: raftcoord.Transaction) -> Job | None:
@@ -129,7 +129,7 @@ def test_a_transaction_keeps_the_types(client: raftcoord.Client) -> None:
         client.transact(lambda transaction: transaction.set(newest, "c"))  # type: ignore[misc]
 
 
-def test_the_same_transaction_for_asyncio(cluster: LocalCluster) -> None:
+def test_asyncio_transaction_decodes_typed_variable(cluster: LocalCluster) -> None:
     async def run() -> None:
         async with aio.Client(cluster.address, set_as_default=False) as client:
             newest = aio.Variable("newest of aio", client, type=Job)

@@ -47,7 +47,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
-def test_what_a_worker_of_multiprocessing_did_last_counts(
+def test_multiprocessing_worker_last_operations_take_effect_at_exit(
     cluster: LocalCluster, client: raftcoord.Client, tmp_path: Path, method: str
 ) -> None:
     jobs = raftcoord.Queue("jobs")
@@ -60,7 +60,7 @@ def test_what_a_worker_of_multiprocessing_did_last_counts(
     assert jobs.get(batch=True) == [], "an item was redelivered"
 
 
-def test_what_a_forked_worker_published_for_dask_is_not_lost(cluster: LocalCluster) -> None:
+def test_forked_worker_flushes_dask_pub_messages_at_exit(cluster: LocalCluster) -> None:
     source = """
 import multiprocessing, sys
 from raftcoord import dask
@@ -80,7 +80,7 @@ print(sum(news.get("60s") for _ in range(500)))
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])
-def test_the_objects_of_a_worker_use_the_client_of_its_parent(
+def test_multiprocessing_worker_inherits_default_client_of_parent(
     cluster: LocalCluster, client: raftcoord.Client, tmp_path: Path, nobody: str, method: str
 ) -> None:
     program = tmp_path / "program.py"

@@ -21,7 +21,7 @@ def run(closed: str, *command: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([*shell, *command], capture_output=True, text=True, timeout=120, check=False)
 
 
-def test_a_client_works_and_exits_normally(cluster: LocalCluster, client: Client) -> None:
+def test_client_works_with_closed_standard_streams(cluster: LocalCluster, client: Client) -> None:
     source = f"""
         import raftcoord
         from raftcoord.sync.loop_thread import loop_thread
@@ -34,13 +34,15 @@ def test_a_client_works_and_exits_normally(cluster: LocalCluster, client: Client
     assert Variable("closed streams", client).get(0) == 1
 
 
-def test_a_local_cluster_starts() -> None:
+def test_local_cluster_starts_with_closed_standard_streams() -> None:
     assert (
         run(ALL, sys.executable, "-c", "import raftcoord; raftcoord.LocalCluster(1).close()").returncode == 0
     )
 
 
-def test_a_command_that_needs_no_stream_succeeds(cluster: LocalCluster, client: Client) -> None:
+def test_cli_command_without_output_succeeds_with_closed_streams(
+    cluster: LocalCluster, client: Client
+) -> None:
     assert run(ALL, *CLI, "--address", cluster.address, "variable", "set", "quiet", "2").returncode == 0
     assert Variable("quiet", client).get(0) == 2
 
@@ -53,7 +55,7 @@ def test_a_command_that_needs_no_stream_succeeds(cluster: LocalCluster, client: 
         ("<&-", ["queue", "put", "unread", "--stdin"], "standard input is closed"),
     ],
 )
-def test_a_command_that_needs_a_closed_stream_fails_and_loses_nothing(
+def test_cli_command_needing_closed_stream_fails_without_losing_items(
     cluster: LocalCluster, client: Client, closed: str, arguments: list[str], message: str
 ) -> None:
     queue = Queue("unread", client=client)
@@ -64,6 +66,6 @@ def test_a_command_that_needs_a_closed_stream_fails_and_loses_nothing(
     assert queue.get("10s", batch=True) == ["job"]
 
 
-def test_an_error_does_not_move_to_standard_output() -> None:
+def test_cli_error_does_not_go_to_stdout_if_stderr_is_closed() -> None:
     done = run("2>&-", *CLI, "no-such-command")
     assert (done.returncode, done.stdout) == (2, "")

@@ -17,7 +17,7 @@ from raftcoord.local.local_cluster import LocalCluster
 pytest_plugins = ["cluster_fixtures"]
 
 
-def test_top_shows_who_waits_for_whom(cli: Run, cluster: LocalCluster, client: Client) -> None:
+def test_cli_top_shows_lock_holders_and_waiters(cli: Run, cluster: LocalCluster, client: Client) -> None:
     lock = Lock("a\x1b[2J", client=client)
     lock.acquire()
     Queue("jobs", client=client).put_many([1, 2])
@@ -45,13 +45,13 @@ def test_top_shows_who_waits_for_whom(cli: Run, cluster: LocalCluster, client: C
     assert (seen["problems"], seen["is_whole"], seen["refusal"]) == ([], True, None)
 
 
-def test_top_says_so_if_no_replica_answers(raftcoord: Run, nobody: str) -> None:
+def test_cli_top_exits_3_if_no_replica_is_reachable(raftcoord: Run, nobody: str) -> None:
     shown = raftcoord("top", address=nobody)
     assert shown.code == 3
     assert "Cannot tell whether there is a leader: 0 of 1 replica is reachable" in shown.out
 
 
-def test_top_shows_what_is_left_without_a_majority(raftcoord: Run) -> None:
+def test_cli_top_shows_stale_state_without_quorum(raftcoord: Run) -> None:
     with LocalCluster() as cluster, Client(cluster.address, name="holder", set_as_default=False) as client:
         Lock("report", client=client).acquire()
         assert eventually(lambda: len({one["applied_index"] for one in cluster.statuses().values()}) == 1)

@@ -36,7 +36,7 @@ def page_of(cluster: LocalCluster) -> Iterator[str]:
             assert process.wait(60) == 0
 
 
-def test_somebody_uses_the_page_with_the_keyboard(
+def test_web_ui_is_keyboard_operable_and_escapes_user_data(
     cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
     hostile = "<img src=x onerror=document.title='owned'>"
@@ -139,7 +139,7 @@ def labels_of(selector: str) -> str:
     return f"{found}.map((one) => one.getAttribute('aria-label')).join('; ')"
 
 
-def test_what_was_found_and_what_is_open_stay_up_to_date(
+def test_web_ui_live_updates_search_results_and_open_dialog(
     cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
     for number in range(50):
@@ -175,7 +175,7 @@ def test_what_was_found_and_what_is_open_stay_up_to_date(
         browser.until("!document.querySelector('dialog[open]')")
 
 
-def test_it_shows_what_waits_in_a_queue_and_its_dead_letters(
+def test_web_ui_lists_queue_items_and_dead_letters(
     cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
     hostile = "<img src=x onerror=document.title='owned'>"
@@ -210,7 +210,7 @@ def test_it_shows_what_waits_in_a_queue_and_its_dead_letters(
         assert browser.run("document.title") == "raftcoord"
 
 
-def test_lines_show_how_numbers_went_and_where_nobody_has_looked(tmp_path: Path) -> None:
+def test_web_ui_sparklines_show_history_with_gap_for_outage(tmp_path: Path) -> None:
     with (
         LocalCluster(1) as cluster,
         page_of(cluster) as url,
@@ -240,7 +240,7 @@ def test_lines_show_how_numbers_went_and_where_nobody_has_looked(tmp_path: Path)
         browser.until(f"{pieces} === 2")
 
 
-def test_nobody_reads_of_services_if_the_cluster_is_local(tmp_path: Path) -> None:
+def test_web_ui_omits_systemd_advice_for_local_cluster(tmp_path: Path) -> None:
     with (
         LocalCluster() as cluster,
         page_of(cluster) as url,
@@ -254,9 +254,7 @@ def test_nobody_reads_of_services_if_the_cluster_is_local(tmp_path: Path) -> Non
         assert "systemctl" not in browser.run("document.body.innerText")
 
 
-def test_everybody_reads_that_a_closed_cluster_is_observed_and_what_to_type(
-    raftcoord: Run, tmp_path: Path
-) -> None:
+def test_web_ui_warns_of_permissive_auth_mode_and_shows_command(raftcoord: Run, tmp_path: Path) -> None:
     plain = {name: value for name, value in os.environ.items() if not name.startswith("RAFTCOORD_")}
     (tmp_path / "raftcoord").write_text(f'#!/bin/sh\nexec {sys.executable} -m raftcoord.cli "$@"\n')
     (tmp_path / "raftcoord").chmod(0o755)
@@ -278,7 +276,7 @@ def test_everybody_reads_that_a_closed_cluster_is_observed_and_what_to_type(
             assert "queues" not in browser.run(text_of("body")).lower()
 
 
-def test_on_a_phone_nothing_stands_behind_long_lists(
+def test_web_ui_fits_phone_screen_with_long_lists(
     cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
     for number in range(50):
@@ -301,7 +299,7 @@ def test_on_a_phone_nothing_stands_behind_long_lists(
             assert browser.run(f"document.querySelector('#{title.lower()}').offsetTop") < 800 / 3
 
 
-def test_a_long_name_takes_one_line_and_is_complete_on_hover(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_web_ui_truncates_long_name_and_shows_it_on_hover(cluster: LocalCluster, tmp_path: Path) -> None:
     name = "a long client name " * 6 + "end"
     cell = "document.querySelector('#locks td[data-title=Holder] .written')"
     with (
@@ -318,7 +316,7 @@ def test_a_long_name_takes_one_line_and_is_complete_on_hover(cluster: LocalClust
         browser.until(f"{text_of('dialog')}.includes({json.dumps(name)})")
 
 
-def test_somebody_follows_a_schedule_until_it_is_removed(
+def test_web_ui_tracks_schedule_changes_until_removal(
     cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
     schedule = Schedule("<b>nightly", Queue("nights", client=client), every="1d", client=client)
@@ -337,7 +335,7 @@ def test_somebody_follows_a_schedule_until_it_is_removed(
         browser.until(f"{text_of('#schedules')}.includes('No schedules')")
 
 
-def test_queues_are_sorted_filtered_and_purged_only_after_confirmation(
+def test_web_ui_sorts_filters_and_purges_queues_after_confirmation(
     cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
     short, long = (Queue(f"purge/{name}", client=client) for name in "ab")
@@ -361,7 +359,7 @@ def test_queues_are_sorted_filtered_and_purged_only_after_confirmation(
         assert (short.qsize(), long.qsize()) == (1, 0)
 
 
-def test_a_failover_shows_which_replica_is_down(tmp_path: Path) -> None:
+def test_web_ui_shows_failed_replica_after_failover(tmp_path: Path) -> None:
     with LocalCluster() as cluster, page_of(cluster) as url, Browser(tmp_path / "profile") as browser:
         browser.open(url)
         browser.until(f"{text_of('#verdict')} === 'Healthy'")

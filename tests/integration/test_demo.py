@@ -13,7 +13,7 @@ from raftcoord.demo import parts
 TITLES = [part.title for part in parts.PARTS]
 
 
-def test_the_demo_holds() -> None:
+def test_demo_passes_every_part_with_leader_killed() -> None:
     demo = subprocess.run(
         [sys.executable, "-m", "raftcoord.cli", "demo"],
         capture_output=True,
@@ -46,12 +46,12 @@ def test_the_demo_holds() -> None:
         ([[*range(1, 2_002)]], "0 missing, 0 duplicated"),
     ],
 )
-def test_a_drain_that_loses_or_doubles_is_noticed(taken: list[list[int]], text: str) -> None:
+def test_demo_check_detects_lost_or_duplicated_items(taken: list[list[int]], text: str) -> None:
     finding = parts.PARTS[-1].check(taken)
     assert not finding.passed
     assert text in finding.text
 
 
-def test_a_wrong_power_is_noticed() -> None:
+def test_demo_check_detects_wrong_computed_result() -> None:
     assert parts.PARTS[0].check(parts.POWERS).passed
     assert not parts.PARTS[0].check([*parts.POWERS[:-1], 100_001]).passed

@@ -11,7 +11,7 @@ from raftcoord import LocalCluster
 from raftcoord.demo.probe import Probe
 
 
-def test_the_call_under_way_at_the_question_counts() -> None:
+def test_demo_failover_probe_includes_in_flight_call() -> None:
     with LocalCluster(1) as cluster, Probe(cluster.address) as probe:
         cluster.pause(0)
         asked_at = time.monotonic()
@@ -22,7 +22,7 @@ def test_the_call_under_way_at_the_question_counts() -> None:
         resume.join()
 
 
-def test_a_probe_that_failed_says_so() -> None:
+def test_demo_failover_probe_reports_infinity_after_failure() -> None:
     with LocalCluster(1) as cluster, Probe(cluster.address) as probe:
         assert probe.longest_call_s(time.monotonic()) < 30
         cluster.kill(0)

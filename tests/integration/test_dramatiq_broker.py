@@ -44,7 +44,7 @@ def working(broker):
         worker.stop()
 
 
-def test_messages_are_done_and_delayed_ones_wait_in_the_cluster(broker):
+def test_dramatiq_runs_messages_and_keeps_delayed_ones_in_cluster(broker):
     done = []
     note = dramatiq.actor(lambda what: done.append(what), actor_name="note", broker=broker)
     note.send_with_options(args=("later",), delay=3_600_000)
@@ -60,7 +60,7 @@ def test_messages_are_done_and_delayed_ones_wait_in_the_cluster(broker):
     assert set(done) == {"soon", *range(50)}
 
 
-def test_what_fails_for_good_is_a_dead_letter_and_can_be_tried_again(broker):
+def test_dramatiq_dead_letters_exhausted_message_and_can_retry_it(broker):
     tries = []
 
     @dramatiq.actor(broker=broker)
@@ -82,7 +82,7 @@ def test_what_fails_for_good_is_a_dead_letter_and_can_be_tried_again(broker):
     assert [item.value for item in Queue("dead/default", client=broker.client).items()] == [b"no message"]
 
 
-def test_a_message_whose_retry_is_refused_is_a_dead_letter(broker):
+def test_dramatiq_dead_letters_message_whose_retry_is_too_large(broker):
     tries = []
 
     @dramatiq.actor(broker=broker)
@@ -96,7 +96,7 @@ def test_a_message_whose_retry_is_refused_is_a_dead_letter(broker):
     assert ([letter.args for letter in broker.dead_letters()], tries) == ([(7,)], [7])
 
 
-def test_a_message_whose_next_step_is_refused_is_a_dead_letter(broker):
+def test_dramatiq_dead_letters_message_whose_next_step_is_too_large(broker):
     broker.add_middleware(Pipelines())
     repeat = dramatiq.actor(lambda text: text * 2**20, actor_name="repeat", broker=broker)
     dramatiq.pipeline([repeat.message("x"), repeat.message()], broker=broker).run()
@@ -106,7 +106,7 @@ def test_a_message_whose_next_step_is_refused_is_a_dead_letter(broker):
 
 
 @pytest.mark.parametrize("is_overfull", [False, True])
-def test_a_pipeline_survives_a_full_store(small_cluster, caplog, is_overfull):
+def test_dramatiq_pipeline_completes_despite_full_store(small_cluster, caplog, is_overfull):
     broker, done = Broker(f"raftcoord://{small_cluster.address}", middleware=[Pipelines()]), []
     step = dramatiq.actor(lambda number: done.append(number) or number + 1, actor_name="step", broker=broker)
     with contextlib.closing(broker.client), contextlib.ExitStack() as worker:
@@ -120,7 +120,7 @@ def test_a_pipeline_survives_a_full_store(small_cluster, caplog, is_overfull):
     assert done == [1, 2]
 
 
-def test_a_worker_that_pauses_or_stops_keeps_nothing(broker):
+def test_stopped_dramatiq_worker_requeues_prefetched_messages_once(broker):
     queue = Queue("queues/default", client=broker.client)
     note = dramatiq.actor(lambda: None, actor_name="note", broker=broker)
     with working(broker) as worker:
@@ -135,7 +135,7 @@ def test_a_worker_that_pauses_or_stops_keeps_nothing(broker):
     assert [item.deliveries for item in queue.items()] == [1] * 4 + [0] * 6
 
 
-def test_a_prefetched_message_whose_claim_is_lost_is_not_started(broker, cluster):
+def test_dramatiq_skips_prefetched_message_after_claim_loss(broker, cluster):
     runs, skipped = [], []
 
     class Watcher(dramatiq.Middleware):
@@ -160,7 +160,7 @@ def test_a_prefetched_message_whose_claim_is_lost_is_not_started(broker, cluster
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_a_run_that_loses_its_claim_leaves_the_outcome_to_the_redelivery(broker, cluster, fails):
+def test_dramatiq_discards_result_of_run_that_lost_its_claim(broker, cluster, fails):
     runs, stored = [], []
 
     class Recorder(ResultBackend):
@@ -184,7 +184,7 @@ def test_a_run_that_loses_its_claim_leaves_the_outcome_to_the_redelivery(broker,
     assert (stored, list(broker.dead_letters())) == (["second"], [])
 
 
-def test_the_failure_of_a_dead_letter_is_stored_after_an_outage(url, cluster, caplog):
+def test_dramatiq_stores_dead_letter_failure_after_outage(url, cluster, caplog):
     class Outage(dramatiq.Middleware):
         def after_nack(self, broker, message):
             cluster.pause(0)
@@ -202,7 +202,7 @@ def test_the_failure_of_a_dead_letter_is_stored_after_an_outage(url, cluster, ca
             message.get_result(backend=backend, block=True, timeout=WAIT_MS)
 
 
-def test_results_and_group_callbacks(broker):
+def test_dramatiq_stores_results_and_runs_group_callback_once(broker):
     broker.add_middleware(Results(backend=(backend := ResultBackend(broker)), store_results=True))
     broker.add_middleware(GroupCallbacks(RateLimiterBackend(broker)))
     done = []
@@ -225,7 +225,7 @@ def test_results_and_group_callbacks(broker):
     assert (results, done) == ([1, 0.5, 0.25], [1])
 
 
-def test_rate_limiters_keep_their_limits(broker):
+def test_dramatiq_rate_limiters_enforce_limits(broker):
     backend = RateLimiterBackend(broker)
     concurrent = ConcurrentRateLimiter(backend, "concurrent", limit=3)
     with ThreadPoolExecutor(8) as threads:
@@ -236,7 +236,7 @@ def test_rate_limiters_keep_their_limits(broker):
     assert [window._acquire() for _ in range(3)] == [True, True, False]
 
 
-def test_a_barrier_wakes_its_waiters(broker):
+def test_dramatiq_barrier_wakes_waiters(broker):
     barrier = Barrier(RateLimiterBackend(broker), "barrier")
     assert (barrier.create(3), barrier.create(3)) == (True, False)
     assert not barrier.wait(timeout=10)
@@ -253,7 +253,7 @@ sys.stdin.read()
 """
 
 
-def test_the_message_of_a_worker_that_crashes_returns(broker, url):
+def test_dramatiq_redelivers_message_of_crashed_worker(broker, url):
     done = []
     dramatiq.actor(lambda: done.append(1), actor_name="work", broker=broker).send()
     with subprocess.Popen([sys.executable, "-c", _CRASHING, url], stdin=subprocess.PIPE) as crashing:
@@ -263,7 +263,7 @@ def test_the_message_of_a_worker_that_crashes_returns(broker, url):
     assert done == [1]
 
 
-def test_an_outage_is_an_error_of_dramatiq(nobody):
+def test_dramatiq_send_raises_connection_closed_during_outage(nobody):
     broker = Broker(f"raftcoord://{nobody}", timeout=0.05, middleware=[])
     with contextlib.closing(broker.client), pytest.raises(dramatiq.ConnectionClosed, match=nobody):
         dramatiq.actor(print, broker=broker).send()

@@ -59,9 +59,7 @@ def read_words(process: subprocess.Popen[str]) -> list[str]:
     return process.stdout.readline().split()
 
 
-def test_an_item_handed_to_a_client_that_is_killed_inside_get_returns(
-    cluster: LocalCluster, client: Client
-) -> None:
+def test_queue_redelivers_item_if_client_is_killed_during_get(cluster: LocalCluster, client: Client) -> None:
     jobs = Queue("jobs", client=client)
     with start_script(GETTER, cluster) as getter:
         try:
@@ -77,7 +75,7 @@ def test_an_item_handed_to_a_client_that_is_killed_inside_get_returns(
     assert jobs.get(timeout=WAIT_S) == "first"
 
 
-def test_a_lock_is_lost_on_this_side_while_nobody_can_be_reached(cluster: LocalCluster) -> None:
+def test_client_reports_lock_lost_when_cluster_is_unreachable_past_ttl(cluster: LocalCluster) -> None:
     lost = threading.Event()
     with Client(cluster.address, session_ttl=TTL_S) as client:
         lock = Lock("cut-off", client=client, on_lost=lost.set)
@@ -95,7 +93,7 @@ def test_a_lock_is_lost_on_this_side_while_nobody_can_be_reached(cluster: LocalC
             lock.release()
 
 
-def test_a_leader_that_wakes_up_after_its_successor_answers_nothing_stale(
+def test_deposed_leader_serves_no_stale_reads_or_locks_after_pause(
     cluster: LocalCluster, client: Client
 ) -> None:
     name, lock_name = pack_name("watched"), pack_name("guarded")

@@ -134,7 +134,7 @@ def count_follower_reads(client: Client) -> int:
     return answered
 
 
-def test_an_open_cluster_is_upgraded_and_closed_while_it_is_used(
+def test_rolling_upgrade_from_first_release_then_auth_keeps_clients_working(
     site: Deployment, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(follower_reads, "LEADER_FALLBACK_S", 1.0)  # retry the followers sooner

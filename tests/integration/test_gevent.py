@@ -81,23 +81,23 @@ TAKE_TURNS = """
 
 
 @in_every_order
-def test_greenlets_take_turns_at_a_lock_and_the_hub_becomes_idle(run: Run, order: str) -> None:
+def test_lock_excludes_greenlets_and_gevent_hub_goes_idle(run: Run, order: str) -> None:
     assert run(TAKE_TURNS + "print(gevent.wait(timeout=60))", order) == "30\nTrue\n"
 
 
-def test_greenlets_are_separate_owners_without_the_thread_patch(run: Run) -> None:
+def test_greenlets_are_separate_lock_owners_without_thread_patch(run: Run) -> None:
     head = ("from gevent import monkey; monkey.patch_all(thread=False)", IMPORT)
     log = "import logging, sys; logging.basicConfig(stream=sys.stdout, format='%(message).26s')"
     assert run(TAKE_TURNS, (*head, log, CONNECT)) == "gevent_threads_not_patched\n30\n"
 
 
-def test_greenlets_of_another_native_thread_take_turns(run: Run) -> None:
+def test_lock_excludes_greenlets_of_another_native_thread(run: Run) -> None:
     source = f"gevent.get_hub().threadpool.apply(exec, ({textwrap.dedent(TAKE_TURNS)!r}, globals()))"
     assert run(source) == "30\n"
 
 
 @in_every_order
-def test_only_the_lock_of_a_finished_greenlet_can_be_released_by_another(run: Run, order: str) -> None:
+def test_other_greenlet_can_release_rlock_only_after_owner_finishes(run: Run, order: str) -> None:
     source = """
         lock = RLock("lock")
         for start in gevent.spawn, lambda f: (thread := threading.Thread(target=f), thread.start())[0]:
@@ -118,7 +118,7 @@ def test_only_the_lock_of_a_finished_greenlet_can_be_released_by_another(run: Ru
     assert run(source, order) == "refused\nrefused\n"
 
 
-def test_a_timeout_or_kill_leaves_nothing_held(run: Run) -> None:
+def test_gevent_timeout_or_kill_leaks_no_lock_or_item(run: Run) -> None:
     source = """
         lock, jobs = Lock("lock"), Queue("jobs")
         def hold():
@@ -143,7 +143,7 @@ def test_a_timeout_or_kill_leaves_nothing_held(run: Run) -> None:
     assert run(source) == "kept\n"
 
 
-def test_a_busy_greenlet_keeps_its_session(run: Run) -> None:
+def test_busy_greenlet_does_not_block_session_keepalives(run: Run) -> None:
     source = """
         with raftcoord.Client(address, session_ttl=2), Lock("busy") as lock:
             end = time.monotonic() + 4
@@ -155,7 +155,7 @@ def test_a_busy_greenlet_keeps_its_session(run: Run) -> None:
 
 
 @in_every_order
-def test_callbacks_and_log_handlers_run_in_greenlets_of_the_main_thread(run: Run, order: str) -> None:
+def test_callbacks_and_log_handlers_run_in_main_thread_greenlets(run: Run, order: str) -> None:
     source = """
         seen, done = {}, gevent.event.Event()
         def see(what):
@@ -184,7 +184,7 @@ def test_callbacks_and_log_handlers_run_in_greenlets_of_the_main_thread(run: Run
     assert run(source, order) == "{True}\nTrue\n"
 
 
-def test_the_hub_waits_for_a_callback_and_for_a_submitted_coroutine(run: Run) -> None:
+def test_gevent_hub_waits_for_pending_callback_and_coroutine(run: Run) -> None:
     source = """
         from raftcoord.sync.loop_thread import loop_thread, stop_loop_thread, submit
         print(submit(asyncio.sleep(0.1, "result")).result(), gevent.wait(timeout=60))
@@ -202,7 +202,7 @@ def test_the_hub_waits_for_a_callback_and_for_a_submitted_coroutine(run: Run) ->
 
 
 @in_every_order
-def test_greenlets_and_threads_inherit_the_scope_of_their_request(run: Run, order: str) -> None:
+def test_greenlets_and_threads_inherit_scoped_default_client(run: Run, order: str) -> None:
     source = """
         def request(name):
             with raftcoord.Client(address, namespace=name):
@@ -217,7 +217,7 @@ def test_greenlets_and_threads_inherit_the_scope_of_their_request(run: Run, orde
 
 
 @in_every_order
-def test_a_program_exits_silently_while_greenlets_hold_and_wait(
+def test_process_exits_silently_while_greenlets_hold_locks_and_wait(
     run: Run, replica: LocalCluster, namespace: str, order: str
 ) -> None:
     source = """
@@ -242,7 +242,7 @@ def test_a_program_exits_silently_while_greenlets_hold_and_wait(
 
 
 @in_every_order
-def test_a_child_opens_its_own_session_and_resumes_no_call_of_its_parent(run: Run, order: str) -> None:
+def test_gevent_forked_child_opens_own_session_and_drops_parent_calls(run: Run, order: str) -> None:
     source = """
         waiter, session = gevent.spawn(Queue("jobs").get), client.session_id
         with Lock("lock") as lock:
@@ -256,7 +256,7 @@ def test_a_child_opens_its_own_session_and_resumes_no_call_of_its_parent(run: Ru
     assert run(source, order) == "0 True\n"
 
 
-def test_a_child_of_a_fork_in_c_has_its_own_wake_ups(run: Run) -> None:
+def test_gevent_calls_complete_in_both_processes_after_c_level_fork(run: Run) -> None:
     source = """
         sys.setswitchinterval(100)  # a request for the GIL must not be pending in the child
         gevent.sleep(0.2)
@@ -271,7 +271,7 @@ def test_a_child_of_a_fork_in_c_has_its_own_wake_ups(run: Run) -> None:
     assert run(source) == "0 200\n"
 
 
-def test_the_loop_thread_does_not_keep_gevent_from_patching_thread_pools(run: Run) -> None:
+def test_gevent_can_patch_thread_pools_after_loop_thread_starts(run: Run) -> None:
     source = """
         from concurrent.futures import ThreadPoolExecutor
         Variable("count").get()
@@ -280,7 +280,7 @@ def test_the_loop_thread_does_not_keep_gevent_from_patching_thread_pools(run: Ru
     assert run(source, "after a call") == "[0, 0]\n"
 
 
-def test_a_signal_handler_runs_in_the_hub_and_may_call(run: Run) -> None:
+def test_signal_handler_in_gevent_hub_can_use_client(run: Run) -> None:
     source = """
         def handle(*_):
             try:
@@ -295,7 +295,7 @@ def test_a_signal_handler_runs_in_the_hub_and_may_call(run: Run) -> None:
     assert run(source) == "not the holder\n"
 
 
-def test_tls_works_before_and_after_the_patch() -> None:
+def test_tls_works_before_and_after_gevent_patch() -> None:
     use = """
         admin = raftcoord.Admin(cluster.address, secret=cluster.secret)
         token = admin.add_token(os.urandom(8).hex(), write=["*"])
@@ -306,7 +306,7 @@ def test_tls_works_before_and_after_the_patch() -> None:
 
 
 @in_every_order
-def test_a_coroutine_can_use_threads(run: Run, order: str) -> None:
+def test_asyncio_to_thread_works_on_client_loop_under_gevent(run: Run, order: str) -> None:
     source = """
         async def work():
             return await asyncio.gather(
@@ -337,7 +337,7 @@ def test_greenlets_share_one_private_cluster(tmp_path: Path, is_imported_first: 
     assert run_script(*head, NAMES, source, TMPDIR=str(tmp_path)) == "started\n[1, 2]\n"
 
 
-def test_greenlets_survive_the_loss_of_the_leader() -> None:
+def test_greenlets_process_each_item_once_across_leader_failover() -> None:
     source = """
         with raftcoord.LocalCluster(3) as cluster, raftcoord.Client(cluster.address):
             jobs, lock, handled = Queue("jobs"), Lock("lock"), []

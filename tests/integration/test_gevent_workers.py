@@ -91,7 +91,7 @@ def worker(environment: dict[str, str], command: str) -> Iterator[None]:
         process.wait()
 
 
-def test_a_celery_worker_runs_tasks_in_greenlets(environment: dict[str, str]) -> None:
+def test_celery_gevent_worker_runs_tasks_concurrently(environment: dict[str, str]) -> None:
     publisher = """
         import celery, gevent, raftcoord, tasks
         jobs = [gevent.spawn(lambda n: tasks.meet.delay(n, 20).get(timeout=90), n) for n in range(20)]
@@ -106,7 +106,7 @@ def test_a_celery_worker_runs_tasks_in_greenlets(environment: dict[str, str]) ->
         assert run_script(PATCH, publisher, **environment) == "True\n190\n1 1\n"
 
 
-def test_a_dramatiq_worker_runs_actors_in_greenlets(environment: dict[str, str]) -> None:
+def test_dramatiq_gevent_worker_runs_actors_concurrently(environment: dict[str, str]) -> None:
     publisher = """
         import actors, gevent
         def send(number):
@@ -117,7 +117,7 @@ def test_a_dramatiq_worker_runs_actors_in_greenlets(environment: dict[str, str])
         assert run_script(PATCH, publisher, **environment) == "True\n"
 
 
-def test_celery_objects_that_are_older_than_the_patch_serve_greenlets(environment: dict[str, str]) -> None:
+def test_celery_objects_created_before_gevent_patch_work_in_greenlets(environment: dict[str, str]) -> None:
     """`gunicorn --preload` imports the application first, and patches later."""
     early = """
         import raftcoord.celery, tasks

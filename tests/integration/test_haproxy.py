@@ -67,7 +67,7 @@ def site(tmp_path: Path) -> Iterator[Balanced]:
 
 
 @pytest.mark.parametrize("has_token", [True, False], ids=["token", "no token"])
-def test_calls_and_watches_survive_a_frozen_leader(site: Balanced, has_token: bool) -> None:
+def test_calls_and_watches_behind_haproxy_survive_paused_leader(site: Balanced, has_token: bool) -> None:
     """The session TTL is so long that the calls would time out if the client waited for the old leader."""
     token = site.admin.add_token("worker", write=["*"]) if has_token else None
     options = {"token": token, "session_ttl": "10m", "timeout": 60, "set_as_default": False}
@@ -89,7 +89,7 @@ def test_calls_and_watches_survive_a_frozen_leader(site: Balanced, has_token: bo
         assert (producer.session_id, consumer.session_id) == sessions
 
 
-def test_operator_commands(site: Balanced, tmp_path: Path) -> None:
+def test_operator_commands_work_through_haproxy(site: Balanced, tmp_path: Path) -> None:
     token = site.admin.add_token("operator", admin=True)
     replicas = json.loads(site.command("status", "--json", token=token))["replicas"]
     assert [row["address"] for row in replicas] == [f"{name}@{site.balancer}" for name in NAMES]

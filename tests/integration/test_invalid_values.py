@@ -70,7 +70,7 @@ def store(name: str, value: object) -> int:
     return Variable(name).get_versioned().revision
 
 
-def test_a_watch_continues_after_a_wrong_type(api: Api, caplog: pytest.LogCaptureFixture) -> None:
+def test_variable_watch_continues_after_wrong_type_error(api: Api, caplog: pytest.LogCaptureFixture) -> None:
     limit = api.module.Variable("limit", api.client, type=int)
     watch, revision = limit.watch(), store("limit", SECRET)
     for call in (lambda: api.next(watch), lambda: api.result(lambda: limit.next_change(0))):
@@ -84,7 +84,7 @@ def test_a_watch_continues_after_a_wrong_type(api: Api, caplog: pytest.LogCaptur
     assert api.next(watch) is None
 
 
-def test_a_watch_skips_a_wrong_type_and_outlasts_a_timeout(
+def test_variable_watch_skips_invalid_value_and_survives_timeout(
     api: Api, caplog: pytest.LogCaptureFixture
 ) -> None:
     revision = store("limit", SECRET)
@@ -96,14 +96,14 @@ def test_a_watch_skips_a_wrong_type_and_outlasts_a_timeout(
     assert api.next(watch).value == 5
 
 
-def test_a_watch_ends_after_an_error_that_would_repeat(api: Api) -> None:
+def test_variable_watch_ends_after_permanent_error(api: Api) -> None:
     watch = api.module.Variable("limit", api.client).watch("not a duration")
     with pytest.raises(ValueError, match="not a duration"):
         api.next(watch)
     assert api.next(watch) is None
 
 
-def test_a_watch_ends_with_its_client(client: Client) -> None:
+def test_watch_ends_when_client_closes(client: Client) -> None:
     watches: list[Iterator[Any]] = [Variable("limit").watch(), client.watch("w/")]
     client.close()
     for watch in watches:
@@ -112,7 +112,7 @@ def test_a_watch_ends_with_its_client(client: Client) -> None:
         assert next(watch, None) is None  # otherwise a loop that logs errors and goes on would spin
 
 
-def test_a_watch_has_the_methods_of_a_generator(api: Api) -> None:
+def test_watch_implements_generator_protocol(api: Api) -> None:
     store("limit", 5)
     watch = api.module.Variable("limit", api.client).watch()
     is_async = api.module is aio
@@ -125,7 +125,7 @@ def test_a_watch_has_the_methods_of_a_generator(api: Api) -> None:
 
 
 @pytest.mark.parametrize("skip_invalid", [False, True])
-def test_a_prefix_watch_loses_no_other_change(
+def test_prefix_watch_delivers_other_changes_around_invalid_value(
     api: Api, caplog: pytest.LogCaptureFixture, skip_invalid: bool
 ) -> None:
     watch = api.client.watch("w/", type=int, skip_invalid=skip_invalid)
@@ -143,7 +143,9 @@ def test_a_prefix_watch_loses_no_other_change(
 
 
 @pytest.mark.parametrize("skip_invalid", [False, True])
-def test_a_subscription_continues(api: Api, caplog: pytest.LogCaptureFixture, skip_invalid: bool) -> None:
+def test_subscription_continues_after_invalid_message(
+    api: Api, caplog: pytest.LogCaptureFixture, skip_invalid: bool
+) -> None:
     offsets = Pub("news").put_many([1, SECRET, 3, SECRET])
     sub = api.module.Sub("news", "start", api.client, type=int, skip_invalid=skip_invalid)
     assert api.next(sub) == 1
@@ -158,7 +160,7 @@ def test_a_subscription_continues(api: Api, caplog: pytest.LogCaptureFixture, sk
     assert sub.offset == offsets.stop
 
 
-def test_a_pickled_subscription_still_skips(client: Client) -> None:
+def test_pickled_subscription_keeps_skip_invalid(client: Client) -> None:
     sub = pickle.loads(pickle.dumps(Sub("news", type=int, skip_invalid=True)))  # noqa: S301
     Pub("news").put_many([SECRET, 2])
     assert sub.get("10s") == 2

@@ -65,7 +65,7 @@ def ports_of(cluster: LocalCluster) -> list[int]:
     return [int(address.rpartition(":")[2]) for address in cluster.addresses]
 
 
-def test_it_serves_and_leaves_nothing_behind() -> None:
+def test_local_cluster_close_frees_processes_ports_and_files() -> None:
     with LocalCluster(2) as cluster:
         pids = [cluster.pid(index) for index in range(2)]
         folder = Path(os.readlink(f"/proc/{pids[0]}/cwd")).parent
@@ -85,7 +85,7 @@ def test_it_serves_and_leaves_nothing_behind() -> None:
 @pytest.mark.parametrize(
     ("owner", "step"), [(ReplicaProcess, "wait_stopped"), (ReplicaProcess, "kill"), (Lifeline, "close")]
 )
-def test_an_interrupted_close_leaves_nothing_behind(
+def test_interrupted_local_cluster_close_still_frees_resources(
     owner: type, step: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupt(*_: object) -> None:
@@ -108,7 +108,7 @@ def test_an_interrupted_close_leaves_nothing_behind(
 
 
 @pytest.mark.parametrize("kept", [False, True])
-def test_a_killed_owner_leaves_nothing_behind(kept: bool, tmp_path: Path) -> None:
+def test_local_cluster_is_cleaned_up_when_owner_is_killed(kept: bool, tmp_path: Path) -> None:
     arguments = [str(tmp_path / "data")] if kept else []
     owner = subprocess.Popen(
         [sys.executable, "-c", OWNER, *arguments], stdout=subprocess.PIPE, text=True, start_new_session=True
@@ -137,13 +137,13 @@ def test_a_killed_owner_leaves_nothing_behind(kept: bool, tmp_path: Path) -> Non
             assert cluster.leader() in range(2)
 
 
-def test_a_frozen_application_does_not_launch_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_local_cluster_refuses_to_start_in_frozen_executable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "frozen", True, raising=False)
     with pytest.raises(LocalClusterError, match=r"frozen application .* RAFTCOORD_ADDRESS"):
         LocalCluster(1).close()
 
 
-def test_an_owner_killed_while_it_starts_leaves_nothing_behind(tmp_path: Path) -> None:
+def test_local_cluster_is_cleaned_up_when_owner_dies_during_startup(tmp_path: Path) -> None:
     seed = random.randrange(2**32)
     rng = random.Random(seed)
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
@@ -165,7 +165,7 @@ def command_lines() -> list[str]:
     return lines
 
 
-def test_a_killed_leader_is_replaced_and_comes_back(healthy: LocalCluster) -> None:
+def test_local_cluster_replaces_killed_leader_which_rejoins_on_restart(healthy: LocalCluster) -> None:
     killed = healthy.leader()
     term = healthy.status(killed)["term"]
     healthy.kill(killed)
@@ -182,14 +182,14 @@ def test_a_killed_leader_is_replaced_and_comes_back(healthy: LocalCluster) -> No
     assert healthy.status(killed)["leader"] == healthy.status(successor)["leader"]
 
 
-def test_a_stopped_leader_hands_over(healthy: LocalCluster) -> None:
+def test_local_cluster_stop_of_leader_moves_leadership(healthy: LocalCluster) -> None:
     stopped = healthy.leader()
     healthy.stop(stopped)
     assert healthy.leader() != stopped
     assert "transfer_done" in healthy.logs(stopped) or "stopped" in healthy.logs(stopped)
 
 
-def test_a_paused_leader_is_replaced_and_follows_when_it_wakes_up(healthy: LocalCluster) -> None:
+def test_local_cluster_replaces_paused_leader_which_resumes_as_follower(healthy: LocalCluster) -> None:
     paused = healthy.leader()
     healthy.pause(paused)
     assert healthy.state(paused) is ProcessState.PAUSED
@@ -202,7 +202,7 @@ def test_a_paused_leader_is_replaced_and_follows_when_it_wakes_up(healthy: Local
     assert healthy.status(paused)["role"] == "follower"
 
 
-def test_a_subscription_to_an_earlier_cluster_at_the_same_port_skips_nothing_silently() -> None:
+def test_subscription_raises_topic_deleted_when_new_cluster_reuses_port() -> None:
     with LocalCluster(1) as earlier:
         client = Client(earlier.address, session_ttl="1s", set_as_default=False)
         publisher = Pub("news", client)
@@ -215,7 +215,7 @@ def test_a_subscription_to_an_earlier_cluster_at_the_same_port_skips_nothing_sil
             subscription.get(timeout=60)
 
 
-def test_a_replica_that_does_not_start_says_why() -> None:
+def test_local_cluster_reports_why_replica_failed_to_start() -> None:
     with pytest.raises(LocalClusterError, match=r"(?s)exited with code 2.*heartbeat_ms"):
         LocalCluster(1, heartbeat_ms=-1)
 
@@ -229,21 +229,21 @@ def test_a_replica_that_does_not_start_says_why() -> None:
         ((3, "/proc/nowhere"), {}, LocalClusterError, "cannot use the directory"),
     ],
 )
-def test_wrong_arguments_are_refused(
+def test_local_cluster_rejects_invalid_arguments(
     arguments: tuple[object, ...], options: dict[str, object], error: type[Exception], text: str
 ) -> None:
     with pytest.raises(error, match=text):
         LocalCluster(*arguments, **options)  # type: ignore[arg-type]
 
 
-def test_a_port_in_use_is_named() -> None:
+def test_local_cluster_error_names_port_in_use() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         with pytest.raises(LocalClusterError, match=f"cannot use port {port}"):
             LocalCluster(1, port=port)
 
 
-def test_clusters_that_want_the_same_ports_at_the_same_moment_share_none() -> None:
+def test_concurrent_local_clusters_get_distinct_ports() -> None:
     (free,) = reserve([0])
     free.close()
     port = free.port
@@ -260,7 +260,7 @@ def test_clusters_that_want_the_same_ports_at_the_same_moment_share_none() -> No
             LocalCluster(1, port=port)
 
 
-def test_a_cluster_is_not_ready_because_another_one_answers_on_its_ports(
+def test_local_cluster_readiness_ignores_other_cluster_on_its_ports(
     healthy: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with LocalCluster(1) as cluster:
@@ -273,7 +273,7 @@ def test_a_cluster_is_not_ready_because_another_one_answers_on_its_ports(
         cluster.wait_ready()
 
 
-def test_a_kept_folder_belongs_to_one_cluster_at_a_time(
+def test_local_cluster_data_directory_is_exclusive_and_reusable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftcoord.local.cluster_directory.LOCK_WAIT_S", 0.1)
@@ -289,7 +289,7 @@ def test_a_kept_folder_belongs_to_one_cluster_at_a_time(
         LocalCluster(3, tmp_path)
 
 
-def test_a_forked_child_has_no_power_over_the_cluster(healthy: LocalCluster) -> None:
+def test_forked_child_cannot_close_or_kill_local_cluster(healthy: LocalCluster) -> None:
     with ThreadPoolExecutor(1) as other:  # another thread holds the cluster's lock during the fork
         other.submit(healthy._lock.acquire).result()
         child = os.fork()
@@ -308,7 +308,7 @@ def test_a_forked_child_has_no_power_over_the_cluster(healthy: LocalCluster) -> 
     assert [healthy.state(index) for index in range(3)] == [ProcessState.RUNNING] * 3
 
 
-def test_the_pytest_plugin_loads_nothing_but_itself() -> None:
+def test_pytest_plugin_imports_no_other_modules() -> None:
     script = """
 import sys, pytest, raftcoord
 before = set(sys.modules)

@@ -89,7 +89,7 @@ def own_environment(folder: Path, **others: str) -> dict[str, str]:
     return {**inherited, "TMPDIR": str(folder), **others}
 
 
-def test_clients_run_on_windows_and_ctrl_c_ends_a_wait(address: str, tmp_path: Path) -> None:
+def test_windows_client_works_and_ctrl_c_interrupts_wait(address: str, tmp_path: Path) -> None:
     with subprocess.Popen(
         command("win32", CLIENT, tmp_path, address), stdout=subprocess.PIPE, text=True, cwd=ROOT
     ) as process:
@@ -102,7 +102,7 @@ def test_clients_run_on_windows_and_ctrl_c_ends_a_wait(address: str, tmp_path: P
     assert process.returncode == 0
 
 
-def test_without_an_address_a_program_on_windows_is_told_what_to_do(tmp_path: Path) -> None:
+def test_windows_client_without_address_gets_setup_hint(tmp_path: Path) -> None:
     environment = own_environment(tmp_path)
     done = subprocess.run(
         command("win32", ALONE, tmp_path),
@@ -122,12 +122,12 @@ def run_command(system: str, folder: Path, address: str, *arguments: str, text: 
     return done.returncode, done.stdout + done.stderr
 
 
-def test_all_commands_and_names_load_on_windows(tmp_path: Path) -> None:
+def test_all_cli_commands_and_public_names_import_on_windows(tmp_path: Path) -> None:
     done = subprocess.run(command("win32", EVERYTHING, tmp_path), capture_output=True, text=True, cwd=ROOT)
     assert (done.returncode, done.stdout) == (0, "loaded\n"), done.stderr
 
 
-def test_commands_run_on_windows(address: str, tmp_path: Path) -> None:
+def test_cli_commands_run_on_windows(address: str, tmp_path: Path) -> None:
     backup = str(tmp_path / "store.backup")
     for arguments, text, output in (
         (("variable", "set", "x", "1"), "", ""),
@@ -154,7 +154,7 @@ def test_commands_run_on_windows(address: str, tmp_path: Path) -> None:
     ],
     ids=lambda value: value[0] if isinstance(value, tuple) else "",
 )
-def test_windows_says_what_needs_another_system(
+def test_unix_only_cli_commands_fail_cleanly_on_windows(
     address: str, tmp_path: Path, arguments: tuple[str, ...], reason: str
 ) -> None:
     code, printed = run_command("win32", tmp_path, address, *arguments)
@@ -163,7 +163,7 @@ def test_windows_says_what_needs_another_system(
     assert "Traceback" not in printed
 
 
-def test_on_macos_items_that_were_not_read_stay(address: str, tmp_path: Path) -> None:
+def test_macos_cli_queue_get_keeps_unread_items_on_broken_pipe(address: str, tmp_path: Path) -> None:
     with Client(address, set_as_default=False) as client:
         jobs = Queue("unread", client=client)
         jobs.put_many(range(100))
@@ -187,7 +187,7 @@ def start_on_macos(folder: Path, address: str, *arguments: str) -> subprocess.Po
     return subprocess.Popen(line, cwd=ROOT, start_new_session=True)
 
 
-def test_on_macos_a_command_ends_with_its_killed_lock(address: str, tmp_path: Path) -> None:
+def test_macos_killing_cli_lock_kills_its_command(address: str, tmp_path: Path) -> None:
     work = f"echo $$ > {tmp_path}/new; mv {tmp_path}/new {tmp_path}/pid; exec sleep 60"
     with start_on_macos(tmp_path, address, "lock", "--ttl", "1s", "killed", "--", "sh", "-c", work) as holder:
         assert eventually((tmp_path / "pid").exists)
@@ -196,7 +196,7 @@ def test_on_macos_a_command_ends_with_its_killed_lock(address: str, tmp_path: Pa
         assert not is_alive(int((tmp_path / "pid").read_text()))
 
 
-def test_on_macos_a_signalled_command_that_finishes_has_done_its_item(address: str, tmp_path: Path) -> None:
+def test_macos_cli_claim_acks_if_signalled_command_exits_0(address: str, tmp_path: Path) -> None:
     work = f"trap 'exit 0' TERM; touch {tmp_path}/up; while :; do sleep 0.1; done"
     with Client(address, set_as_default=False) as client:
         jobs = Queue("signalled", client=client)
@@ -210,7 +210,7 @@ def test_on_macos_a_signalled_command_that_finishes_has_done_its_item(address: s
         assert jobs.qsize() == 0
 
 
-def test_macos_starts_three_replicas_that_child_processes_find(tmp_path: Path) -> None:
+def test_macos_private_cluster_is_discovered_by_child_processes(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(
         f"import runpy; runpy.run_path({str(OTHER_SYSTEMS)!r})['become']('darwin')", "utf-8"
     )

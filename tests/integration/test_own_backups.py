@@ -65,7 +65,7 @@ def latest_backup_with(folder: Path, value: str) -> Path | None:
     return None
 
 
-def test_whoever_leads_takes_them_and_keeps_as_many_as_wanted(
+def test_automatic_backups_continue_after_failover_and_prune_old_files(
     cluster: LocalCluster, folder: Path, tmp_path: Path
 ) -> None:
     with Client(cluster.address) as client:
@@ -85,7 +85,7 @@ def test_whoever_leads_takes_them_and_keeps_as_many_as_wanted(
         assert Variable("kept", client=client).get() == "second"
 
 
-def test_without_the_folder_the_cluster_goes_on_and_says_why_until_it_is_there(
+def test_automatic_backup_reports_missing_directory_until_it_exists(
     cluster: LocalCluster, folder: Path, tmp_path: Path
 ) -> None:
     shutil.rmtree(folder)
@@ -136,9 +136,7 @@ def good(cluster: LocalCluster, folder: Path, tmp_path: Path) -> Path:
     return kept
 
 
-def test_what_a_disk_refuses_or_a_killed_process_leaves_costs_no_good_backup(
-    good: Path, tmp_path: Path
-) -> None:
+def test_failed_automatic_backup_never_removes_good_backup(good: Path, tmp_path: Path) -> None:
     folder = good.parent
     with open_backup(str(good)) as backup:
         own = {"identity": backup.info.identity, "founders": backup.info.founders}
@@ -188,7 +186,7 @@ async def longest_stall_s(backups: AutoBackup, caplog: pytest.LogCaptureFixture)
     ("module", "error"),
     [("raftcoord.backup.process", "check the disk of {}"), ("this", "unexpected JSONDecodeError")],
 )
-def test_a_disk_that_hangs_or_a_process_that_talks_nonsense_is_tried_again_and_holds_up_nothing(
+def test_hung_or_garbled_backup_process_is_retried_without_stalling_replica(
     folder: Path,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

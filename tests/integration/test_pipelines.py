@@ -20,7 +20,7 @@ class Job:
     number: int
 
 
-def test_each_write_of_a_thread_takes_effect_without_a_flush(client: Client) -> None:
+def test_sync_pipeline_sends_writes_without_flush(client: Client) -> None:
     jobs, news = Queue("typed", client=client, type=Job), Pub("typed", client, type=Job)
     sub = Sub("typed", client=client, type=Job)
     last, count, gone = (
@@ -44,7 +44,9 @@ def test_each_write_of_a_thread_takes_effect_without_a_flush(client: Client) -> 
     pipeline.flush()
 
 
-def test_threads_share_a_pipeline(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pipeline_shared_by_threads_keeps_per_thread_order(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(pipeline_sender_handle, "WRITES_MAX", 100)
     queue = Queue[tuple[int, int]]("shared", client=client)
 
@@ -58,7 +60,7 @@ def test_threads_share_a_pipeline(client: Client, monkeypatch: pytest.MonkeyPatc
     assert by_thread == [(thread, number) for thread in range(4) for number in range(1000)]
 
 
-def test_an_interrupt_does_not_wait_for_a_full_queue(client: Client) -> None:
+def test_interrupted_pipeline_does_not_wait_for_full_queue(client: Client) -> None:
     queue, pipeline = Queue[int]("full", 1, client), client.pipeline()
 
     def block() -> None:
@@ -93,6 +95,6 @@ print(full.qsize(), other.get(batch=True))
 """
 
 
-def test_a_child_sends_only_its_own_writes(cluster: LocalCluster) -> None:
+def test_pipeline_in_forked_child_sends_only_its_own_writes(cluster: LocalCluster) -> None:
     command = [sys.executable, "-c", FORKS, cluster.address]
     assert subprocess.check_output(command, text=True) == "[0, 1, 2] 0 ['child']\n"

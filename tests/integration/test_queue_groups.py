@@ -36,7 +36,7 @@ class Job:
     number: int
 
 
-def test_a_group_claims_by_priority_and_then_by_its_order(client: Client) -> None:
+def test_queue_group_claims_by_priority_then_queue_order(client: Client) -> None:
     typed, plain = Queue("typed", client=client, type=Job), Queue("plain", client=client)
     plain.put_many(["p1", "p2"])
     typed.put(Job(1))
@@ -56,7 +56,7 @@ def test_a_group_claims_by_priority_and_then_by_its_order(client: Client) -> Non
 
 
 @pytest.mark.parametrize("ack_with_next", [False, True])
-def test_the_loop_of_a_group_ends_when_a_queue_is_closed(client: Client, ack_with_next: bool) -> None:
+def test_queue_group_claim_loop_ends_when_one_queue_closes(client: Client, ack_with_next: bool) -> None:
     def work() -> list[object]:
         seen = []
         for claim in QueueGroup(["one", "two"], client).claims(ack_with_next=ack_with_next):
@@ -74,7 +74,7 @@ def test_the_loop_of_a_group_ends_when_a_queue_is_closed(client: Client, ack_wit
         assert worker.result() == list(range(5))
 
 
-def test_a_late_error_of_an_acknowledgement_ends_the_loop(client: Client) -> None:
+def test_claim_loop_raises_deferred_ack_error(client: Client) -> None:
     jobs = Queue("closed", client=client)
     jobs.put(1)
     loop = jobs.claims(ack_with_next=True)
@@ -84,7 +84,7 @@ def test_a_late_error_of_an_acknowledgement_ends_the_loop(client: Client) -> Non
         next(loop)
 
 
-def test_an_acknowledgement_outlasts_its_loop_and_its_client(client: Client) -> None:
+def test_deferred_ack_is_sent_after_loop_break_and_client_close(client: Client) -> None:
     Queue("left", client=client).put_many([1, 2])
     with Client(client.address, set_as_default=False) as worker:
         for claim in Queue("left", client=worker).claims(ack_with_next=True):
@@ -93,7 +93,7 @@ def test_an_acknowledgement_outlasts_its_loop_and_its_client(client: Client) -> 
     assert Queue("left", client=client).get(batch=True) == [2]
 
 
-def test_a_group_names_the_queue_whose_options_differ(client: Client) -> None:
+def test_queue_group_error_names_queue_with_conflicting_options(client: Client) -> None:
     Queue("second", 5, client).put(1)
     with pytest.raises(
         InconsistentOptions, match="queue 'second': another client has set maxsize to 5, not 6"
@@ -102,12 +102,12 @@ def test_a_group_names_the_queue_whose_options_differ(client: Client) -> None:
 
 
 @pytest.mark.parametrize("queues", ["jobs", [], ["a", "a"], [None], [1.5], range(257)], ids=repr)
-def test_what_is_no_group_is_refused(client: Client, queues: list[str]) -> None:
+def test_queue_group_rejects_invalid_queue_list(client: Client, queues: list[str]) -> None:
     with pytest.raises((TypeError, ValueError)):
         QueueGroup(queues, client)
 
 
-def test_items_and_unused_queues_go_by_themselves(client: Client) -> None:
+def test_expired_items_and_unused_queues_are_deleted_automatically(client: Client) -> None:
     jobs, replies = Queue("expiring", client=client), Queue("replies", client=client, unused_ttl=0.2)
 
     def put(transaction: Transaction) -> None:
@@ -126,7 +126,7 @@ def test_items_and_unused_queues_go_by_themselves(client: Client) -> None:
     assert (replies.get(), replies.claim().value) == (1, 2)
 
 
-def test_commands_put_with_a_ttl_and_clear(cli: Run, client: Client) -> None:
+def test_cli_queue_put_sets_ttl_and_clear_removes_all_items(cli: Run, client: Client) -> None:
     assert cli("queue", "put", "cleared", "1", "--ttl", "1h", "--delay", "1h").code == 0
     Queue("cleared", client=client).put_many(range(7000))
     [item] = map(json.loads, cli("queue", "items", "cleared", "--delayed", "--json").out.splitlines())
@@ -134,7 +134,7 @@ def test_commands_put_with_a_ttl_and_clear(cli: Run, client: Client) -> None:
     assert cli("queue", "clear", "cleared").out == "7001\n"
 
 
-def test_the_item_of_a_schedule_says_its_turn(cli: Run, client: Client) -> None:
+def test_scheduled_item_has_schedule_name_and_due_time_headers(cli: Run, client: Client) -> None:
     jobs = Queue("scheduled", client=client)
     jobs.put("plain")
     schedule = Schedule(("report", 7), jobs, every=1, item="do", priority=4, client=client)
@@ -158,7 +158,7 @@ def deliveries(queue: Queue) -> list[tuple[object, int]]:
     return [(item.value, item.deliveries) for item in queue.items()]
 
 
-def test_unprocessed_items_of_a_batch_are_requeued_uncounted(client: Client) -> None:
+def test_unprocessed_batch_claims_are_requeued_without_counting_delivery(client: Client) -> None:
     def fail_on_the_second(claims: Iterable[Claim]) -> None:
         for claim in claims:
             with claim:
@@ -182,7 +182,7 @@ def test_unprocessed_items_of_a_batch_are_requeued_uncounted(client: Client) -> 
 
 
 @pytest.mark.parametrize("closes_client", [False, True])
-def test_buffered_messages_of_a_prefetcher_are_requeued_uncounted(
+def test_prefetched_messages_are_requeued_without_counting_delivery(
     client: Client, closes_client: bool
 ) -> None:
     jobs, arrived = Queue(f"prefetched {closes_client}", client=client), threading.Event()

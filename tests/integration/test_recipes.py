@@ -20,7 +20,7 @@ from raftcoord.objects.schedule import compat_handle
 pytest_plugins = ["cluster_fixtures"]
 
 
-def test_a_block_may_resign_before_its_end(cluster: LocalCluster, client: Client) -> None:
+def test_election_can_resign_inside_with_block(cluster: LocalCluster, client: Client) -> None:
     election, other = (Election("resigned", value, client) for value in ("a", "b"))
     for block in (election, election.hold(timeout=5)):
         with block:
@@ -40,7 +40,7 @@ def test_a_block_may_resign_before_its_end(cluster: LocalCluster, client: Client
 
 
 @both_flavours
-def test_a_queue_is_joined_when_all_is_done(cluster: LocalCluster, flavour: Any) -> None:
+def test_queue_join_returns_only_after_all_claims_are_acked(cluster: LocalCluster, flavour: Any) -> None:
     async def scenario(client: Any) -> None:
         jobs = flavour.Queue(f"joined {flavour.__name__}", client=client)
         with pytest.raises(queue.Empty):
@@ -61,7 +61,7 @@ def test_a_queue_is_joined_when_all_is_done(cluster: LocalCluster, flavour: Any)
     play(cluster, flavour, scenario)
 
 
-def test_beside_clusters_of_version_2_a_program_with_a_wrong_clock_leaves_the_items_to_others(
+def test_legacy_schedule_runner_with_skewed_clock_enqueues_nothing(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     jobs = Queue("by the clock", client=client)

@@ -26,7 +26,7 @@ HANDSHAKES = 100
 NAMES = [f"crowd/{number}" for number in range(12)]
 
 
-def test_after_a_failover_a_full_house_comes_back_and_keeps_its_sessions() -> None:
+def test_clients_at_connection_limit_keep_sessions_across_failover() -> None:
     async def scenario(cluster: LocalCluster, token: str, leader: int) -> None:
         async with contextlib.AsyncExitStack() as stack:
             clients = [
@@ -48,7 +48,7 @@ def test_after_a_failover_a_full_house_comes_back_and_keeps_its_sessions() -> No
         asyncio.run(scenario(cluster, token, leader))
 
 
-def test_a_crowd_that_floods_idles_and_never_reads_takes_no_lock_from_others(
+def test_flooding_clients_do_not_cost_other_client_its_lock(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(observer, "HELLO_TIMEOUT_S", 30.0)  # the default is too short under load
@@ -101,7 +101,7 @@ def test_a_crowd_that_floods_idles_and_never_reads_takes_no_lock_from_others(
             lock.release()
 
 
-def test_a_thousand_strangers_who_say_nothing_or_only_shake_hands_take_no_lock_from_others() -> None:
+def test_unauthenticated_connection_flood_does_not_cost_client_its_lock() -> None:
     with LocalCluster(3) as cluster:
         leader = cluster.leader()
         admin = Admin(cluster.address, secret=cluster.secret)

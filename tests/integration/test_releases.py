@@ -86,7 +86,9 @@ def site(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Deployment:
     return Deployment(cluster, newer)
 
 
-def test_two_releases_side_by_side(site: Deployment, capsys: pytest.CaptureFixture[str]) -> None:
+def test_mixed_release_cluster_stays_consistent_through_rolling_upgrade(
+    site: Deployment, capsys: pytest.CaptureFixture[str]
+) -> None:
     cluster = site.cluster
     with cluster, Client(cluster.address, session_ttl="1m") as client:
         count, large = Variable("count", client=client), Variable("large", client=client)
@@ -148,7 +150,7 @@ def test_two_releases_side_by_side(site: Deployment, capsys: pytest.CaptureFixtu
         assert count.get() == 4
 
 
-def test_a_new_type_of_values_waits_for_the_version(
+def test_new_value_type_is_rejected_until_cluster_version_is_raised(
     site: Deployment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     third = {"shares": [Fraction(1, 3)]}

@@ -134,7 +134,7 @@ def failing(folder: Path, *flags: str, **options: Any) -> tuple[int, str]:
     return Process(folder, *flags, **options).finish()
 
 
-def test_signals_stop_it_gracefully_and_nothing_is_lost(tmp_path: Path) -> None:
+def test_replica_stops_gracefully_on_signal_and_loses_no_data(tmp_path: Path) -> None:
     session = 0
     for sequence, number in enumerate((signal.SIGTERM, signal.SIGINT, signal.SIGKILL), 1):
         with replica(tmp_path, "--log-format", "json") as running:
@@ -154,7 +154,7 @@ def test_signals_stop_it_gracefully_and_nothing_is_lost(tmp_path: Path) -> None:
             client.socket.close()
 
 
-def test_a_port_in_use_is_exit_code_3(tmp_path: Path) -> None:
+def test_replica_exits_3_if_port_is_in_use(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -167,7 +167,7 @@ def test_a_port_in_use_is_exit_code_3(tmp_path: Path) -> None:
     )
 
 
-def test_wrong_settings_are_exit_code_2(tmp_path: Path) -> None:
+def test_replica_exits_2_on_invalid_settings(tmp_path: Path) -> None:
     path = tmp_path / "replica.toml"
     path.write_text("heart = 5\n")
     code, errors = failing(tmp_path, "--config", str(path))
@@ -177,7 +177,7 @@ def test_wrong_settings_are_exit_code_2(tmp_path: Path) -> None:
     assert (code, errors.count("\n")) == (2, 1)
 
 
-def test_an_unusable_data_folder_is_exit_code_1(tmp_path: Path) -> None:
+def test_replica_exits_1_on_unusable_data_directory(tmp_path: Path) -> None:
     (tmp_path / "data").write_text("a file where a folder should be")
     code, errors = failing(tmp_path)
     assert code == 1
@@ -185,7 +185,7 @@ def test_an_unusable_data_folder_is_exit_code_1(tmp_path: Path) -> None:
     assert "Traceback" not in errors
 
 
-def test_a_folder_that_it_may_not_use_ends_it(tmp_path: Path) -> None:
+def test_replica_refuses_locked_foreign_or_diverged_data_directory(tmp_path: Path) -> None:
     with replica(tmp_path):
         in_use, errors = failing(tmp_path)
         assert "Traceback" not in errors
@@ -200,7 +200,7 @@ def test_a_folder_that_it_may_not_use_ends_it(tmp_path: Path) -> None:
     assert f"RestartPreventExitStatus={permanent}" in service.splitlines()
 
 
-def test_it_ends_when_its_owner_dies(tmp_path: Path) -> None:
+def test_replica_exits_when_lifeline_pipe_closes(tmp_path: Path) -> None:
     read_end, write_end = os.pipe()
     try:
         with replica(tmp_path, "--lifeline", str(read_end), pass_fds=(read_end,)) as running:
@@ -211,7 +211,7 @@ def test_it_ends_when_its_owner_dies(tmp_path: Path) -> None:
         os.close(read_end)
 
 
-def test_out_of_memory_is_one_line_without_values_and_loses_nothing(tmp_path: Path) -> None:
+def test_replica_out_of_memory_exits_without_logging_or_losing_data(tmp_path: Path) -> None:
     with replica(tmp_path, "--limits-store-bytes-max", "1TB") as running:
         client = running.connect()
         session, count = client.open_session(), 0
@@ -243,7 +243,7 @@ def test_out_of_memory_is_one_line_without_values_and_loses_nothing(tmp_path: Pa
         client.socket.close()
 
 
-def test_thousands_of_idle_connections_up_to_the_limit(tmp_path: Path) -> None:
+def test_replica_serves_with_idle_connections_up_to_limit_and_rejects_more(tmp_path: Path) -> None:
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     count = min(2000, soft - 200)
     with (

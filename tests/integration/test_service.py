@@ -72,7 +72,7 @@ echo "restored by root: $(systemctl is-active raftcoord), $(raftcoord variable g
 EXPECTED = ["as before", *FAULTS, "restored by root"]
 
 
-def test_the_service_heals_its_folder(tmp_path: Path) -> None:
+def test_systemd_service_recovers_from_lost_or_moved_data_directory(tmp_path: Path) -> None:
     script = SETUP
     for name, fault in FAULTS.items():
         # A replica that loses its data directory again so soon rejoins only at an operator's request.

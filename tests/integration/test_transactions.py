@@ -16,7 +16,7 @@ from raftcoord.local.local_cluster import LocalCluster
 pytest_plugins = ["cluster_fixtures"]
 
 
-def test_nothing_is_changed_if_one_part_is_refused(client: Client) -> None:
+def test_transaction_changes_nothing_if_one_operation_fails(client: Client) -> None:
     full, other = Queue("full", maxsize=1, client=client), Variable("other", client=client)
     full.put(1)
 
@@ -39,9 +39,7 @@ def test_nothing_is_changed_if_one_part_is_refused(client: Client) -> None:
     assert Variable("another", client=client).get(default=None) is None
 
 
-def test_an_object_of_another_kind_is_refused_though_its_name_is_taken(
-    cluster: LocalCluster, client: Client
-) -> None:
+def test_transaction_rejects_handle_of_wrong_kind(cluster: LocalCluster, client: Client) -> None:
     variable, queue = Variable("one name", client=client), Queue("one name", client=client)
     variable.set(1)
     queue.put(1)
@@ -76,7 +74,7 @@ def test_an_object_of_another_kind_is_refused_though_its_name_is_taken(
     asyncio.run(of_asyncio())
 
 
-def test_a_function_that_would_change_nothing_is_refused(client: Client) -> None:
+def test_transaction_rejects_async_function_and_use_after_end(client: Client) -> None:
     variable = Variable("kept", client=client)
     kept: list[raftcoord.Transaction] = []
 
@@ -91,7 +89,7 @@ def test_a_function_that_would_change_nothing_is_refused(client: Client) -> None
     assert variable.get(default=None) is None
 
 
-def test_a_lost_lock_changes_nothing(cluster: LocalCluster, client: Client) -> None:
+def test_transaction_changes_nothing_if_held_lock_is_lost(cluster: LocalCluster, client: Client) -> None:
     with Client(cluster.address, set_as_default=False) as short:
         lock, value = raftcoord.Lock("fenced", client=short), Variable("fenced", client=short)
         lock.acquire()
@@ -124,7 +122,9 @@ async def _lose(client: Client) -> None:
         ("get delete add get add", 4),
     ],
 )
-def test_add_combines_with_other_calls(client: Client, kind: Any, steps: str, expected: int) -> None:
+def test_transaction_add_composes_with_set_delete_and_get(
+    client: Client, kind: Any, steps: str, expected: int
+) -> None:
     counter = Variable(client=client, type=kind)
     counter.set(10)
 
@@ -146,7 +146,7 @@ def test_add_combines_with_other_calls(client: Client, kind: Any, steps: str, ex
     assert counter.get() == expected
 
 
-def test_add_does_not_conflict_with_a_concurrent_write(client: Client) -> None:
+def test_transaction_add_does_not_conflict_with_concurrent_write(client: Client) -> None:
     counter, created = Variable(client=client), Variable(client=client)
 
     def run(transaction: raftcoord.Transaction) -> None:
@@ -163,7 +163,7 @@ def test_add_does_not_conflict_with_a_concurrent_write(client: Client) -> None:
     ("value", "error"), [("a", raftcoord.WrongType), (2**63 - 1, raftcoord.NumberOverflow)]
 )
 @pytest.mark.parametrize("reads_first", [False, True])
-def test_a_failed_add_changes_nothing(
+def test_transaction_with_failed_add_changes_nothing(
     client: Client, value: Any, error: type[Exception], reads_first: bool
 ) -> None:
     counter, other = Variable(client=client), Variable(client=client)
@@ -180,7 +180,7 @@ def test_a_failed_add_changes_nothing(
     assert (counter.get(), other.get(default=None)) == (value, None)
 
 
-def test_add_in_asyncio(cluster: LocalCluster) -> None:
+def test_asyncio_transaction_add_increments_variable(cluster: LocalCluster) -> None:
     async def main() -> None:
         async with raftcoord.aio.Client(cluster.address) as client:
             counter = raftcoord.aio.Variable(client=client, type=int)

@@ -41,7 +41,7 @@ def take_two(address: str, file: Path) -> tuple[list[str], str]:
         return [*lines, *out.splitlines()], errors
 
 
-def test_backups_of_a_copy_never_take_the_place_of_good_ones(tmp_path: Path) -> None:
+def test_backup_of_restored_copy_never_replaces_backups_of_original(tmp_path: Path) -> None:
     file, copied = tmp_path / "kept" / "store.backup", tmp_path / "copy" / "replica-0" / "data"
     file.parent.mkdir()
     with LocalCluster(3, tmp_path / "old") as old:
@@ -81,7 +81,7 @@ def test_backups_of_a_copy_never_take_the_place_of_good_ones(tmp_path: Path) -> 
         assert sorted(backup.info.founders) == ["replica-0", "replica-1", "replica-2"]
 
 
-def test_a_killed_backup_is_not_in_the_way_of_the_next_one(tmp_path: Path) -> None:
+def test_killed_backup_does_not_block_next_backup(tmp_path: Path) -> None:
     with LocalCluster(1) as cluster:
         for number in range(3):
             command = [sys.executable, "-c", FETCH, cluster.address, str(tmp_path / "killed.backup")]
@@ -93,7 +93,7 @@ def test_a_killed_backup_is_not_in_the_way_of_the_next_one(tmp_path: Path) -> No
     assert len(list(tmp_path.glob("[0-9].backup"))) == 3
 
 
-def test_status_asks_all_members_whatever_the_list_holds(
+def test_cli_status_discovers_all_members_from_partial_address_list(
     raftcoord_cluster: LocalCluster, nobody: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     cluster = raftcoord_cluster

@@ -19,7 +19,7 @@ from jepsen_tests.settings import Settings
     ("program", "timeout_s", "failures"),
     [("", 300, 0), ("exit(3)", 300, 1), ("import signal; signal.pause()", 0, 1)],
 )
-def test_an_exited_client_is_forgotten(
+def test_jepsen_client_pool_unregisters_exited_process_from_reaper(
     program: str, timeout_s: float, failures: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pool, "EXIT_TIMEOUT_S", timeout_s)

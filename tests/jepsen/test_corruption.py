@@ -41,7 +41,7 @@ def write_log(data: Path, seed: int) -> tuple[Target, dict[str, bytes]]:
 
 
 @pytest.mark.parametrize("corrupt", [*chain(*LOG_CORRUPTIONS.values())], ids=lambda each: each.__name__)
-def test_a_corruption_reaches_the_aged_part_of_the_log(tmp_path: Path, corrupt: Corruption) -> None:
+def test_jepsen_corruption_fault_alters_old_log_data(tmp_path: Path, corrupt: Corruption) -> None:
     for seed in range(10):
         target, aged = write_log(tmp_path / str(seed), seed)
         intact = read_segments(target.data) if corrupt in FLIPS else aged
@@ -52,7 +52,7 @@ def test_a_corruption_reaches_the_aged_part_of_the_log(tmp_path: Path, corrupt: 
         )
 
 
-def test_a_tail_can_be_lost_from_any_sector(tmp_path: Path) -> None:
+def test_jepsen_lost_tail_fault_can_target_every_old_sector(tmp_path: Path) -> None:
     target, aged = write_log(tmp_path, 1)
     written_bytes = [len(data.rstrip(b"\0")) - HEADER_BYTES for data in aged.values()]
     assert len(target.aged_sectors()) == sum(-(-size // SECTOR_BYTES) for size in written_bytes)

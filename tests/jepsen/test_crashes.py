@@ -54,14 +54,16 @@ def crash(replica: Replica) -> None:
     ],
     ids=["look", "start", "kill", "excuse", "stop", "strike"],
 )
-def test_a_crash_is_known_whoever_meets_it(cluster: Cluster, meet: Callable[[Replica], object]) -> None:
+def test_jepsen_records_replica_crash_whichever_method_notices_it(
+    cluster: Cluster, meet: Callable[[Replica], object]
+) -> None:
     crash(cluster.replicas[0])
     meet(cluster.replicas[0])
     cluster.close()
     assert cluster.crashes() == CRASH
 
 
-def test_a_replica_that_has_crashed_is_not_killed(cluster: Cluster) -> None:
+def test_jepsen_kill_returns_false_for_already_crashed_replica(cluster: Cluster) -> None:
     [replica] = cluster.replicas
     crash(replica)
     assert not replica.kill()
@@ -69,7 +71,7 @@ def test_a_replica_that_has_crashed_is_not_killed(cluster: Cluster) -> None:
     assert replica.kill()
 
 
-def test_an_end_that_was_asked_for_is_no_crash(cluster: Cluster) -> None:
+def test_jepsen_does_not_count_requested_exit_as_crash(cluster: Cluster) -> None:
     [replica] = cluster.replicas
     for end in (
         Replica.kill,
@@ -81,7 +83,7 @@ def test_an_end_that_was_asked_for_is_no_crash(cluster: Cluster) -> None:
     assert cluster.crashes() == []
 
 
-def test_an_end_with_an_excuse_is_no_crash_later(cluster: Cluster) -> None:
+def test_jepsen_does_not_count_allowed_exit_as_crash_later(cluster: Cluster) -> None:
     [replica] = cluster.replicas
     replica.allow_exit()
     crash(replica)
@@ -92,7 +94,7 @@ def test_an_end_with_an_excuse_is_no_crash_later(cluster: Cluster) -> None:
     assert cluster.crashes() == []
 
 
-def test_healing_does_not_hide_a_crash(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_jepsen_heal_does_not_hide_replica_crash(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("jepsen_tests.hosts.cluster.READY_WAIT_S", 0)
     crash(cluster.replicas[0])
     with pytest.raises(TimeoutError):
@@ -100,7 +102,7 @@ def test_healing_does_not_hide_a_crash(cluster: Cluster, monkeypatch: pytest.Mon
     assert cluster.crashes() == CRASH
 
 
-def test_the_signal_of_somebody_else_is_a_crash(cluster: Cluster) -> None:
+def test_jepsen_counts_external_sigkill_as_crash(cluster: Cluster) -> None:
     [replica] = cluster.replicas
     replica.start()
     assert replica._process is not None

@@ -58,7 +58,7 @@ def lists(*read: int) -> History:
     return history.call("txn", [["r", "x.a", None]], [["r", "x.a", [*read]]])
 
 
-def test_operations_are_lines_of_json() -> None:
+def test_porcupine_export_writes_operations_as_json_lines() -> None:
     first, _, unknown, last = map(json.loads, porcupine_operations(questions("register", registers(3))))
     second = 1_000_000_000
     assert first == {
@@ -76,7 +76,7 @@ def test_operations_are_lines_of_json() -> None:
     assert (unknown["f"], unknown["known"], unknown["return"]) == ("Set", False, None)
 
 
-def test_transactions_are_maps_of_edn() -> None:
+def test_elle_export_writes_transactions_as_edn_maps() -> None:
     history = lists(1, 2).call("write", 1, 1)  # not a transaction
     history.call("txn", [["append", "x.b", 5]], [["append", "x.b", 5]], process=2, kind="info")
     history.events.pop()  # its client was killed
@@ -99,7 +99,7 @@ def test_transactions_are_maps_of_edn() -> None:
         (None, external_checkers.NOT_INSTALLED, VALID),
     ],
 )
-def test_what_another_checker_says_counts(
+def test_elle_result_affects_jepsen_verdict(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str | None, said: str, verdict: str
 ) -> None:
     history = lists(1, 2)
@@ -129,7 +129,7 @@ def test_what_another_checker_says_counts(
         ("queue", queues(1, 3, 2), False),
     ],
 )
-def test_porcupine_refutes_what_is_wrong(
+def test_porcupine_accepts_only_linearizable_histories(
     tmp_path: Path, workload: str, history: History, holds: bool
 ) -> None:
     write_checker_inputs(tmp_path, [], questions(workload, history))

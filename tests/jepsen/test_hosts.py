@@ -27,7 +27,7 @@ def write(disk: Disk, path: str, data: bytes, *, sync: bool) -> None:
 class TestVolatileDisk:
     """A new `VolatileDisk` on the same directory shows what survives a power loss."""
 
-    def test_only_synced_contents_last(self, tmp_path: Path) -> None:
+    def test_volatile_disk_keeps_synced_contents_after_power_loss(self, tmp_path: Path) -> None:
         disk, path = VolatileDisk(), f"{tmp_path}/a"
         write(disk, path, b"old", sync=True)
         disk.sync_directory(str(tmp_path))
@@ -36,7 +36,7 @@ class TestVolatileDisk:
         found = VolatileDisk().open(path).pread(3, 0)
         assert found in (b"new", b"los")  # part of the write may have been flushed early
 
-    def test_what_was_never_synced_is_lost_most_of_the_time(self, tmp_path: Path) -> None:
+    def test_volatile_disk_loses_some_unsynced_writes(self, tmp_path: Path) -> None:
         disk = VolatileDisk()
         for number in range(40):
             write(disk, f"{tmp_path}/{number}", b"x", sync=False)
@@ -44,7 +44,7 @@ class TestVolatileDisk:
         sizes = [VolatileDisk().open(f"{tmp_path}/{number}").size() for number in range(40)]
         assert 0 < sum(sizes) < 40
 
-    def test_only_synced_names_last(self, tmp_path: Path) -> None:
+    def test_volatile_disk_reverts_renames_without_directory_sync(self, tmp_path: Path) -> None:
         disk, folder = VolatileDisk(), str(tmp_path)
         write(disk, f"{folder}/a", b"1", sync=True)
         write(disk, f"{folder}/b", b"2", sync=True)
@@ -58,7 +58,7 @@ class TestVolatileDisk:
         assert after.list_directory(folder) == ["a", "b"]
         assert after.open(f"{folder}/a").pread(9, 0) == b"1"
 
-    def test_synced_names_last(self, tmp_path: Path) -> None:
+    def test_volatile_disk_keeps_renames_after_directory_sync(self, tmp_path: Path) -> None:
         disk, folder = VolatileDisk(), str(tmp_path)
         for name in ("a", "b"):
             write(disk, f"{folder}/{name}", name.encode(), sync=True)
@@ -71,7 +71,7 @@ class TestVolatileDisk:
     @pytest.mark.parametrize(
         ("synced", "left"), [((), ("a", "")), (("to",), ("a", "a")), (("to", "from"), ("", "a"))]
     )
-    def test_a_file_that_is_moved_is_never_lost(
+    def test_volatile_disk_never_loses_file_moved_between_directories(
         self, tmp_path: Path, synced: tuple[str, ...], left: tuple[str, str]
     ) -> None:
         disk, folders = VolatileDisk(), [f"{tmp_path}/from", f"{tmp_path}/to"]
@@ -89,7 +89,7 @@ class TestVolatileDisk:
             assert not name or after.open(f"{folder}/a").pread(9, 0) == b"1"
 
 
-def test_a_faulty_disk_does_what_it_is_told(tmp_path: Path) -> None:
+def test_faulty_disk_injects_enospc_and_eio_on_demand(tmp_path: Path) -> None:
     told = tmp_path / "told"
     disk = FaultyDisk(RealDisk(), told)
     file = disk.open(f"{tmp_path}/a", create=True)
@@ -111,20 +111,20 @@ def test_a_faulty_disk_does_what_it_is_told(tmp_path: Path) -> None:
     file.sync()
 
 
-def test_a_seed_repeats_its_schedule() -> None:
+def test_jepsen_fault_schedule_is_deterministic_per_seed() -> None:
     families = sorted(FAMILIES)
     assert plan_faults(7, families, 60) == plan_faults(7, families, 60) != plan_faults(8, families, 60)
 
 
 @pytest.mark.parametrize("family", sorted(FAMILIES))
-def test_faults_fit_into_the_run_and_none_is_left_out(family: str) -> None:
+def test_jepsen_fault_schedule_fits_time_limit_and_covers_all_faults(family: str) -> None:
     planned = plan_faults(3, [family], 200)
     assert {one.name for one in planned} == FAMILIES[family].faults.keys()
     assert all(one.at_s + one.duration_s <= 200 - HEALED_BEFORE_END_S for one in planned)
     assert all(one.at_s + one.duration_s < after.at_s for one, after in pairwise(planned))
 
 
-def test_make_jepsen_plans_each_kind_of_corruption(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_make_jepsen_schedules_every_corruption_fault(monkeypatch: pytest.MonkeyPatch) -> None:
     runs: list[Settings] = []
     monkeypatch.setattr(command_line, "run_matrix", lambda planned, *_: runs.extend(planned))
     command_line.main(["matrix", "--diagonal", "--time-limit", "50"])
@@ -135,14 +135,14 @@ def test_make_jepsen_plans_each_kind_of_corruption(monkeypatch: pytest.MonkeyPat
     } <= planned
 
 
-def test_a_year_has_each_fault_once_and_in_order_and_needs_all() -> None:
+def test_jepsen_year_nemesis_requires_each_fault_once_in_order() -> None:
     planned = plan_faults(3, ["year"], 150)
     assert [one.name for one in planned] == [*FAMILIES["year"].faults]
     assert not check_fault_coverage(["year"], planned, [])
     assert check_fault_coverage(["year"], planned, planned[3:4])
 
 
-def test_faults_that_were_not_made_are_a_doubt() -> None:
+def test_jepsen_flags_run_with_too_many_skipped_faults() -> None:
     planned = plan_faults(3, ["kill", "members"], 60)
     members = [one for one in planned if one.family == "members"]
     few, most = members[: len(members) // 2], members[1:]

@@ -92,7 +92,7 @@ async def acquire_and_release(objects):
         (acquire_and_release, [EXPIRED_LEASE, LOST, LEASE_LOST], "info", "OutcomeUnknown"),
     ],
 )
-def test_responses_decide_the_outcome(record, work, responses, outcome, exception):
+def test_jepsen_http_client_maps_responses_to_history_outcomes(record, work, responses, outcome, exception):
     call, _ = record(work, responses)
     assert (call.type, (call.error or "").partition(":")[0]) == (outcome, exception)
 
@@ -107,7 +107,9 @@ def test_responses_decide_the_outcome(record, work, responses, outcome, exceptio
         ([EXPIRED_LEASE, LEASE_LOST, LEASE_LOST], "OutcomeUnknown"),
     ],
 )
-def test_a_renewal_is_a_promise(record, monkeypatch, responses, exception):
+def test_jepsen_http_client_holds_gateway_to_renewed_lease_validity(
+    record, monkeypatch, responses, exception
+):
     monkeypatch.setattr(http, "RENEWED_SHARE", 1)
     assert (record(acquire_and_release, responses)[0].error or "").partition(":")[0] == exception
 
@@ -122,13 +124,15 @@ def test_a_renewal_is_a_promise(record, monkeypatch, responses, exception):
         ("a", error(409, "held", "no"), False, OutcomeUnknown),
     ],
 )
-def test_a_cancellation_is_definite_until_a_grant_could_expire(lease, repeated, is_in_time, exception):
+def test_jepsen_http_cancellation_is_definite_until_grant_could_expire(
+    lease, repeated, is_in_time, exception
+):
     grant = repeated and http.Response(*repeated, sent_at=0, is_retry=False)
     with pytest.raises(exception):
         http._after_cancellation({"cancelled": lease is None, "lease": lease}, grant, is_in_time)
 
 
-def test_a_retry_goes_to_the_other_gateway_with_the_same_key_and_body(record):
+def test_jepsen_http_client_retries_at_other_gateway_with_same_key(record):
     _, [(gateway, key, body), (other_gateway, *repeated)] = record(write, [LOST, OK])
     assert key
     assert repeated == [key, body]
@@ -136,7 +140,7 @@ def test_a_retry_goes_to_the_other_gateway_with_the_same_key_and_body(record):
 
 
 @pytest.mark.parametrize(("responses", "is_retried"), [([OK], False), ([LOST, OK], True)])
-def test_the_history_records_a_retry(record, responses, is_retried):
+def test_jepsen_http_client_marks_retried_calls_in_history(record, responses, is_retried):
     assert record(write, responses)[0].is_retried == is_retried
 
 
@@ -156,12 +160,12 @@ def shared_register(http_key="x"):
         ("info", "ContractViolated", "INVALID"),
     ],
 )
-def test_a_write_that_took_effect_must_not_have_failed(kind, text, verdict):
+def test_jepsen_rejects_http_write_reported_failed_but_applied(kind, text, verdict):
     history = shared_register().call("write", 77, 77, process=2, client="2:http", kind=kind, error=text)
     assert history.call("read", None, 77).judged("register", has_http=True) == verdict
 
 
-def test_http_clients_must_do_their_share():
+def test_jepsen_verdict_is_unknown_with_too_few_http_calls():
     assert shared_register().judged("register", has_http=True) == "VALID"
     python_only = History()
     for value in range(30):
@@ -186,7 +190,7 @@ def test_http_clients_must_do_their_share():
         ("2:aio", 3, True, "INVALID"),
     ],
 )
-def test_only_a_late_http_retry_may_have_held_the_lock_twice(client, end_s, retried, verdict):
+def test_lock_checker_allows_double_grant_only_for_late_http_retry(client, end_s, retried, verdict):
     """The lock is held, then granted to another client, and only then granted to the slow call."""
     history = History().call("acquire", True, 9, process=2, client=client, at=(1, end_s), retried=retried)
     history.call("acquire", False, False, kind="fail", error="Refused: it is held", at=(1.1, 1.15))
@@ -194,13 +198,13 @@ def test_only_a_late_http_retry_may_have_held_the_lock_twice(client, end_s, retr
     assert history.judged("lock") == verdict
 
 
-def test_the_matrix_has_one_http_run_for_each_workload_that_supports_it(monkeypatch):
+def test_jepsen_matrix_has_one_http_run_per_supported_workload(monkeypatch):
     planned = []
     monkeypatch.setattr(command_line, "run_matrix", lambda runs, *_: planned.extend(runs))
     command_line.main(["matrix", "--diagonal"])
     assert sorted(run.workload for run in planned if run.has_http) == ["lock", "queue", "register"]
 
 
-def test_other_workloads_are_refused(capsys):
+def test_jepsen_rejects_gateway_nemesis_for_workload_without_http(capsys):
     assert command_line.main(["run", "--workload", "topic", "--nemesis", "gateways"]) == 2
     assert "lock, queue, register" in capsys.readouterr().err

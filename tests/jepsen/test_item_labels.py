@@ -25,7 +25,7 @@ def _claim(history: History, value: int, at: tuple[float, float], *, deliveries:
         (1.0, 2, VALID),  # a client that crashed held it in the meantime
     ],
 )
-def test_a_lower_priority_is_not_served_first(put_at: float, deliveries: int, verdict: str) -> None:
+def test_queue_checker_rejects_priority_inversion(put_at: float, deliveries: int, verdict: str) -> None:
     history = History()
     _ranked(history, 1, 1, at=(0, 1))
     _ranked(history, 2, 9, at=(put_at, put_at + 1))
@@ -35,7 +35,7 @@ def test_a_lower_priority_is_not_served_first(put_at: float, deliveries: int, ve
 
 
 @pytest.mark.parametrize(("urgent", "verdict"), [([2], VALID), ([2, 3], INVALID)])
-def test_a_claim_that_was_given_up_may_have_had_one_item(urgent: list[int], verdict: str) -> None:
+def test_queue_checker_lets_timed_out_claim_hide_one_priority_item(urgent: list[int], verdict: str) -> None:
     history = History()
     _ranked(history, 1, 1, at=(0, 1))
     for value in urgent:
@@ -55,7 +55,7 @@ def test_a_claim_that_was_given_up_may_have_had_one_item(urgent: list[int], verd
         (None, 9.0, INVALID),  # the first item was never acknowledged
     ],
 )
-def test_a_key_is_taken_until_some_time_after_its_item(
+def test_queue_checker_enforces_deduplication_window(
     done_at: float | None, again_at: float, verdict: str
 ) -> None:
     history = History().call("put_for_once", [1, 0], True, at=(0, 1))
@@ -67,7 +67,7 @@ def test_a_key_is_taken_until_some_time_after_its_item(
     assert history.call("drain_finally", None, [2] if done_at else [1, 2]).judged("queue") == verdict
 
 
-def test_items_keep_their_headers() -> None:
+def test_queue_checker_rejects_altered_item_headers() -> None:
     for of, verdict in (("1", VALID), ("2", INVALID)):
         history = History().call("put_ranked", [1, 5], True)
         history.call("claim", None, [1, 1, {"of": of}]).call("ack", 1, 1)

@@ -28,17 +28,17 @@ def missing_from(code: Path, texts: list[str]) -> list[str]:
     return [text for text in texts if not any(text in literal for literal in literals)]
 
 
-def test_the_package_logs_each_text() -> None:
+def test_log_messages_matched_by_jepsen_exist_in_package() -> None:
     texts = [text for name, text in vars(log_messages).items() if name.isupper()]
     assert missing_from(ROOT, [*texts, "a reworded message"]) == ["a reworded message"]
 
 
 @pytest.mark.parametrize("release", PUBLISHED)
-def test_published_releases_log_their_removal(release: str, tmp_path: Path) -> None:
+def test_published_releases_log_removal_message_that_jepsen_matches(release: str, tmp_path: Path) -> None:
     if not is_in_git_history(release):
         pytest.skip("needs the Git history")
     assert not missing_from(unpack(release, tmp_path), [log_messages.REMOVED])
 
 
-def test_every_earlier_cluster_version_has_its_release() -> None:
+def test_jepsen_has_published_release_for_every_earlier_cluster_version() -> None:
     assert set(THIS_RELEASE.first_releases[:-1]) <= PUBLISHED.keys()

@@ -55,7 +55,7 @@ async def carry_out(
 
 
 @pytest.mark.skipif(not is_in_git_history(FIRST), reason="needs the full Git history")
-def test_a_cluster_outlives_all_releases_machines_and_folders(tmp_path: Path) -> None:
+def test_cluster_survives_upgrade_through_all_releases_and_disk_rollback(tmp_path: Path) -> None:
     # The first fault also replaces members.
     faults = ("releases", "one after the other"), ("folders", "older copy")
     versions, folder = asyncio.run(carry_out(tmp_path, *faults, code=unpack(FIRST, tmp_path)))
@@ -63,13 +63,15 @@ def test_a_cluster_outlives_all_releases_machines_and_folders(tmp_path: Path) ->
     assert "was rolled back, and rejoined" in folder
 
 
-def test_a_replica_heals_from_a_zeroed_segment(tmp_path: Path) -> None:
+def test_replica_rejoins_after_log_segment_is_zeroed(tmp_path: Path) -> None:
     [text] = asyncio.run(carry_out(tmp_path, ("damage", "zeroed segment")))
     assert "rejoined after the segments from" in text
 
 
 @pytest.mark.skipif(not is_in_git_history("0.4.0"), reason="needs the full Git history")
-def test_a_write_that_release_0_4_0_loses_is_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_jepsen_detects_acknowledged_write_lost_by_release_0_4_0(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def lose_all_recent_writes(target: Target) -> str:
         return lose_tail_and_synced(replace(target, aged_end=log_end(target.earlier)))
 
@@ -81,7 +83,7 @@ def test_a_write_that_release_0_4_0_loses_is_caught(tmp_path: Path, monkeypatch:
         asyncio.run(carry_out(tmp_path, ("damage", "lost tail"), code=unpack("0.4.0", tmp_path)))
 
 
-def test_a_version_that_rises_too_early_is_caught(tmp_path: Path) -> None:
+def test_jepsen_detects_premature_cluster_version_bump(tmp_path: Path) -> None:
     fault, variant = ("upgrades", "side by side"), "version_raised_without_asking"
     with pytest.raises(InvariantViolated, match="although two replicas run the old release"):
         asyncio.run(carry_out(tmp_path, fault, variant=variant))
@@ -96,7 +98,7 @@ def test_a_version_that_rises_too_early_is_caught(tmp_path: Path) -> None:
         (Comparison(False, ("n1",), (), ("n2", "n3")), NoEffect),
     ],
 )
-def test_replicas_that_find_a_difference_are_heard(
+def test_jepsen_fails_when_verify_reports_replica_divergence(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, found: Comparison, error: type[Exception] | None
 ) -> None:
     monkeypatch.setattr(Admin, "verify", lambda admin: found)

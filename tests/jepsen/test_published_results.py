@@ -34,7 +34,7 @@ def page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return copy
 
 
-def test_every_run_is_published_whatever_its_verdict(page: Path) -> None:
+def test_jepsen_results_page_lists_every_run_whatever_its_verdict(page: Path) -> None:
     before = page.read_text()
     assert main([*MATRIX, "--page", "--folder", str(page.parent / "jepsen_runs")]) == 1
     text = page.read_text()
@@ -49,7 +49,9 @@ def test_every_run_is_published_whatever_its_verdict(page: Path) -> None:
     assert page.read_text() == text
 
 
-def test_an_interrupted_matrix_publishes_nothing(page: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_jepsen_matrix_leaves_results_page_unchanged(
+    page: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def interrupt(*_: Any, **__: Any) -> None:
         raise KeyboardInterrupt
 
@@ -62,7 +64,7 @@ def test_an_interrupted_matrix_publishes_nothing(page: Path, monkeypatch: pytest
     assert page.read_text() == before
 
 
-def test_a_page_without_markers_is_an_error(page: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_jepsen_results_page_without_markers_is_error(page: Path, capsys: pytest.CaptureFixture[str]) -> None:
     page.write_text("# Title\n")
     assert main([*MATRIX, "--page"]) == 2
     assert "lacks the marker comments" in capsys.readouterr().err

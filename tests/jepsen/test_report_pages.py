@@ -36,7 +36,7 @@ def page_of(folder: Path, *, read: int) -> Path:
     return folder / "report.html"
 
 
-def test_a_page_loads_nothing_from_elsewhere(tmp_path: Path) -> None:
+def test_jepsen_report_loads_no_external_resources(tmp_path: Path) -> None:
     text = page_of(tmp_path, read=2).read_text()
     assert not re.findall(r"""(?:src|href)\s*=\s*["'](?!#)[^"']*//|@import|url\(""", text)
 
@@ -44,7 +44,7 @@ def test_a_page_loads_nothing_from_elsewhere(tmp_path: Path) -> None:
 @pytest.mark.skipif(BROWSER is None, reason="needs Chromium")
 @pytest.mark.parametrize("width", [420, 1400])
 @pytest.mark.parametrize(("read", "verdict"), [(2, "VALID"), (7, "INVALID")])
-def test_a_browser_shows_the_verdict_and_the_whole_page(
+def test_jepsen_report_shows_verdict_and_fits_browser_width(
     read: int, verdict: str, width: int, tmp_path: Path
 ) -> None:
     page = page_of(tmp_path, read=read)

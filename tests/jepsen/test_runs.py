@@ -88,14 +88,14 @@ def _started(runs: dict[str, str], tmp_path_factory: pytest.TempPathFactory) -> 
         one.close()
 
 
-def test_http_retries_without_idempotency_keys_are_caught(http_runs: dict[str, Run]) -> None:
+def test_jepsen_detects_http_retries_without_idempotency_keys(http_runs: dict[str, Run]) -> None:
     """This test starts the HTTP runs, so that their idempotency keys expire during the tests below."""
     found = http_runs["planted"].results()
     assert found["verdict"] == "INVALID"
     assert any(problem["text"].startswith("not linearizable") for problem in found["problems"]), found
 
 
-def test_nothing_is_left_of_a_run_that_is_stopped(runs: dict[str, Run]) -> None:
+def test_interrupted_jepsen_run_leaves_no_processes_or_scratch_files(runs: dict[str, Run]) -> None:
     """This test starts `runs`, so that it overlaps with the others."""
     stopped = [runs[name] for name in ("SIGINT", "SIGKILL")]
     for number, one in zip((signal.SIGINT, signal.SIGKILL), stopped, strict=True):
@@ -109,7 +109,7 @@ def test_nothing_is_left_of_a_run_that_is_stopped(runs: dict[str, Run]) -> None:
     assert not any(left_of(one.folder) for one in stopped)
 
 
-def test_what_holds_under_all_faults_is_valid(runs: dict[str, Run]) -> None:
+def test_jepsen_run_under_mixed_faults_is_valid(runs: dict[str, Run]) -> None:
     found = runs["disturbed"].results()
     assert found["verdict"] == "VALID", (found["problems"], found["doubts"])
     assert found["operations"] > 50
@@ -118,7 +118,7 @@ def test_what_holds_under_all_faults_is_valid(runs: dict[str, Run]) -> None:
     assert '<h1 class="VALID">' in (runs["disturbed"].folder / "run" / "report.html").read_text()
 
 
-def test_a_planted_mistake_is_caught_and_what_cannot_run_is_told(runs: dict[str, Run]) -> None:
+def test_jepsen_detects_planted_bug_and_reports_skipped_faults(runs: dict[str, Run]) -> None:
     found = runs["planted"].results()
     assert found["verdict"] == "INVALID"
     assert "restored-0: numbers grow" in {problem["what"] for problem in found["problems"]}, found
@@ -126,7 +126,9 @@ def test_a_planted_mistake_is_caught_and_what_cannot_run_is_told(runs: dict[str,
     assert "partition" in found["notes"]["left_out"]
 
 
-def test_clients_that_could_not_begin_prove_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_jepsen_verdict_is_unknown_if_clients_never_connect(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("jepsen_tests.clients.pool.CONNECT_WAIT_S", 0)
     settings = Settings(workload="register", replicas=1, clients=1)
     analysis = run(settings, tmp_path, with_network=False, report_progress=lambda line: None)
@@ -135,7 +137,7 @@ def test_clients_that_could_not_begin_prove_nothing(tmp_path: Path, monkeypatch:
 
 
 @pytest.mark.parametrize("workload", ["lock", "register", "queue"])
-def test_http_and_python_clients_share_objects(http_runs: dict[str, Run], workload: str) -> None:
+def test_jepsen_run_with_http_and_python_clients_is_valid(http_runs: dict[str, Run], workload: str) -> None:
     found = http_runs[workload].results()
     assert found["verdict"] == "VALID", (found["problems"], found["doubts"])
     assert 0 < found["http_counts"]["ok"] < found["operations"]

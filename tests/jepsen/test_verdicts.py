@@ -29,27 +29,27 @@ def registers(read: int = 2) -> History:
 
 
 class TestVerdict:
-    def test_what_holds_is_valid(self) -> None:
+    def test_jepsen_verdict_is_valid_for_linearizable_history(self) -> None:
         assert registers().judged("register") == VALID
 
-    def test_findings_and_doubts_count(self) -> None:
+    def test_jepsen_verdict_is_invalid_on_finding_and_unknown_on_doubt(self) -> None:
         assert registers().judged("register", findings=["n1 crashed"]) == INVALID
         assert registers().judged("register", doubts=["skipped partition"]) == UNKNOWN
 
     @pytest.mark.parametrize(
         ("error", "verdict"), [("'x' is not set", INVALID), ("'x' was not set within 1 s", VALID)]
     )
-    def test_a_read_may_not_miss_what_was_written(self, error: str, verdict: str) -> None:
+    def test_register_checker_rejects_unset_read_after_write(self, error: str, verdict: str) -> None:
         history = registers().call("read", None, kind="fail", error=f"CallTimeout: variable {error}")
         assert history.judged("register") == verdict
 
-    def test_a_function_that_never_succeeded_is_a_doubt(self) -> None:
+    def test_jepsen_verdict_is_unknown_if_operation_never_succeeded(self) -> None:
         history = registers().call("add", 1, kind="info", key="n")
         assert history.judged("register") == UNKNOWN
         assert History().judged("register") == UNKNOWN
 
     @pytest.mark.parametrize(("last", "verdict"), [(8, VALID), (2, UNKNOWN)])
-    def test_a_run_in_which_hardly_anything_succeeded_is_a_doubt(self, last: int, verdict: str) -> None:
+    def test_jepsen_verdict_is_unknown_if_most_calls_fail(self, last: int, verdict: str) -> None:
         history = History()
         for at in range(40):
             kind = "ok" if at < last else "info"
@@ -59,7 +59,7 @@ class TestVerdict:
                 )
         assert history.judged("register", time_limit_s=40) == history.judged("register") == verdict
 
-    def test_few_calls_are_a_doubt_though_they_succeeded_all_the_time(self) -> None:
+    def test_jepsen_verdict_is_unknown_with_too_few_calls(self) -> None:
         history = History()
         for at in range(0, 40, 2):
             history.call("write", at, at, at=(at, at + 0.5))
@@ -67,7 +67,7 @@ class TestVerdict:
         assert history.judged("register", time_limit_s=math.inf) == VALID
 
     @pytest.mark.parametrize(("error", "verdict"), [("no effect", UNKNOWN), ("broken", INVALID)])
-    def test_faults_count(self, error: str, verdict: str) -> None:
+    def test_nemesis_error_affects_jepsen_verdict(self, error: str, verdict: str) -> None:
         history = registers()
         fault = {"process": NEMESIS, "type": "info", "f": "kill: leader"}
         history.events.append({**fault, "value": "begins", "time": 2 * S})
@@ -76,7 +76,7 @@ class TestVerdict:
         history.events[-1]["error"] = error
         assert history.judged("register") == verdict
 
-    def test_faults_without_effect_do_not_hide_each_other(self) -> None:
+    def test_jepsen_verdict_is_unknown_if_overlapping_faults_had_no_effect(self) -> None:
         history = registers()
         for name, at in (("slow: leader", 2), ("partition: ring", 3)):
             fault = {"process": NEMESIS, "type": "info", "f": name}
@@ -86,7 +86,7 @@ class TestVerdict:
             )
         assert history.judged("register") == UNKNOWN
 
-    def test_one_fault_may_hide_another(self) -> None:
+    def test_jepsen_excuses_ineffective_fault_masked_by_another_fault(self) -> None:
         for first, begin, verdict in (
             ("kill: all", 2, VALID),
             ("kill: all", 5, UNKNOWN),
@@ -101,7 +101,7 @@ class TestVerdict:
             assert history.judged("register") == verdict
 
     @pytest.mark.parametrize(("alone", "verdict"), [(False, VALID), (True, INVALID)])
-    def test_a_client_has_to_find_replicas_that_came_later(self, alone: bool, verdict: str) -> None:
+    def test_jepsen_flags_client_that_alone_stops_making_progress(self, alone: bool, verdict: str) -> None:
         history = registers()
         for at in range(10, 40):
             history.call("read", None, 2, at=(at, at + 0.5))
@@ -111,7 +111,7 @@ class TestVerdict:
                 event["client"] = "2:aio"
         assert history.judged("register") == verdict
 
-    def test_outages_end_with_the_next_fault_and_with_the_calls(self) -> None:
+    def test_jepsen_outage_measurement_ends_at_next_fault_or_time_limit(self) -> None:
         history = History()
         for at in (1.0, 2.9, 3.5, 5.0, 9.0):
             history.call("read", None, kind="ok", at=(at, at), key=f"x{at}")
@@ -123,7 +123,7 @@ class TestVerdict:
         outages = [fault.outage_s for fault in check_history("register", events, time_limit_s=6.5).faults]
         assert outages == [pytest.approx(0.9), pytest.approx(1.5)]
 
-    def test_ten_thousand_calls_are_judged_in_time(self) -> None:
+    def test_jepsen_checks_ten_thousand_calls_within_time_limit(self) -> None:
         history = History()
         for number in range(5_000):
             key, process, at = f"r{number // 150}", number % 5, number / 100
@@ -147,14 +147,16 @@ class TestFinalCalls:
             ("mixed", "acquire", "release"),
         ],
     )
-    def test_a_lock_that_stays_held_is_noticed(self, workload: str, f: str, release: str) -> None:
+    def test_lock_checker_rejects_lock_still_held_at_end_of_run(
+        self, workload: str, f: str, release: str
+    ) -> None:
         history = History().call(f, True, 7)  # its client is then killed
         free = copy.deepcopy(history).call(f, False, 8, client="9:final", process=9)
         assert free.call(release, 8, 8, client="9:final", process=9).judged(workload) == VALID
         history.call(f, False, kind="fail", error=self.REFUSED, client="9:final", process=9)
         assert history.judged(workload) == INVALID
 
-    def test_a_lock_that_stays_held_in_a_restored_cluster_is_noticed(self) -> None:
+    def test_lock_checker_rejects_lock_still_held_in_restored_cluster(self) -> None:
         history = History().call("acquire", True, 7, at=(1, 2)).call("release", 7, 7, at=(13, 14))
         for client, verdict in (("9:aio", VALID), ("9:final", INVALID)):
             restored = History()
@@ -163,7 +165,7 @@ class TestFinalCalls:
             )
             assert judged_with_backup("lock", history, restored) == verdict
 
-    def test_what_could_not_be_read_in_the_end_is_a_doubt(self) -> None:
+    def test_jepsen_verdict_is_unknown_if_final_read_fails(self) -> None:
         for kind, error in (("fail", "CallTimeout: not answered"), ("info", "OutcomeUnknown: not answered")):
             history = registers().call("read", None, kind=kind, error=error, client="9:final", process=9)
             assert history.judged("register") == UNKNOWN
@@ -175,7 +177,7 @@ class TestBackups:
     """The history is truncated at a backup, and continues in the restored cluster."""
 
     @pytest.mark.parametrize(("found", "verdict"), [(1, INVALID), (2, VALID), (3, VALID), (4, INVALID)])
-    def test_acknowledged_writes_are_in_it(self, found: int, verdict: str) -> None:
+    def test_backup_checker_requires_acknowledged_writes(self, found: int, verdict: str) -> None:
         history = History()
         for value, at in ((1, (1, 2)), (2, (8, 9.9)), (3, (9.8, 10.1)), (4, (12.1, 13))):
             history.call("write", value, value, process=value, at=at)
@@ -183,20 +185,20 @@ class TestBackups:
         assert judged_with_backup("register", history, restored) == verdict
 
     @pytest.mark.parametrize(("left", "verdict"), [([2], VALID), ([1, 2], INVALID), ([], INVALID)])
-    def test_items_that_were_not_taken_are_in_it(self, left: list[int], verdict: str) -> None:
+    def test_backup_checker_requires_unconsumed_queue_items(self, left: list[int], verdict: str) -> None:
         history = History().call("put", [1], [1]).call("take", 1, 1).call("put", [2], [2])
         history.call("take", 1, 2, at=(13, 14)).call("drain_finally", None, [])
         restored = History().call("drain_finally", None, left, at=(20, 21), process=9)
         assert judged_with_backup("queue", history, restored) == verdict
 
-    def test_what_was_taken_and_not_confirmed_is_in_it_again(self) -> None:
+    def test_backup_checker_allows_unconfirmed_item_to_reappear(self) -> None:
         history = History().call("put", [1], [1]).call("take", 1, 1, process=2)
         history.call("drain_finally", None, [], at=(15, 16))
         restored = History().call("drain_finally", None, [1], at=(20, 21), process=9)
         assert judged_with_backup("queue", history, restored) == VALID
 
     @pytest.mark.parametrize(("called_at", "verdict"), [(9, VALID), (13, INVALID)])
-    def test_who_waits_during_a_backup_may_hold_a_lock_before_it(
+    def test_backup_checker_allows_pending_acquire_to_have_held_lock(
         self, called_at: float, verdict: str
     ) -> None:
         history = History().call("acquire", True, 7, at=(1, 2)).call("write_file", 7, 1, at=(3, 4))
@@ -209,7 +211,9 @@ class TestBackups:
         assert judged_with_backup("lock", history, restored) == verdict
 
     @pytest.mark.parametrize(("fence", "verdict"), [(9, VALID), (8, INVALID), (6, INVALID)])
-    def test_fences_are_above_all_that_were_given_later(self, fence: int, verdict: str) -> None:
+    def test_backup_checker_requires_higher_fencing_tokens_after_restore(
+        self, fence: int, verdict: str
+    ) -> None:
         history = History().call("acquire", True, 7, at=(1, 2)).call("write_file", 7, 1, at=(3, 4))
         history.call("release", 7, 7, at=(5, 6)).call("acquire", True, 8, at=(13, 14))
         restored = History().call("acquire", True, fence, at=(20, 21), process=9)
@@ -219,12 +223,12 @@ class TestBackups:
 class TestWorkloads:
     """Each workload's checker detects the violations that it is meant to."""
 
-    def test_register(self) -> None:
+    def test_register_checker_rejects_stale_read_and_wrongly_failed_cas(self) -> None:
         assert registers(read=1).judged("register") == INVALID
         refused = registers().call("cas", [2, 3], kind="fail", error="Refused: the value did not match")
         assert refused.judged("register") == INVALID
 
-    def test_lock(self) -> None:
+    def test_lock_checker_rejects_holder_with_stale_fencing_token(self) -> None:
         def held(refused: bool) -> History:
             history = History().call("acquire", True, 7).call("write_file", 7, 1)
             if refused:
@@ -236,13 +240,13 @@ class TestWorkloads:
         assert held(refused=False).judged("lock") == VALID
         assert held(refused=True).judged("lock") == INVALID
 
-    def test_a_holder_is_not_told_that_he_is_none(self) -> None:
+    def test_rwlock_checker_rejects_not_holder_error_for_holder(self) -> None:
         history = History().call("acquire_write", True, 7).call("acquire_read", True, 8, key="y")
         history.call("release", 8, 8, key="y")
         assert history.judged("rwlock") == VALID
         assert history.call("release", 7, kind="fail", error="NotHolder: no").judged("rwlock") == INVALID
 
-    def test_two_holders(self) -> None:
+    def test_rwlock_checker_rejects_overlapping_writer_and_reader(self) -> None:
         for begin, verdict in ((4.0, VALID), (1.5, INVALID)):
             history = History()
             history.call("acquire_write", True, 7, at=(0, 1)).call("release", 7, 7, at=(3, 3.5))
@@ -251,7 +255,7 @@ class TestWorkloads:
             assert history.judged("rwlock") == verdict
 
     @pytest.mark.parametrize("ending", ["killed", "unknown", "lost"])
-    def test_two_holders_of_whom_one_did_not_release(self, ending: str) -> None:
+    def test_lock_checker_rejects_second_holder_while_first_session_lives(self, ending: str) -> None:
         for alive_at, fence, verdict in ((2.5, 8, VALID), (4.5, 10, INVALID)):
             history = History()
             history.call("acquire", True, 7, at=(0, 1))
@@ -265,14 +269,14 @@ class TestWorkloads:
             history.events[-1]["session"] = history.events[1]["session"]
             assert history.judged("lock") == verdict
 
-    def test_who_asked_for_a_release_may_hold_nothing_any_more(self) -> None:
+    def test_lock_checker_allows_new_holder_after_indeterminate_release(self) -> None:
         history = History().call("acquire", True, 7, at=(0, 1))
         history.call("release", 7, kind="info", error="OutcomeUnknown: x", at=(2, 9))
         history.call("acquire", True, 8, process=2, at=(3, 4)).call("release", 8, 8, process=2, at=(6, 7))
         history.call("acquire", True, 9, key="y", at=(10, 11)).call("release", 9, 9, key="y", at=(12, 13))
         assert history.judged("lock") == VALID
 
-    def test_a_session_that_is_lost_is_not_used_again(self) -> None:
+    def test_lock_checker_rejects_reuse_of_lost_session(self) -> None:
         for session, verdict in ((12, VALID), (11, INVALID)):
             history = History().call("acquire", True, 7).call("release", 7, kind="info", error="LockLost: x")
             history.call("acquire", True, 8).call("release", 8, 8)
@@ -280,32 +284,32 @@ class TestWorkloads:
                 event["session"] = session
             assert history.judged("lock") == verdict
 
-    def test_semaphore(self) -> None:
+    def test_semaphore_checker_rejects_impossible_lease_count(self) -> None:
         for taken, verdict in ((2, VALID), (3, INVALID)):
             history = History().call("acquire_lease", True, 7).call("get_value", None, taken)
             assert history.call("release_lease", 7, 7).judged("semaphore") == verdict
 
-    def test_queue(self) -> None:
+    def test_queue_checker_rejects_lost_or_duplicated_item(self) -> None:
         for left, verdict in (([2], VALID), ([], INVALID), ([1, 2], INVALID)):
             history = History().call("put", [1], [1]).call("take", 1, 1).call("put", [2], [2])
             history.call("qsize", None, 1).call("drain_finally", None, left)
             assert history.judged("queue") == verdict
 
     @pytest.mark.parametrize(("session_before", "verdict"), [(11, INVALID), (10, VALID)])
-    def test_an_item_is_drained_twice_only_after_a_lost_session(
+    def test_queue_checker_allows_duplicate_drain_only_after_session_loss(
         self, session_before: int, verdict: str
     ) -> None:
         history = History().call("put_later", [1], [1]).call("drain_finally", None, [1, 1])
         history.events[-2]["session"] = session_before
         assert history.judged("queue") == verdict
 
-    def test_items_for_later_and_items_that_were_not_put(self) -> None:
+    def test_queue_checker_accounts_for_delayed_and_deduplicated_puts(self) -> None:
         for left, verdict in (([1, 2], VALID), ([1], INVALID), ([1, 2, 3], VALID), ([1, 2, 9], INVALID)):
             history = History().call("put_later", [1], [1]).call("put_once", [2], True)
             history.call("put_once", [3], kind="info").call("put_once", [9], False)
             assert history.call("drain_finally", None, left).judged("queue") == verdict
 
-    def test_an_item_comes_back_only_if_its_client_fell_silent(self) -> None:
+    def test_queue_checker_allows_redelivery_only_if_consumer_went_silent(self) -> None:
         for speaks, verdict in ((False, VALID), (True, INVALID)):
             history = History().call("put", [1], [1], process=2).call("take", 1, 1)
             if speaks:
@@ -313,13 +317,13 @@ class TestWorkloads:
             history.call("take", 1, 1, process=2)
             assert history.call("drain_finally", None, [2] * speaks).judged("queue") == verdict
 
-    def test_a_killed_client_may_have_taken_what_it_asked_for(self) -> None:
+    def test_queue_checker_lets_indeterminate_take_consume_one_item(self) -> None:
         for left, verdict in (([3], VALID), ([2, 3], VALID), ([], INVALID)):
             history = History().call("put", [1], [1]).call("take", 1, 1).call("put", [2], [2])
             history.call("put", [3], [3]).call("take", 1, kind="info", process=3)
             assert history.call("drain_finally", None, left).judged("queue") == verdict
 
-    def test_a_take_that_was_given_up_may_have_had_an_item_for_a_while(self) -> None:
+    def test_queue_checker_lets_unacknowledged_take_hide_item_temporarily(self) -> None:
         for error, verdict in (("was not answered in time", VALID), ("timed out", INVALID)):
             history = History().call("put", [1], [1], at=(1, 2)).call("take", 1, 1, at=(2, 3))
             history.call("put", [2], [2], at=(4, 5)).call("qsize", None, 0, at=(6, 7))
@@ -328,7 +332,7 @@ class TestWorkloads:
 
     @pytest.mark.parametrize(("order", "verdict"), [((1, 2), VALID), ((2, 1), INVALID)])
     @pytest.mark.parametrize("is_open", [True, False])
-    def test_the_order_counts_until_a_client_fell_silent(
+    def test_queue_checker_enforces_fifo_until_consumer_goes_silent(
         self, is_open: bool, order: tuple[int, int], verdict: str
     ) -> None:
         history = History().call("put", [1], [1]).call("put", [2], [2]).call("put", [3], [3])
@@ -342,16 +346,16 @@ class TestWorkloads:
         history.call("take", 1, 3).call("take", 1, 4).call("put", [5], [5])
         assert history.call("drain_finally", None, [5]).judged("queue") == verdict
 
-    def test_a_client_that_fell_silent_may_return_items_to_the_head(self) -> None:
+    def test_queue_checker_allows_reordering_after_indeterminate_take(self) -> None:
         history = History().call("put", [1], [1]).call("put", [2], [2])
         history.call("take", 1, kind="info", error="OutcomeUnknown: x", process=2)
         history.call("take", 1, 2).call("take", 1, 1).call("put", [3], [3])
         assert history.call("drain_finally", None, [3]).judged("queue") == VALID
 
-    def test_a_queue_that_was_not_drained_proves_nothing(self) -> None:
+    def test_queue_checker_verdict_is_unknown_without_final_drain(self) -> None:
         assert History().call("put", [1], [1]).judged("queue") == UNKNOWN
 
-    def test_topic(self) -> None:
+    def test_topic_checker_rejects_skipped_message(self) -> None:
         for offset, verdict in ((6, VALID), (7, INVALID)):
             history = History().call("publish", [1, 2, 3], [5, 6, 7])
             history.call("read_topic", None, [5, 0, 1])
@@ -371,7 +375,9 @@ class TestWorkloads:
             ({"a": [1, 2, 7], "b": [3]}, INVALID),  # 7 was never appended
         ],
     )
-    def test_lists(self, read: dict[str, list[int]], verdict: str) -> None:
+    def test_list_append_checker_rejects_inconsistent_reads(
+        self, read: dict[str, list[int]], verdict: str
+    ) -> None:
         history = History()
         for steps in ([["append", "a", 1]], [["append", "a", 2], ["append", "b", 3]]):
             history.call("txn", steps, steps)
@@ -380,7 +386,7 @@ class TestWorkloads:
         history.call("txn", asked, [["r", name, values] for name, values in read.items()])
         assert history.judged("lists") == verdict
 
-    def test_transactions_that_overlap_have_one_order(self) -> None:
+    def test_list_append_checker_rejects_write_skew(self) -> None:
         """Write skew: neither of two concurrent transactions sees the other's append."""
         for seen, verdict in (([1], VALID), ([], INVALID)):
             history = History()
@@ -400,17 +406,17 @@ class TestWorkloads:
             ([100, 200], INVALID),  # the item for 300 ms is lost
         ],
     )
-    def test_schedule(self, due: list[int], verdict: str) -> None:
+    def test_schedule_checker_requires_each_run_exactly_once(self, due: list[int], verdict: str) -> None:
         history = History().call("last_due", None, 200).call("last_due", None, 300)
         assert history.call("drain_schedule_finally", None, due).judged("schedule") == verdict
 
-    def test_the_last_due_time_only_grows(self) -> None:
+    def test_schedule_checker_rejects_decreasing_last_run_time(self) -> None:
         for before, verdict in ((200, VALID), (400, INVALID)):
             history = History().call("last_due", None, before).call("last_due", None, 300, process=2)
             history.call("last_due", None, 400).call("drain_schedule_finally", None, [300, 400])
             assert history.judged("schedule") == verdict
 
-    def test_two_leaders(self) -> None:
+    def test_election_checker_rejects_overlapping_leaders(self) -> None:
         for begin, verdict in ((4.0, VALID), (1.5, INVALID)):
             history = History()
             history.call("acquire_lead", 5, [7, 5], at=(0, 1)).call(
@@ -432,25 +438,27 @@ class TestWorkloads:
             (4.0, 5, INVALID),
         ],
     )
-    def test_who_is_said_to_lead(self, at: float, leader: int | None, verdict: str) -> None:
+    def test_election_checker_rejects_wrong_observed_leader(
+        self, at: float, leader: int | None, verdict: str
+    ) -> None:
         history = History().call("acquire_lead", 5, [7, 5], at=(0, 1))
         history.call("leader", None, leader, process=2, at=(at, at + 0.2))
         history.call("release_lead", [7, 5], [7, 5], at=(3, 3.5))
         assert history.judged("election") == verdict
 
-    def test_barrier(self) -> None:
+    def test_barrier_checker_rejects_release_before_all_parties_arrive(self) -> None:
         for other, verdict in ((1.5, VALID), (3.5, INVALID)):
             history = History().call("barrier_wait", None, 0, key="p2", at=(1, 2))
             history.call("barrier_wait", None, 1, key="p2", process=2, at=(other, other + 0.6))
             history.call("barrier_wait", None, 0, key="p2", process=3, at=(other + 0.1, other + 0.6))
             assert history.judged("barrier") == verdict
 
-    def test_latch(self) -> None:
+    def test_latch_checker_rejects_increasing_count(self) -> None:
         for left, verdict in ((7, VALID), (8, INVALID)):
             assert History().call("count_down", 1, 7).call("count", None, left).judged("barrier") == verdict
 
 
-def test_a_killed_client_leaves_what_it_had_begun(tmp_path: Path) -> None:
+def test_history_merge_marks_open_calls_of_killed_client_indeterminate(tmp_path: Path) -> None:
     event = {"process": 1, "type": "invoke", "f": "write", "key": "x", "value": 1, "time": 5}
     (tmp_path / "a").write_text(json.dumps(event) + '\n{"process":1,"ty')
     (tmp_path / "b").write_text(json.dumps({**event, "process": 2, "time": 3}) + "\n")

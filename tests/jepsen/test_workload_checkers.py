@@ -30,7 +30,7 @@ def backup_problems(workload: str, history: History, restored: History) -> list[
     return [problem.text for problem in check_backup(workload, calls(history), backup, calls(restored))]
 
 
-def test_every_workload_has_a_planted_bug() -> None:
+def test_every_jepsen_workload_has_planted_bug() -> None:
     assert {settings.workload for settings in planted_runs()} == WORKLOADS.keys()
 
 
@@ -75,14 +75,18 @@ class TestPipeline:
             ("info", 3, {"a": [1], "counter": 20}, "write 3 did not"),
         ],
     )
-    def test_one_pipeline(self, kind: str, done: int, found: dict[str, Any], problem: str | None) -> None:
+    def test_pipeline_checker_rejects_lost_or_reordered_writes(
+        self, kind: str, done: int, found: dict[str, Any], problem: str | None
+    ) -> None:
         assert_problem("pipeline", read_targets(send(History(), WRITES, done, kind=kind), found), problem)
 
     @pytest.mark.parametrize(
         ("found", "problem"),
         [({"a": [3, 1], "variable": 4}, "overtook"), ({"a": [1, 3], "variable": 2}, "later")],
     )
-    def test_only_unfinished_pipelines_may_be_overtaken(self, found: dict[str, Any], problem: str) -> None:
+    def test_pipeline_checker_allows_overtaking_only_unfinished_pipelines(
+        self, found: dict[str, Any], problem: str
+    ) -> None:
         for kind, end, expected in (("ok", 2, problem), ("ok", 3.5, None), ("info", 2, None)):
             history = send(History(), [["a", 1], ["variable", 2]], 2 * (kind == "ok"), kind=kind, at=(1, end))
             send(history, [["a", 3], ["variable", 4]], 2, process=2, at=(3, 4))
@@ -90,7 +94,9 @@ class TestPipeline:
 
     @pytest.mark.parametrize("kind", ["ok", "info"])
     @pytest.mark.parametrize(("end", "is_lost"), [(9, True), (13, False)])
-    def test_a_backup_contains_what_was_done_before_it(self, kind: str, end: float, is_lost: bool) -> None:
+    def test_pipeline_checker_requires_completed_writes_in_backup(
+        self, kind: str, end: float, is_lost: bool
+    ) -> None:
         history = send(History(), WRITES, 3, kind=kind, at=(8, end))
         restored = read_targets(History(), {"a": [1]}, at=(20, 21))
         assert bool(backup_problems("pipeline", history, restored)) == is_lost
@@ -129,7 +135,9 @@ class TestBatches:
             ("ab", "a7", "never put"),
         ],
     )
-    def test_one_batch(self, names: str, items: str, problem: str | None) -> None:
+    def test_batch_checker_rejects_invalid_batch_contents(
+        self, names: str, items: str, problem: str | None
+    ) -> None:
         batch = [[item[0], int(item[1]), fence, 1] for fence, item in enumerate(items.split())]
         assert_problem("batches", drained(claim(filled(), *batch, names=names)), problem)
 
@@ -146,7 +154,7 @@ class TestBatches:
             ("nack_batched", "ok", [1, 1, 2], "2 times"),
         ],
     )
-    def test_only_an_ack_removes_an_item(
+    def test_batch_checker_allows_only_ack_to_remove_item(
         self, f: str, kind: str, left: list[int], problem: str | None
     ) -> None:
         history = claim(filled(), ["a", 1, 7, 1]).call(f, [1, 7], kind=kind)
@@ -164,7 +172,7 @@ class TestBatches:
             ("ack_batched", "ok", 24, 6, 1, None),  # the late response to an earlier claim
         ],
     )
-    def test_redelivery(
+    def test_batch_checker_rejects_invalid_redelivery(
         self, f: str, kind: str, again_at: float, fence: int, deliveries: int, problem: str | None
     ) -> None:
         history = claim(filled(), ["a", 1, 7, 1], at=(19, 20)).call(f, [1, 7], kind=kind, at=(22, 23))
@@ -175,7 +183,9 @@ class TestBatches:
         ("kind", "left", "problem"),
         [("info", [], None), ("info", [1, 2], None), ("info", [2], "lost"), ("fail", [1, 2], "never put")],
     )
-    def test_a_put_is_atomic(self, kind: str, left: list[int], problem: str | None) -> None:
+    def test_batch_checker_rejects_partially_applied_put_many(
+        self, kind: str, left: list[int], problem: str | None
+    ) -> None:
         history = History().call("put_many", ["a", 0, [1, 2]], kind=kind)
         assert_problem("batches", drained(history, a=left, b=[]), problem)
 
@@ -183,7 +193,9 @@ class TestBatches:
         ("ack_at", "left", "is_valid"),
         [(9, [2], True), (9, [1, 2], False), (11, [2], True), (11, [1, 2], True), (13, [2], False)],
     )
-    def test_a_backup_requeues_claims(self, ack_at: float, left: list[int], is_valid: bool) -> None:
+    def test_batch_checker_requires_unacked_claims_requeued_in_backup(
+        self, ack_at: float, left: list[int], is_valid: bool
+    ) -> None:
         history = claim(filled(), ["a", 1, 7, 1]).call("ack_batched", [1, 7], at=(ack_at, ack_at + 0.5))
         assert (not backup_problems("batches", history, drained(History(), a=left, at=(20, 21)))) == is_valid
 
@@ -192,14 +204,16 @@ class TestLimit:
     """The bucket holds 5 permits, and refills at 20 per second."""
 
     @pytest.mark.parametrize(("count", "problem"), [(7, None), (8, "8 permits")])
-    def test_a_burst_after_an_idle_period(self, count: int, problem: str | None) -> None:
+    def test_rate_limit_checker_bounds_burst_after_idle_period(self, count: int, problem: str | None) -> None:
         history = History().call("permit", [1, 0], 1, at=(0, 0.001))
         for process in range(count):  # late waiters account for two permits beyond the bucket
             history.call("permit", [1, 0.5], 1, process=process, at=(5, 5.01))
         assert_problem("limit", history, problem)
 
     @pytest.mark.parametrize(("speed", "problem"), [(1.05, None), (1.1, "permits were granted")])
-    def test_the_rate_allows_for_a_fast_clock(self, speed: float, problem: str | None) -> None:
+    def test_rate_limit_checker_tolerates_bounded_clock_drift(
+        self, speed: float, problem: str | None
+    ) -> None:
         history = History().call("permit", [5, 0], 5, at=(0, 0.001))
         for number in range(1, 100):
             at = number * 0.1 / speed
@@ -207,7 +221,7 @@ class TestLimit:
         assert_problem("limit", history, problem)
 
     @pytest.mark.parametrize("kind", ["ok", "info", "fail"])
-    def test_responses_that_arrive_together_prove_nothing(self, kind: str) -> None:
+    def test_rate_limit_checker_accepts_responses_that_arrive_together(self, kind: str) -> None:
         history = History()
         for process in range(10):
             history.call(
@@ -218,7 +232,9 @@ class TestLimit:
     @pytest.mark.parametrize(
         ("taken", "wait_s", "problem"), [(2, 0, "refused although"), (3, 0, None), (2, 0.5, None)]
     )
-    def test_the_bucket_starts_full(self, taken: int, wait_s: float, problem: str | None) -> None:
+    def test_rate_limit_checker_rejects_refusal_from_full_bucket(
+        self, taken: int, wait_s: float, problem: str | None
+    ) -> None:
         history = History().call("permit", [taken, 0], kind="info")
         history.call("permit", [3, wait_s], process=2, kind="fail", error="Refused: too few")
         assert_problem("limit", history, problem)
@@ -236,7 +252,7 @@ class TestLists:
             ([1, 2], [], "dependency cycle"),
         ],
     )
-    def test_an_unknown_outcome_is_all_or_nothing(
+    def test_list_append_checker_requires_indeterminate_transaction_atomicity(
         self, a: list[int], b: list[int], problem: str | None
     ) -> None:
         history = History().call(
@@ -246,12 +262,14 @@ class TestLists:
         assert_problem("lists", history.call("txn", reads, reads, process=2), problem)
 
     @pytest.mark.parametrize(("read", "problem"), [([1], None), ([], "then read"), ([1, 2], "then read")])
-    def test_a_transaction_reads_its_earlier_appends(self, read: list[int], problem: str | None) -> None:
+    def test_list_append_checker_requires_transaction_to_read_own_appends(
+        self, read: list[int], problem: str | None
+    ) -> None:
         steps = [["append", "a", 1], ["r", "a", read], ["append", "a", 2]]
         assert_problem("lists", History().call("txn", steps, steps), problem)
 
 
 @pytest.mark.parametrize(("kind", "problem"), [("ok", "the last item"), ("fail", None)])
-def test_only_a_successful_final_read_bounds_a_schedule(kind: str, problem: str | None) -> None:
+def test_schedule_checker_bounds_runs_only_by_successful_final_read(kind: str, problem: str | None) -> None:
     history = History().call("last_due", None, 100).call("last_due", None, 100, kind=kind, client="9:final")
     assert_problem("schedule", history.call("drain_schedule_finally", None, [100, 200]), problem)

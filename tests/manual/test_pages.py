@@ -73,7 +73,7 @@ def gateway_address() -> Iterator[str]:
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_a_page_does_what_it_says(
+def test_docs_page_examples_print_documented_output(
     page: str,
     up: str,
     address: str,
@@ -114,27 +114,27 @@ def test_a_page_does_what_it_says(
         ('```python title="x.py"\nprint(3)\n```\n\n```console\n$ python x.py\n4\n```\n', "printed '3'"),
     ],
 )
-def test_a_wrong_page_is_noticed(
+def test_docs_runner_rejects_page_with_wrong_example(
     page: str, complaint: str, environment: Mapping[str, str], tmp_path: Path
 ) -> None:
     with pytest.raises(AssertionError, match=complaint):
         Reader(tmp_path, environment, {}).follow(page)
 
 
-def test_only_the_block_after_a_comment_is_skipped() -> None:
+def test_docs_runner_skips_only_block_after_not_run_comment() -> None:
     skipped = "<!-- not run: it cannot be -->\n```python\n1 / 0\n```\n"
     run = [block.is_run for block in blocks_of(f"{skipped}\n```python\nx = 1\n```\n\n{skipped}")]
     assert run == [False, True, False]
 
 
-def test_no_page_hides_lines_that_a_command_prints() -> None:
+def test_docs_pages_do_not_elide_command_output_lines() -> None:
     hiding = re.compile(r"^\$ (raftcoord (?!serve).*)\n(?:(?!\$ |```).*\n)*?…$", re.MULTILINE)
     assert hiding.findall("$ raftcoord status\nHEALTHY\n…\n") == ["raftcoord status"]
     pages = Path(__file__).parents[2].glob("docs/**/*.md")
     assert [(page.name, found) for page in pages for found in hiding.findall(page.read_text("utf-8"))] == []
 
 
-def test_what_varies_is_marked() -> None:
+def test_docs_output_pattern_allows_only_marked_variation() -> None:
     assert pattern_of("a … c\n…\nend\n").fullmatch("a b c\n1\n2\nend\n")
     assert not pattern_of("fence 7").fullmatch("fence 8")
     assert pattern_of("fence 7", numbers_vary=True).fullmatch("fence 123")

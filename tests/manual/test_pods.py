@@ -101,7 +101,7 @@ def blocks_with(text: str) -> list[Block]:
     return [block for block in BLOCKS if text in block.text]
 
 
-def test_an_operator_does_what_the_page_says(tmp_path: Path) -> None:
+def test_kubernetes_guide_commands_keep_voters_and_data(tmp_path: Path) -> None:
     blocks = [block for block in BLOCKS if block not in blocks_with("raftcoord recover")]
     found = follow(blocks, tmp_path)
     assert found == {
@@ -109,7 +109,7 @@ def test_an_operator_does_what_the_page_says(tmp_path: Path) -> None:
     }
 
 
-def test_an_operator_recovers_what_is_left_in_one_volume(tmp_path: Path) -> None:
+def test_kubernetes_guide_recovers_cluster_from_one_volume(tmp_path: Path) -> None:
     (restore,), (recover,) = blocks_with("raftcoord restore"), blocks_with("raftcoord recover")
     # The page says: "instead of `raftcoord restore`".
     text = re.sub(r"^.* (raftcoord restore|ls) .*\n", "", restore.text, flags=re.MULTILINE)

@@ -42,16 +42,18 @@ def check_output(program: str, address: str, environment: Mapping[str, str]) -> 
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_a_program_prints_what_it_says(program: str, address: str, environment: Mapping[str, str]) -> None:
+def test_example_script_prints_output_in_its_docstring(
+    program: str, address: str, environment: Mapping[str, str]
+) -> None:
     check_output(program, address, environment)
 
 
-def test_the_rate_limit_example_can_be_rerun(address: str, environment: Mapping[str, str]) -> None:
+def test_rate_limit_example_can_be_rerun(address: str, environment: Mapping[str, str]) -> None:
     for _ in range(2):
         check_output("rate_limit.py", address, environment)
 
 
-def test_the_list_is_complete() -> None:
+def test_examples_readme_lists_every_script_once() -> None:
     text = (EXAMPLES / "README.md").read_text("utf-8")
     listed = re.findall(r"^\| \[`(\w+\.py)`\]\(\1\)", text, flags=re.MULTILINE)
     assert len(PROGRAMS) >= 12

@@ -24,14 +24,14 @@ COMMENT = re.compile(r"<!--.*?-->", re.DOTALL)
 PACKAGE = Path(raftcoord.__file__).parent
 
 
-def test_every_error_has_a_cause_and_a_cure() -> None:
+def test_error_reference_gives_cause_and_fix_for_every_error() -> None:
     errors = [error for _, members in generated.error_classes() for error in members.values()]
     assert LimitReached in errors
     for error in errors:
         assert all(generated.cause_and_cure(error))
 
 
-def test_an_error_without_a_cure_is_noticed() -> None:
+def test_error_reference_rejects_docstring_without_cause_and_fix() -> None:
     class Silent(RaftcoordError):
         """Something happened."""
 
@@ -39,7 +39,7 @@ def test_an_error_without_a_cure_is_noticed() -> None:
         generated.cause_and_cure(Silent)
 
 
-def test_every_setting_has_a_row_with_its_default() -> None:
+def test_settings_reference_lists_every_setting_with_default() -> None:
     for table, settings in (("", ServerConfig), ("limits", Limits)):
         names = re.findall(r"^\| `(\w+)` \|", generated.settings(table), re.MULTILINE)
         assert names == [field.name for field in msgspec.structs.fields(settings) if field.name != "limits"]
@@ -49,7 +49,7 @@ def test_every_setting_has_a_row_with_its_default() -> None:
     )
 
 
-def test_every_command_shows_its_options() -> None:
+def test_cli_reference_lists_commands_with_options() -> None:
     text = generated.commands()
     assert "## raftcoord queue put\n" in text
     assert "## raftcoord backup\n" in text
@@ -62,7 +62,7 @@ def cited_in_internals(pattern: str) -> set[Any]:
     return {match for text in pages for match in re.findall(pattern, generated.PART.sub("", text))}
 
 
-def test_methods_cited_in_internals_exist() -> None:
+def test_methods_cited_in_internals_docs_exist() -> None:
     code = "\n".join(path.read_text(encoding="utf-8") for path in PACKAGE.rglob("*.py"))
     methods = cited_in_internals(r"`([A-Z]\w+)\.(\w+)`")
     assert len(methods) > 15
@@ -71,7 +71,7 @@ def test_methods_cited_in_internals_exist() -> None:
         assert re.search(rf"^    (async )?def {method}\b", "".join(bodies), re.MULTILINE), f"{owner}.{method}"
 
 
-def test_modules_and_functions_cited_in_internals_exist() -> None:
+def test_modules_and_functions_cited_in_internals_docs_exist() -> None:
     paths = cited_in_internals(r"`([a-z_.]+/(?:[a-z_]+/)*(?:\w+\.py)?)`")
     assert len(paths) > 15
     assert [
@@ -84,7 +84,7 @@ def test_modules_and_functions_cited_in_internals_exist() -> None:
         assert re.search(rf"^(def |async def |class )?{name}\b", code, re.MULTILINE), f"{name} in {path}"
 
 
-def test_links_lead_to_the_pages_of_the_site() -> None:
+def test_docs_build_rewrites_repository_links_to_site_paths() -> None:
     text = "[a](docs/concepts/clients.md#queue) [b](pyproject.toml) [c](https://x.org/y) [d](CONTRIBUTING.md)"
     assert for_site.with_links(text, for_site.ROOT) == (
         "[a](/concepts/clients.md#queue) b [c](https://x.org/y) [d](/internals/contributing.md)"
@@ -108,7 +108,7 @@ def problems_in(page: Path, text: str) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("page", sorted(generated.HERE.rglob("*.md")), ids=lambda page: page.stem)
-def test_no_page_is_blank_in_a_clone(page: Path) -> None:
+def test_docs_pages_are_readable_as_plain_markdown(page: Path) -> None:
     assert list(problems_in(page, page.read_text("utf-8"))) == []
 
 
@@ -124,11 +124,13 @@ def test_no_page_is_blank_in_a_clone(page: Path) -> None:
         ("# List\n\n```{toctree}\n```\n", "it has a directive"),
     ],
 )
-def test_a_blank_page_is_noticed(text: str, fault: str) -> None:
+def test_docs_check_detects_page_unreadable_as_plain_markdown(text: str, fault: str) -> None:
     assert any(found.startswith(fault) for found in problems_in(generated.HERE / "page.md", text))
 
 
-def test_a_page_that_is_out_of_date_is_noticed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_docs_generator_detects_and_rewrites_stale_page(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     page = tmp_path / "docs" / "page.md"
     page.parent.mkdir()
     page.write_text(
@@ -144,7 +146,7 @@ def test_a_page_that_is_out_of_date_is_noticed(tmp_path: Path, capsys: pytest.Ca
     generated.main(["--check"], page.parent)
 
 
-def test_every_class_and_method_is_described() -> None:
+def test_api_reference_covers_public_classes_and_methods() -> None:
     text = classes("raftcoord")
     assert "\n### Queue.put_many\n" in text
     assert "\n### Lock.acquire\n" in text, "inherited methods are included"
@@ -157,7 +159,7 @@ def test_every_class_and_method_is_described() -> None:
             assert f"## {name}\n" in text
 
 
-def test_a_docstring_becomes_markdown() -> None:
+def test_api_reference_converts_docstring_to_markdown() -> None:
     docstring = """Do *this* with `a * b`.
 
         Args:
@@ -173,7 +175,7 @@ def test_a_docstring_becomes_markdown() -> None:
     )
 
 
-def test_the_lists_have_what_a_replica_has(tmp_path: Path) -> None:
+def test_reference_lists_replica_metrics_and_request_types(tmp_path: Path) -> None:
     async def look() -> None:
         async with serving(tmp_path) as server:
             listed = re.findall(r"^\| `(\w+)`", generated.metrics(), re.MULTILINE)

@@ -67,7 +67,7 @@ def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
 
 
 @pytest.mark.parametrize("page", [name for name, text in PAGES.items() if has_something_to_run(text)])
-def test_an_administrator_does_what_the_page_says(
+def test_runbook_commands_print_documented_output(
     page: str, machines: Machines, environment: Mapping[str, str], tmp_path: Path
 ) -> None:
     machines.reset()
@@ -120,11 +120,11 @@ def forgotten(pages: Mapping[str, str]) -> Iterator[str]:
                 yield f"{name}: {command}"
 
 
-def test_no_command_is_forgotten() -> None:
+def test_every_runbook_command_is_tested_or_exempt() -> None:
     assert list(forgotten(PAGES)) == []
 
 
-def test_every_excuse_is_needed() -> None:
+def test_runbook_command_exemptions_have_no_stale_entry() -> None:
     mentioned = [command for text in PAGES.values() for command in commands_mentioned(text)]
     assert [begin for begin in EXCUSED if not any(command.startswith(begin) for command in mentioned)] == []
 
@@ -141,7 +141,7 @@ def test_every_excuse_is_needed() -> None:
         "Use `systemctl kill raftcoord`.\n",
     ],
 )
-def test_a_forgotten_command_is_noticed(text: str) -> None:
+def test_runbook_check_detects_untested_command(text: str) -> None:
     run = "```console\n$ raftcoord status --json\n```\nUse `raftcoord status`.\n"
     assert not list(forgotten({"page": run}))
     assert list(forgotten({"page": run + text}))
