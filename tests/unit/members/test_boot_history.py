@@ -42,7 +42,7 @@ class Replica:
         return holds
 
 
-def test_a_folder_that_has_only_started_before_needs_a_majority_too() -> None:
+def test_restarted_unbootstrapped_replica_needs_boot_id_quorum() -> None:
     """It may be a copy from before bootstrap, and the original may have voted since."""
     one, voters = Replica("r1"), ["r1", "r2", "r3", "r4", "r5"]
     assert one.boot_history.can_activate("r1", voters)
@@ -54,7 +54,7 @@ def test_a_folder_that_has_only_started_before_needs_a_majority_too() -> None:
     assert one.boot_history.can_activate("r1", voters)
 
 
-def test_an_older_copy_is_noticed_however_often_it_starts() -> None:
+def test_rollback_detection_rejects_old_copy_after_any_number_of_restarts() -> None:
     a, b = Replica("a"), Replica("b")
     assert a.meets(b)
     copy = a.disk.contents()
@@ -70,7 +70,7 @@ def test_an_older_copy_is_noticed_however_often_it_starts() -> None:
     assert a.meets(b)
 
 
-def test_what_was_stored_outlives_a_loss_of_power() -> None:
+def test_boot_history_survives_power_loss() -> None:
     a, b = Replica("a"), Replica("b")
     for _ in range(5):
         a.start()
@@ -81,7 +81,7 @@ def test_what_was_stored_outlives_a_loss_of_power() -> None:
         assert b.boot_history.last_boot_of("a")[1] in a.boot_history._boot_ids
 
 
-def test_a_crash_loop_forgets_nothing_that_others_remember() -> None:
+def test_boot_history_stays_bounded_in_crash_loop_without_false_rollback() -> None:
     a, b = Replica("a"), Replica("b")
     assert a.meets(b)
     known = a.boot_history.boot_id
@@ -96,14 +96,14 @@ def test_a_crash_loop_forgets_nothing_that_others_remember() -> None:
     assert len(a.boot_history._peer_boots) == REPLICAS_MAX
 
 
-def test_another_identity_is_another_replica() -> None:
+def test_rollback_check_applies_only_to_same_identity() -> None:
     a = Replica("a")
     assert a.boot_history.contains_boot([])
     assert a.boot_history.contains_boot(["another identity", "its start"])
     assert not a.boot_history.contains_boot([a.folder.identity, "a start that is not in the list"])
 
 
-def test_a_majority_must_know_the_start() -> None:
+def test_replica_activates_only_after_quorum_confirms_boot_id() -> None:
     a = Replica("a")
     assert a.boot_history.can_activate("a", "abc"), "it has never been active"
     a.folder.record_members({"a": a.folder.identity, "b": "1", "c": "2"})
@@ -117,16 +117,16 @@ def test_a_majority_must_know_the_start() -> None:
     assert a.boot_history.can_activate("a", "a")
 
 
-def test_a_damaged_file_is_refused_with_advice() -> None:
+def test_corrupt_boot_history_fails_start_with_advice() -> None:
     a = Replica("a")
     contents = a.disk.contents()
-    for damage in (b"", b"{}\n", contents["/data/starts"][:-2], b"x" + contents["/data/starts"]):
-        a.disk.put({**contents, "/data/starts": damage})
+    for corrupt in (b"", b"{}\n", contents["/data/starts"][:-2], b"x" + contents["/data/starts"]):
+        a.disk.put({**contents, "/data/starts": corrupt})
         with pytest.raises(DataDirectoryError, match="check the disk"):
             a.start()
 
 
-async def test_the_leader_notices_a_log_that_lacks_what_was_acknowledged() -> None:
+async def test_leader_detects_follower_log_rolled_back_below_acknowledged_index() -> None:
     async with cluster(heal=False) as running:
         follower = (await running.followers())[0]
         await running.write(b"1")
@@ -142,7 +142,7 @@ async def test_the_leader_notices_a_log_that_lacks_what_was_acknowledged() -> No
 
 
 @contextlib.asynccontextmanager
-async def _two_down_and_a_broken_link() -> AsyncIterator[tuple[Cluster, Member, Member, Member]]:
+async def _two_down_with_broken_link() -> AsyncIterator[tuple[Cluster, Member, Member, Member]]:
     """Three of five voters are running. The third was down, and can reach only the first."""
     async with cluster("abcde") as five:
         await five.write(b"1")
@@ -154,8 +154,8 @@ async def _two_down_and_a_broken_link() -> AsyncIterator[tuple[Cluster, Member, 
         yield five, a, b, c
 
 
-async def test_who_reaches_only_one_of_a_majority_takes_part() -> None:
-    async with _two_down_and_a_broken_link() as (five, _a, b, c):
+async def test_boot_id_relay_activates_replica_that_reaches_only_one_voter() -> None:
+    async with _two_down_with_broken_link() as (five, _a, b, c):
         await c.start()
         async with asyncio.timeout(20):
             await until(lambda: c.engine._elections.is_active)
@@ -167,9 +167,9 @@ async def test_who_reaches_only_one_of_a_majority_takes_part() -> None:
         assert "c" not in b.engine._replication.connected
 
 
-async def test_an_older_copy_gets_no_witness_for_its_start() -> None:
+async def test_boot_id_relay_does_not_confirm_rolled_back_copy() -> None:
     """The reachable member never saw the later boot. The other member did, and rejects this boot."""
-    async with _two_down_and_a_broken_link() as (_five, a, b, c):
+    async with _two_down_with_broken_link() as (_five, a, b, c):
         copy = c.disk.contents()
         c.network.unreachable = {a.address}
         a.network.unreachable, b.network.unreachable = {c.address}, set()
@@ -187,9 +187,9 @@ async def test_an_older_copy_gets_no_witness_for_its_start() -> None:
         assert b.engine._recovered.boot_history.last_boot_of("c") == known
 
 
-async def test_members_of_the_first_release_are_not_asked() -> None:
+async def test_boot_id_relay_skips_peers_of_first_release() -> None:
     """They would close the connection on an unknown message type."""
-    async with _two_down_and_a_broken_link() as (_five, a, _b, c):
+    async with _two_down_with_broken_link() as (_five, a, _b, c):
         c.network.unreachable.add(a.address)
         await c.start()
         engine = c.engine

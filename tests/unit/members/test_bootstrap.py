@@ -43,7 +43,7 @@ def is_told_to_join(member: Member) -> bool:
     return f"raftcoord member add {member.name} --peer" in str(member.engine.status().peers)
 
 
-async def found(disk: FaultyDisk, name: str = "a") -> str:
+async def bootstrap_from_state(disk: FaultyDisk, name: str = "a") -> str:
     return await create_data_directory(
         runtime=Runtime(disk=disk),
         path=PATH,
@@ -55,10 +55,10 @@ async def found(disk: FaultyDisk, name: str = "a") -> str:
     )
 
 
-async def test_the_cluster_goes_on_with_the_state_also_after_a_power_loss() -> None:
+async def test_cluster_bootstrapped_from_state_survives_power_loss() -> None:
     cluster = Cluster("a")
     member = cluster["a"]
-    identity = await found(member.disk)
+    identity = await bootstrap_from_state(member.disk)
     for round_ in range(3):
         member.disk.lose_power(random.Random(round_))
         await member.start()
@@ -70,9 +70,9 @@ async def test_the_cluster_goes_on_with_the_state_also_after_a_power_loss() -> N
         await member.kill()
 
 
-async def test_replicas_with_empty_folders_do_not_take_part() -> None:
+async def test_empty_replicas_do_not_auto_join_restored_cluster() -> None:
     async with unstarted() as cluster:
-        await found(cluster["a"].disk)
+        await bootstrap_from_state(cluster["a"].disk)
         for name in "bca":
             await cluster[name].start()
         leader = await cluster.leader()
@@ -83,14 +83,14 @@ async def test_replicas_with_empty_folders_do_not_take_part() -> None:
             assert not cluster[name].engine.status().formed
 
 
-async def test_others_join_the_new_cluster_and_count_in_a_later_recovery() -> None:
+async def test_members_added_after_restore_are_voters_in_offline_recovery() -> None:
     async with unstarted("a") as cluster:
-        await found(cluster["a"].disk)
+        await bootstrap_from_state(cluster["a"].disk)
         await cluster["a"].start()
         for name in "bc":
             newcomer = await cluster.member(name, cluster["a"].address)
-            order = partial(add_member, name=name, address=newcomer.address, learner=False)
-            await cluster.change(order)
+            change = partial(add_member, name=name, address=newcomer.address, learner=False)
+            await cluster.change(change)
             await until(partial(is_voter, newcomer))
         await cluster.write(b"new")
         await cluster.agree()
@@ -101,56 +101,56 @@ async def test_others_join_the_new_cluster_and_count_in_a_later_recovery() -> No
             assert survivor.id in survivor.voters
 
 
-def test_a_folder_that_holds_data_is_refused_and_unchanged() -> None:
+def test_restore_rejects_nonempty_data_directory_unchanged() -> None:
     disk = FaultyDisk()
-    asyncio.run(found(disk))
+    asyncio.run(bootstrap_from_state(disk))
     disk.kill()
     before = disk.contents()
     with pytest.raises(DataDirectoryError, match="already holds a replica's data: choose a new directory"):
-        asyncio.run(found(disk))
+        asyncio.run(bootstrap_from_state(disk))
     assert disk.contents() == before
 
 
-def test_an_incomplete_folder_is_refused_whenever_the_power_fails() -> None:
+def test_restore_is_atomic_under_power_loss_at_any_step() -> None:
     complete = refused = 0
     disk = FaultyDisk()
-    asyncio.run(found(disk))
+    asyncio.run(bootstrap_from_state(disk))
     for after in range(len(disk.operations) + 1):
         disk = FaultyDisk()
         disk.fail(PowerFailure(), after=after)
         with contextlib.suppress(PowerFailure):
-            asyncio.run(found(disk))
+            asyncio.run(bootstrap_from_state(disk))
         disk.lose_power(random.Random(after))
         try:
-            folder = DataDirectory.open(disk=disk, rng=Runtime().rng, path=PATH, name="a")
+            directory = DataDirectory.open(disk=disk, rng=Runtime().rng, path=PATH, name="a")
         except DataDirectoryError:
             refused += 1
             continue
-        if folder.members is None:  # only leftovers that any replica removes at startup
-            names = disk.list_directory(folder.journal_directory) + disk.list_directory(
-                folder.snapshot_directory
+        if directory.members is None:  # only leftovers that any replica removes at startup
+            names = disk.list_directory(directory.journal_directory) + disk.list_directory(
+                directory.snapshot_directory
             )
             assert all(name.endswith(".tmp") for name in names)
             continue
-        store = SnapshotStore.open(disk=disk, directory=folder.snapshot_directory)
+        store = SnapshotStore.open(disk=disk, directory=directory.snapshot_directory)
         assert list(store.read()) == list(slices())
         complete += 1
     assert complete
     assert refused > 10
 
 
-def test_after_a_failure_of_the_disk_the_same_folder_can_be_made_again() -> None:
+def test_restore_can_be_retried_after_disk_error() -> None:
     disk = FaultyDisk()
-    asyncio.run(found(disk))
+    asyncio.run(bootstrap_from_state(disk))
     kinds = [kind for kind, _ in disk.operations]
     refused = 0
     for after in range(kinds.index("lock"), len(kinds)):
         disk = FaultyDisk()
         disk.fail_with(errno.ENOSPC, after=after)
         with pytest.raises(FatalError, match="No space left on device"):
-            asyncio.run(found(disk))
+            asyncio.run(bootstrap_from_state(disk))
         try:
-            asyncio.run(found(disk))
+            asyncio.run(bootstrap_from_state(disk))
         except DataDirectoryError:  # the identity file was written, but may not be durable
             assert disk.exists(f"{PATH}/identity")
             refused += 1
@@ -184,17 +184,17 @@ async def wipe_and_restart(member: Member) -> None:
     await member.start()
 
 
-def cut_off(member: Member, others: list[Member]) -> None:
+def partition(member: Member, others: list[Member]) -> None:
     for other in others:
         other.network.unreachable.add(member.address)
 
 
-def connect_again(others: list[Member]) -> None:
+def heal_partition(others: list[Member]) -> None:
     for other in others:
         other.network.unreachable.clear()
 
 
-async def test_a_stranger_stops_nobody() -> None:
+async def test_peer_with_wrong_secret_cannot_stop_bootstrapped_replica() -> None:
     """A peer that claims to be a member but does not know the secret is ignored."""
     async with grown() as (_running, a, others):
         for other in others:
@@ -209,26 +209,26 @@ async def test_a_stranger_stops_nobody() -> None:
         assert not a.user.failures
 
 
-async def test_a_cluster_that_has_grown_stops_for_nobody() -> None:
+async def test_split_brain_guard_does_not_stop_cluster_that_added_members() -> None:
     async with grown() as (running, a, others):
-        cut_off(a, others)
+        partition(a, others)
         await wipe_and_restart(a)
         await until(lambda: a.engine.is_ready_leader)
         newcomer = await running.member("d", a.address)
         await a.engine.change_members(add("d", newcomer))
         await votes(newcomer)
-        connect_again(others)
+        heal_partition(others)
         await let_pass(20)
         assert not a.user.failures
         for member in (a, newcomer):
             await member.engine.stop()
 
 
-async def test_a_restored_cluster_stops_for_nobody() -> None:
+async def test_split_brain_guard_does_not_stop_restored_cluster() -> None:
     async with grown() as (_running, a, others):
         await a.kill()
         a.disk = FaultyDisk()
-        await found(a.disk)
+        await bootstrap_from_state(a.disk)
         await a.start()
         await until(lambda: a.engine.is_ready_leader)
         await let_pass(20)
@@ -236,7 +236,7 @@ async def test_a_restored_cluster_stops_for_nobody() -> None:
         assert others[0].engine._transport.last_error("a")
 
 
-async def test_who_was_removed_from_the_other_cluster_may_found_its_own() -> None:
+async def test_removed_member_can_bootstrap_new_cluster() -> None:
     async with grown() as (running, a, others):
         await running.change(partial(remove_member, name="a"))
         await until(lambda: bool(a.user.failures))
@@ -248,23 +248,25 @@ async def test_who_was_removed_from_the_other_cluster_may_found_its_own() -> Non
 
 
 @pytest.mark.parametrize("found_at_once", [True, False])
-async def test_only_a_first_start_gives_others_time_to_object(found_at_once: bool) -> None:
+async def test_single_replica_bootstrap_waits_objection_period_only_on_first_start(
+    found_at_once: bool,
+) -> None:
     loop = asyncio.get_running_loop()
     async with unstarted("a", found=found_at_once) as running:
         a = running["a"]
-        for waits, founded in ((not found_at_once, ("a",)), (False, ())):
+        for waits, bootstrapped in ((not found_at_once, ("a",)), (False, ())):
             began = loop.time()
             await a.start()
             assert bool(a.engine.status().missing) == waits
             await until(lambda: a.engine.is_ready_leader)
             took_s = loop.time() - began
             assert (OBJECTION_PERIOD_S <= took_s < OBJECTION_PERIOD_S + 1) if waits else took_s < 1
-            assert a.engine.status().founded == founded
+            assert a.engine.status().founded == bootstrapped
             await running.write(b"1")
             await a.kill()
 
 
-async def test_a_crash_while_it_waits_for_objections_changes_nothing() -> None:
+async def test_bootstrap_succeeds_after_crashes_during_objection_period() -> None:
     async with unstarted("a", found=False) as running:
         for _ in range(3):
             await running["a"].start()
@@ -275,7 +277,7 @@ async def test_a_crash_while_it_waits_for_objections_changes_nothing() -> None:
         await running.write(b"1")
 
 
-async def test_a_cluster_of_several_does_not_go_on_where_it_is_to_join_another() -> None:
+async def test_multi_member_cluster_rejects_join_address_of_foreign_cluster() -> None:
     async with cluster("ab") as running, cluster("x") as others:
         await running.write(b"1")
         for member in running.members.values():

@@ -28,11 +28,11 @@ async def listed(running: Cluster, name: str, **options: object) -> Member:
 
 
 @pytest.mark.parametrize("heal", [True, False])
-async def test_it_joins_once_it_was_added(running: Cluster, heal: bool) -> None:
+async def test_replica_listed_in_peers_joins_after_member_add(running: Cluster, heal: bool) -> None:
     await running.write(b"before")
     newcomer = await listed(running, "d", heal=heal)
-    order = f"raftcoord member add d --peer {newcomer.address}"
-    await until(lambda: any(order in text for text in newcomer.engine.status().missing))
+    command = f"raftcoord member add d --peer {newcomer.address}"
+    await until(lambda: any(command in text for text in newcomer.engine.status().missing))
     assert not newcomer.user.failures
     await running.change(add("d", newcomer))
     await begins_again(newcomer)
@@ -44,7 +44,7 @@ async def test_it_joins_once_it_was_added(running: Cluster, heal: bool) -> None:
     await votes(newcomer)
 
 
-async def test_a_replica_that_was_not_added_stays_out(running: Cluster) -> None:
+async def test_replica_listed_in_peers_waits_without_member_add(running: Cluster) -> None:
     newcomer = await listed(running, "d")
     await let_pass(30)
     assert not newcomer.user.failures
@@ -55,7 +55,7 @@ async def test_a_replica_that_was_not_added_stays_out(running: Cluster) -> None:
     assert f"member add d --peer {newcomer.address}" in str(newcomer.engine.status().missing)
 
 
-async def test_a_founder_that_was_removed_comes_back_with_an_empty_folder() -> None:
+async def test_removed_initial_member_rejoins_with_empty_data_directory() -> None:
     async with cluster("abcd") as running:
         await running.write(b"before")
         gone = running["d"]
@@ -70,7 +70,9 @@ async def test_a_founder_that_was_removed_comes_back_with_an_empty_folder() -> N
         await running.agree()
 
 
-async def test_it_joins_members_who_came_after_those_that_it_knows(running: Cluster) -> None:
+async def test_replica_listed_in_peers_joins_after_all_initial_members_were_replaced(
+    running: Cluster,
+) -> None:
     """All initial members were replaced, so no member has an id that the new replica's configuration
     implies.
     """

@@ -24,7 +24,7 @@ from raftcoord.raft.member_changes import DOWN_AFTER_TIMEOUTS, MemberChanges
 from raftcoord.storage.errors import FatalError
 
 
-async def test_a_cluster_grows_from_one_to_five_and_shrinks_again() -> None:
+async def test_cluster_grows_from_one_to_five_members_and_shrinks_to_three() -> None:
     async with cluster("a", trailing_log_bytes=0, snapshot_log_entries=50) as running:
         await running.write(*(b"%d" % n for n in range(120)))
         for name in "bcde":
@@ -43,7 +43,7 @@ async def test_a_cluster_grows_from_one_to_five_and_shrinks_again() -> None:
         await running.write(b"two of three are enough")
 
 
-async def test_a_newcomer_that_nobody_expects_is_told_what_to_do(running: Cluster) -> None:
+async def test_unexpected_joiner_status_names_member_add_or_replace_command(running: Cluster) -> None:
     await running.leader()
     newcomer = await running.member("d", running["a"].address)
     await until(lambda: "raftcoord member add d --peer" in newcomer.engine.status().missing[0])
@@ -53,7 +53,7 @@ async def test_a_newcomer_that_nobody_expects_is_told_what_to_do(running: Cluste
     assert not newcomer.engine.status().formed
 
 
-async def test_a_newcomer_that_has_met_one_member_knows_the_others_before_there_is_a_leader(
+async def test_joiner_learns_membership_from_one_member_without_leader(
     running: Cluster,
 ) -> None:
     address = free_addresses(1)[0]
@@ -71,7 +71,7 @@ async def test_a_newcomer_that_has_met_one_member_knows_the_others_before_there_
     assert met.config.client_address in newcomer.engine.client_addresses()
 
 
-async def test_a_newcomer_gets_along_with_others_when_the_founder_has_gone(
+async def test_joiner_connects_after_bootstrap_member_was_removed(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO, "raftcoord.peers.transport")
@@ -84,7 +84,7 @@ async def test_a_newcomer_gets_along_with_others_when_the_founder_has_gone(
     assert "malformed" not in caplog.text
 
 
-async def test_a_learner_is_not_counted_and_reads_along() -> None:
+async def test_learner_replicates_log_but_never_votes_or_leads() -> None:
     async with cluster("a") as running:
         learner = await running.member("b", running["a"].address)
         await running.change(add("b", learner, learner=True))
@@ -105,7 +105,7 @@ async def test_a_learner_is_not_counted_and_reads_along() -> None:
 
 
 @pytest.mark.parametrize("starts", [1, 2])
-async def test_a_learner_that_is_down_keeps_no_newcomer_out(starts: int) -> None:
+async def test_unreachable_learner_does_not_block_new_voter(starts: int) -> None:
     """A data directory that has booted before needs a quorum of the voters, not of all members."""
     async with cluster("a") as running:
         learner = await running.member("b", running["a"].address)
@@ -121,7 +121,7 @@ async def test_a_learner_that_is_down_keeps_no_newcomer_out(starts: int) -> None
         await votes(newcomer)
 
 
-async def test_who_is_removed_stops_says_so_and_stays_out(running: Cluster) -> None:
+async def test_removed_member_stops_and_refuses_to_restart(running: Cluster) -> None:
     leader = await running.leader()
     await running.write(b"1")
     await running.change(partial(remove_member, name=leader.name))
@@ -136,7 +136,7 @@ async def test_who_is_removed_stops_says_so_and_stays_out(running: Cluster) -> N
     await until(lambda: len(running.running) == 1)
 
 
-async def test_who_was_away_is_told_of_its_removal_when_it_comes_back(running: Cluster) -> None:
+async def test_member_removed_while_down_stops_after_restart(running: Cluster) -> None:
     away = (await running.followers())[0]
     await away.kill()
     await running.change(partial(remove_member, name=away.name))
@@ -148,13 +148,13 @@ async def test_who_was_away_is_told_of_its_removal_when_it_comes_back(running: C
     assert "removed from its cluster" in str(away.user.failures[0])
 
 
-async def test_who_is_removed_while_it_connects_is_told_afterwards(
+async def test_member_removed_during_handshake_is_notified_after_connecting(
     running: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The peer hellos may predate the removal."""
     monkeypatch.setattr(Handshake, "reject_removed_peer", lambda handshake, profile: None)
     monkeypatch.setattr(Handshake, "apply_peer_claims", lambda handshake, profile: None)
-    await test_who_was_away_is_told_of_its_removal_when_it_comes_back(running)
+    await test_member_removed_while_down_stops_after_restart(running)
 
 
 def has_forgotten(member: Member, name: str) -> bool:
@@ -164,7 +164,7 @@ def has_forgotten(member: Member, name: str) -> bool:
     return not any(name in table for table in tables)
 
 
-async def test_others_keep_nothing_about_the_connections_of_a_replica_that_has_gone(running: Cluster) -> None:
+async def test_peers_drop_connection_state_of_removed_member(running: Cluster) -> None:
     away = (await running.followers())[0]
     await running.write(b"1")
     await running.change(partial(remove_member, name=away.name))
@@ -173,7 +173,7 @@ async def test_others_keep_nothing_about_the_connections_of_a_replica_that_has_g
         await until(partial(has_forgotten, member, away.name))
 
 
-async def test_a_lost_replica_is_replaced_under_its_name_at_its_address(running: Cluster) -> None:
+async def test_member_replace_works_with_same_name_and_address(running: Cluster) -> None:
     lost = (await running.followers())[0]
     await running.write(b"1")
     await lost.kill()
@@ -195,7 +195,7 @@ async def test_a_lost_replica_is_replaced_under_its_name_at_its_address(running:
     await lost.engine.stop()
 
 
-async def test_who_has_just_failed_does_not_count_for_the_next_step_of_an_order(
+async def test_member_replace_does_not_count_just_failed_voter_toward_quorum(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     frozen: list[RaftEngine] = []
@@ -215,7 +215,7 @@ async def test_who_has_just_failed_does_not_count_for_the_next_step_of_an_order(
         await running.write(b"1")
 
 
-async def test_a_leader_is_replaced_while_it_leads(running: Cluster) -> None:
+async def test_member_replace_works_on_current_leader(running: Cluster) -> None:
     leader = await running.leader()
     other = (await running.followers())[0]
     newcomer = await running.member(leader.name, other.address)
@@ -226,7 +226,7 @@ async def test_a_leader_is_replaced_while_it_leads(running: Cluster) -> None:
     assert newcomer.engine.status().standing == "voter"
 
 
-async def test_what_would_stop_the_cluster_is_refused(running: Cluster) -> None:
+async def test_member_remove_is_rejected_if_quorum_would_be_lost(running: Cluster) -> None:
     first, second = await running.followers()
     await first.kill()
     await running.write(b"1")
@@ -238,7 +238,7 @@ async def test_what_would_stop_the_cluster_is_refused(running: Cluster) -> None:
     await running.write(b"2")
 
 
-async def test_all_move_at_once_and_one_knows_one(running: Cluster) -> None:
+async def test_cluster_reconnects_after_all_members_change_address(running: Cluster) -> None:
     await running.write(b"1")
     for member in running.members.values():
         await member.engine.stop()
@@ -258,12 +258,12 @@ async def test_all_move_at_once_and_one_knows_one(running: Cluster) -> None:
     )
 
 
-async def test_a_wrong_address_on_one_side_does_not_keep_a_cluster_from_forming() -> None:
-    nobody = free_addresses(1)[0]
+async def test_bootstrap_tolerates_one_sided_wrong_peer_address() -> None:
+    unused_address = free_addresses(1)[0]
     async with unstarted() as running:
         addresses = {name: member.address for name, member in running.members.items()}
         for name in "ac":
-            running[name].move(addresses[name], **{**addresses, name: addresses[name], "b": nobody})
+            running[name].move(addresses[name], **{**addresses, name: addresses[name], "b": unused_address})
         for member in running.members.values():
             await member.start()
         await until(lambda: all(member.engine.status().formed for member in running.running))
@@ -271,7 +271,7 @@ async def test_a_wrong_address_on_one_side_does_not_keep_a_cluster_from_forming(
         await running.agree()
 
 
-async def test_who_waits_says_for_whom_and_why() -> None:
+async def test_bootstrap_status_names_missing_peer_and_connection_error() -> None:
     async with unstarted() as running:
         for name in "ab":
             await running[name].start()
@@ -281,7 +281,7 @@ async def test_who_waits_says_for_whom_and_why() -> None:
 
 
 @pytest.mark.parametrize("newcomers", ["d", "de", "def"])
-def test_newcomers_that_come_together_do_not_put_off_each_other(newcomers: str) -> None:
+def test_concurrent_joiners_do_not_starve_promotion_to_voter(newcomers: str) -> None:
     followers = "bc" + newcomers
     standings: dict[str, Any] = {
         each: "joining" if each in newcomers else "voter" for each in "a" + followers

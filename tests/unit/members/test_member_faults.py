@@ -27,7 +27,7 @@ async def replaced(running: Cluster, old: Member) -> Member:
     return new
 
 
-async def test_a_member_that_was_away_makes_a_majority_with_one_that_it_does_not_know(
+async def test_returning_member_forms_quorum_with_member_added_in_its_absence(
     running: Cluster,
 ) -> None:
     away = (await running.followers())[0]
@@ -40,7 +40,7 @@ async def test_a_member_that_was_away_makes_a_majority_with_one_that_it_does_not
     await running.write(b"2")
 
 
-async def test_a_member_may_return_after_all_others_were_replaced(running: Cluster) -> None:
+async def test_returning_member_catches_up_after_all_other_members_were_replaced(running: Cluster) -> None:
     away = (await running.followers())[0]
     await away.kill()
     for old in [member for member in running.members.values() if member is not away]:
@@ -50,7 +50,7 @@ async def test_a_member_may_return_after_all_others_were_replaced(running: Clust
     await running.agree()
 
 
-async def test_who_was_removed_hears_it_from_a_replica_in_the_place_of_one_that_it_knows(
+async def test_removed_member_learns_of_removal_from_replacement_at_known_address(
     running: Cluster,
 ) -> None:
     """Otherwise it would wait indefinitely, because all the members that it knows are gone."""
@@ -73,7 +73,7 @@ async def test_who_was_removed_hears_it_from_a_replica_in_the_place_of_one_that_
     assert "removed from its cluster" in str(away.user.failures[0])
 
 
-async def test_a_folder_may_be_wiped_before_the_cluster_has_formed() -> None:
+async def test_bootstrap_succeeds_after_data_directory_is_wiped_midway() -> None:
     async with unstarted() as running:
         a, b, c = running.members.values()
         await a.start()
@@ -87,7 +87,7 @@ async def test_a_folder_may_be_wiped_before_the_cluster_has_formed() -> None:
         await running.agree()
 
 
-async def test_a_snapshot_from_before_the_cluster_formed_knows_no_members() -> None:
+async def test_snapshot_taken_before_bootstrap_does_not_break_member_removal() -> None:
     async with unstarted() as running:
         a, b, c = running.members.values()
         await a.start()
@@ -103,7 +103,7 @@ async def test_a_snapshot_from_before_the_cluster_formed_knows_no_members() -> N
         await until(lambda: away.user.failures)  # it learns that it was removed
 
 
-async def test_a_learner_without_a_leader_is_idle() -> None:
+async def test_learner_without_leader_does_not_busy_loop() -> None:
     async with cluster("a") as running:
         learner = await running.member("b", running["a"].address)
         await running.change(add("b", learner, learner=True))
@@ -123,7 +123,7 @@ async def restart_to_join(member: Member, address: str) -> None:
     await member.start()
 
 
-async def test_a_cluster_of_its_own_does_not_go_on_where_its_replica_is_to_join_another() -> None:
+async def test_single_member_cluster_rejects_join_address_of_foreign_cluster() -> None:
     """Both clusters would grant the same locks to their clients."""
     async with cluster("a") as running, cluster("b") as others:
         await running.write(b"1")
@@ -136,7 +136,7 @@ async def test_a_cluster_of_its_own_does_not_go_on_where_its_replica_is_to_join_
 
 
 @pytest.mark.parametrize("gone", ["a", "b"])
-async def test_who_is_left_of_a_larger_cluster_starts_with_any_settings(gone: str) -> None:
+async def test_last_remaining_member_starts_despite_stale_join_setting(gone: str) -> None:
     async with cluster("a") as running:
         first = running["a"]
         second = await join(running, "b", first)
@@ -151,7 +151,7 @@ async def test_who_is_left_of_a_larger_cluster_starts_with_any_settings(gone: st
         await running.write(b"2")
 
 
-def test_who_crashed_twice_with_entries_of_its_own_is_no_older_folder() -> None:
+def test_rollback_detection_accepts_deposed_leader_that_crashed_during_catch_up() -> None:
     """A deposed leader is killed while catching up, after acknowledging some of the entries."""
     with world() as replicas:
         replicas.elect("C")
@@ -180,7 +180,7 @@ def test_who_crashed_twice_with_entries_of_its_own_is_no_older_folder() -> None:
         assert b"new" in replicas["C"].applied
 
 
-async def test_a_cluster_forms_if_one_replica_reaches_all_others() -> None:
+async def test_bootstrap_succeeds_when_only_one_replica_reaches_all_peers() -> None:
     """The others learn about each other only from that replica, over existing connections."""
     async with unstarted() as running:
         for name, other in ("ac", "ca"):
@@ -192,7 +192,7 @@ async def test_a_cluster_forms_if_one_replica_reaches_all_others() -> None:
             await running.write(b"1")
 
 
-async def test_a_member_that_has_moved_is_found_without_a_leader(running: Cluster) -> None:
+async def test_moved_voter_is_discovered_through_learner_without_leader(running: Cluster) -> None:
     """The quorum needs both voters, and only a learner knows the second voter's new address."""
     learner = await running.member("l", running["a"].address)
     await running.change(add("l", learner, learner=True))
@@ -210,7 +210,7 @@ async def test_a_member_that_has_moved_is_found_without_a_leader(running: Cluste
         await running.write(b"2")
 
 
-async def test_who_leads_again_looks_at_the_members_anew(running: Cluster) -> None:
+async def test_leadership_loss_schedules_membership_recheck(running: Cluster) -> None:
     changes = (await running.leader()).engine._leadership.member_changes
     await until(lambda: changes.is_idle)
     changes.end_leadership()
@@ -233,14 +233,14 @@ async def crashed_before_first_entry(running: Cluster) -> Member:
     return joiner
 
 
-async def test_a_joiner_that_crashed_before_its_first_entry_needs_no_learner() -> None:
+async def test_joiner_that_crashed_with_empty_log_becomes_voter_while_learner_is_down() -> None:
     async with cluster("a") as running:
         joiner = await crashed_before_first_entry(running)
         await joiner.start()
         await votes(joiner)
 
 
-async def test_a_joiner_with_an_empty_log_names_the_members_that_it_waits_for() -> None:
+async def test_joiner_with_empty_log_reports_missing_members() -> None:
     async with cluster() as running:
         joiner = await crashed_before_first_entry(running)
         await running["b"].kill()
@@ -251,7 +251,7 @@ async def test_a_joiner_with_an_empty_log_names_the_members_that_it_waits_for() 
         assert all(f" {name}" in waiting_for for name in ("b: ", "c: ", "l~"))
 
 
-async def test_a_learner_may_return_after_all_voters_were_replaced() -> None:
+async def test_returning_learner_catches_up_after_all_voters_were_replaced() -> None:
     async with cluster("a") as running:
         learner = await running.member("l", running["a"].address)
         await running.change(add("l", learner, learner=True))

@@ -82,7 +82,7 @@ class Cluster:
         pytest.fail("the membership changes do not terminate")
 
 
-def test_a_newcomer_copies_first_and_votes_once_it_keeps_up() -> None:
+def test_joiner_is_promoted_to_voter_after_catching_up() -> None:
     cluster = Cluster(THREE)
     cluster.order(partial(add_member, name="r4", address="r4:1", learner=False))
     cluster.run()
@@ -99,7 +99,7 @@ def test_a_newcomer_copies_first_and_votes_once_it_keeps_up() -> None:
     assert cluster.now.is_settled
 
 
-def test_a_learner_never_votes() -> None:
+def test_learner_is_never_promoted_to_voter() -> None:
     cluster = Cluster(THREE)
     cluster.order(partial(add_member, name="r4", address="r4:1", learner=True))
     cluster.meet("r4~1")
@@ -108,7 +108,7 @@ def test_a_learner_never_votes() -> None:
     assert len(cluster.now.members) == 4
 
 
-def test_only_who_is_expected_comes_in_and_only_from_the_ordered_address() -> None:
+def test_member_add_admits_only_requested_name_and_address() -> None:
     cluster = Cluster(THREE)
     cluster.order(partial(add_member, name="r4", address="r4:1", learner=False))
     cluster.connected |= {"r5~1": contact("r5"), "r4~2": contact("r4", address="elsewhere:1")}
@@ -117,7 +117,7 @@ def test_only_who_is_expected_comes_in_and_only_from_the_ordered_address() -> No
 
 
 @pytest.mark.parametrize("is_down", [False, True])
-def test_a_replacement_never_leaves_fewer_voters_than_it_must(is_down: bool) -> None:
+def test_member_replace_removes_old_voter_first_only_if_it_is_down(is_down: bool) -> None:
     cluster = Cluster(THREE)
     if is_down:
         cluster.down.add("r3")
@@ -149,7 +149,7 @@ def _of(count: int, *, learners: int = 0) -> Cluster:
     return cluster
 
 
-def test_a_replica_that_lost_its_folder_takes_its_own_place() -> None:
+def test_automatic_rejoin_replaces_member_with_lost_data_directory() -> None:
     cluster = _of(3)
     cluster.run()
     assert cluster.now.expected[0].replaces == "r3"
@@ -160,7 +160,7 @@ def test_a_replica_that_lost_its_folder_takes_its_own_place() -> None:
 
 
 @pytest.mark.parametrize("has_taken_over", [False, True])
-def test_a_folder_that_is_lost_again_on_the_way_heals_as_well(has_taken_over: bool) -> None:
+def test_automatic_rejoin_restarts_when_data_directory_is_lost_again(has_taken_over: bool) -> None:
     cluster = _of(3)
     cluster.run()
     cluster.connected["r3~1"] = contact("r3", "first", folder="/data")
@@ -197,14 +197,14 @@ def test_a_folder_that_is_lost_again_on_the_way_heals_as_well(has_taken_over: bo
     ],
     ids=["another path", "another address", "another name", "an older release"],
 )
-def test_what_may_be_no_lost_folder_is_left_to_people(found: Contact) -> None:
+def test_automatic_rejoin_is_skipped_when_path_address_or_name_differs(found: Contact) -> None:
     cluster = _of(3)
     cluster.lost["r3"] = found
     cluster.run()
     assert cluster.now.is_settled
 
 
-def test_small_clusters_are_left_to_people_unless_a_learner_is_lost() -> None:
+def test_automatic_rejoin_in_two_voter_cluster_applies_only_to_learners() -> None:
     two = _of(2)
     two.down.clear()
     two.down.add("r2")
@@ -214,7 +214,7 @@ def test_small_clusters_are_left_to_people_unless_a_learner_is_lost() -> None:
     assert [(each.name, each.standing) for each in learner.now.expected] == [("r3", "learner")]
 
 
-def test_two_lost_folders_heal_whoever_comes_first() -> None:
+def test_automatic_rejoin_handles_two_lost_data_directories() -> None:
     cluster = _of(5)
     cluster.down.add("r4")
     cluster.lost["r4"] = contact("r4", folder="/data")
@@ -226,7 +226,7 @@ def test_two_lost_folders_heal_whoever_comes_first() -> None:
     assert cluster.now.is_settled
 
 
-def test_nobody_new_is_let_in_by_itself_while_another_newcomer_copies() -> None:
+def test_automatic_rejoin_waits_while_another_joiner_catches_up() -> None:
     cluster = _of(5)
     cluster.connected["r6~1"] = contact("r6")
     cluster.slow.add("r6~1")
@@ -249,7 +249,7 @@ def test_nobody_new_is_let_in_by_itself_while_another_newcomer_copies() -> None:
     ],
     ids=["add", "replace"],
 )
-def test_an_order_that_nobody_follows_keeps_no_other_replica_from_healing(order: partial[Membership]) -> None:
+def test_pending_member_change_does_not_block_automatic_rejoin(order: partial[Membership]) -> None:
     cluster = _of(3)
     cluster.order(order)
     cluster.run()
@@ -259,8 +259,8 @@ def test_an_order_that_nobody_follows_keeps_no_other_replica_from_healing(order:
     assert len(cluster.now.expected) == 1, "the request is still pending"
 
 
-def test_an_order_is_carried_out_once_however_late_it_is_repeated() -> None:
-    orders = [
+def test_retried_member_change_is_deduplicated_by_request_id() -> None:
+    changes = [
         partial(apply_once, request_id=str(number), change=change)
         for number, change in enumerate(
             (
@@ -272,7 +272,7 @@ def test_an_order_is_carried_out_once_however_late_it_is_repeated() -> None:
         )
     ]
     now = THREE
-    for order in orders:
+    for order in changes:
         now = order(now)
         assert order(now) == now
     cluster = Cluster(now)
@@ -281,11 +281,11 @@ def test_an_order_is_carried_out_once_however_late_it_is_repeated() -> None:
     assert cluster.now.voters == ["r1", "r3~1", "r4~1"]
     cluster.order(partial(remove_member, name="r4"))
     cluster.order(partial(add_member, name="r2", address="r2:1", learner=False))
-    for order in orders:
+    for order in changes:
         assert order(cluster.now) == cluster.now
 
 
-def test_as_many_orders_are_known_as_are_given_while_requests_are_repeated() -> None:
+def test_member_change_deduplication_keeps_newest_request_ids() -> None:
     now = THREE
     for number in range(REQUEST_IDS_MAX + 1):
         now = apply_once(
@@ -295,7 +295,7 @@ def test_as_many_orders_are_known_as_are_given_while_requests_are_repeated() -> 
     assert apply_once(now, request_id="1", change=partial(remove_member, name="r1")) == now
 
 
-def test_an_order_can_be_withdrawn() -> None:
+def test_pending_member_change_can_be_cancelled() -> None:
     now = add_member(THREE, name="r4", address="r4:1", learner=False)
     assert remove_member(now, name="r4") == THREE
     now = replace_member(THREE, name="r3", address="h4:1")
@@ -305,7 +305,7 @@ def test_an_order_can_be_withdrawn() -> None:
     )
 
 
-def test_who_is_removed_never_comes_back() -> None:
+def test_removed_member_identity_is_never_readmitted() -> None:
     gone = remove_member(THREE, name="r3")
     assert gone.voters == ["r1", "r2"]
     assert remove_member(gone, name="r3") == gone, "the command is idempotent"
@@ -324,7 +324,7 @@ def refusal(change: partial[Membership], now: Membership = THREE) -> str:
     return str(caught.value)
 
 
-def test_what_is_impossible_says_what_to_do() -> None:
+def test_invalid_member_change_error_suggests_correct_command() -> None:
     text = refusal(partial(add_member, name="r3", address="h4:1", learner=False))
     assert "raftcoord member replace r3 --peer h4:1" in text
     awaited = add_member(THREE, name="r4", address="h4:1", learner=False)
@@ -351,7 +351,7 @@ def test_what_is_impossible_says_what_to_do() -> None:
     )
 
 
-def test_there_are_bounds() -> None:
+def test_membership_limits_voters_members_and_removed_history() -> None:
     full = initial_membership({f"r{number}": str(number) for number in range(VOTERS_MAX)})
     assert "already has the maximum of 9 voters" in refusal(
         partial(add_member, name="x", address="x:1", learner=False), full
@@ -372,7 +372,7 @@ def test_there_are_bounds() -> None:
     assert now.removed[-1].id == f"x{REMOVED_MAX + 4}"
 
 
-def test_addresses_follow_what_members_say_of_themselves() -> None:
+def test_membership_records_addresses_advertised_by_members() -> None:
     cluster = Cluster(THREE)
     cluster.connected |= {name: contact(name) for name in ("r1", "r2", "r3")}
     cluster.run()
@@ -384,7 +384,7 @@ def test_addresses_follow_what_members_say_of_themselves() -> None:
 
 
 @pytest.mark.parametrize("count", range(1, VOTERS_MAX + 1))
-def test_two_majorities_always_have_a_voter_in_common(count: int) -> None:
+def test_quorums_always_intersect_and_exclude_non_voters(count: int) -> None:
     names = [f"r{number}" for number in range(count)]
     now = initial_membership(dict.fromkeys(names, ""))
     for size in range(count + 1):
@@ -395,7 +395,7 @@ def test_two_majorities_always_have_a_voter_in_common(count: int) -> None:
             assert has_quorum(now, {*group, "learner", "stranger"}) == has_quorum(now, group)
 
 
-def test_what_was_stored_comes_back_and_nothing_else_does() -> None:
+def test_membership_encoding_round_trips_and_rejects_garbage() -> None:
     now = remove_member(replace_member(THREE, name="r3", address="h4:1"), name="r2")
     assert Membership.decode(now.encode()) == now
     for junk in (b"", b"\x80\x80", b"\xc1", now.encode()[:-1], b"\x81\xa4more\x01"):
@@ -403,7 +403,7 @@ def test_what_was_stored_comes_back_and_nothing_else_does() -> None:
             Membership.decode(junk)
 
 
-def test_any_orders_in_any_weather_come_to_an_end_without_two_majorities() -> None:
+def test_random_member_changes_under_failures_converge_safely() -> None:
     for seed in range(examples(300)):
         rng = random.Random(seed)
         cluster = Cluster(THREE)

@@ -13,7 +13,7 @@ from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.memory_log import MEMBERS
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
-FOUNDERS = initial_membership({"a": "1", "b": "2", "c": "3"})
+INITIAL_MEMBERS = initial_membership({"a": "1", "b": "2", "c": "3"})
 
 
 def members(names: str) -> Membership:
@@ -29,7 +29,7 @@ class Log:
         self.snapshot: tuple[int, bytes] | None = None
         self.open()
 
-    def open(self, founders: Membership = FOUNDERS) -> None:
+    def open(self, founders: Membership = INITIAL_MEMBERS) -> None:
         held = None if self.snapshot is None else (self.snapshot[0], 1)
         self.journal = Journal.open(disk=self.disk, directory="/j", segment_bytes=8192, snapshot=held)
         self.in_force = MembershipLog(self.journal, founders, self.snapshot)
@@ -49,7 +49,7 @@ class Log:
         return "".join(self.in_force.newest.voters)
 
 
-def test_an_entry_counts_at_once_and_until_it_is_cut_off() -> None:
+def test_membership_entry_takes_effect_on_append_and_reverts_on_truncation() -> None:
     log = Log()
     log.add(b"\x01", b"\x00x")
     assert (log.voters, log.in_force.index) == ("abc", 0)
@@ -70,7 +70,7 @@ def test_an_entry_counts_at_once_and_until_it_is_cut_off() -> None:
     assert (log.voters, log.in_force.index) == ("abc", 0)
 
 
-def test_another_entry_at_the_same_place_is_another_one() -> None:
+def test_overwritten_membership_entry_is_reloaded() -> None:
     log = Log()
     log.add(b"\x01", encode_membership_entry(members("abcd")))
     log.journal.truncate(1)
@@ -79,7 +79,7 @@ def test_another_entry_at_the_same_place_is_another_one() -> None:
     assert log.voters == "ab"
 
 
-def test_a_snapshot_has_the_members_as_of_its_index() -> None:
+def test_snapshot_stores_membership_as_of_its_index() -> None:
     log = Log()
     log.add(
         b"\x01",
@@ -89,7 +89,7 @@ def test_a_snapshot_has_the_members_as_of_its_index() -> None:
         b"\x00x",
     )
     assert log.in_force.at(3).voters == ["a", "b"]
-    assert log.in_force.at(1) == FOUNDERS
+    assert log.in_force.at(1) == INITIAL_MEMBERS
     log.snapshot = (3, log.in_force.at(3).encode())
     log.in_force.on_snapshot_written(3)
     log.journal.compact_to(3)
@@ -103,7 +103,7 @@ def test_a_snapshot_has_the_members_as_of_its_index() -> None:
     assert log.voters == "ab"
 
 
-def test_an_installed_snapshot_replaces_the_members() -> None:
+def test_snapshot_install_replaces_membership() -> None:
     log = Log()
     log.add(b"\x01", encode_membership_entry(members("ab")))
     log.journal.reset_to(9, 1)
@@ -113,15 +113,15 @@ def test_an_installed_snapshot_replaces_the_members() -> None:
     assert (log.voters, log.in_force.index) == ("xy", 10)
 
 
-def test_a_snapshot_of_the_first_format_leaves_the_founders() -> None:
+def test_snapshot_without_membership_falls_back_to_initial_members() -> None:
     log = Log()
     log.snapshot = (1, b"")
     log.add(b"\x01")
     log.restart()
-    assert log.in_force.newest == FOUNDERS
+    assert log.in_force.newest == INITIAL_MEMBERS
 
 
-def test_members_of_a_later_release_stop_the_replica() -> None:
+def test_membership_entry_from_newer_release_stops_replica() -> None:
     log = Log()
     with pytest.raises(FatalError, match="install the release that the other replicas run"):
         log.add(b"\x01", bytes([MEMBERS]) + b"\x81\xa4more\x01")
@@ -160,8 +160,8 @@ class Model:
         self.log.add(encode_membership_entry(self.draw_members(self.log.journal.last_index + 1)))
 
     def found(self) -> None:
-        self.founders = FOUNDERS
-        self.log.in_force.set_initial_members(FOUNDERS)
+        self.founders = INITIAL_MEMBERS
+        self.log.in_force.set_initial_members(INITIAL_MEMBERS)
 
     def cut_off(self) -> None:
         journal = self.log.journal
@@ -201,7 +201,7 @@ class Model:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_whatever_happens_to_the_log_the_members_are_those_of_its_newest_change(seed: int) -> None:
+def test_membership_matches_model_under_random_log_operations(seed: int) -> None:
     model = Model(seed)
     steps = [
         *(model.add, model.change_members, model.found, model.cut_off),

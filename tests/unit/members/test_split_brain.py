@@ -58,7 +58,7 @@ def was_removed(member: Member) -> bool:
 
 
 @pytest.mark.parametrize("back", ["abc", "bac", "bca", "cba"])
-async def test_whoever_comes_back_is_sent_away_for_good(back: str) -> None:
+async def test_recovered_cluster_permanently_evicts_returning_old_members(back: str) -> None:
     async with cluster() as running:
         await lose_all(running)
         await recover(running["b"])
@@ -76,7 +76,7 @@ async def test_whoever_comes_back_is_sent_away_for_good(back: str) -> None:
                 await member.start()
 
 
-async def test_later_members_send_them_away_as_well() -> None:
+async def test_member_added_after_recovery_also_evicts_old_members() -> None:
     async with cluster() as running:
         await lose_all(running)
         await recover(running["b"])
@@ -98,7 +98,7 @@ def expecting_at(now: Membership, newcomer: Member) -> Membership:
     return add_member(now, name=newcomer.name, address=newcomer.address, learner=False)
 
 
-async def test_it_never_begins_if_a_majority_of_the_older_one_runs() -> None:
+async def test_recovered_replica_refuses_to_start_while_old_quorum_runs() -> None:
     async with cluster() as running:
         await lose_all(running)
         old = await recover(running["b"])
@@ -117,7 +117,7 @@ async def test_it_never_begins_if_a_majority_of_the_older_one_runs() -> None:
         await running.agree()
 
 
-async def test_it_waits_for_those_who_may_just_restart() -> None:
+async def test_recovery_probation_detects_old_quorum_that_is_still_restarting() -> None:
     async with cluster() as running:
         await lose_all(running)
         await recover(running["b"])
@@ -129,7 +129,7 @@ async def test_it_waits_for_those_who_may_just_restart() -> None:
             await starting
 
 
-async def test_a_copy_elsewhere_stops_nobody_and_nobody_stops_it() -> None:
+async def test_recovered_copy_at_other_address_coexists_with_original_cluster() -> None:
     async with cluster() as running:
         await lose_all(running)
         old = await recover(running["b"])
@@ -158,7 +158,7 @@ async def test_a_copy_elsewhere_stops_nobody_and_nobody_stops_it() -> None:
             await tested.engine.stop()
 
 
-async def test_without_a_secret_nobody_is_sent_away_for_good(caplog: pytest.LogCaptureFixture) -> None:
+async def test_old_member_is_not_evicted_without_cluster_secret(caplog: pytest.LogCaptureFixture) -> None:
     async with cluster(secret="") as running:
         await lose_all(running)
         await recover(running["b"])
@@ -191,7 +191,7 @@ def is_active(member: Member) -> bool:
 
 
 @pytest.mark.parametrize("survivor", "abc")
-async def test_a_returning_quorum_is_evicted_before_it_votes(survivor: str) -> None:
+async def test_returning_old_quorum_is_evicted_before_voting(survivor: str) -> None:
     async with cluster() as running:
         await lose_all(running)
         await recover(running[survivor])
@@ -205,7 +205,7 @@ async def test_a_returning_quorum_is_evicted_before_it_votes(survivor: str) -> N
 
 
 @pytest.mark.parametrize("survivor", "abc")
-async def test_the_roll_call_waits_for_a_slow_handshake(
+async def test_restart_roll_call_delays_voting_until_slow_handshake_finishes(
     survivor: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The survivor authenticates within the silence, but its eviction arrives only after that."""
@@ -231,7 +231,7 @@ async def test_the_roll_call_waits_for_a_slow_handshake(
         await until(lambda: all(map(was_removed, others)))
 
 
-async def test_the_roll_call_tries_every_known_address() -> None:
+async def test_restart_roll_call_dials_every_known_address() -> None:
     async with cluster() as running:
         await lose_all(running)
         await recover(running["a"])
@@ -246,7 +246,7 @@ async def test_the_roll_call_tries_every_known_address() -> None:
 
 
 @pytest.mark.parametrize("third", ["runs", "refuses", "is silent"])
-async def test_only_a_silent_member_delays_a_restart(third: str) -> None:
+async def test_restart_roll_call_is_delayed_only_by_unresponsive_member(third: str) -> None:
     async with cluster() as running:
         await running.write(b"before")
         await running["c"].kill()
@@ -287,7 +287,7 @@ async def restored_twice() -> AsyncIterator[tuple[Member, list[Member]]]:
 
 
 @pytest.mark.parametrize("has_preauth", [True, False])
-async def test_a_second_restore_never_serves_beside_a_quorum_of_the_first(
+async def test_second_restore_refuses_to_start_while_quorum_of_first_runs(
     has_preauth: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with restored_twice() as (second, others):
@@ -303,7 +303,7 @@ async def test_a_second_restore_never_serves_beside_a_quorum_of_the_first(
         await until(lambda: any(member.engine.is_ready_leader for member in others))
 
 
-async def test_a_quorum_that_returns_during_probation_survives() -> None:
+async def test_old_quorum_returning_during_restore_probation_is_not_evicted() -> None:
     async with restored_twice() as (second, others):
         starting = asyncio.ensure_future(second.start(with_counter(2)))
         await let_pass(2.9)
@@ -314,7 +314,7 @@ async def test_a_quorum_that_returns_during_probation_survives() -> None:
         await until(lambda: any(member.engine.is_ready_leader for member in others))
 
 
-async def test_replicas_with_another_secret_do_not_stop_a_restore() -> None:
+async def test_replicas_with_different_secret_do_not_block_restore() -> None:
     async with restored_twice() as (second, others):
         for member in others:
             member.config = replace(member.config, secret="another")
@@ -324,7 +324,7 @@ async def test_replicas_with_another_secret_do_not_stop_a_restore() -> None:
 
 
 @pytest.mark.parametrize("running_count", [0, 1])
-async def test_a_second_restore_evicts_the_members_of_the_first(running_count: int) -> None:
+async def test_second_restore_evicts_members_of_first_restore(running_count: int) -> None:
     async with restored_twice() as (second, others):
         for member in others[:running_count]:
             await member.start(with_counter(1))
@@ -337,7 +337,7 @@ async def test_a_second_restore_evicts_the_members_of_the_first(running_count: i
 
 
 @pytest.mark.parametrize(("store", "counter"), [("store", 3), ("store", 0), ("other", 1), ("", 1)])
-async def test_a_later_or_unrelated_cluster_is_never_evicted(store: str, counter: int) -> None:
+async def test_restore_never_evicts_newer_or_unrelated_cluster(store: str, counter: int) -> None:
     async with restored_twice() as (second, others):
         await second.start(with_counter(2))
         for member in others:

@@ -25,7 +25,7 @@ def entries_in_flight(running: World, sender: str, receiver: str) -> list[int]:
     return [len(body["entries"]) for body in sent if body["entries"]]
 
 
-def test_an_append_has_no_more_entries_than_a_message_may_have() -> None:
+def test_append_entries_batch_respects_entry_count_limit() -> None:
     """An idle cluster with just one TTL appends a tiny entry every few seconds, possibly for weeks."""
     assert replication.APPEND_ENTRIES <= m.ENTRIES_MAX
     with mock.patch.object(replication, "APPEND_ENTRIES", 10), world() as running:
@@ -77,7 +77,7 @@ def write(running: World, value: bytes = b"w" * 3000, *, times: int = 1, pause_s
         running.deliver_all("AC")
 
 
-def test_what_is_on_the_way_fits_into_the_buffer_of_a_connection() -> None:
+def test_replication_window_limits_bytes_in_flight() -> None:
     """Otherwise the leader would keep closing the connection, and the follower would never catch up."""
     with (
         mock.patch.object(replication, "APPEND_BYTES", 8000),
@@ -108,7 +108,7 @@ def test_what_is_on_the_way_fits_into_the_buffer_of_a_connection() -> None:
         assert 16_000 <= most_bytes <= 48_000
 
 
-def leave_behind(running: World) -> None:
+def make_follower_lag(running: World) -> None:
     """Elect A and, while B is disconnected, write more than the log retains."""
     running.elect("A")
     running.cut("AB", "BC")
@@ -125,7 +125,7 @@ OVERLOADED = "much more is written"
 HOPELESS = "much more is written, and its connection ends whenever it installs"
 
 
-def test_a_follower_that_installs_for_long_does_not_begin_again() -> None:
+def test_slow_snapshot_install_does_not_trigger_second_snapshot_transfer() -> None:
     """The leader retains the log after a large snapshot for longer."""
     with (
         mock.patch.object(replication, "RECONNECT_GRACE_S", 1.0),
@@ -157,7 +157,7 @@ def test_a_follower_that_installs_for_long_does_not_begin_again() -> None:
 
 
 @pytest.mark.parametrize("meanwhile", ["", INSTALLING, OFTEN, ALMOST_THERE, OVERLOADED, HOPELESS])
-def test_a_follower_catches_up_from_a_snapshot_while_others_write(meanwhile: str) -> None:
+def test_follower_catches_up_from_snapshot_under_concurrent_writes(meanwhile: str) -> None:
     """The leader takes newer snapshots meanwhile, and must retain the log after the snapshot that it
     sends.
     """
@@ -168,7 +168,7 @@ def test_a_follower_catches_up_from_a_snapshot_while_others_write(meanwhile: str
         mock.patch.object(replication, "APPEND_BYTES", 9100),
         small_stores() as running,
     ):
-        leave_behind(running)
+        make_follower_lag(running)
         leader, follower = running["A"], running["B"]
         store = cast(Small, follower.state_machine)
 
@@ -209,7 +209,7 @@ def no_reserve(kind: str, path: str) -> None:
 
 
 @pytest.mark.parametrize("disk_has_room", [True, False])
-def test_the_log_stays_short_though_a_follower_never_finishes_its_snapshot(disk_has_room: bool) -> None:
+def test_log_retention_stays_bounded_during_stalled_snapshot_transfer(disk_has_room: bool) -> None:
     """The follower responds, but progresses so slowly that the log would grow without bound."""
     with small_stores() as running:
         running.elect("A")
@@ -233,9 +233,9 @@ def test_the_log_stays_short_though_a_follower_never_finishes_its_snapshot(disk_
         assert most_bytes <= held_bytes + 2 * 20_000
 
 
-def test_a_log_that_was_kept_for_a_follower_becomes_short_without_further_writes() -> None:
+def test_retained_log_is_compacted_after_follower_catches_up() -> None:
     with small_stores() as running:
-        leave_behind(running)
+        make_follower_lag(running)
         leader = running["A"]
 
         def exchange(rounds: int) -> None:
@@ -257,10 +257,10 @@ def test_a_log_that_was_kept_for_a_follower_becomes_short_without_further_writes
         assert leader.journal.first_index > sent
 
 
-def test_chunks_that_arrive_during_an_install_begin_no_other_one() -> None:
+def test_duplicate_snapshot_chunks_do_not_start_second_install() -> None:
     """Otherwise the leader would resend the whole snapshot, and it would be installed under a newer log."""
     with small_stores(snapshot_chunk_bytes=10_000) as running:
-        leave_behind(running)
+        make_follower_lag(running)
         follower = running["B"]
         arrived: list[Message] = []
         while not arrived or body_of(arrived[-1])["offset"] + 10_000 < body_of(arrived[-1])["size_bytes"]:
@@ -284,7 +284,7 @@ def test_chunks_that_arrive_during_an_install_begin_no_other_one() -> None:
         assert follower.journal.applied_index == running["A"].journal.last_index
 
 
-def follower_with_a_tail_of_its_own(running: World) -> None:
+def restart_follower_with_uncommitted_tail(running: World) -> None:
     """Restart B, a former leader whose log ends with uncommitted entries."""
     running.elect("B")
     running.settle(0.3)
@@ -303,10 +303,10 @@ def follower_with_a_tail_of_its_own(running: World) -> None:
     running.restart("B", "A", "C")
 
 
-def test_a_log_that_may_differ_is_sent_in_one_piece_until_it_fits() -> None:
+def test_probe_state_keeps_one_append_in_flight_until_logs_match() -> None:
     """Otherwise a whole window of entries that the follower cannot use would be in flight."""
     with world() as running:
-        follower_with_a_tail_of_its_own(running)
+        restart_follower_with_uncommitted_tail(running)
         progress = running["A"].engine._replication._progress["B"]
         seen = set()
         for _ in range(20):
@@ -323,9 +323,9 @@ def test_a_log_that_may_differ_is_sent_in_one_piece_until_it_fits() -> None:
 
 
 @pytest.mark.parametrize("breaks", [0, 1, 2])
-def test_a_restarted_follower_with_a_tail_of_an_earlier_leader_is_no_older_copy(breaks: int) -> None:
+def test_rollback_detection_accepts_restarted_follower_with_uncommitted_tail(breaks: int) -> None:
     with world() as running:
-        follower_with_a_tail_of_its_own(running)
+        restart_follower_with_uncommitted_tail(running)
         for _ in range(8):  # until the leader sends entries
             running.advance(0.11)
             running.run("A")
@@ -348,7 +348,7 @@ def test_a_restarted_follower_with_a_tail_of_an_earlier_leader_is_no_older_copy(
             running.cut("AB")
             running.join("AB")
         if breaks == 2:
-            answer_over_the_next_connection(running)
+            reply_after_reconnect(running)
         for _ in range(10):
             running.advance(0.08)
             running.run()
@@ -356,7 +356,7 @@ def test_a_restarted_follower_with_a_tail_of_an_earlier_leader_is_no_older_copy(
         assert running["B"].applied == running["A"].applied
 
 
-def answer_over_the_next_connection(running: World) -> None:
+def reply_after_reconnect(running: World) -> None:
     """B receives A's messages, and its connection is replaced before it replies."""
     running.advance(0.08)
     running.run("A")
@@ -372,7 +372,7 @@ def answer_over_the_next_connection(running: World) -> None:
     running.drain()
 
 
-def test_what_was_agreed_while_the_leader_was_silent_is_void_later() -> None:
+def test_granted_pre_vote_is_discarded_after_leader_contact() -> None:
     with world() as running:
         running.elect("A")
         running.settle(0.5)
@@ -401,7 +401,7 @@ def test_what_was_agreed_while_the_leader_was_silent_is_void_later() -> None:
         assert running.leaders() == ["A"]
 
 
-def test_an_old_request_to_take_over_is_forgotten() -> None:
+def test_stale_timeout_now_is_dropped_after_leader_change() -> None:
     """A stalled follower receives TimeoutNow together with a message from a newer leader."""
     with world() as running:
         running.elect("A")
@@ -446,7 +446,7 @@ def test_an_old_request_to_take_over_is_forgotten() -> None:
 
 
 @pytest.mark.parametrize("value_bytes", [1, 50, 1000])
-def test_what_is_kept_of_the_log_takes_as_much_memory_as_configured(value_bytes: int) -> None:
+def test_compaction_retains_configured_trailing_log_bytes(value_bytes: int) -> None:
     with world(trailing_log_bytes=5000) as running:
         running.elect("A")
         running.write("A", *[b"w" * value_bytes] * 100)
@@ -456,7 +456,7 @@ def test_what_is_kept_of_the_log_takes_as_much_memory_as_configured(value_bytes:
         assert sum(kept[1:]) < 5000 <= sum(kept)
 
 
-def test_the_log_behind_a_snapshot_is_let_go_while_others_go_on_writing() -> None:
+def test_snapshot_transfer_releases_retained_log_under_continuous_writes() -> None:
     """The follower counts as caught up even though one more entry is always in flight."""
     with world(snapshot_chunk_bytes=10_000) as running:
         running.elect("A")

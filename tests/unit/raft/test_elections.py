@@ -33,7 +33,7 @@ def kinds(running: World, sender: str, receiver: str) -> list[str]:
     return [kind_of(message) for message in running.links[sender, receiver]]
 
 
-def test_1_a_term_rises_only_after_a_majority_said_that_it_would_vote(three: World) -> None:
+def test_1_term_increases_only_after_pre_vote_quorum(three: World) -> None:
     expire(three, "A")
     assert kinds(three, "A", "B") == [m.PRE_VOTE]
     assert three["A"].term == 0
@@ -47,7 +47,7 @@ def test_1_a_term_rises_only_after_a_majority_said_that_it_would_vote(three: Wor
     assert m.VOTE_REQUEST in kinds(three, "A", "C")
 
 
-def test_1_a_replica_that_nobody_answers_asks_for_ever_and_raises_nothing(three: World) -> None:
+def test_1_isolated_replica_repeats_pre_vote_without_increasing_term(three: World) -> None:
     three.isolate("A", noticed=False)
     for _ in range(100):
         three.advance(0.3)
@@ -56,7 +56,7 @@ def test_1_a_replica_that_nobody_answers_asks_for_ever_and_raises_nothing(three:
     assert three["A"].engine.status().counters["pre_votes_started"] > 20
 
 
-def test_1_a_newer_term_is_learned_from_a_refusal(three: World) -> None:
+def test_1_pre_vote_rejection_propagates_newer_term(three: World) -> None:
     expire(three, "A")
     reply = {"type": m.PRE_VOTE_REPLY, "term": 1, "granted": False}
     three["A"].receive("B", {"term": 7, "epoch": 0, "number": 0, "echo": None, "body": reply})
@@ -72,7 +72,7 @@ def granted(running: World, sender: str, receiver: str) -> list[bool]:
     ]
 
 
-def test_no_pre_vote_while_the_leader_is_heard(three: World) -> None:
+def test_pre_vote_is_rejected_while_leader_is_alive(three: World) -> None:
     three.elect("A")
     expire(three, "C")
     three.deliver("C", "B")
@@ -82,7 +82,7 @@ def test_no_pre_vote_while_the_leader_is_heard(three: World) -> None:
     assert three["A"].term == 1
 
 
-def test_of_two_that_ask_each_other_the_first_by_name_goes_on(three: World) -> None:
+def test_simultaneous_pre_votes_are_tie_broken_by_name(three: World) -> None:
     three.cut("AC", "BC")
     expire(three, "A")
     expire(three, "B")
@@ -92,7 +92,7 @@ def test_of_two_that_ask_each_other_the_first_by_name_goes_on(three: World) -> N
     assert granted(three, "A", "B") == [False]
 
 
-def test_2_nobody_votes_or_campaigns_before_all_members_have_met() -> None:
+def test_2_no_election_starts_before_bootstrap_completes() -> None:
     with world(joined=False) as running:
         running.join("AB")
         running.holds_elections = False
@@ -104,7 +104,7 @@ def test_2_nobody_votes_or_campaigns_before_all_members_have_met() -> None:
         assert len(running.leaders()) == 1
 
 
-def test_a_broken_connection_to_the_leader_starts_an_election_at_once(three: World) -> None:
+def test_leader_disconnect_triggers_fast_election(three: World) -> None:
     three.elect("A")
     three.write("A", b"value")
     three.settle(0.3)
@@ -119,7 +119,7 @@ def test_a_broken_connection_to_the_leader_starts_an_election_at_once(three: Wor
     assert three["B"].applied == [b"value"]
 
 
-def test_who_notices_later_that_the_leader_is_gone_still_answers_the_first_question(three: World) -> None:
+def test_fast_election_succeeds_when_voter_notices_leader_crash_late(three: World) -> None:
     three.elect("A")
     three.settle(0.3)
     three.holds_elections = False
@@ -135,7 +135,7 @@ def test_who_notices_later_that_the_leader_is_gone_still_answers_the_first_quest
     assert three.leaders() == ["B"]
 
 
-def test_whose_log_is_longer_does_not_wait_for_the_one_before_it(three: World) -> None:
+def test_fast_election_skips_candidate_with_shorter_log(three: World) -> None:
     three.elect("A")
     three.settle(0.3)
     three.holds_elections = False
@@ -157,7 +157,7 @@ def test_whose_log_is_longer_does_not_wait_for_the_one_before_it(three: World) -
     assert three.leaders() == ["C"]
 
 
-def test_leadership_is_handed_over_without_a_gap(three: World) -> None:
+def test_leadership_transfer_completes_without_waiting_for_timeout(three: World) -> None:
     three.elect("A")
     engine = three["A"].engine
     task = three.loop.create_task(engine.transfer_leadership("C"))
@@ -170,7 +170,7 @@ def test_leadership_is_handed_over_without_a_gap(three: World) -> None:
     assert three.loop.run_until_complete(task)
 
 
-def test_a_transfer_waits_until_its_target_holds_everything(three: World) -> None:
+def test_leadership_transfer_waits_for_target_to_catch_up(three: World) -> None:
     three.elect("A")
     three.write("A", b"early")
     task = three.loop.create_task(three["A"].engine.transfer_leadership("C"))
@@ -189,7 +189,7 @@ def test_a_transfer_waits_until_its_target_holds_everything(three: World) -> Non
     assert three.loop.run_until_complete(task)
 
 
-def test_a_transfer_to_one_that_does_not_answer_is_given_up(three: World) -> None:
+def test_leadership_transfer_to_unresponsive_target_is_aborted(three: World) -> None:
     three.elect("A")
     three.on_send = lambda _sender, receiver, _message: receiver != "C"
     three.write("A", b"value")
@@ -203,7 +203,7 @@ def test_a_transfer_to_one_that_does_not_answer_is_given_up(three: World) -> Non
     assert write.is_acked
 
 
-def test_who_joins_a_transfer_does_not_outlast_it(three: World) -> None:
+def test_cancelled_leadership_transfer_also_fails_concurrent_request(three: World) -> None:
     three.elect("A")
     three.on_send = lambda _sender, receiver, _message: receiver != "C"
     three.write("A", b"value")
@@ -219,7 +219,7 @@ def test_who_joins_a_transfer_does_not_outlast_it(three: World) -> None:
     assert write.is_acked
 
 
-def test_only_a_leader_hands_over_and_only_to_a_member(three: World) -> None:
+def test_leadership_transfer_rejects_non_leader_and_invalid_target(three: World) -> None:
     three.elect("A")
 
     def transfer(name: str, target: str) -> Any:
@@ -233,7 +233,7 @@ def test_only_a_leader_hands_over_and_only_to_a_member(three: World) -> None:
         transfer("A", "A")
 
 
-def test_a_stranger_to_the_leader_cannot_make_a_follower_campaign(three: World) -> None:
+def test_timeout_now_from_non_leader_is_ignored(three: World) -> None:
     """Only the leader may transfer leadership, and C merely claims to be the leader."""
     three.elect("A")
     term = three["B"].term
@@ -244,7 +244,7 @@ def test_a_stranger_to_the_leader_cannot_make_a_follower_campaign(three: World) 
 
 
 @pytest.mark.parametrize("centre", "ABC")
-def test_who_alone_reaches_a_majority_is_elected_whatever_its_name(centre: str) -> None:
+def test_partial_partition_elects_only_replica_that_reaches_quorum(centre: str) -> None:
     with world("ABCDE") as running:
         running.elect("D")
         running.write("D", b"x")
@@ -265,7 +265,7 @@ def test_who_alone_reaches_a_majority_is_elected_whatever_its_name(centre: str) 
         assert running.leaders() == [centre]
 
 
-def test_a_commit_takes_no_longer_if_many_entries_of_earlier_leaders_are_not_committed(three: World) -> None:
+def test_commit_index_advance_cost_is_independent_of_old_term_entries(three: World) -> None:
     """Otherwise the leader would repeatedly consider its followers unresponsive and step down."""
     three.elect("A")
     three.settle(0.3)
@@ -304,7 +304,7 @@ def test_a_commit_takes_no_longer_if_many_entries_of_earlier_leaders_are_not_com
         ("it asked for an earlier term", True),
     ],
 )
-def test_a_replica_refuses_others_while_it_asks(what_happened: str, is_granted: bool) -> None:
+def test_pre_vote_is_rejected_only_during_own_pre_vote_round(what_happened: str, is_granted: bool) -> None:
     """Otherwise no leader is elected until it requests pre-votes again, which may never happen."""
     clock = SimClock()
     asked: list[str] = []
@@ -344,7 +344,7 @@ def test_a_replica_refuses_others_while_it_asks(what_happened: str, is_granted: 
 
 @pytest.mark.parametrize("voters", ["BC", "BCD", "B"])
 @pytest.mark.parametrize("role", list(Role))
-def test_other_voters_void_votes_and_end_no_leadership(three: World, role: Role, voters: str) -> None:
+def test_voter_set_change_ends_candidacy_but_not_leadership(three: World, role: Role, voters: str) -> None:
     core = three["A"].core
     if role is Role.LEADER:
         three.elect("A")
@@ -372,7 +372,7 @@ def test_other_voters_void_votes_and_end_no_leadership(three: World, role: Role,
         ("B", {"X": "AXYZ"}, True),
     ],
 )
-def test_after_a_restart_a_majority_by_the_own_log_or_by_that_of_a_member_is_enough(
+def test_restarted_replica_activates_with_quorum_of_own_or_peer_membership(
     three: World, knowing: str, views: dict[str, str], takes_part: bool
 ) -> None:
     """All other members may have been replaced while A was down, so no peer that it knows would ever

@@ -23,7 +23,7 @@ def values(prefix: str, count: int) -> list[bytes]:
     return [f"{prefix} {number}".encode() for number in range(count)]
 
 
-async def all_apply_the_same(**options: Any) -> None:
+async def assert_same_apply_order(**options: Any) -> None:
     async with cluster(**options) as running:
         await running.write(*values("first", 200))
         for value in values("second", 20):
@@ -35,17 +35,17 @@ async def all_apply_the_same(**options: Any) -> None:
         await until(lambda: all(m.engine.leader_hint() == f"client {leader.name}" for m in running.running))
 
 
-async def test_all_replicas_apply_the_same_in_the_same_order() -> None:
-    await all_apply_the_same()
+async def test_all_replicas_apply_entries_in_same_order() -> None:
+    await assert_same_apply_order()
 
 
-def test_the_same_on_uvloop() -> None:
+def test_all_replicas_apply_entries_in_same_order_on_uvloop() -> None:
     """uvloop runs in real time, so a stall of this process must not make a peer look unresponsive."""
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(all_apply_the_same(heartbeat_ms=5000, election_timeout_ms=20_000))
+        runner.run(assert_same_apply_order(heartbeat_ms=5000, election_timeout_ms=20_000))
 
 
-async def test_who_hears_nobody_is_out_of_touch_though_all_are_connected(running: Cluster) -> None:
+async def test_leader_contact_is_lost_when_connected_peers_go_silent(running: Cluster) -> None:
     leader = await running.leader()
     await until(lambda: all(member.engine.has_leader_contact for member in running.running))
     for member in running.running:
@@ -56,7 +56,7 @@ async def test_who_hears_nobody_is_out_of_touch_though_all_are_connected(running
     assert not leader.engine.has_leader_contact
 
 
-async def test_followers_refuse_writes_and_reads(running: Cluster) -> None:
+async def test_follower_rejects_writes_reads_and_leadership_transfer(running: Cluster) -> None:
     for follower in await running.followers():
         assert await follower.user.outcome(b"value") is Fate.REFUSED
         assert not await follower.user.barrier()
@@ -64,7 +64,7 @@ async def test_followers_refuse_writes_and_reads(running: Cluster) -> None:
             await follower.engine.transfer_leadership()
 
 
-async def test_the_log_files_that_an_installed_snapshot_replaces_are_removed() -> None:
+async def test_snapshot_install_removes_replaced_journal_segments() -> None:
     def journal_files(member: Member) -> list[str]:
         return [path for path in member.disk.contents() if "/journal/" in path]
 
@@ -83,7 +83,7 @@ async def test_the_log_files_that_an_installed_snapshot_replaces_are_removed() -
         assert behind.engine.status().counters["snapshots_written"] == 0
 
 
-async def test_a_barrier_is_never_true_on_a_leader_that_was_deposed(running: Cluster) -> None:
+async def test_read_barrier_fails_on_leader_without_quorum(running: Cluster) -> None:
     leader = await running.leader()
     assert await leader.user.barrier()
     others = await running.followers()
@@ -98,7 +98,7 @@ async def test_a_barrier_is_never_true_on_a_leader_that_was_deposed(running: Clu
 
 
 @pytest.mark.parametrize("is_named", [False, True])
-async def test_a_leader_that_hands_over_may_stop(running: Cluster, is_named: bool) -> None:
+async def test_leader_can_stop_right_after_leadership_transfer(running: Cluster, is_named: bool) -> None:
     await running.write(*values("v", 10))
     leader, (target, _) = await running.leader(), await running.followers()
     began = asyncio.get_running_loop().time()
@@ -112,7 +112,7 @@ async def test_a_leader_that_hands_over_may_stop(running: Cluster, is_named: boo
 
 
 @pytest.mark.parametrize("operation", ["sync", "pwrite"])
-async def test_a_leader_whose_disk_fails_stops_and_another_one_leads(
+async def test_leader_disk_error_stops_replica_and_triggers_failover(
     running: Cluster, operation: str
 ) -> None:
     await running.write(*values("v", 10))
@@ -131,7 +131,7 @@ async def test_a_leader_whose_disk_fails_stops_and_another_one_leads(
     await running.agree()
 
 
-async def test_a_replica_stops_though_a_snapshot_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_engine_stop_aborts_pending_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(applier, "SLICE_S", -1)  # one entry per turn
     async with cluster("a") as one:
         leader = await one.leader()
@@ -152,7 +152,7 @@ async def test_a_replica_stops_though_a_snapshot_waits(monkeypatch: pytest.Monke
         await asyncio.gather(*fates)
 
 
-async def test_an_entry_that_is_too_large_is_an_error_of_the_caller() -> None:
+async def test_oversized_proposal_raises_value_error() -> None:
     async with cluster("a", entry_bytes_max=1000) as one:
         await one.leader()
         with pytest.raises(ValueError, match="exceeds the limit of 1000"):
@@ -160,7 +160,7 @@ async def test_an_entry_that_is_too_large_is_an_error_of_the_caller() -> None:
         await one.write(bytes(1000))
 
 
-async def test_a_port_in_use_is_an_error_and_leaves_the_folder_free(running: Cluster) -> None:
+async def test_peer_port_in_use_fails_start_and_unlocks_data_directory(running: Cluster) -> None:
     taken = running["a"]
     twin = Member("a", dict(taken.config.peers))
     with pytest.raises(OSError):
@@ -171,7 +171,7 @@ async def test_a_port_in_use_is_an_error_and_leaves_the_folder_free(running: Clu
 # PySyncObj, on which the engine is built.
 
 
-class Stopped:
+class FrozenClock:
     """A frozen clock."""
 
     def __init__(self, now_s: float) -> None:
@@ -181,14 +181,14 @@ class Stopped:
         return self._now_s
 
 
-def test_importing_the_library_leaves_the_functions_of_sockets_alone() -> None:
+def test_pysyncobj_import_does_not_monkey_patch_socket_module() -> None:
     assert pysyncobj_adapter.SyncObj is not None
     packed = socket.inet_pton(socket.AF_INET6, "::1")
     assert socket.inet_ntop(socket.AF_INET6, packed) == "::1"
     assert socket.inet_ntop(socket.AF_INET, socket.inet_pton(socket.AF_INET, "127.0.0.1")) == "127.0.0.1"
 
 
-def test_only_the_tested_source_is_used() -> None:
+def test_pysyncobj_source_check_rejects_untested_source() -> None:
     """The engine relies on PySyncObj's private names."""
     tested = Path(syncobj.__file__).read_bytes()
     pysyncobj_adapter.check_source(tested)
@@ -200,7 +200,7 @@ def test_only_the_tested_source_is_used() -> None:
         assert isinstance(raised.value, ImportError)
 
 
-def test_the_library_reads_the_clock_that_was_set_last() -> None:
+def test_pysyncobj_reads_most_recently_injected_clock() -> None:
     for now_s in (1.0, 2.0):
-        pysyncobj_adapter.use_clock(Stopped(now_s))
+        pysyncobj_adapter.use_clock(FrozenClock(now_s))
         assert syncobj.monotonicTime() == now_s

@@ -21,7 +21,7 @@ def _statuses(running: Cluster) -> dict[str, EngineStatus]:
     return {name: member.engine.status() for name, member in running.members.items()}
 
 
-async def test_a_leader_knows_how_far_the_others_are_and_nobody_else_does(running: Cluster) -> None:
+async def test_status_reports_match_indexes_only_on_leader(running: Cluster) -> None:
     await running.write(b"1", b"2")
     await running.agree()
     leader = await running.leader()
@@ -36,7 +36,7 @@ async def test_a_leader_knows_how_far_the_others_are_and_nobody_else_does(runnin
         assert all(peer.connected for peer in status.peers)
 
 
-def test_counters_count_what_happened() -> None:
+def test_engine_counters_track_syncs_read_rounds_and_snapshots() -> None:
     async def work() -> None:
         async with cluster("a", heartbeat_ms=5000, election_timeout_ms=20_000) as one:
             member = await one.leader()
@@ -57,7 +57,7 @@ def test_counters_count_what_happened() -> None:
     asyncio.run(work())  # on a real clock, which advances during disk I/O
 
 
-async def test_counters_begin_at_zero_with_each_start(one: Cluster) -> None:
+async def test_engine_counters_reset_on_restart(one: Cluster) -> None:
     await one.write(b"1", b"2")
     member = one["a"]
     await member.engine.snapshot()
@@ -73,7 +73,7 @@ async def test_counters_begin_at_zero_with_each_start(one: Cluster) -> None:
         await engine.stop()
 
 
-async def test_indexes_are_in_order_while_a_replica_catches_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_status_indexes_stay_ordered_while_apply_lags(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(applier, "SLICE_S", -1)  # one entry per turn
     async with cluster("a") as one:
         member = await one.leader()
@@ -88,7 +88,7 @@ async def test_indexes_are_in_order_while_a_replica_catches_up(monkeypatch: pyte
         await writing
 
 
-async def test_an_engine_comes_to_rest_whatever_was_written() -> None:
+async def test_engine_background_work_finishes_after_each_write() -> None:
     async with cluster("a", snapshot_log_entries=7, trailing_log_bytes=0) as one:
         member = await one.leader()
         for number in range(30):  # spans several journal segments
@@ -96,14 +96,14 @@ async def test_an_engine_comes_to_rest_whatever_was_written() -> None:
             await until(lambda: not member.engine.at_work())
 
 
-async def test_who_leads_alone_cannot_hand_over_and_says_so_at_once(one: Cluster) -> None:
+async def test_leadership_transfer_fails_immediately_in_single_replica_cluster(one: Cluster) -> None:
     leader = await one.leader()
     assert not await asyncio.wait_for(leader.engine.transfer_leadership(), 1)
     await one.write(b"after")
 
 
-async def test_a_snapshot_that_the_machine_refuses_ends_the_start_and_is_named() -> None:
-    class Choosy(SlowValues):
+async def test_snapshot_restore_error_fails_start_and_names_file() -> None:
+    class RejectingValues(SlowValues):
         def restore(self, chunks: Iterable[bytes]) -> None:
             raise ValueError("not one of mine")
 
@@ -115,11 +115,11 @@ async def test_a_snapshot_that_the_machine_refuses_ends_the_start_and_is_named()
         with pytest.raises(
             FatalError, match=r"cannot restore snapshot /data/snapshots?/\S+: not one of mine"
         ):
-            await member.start(Choosy())
+            await member.start(RejectingValues())
         assert not member.disk.open_files
 
 
-async def test_who_has_lost_the_majority_knows_no_leader(running: Cluster) -> None:
+async def test_status_reports_no_leader_after_quorum_loss(running: Cluster) -> None:
     await running.write(b"1")
     await running.agree()
     leader, (survivor, other) = await running.leader(), await running.followers()
@@ -131,7 +131,7 @@ async def test_who_has_lost_the_majority_knows_no_leader(running: Cluster) -> No
 
 
 @pytest.mark.parametrize("options", [{}, {"snapshot_log_entries": 20, "trailing_log_bytes": 0}])
-async def test_a_replica_is_behind_until_it_has_what_its_leader_has(options: dict[str, Any]) -> None:
+async def test_status_reports_replica_behind_until_caught_up(options: dict[str, Any]) -> None:
     async with cluster(**options) as running:
         leader, (away, _) = await running.leader(), await running.followers()
         await away.kill()

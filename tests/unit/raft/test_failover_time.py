@@ -23,7 +23,7 @@ def _leader(world: CheckedWorld) -> CheckedHost | None:
     return next((host for host in world.replicas.values() if host.view and host.view.is_ready_leader), None)
 
 
-def _time_to_a_leader_s(world: CheckedWorld) -> float:
+def _time_until_leader_s(world: CheckedWorld) -> float:
     began = world.scheduler.now
     while _leader(world) is None:
         assert world.scheduler.now < began + 100
@@ -44,23 +44,25 @@ def _failovers(seed: int, *, power: bool, latency_ms: float) -> list[float]:
     with a_world(scenario(clients=0, seed=seed, **settings)) as world:
         for host in world.replicas.values():
             host.start()
-        times = [_time_to_a_leader_s(world)]
+        times = [_time_until_leader_s(world)]
         for _ in range(2):
             world.scheduler.run(world.scheduler.now + 5)
             leader = _leader(world)
             assert leader is not None
             leader.crash(power=power, down_s=100)
-            times.append(_time_to_a_leader_s(world))
+            times.append(_time_until_leader_s(world))
     return times
 
 
 @pytest.mark.parametrize(("latency_ms", "within_s"), [(0.3, 0.1), (15.0, 0.7)])
-def test_a_leader_whose_process_ends_is_followed_at_once(latency_ms: float, within_s: float) -> None:
+def test_failover_after_leader_process_crash_skips_election_timeout(
+    latency_ms: float, within_s: float
+) -> None:
     times = [_failovers(seed, power=False, latency_ms=latency_ms) for seed in range(SEEDS)]
     assert max(map(max, times)) < within_s
 
 
-def test_a_leader_whose_host_is_gone_is_followed_after_its_timeout() -> None:
+def test_failover_after_leader_power_loss_takes_about_one_election_timeout() -> None:
     times = [_failovers(seed, power=True, latency_ms=0.3) for seed in range(SEEDS)]
     assert all(TIMEOUT_S / 2 < after < 2.5 * TIMEOUT_S for _, *later in times for after in later)
 
@@ -68,7 +70,7 @@ def test_a_leader_whose_host_is_gone_is_followed_after_its_timeout() -> None:
 def _start(world: CheckedWorld) -> None:
     for host in world.replicas.values():
         host.start()
-    _time_to_a_leader_s(world)
+    _time_until_leader_s(world)
 
 
 def _crash_leader(world: CheckedWorld, *, power: bool, down_s: float) -> tuple[float, int]:
@@ -76,11 +78,11 @@ def _crash_leader(world: CheckedWorld, *, power: bool, down_s: float) -> tuple[f
     leader, term = _leader(world), max(world.raft_checks._leaders)
     assert leader is not None
     leader.crash(power=power, down_s=down_s)
-    return _time_to_a_leader_s(world), max(world.raft_checks._leaders) - term
+    return _time_until_leader_s(world), max(world.raft_checks._leaders) - term
 
 
 @pytest.mark.parametrize("replicas", [3, 5])
-def test_a_failover_over_200_ms_round_trips_usually_takes_one_term(replicas: int) -> None:
+def test_failover_with_200_ms_round_trips_usually_takes_one_term(replicas: int) -> None:
     terms = []
     for seed in range(SEEDS):
         # Jitter adds half of the latency on average.
@@ -88,13 +90,13 @@ def test_a_failover_over_200_ms_round_trips_usually_takes_one_term(replicas: int
         with a_world(one) as world:
             _start(world)
             world.scheduler.run(world.scheduler.now + 1.5)
-            _time_to_a_leader_s(world)
+            _time_until_leader_s(world)
             terms.append(_crash_leader(world, power=False, down_s=100)[1])
     assert sum(terms) <= 1.5 * SEEDS
 
 
 @pytest.mark.parametrize("slow", [("r1", "r2", "r3"), ("r2", "r3")])
-def test_a_quorum_whose_syncs_take_450_ms_keeps_a_leader(slow: tuple[str, ...]) -> None:
+def test_leadership_stays_stable_with_450_ms_fsync_latency(slow: tuple[str, ...]) -> None:
     writes = (Step(kind="set", name="v1", think_ms=200, timeout_ms=20_000),) * 50
     one = Scenario(
         seed=1,
@@ -113,7 +115,7 @@ def test_a_quorum_whose_syncs_take_450_ms_keeps_a_leader(slow: tuple[str, ...]) 
     assert terms <= 7
 
 
-def test_killed_leaders_do_not_slow_the_failover_from_a_lost_host() -> None:
+def test_repeated_leader_crashes_do_not_back_off_election_timeout() -> None:
     with a_world(scenario(clients=0, **DEFAULT_TIMEOUTS)) as world:
         _start(world)
         for _ in range(4):
@@ -122,7 +124,7 @@ def test_killed_leaders_do_not_slow_the_failover_from_a_lost_host() -> None:
         assert _crash_leader(world, power=True, down_s=100)[0] < 0.85
 
 
-def test_a_replica_that_is_alone_asks_about_once_in_a_timeout() -> None:
+def test_isolated_replica_starts_about_one_pre_vote_per_election_timeout() -> None:
     with a_world(scenario(clients=0, election_timeout_ms=1000, heartbeat_ms=200)) as world:
         _start(world)
         alone, *others = world.replicas.values()
@@ -142,7 +144,7 @@ NAME = "w1"
 
 
 @pytest.mark.parametrize("beyond_ms", [-3000, -300, -1, 0, 1, 40, 400, 900, 1100, 5000, 5050])
-def test_a_value_expires_when_it_is_due(beyond_ms: int) -> None:
+def test_variable_ttl_expires_on_time(beyond_ms: int) -> None:
     """This holds even if the leader logged a timestamp shortly before."""
     ttl_ms = round(STAMP_EVERY_S * 1000) + beyond_ms
     setting = Step(kind="set_for_a_while", name=NAME, think_ms=500, hold_ms=ttl_ms)

@@ -34,7 +34,7 @@ async def write(member: Member, count: int, size_bytes: int = 1) -> None:
         await member.user.outcome(b"." * size_bytes)
 
 
-async def test_after_a_start_clients_come_before_the_next_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_first_snapshot_after_restart_is_delayed(monkeypatch: pytest.MonkeyPatch) -> None:
     async with restarted(monkeypatch) as member:
         before = member.engine.status().snapshot_index
         await write(member, 20)
@@ -51,12 +51,12 @@ async def is_written_soon(member: Member, count: int, size_bytes: int = 1) -> bo
     return jumping_loop().time() - began < 8
 
 
-async def test_a_log_that_grows_fast_does_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_startup_snapshot_delay_is_skipped_when_log_grows_fast(monkeypatch: pytest.MonkeyPatch) -> None:
     async with restarted(monkeypatch) as member:
         assert await is_written_soon(member, 2 * ENTRIES)
 
 
-async def test_a_disk_without_room_does_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_startup_snapshot_delay_is_skipped_on_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """Old journal segments can be deleted only after a snapshot."""
     async with restarted(monkeypatch) as member:
         reserves = member.engine._recovered.reserves
@@ -70,7 +70,7 @@ async def test_a_disk_without_room_does_not_wait(monkeypatch: pytest.MonkeyPatch
     [(1000, 1000, 50), (20, 1000, 20), (1000, 30, 30), (1000, 1, 10)],
     ids=["half the snapshot", "entries", "commands", "never below snapshot_log_bytes"],
 )
-async def test_the_log_grows_in_proportion_to_the_store(
+async def test_snapshot_threshold_scales_with_store_size(
     entries_max: int, commands_max: int, expected: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(compaction, "REPLAYED_COMMANDS_MAX", commands_max)

@@ -72,13 +72,13 @@ def reply(next_index: int, *, success: bool = True) -> dict[str, Any]:
     return {"type": m.APPEND_REPLY, "next_node_idx": next_index, "reset": not success, "success": success}
 
 
-def test_1_a_conflicting_tail_is_replaced(follower: Follower) -> None:
+def test_1_append_entries_replaces_conflicting_tail(follower: Follower) -> None:
     follower.append(1, [4, 4, 4])
     follower.append(2, [5], previous_term=4)
     assert follower.terms == [0, 4, 5]
 
 
-def test_1_what_is_committed_is_never_replaced_not_even_for_a_leader(follower: Follower) -> None:
+def test_1_append_entries_never_overwrites_committed_entries(follower: Follower) -> None:
     follower.append(1, [4, 4], commit=3)
     assert follower.replica.commit_index == 3
     follower.append(1, [5, 5])  # at or below the commit index, so assumed to match
@@ -88,20 +88,20 @@ def test_1_what_is_committed_is_never_replaced_not_even_for_a_leader(follower: F
     assert not follower.replica.user.failures
 
 
-def test_2_an_append_beyond_the_log_is_answered_with_where_to_go_on(follower: Follower) -> None:
+def test_2_append_beyond_log_end_is_rejected_with_next_index(follower: Follower) -> None:
     follower.append(9, [5])
     assert follower.answers() == [reply(2, success=False)]
     assert follower.terms == [0]
 
 
-def test_2_an_append_behind_another_entry_starts_again_behind_the_commit_index(follower: Follower) -> None:
+def test_2_append_with_term_mismatch_backtracks_to_commit_index(follower: Follower) -> None:
     follower.append(1, [3, 3, 3, 3], commit=2)
     follower.answers()
     follower.append(5, [5], previous_term=4)
     assert follower.answers() == [reply(3, success=False)]
 
 
-def test_a_half_received_snapshot_goes_when_its_leader_continues_from_the_log(follower: Follower) -> None:
+def test_partial_snapshot_is_discarded_when_log_replication_resumes(follower: Follower) -> None:
     chunk = {"index": 50, "index_term": TERM, "size_bytes": 30, "offset": 0, "data": b"x" * 10}
     follower.tell({"type": m.SNAPSHOT_CHUNK, "term": TERM, **chunk})
     installer = follower.replica.engine._follower
@@ -111,7 +111,7 @@ def test_a_half_received_snapshot_goes_when_its_leader_continues_from_the_log(fo
     assert installer.is_at_rest
 
 
-def test_while_a_snapshot_replaces_its_log_it_takes_nothing(follower: Follower) -> None:
+def test_append_is_rejected_during_snapshot_install(follower: Follower) -> None:
     chunk = {"index": 50, "index_term": TERM, "size_bytes": 10, "offset": 0, "data": b"x" * 10}
     follower.replica.engine._follower._spawn = lambda work: work.close()  # the work never finishes
     follower.tell({"type": m.SNAPSHOT_CHUNK, "term": TERM, **chunk})
@@ -119,7 +119,7 @@ def test_while_a_snapshot_replaces_its_log_it_takes_nothing(follower: Follower) 
     assert follower.answers() == [reply(2, success=False)]
 
 
-def test_an_older_leader_is_told_and_takes_over_the_term(follower: Follower) -> None:
+def test_stale_term_append_is_rejected_and_reply_propagates_term(follower: Follower) -> None:
     follower.append(1, [5])
     follower.answers()
     follower.tell({**APPEND, "term": 3}, term=3)
@@ -131,7 +131,7 @@ def test_an_older_leader_is_told_and_takes_over_the_term(follower: Follower) -> 
     assert other.core.leader is None
 
 
-def test_votes_of_strangers_and_before_forming_count_for_nothing() -> None:
+def test_vote_requests_and_appends_are_ignored_before_bootstrap() -> None:
     with world(joined=False) as running:
         running.join("AB")
         assert not running["B"].engine._recovered.bootstrap.is_bootstrapped
@@ -145,7 +145,7 @@ def test_votes_of_strangers_and_before_forming_count_for_nothing() -> None:
         assert lonely.terms == [0]
 
 
-def test_a_report_counts_also_before_forming() -> None:
+def test_follower_report_is_recorded_before_bootstrap() -> None:
     """A report is sent only once to a leader, which may have restarted and may be elected again."""
     with world(joined=False) as running:
         running.join("AB")
@@ -153,7 +153,7 @@ def test_a_report_counts_also_before_forming() -> None:
         assert running["B"].engine._reports.received == {"A": b"there is room"}
 
 
-def test_no_vote_while_a_leader_is_heard_unless_it_hands_over(follower: Follower) -> None:
+def test_vote_request_is_ignored_with_live_leader_except_for_transfer(follower: Follower) -> None:
     follower.append(1, [5])
     links = follower.world.links
     follower.ask_vote()
@@ -166,14 +166,14 @@ def test_no_vote_while_a_leader_is_heard_unless_it_hands_over(follower: Follower
     assert follower.replica.term == 6
 
 
-def test_a_vote_is_given_when_the_leader_is_silent(follower: Follower) -> None:
+def test_vote_is_granted_after_leader_goes_silent(follower: Follower) -> None:
     follower.append(1, [5])
     follower.world.advance(0.5)
     follower.ask_vote()
     assert [kind_of(message) for message in follower.world.links["B", "C"]] == [m.VOTE_REPLY]
 
 
-def test_a_leader_with_another_history_stops_this_replica(follower: Follower) -> None:
+def test_append_from_diverged_leader_stops_follower(follower: Follower) -> None:
     """Message validation rejects such entries, but the guard does not rely on that."""
     follower.append(1, [4, 4], commit=3)
     body = {**APPEND, "entries": [[b"\x00w", 10, 5]]}
@@ -183,7 +183,7 @@ def test_a_leader_with_another_history_stops_this_replica(follower: Follower) ->
     assert follower.terms == [0, 4, 4]
 
 
-def test_two_leaders_of_one_term_are_not_believed(follower: Follower) -> None:
+def test_leader_ignores_append_from_second_leader_of_same_term(follower: Follower) -> None:
     follower.world.elect("B")
     term = follower.replica.term
     follower.tell({**APPEND, "term": term}, term=term)
@@ -196,7 +196,9 @@ def test_two_leaders_of_one_term_are_not_believed(follower: Follower) -> None:
     [(2, 4, 3), (2, 3, 3), (3, 4, 3), (5, 4, 5)],
     ids=["below the commit index", "of another term", "at the commit index", "held in the log"],
 )
-def test_no_snapshot_replaces_newer_state(follower: Follower, index: int, term: int, commit: int) -> None:
+def test_follower_skips_snapshot_that_its_log_already_covers(
+    follower: Follower, index: int, term: int, commit: int
+) -> None:
     follower.append(1, [4, 4, 4, 4, 4], commit=3)
     follower.answers()
     chunk = {"index": index, "index_term": term, "size_bytes": 10, "offset": 0, "data": b"x" * 10}

@@ -56,7 +56,7 @@ async def restarted(member: Member, bag: Bag) -> RaftEngine:
     return member.engine
 
 
-async def test_a_restart_on_a_full_disk_snapshots_no_deleted_data(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_restart_on_full_disk_replays_deletes_before_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise every start would fail during replay, at a point where the state does not fit on the disk."""
     monkeypatch.setattr(applier, "SLICE_S", -1)
     async with cluster("a") as one:
@@ -73,7 +73,7 @@ async def test_a_restart_on_a_full_disk_snapshots_no_deleted_data(monkeypatch: p
         assert not member.user.failures
 
 
-async def test_there_is_always_room_held_for_the_next_snapshot_however_large_the_store_becomes() -> None:
+async def test_snapshot_space_reserve_grows_with_store() -> None:
     async with cluster("a", trailing_log_bytes=0) as one:
         engine = (await one.leader()).engine
         for number in range(4):
@@ -139,7 +139,7 @@ class Process:
         return await asyncio.wait_for(self._running, 60)
 
 
-async def test_a_replica_waits_for_room_and_loses_nothing(tmp_path: Path) -> None:
+async def test_full_disk_pauses_replica_until_space_is_freed_without_data_loss(tmp_path: Path) -> None:
     process = Process(tmp_path)
     disk, made = process.disk, process.made
     client = await RawClient.with_session(await process.serves(1))
@@ -167,7 +167,7 @@ async def test_a_replica_waits_for_room_and_loses_nothing(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("stops", [False, True])
-async def test_a_full_and_slow_disk_is_left_before_a_new_start(tmp_path: Path, stops: bool) -> None:
+async def test_full_disk_restart_waits_for_stalled_disk_operation(tmp_path: Path, stops: bool) -> None:
     process = Process(tmp_path)
     disk, made = process.disk, process.made
     client = await RawClient.with_session(await process.serves(1))
@@ -189,7 +189,7 @@ async def test_a_full_and_slow_disk_is_left_before_a_new_start(tmp_path: Path, s
         await snapshot
 
 
-async def test_a_start_on_a_full_disk_waits_as_well(tmp_path: Path) -> None:
+async def test_startup_on_full_disk_waits_for_free_space(tmp_path: Path) -> None:
     process = Process(tmp_path, capacity_bytes=0)
     await let_pass(20)
     assert (len(process.made), len(process.started)) == (1, 0)
@@ -200,14 +200,14 @@ async def test_a_start_on_a_full_disk_waits_as_well(tmp_path: Path) -> None:
     await process.stop()
 
 
-async def test_a_replica_that_waits_can_be_stopped(tmp_path: Path) -> None:
+async def test_replica_waiting_for_disk_space_can_be_stopped(tmp_path: Path) -> None:
     process = Process(tmp_path, capacity_bytes=0)
     await let_pass(5)
     await process.stop()
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.EROFS])
-async def test_after_any_other_failure_of_the_disk_the_process_ends(tmp_path: Path, number: int) -> None:
+async def test_disk_error_other_than_enospc_exits_process(tmp_path: Path, number: int) -> None:
     process = Process(tmp_path)
     client = await RawClient.with_session(await process.serves(1))
     process.disk.fail_with(number, kind="sync")

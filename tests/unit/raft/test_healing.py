@@ -56,7 +56,7 @@ async def acknowledged_by_two(members: Cluster, *, idle_s: float = 0) -> tuple[M
     return leader, other, absent
 
 
-async def test_a_flipped_bit_in_the_last_write_loses_nothing(running: Cluster) -> None:
+async def test_log_repair_preserves_acknowledged_write_after_bit_flip(running: Cluster) -> None:
     first, damaged, absent = await acknowledged_by_two(running)
     flip(damaged, b"acknowledged")
     await damaged.start()
@@ -84,7 +84,9 @@ def lose_end(member: Member) -> None:
         data[start:end] = bytes(end - start)
 
 
-async def test_a_lost_end_stops_no_replica_that_is_alone(caplog: pytest.LogCaptureFixture) -> None:
+async def test_single_replica_starts_and_warns_after_losing_log_tail(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async with cluster("a") as members:
         await members.write(b"first")
         await members.write(b"lost")
@@ -102,7 +104,7 @@ async def test_a_lost_end_stops_no_replica_that_is_alone(caplog: pytest.LogCaptu
 
 
 @pytest.mark.parametrize("what", ["journal", "snapshot"])
-async def test_damage_anywhere_is_healed_while_the_others_run(running: Cluster, what: str) -> None:
+async def test_corrupt_journal_or_snapshot_heals_from_running_peers(running: Cluster, what: str) -> None:
     await running.write(b"first")
     await running.agree()
     await let_pass(0.5)
@@ -121,7 +123,7 @@ async def test_damage_anywhere_is_healed_while_the_others_run(running: Cluster, 
 
 
 @pytest.mark.parametrize("what", ["journal", "snapshot"])
-async def test_without_enough_others_nothing_is_changed(what: str) -> None:
+async def test_corruption_in_two_replica_cluster_fails_start_without_changing_files(what: str) -> None:
     async with cluster("ab") as members:
         await members.write(b"first")
         await members.agree()
@@ -141,7 +143,7 @@ async def test_without_enough_others_nothing_is_changed(what: str) -> None:
         assert changed <= {"/data/starts", "/data/lock"}
 
 
-async def test_a_leader_of_before_may_complain_late(running: Cluster) -> None:
+async def test_repaired_replica_ignores_late_rollback_report_from_old_leader(running: Cluster) -> None:
     """The old leader reports a rollback after this replica has caught up with the next leader."""
     _, damaged, absent = await acknowledged_by_two(running)
     flip(damaged, b"acknowledged")
@@ -156,7 +158,7 @@ async def test_a_leader_of_before_may_complain_late(running: Cluster) -> None:
     assert absent not in running.running
 
 
-async def test_what_a_damaged_replica_still_lacks_is_a_flaw_of_its_folder(running: Cluster) -> None:
+async def test_unfinished_log_repair_is_reported_as_data_directory_defect(running: Cluster) -> None:
     """Otherwise `raftcoord recover` would claim that every acknowledged write is present."""
     _, damaged, _ = await acknowledged_by_two(running)
     assert read_data_directory(damaged.disk, "/data").defects == ()
@@ -168,26 +170,26 @@ async def test_what_a_damaged_replica_still_lacks_is_a_flaw_of_its_folder(runnin
     assert f"entries up to {last}" in flaw
 
 
-async def test_a_founder_may_be_told_to_join_the_others(one: Cluster) -> None:
+async def test_bootstrap_replica_with_join_setting_repairs_corrupt_log(one: Cluster) -> None:
     """`join` is set in case its data directory is lost. The remaining log shows it as the only member."""
     await one.write(b"alone")
     await let_pass(0.5)
-    founder = one["a"]
+    initial_member = one["a"]
     for name in "bc":
-        newcomer = await one.member(name, join=founder.address)
+        newcomer = await one.member(name, join=initial_member.address)
         await one.change(partial(add_member, name=name, address=newcomer.address, learner=False))
-    await until(lambda: len(founder.engine._elections.other_voters) == 2)
+    await until(lambda: len(initial_member.engine._elections.other_voters) == 2)
     await one.write(b"later")
-    await founder.kill()
-    flip(founder, b"alone")
-    founder.config = replace(founder.config, join=(newcomer.address,))
-    await founder.start()
+    await initial_member.kill()
+    flip(initial_member, b"alone")
+    initial_member.config = replace(initial_member.config, join=(newcomer.address,))
+    await initial_member.start()
     await one.agree()
-    await until(lambda: PROMISE not in founder.disk.files)
+    await until(lambda: PROMISE not in initial_member.disk.files)
 
 
 @pytest.mark.parametrize("what", ["journal", "snapshot"])
-async def test_files_of_a_newer_release_are_no_damage(running: Cluster, what: str) -> None:
+async def test_newer_file_format_fails_start_instead_of_healing(running: Cluster, what: str) -> None:
     """Otherwise a downgrade would make replicas treat all their data as corrupt and set it aside."""
     await running.write(b"first")
     await running.agree()
@@ -210,7 +212,7 @@ async def test_files_of_a_newer_release_are_no_damage(running: Cluster, what: st
     assert changed <= {"/data/starts", "/data/lock"}
 
 
-async def test_healing_that_is_turned_off_changes_nothing() -> None:
+async def test_corrupt_journal_fails_start_when_healing_is_disabled() -> None:
     async with cluster(heal=False) as members:
         _, damaged, _ = await acknowledged_by_two(members)
         flip(damaged, b"acknowledged")
@@ -224,10 +226,12 @@ def fail_with_eio(*_: object) -> None:
 
 
 @pytest.mark.parametrize("what", ["last write", "old write", "snapshot"])
-async def test_healing_may_be_cut_short_anywhere(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_log_repair_resumes_after_power_loss_at_any_step(
+    what: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Power fails after each disk operation in turn, and the next start resumes healing."""
     monkeypatch.setattr(SlowValues, "version", 1)
-    # If the disk fails during repair, the replica may rejoin as a new member: see test_lost_folders.py.
+    # If the disk fails during repair, the replica may rejoin: see test_lost_data_directories.py.
     monkeypatch.setattr(eligibility_actions, "mark_for_rejoin", fail_with_eio)
     async with cluster() as members:
         await members.write(b"old")
@@ -272,7 +276,7 @@ async def test_healing_may_be_cut_short_anywhere(what: str, monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("what", ["journal", "snapshot"])
-async def test_the_only_member_that_is_left_is_not_healed(what: str) -> None:
+async def test_last_remaining_member_fails_start_instead_of_healing(what: str) -> None:
     """The cluster once had three voters, but later entries may have no other copy."""
     async with cluster(trailing_log_bytes=0) as members:
         await members.write(b"first")
@@ -296,7 +300,7 @@ async def test_the_only_member_that_is_left_is_not_healed(what: str) -> None:
         assert PROMISE not in last.disk.files
 
 
-async def test_a_disk_without_room_for_healing_is_no_reason_to_end(running: Cluster) -> None:
+async def test_log_repair_on_full_disk_resumes_after_space_is_freed(running: Cluster) -> None:
     """The process waits for free space, then restarts the replica with the same directory and vote floor."""
     _, damaged, _ = await acknowledged_by_two(running)
     flip(damaged, b"acknowledged")
@@ -311,7 +315,7 @@ async def test_a_disk_without_room_for_healing_is_no_reason_to_end(running: Clus
     assert PROMISE in damaged.disk.files
 
 
-async def test_before_its_cluster_has_formed_a_replica_does_not_heal() -> None:
+async def test_corrupt_journal_is_not_healed_before_bootstrap() -> None:
     """An operator can wipe its data directory, and it is not yet known which replicas would have a copy."""
     async with unstarted("abc") as members:
         await members["a"].start()
@@ -324,7 +328,7 @@ async def test_before_its_cluster_has_formed_a_replica_does_not_heal() -> None:
             await members["a"].start()
 
 
-async def test_no_folder_is_given_up_if_only_the_repair_has_no_room(running: Cluster) -> None:
+async def test_enospc_during_log_repair_does_not_fall_back_to_rejoin(running: Cluster) -> None:
     await settled(running)  # so that it could rejoin as a new member
     _, damaged, _ = await acknowledged_by_two(running)
     flip(damaged, b"acknowledged")

@@ -73,7 +73,7 @@ def without_time(running: World, name: str, rounds: int) -> None:
         running.deliver_all()
 
 
-def test_a_vote_counts_once_and_only_that_of_a_member() -> None:
+def test_election_ignores_duplicate_and_non_member_votes() -> None:
     with world("ABCDE") as running:
         running.candidacy("A", "ABC")
         running.deliver("A", "B")
@@ -87,7 +87,7 @@ def test_a_vote_counts_once_and_only_that_of_a_member() -> None:
 
 
 @pytest.mark.parametrize("how", ["stale", "vote_request"])
-def test_a_deposed_leader_does_not_campaign_at_once(how: str) -> None:
+def test_deposed_leader_does_not_campaign_immediately(how: str) -> None:
     with world() as running:
         running.elect("A")
         running.settle(2)
@@ -102,7 +102,7 @@ def test_a_deposed_leader_does_not_campaign_at_once(how: str) -> None:
         assert replica.term == term
 
 
-def test_an_answer_counts_only_in_its_own_leadership() -> None:
+def test_append_replies_from_earlier_term_do_not_commit_entries() -> None:
     """B's replies from A's first term as leader arrive in A's next term, when B's log no longer matches."""
     with world("ABCDE") as running:
         running.elect("A")
@@ -125,7 +125,7 @@ def test_an_answer_counts_only_in_its_own_leadership() -> None:
         assert not write.is_acked, "only two of five replicas have the entry"
 
 
-def test_a_follower_that_comes_back_with_less_is_counted_for_less() -> None:
+def test_match_index_drops_when_follower_restarts_with_shorter_log() -> None:
     with world() as running:
         running.elect("A")
         running.cut("AC", "BC")
@@ -141,7 +141,7 @@ def test_a_follower_that_comes_back_with_less_is_counted_for_less() -> None:
         assert running["A"].match_index("B") <= running["B"].log[-1][1] < running["A"].log[-1][1]
 
 
-def test_a_new_connection_is_no_restart() -> None:
+def test_peer_reconnect_is_not_treated_as_restart() -> None:
     with world() as running:
         running.elect("A")
         with mock.patch.object(running["A"].engine._replication, "_on_peer_restarted") as restarted:
@@ -153,7 +153,7 @@ def test_a_new_connection_is_no_restart() -> None:
             restarted.assert_called_once_with("B")
 
 
-def test_a_snapshot_has_the_members_as_of_its_end() -> None:
+def test_snapshot_excludes_uncommitted_membership_change() -> None:
     with world() as running:
         running.elect("A")
         running.write("A", b"value")
@@ -172,7 +172,7 @@ def test_a_snapshot_has_the_members_as_of_its_end() -> None:
         assert Membership.decode(latest.members).voters == ["A", "B", "C"]
 
 
-def test_the_journal_has_its_space_before_it_uses_it_and_indexes_have_64_bits(tmp_path: Path) -> None:
+def test_journal_preallocates_segments_and_stores_64_bit_indexes(tmp_path: Path) -> None:
     open_journal = partial(Journal.open, disk=RealDisk(), directory=str(tmp_path), segment_bytes=1 << 20)
     journal = open_journal(snapshot=None)
     (path,) = tmp_path.glob("*.log")
@@ -186,7 +186,7 @@ def test_the_journal_has_its_space_before_it_uses_it_and_indexes_have_64_bits(tm
     journal.close()
 
 
-def test_a_snapshot_that_fails_is_reported_by_the_engine() -> None:
+def test_snapshot_write_failure_is_reported_and_rejects_writes() -> None:
     with world("A", snapshot_log_entries=50) as running:
         replica = running["A"]
         with mock.patch.object(replica.state_machine, "begin_snapshot", return_value=iter([object()])):
@@ -198,7 +198,7 @@ def test_a_snapshot_that_fails_is_reported_by_the_engine() -> None:
         assert write.fate is Fate.REFUSED
 
 
-def test_large_entries_arrive_whole_though_a_message_is_lost() -> None:
+def test_large_entries_replicate_intact_after_message_loss() -> None:
     with world() as running:
         running.elect("A")
         writes = running.write("A", *values(5, 600_000), bytes(2 * 2**20 - 20))
@@ -208,7 +208,7 @@ def test_large_entries_arrive_whole_though_a_message_is_lost() -> None:
         assert running["B"].applied == [write.value for write in writes]
 
 
-def test_an_entry_that_cannot_be_applied_stops_the_replica() -> None:
+def test_apply_error_stops_replica() -> None:
     with world() as running:
         running.elect("A")
         running["A"].state_machine.poison = b"poison"  # raises halfway through its effects
@@ -219,7 +219,7 @@ def test_an_entry_that_cannot_be_applied_stops_the_replica() -> None:
         assert write.answers == [Fate.UNKNOWN]
 
 
-def test_an_entry_of_an_unknown_kind_is_never_skipped() -> None:
+def test_unknown_entry_kind_stops_replica_instead_of_being_skipped() -> None:
     with world() as running:
         running.elect("A")
         running.write("A", b"first")
@@ -232,7 +232,7 @@ def test_an_entry_of_an_unknown_kind_is_never_skipped() -> None:
         assert running["C"].applied == [b"first"]
 
 
-def test_a_replay_leaves_room_for_other_work() -> None:
+def test_log_replay_yields_to_event_loop() -> None:
     with world("A") as running:
         running.elect("A")
         running.write("A", *values(2000, 8))
@@ -249,7 +249,7 @@ def test_a_replay_leaves_room_for_other_work() -> None:
         assert len(running["A"].applied) == 2000
 
 
-def test_a_write_waits_for_messages_only() -> None:
+def test_write_commits_without_waiting_for_timer() -> None:
     with world() as running:
         running.elect("A")
         (write,) = running.write("A", b"value")
@@ -258,7 +258,7 @@ def test_a_write_waits_for_messages_only() -> None:
 
 
 @pytest.mark.parametrize("from_snapshot", [False, True])
-def test_catching_up_waits_for_no_heartbeat(from_snapshot: bool) -> None:
+def test_follower_catch_up_does_not_wait_for_heartbeats(from_snapshot: bool) -> None:
     """A backlog of several windows is sent as fast as replies arrive."""
     with world(snapshot_chunk_bytes=1000) as running:
         running.elect("A")
@@ -274,7 +274,7 @@ def test_catching_up_waits_for_no_heartbeat(from_snapshot: bool) -> None:
         assert (running.sent["A", "B", "snapshot_chunk"] > 90) == from_snapshot
 
 
-def test_sending_a_batch_touches_only_that_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_follower_catch_up_reads_linear_number_of_journal_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     count, touched, get = 10_000, 0, Journal.__getitem__
 
     def counted(journal: Journal, item: Any) -> Any:
@@ -295,7 +295,7 @@ def test_sending_a_batch_touches_only_that_batch(monkeypatch: pytest.MonkeyPatch
         assert touched <= 5 * count
 
 
-def test_an_idle_leader_sends_one_heartbeat_a_period_and_leaves_its_reserves_alone() -> None:
+def test_idle_leader_sends_only_heartbeats_and_does_not_resize_reserves() -> None:
     with world() as running:
         running.elect("A")
         running.settle(1)
@@ -308,7 +308,7 @@ def test_an_idle_leader_sends_one_heartbeat_a_period_and_leaves_its_reserves_alo
 
 
 @pytest.mark.parametrize("package", ["storage", "members", "peers", "raft", "machine"])
-def test_neither_engine_nor_machine_reads_a_clock_of_its_own(package: str) -> None:
+def test_deterministic_packages_do_not_import_time_module(package: str) -> None:
     files = list((Path(raftcoord.__file__).parent / package).rglob("*.py"))
     assert files
     for file in files:

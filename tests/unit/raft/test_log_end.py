@@ -66,7 +66,7 @@ def make_unreadable(path: str, member: Member) -> None:
     member.disk.files[path].lost.add(0)
 
 
-async def only_two_have_the_write(members: Cluster) -> tuple[Member, Member, Member]:
+async def acknowledge_on_two_replicas(members: Cluster) -> tuple[Member, Member, Member]:
     """Return the killed leader, the killed follower that acknowledged a write, and the killed other follower.
 
     The synced marks cover the value "early", but not the write.
@@ -110,16 +110,18 @@ UNPROVEN: dict[str, Callable[[Member], None]] = {
 
 
 @pytest.mark.parametrize("fault", UNPROVEN)
-async def test_a_replica_with_an_unproven_log_end_rejoins(running: Cluster, fault: str) -> None:
-    leader, holder, absent = await only_two_have_the_write(running)
+async def test_replica_with_unproven_log_end_rejoins_as_new_member(running: Cluster, fault: str) -> None:
+    leader, holder, absent = await acknowledge_on_two_replicas(running)
     UNPROVEN[fault](holder)
     await assert_write_survives(running, leader, holder, absent)
     assert holder.engine.status().id != holder.name
 
 
 @pytest.mark.parametrize("loss", ["nothing", "the vote floor", "the repair"])
-async def test_a_repaired_replica_stays_bound_after_another_loss(running: Cluster, loss: str) -> None:
-    leader, holder, absent = await only_two_have_the_write(running)
+async def test_log_repair_preserves_acknowledged_write_after_second_disk_fault(
+    running: Cluster, loss: str
+) -> None:
+    leader, holder, absent = await acknowledge_on_two_replicas(running)
     flip(holder)
     path, corrupt, _ = locate(holder, b"acknowledged")
     await holder.start()
@@ -132,8 +134,8 @@ async def test_a_repaired_replica_stays_bound_after_another_loss(running: Cluste
 
 
 @pytest.mark.parametrize("path", ["/data/identity", "/data/starts"])
-async def test_a_repaired_replica_that_loses_a_metadata_file_rejoins(running: Cluster, path: str) -> None:
-    leader, holder, absent = await only_two_have_the_write(running)
+async def test_repaired_replica_rejoins_after_losing_metadata_file(running: Cluster, path: str) -> None:
+    leader, holder, absent = await acknowledge_on_two_replicas(running)
     flip(holder)
     await holder.start()
     await holder.kill()
@@ -146,8 +148,8 @@ async def test_a_repaired_replica_that_loses_a_metadata_file_rejoins(running: Cl
     assert holder.engine.status().id != holder.name
 
 
-async def test_a_repair_that_an_older_release_left_unfinished_is_completed(running: Cluster) -> None:
-    leader, holder, absent = await only_two_have_the_write(running)
+async def test_unfinished_log_repair_from_older_release_is_completed(running: Cluster) -> None:
+    leader, holder, absent = await acknowledge_on_two_replicas(running)
     reached = holder.engine._journal.synced.durable_mark
     lose_tail_and_mark(holder)
     write_fields(holder.disk, PROMISE, {"reached": reached, "is_moving": True})
@@ -159,10 +161,8 @@ async def test_a_repair_that_an_older_release_left_unfinished_is_completed(runni
 
 
 @pytest.mark.parametrize("has_lost_tail", [False, True])
-async def test_an_old_unfinished_repair_that_reappears_does_not_lower_the_floor(
-    running: Cluster, has_lost_tail: bool
-) -> None:
-    leader, holder, absent = await only_two_have_the_write(running)
+async def test_stale_repair_file_does_not_lower_vote_floor(running: Cluster, has_lost_tail: bool) -> None:
+    leader, holder, absent = await acknowledge_on_two_replicas(running)
     if has_lost_tail:
         lose_tail(holder)
     write_fields(holder.disk, PROMISE, {"reached": (1, 1, 2), "is_moving": True})
@@ -170,7 +170,7 @@ async def test_an_old_unfinished_repair_that_reappears_does_not_lower_the_floor(
 
 
 @pytest.mark.parametrize("reverted", [None, "/data/starts", "/data/identity"])
-async def test_a_lost_tail_that_hides_the_other_voters_causes_no_split_brain(
+async def test_lost_log_tail_with_membership_changes_causes_no_split_brain(
     one: Cluster, reverted: str | None
 ) -> None:
     founder = one["a"]
@@ -200,7 +200,7 @@ async def test_a_lost_tail_that_hides_the_other_voters_causes_no_split_brain(
     assert founder.engine.status().id != "a"
 
 
-async def test_one_of_two_voters_does_not_accept_a_lost_tail() -> None:
+async def test_lost_log_tail_in_two_voter_cluster_fails_start() -> None:
     async with cluster("ab") as members:
         await members.write(b"early")
         await let_pass(1)
@@ -210,7 +210,7 @@ async def test_one_of_two_voters_does_not_accept_a_lost_tail() -> None:
             await members["a"].start()
 
 
-async def test_a_single_replica_replaces_a_mark_whose_sector_stays_unreadable(one: Cluster) -> None:
+async def test_single_replica_replaces_sync_mark_on_unreadable_sector(one: Cluster) -> None:
     class Permanent(set[int]):
         writes = 0
 
@@ -225,8 +225,8 @@ async def test_a_single_replica_replaces_a_mark_whose_sector_stays_unreadable(on
     await one.agree()
 
 
-async def test_replicas_that_all_lost_their_tails_wait_and_name_the_command(running: Cluster) -> None:
-    await only_two_have_the_write(running)
+async def test_lost_log_tails_on_all_replicas_block_cluster_and_suggest_recover(running: Cluster) -> None:
+    await acknowledge_on_two_replicas(running)
     for member in running.members.values():
         lose_tail(member)
         await member.start()
@@ -242,8 +242,8 @@ async def test_replicas_that_all_lost_their_tails_wait_and_name_the_command(runn
 
 
 @pytest.mark.parametrize("then_rejoins", [False, True])
-async def test_recover_reads_the_log_that_a_repair_set_aside(running: Cluster, then_rejoins: bool) -> None:
-    _, holder, _ = await only_two_have_the_write(running)
+async def test_recover_reads_log_archived_by_log_repair(running: Cluster, then_rejoins: bool) -> None:
+    _, holder, _ = await acknowledge_on_two_replicas(running)
     flip(holder, b"acknowledged")
     await holder.start()
     await holder.kill()
@@ -255,8 +255,8 @@ async def test_recover_reads_the_log_that_a_repair_set_aside(running: Cluster, t
         assert replica.entries[-1][0].startswith(b"\0early")
 
 
-async def test_recover_reports_a_repaired_log_that_lost_its_vote_floor(running: Cluster) -> None:
-    _, holder, _ = await only_two_have_the_write(running)
+async def test_recover_reports_repaired_log_with_missing_vote_floor(running: Cluster) -> None:
+    _, holder, _ = await acknowledge_on_two_replicas(running)
     flip(holder)
     await holder.start()
     await holder.kill()
@@ -268,7 +268,7 @@ async def test_recover_reports_a_repaired_log_that_lost_its_vote_floor(running: 
         assert any("lost its end" in defect for defect in replica.defects)
 
 
-async def test_the_mark_follows_a_busy_log_within_a_second(running: Cluster) -> None:
+async def test_sync_mark_lags_busy_log_by_at_most_one_second(running: Cluster) -> None:
     history: list[list[int]] = []
     members = [*running.members.values()]
     for number in range(100):
@@ -279,13 +279,13 @@ async def test_the_mark_follows_a_busy_log_within_a_second(running: Cluster) -> 
             assert SyncedMark(member.disk, "/data").read().number >= batch
 
 
-async def test_a_clean_stop_marks_the_last_batch(one: Cluster) -> None:
+async def test_clean_shutdown_writes_sync_mark_for_last_batch(one: Cluster) -> None:
     await one.write(b"last")
     await one["a"].engine.stop()
     assert SyncedMark(one["a"].disk, "/data").read() == one["a"].engine._journal.synced
 
 
-async def test_a_replica_that_cannot_write_its_mark_stops(one: Cluster) -> None:
+async def test_sync_mark_write_error_stops_replica(one: Cluster) -> None:
     def refuse(kind: str, path: str) -> None:
         if kind == "pwrite" and path.startswith(SYNCED):
             raise OSError(errno.EIO, "Input/output error")
@@ -297,7 +297,7 @@ async def test_a_replica_that_cannot_write_its_mark_stops(one: Cluster) -> None:
     assert f"writing to {SYNCED}" in str(one["a"].user.failures[0])
 
 
-async def test_the_mark_does_not_wait_for_other_disk_work(tmp_path: Path) -> None:
+async def test_sync_mark_write_is_not_blocked_by_slow_disk_work(tmp_path: Path) -> None:
     disk, is_released = RealDisk(), threading.Event()
     journal = Journal.open(disk=disk, directory=str(tmp_path), segment_bytes=8192, snapshot=None)
     writer = MarkWriter(disk, LoopClock(), str(tmp_path), journal, asyncio.ensure_future)
@@ -313,7 +313,7 @@ async def test_the_mark_does_not_wait_for_other_disk_work(tmp_path: Path) -> Non
     journal.close()
 
 
-def test_a_mark_that_is_torn_at_any_byte_is_the_old_or_the_new_mark() -> None:
+def test_torn_sync_mark_reads_as_old_or_new_value() -> None:
     disk, versions = FaultyDisk(), []
     disk.make_directory("/data")
     marks = [SyncedBatch(number, DurableMark(number, number, number)) for number in (1, 2)]

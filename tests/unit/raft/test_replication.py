@@ -31,7 +31,7 @@ def appends(running: World) -> list[Message]:
     ]
 
 
-def test_1_no_more_than_a_window_is_unanswered(led_by_a: World) -> None:
+def test_1_unacknowledged_appends_are_limited_by_window(led_by_a: World) -> None:
     for number in range(3 * WINDOW):
         led_by_a.write("A", b"%d" % number)
     assert len(appends(led_by_a)) == WINDOW
@@ -39,7 +39,7 @@ def test_1_no_more_than_a_window_is_unanswered(led_by_a: World) -> None:
     assert len(led_by_a["B"].applied) == 3 * WINDOW
 
 
-def test_1_every_entry_is_sent_once(led_by_a: World) -> None:
+def test_1_pipelined_replication_sends_each_entry_once(led_by_a: World) -> None:
     seen: list[int] = []
 
     def note(_sender: str, receiver: str, message: Message) -> bool:
@@ -56,7 +56,7 @@ def test_1_every_entry_is_sent_once(led_by_a: World) -> None:
     assert len(seen) == len(set(seen)) == 30
 
 
-def test_1_one_append_carries_a_bounded_number_of_bytes(led_by_a: World) -> None:
+def test_1_append_entries_batch_respects_byte_limit(led_by_a: World) -> None:
     led_by_a.cut("AB")
     led_by_a.write("A", *(bytes([number]) * 400_000 for number in range(6)))
     led_by_a.settle(0.3, "AC")
@@ -67,7 +67,7 @@ def test_1_one_append_carries_a_bounded_number_of_bytes(led_by_a: World) -> None
     assert len(led_by_a["B"].applied) == 6
 
 
-def test_2_after_a_restart_older_answers_are_not_obeyed(led_by_a: World) -> None:
+def test_2_lost_append_triggers_one_resend_despite_repeated_rejections(led_by_a: World) -> None:
     """After one lost append, B rejects every later append. Only the first rejection triggers a resend."""
     for number in range(6):
         led_by_a.write("A", b"%d" % number)
@@ -82,7 +82,7 @@ def test_2_after_a_restart_older_answers_are_not_obeyed(led_by_a: World) -> None
     assert led_by_a["B"].applied == led_by_a["A"].applied
 
 
-def test_an_answer_beyond_the_log_is_ignored(led_by_a: World) -> None:
+def test_append_reply_beyond_log_end_is_ignored(led_by_a: World) -> None:
     replication = led_by_a["A"].engine._replication
     before = led_by_a["A"].match_index("B")
     body = {"type": m.APPEND_REPLY, "next_node_idx": 10**6, "reset": False, "success": True}
@@ -91,7 +91,7 @@ def test_an_answer_beyond_the_log_is_ignored(led_by_a: World) -> None:
 
 
 @pytest.mark.parametrize("next_index", [0, 1])
-def test_an_answer_to_a_snapshot_that_nobody_sends_is_ignored(led_by_a: World, next_index: int) -> None:
+def test_snapshot_reply_without_active_transfer_is_ignored(led_by_a: World, next_index: int) -> None:
     """The reply is late or duplicated: the transfer has ended, or a newer snapshot has replaced it."""
     replication = led_by_a["A"].engine._replication
     before = replication._progress["B"].next_index
@@ -99,7 +99,7 @@ def test_an_answer_to_a_snapshot_that_nobody_sends_is_ignored(led_by_a: World, n
     assert replication._progress["B"].next_index == before > 1
 
 
-def test_3_a_quorum_has_answered_only_what_a_majority_answered(led_by_a: World) -> None:
+def test_3_quorum_acknowledgment_requires_replies_from_majority(led_by_a: World) -> None:
     replication, outbox = led_by_a["A"].engine._replication, led_by_a["A"].engine._outbox
     assert replication.quorum_acked(outbox.number)
     led_by_a.write("A", b"value")
@@ -113,7 +113,7 @@ def test_3_a_quorum_has_answered_only_what_a_majority_answered(led_by_a: World) 
     assert replication.quorum_acked(0)
 
 
-def test_an_answer_does_not_take_back_what_is_on_its_way(led_by_a: World) -> None:
+def test_append_reply_does_not_resend_in_flight_entries(led_by_a: World) -> None:
     led_by_a.write("A", b"first")
     led_by_a.write("A", b"second")
     led_by_a.deliver("A", "B", 1)
@@ -126,7 +126,7 @@ def offsets(sender: SnapshotSender) -> list[int]:
     return [body["offset"] for body in sender.next_chunks()]
 
 
-def test_a_snapshot_is_sent_a_few_chunks_ahead_and_goes_back_when_told() -> None:
+def test_snapshot_sender_limits_chunks_in_flight_and_rewinds_on_request() -> None:
     disk = FaultyDisk()
     disk.put({"/snapshot": bytes(100)})
     reader = SnapshotReader(disk, disk.open("/snapshot"), SnapshotMeta(7, 2, 100, "/snapshot"))
@@ -144,7 +144,7 @@ def test_a_snapshot_is_sent_a_few_chunks_ahead_and_goes_back_when_told() -> None
     assert not disk.open_files
 
 
-def write_a_snapshot(running: World) -> None:
+def write_snapshot(running: World) -> None:
     """Make the leader take a snapshot of many entries that B lacks."""
     running.write("A", *(bytes([number]) * 300 for number in range(30)))
     running.settle(0.3, "AC")
@@ -157,12 +157,12 @@ def far_behind() -> Iterator[World]:
     with world(snapshot_chunk_bytes=500) as running:
         running.elect("A")
         running.cut("AB", "BC")
-        write_a_snapshot(running)
+        write_snapshot(running)
         running.join("AB")
         yield running
 
 
-def test_a_follower_far_behind_is_sent_a_snapshot_also_across_a_broken_connection(far_behind: World) -> None:
+def test_snapshot_transfer_completes_across_reconnect(far_behind: World) -> None:
     for _ in range(3):
         far_behind.deliver("A", "B", 2)
         far_behind.deliver("B", "A")
@@ -173,9 +173,9 @@ def test_a_follower_far_behind_is_sent_a_snapshot_also_across_a_broken_connectio
     assert far_behind["B"].engine.status().snapshot_index > 0
 
 
-def test_a_snapshot_that_was_replaced_meanwhile_is_followed_by_the_newer_one(far_behind: World) -> None:
+def test_follower_catches_up_when_snapshot_is_replaced_during_transfer(far_behind: World) -> None:
     far_behind.deliver("A", "B")
-    write_a_snapshot(far_behind)
+    write_snapshot(far_behind)
     far_behind.settle(3)
     assert far_behind["B"].applied == far_behind["A"].applied
 
@@ -193,7 +193,7 @@ class Outbox:
         return 0
 
 
-def test_a_leader_gets_each_report_once() -> None:
+def test_follower_report_is_sent_once_per_leader() -> None:
     outbox = Outbox()
     reports = RawReports(outbox.queue)
     reports.send("A", {"A", "B"})
@@ -208,7 +208,7 @@ def test_a_leader_gets_each_report_once() -> None:
     assert outbox.sent[1:] == [("A", b"2"), ("B", b"2")]
 
 
-def test_a_report_is_sent_again_after_a_broken_connection() -> None:
+def test_follower_report_is_resent_after_leader_disconnect() -> None:
     outbox = Outbox()
     reports = RawReports(outbox.queue)
     reports.own = b"1"
@@ -221,7 +221,7 @@ def test_a_report_is_sent_again_after_a_broken_connection() -> None:
     assert outbox.sent == [("A", b"1")] * 2
 
 
-def test_only_connected_replicas_count() -> None:
+def test_follower_report_is_dropped_when_follower_disconnects() -> None:
     reports = RawReports(Outbox().queue)
     reports.own = b"mine"
     reports.on_report("B", b"old")

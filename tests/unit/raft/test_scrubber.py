@@ -27,7 +27,7 @@ from raftcoord.testing.world.faulty_disk import FaultyDisk
 EVERY_S = 1.0
 
 
-def rot_of(member: Member, what: str, seed: int) -> BitFlip:
+def inject_bit_flip(member: Member, what: str, seed: int) -> BitFlip:
     rot = find_bit_flip(member.disk, what, random.Random(seed))
     rot.inject(member.disk)
     return rot
@@ -42,17 +42,17 @@ async def rounds(member: Member, count: int) -> None:
 
 @pytest.mark.parametrize("what", ["journal", "snapshot"])
 @pytest.mark.parametrize("names", ["a", "abc"])
-async def test_damage_is_found_and_written_anew(what: str, names: str) -> None:
+async def test_scrubber_rewrites_corrupt_journal_and_snapshot(what: str, names: str) -> None:
     async with cluster(names, scrub_every_s=EVERY_S) as members:
         for seed in range(2):
             await members.write(b"value %d" % seed)
             leader = await members.leader()
             await leader.engine.snapshot()
             await members.write(b"behind %d" % seed)
-            rot = rot_of(leader, what, seed)
-            damages = leader.engine._scrubber.corruptions
+            rot = inject_bit_flip(leader, what, seed)
+            corruptions = leader.engine._scrubber.corruptions
             await rounds(leader, 2)
-            assert leader.engine._scrubber.corruptions == damages + 1
+            assert leader.engine._scrubber.corruptions == corruptions + 1
             assert rot.path not in leader.disk.files or not rot.is_present(leader.disk)
             await members.write(b"later %d" % seed)
             await leader.kill()  # its disk is now intact and complete
@@ -62,7 +62,7 @@ async def test_damage_is_found_and_written_anew(what: str, names: str) -> None:
 
 @pytest.mark.parametrize("name", ["identity", "starts", "promise", "synced"])
 @pytest.mark.parametrize("is_missing", [False, True])
-async def test_small_files_are_written_anew(name: str, is_missing: bool) -> None:
+async def test_scrubber_rewrites_corrupt_or_missing_metadata_file(name: str, is_missing: bool) -> None:
     async with cluster("a", scrub_every_s=EVERY_S) as members:
         await members.write(b"value")
         a, path = members["a"], f"/data/{name}"
@@ -82,7 +82,7 @@ async def test_small_files_are_written_anew(name: str, is_missing: bool) -> None
 
 
 @pytest.mark.parametrize("suffix", [".log", ".snap"])
-async def test_a_file_that_vanishes_is_rewritten_from_memory(suffix: str) -> None:
+async def test_scrubber_rewrites_missing_journal_or_snapshot_from_memory(suffix: str) -> None:
     async with cluster("a", scrub_every_s=EVERY_S) as members:
         a = members["a"]
         await let_pass(0.5)
@@ -98,7 +98,7 @@ async def test_a_file_that_vanishes_is_rewritten_from_memory(suffix: str) -> Non
 
 
 @pytest.mark.parametrize("is_missing", [False, True])
-async def test_the_log_is_not_rewritten_into_a_bad_spare(is_missing: bool) -> None:
+async def test_scrubber_does_not_rewrite_log_into_corrupt_spare_segment(is_missing: bool) -> None:
     async with cluster("a", scrub_every_s=EVERY_S, segment_bytes=16 * 1024) as members:
         a = members["a"]
         while a.engine._journal._files._spare is None:
@@ -116,7 +116,7 @@ async def test_the_log_is_not_rewritten_into_a_bad_spare(is_missing: bool) -> No
         await members.agree()
 
 
-async def test_the_log_is_not_rewritten_into_a_bad_segment_on_a_full_disk() -> None:
+async def test_scrubber_rewrite_fails_without_space_for_new_segment() -> None:
     def refuse(kind: str, path: str) -> None:
         if kind == "pwrite" and path.endswith(".log.tmp"):
             raise OSError(errno.ENOSPC, "No space left on device")
@@ -128,13 +128,15 @@ async def test_the_log_is_not_rewritten_into_a_bad_segment_on_a_full_disk() -> N
         assert not await members["a"].engine._compaction.rewrite_from_memory()
 
 
-async def test_with_healing_off_damage_is_only_told(caplog: pytest.LogCaptureFixture) -> None:
+async def test_scrubber_only_reports_corruption_when_healing_is_disabled(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async with cluster("a", scrub_every_s=EVERY_S, heal=False) as members:
         await members.write(b"value")
         await members["a"].engine.snapshot()
         engine = members["a"].engine
         members["a"].disk.files["/data/identity"].current[3] ^= 1
-        rot = rot_of(members["a"], "snapshot", 3)
+        rot = inject_bit_flip(members["a"], "snapshot", 3)
         engine._receive("b", {"body": {"type": SNAPSHOT_REFUSED, "index": engine._compaction.snapshot_index}})
         await rounds(members["a"], 2)
         assert rot.is_present(members["a"].disk)
@@ -143,7 +145,7 @@ async def test_with_healing_off_damage_is_only_told(caplog: pytest.LogCaptureFix
     assert "snapshot_refused" in caplog.text
 
 
-async def test_nothing_is_changed_where_nothing_is_damaged() -> None:
+async def test_scrubber_leaves_intact_files_unchanged() -> None:
     async with cluster("a", scrub_every_s=EVERY_S) as members:
         await members.write(b"value")
         await members["a"].engine.snapshot()
@@ -156,19 +158,19 @@ async def test_nothing_is_changed_where_nothing_is_damaged() -> None:
         assert members["a"].engine.status().counters["disk_damages"] == 0
 
 
-async def test_a_refused_snapshot_is_written_anew() -> None:
+async def test_leader_rewrites_corrupt_snapshot_rejected_by_follower() -> None:
     """A new member receives the data even though the leader's snapshot is corrupt."""
     async with cluster("a", trailing_log_bytes=0) as members:
         await members.write(*(b"value %d" % number for number in range(20)))
         await members["a"].engine.snapshot()
-        rot_of(members["a"], "snapshot", 3)
+        inject_bit_flip(members["a"], "snapshot", 3)
         newcomer = await members.member("b", join=members["a"].address)
         change = partial(add_member, name="b", address=newcomer.address, learner=True)
         await members.change(change)
         await members.agree()
 
 
-async def test_a_refused_snapshot_is_written_anew_once() -> None:
+async def test_snapshot_rejection_triggers_exactly_one_rewrite() -> None:
     async with cluster("a") as members:
         await members.write(b"value")
         await members["a"].engine.snapshot()
@@ -180,21 +182,21 @@ async def test_a_refused_snapshot_is_written_anew_once() -> None:
             assert engine._compaction.snapshots_written == 1 + refusals
 
 
-async def test_a_snapshot_that_is_due_meanwhile_waits() -> None:
+async def test_snapshot_request_waits_for_scrubber_rewrite() -> None:
     """Two concurrent snapshots would abort each other and stop the replica."""
     async with cluster("a") as members:
         await members.write(*(b"value %d" % number for number in range(20)))
         engine = members["a"].engine
         for turns in range(8):
-            renewal = asyncio.create_task(engine._compaction.rewrite_from_memory())
+            rewrite = asyncio.create_task(engine._compaction.rewrite_from_memory())
             for _ in range(turns):
                 await asyncio.sleep(0)
             await engine.snapshot()
-            await renewal
+            await rewrite
             await members.write(b"after %d turns" % turns)
 
 
-def test_what_is_read_directly_is_what_was_written(tmp_path: Path) -> None:
+def test_direct_io_read_returns_file_contents_at_any_offset(tmp_path: Path) -> None:
     data = random.Random(1).randbytes(300_001)
     path = tmp_path / "file"
     path.write_bytes(data)
@@ -204,13 +206,13 @@ def test_what_is_read_directly_is_what_was_written(tmp_path: Path) -> None:
             assert file.pread(length, offset) == data[offset : offset + length]
 
 
-async def test_a_renewal_without_room_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_scrubber_retries_rewrite_after_enospc(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scrubber, "EARLY_SCRUB_S", 10.0)
     async with cluster("a", scrub_every_s=1000) as members:
         a = members["a"]
         await members.write(*(b"%d" % number + b"." * 1000 for number in range(100)))
         await a.engine.snapshot()
-        rot = rot_of(a, "snapshot", 3)
+        rot = inject_bit_flip(a, "snapshot", 3)
 
         def refuse(kind: str, path: str) -> None:
             if kind == "pwrite" and "write-" in path:
@@ -227,7 +229,7 @@ async def test_a_renewal_without_room_is_tried_again(monkeypatch: pytest.MonkeyP
         assert not a.engine.status().unrepaired
 
 
-def test_a_file_with_many_batches_is_checked_in_short_steps() -> None:
+def test_segment_check_finds_corruption_in_bounded_steps() -> None:
     disk = FaultyDisk()
     disk.make_directory("/j")
     journal = Journal.open(disk=disk, directory="/j", segment_bytes=1 << 16, snapshot=None)
@@ -239,7 +241,7 @@ def test_a_file_with_many_batches_is_checked_in_short_steps() -> None:
     steps = list(check_segment(data, number, end))
     assert sum(steps) > end / 2
     assert max(steps) < 2 * CHECKED_BYTES
-    damaged = bytearray(data)
-    damaged[end - 20] ^= 1
+    corrupt = bytearray(data)
+    corrupt[end - 20] ^= 1
     with pytest.raises(ValueError, match="corrupt batch"):
-        list(check_segment(bytes(damaged), number, end))
+        list(check_segment(bytes(corrupt), number, end))

@@ -51,23 +51,23 @@ def run(steps: Steps) -> tuple[list[str], list[BaseException]]:
 TURN = ["begin", "serve", "end"]
 
 
-def test_one_turn_does_for_all_who_ask() -> None:
+def test_consensus_loop_coalesces_requests_into_one_turn() -> None:
     assert run(Steps()) == (TURN, [])
 
 
-def test_what_is_asked_for_before_the_end_of_a_turn_is_done_by_it() -> None:
+def test_consensus_loop_serves_mid_turn_request_in_same_turn() -> None:
     steps = Steps()
     steps.during = {"begin": steps.turns.request_turn, "serve": steps.turns.request_turn}
     assert run(steps) == (TURN, [])
 
 
-def test_what_is_asked_for_at_the_end_of_a_turn_gets_another_one() -> None:
+def test_consensus_loop_runs_another_turn_for_end_of_turn_request() -> None:
     steps = Steps()
     steps.during = {"end": steps.turns.request_turn}
     assert run(steps) == (TURN * 2, [])
 
 
-def test_an_engine_goes_on_when_its_user_fails() -> None:
+def test_consensus_loop_continues_after_callback_exception() -> None:
     steps, error = Steps(), RuntimeError("a bug")
 
     def fail() -> None:

@@ -23,19 +23,19 @@ class OneByOne(SlowValues):
             self.applied.append(bytes(chunk[1:]))
 
 
-def damage(member: Member, folder: str, value: bytes) -> None:
+def corrupt(member: Member, directory: str, value: bytes) -> None:
     """Flip a bit of a value in a file in the given directory."""
     (inode,) = (
         inode
         for path, inode in member.disk.files.items()
-        if path.startswith(folder) and value in inode.current
+        if path.startswith(directory) and value in inode.current
     )
     for data in (inode.current, inode.durable):
         data[data.rfind(value)] ^= 1
 
 
 @pytest.mark.parametrize("place", [(SNAPSHOTS, b"second"), (JOURNAL, b"third")])
-async def test_nothing_stays_of_a_snapshot_whose_folder_is_refused(place: tuple[str, bytes]) -> None:
+async def test_corrupt_data_directory_leaves_state_machine_empty(place: tuple[str, bytes]) -> None:
     async with cluster("a", trailing_log_bytes=0) as members:
         member = members["a"]
         await members.write(b"first")
@@ -44,7 +44,7 @@ async def test_nothing_stays_of_a_snapshot_whose_folder_is_refused(place: tuple[
         await members.write(b"third")
         await members.write(b"fourth")
         await member.kill()
-        damage(member, *place)
+        corrupt(member, *place)
         values = OneByOne()
         with pytest.raises(FatalError):
             await member.start(values)
@@ -52,7 +52,7 @@ async def test_nothing_stays_of_a_snapshot_whose_folder_is_refused(place: tuple[
         assert not member.disk.open_files
 
 
-async def test_a_replica_with_a_damaged_snapshot_begins_with_an_empty_state() -> None:
+async def test_corrupt_snapshot_heals_without_leftover_partial_state() -> None:
     async with cluster(trailing_log_bytes=0) as members:
         await members.write(b"first")
         await members.write(b"second")
@@ -60,7 +60,7 @@ async def test_a_replica_with_a_damaged_snapshot_begins_with_an_empty_state() ->
         (member, _) = await members.followers()
         await member.engine.snapshot()
         await member.kill()
-        damage(member, SNAPSHOTS, b"second")
+        corrupt(member, SNAPSHOTS, b"second")
         values = OneByOne()
         await member.start(values)
         await members.write(b"third")
@@ -68,7 +68,7 @@ async def test_a_replica_with_a_damaged_snapshot_begins_with_an_empty_state() ->
         assert values.applied == [b"first", b"second", b"third"]
 
 
-async def test_the_file_of_a_snapshot_that_is_refused_does_not_stay_open(
+async def test_rejected_snapshot_file_is_closed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def refuse(values: SlowValues, chunks: Iterable[bytes]) -> None:

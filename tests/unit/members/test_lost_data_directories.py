@@ -28,7 +28,9 @@ from raftcoord.testing.simulation.faults.bit_rot import _journal_ranges
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 
-async def test_a_new_member_takes_the_place_of_a_lost_folder(caplog: pytest.LogCaptureFixture) -> None:
+async def test_replica_with_lost_data_directory_rejoins_as_new_member(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     caplog.set_level(logging.WARNING)
     async with cluster() as running:
         await running.write(b"before")
@@ -51,7 +53,7 @@ async def test_a_new_member_takes_the_place_of_a_lost_folder(caplog: pytest.LogC
 
 
 @pytest.mark.parametrize("off_at", ["members", "replica"])
-async def test_with_healing_off_it_waits_for_an_order_that_its_status_names(off_at: str) -> None:
+async def test_lost_data_directory_waits_for_member_replace_when_healing_is_disabled(off_at: str) -> None:
     async with cluster(heal=off_at == "replica") as running:
         await settled(running)
         lost = (await running.followers())[0]
@@ -75,7 +77,9 @@ async def corrupt_boot_history(victim: Member) -> None:
 
 
 @pytest.mark.parametrize("what", ["the last write", "the starts"])
-async def test_damage_that_hides_a_promise_makes_a_new_member(running: Cluster, what: str) -> None:
+async def test_corrupt_boot_history_or_last_write_forces_rejoin_as_new_member(
+    running: Cluster, what: str
+) -> None:
     """Without the boot history, a rollback cannot be ruled out. The state loaded so far is discarded."""
     await settled(running)
     await running.write(b"first")
@@ -102,7 +106,9 @@ async def test_damage_that_hides_a_promise_makes_a_new_member(running: Cluster, 
     ("names", "command"),
     [("a", "raftcoord recover --data-dir /data"), ("abc", "raftcoord member replace {0} --peer {1}")],
 )
-async def test_without_healing_a_damage_names_the_command(names: str, command: str) -> None:
+async def test_corruption_error_names_recovery_command_when_healing_is_disabled(
+    names: str, command: str
+) -> None:
     async with cluster(names, heal=False) as running:
         await running.write(b"first")
         victim = running["a"]
@@ -112,7 +118,7 @@ async def test_without_healing_a_damage_names_the_command(names: str, command: s
         assert str(raised.value).endswith(command.format(victim.name, victim.address))
 
 
-async def test_giving_up_may_be_cut_short_anywhere(running: Cluster) -> None:
+async def test_archiving_for_rejoin_resumes_after_power_loss_at_any_step(running: Cluster) -> None:
     """Power fails after each disk operation in turn, and the next start resumes the rejoin."""
     await settled(running)
     await running.write(b"first")
@@ -128,37 +134,37 @@ async def test_giving_up_may_be_cut_short_anywhere(running: Cluster) -> None:
             archive_for_rejoin(disk, "/data")
             break
         disk.lose_power(random.Random(operations))
-        folder = DataDirectory.open(disk=disk, rng=SeededRng("x"), path="/data", name=victim.name)
-        is_old = folder.id == victim.name
+        directory = DataDirectory.open(disk=disk, rng=SeededRng("x"), path="/data", name=victim.name)
+        is_old = directory.id == victim.name
         kept = disk.contents()
         where = "/data" if is_old else "/data/given_up"
-        assert is_old or (folder.owner.join == ("h:1",) and "/data/giving_up" not in kept)
+        assert is_old or (directory.owner.join == ("h:1",) and "/data/giving_up" not in kept)
         for path, data in before.items():
             if "/journal/" in path or path.endswith("identity"):
                 assert kept[path.replace("/data", where, 1)] == data, (operations, path)
-        folder.close()
+        directory.close()
         operations += 1
     assert operations > 20
 
 
-async def test_an_order_that_comes_after_the_healing_is_refused_and_leaves_nothing_open(
+async def test_member_replace_is_rejected_after_automatic_rejoin(
     running: Cluster,
 ) -> None:
     await settled(running)
     lost = (await running.followers())[0]
-    order = partial(replace_member, name=lost.name, address=lost.address)
+    change = partial(replace_member, name=lost.name, address=lost.address)
     await lose_folder(lost)
     await begins_again(lost)
     await votes(lost)
     await settled(running)
     with pytest.raises(RequestImpossible, match=f"{lost.name} is still running at {lost.address}; stop it"):
-        await running.change(order)
+        await running.change(change)
     assert not (await running.leader()).engine.status().expected
     await lost.kill()
-    await running.change(order)  # now the request is valid
+    await running.change(change)  # now the request is valid
 
 
-async def test_a_cluster_of_two_waits_for_people() -> None:
+async def test_lost_data_directory_in_two_voter_cluster_waits_for_operator() -> None:
     async with cluster("ab") as running:
         await settled(running)
         lost = (await running.followers())[0]
@@ -168,7 +174,7 @@ async def test_a_cluster_of_two_waits_for_people() -> None:
         assert f"member replace {lost.name}" in lost.engine.status().missing[0]
 
 
-async def test_a_folder_that_is_not_where_it_was_is_not_lost(running: Cluster) -> None:
+async def test_unmounted_volume_does_not_trigger_automatic_rejoin(running: Cluster) -> None:
     """Its volume is not mounted, and may be mounted later."""
     await settled(running)
     lost = (await running.followers())[0]
@@ -185,7 +191,7 @@ async def test_a_folder_that_is_not_where_it_was_is_not_lost(running: Cluster) -
     await running.agree()
 
 
-async def test_a_folder_that_is_there_again_meanwhile_is_not_touched(running: Cluster) -> None:
+async def test_data_directory_mounted_while_running_stops_replica_unmodified(running: Cluster) -> None:
     await settled(running)
     lost = (await running.followers())[0]
     await lost.kill()
@@ -213,7 +219,7 @@ def changes_by(log: SteadyLog, members: Membership, **parts: Any) -> MemberChang
     return MemberChanges(own_id="a", timeout_s=0.5, may_heal=True, heal_pause_s=60.0, **same, **others)
 
 
-def test_where_folders_are_is_noted_as_soon_as_the_version_has_risen() -> None:
+def test_data_directory_path_is_recorded_after_cluster_version_upgrade() -> None:
     member = MemberOf(id="a", name="a", identity="a", peer_address="a:1", client_address="a:2")
     log, version = SteadyLog(""), [1]
     changes = changes_by(log, Membership(members=(member,)), version=lambda: version[0])
@@ -226,7 +232,7 @@ def test_where_folders_are_is_noted_as_soon_as_the_version_has_risen() -> None:
     assert b"/data" in log.changes[0]
 
 
-def test_a_folder_that_is_lost_again_and_again_heals_later_each_time_and_then_not_at_all() -> None:
+def test_automatic_rejoin_backs_off_and_stops_at_daily_limit() -> None:
     contacts = {each: Contact(each, "", f"{each}:1", "", "/data") for each in "abc"}
     now = [1000.0]
     changes = changes_by(
@@ -246,7 +252,7 @@ def test_a_folder_that_is_lost_again_and_again_heals_later_each_time_and_then_no
     assert changes._can_rejoin_now("c")
 
 
-def test_a_folder_is_given_up_as_often_as_it_must_be() -> None:
+def test_data_directory_can_be_archived_for_rejoin_repeatedly() -> None:
     disk = FaultyDisk()
     for number in (1, 2):
         disk.make_directory("/data")
