@@ -87,7 +87,7 @@ def cluster() -> dict[str, Side]:
     return sides
 
 
-def test_a_cluster_forms_when_all_have_met() -> None:
+def test_bootstrap_completes_once_all_identities_are_known() -> None:
     a, b, c = (Side(name) for name in NAMES)
     greet(a, b)
     assert [side.bootstrap.is_bootstrapped for side in (a, b, c)] == [False, False, False]
@@ -99,7 +99,7 @@ def test_a_cluster_forms_when_all_have_met() -> None:
     assert a.folder.members == b.folder.members
 
 
-def test_who_knows_fewer_names_stores_all_with_whom_its_cluster_began() -> None:
+def test_replica_with_partial_peer_list_stores_all_initial_members() -> None:
     a, b, c = (Side(name) for name in NAMES)
     for dialer, acceptor in ((a, b), (b, c), (a, b)):
         greet(dialer, acceptor)
@@ -113,7 +113,7 @@ def test_who_knows_fewer_names_stores_all_with_whom_its_cluster_began() -> None:
     greet(a, c)
 
 
-def test_another_secret_is_refused_by_both_sides() -> None:
+def test_peer_handshake_rejects_wrong_secret_in_both_directions() -> None:
     a, b = Side("a"), Side("b", secret="another")
     with pytest.raises(PeerRejected, match="secrets"):
         greet(a, b)
@@ -122,7 +122,7 @@ def test_another_secret_is_refused_by_both_sides() -> None:
     assert a.bootstrap.missing_members == ["b", "c"]
 
 
-def test_a_proof_fits_one_pair_of_profiles_and_one_role_only() -> None:
+def test_peer_handshake_proof_cannot_be_replayed_or_reflected() -> None:
     a, b = Side("a"), Side("b")
     first, _ = a.handshake.make_hello("b")
     second, _ = b.handshake.make_hello("a")
@@ -140,7 +140,7 @@ def test_a_proof_fits_one_pair_of_profiles_and_one_role_only() -> None:
             b.handshake.check_proof(*replayed)
 
 
-def test_a_wiped_folder_is_a_stranger_under_its_old_name() -> None:
+def test_peer_handshake_rejects_wiped_replica_with_old_name() -> None:
     sides = cluster()
     wiped = Side("b", seed="another")
     for other in ("a", "c"):
@@ -153,7 +153,7 @@ def test_a_wiped_folder_is_a_stranger_under_its_old_name() -> None:
     assert not wiped.bootstrap.is_bootstrapped
 
 
-def test_two_clusters_do_not_mix() -> None:
+def test_peer_handshake_rejects_replica_of_other_cluster() -> None:
     one = cluster()
     other = {name: Side(name, seed="2") for name in NAMES}
     greet(other["a"], other["b"])
@@ -172,7 +172,7 @@ def test_two_clusters_do_not_mix() -> None:
         ({"members": {"b": "another"}}, "wiped or replaced"),
     ],
 )
-def test_a_profile_that_does_not_fit_is_refused(change: dict[str, object], reason: str) -> None:
+def test_peer_handshake_rejects_mismatched_hello_with_reason(change: dict[str, object], reason: str) -> None:
     a, b = Side("a"), Side("b")
     hello = a.hello("b")
     b.handshake.check_hello(hello)
@@ -181,18 +181,18 @@ def test_a_profile_that_does_not_fit_is_refused(change: dict[str, object], reaso
 
 
 @pytest.mark.parametrize(("receiver", "joins"), [("b", True), ("b~0123", True), ("b~0123", False)])
-def test_a_replacement_does_not_blame_the_peer_addresses(receiver: str, joins: bool) -> None:
+def test_receiver_mismatch_during_replacement_is_reported_as_expected(receiver: str, joins: bool) -> None:
     with pytest.raises(PeerRejected, match=r"expected during a replacement$"):
         Side("b", joins=joins).handshake.check_hello(Side("a").hello(receiver))
 
 
-def test_another_version_is_refused_with_a_reason() -> None:
+def test_peer_hello_with_other_version_is_rejected() -> None:
     fields = msgpack.unpackb(Side("a").handshake.make_hello("b")[0])
     with pytest.raises(PeerRejected, match="version 1"):
         parse_hello(msgpack.packb({**fields, "version": 1}))
 
 
-def test_once_formed_the_folder_knows_the_members_and_not_the_configuration() -> None:
+def test_stored_initial_members_override_configured_peers() -> None:
     sides = cluster()
     sides["a"].disk.kill()
     again = Side("a", disk=sides["a"].disk, names=["a", "b"])
@@ -213,18 +213,18 @@ def test_once_formed_the_folder_knows_the_members_and_not_the_configuration() ->
     ],
     ids=str,
 )
-def test_a_malformed_profile_is_none(change: dict[str, object]) -> None:
+def test_peer_hello_with_malformed_field_raises_frame_error(change: dict[str, object]) -> None:
     fields = msgpack.unpackb(Side("a").handshake.make_hello("b")[0])
     with pytest.raises(FrameError):
         parse_hello(msgpack.packb({**fields, **change}))
 
 
-def test_a_later_release_may_say_more() -> None:
+def test_peer_hello_ignores_unknown_fields() -> None:
     packed = Side("a").handshake.make_hello("b")[0]
     assert parse_hello(msgpack.packb({**msgpack.unpackb(packed), "more": 1})) == parse_hello(packed)
 
 
-def test_the_first_release_does_not_say_who_has_a_vote() -> None:
+def test_peer_hello_of_first_release_treats_all_known_peers_as_voters() -> None:
     fields = msgpack.unpackb(Side("a").handshake.make_hello("b")[0])
     assert fields.pop("voters") == [*NAMES]
     fields["addresses"] = {"b": "b:1"}
@@ -232,12 +232,12 @@ def test_the_first_release_does_not_say_who_has_a_vote() -> None:
 
 
 @pytest.mark.parametrize("packed", [b"", b"\xc1", msgpack.packb([1]), msgpack.packb(None), b"\x81"])
-def test_junk_is_no_profile(packed: bytes) -> None:
+def test_garbage_peer_hello_raises_frame_error(packed: bytes) -> None:
     with pytest.raises(FrameError):
         parse_hello(packed)
 
 
-def test_every_profile_has_a_fresh_nonce_and_epoch() -> None:
+def test_each_peer_hello_has_fresh_nonce_and_epoch() -> None:
     a = Side("a")
     first, second = a.hello("b"), a.hello("b")
     assert first.nonce != second.nonce
@@ -251,10 +251,10 @@ def rejection_reason(speaker: Side, listener: Side) -> str:
     return str(caught.value)
 
 
-def test_a_newcomer_needs_a_cluster_and_an_order() -> None:
-    newcomer, founder = Side("d", joins=True), Side("a")
-    assert "no cluster to join yet" in rejection_reason(newcomer, founder)
-    assert "no cluster to join yet" in rejection_reason(founder, newcomer)
+def test_joiner_is_rejected_without_bootstrapped_cluster_and_member_add() -> None:
+    newcomer, initial_member = Side("d", joins=True), Side("a")
+    assert "no cluster to join yet" in rejection_reason(newcomer, initial_member)
+    assert "no cluster to join yet" in rejection_reason(initial_member, newcomer)
     member = cluster()["a"]
     assert "join, run: raftcoord member add d" in rejection_reason(newcomer, member)
     twin = Side("b", joins=True, seed="another")
@@ -263,7 +263,7 @@ def test_a_newcomer_needs_a_cluster_and_an_order() -> None:
     newcomer.handshake.check_hello(member.hello(newcomer.handshake.id))
 
 
-def test_who_wants_to_form_a_cluster_does_not_get_into_another_one() -> None:
+def test_bootstrapping_replica_is_rejected_by_existing_cluster() -> None:
     member = cluster()["a"]
     late = Side("d", names=["a", "d"])
     assert "a cluster that already exists: start it with --join" in rejection_reason(late, member)
@@ -273,22 +273,22 @@ def test_who_wants_to_form_a_cluster_does_not_get_into_another_one() -> None:
     assert "another cluster" in rejection_reason(other["x"], member)
 
 
-def test_who_was_removed_is_told_so_after_a_proof_only() -> None:
+def test_removed_member_is_notified_only_after_authentication() -> None:
     sides = cluster()
     gone, member = sides["a"], sides["b"]
     member.membership_log.removed = frozenset([gone.folder.identity])
     hello = gone.hello("b")
     member.handshake.check_hello(hello)
-    answer = parse_hello(member.handshake.make_hello("a", hello)[0])
-    gone.handshake.check_hello(answer)
+    reply = parse_hello(member.handshake.make_hello("a", hello)[0])
+    gone.handshake.check_hello(reply)
     with pytest.raises(PeerRejected, match="was removed"):
         member.handshake.reject_removed_peer(hello)
     with pytest.raises(FatalError, match="removed from its cluster"):
-        gone.handshake.apply_peer_claims(answer)
+        gone.handshake.apply_peer_claims(reply)
 
 
 @pytest.mark.parametrize("own_log", ["has it as a member", "has its removal"])
-def test_who_came_later_and_was_removed_is_told_so_and_not_that_it_may_join(own_log: str) -> None:
+def test_removed_joiner_is_told_of_removal_instead_of_member_add(own_log: str) -> None:
     """Otherwise it would wait indefinitely, and its operator would re-add a former member."""
     member, gone = cluster()["b"], Side("d", joins=True)
     gone.bootstrap.learn_identity("b", member.folder.identity, member.bootstrap.stored_identities)
@@ -298,10 +298,10 @@ def test_who_came_later_and_was_removed_is_told_so_and_not_that_it_may_join(own_
     assert hello.is_member == (own_log == "has it as a member")
     member.membership_log.removed = frozenset([gone.folder.identity])
     member.handshake.check_hello(hello)
-    answer = parse_hello(member.handshake.make_hello(gone.handshake.id, hello)[0])
-    gone.handshake.check_hello(answer)
+    reply = parse_hello(member.handshake.make_hello(gone.handshake.id, hello)[0])
+    gone.handshake.check_hello(reply)
     with pytest.raises(FatalError, match="removed from its cluster"):
-        gone.handshake.apply_peer_claims(answer)
+        gone.handshake.apply_peer_claims(reply)
 
 
 # The address book.
@@ -334,7 +334,7 @@ def hello_of(sender: str, *, move: int, addresses: dict[str, str]) -> PeerHello:
     )
 
 
-def test_what_a_replica_said_last_of_itself_is_what_counts() -> None:
+def test_address_book_prefers_latest_self_reported_address() -> None:
     """This holds however many other peers are known, and whatever they report about it, now or later."""
     rng, contacts = random.Random(SEED), AddressBook("own:1")
     for move in range(300):
@@ -350,7 +350,7 @@ def test_what_a_replica_said_last_of_itself_is_what_counts() -> None:
         assert len(contacts.peer_contacts) <= REPLICAS_MAX
 
 
-def test_of_whom_has_not_connected_only_the_log_is_known() -> None:
+def test_address_book_uses_logged_and_relayed_addresses_for_unconnected_peer() -> None:
     contacts = AddressBook("own:1")
     contacts.record_hello(hello_of("a", move=0, addresses={"b": "b:1"}))
     assert contacts.client_address_of("b", "b:2") == "b:2"

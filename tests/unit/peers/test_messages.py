@@ -66,21 +66,23 @@ def envelope(body: Any, **changes: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("body", BODIES, ids=lambda body: body["type"])
-def test_what_replicas_send_is_accepted(body: dict[str, Any]) -> None:
+def test_valid_peer_messages_pass_validation(body: dict[str, Any]) -> None:
     assert m.check(envelope(body)) is None
     assert m.check(envelope(body, echo=[3, 4])) is None
     assert m.require_valid(envelope(body))["body"] is body
 
 
 @given(junk)
-def test_the_check_is_total(value: Any) -> None:
+def test_peer_message_validation_rejects_arbitrary_values(value: Any) -> None:
     assert m.check(value) is not None
     with pytest.raises(FrameError):
         m.require_valid(value)
 
 
 @given(st.sampled_from(BODIES), st.data())
-def test_one_wrong_value_is_never_an_exception(body: dict[str, Any], data: st.DataObject) -> None:
+def test_peer_message_validation_never_raises_on_corrupt_field(
+    body: dict[str, Any], data: st.DataObject
+) -> None:
     changed = envelope(dict(body))
     place = changed if data.draw(st.booleans()) else changed["body"]
     place[data.draw(st.sampled_from(sorted(place)))] = data.draw(junk)
@@ -89,24 +91,24 @@ def test_one_wrong_value_is_never_an_exception(body: dict[str, Any], data: st.Da
 
 
 @pytest.mark.parametrize("body", BODIES, ids=lambda body: body["type"])
-def test_missing_and_additional_keys_are_refused(body: dict[str, Any]) -> None:
+def test_peer_message_with_missing_or_extra_key_is_rejected(body: dict[str, Any]) -> None:
     assert m.check(envelope({**body, "more": 1})) is not None
     for key in body:
         assert m.check(envelope({k: v for k, v in body.items() if k != key})) is not None
 
 
 @pytest.mark.parametrize("body", BODIES, ids=lambda body: body["type"])
-def test_every_field_is_checked(body: dict[str, Any]) -> None:
+def test_peer_message_validation_checks_every_field(body: dict[str, Any]) -> None:
     for key, wrong in itertools.product(body.keys() - {"type"}, (-1, 2**63, None, {})):
         assert m.check(envelope({**body, key: wrong})) == f"{body['type']}: bad {key}"
 
 
-def test_every_type_of_message_is_tested_here() -> None:
+def test_validation_examples_cover_every_peer_message_type() -> None:
     assert {body["type"] for body in BODIES} == m._SCHEMAS.keys()
 
 
 @pytest.mark.parametrize(("kind", "key"), [(m.BOOTSTRAPPED, "members"), (m.ADDRESSES, "addresses")])
-def test_a_table_of_texts_has_nothing_but_texts(kind: str, key: str) -> None:
+def test_peer_message_string_map_rejects_other_types_and_excess_entries(kind: str, key: str) -> None:
     full = {f"r{number}": "text" for number in range(m.INITIAL_MEMBERS_MAX)}
     assert m.check(envelope({"type": kind, key: full})) is None
     for wrong in (1, None, b"text", ["text"]):
@@ -135,9 +137,9 @@ def test_a_table_of_texts_has_nothing_but_texts(kind: str, key: str) -> None:
         ([None] * (m.ENTRIES_MAX + 1), "bad entries"),
     ],
 )
-def test_entries_that_no_leader_has_are_refused(entries: Any, reason: str) -> None:
+def test_append_with_malformed_entries_is_rejected(entries: Any, reason: str) -> None:
     assert reason in str(m.check(envelope({**APPEND, "entries": entries})))
-    fields = msgpack.unpackb(payload_of(m.encode(LEADERS, is_fixed=True)))
+    fields = msgpack.unpackb(payload_of(m.encode(LEADER_APPEND, is_fixed=True)))
     with pytest.raises(FrameError):
         m.decode(msgpack.packb([*fields[:-1], entries]))
 
@@ -159,17 +161,17 @@ def test_entries_that_no_leader_has_are_refused(entries: Any, reason: str) -> No
     ],
     ids=str,
 )
-def test_a_wrong_envelope_is_refused(changes: dict[str, Any]) -> None:
+def test_malformed_peer_envelope_is_rejected(changes: dict[str, Any]) -> None:
     assert m.check({**envelope({"type": m.PING}), **changes}) is not None
 
 
-def test_an_index_below_the_first_is_refused() -> None:
+def test_append_reply_with_next_index_zero_is_rejected() -> None:
     body = {"type": m.APPEND_REPLY, "next_node_idx": 0, "reset": False, "success": True}
     assert m.check(envelope(body)) == "next index below 1"
 
 
-LEADERS = envelope(APPEND)
-ANSWERS = [
+LEADER_APPEND = envelope(APPEND)
+REPLIES = [
     envelope(
         {"type": m.APPEND_REPLY, "next_node_idx": 7, "reset": not success, "success": success}, echo=[2, 5]
     )
@@ -181,24 +183,24 @@ def payload_of(frame: bytes) -> bytes:
     return frame[HEADER_BYTES:]
 
 
-@pytest.mark.parametrize("message", [LEADERS, *ANSWERS, *map(envelope, BODIES[2:])], ids=str)
+@pytest.mark.parametrize("message", [LEADER_APPEND, *REPLIES, *map(envelope, BODIES[2:])], ids=str)
 @pytest.mark.parametrize("is_fixed", [True, False])
-def test_a_message_arrives_as_it_was_sent(message: dict[str, Any], is_fixed: bool) -> None:
+def test_peer_message_encoding_round_trips(message: dict[str, Any], is_fixed: bool) -> None:
     arrived = m.decode(payload_of(m.encode(message, is_fixed=is_fixed)))
     assert msgpack.unpackb(msgpack.packb(arrived)) == message  # an entry may be a tuple or a list
 
 
-def test_only_appends_and_their_answers_have_the_fixed_layout() -> None:
-    for message in (LEADERS, *ANSWERS):
+def test_only_appends_and_append_replies_use_fixed_layout() -> None:
+    for message in (LEADER_APPEND, *REPLIES):
         assert type(msgpack.unpackb(payload_of(m.encode(message, is_fixed=True)))) is list
         assert type(msgpack.unpackb(payload_of(m.encode(message, is_fixed=False)))) is dict
     for body in BODIES[2:]:
         assert type(msgpack.unpackb(payload_of(m.encode(envelope(body), is_fixed=True)))) is dict
 
 
-@pytest.mark.parametrize("message", [LEADERS, ANSWERS[0]], ids=["append", "answer"])
+@pytest.mark.parametrize("message", [LEADER_APPEND, REPLIES[0]], ids=["append", "answer"])
 @pytest.mark.parametrize("wrong", [-1, 2**62 + 1, 2**64 - 1, 1.5, None, "text", {}, []], ids=str)
-def test_each_field_of_the_fixed_layout_is_checked(message: dict[str, Any], wrong: object) -> None:
+def test_fixed_layout_decoder_validates_every_field(message: dict[str, Any], wrong: object) -> None:
     fields = msgpack.unpackb(payload_of(m.encode(message, is_fixed=True)))
     for place in range(len(fields)):
         if not (type(fields[place]) is list and wrong == []):  # an append without entries is a heartbeat
@@ -206,8 +208,8 @@ def test_each_field_of_the_fixed_layout_is_checked(message: dict[str, Any], wron
                 m.decode(msgpack.packb([*fields[:place], wrong, *fields[place + 1 :]]))
 
 
-@pytest.mark.parametrize("message", [LEADERS, ANSWERS[0]], ids=["append", "answer"])
-def test_the_fixed_layout_has_no_more_and_no_fewer_fields(message: dict[str, Any]) -> None:
+@pytest.mark.parametrize("message", [LEADER_APPEND, REPLIES[0]], ids=["append", "answer"])
+def test_fixed_layout_decoder_rejects_wrong_field_count(message: dict[str, Any]) -> None:
     payload = payload_of(m.encode(message, is_fixed=True))
     fields = msgpack.unpackb(payload)
     longer, shorter = msgpack.packb([*fields, 1]), msgpack.packb(fields[:-1])
@@ -216,7 +218,7 @@ def test_the_fixed_layout_has_no_more_and_no_fewer_fields(message: dict[str, Any
             m.decode(wrong)
 
 
-def test_an_announced_number_of_entries_takes_no_memory() -> None:
+def test_fixed_layout_decoder_rejects_huge_announced_entry_count() -> None:
     fields = payload_of(m.encode(envelope({**APPEND, "entries": []}), is_fixed=True))
     with pytest.raises(FrameError):
         m.decode(fields[:-1] + b"\xdd\xff\xff\xff\xff")

@@ -20,12 +20,12 @@ from raftcoord.runtime.tls import NO_FILES, Certificate, TlsFiles, _generate_sel
 
 
 @pytest.fixture(autouse=True)
-def _as_on_a_network(monkeypatch: pytest.MonkeyPatch) -> None:
+def _force_tls(monkeypatch: pytest.MonkeyPatch) -> None:
     """Force TLS: on loopback, these replicas would otherwise use plaintext."""
     monkeypatch.setattr(dialling, "is_loopback", lambda host: False)
 
 
-async def test_replicas_that_are_not_on_one_machine_speak_tls(addresses: dict[str, str]) -> None:
+async def test_non_loopback_peer_connection_uses_tls(addresses: dict[str, str]) -> None:
     a, b = (Node(name, addresses) for name in "ab")
     await a.start()
     await b.start()
@@ -36,7 +36,7 @@ async def test_replicas_that_are_not_on_one_machine_speak_tls(addresses: dict[st
 
 
 @pytest.mark.parametrize("tls", [True, False])
-async def test_a_relay_is_noticed(tls: bool) -> None:
+async def test_peer_handshake_detects_man_in_the_middle(tls: bool) -> None:
     """The relay either presents its own certificate, or uses plaintext as if the peer did not support TLS."""
     own, of_relay, nowhere = free_address(), free_address(), free_address()
     a, b = Node("a", {"a": nowhere, "b": of_relay}), Node("b", {"a": free_address(), "b": own})
@@ -77,7 +77,7 @@ class PlainNetwork(LoopNetwork):
 
 
 @pytest.mark.parametrize("old", ["a", "b"])
-async def test_a_replica_of_the_first_release_speaks_plain_text(
+async def test_peer_of_first_release_connects_in_plaintext(
     addresses: dict[str, str], old: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     networks = {old: PlainNetwork()}
@@ -88,19 +88,19 @@ async def test_a_replica_of_the_first_release_speaks_plain_text(
     await until(lambda: all(node.up for node in nodes.values()))
 
 
-def own_files(folder: Path) -> TlsFiles:
+def write_certificate(directory: Path) -> TlsFiles:
     """Write a new certificate and its key."""
-    folder.mkdir()
+    directory.mkdir()
     for name, data in zip(("cert", "key"), _generate_self_signed(), strict=True):
-        (folder / name).write_bytes(data)
-    return TlsFiles(str(folder / "cert"), str(folder / "key"))
+        (directory / name).write_bytes(data)
+    return TlsFiles(str(directory / "cert"), str(directory / "key"))
 
 
 @pytest.mark.parametrize("is_signed", [True, False])
-async def test_with_an_authority_others_are_not_met(
+async def test_configured_ca_admits_only_peers_with_trusted_certificate(
     addresses: dict[str, str], is_signed: bool, tmp_path: Path
 ) -> None:
-    files = own_files(tmp_path / "files")
+    files = write_certificate(tmp_path / "files")
     a, b = (Node(name, addresses) for name in "ab")
     a.handshake.certificate = Certificate(replace(files, ca=files.cert), MonotonicClock())
     if is_signed:
@@ -115,22 +115,24 @@ async def test_with_an_authority_others_are_not_met(
         assert a.up == b.up == []
 
 
-async def test_authorities_change_while_a_replica_runs(addresses: dict[str, str], tmp_path: Path) -> None:
+async def test_ca_reload_applies_to_new_peer_connections_only(
+    addresses: dict[str, str], tmp_path: Path
+) -> None:
     """The new CAs apply to new connections. Existing connections stay open."""
-    authorities = tmp_path / "ca"
+    ca_file = tmp_path / "ca"
     a, b = (Node(name, addresses) for name in "ab")
-    of_a, of_b = (own_files(tmp_path / name) for name in "ab")
-    a.handshake.certificate = Certificate(replace(of_a, ca=str(authorities)), LoopClock())
+    of_a, of_b = (write_certificate(tmp_path / name) for name in "ab")
+    a.handshake.certificate = Certificate(replace(of_a, ca=str(ca_file)), LoopClock())
     b.handshake.certificate = Certificate(of_b, LoopClock())
-    shutil.copy(of_a.cert, authorities)
+    shutil.copy(of_a.cert, ca_file)
     for node in (a, b):
         await node.start()
     await until(lambda: "self-signed" in (a.transport.last_error("b") or ""))
 
-    shutil.copy(of_b.cert, authorities)
+    shutil.copy(of_b.cert, ca_file)
     await until(lambda: a.up == ["b"] and b.up == ["a"])
 
-    shutil.copy(of_a.cert, authorities)
+    shutil.copy(of_a.cert, ca_file)
     await let_pass(5)
     assert a.up == ["b"]
     assert b.up == ["a"]
@@ -155,7 +157,7 @@ async def test_authorities_change_while_a_replica_runs(addresses: dict[str, str]
         (("new", ""), ("new", None), True),
     ],
 )
-async def test_the_secret_is_changed_one_replica_after_the_other(
+async def test_secret_rotation_connects_peers_that_share_old_or_new_secret(
     addresses: dict[str, str], of_a: tuple[str, str | None], of_b: tuple[str, str | None], met: bool
 ) -> None:
     nodes = [

@@ -25,7 +25,7 @@ from raftcoord.runtime import LoopNetwork
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 
-async def met(addresses: dict[str, str], **of_b: Any) -> tuple[Node, Node]:
+async def connected_pair(addresses: dict[str, str], **of_b: Any) -> tuple[Node, Node]:
     """Start two replicas, and wait until they are connected."""
     a, b = Node("a", addresses), Node("b", addresses, **of_b)
     await b.start()
@@ -34,8 +34,8 @@ async def met(addresses: dict[str, str], **of_b: Any) -> tuple[Node, Node]:
     return a, b
 
 
-async def test_two_replicas_meet_and_talk_both_ways(addresses: dict[str, str]) -> None:
-    a, b = await met(addresses)
+async def test_peer_link_delivers_messages_in_both_directions(addresses: dict[str, str]) -> None:
+    a, b = await connected_pair(addresses)
     a.transport.send("b", stale(1))
     b.transport.send("a", stale(2))
     await until(lambda: a.received and b.received)
@@ -47,7 +47,7 @@ async def test_two_replicas_meet_and_talk_both_ways(addresses: dict[str, str]) -
     assert b.events == ["up a", "down a"]
 
 
-async def test_a_failed_dial_leaves_no_connection_behind(
+async def test_failed_dial_leaves_no_pending_handshake(
     addresses: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail_late(network: LoopNetwork, factory: Callable[[], Any], *_: Any) -> None:
@@ -60,7 +60,7 @@ async def test_a_failed_dial_leaves_no_connection_behind(
     assert (await transport._connect(ANY_PEER, [addresses["b"]]), transport._handshaking) == (None, {})
 
 
-async def test_the_dialer_comes_back_by_itself(addresses: dict[str, str], nobody: str) -> None:
+async def test_dialer_reconnects_automatically(addresses: dict[str, str], nobody: str) -> None:
     a, b = Node("a", addresses), Node("b", {**addresses, "a": nobody})  # the other side cannot dial
     await a.start()
     await until(lambda: a.transport.last_error("b"))
@@ -70,7 +70,7 @@ async def test_the_dialer_comes_back_by_itself(addresses: dict[str, str], nobody
     await until(lambda: a.events == ["up b", "down b", "up b"])
 
 
-async def test_another_secret_never_comes_up_and_says_why(
+async def test_peer_with_wrong_secret_never_connects_and_refusal_is_logged(
     addresses: dict[str, str], caplog: pytest.LogCaptureFixture
 ) -> None:
     a, b = Node("a", addresses), Node("b", addresses, secret="another")
@@ -100,7 +100,7 @@ HANDSHAKE_JUNK = {
 
 
 @pytest.mark.parametrize("junk", HANDSHAKE_JUNK.values(), ids=HANDSHAKE_JUNK)
-async def test_junk_before_the_handshake_closes_the_connection_and_nothing_else(
+async def test_garbage_before_peer_handshake_closes_only_that_connection(
     addresses: dict[str, str], junk: bytes
 ) -> None:
     b = await Node("b", addresses).start()
@@ -125,7 +125,7 @@ MESSAGE_JUNK = {
 
 
 @pytest.mark.parametrize("junk", MESSAGE_JUNK.values(), ids=MESSAGE_JUNK)
-async def test_a_wrong_message_closes_the_connection(addresses: dict[str, str], junk: bytes) -> None:
+async def test_malformed_peer_message_closes_connection(addresses: dict[str, str], junk: bytes) -> None:
     b = await Node("b", addresses).start()
     peer = await RawPeer.of(b)
     peer.writer.write(encode_frame({**stale(7), "epoch": peer.epoch}))
@@ -137,7 +137,7 @@ async def test_a_wrong_message_closes_the_connection(addresses: dict[str, str], 
     assert b.transport.last_error("a")
 
 
-async def test_a_newer_connection_replaces_the_older_one(addresses: dict[str, str]) -> None:
+async def test_newer_peer_connection_replaces_older_connection(addresses: dict[str, str]) -> None:
     b = await Node("b", addresses).start()
     peer = await RawPeer.of(b)
     old_reader, old_writer, old_epoch = peer.reader, peer.writer, peer.epoch
@@ -152,7 +152,7 @@ async def test_a_newer_connection_replaces_the_older_one(addresses: dict[str, st
 
 
 @pytest.mark.parametrize("part", ["nothing", "half a frame", "a profile and no proof"])
-async def test_half_a_handshake_and_silence_is_closed(
+async def test_stalled_peer_handshake_times_out(
     addresses: dict[str, str], part: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transport_module, "IDLE_TIMEOUT_S", 0.2)
@@ -169,7 +169,7 @@ async def test_half_a_handshake_and_silence_is_closed(
     assert not b.events
 
 
-async def test_a_peer_that_falls_silent_is_closed(
+async def test_silent_peer_connection_hits_idle_timeout(
     addresses: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transport_module, "IDLE_TIMEOUT_S", 0.3)
@@ -184,7 +184,7 @@ async def test_a_peer_that_falls_silent_is_closed(
     assert b.transport.last_error("a") == "idle timeout: no message received"
 
 
-async def test_a_connection_that_broke_before_it_was_used_is_forgotten(
+async def test_peer_connection_reset_before_use_is_cleaned_up(
     addresses: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transport_module, "IDLE_TIMEOUT_S", 0.1)
@@ -202,7 +202,9 @@ async def test_a_connection_that_broke_before_it_was_used_is_forgotten(
     await until(lambda: b.transport.is_at_rest)
 
 
-async def test_connections_without_a_handshake_are_bounded(addresses: dict[str, str]) -> None:
+async def test_unauthenticated_peer_connections_are_capped_by_evicting_oldest(
+    addresses: dict[str, str],
+) -> None:
     b = await Node("b", addresses).start()
     pairs = [await open_to(addresses["b"]) for _ in range(STRANGERS_MAX + 5)]
     for _, writer in pairs:
@@ -216,7 +218,7 @@ async def test_connections_without_a_handshake_are_bounded(addresses: dict[str, 
     await until(lambda: b.up)
 
 
-async def test_a_refusal_is_told_to_who_dialled(addresses: dict[str, str]) -> None:
+async def test_peer_rejection_reason_is_sent_to_dialer(addresses: dict[str, str]) -> None:
     await Node("b", addresses).start()
     reader, writer = await open_to(addresses["b"])
     fields = msgpack.unpackb(Node("a", addresses).handshake.make_hello("b")[0])
@@ -228,14 +230,14 @@ async def test_a_refusal_is_told_to_who_dialled(addresses: dict[str, str]) -> No
     assert "peer lists disagree" in reason
 
 
-async def test_a_port_in_use_is_an_error_at_the_start(addresses: dict[str, str]) -> None:
+async def test_peer_port_in_use_fails_transport_start(addresses: dict[str, str]) -> None:
     b, twin = Node("b", addresses), Node("b", addresses)
     await b.start()
     with pytest.raises(OSError):
         await twin.start()
 
 
-async def test_a_connection_that_is_given_up_before_it_was_made_is_closed(addresses: dict[str, str]) -> None:
+async def test_peer_link_closed_before_connect_closes_socket(addresses: dict[str, str]) -> None:
     node = Node("a", addresses)
     link = node.transport._new_link("b", skips_preauth=True)
     node.transport.close_links("stopping")
@@ -253,14 +255,14 @@ async def test_a_connection_that_is_given_up_before_it_was_made_is_closed(addres
         await asyncio.wait_for(taken, 5)
 
 
-async def test_who_has_found_its_cluster_looks_for_nobody_else(addresses: dict[str, str]) -> None:
-    a, b = await met(addresses, join=[addresses["a"]])
+async def test_joiner_stops_dialing_join_address_once_connected(addresses: dict[str, str]) -> None:
+    a, b = await connected_pair(addresses, join=[addresses["a"]])
     await let_pass(10)
     assert (a.events, b.events) == (["up b"], ["up a"])
     assert a.transport.refused_count == b.transport.refused_count == 0
 
 
-async def test_who_is_to_be_dialled_waits_about_a_second_before_it_dials_itself(
+async def test_accepting_peer_waits_one_ping_period_before_dialing(
     addresses: dict[str, str],
 ) -> None:
     loop = asyncio.get_running_loop()
@@ -285,7 +287,7 @@ async def test_who_is_to_be_dialled_waits_about_a_second_before_it_dials_itself(
             assert PING_PERIOD_S <= loop.time() - lost_at < 2.1 * PING_PERIOD_S
 
 
-async def test_a_replica_is_looked_for_where_it_is_said_to_be_now() -> None:
+async def test_dialer_uses_updated_peer_address() -> None:
     first, second, nobody = free_addresses(3)
     a, b = Node("a", {"a": first, "b": nobody}), Node("b", {"a": nobody, "b": second})
     await a.start()
@@ -304,13 +306,11 @@ async def test_a_replica_is_looked_for_where_it_is_said_to_be_now() -> None:
         ("another cluster", "knows 'a' by another identity"),
     ],
 )
-async def test_who_was_removed_believes_that_of_any_member_and_of_nobody_else(
-    found: str, problem: str
-) -> None:
-    own, place_of_b, nobody = free_addresses(3)
-    a = Node("a", {"a": own, "b": place_of_b, "c": nobody})
+async def test_removal_notice_is_accepted_only_from_authenticated_member(found: str, problem: str) -> None:
+    own, address_of_b, nobody = free_addresses(3)
+    a = Node("a", {"a": own, "b": address_of_b, "c": nobody})
     secret = "another" if found == "a stranger" else "secret"
-    c = Node("c", {"a": own, "b": nobody, "c": place_of_b}, secret=secret)
+    c = Node("c", {"a": own, "b": nobody, "c": address_of_b}, secret=secret)
     identity = a.handshake._identity
     if found == "another cluster":
         c.bootstrap.learn_identity(
@@ -324,7 +324,7 @@ async def test_who_was_removed_believes_that_of_any_member_and_of_nobody_else(
     assert set(a.events) == (set() if problem else {"failed Excluded"})
 
 
-async def test_nothing_is_said_of_replicas_that_are_not_looked_for_any_more() -> None:
+async def test_dial_errors_are_cleared_for_dropped_peers() -> None:
     addresses = dict(zip("abcde", free_addresses(5), strict=True))
     transport = (await Node("a", addresses).start()).transport
     await until(lambda: all(map(transport.last_error, "bcde")))
@@ -334,7 +334,7 @@ async def test_nothing_is_said_of_replicas_that_are_not_looked_for_any_more() ->
 
 
 @pytest.mark.parametrize("name", "ab")
-async def test_an_older_copy_of_a_folder_is_noticed_by_who_dials_and_by_who_is_dialled(
+async def test_peer_handshake_detects_rollback_of_dialer_or_acceptor(
     addresses: dict[str, str], name: str
 ) -> None:
     contents = {each: FaultyDisk().contents() for each in "ab"}
@@ -361,10 +361,10 @@ async def test_an_older_copy_of_a_folder_is_noticed_by_who_dials_and_by_who_is_d
     assert not nodes.popitem()[1].events
 
 
-async def test_a_twin_that_dials_is_forgotten_if_the_first_process_is_back_before_its_proof(
+async def test_dialing_duplicate_process_is_rejected_if_original_reconnects_first(
     addresses: dict[str, str],
 ) -> None:
-    a, b = await met(addresses)
+    a, b = await connected_pair(addresses)
     known = a.handshake.boot_history.last_boot_of("b")
     await b.transport.stop()
     await until(lambda: not a.up)
@@ -380,8 +380,10 @@ async def test_a_twin_that_dials_is_forgotten_if_the_first_process_is_back_befor
     assert a.up == ["b"]
 
 
-async def test_a_twin_that_is_dialled_late_is_not_remembered(addresses: dict[str, str]) -> None:
-    a, b = await met(addresses)
+async def test_dialed_duplicate_process_is_rejected_without_recording_boot_id(
+    addresses: dict[str, str],
+) -> None:
+    a, b = await connected_pair(addresses)
     known = a.handshake.boot_history.last_boot_of("b")
 
     [elsewhere] = free_addresses(1)

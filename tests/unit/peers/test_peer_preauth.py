@@ -49,17 +49,17 @@ def hello(**changes: Any) -> bytes:
     return msgpack.packb({**fields, **changes})
 
 
-async def answers(address: str, *frames: Any) -> bytes:
+async def replies(address: str, *frames: Any) -> bytes:
     """Send frames to a replica, and return everything that it sends before closing the connection."""
     reader, writer = await open_to(address)
     writer.write(b"".join(map(encode_frame, frames)))
-    heard = b""
+    received = b""
     try:
         while data := await reader.read(1 << 16):
-            heard += data
+            received += data
     except ConnectionError:
         pass
-    return heard
+    return received
 
 
 async def formed(addresses: dict[str, str]) -> tuple[Node, Node]:
@@ -70,7 +70,7 @@ async def formed(addresses: dict[str, str]) -> tuple[Node, Node]:
     return a, b
 
 
-STRANGERS = {
+UNAUTHENTICATED_HELLOS = {
     "release 0.2.0": hello(),
     "a newcomer": hello(name="z", sender=id_of("z", _IDENTITY, joins=True), receiver=""),
     "who knows it by another folder": hello(remembers=["c" * 32, "1"]),
@@ -80,12 +80,14 @@ STRANGERS = {
 }
 
 
-@pytest.mark.parametrize("said", STRANGERS.values(), ids=STRANGERS)
-async def test_a_guarded_replica_tells_strangers_nothing(addresses: dict[str, str], said: bytes) -> None:
+@pytest.mark.parametrize("said", UNAUTHENTICATED_HELLOS.values(), ids=UNAUTHENTICATED_HELLOS)
+async def test_peer_preauth_reveals_nothing_to_unauthenticated_peer(
+    addresses: dict[str, str], said: bytes
+) -> None:
     a, b = await formed(addresses)
     b.guard()
     b.handshake.address_book.data_dir = "the folder"
-    heard = await answers(addresses["b"], [said], [bytes(32)], [said])
+    received = await replies(addresses["b"], [said], [bytes(32)], [said])
     secrets = (
         *(
             b.handshake._identity,
@@ -95,25 +97,25 @@ async def test_a_guarded_replica_tells_strangers_nothing(addresses: dict[str, st
         ),
         *(addresses["a"], addresses["b"], "the folder"),
     )
-    assert heard
-    assert not [each for each in secrets if each.encode() in heard]
+    assert received
+    assert not [each for each in secrets if each.encode() in received]
 
 
 @pytest.mark.parametrize("is_guarded", [False, True])
-async def test_what_strangers_say_is_neither_logged_nor_shown(
+async def test_text_from_unauthenticated_peer_is_never_logged_or_shown(
     addresses: dict[str, str], is_guarded: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     b = await Node("b", addresses).start()
     if is_guarded:
         b.guard()
-    await answers(addresses["b"], [hello(names=["evil", "b"])])
-    await answers(addresses["b"], ["refused", "evil reasons"])
-    await answers(addresses["b"], [hello()], ["refused", "evil reasons"])
+    await replies(addresses["b"], [hello(names=["evil", "b"])])
+    await replies(addresses["b"], ["refused", "evil reasons"])
+    await replies(addresses["b"], [hello()], ["refused", "evil reasons"])
     assert b.transport.refused_count == 3
     assert "evil" not in f"{caplog.text} {b.transport.last_error('a')}"
 
 
-async def test_reasons_of_somebody_in_place_of_a_replica_do_not_count(addresses: dict[str, str]) -> None:
+async def test_rejection_reason_from_unauthenticated_acceptor_is_not_shown(addresses: dict[str, str]) -> None:
     async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(encode_frame(["refused", "evil reasons"]))
         await reader.read()
@@ -126,7 +128,7 @@ async def test_reasons_of_somebody_in_place_of_a_replica_do_not_count(addresses:
 
 
 @pytest.mark.parametrize("guarded", [*itertools.product([False, True], repeat=2)], ids=str)
-async def test_replicas_meet_whoever_knows_the_version_yet(
+async def test_peers_connect_whether_or_not_each_requires_preauth(
     addresses: dict[str, str], guarded: tuple[bool, bool]
 ) -> None:
     nodes = await formed(addresses)
@@ -139,7 +141,7 @@ async def test_replicas_meet_whoever_knows_the_version_yet(
     assert not any(node.transport.refused_count for node in nodes)
 
 
-async def test_an_old_release_is_let_in_until_the_version_rises_and_then_told_what_to_install(
+async def test_old_release_peer_is_admitted_until_preauth_is_required(
     addresses: dict[str, str],
 ) -> None:
     a, b = Node("a", addresses).as_second_release(), Node("b", addresses)
@@ -147,10 +149,10 @@ async def test_an_old_release_is_let_in_until_the_version_rises_and_then_told_wh
         await node.start()
     await until(lambda: a.up and b.up)
     b.guard()
-    assert b"install raftcoord 0.3.0" in await answers(addresses["b"], [hello()])
+    assert b"install raftcoord 0.3.0" in await replies(addresses["b"], [hello()])
 
 
-async def test_a_guarded_replica_still_finds_one_of_an_old_release_that_proves_itself(
+async def test_preauth_replica_still_dials_authenticated_old_release_peer(
     addresses: dict[str, str],
 ) -> None:
     """It may have bootstrapped a second cluster by mistake, and must be told."""
@@ -163,7 +165,7 @@ async def test_a_guarded_replica_still_finds_one_of_an_old_release_that_proves_i
     await until(lambda: a.events == ["up b", "down b", "up b"])
 
 
-async def test_it_stays_guarded_when_it_starts_again(addresses: dict[str, str]) -> None:
+async def test_preauth_requirement_survives_restart(addresses: dict[str, str]) -> None:
     node = Node("a", addresses)
     node.admission.set_cluster_version(GUARDED_SINCE - 1)
     assert not node.handshake.requires_preauth
@@ -172,7 +174,9 @@ async def test_it_stays_guarded_when_it_starts_again(addresses: dict[str, str]) 
     assert Node("a", addresses, disk=node.disk).handshake.requires_preauth
 
 
-async def test_strangers_do_not_keep_replicas_out(addresses: dict[str, str]) -> None:
+async def test_connection_flood_does_not_evict_peer_handshake_from_other_host(
+    addresses: dict[str, str],
+) -> None:
     """A handshake takes several round trips, and the latency between replicas may be high."""
     b = await Node("b", addresses).start()
     host, port = parse_address(addresses["b"])
@@ -189,11 +193,11 @@ async def test_strangers_do_not_keep_replicas_out(addresses: dict[str, str]) -> 
 
 
 @pytest.mark.parametrize("field", ["name", "peer_address", "client_address", "receiver", "incarnation"])
-def test_a_profile_with_text_that_cannot_be_shown_is_malformed(field: str) -> None:
+def test_peer_hello_with_control_characters_is_rejected(field: str) -> None:
     with pytest.raises(FrameError):
         parse_hello(hello(**{field: ESCAPES, **({"sender": ESCAPES} if field == "name" else {})}))
 
 
-def test_a_folder_with_an_odd_name_keeps_nobody_out() -> None:
+def test_unprintable_data_directory_in_peer_hello_is_blanked() -> None:
     assert parse_hello(hello(folder=ESCAPES)).folder == ""
     assert parse_hello(hello(folder="/data ü on disk")).folder == "/data ü on disk"

@@ -11,7 +11,7 @@ CONNECTING_S = 0.05
 
 
 @pytest.mark.parametrize("away_s", [0.1, 0.2, 0.3, 0.4])
-async def test_whoever_comes_back_is_found_after_a_part_of_the_time(away_s: float) -> None:
+async def test_redial_backoff_is_proportional_to_peer_downtime(away_s: float) -> None:
     """After all replicas were killed, each loads its data and becomes ready at a different time."""
     async with cluster("ab") as two:
         await two.write(b"value")
@@ -26,7 +26,7 @@ async def test_whoever_comes_back_is_found_after_a_part_of_the_time(away_s: floa
             assert jumping_loop().time() - began < 0.6 * away_s + CONNECTING_S
 
 
-async def test_the_problem_of_a_member_that_has_moved_names_its_new_address() -> None:
+async def test_dial_error_for_moved_member_names_new_address() -> None:
     async with cluster() as three:
         moved, (before, now) = three["c"], (three["c"].address, free_addresses(1)[0])
         await moved.kill()

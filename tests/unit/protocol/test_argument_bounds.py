@@ -111,7 +111,7 @@ ARGUMENTS: dict[str, Argument] = {
 
 
 @pytest.mark.parametrize("name", ARGUMENTS)
-def test_bounds_of_arguments_are_inclusive(name: str) -> None:
+def test_argument_bounds_are_inclusive_and_enforced(name: str) -> None:
     argument = ARGUMENTS[name]
     argument.use(argument.highest)
     with pytest.raises(argument.error):

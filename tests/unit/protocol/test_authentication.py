@@ -27,17 +27,17 @@ def sides(
     return client, ReplicaAuthExchange("worker", keys, b"n" * 32, b"m" * 32, CERTIFICATE)
 
 
-def answer_of(replica: ReplicaAuthExchange, *, leads: bool = True) -> list[Any]:
+def response_of(replica: ReplicaAuthExchange, *, leads: bool = True) -> list[Any]:
     return [MAGIC, PROTOCOL_VERSION, int(Code.OK), replica.respond(leads=leads)]
 
 
 @pytest.mark.parametrize("keys", [(KEY,), (OTHER_KEY, KEY), (KEY, OTHER_KEY)])
-def test_both_prove_that_they_know_one_of_the_keys(keys: tuple[bytes, ...]) -> None:
+def test_mutual_authentication_succeeds_with_any_valid_key(keys: tuple[bytes, ...]) -> None:
     client, replica = sides(keys=keys)
-    assert replica.verify_proof(client.respond(answer_of(replica)))
+    assert replica.verify_proof(client.respond(response_of(replica)))
 
 
-def test_a_client_goes_on_only_after_the_right_proof() -> None:
+def test_client_rejects_replica_proof_with_wrong_key_or_certificate() -> None:
     for changes, leads, code, text in (
         ({"key": OTHER_KEY}, True, Code.UNAUTHENTICATED, "'worker' does not match the cluster's"),
         ({"key": OTHER_KEY}, False, Code.BUSY, "may be lagging"),
@@ -45,23 +45,23 @@ def test_a_client_goes_on_only_after_the_right_proof() -> None:
     ):
         client, replica = sides(**changes)
         with pytest.raises(ReplicaNotAuthenticated, match=text) as caught:
-            client.respond(answer_of(replica, leads=leads))
+            client.respond(response_of(replica, leads=leads))
         assert caught.value.code == code
 
 
-def test_somebody_in_between_who_says_the_right_certificate_still_has_no_proof() -> None:
+def test_channel_binding_rejects_man_in_the_middle_with_forged_certificate_field() -> None:
     client, replica = sides(seen=ANOTHER)
-    answer = answer_of(replica)
+    answer = response_of(replica)
     answer[3]["certificate"] = ANOTHER
     with pytest.raises(ReplicaNotAuthenticated):
         client.respond(answer)
 
 
-def test_no_proof_of_one_side_serves_the_other() -> None:
+def test_authentication_proof_cannot_be_reflected_or_replayed() -> None:
     client, replica = sides()
     said = replica.respond(leads=True)
     assert not any(replica.verify_proof(each) for each in (*said["proofs"], None, b"", "text", 1))
-    proof = client.respond(answer_of(replica))
+    proof = client.respond(response_of(replica))
     _, later = sides()
     assert later.verify_proof(proof)
     for other in (
@@ -87,18 +87,18 @@ def test_no_proof_of_one_side_serves_the_other() -> None:
         ["another", PROTOCOL_VERSION, 0, {"proofs": [], "nonce": b""}],
     ],
 )
-def test_no_other_answer_counts_as_a_proof(answer: Any) -> None:
+def test_client_rejects_malformed_authentication_response(answer: Any) -> None:
     with pytest.raises(ReplicaNotAuthenticated):
         sides()[0].respond(answer)
 
 
-def test_a_refusal_keeps_its_code() -> None:
+def test_authentication_refusal_preserves_status_code() -> None:
     with pytest.raises(ReplicaNotAuthenticated, match="no such token") as caught:
         sides()[0].respond([MAGIC, PROTOCOL_VERSION, int(Code.UNAUTHENTICATED), "no such token"])
     assert caught.value.code == Code.UNAUTHENTICATED
 
 
-def test_a_key_is_in_no_repr_and_no_pickle() -> None:
+def test_authentication_key_is_hidden_from_repr_and_pickle() -> None:
     client, replica = sides()
     assert "kkk" not in f"{client!r}{replica!r}"
     with pytest.raises(TypeError, match="cannot pickle"):

@@ -11,7 +11,7 @@ import pytest
 from raftcoord.protocol.cron import Cron, Every
 
 
-def due(text: str, after: str, zone: str = "Europe/Zurich", count: int = 3) -> list[str]:
+def next_runs(text: str, after: str, zone: str = "Europe/Zurich", count: int = 3) -> list[str]:
     cron = Cron(text, zone)
     moment = datetime.datetime.fromisoformat(after).timestamp() * 1000
 
@@ -38,8 +38,8 @@ def due(text: str, after: str, zone: str = "Europe/Zurich", count: int = 3) -> l
         ("0 0 1 1 7", "2026-01-02T00:00Z", ["01-03 23:00", "01-10 23:00", "01-17 23:00"]),
     ],
 )
-def test_times_of_an_expression(text: str, after: str, expected: list[str]) -> None:
-    assert due(text, after) == expected
+def test_cron_expression_yields_expected_run_times(text: str, after: str, expected: list[str]) -> None:
+    assert next_runs(text, after) == expected
 
 
 @pytest.mark.parametrize(
@@ -52,8 +52,8 @@ def test_times_of_an_expression(text: str, after: str, expected: list[str]) -> N
         ("0,30 2 * * *", ["10-25 00:00", "10-25 00:30", "10-26 01:00"]),
     ],
 )
-def test_in_autumn_what_is_due_every_few_minutes_keeps_its_pace(text: str, expected: list[str]) -> None:
-    assert due(text, "2026-10-24T23:25Z") == expected
+def test_cron_frequent_schedule_keeps_interval_when_dst_ends(text: str, expected: list[str]) -> None:
+    assert next_runs(text, "2026-10-24T23:25Z") == expected
 
 
 @pytest.mark.parametrize(
@@ -75,15 +75,15 @@ def test_in_autumn_what_is_due_every_few_minutes_keeps_its_pace(text: str, expec
         ("Pacific/Apia", "0 9 30 12 *", "2011-12-30T00:00Z", "12-30 19:00"),  # the whole day was skipped
     ],
 )
-def test_times_that_were_skipped_come_later(zone: str, text: str, after: str, expected: str) -> None:
-    assert due(text, after, zone, 1) == [expected]
+def test_cron_run_in_skipped_local_time_is_postponed(zone: str, text: str, after: str, expected: str) -> None:
+    assert next_runs(text, after, zone, 1) == [expected]
 
 
 @pytest.mark.parametrize(
     ("nickname", "text"), [("@daily", "0 0 * * *"), ("@Weekly", "0 0 * * sun"), ("@yearly", "0 0 1 jan *")]
 )
-def test_a_nickname_stands_for_an_expression(nickname: str, text: str) -> None:
-    assert due(nickname, "2026-01-01T00:00Z") == due(text, "2026-01-01T00:00Z")
+def test_cron_nickname_matches_equivalent_expression(nickname: str, text: str) -> None:
+    assert next_runs(nickname, "2026-01-01T00:00Z") == next_runs(text, "2026-01-01T00:00Z")
 
 
 @pytest.mark.parametrize(
@@ -96,8 +96,8 @@ def test_a_nickname_stands_for_an_expression(nickname: str, text: str) -> None:
         ("0 6 * * fri#2,monL", ["01-09 05:00", "01-26 05:00", "02-13 05:00"]),
     ],
 )
-def test_days_as_people_write_them(text: str, expected: list[str]) -> None:
-    assert due(text, "2026-01-01T00:00Z") == expected
+def test_cron_supports_day_names_and_nth_and_last_days(text: str, expected: list[str]) -> None:
+    assert next_runs(text, "2026-01-01T00:00Z") == expected
 
 
 @pytest.mark.parametrize(
@@ -122,19 +122,19 @@ def test_days_as_people_write_them(text: str, expected: list[str]) -> None:
         f"{'9' * 5000} * * * *",
     ],
 )
-def test_a_wrong_expression_is_refused_as_it_was_typed(text: str) -> None:
+def test_invalid_cron_expression_error_quotes_input(text: str) -> None:
     with pytest.raises(ValueError, match="cron") as caught:
         Cron(text, "UTC")
     assert any(repr(part)[:40] in str(caught.value) for part in [text, *text.split()])
 
 
 @pytest.mark.parametrize("zone", ["Nowhere/Land", "", "../UTC", "Europe"])
-def test_an_unknown_zone_is_refused(zone: str) -> None:
+def test_cron_rejects_unknown_time_zone(zone: str) -> None:
     with pytest.raises(ValueError, match="does not know the time zone"):
         Cron("0 * * * *", zone)
 
 
-def test_without_files_of_zones_utc_works_and_the_error_says_what_to_install(
+def test_cron_without_tzdata_supports_utc_and_suggests_install(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def missing(key: str) -> None:
@@ -142,10 +142,10 @@ def test_without_files_of_zones_utc_works_and_the_error_says_what_to_install(
 
     monkeypatch.setattr(zoneinfo, "ZoneInfo", missing)
     monkeypatch.setattr(zoneinfo, "available_timezones", set)
-    assert due("0 6 * * *", "2026-01-01T00:00Z", "UTC", 1) == ["01-01 06:00"]
+    assert next_runs("0 6 * * *", "2026-01-01T00:00Z", "UTC", 1) == ["01-01 06:00"]
     with pytest.raises(ValueError, match="`pip install tzdata`"):
         Cron("0 6 * * *", "Europe/Zurich")
 
 
-def test_a_period_is_counted_from_the_same_moment_everywhere() -> None:
+def test_interval_schedule_is_aligned_to_unix_epoch() -> None:
     assert [Every(300_000).next_ms(after) for after in (0, 299_999, 300_000)] == [300_000, 300_000, 600_000]

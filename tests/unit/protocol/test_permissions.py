@@ -25,7 +25,7 @@ from raftcoord.protocol.permissions import (
 )
 from raftcoord.protocol.values import pack_name
 
-RIGHTS = {
+PERMISSIONS = {
     "nothing": Permissions(),
     "admin only": Permissions(admin=True),
     "read the name": Permissions(reads=("a/1",)),
@@ -38,9 +38,9 @@ RIGHTS = {
     "write others": Permissions(writes=("a", "a/11", "a/1/", "b/", "/", "A/")),
 }
 PERMITTED = {
-    "own": set(RIGHTS),
+    "own": set(PERMISSIONS),
     "r*": {"read everything", "write everything"},
-    "r a/1": set(RIGHTS) - {"nothing", "admin only", "write others"},
+    "r a/1": set(PERMISSIONS) - {"nothing", "admin only", "write others"},
     "r a/": {"read the prefix", "write the prefix", "write both", "read everything", "write everything"},
     "r a/1 b/2": {"write both", "read everything", "write everything"},
     "r b/2 w a/1": {"write both", "write everything"},
@@ -49,22 +49,24 @@ PERMITTED = {
 }
 
 
-def test_the_table_has_every_operation_of_clients() -> None:
+def test_permission_table_covers_every_client_operation() -> None:
     assert {type(operation) for operation, _ in NEEDED} == Machine(KINDS).requests
 
 
 @pytest.mark.parametrize(("operation", "needed"), NEEDED, ids=repr)
-@pytest.mark.parametrize("rights", RIGHTS)
-def test_every_operation_against_every_grant(operation: Operation[Any], needed: str, rights: str) -> None:
-    lack = RIGHTS[rights].missing_permission(operation)
-    assert (lack is None) == (rights in PERMITTED[needed])
-    if lack is not None:  # the error names the permission that is actually missing
-        grant = (lack.pattern,)
-        more = Permissions(grant, ()) if lack.needs is Needs.READ else Permissions((), grant)
-        assert RIGHTS[rights].union(more).missing_permission(operation) != lack
+@pytest.mark.parametrize("rights", PERMISSIONS)
+def test_permission_check_matches_table_for_every_operation(
+    operation: Operation[Any], needed: str, rights: str
+) -> None:
+    missing = PERMISSIONS[rights].missing_permission(operation)
+    assert (missing is None) == (rights in PERMITTED[needed])
+    if missing is not None:  # the error names the permission that is actually missing
+        grant = (missing.pattern,)
+        more = Permissions(grant, ()) if missing.needs is Needs.READ else Permissions((), grant)
+        assert PERMISSIONS[rights].union(more).missing_permission(operation) != missing
 
 
-def test_an_operation_that_does_not_state_what_it_needs_cannot_be_defined() -> None:
+def test_operation_class_without_declared_permission_raises_type_error() -> None:
     with pytest.raises(TypeError, match="Forgotten must declare its required permission: set `needs`"):
 
         class Forgotten(WriteOperation[None], tag=9100):
@@ -98,7 +100,7 @@ class Listing(WriteOperation[None], tag=9102):
         return prefix_path(self.namespace, self.prefix)
 
 
-def test_what_an_operation_contains_is_judged_too() -> None:
+def test_permission_check_covers_nested_operations() -> None:
     operation = Change([Condition(A)], [variable.Delete(A), variable.Set(B, b"v")])
     assert list(required_permissions(operation)) == [
         MissingPermission(Needs.READ, "a/1"),
@@ -119,7 +121,9 @@ def test_what_an_operation_contains_is_judged_too() -> None:
         ("team", "a", "team/"),
     ],
 )
-def test_a_listing_needs_a_grant_for_all(namespace: str | None, prefix: str, needed: str) -> None:
+def test_listing_requires_read_permission_on_whole_prefix(
+    namespace: str | None, prefix: str, needed: str
+) -> None:
     operation = Listing(None if namespace is None else pack_name(namespace), prefix)
     assert Permissions(reads=(needed,)).missing_permission(operation) is None
     assert Permissions(reads=("a", "team", "a/b", "team/a", "x/")).missing_permission(
@@ -137,7 +141,7 @@ def test_a_listing_needs_a_grant_for_all(namespace: str | None, prefix: str, nee
         (b"\xff/a", "\\xff/a"),
     ],
 )
-def test_names_are_judged_as_people_write_them(name: Any, path: str) -> None:
+def test_packed_name_maps_to_readable_permission_path(name: Any, path: str) -> None:
     assert path_of(pack_name(name)) == path
 
 
@@ -156,7 +160,7 @@ def test_names_are_judged_as_people_write_them(name: Any, path: str) -> None:
         b"*",
     ],
 )
-def test_names_that_no_client_packs_so_are_covered_by_everything_alone(packed: bytes) -> None:
+def test_non_canonical_name_matches_only_wildcard_permission(packed: bytes) -> None:
     operation = variable.Get(packed)
     assert path_of(packed) is None or packed == b"*"
     assert Permissions(writes=("jobs/", "jobs/1", "a/")).missing_permission(operation) is not None
@@ -164,25 +168,25 @@ def test_names_that_no_client_packs_so_are_covered_by_everything_alone(packed: b
 
 
 @given(st.binary(min_size=1, max_size=64))
-def test_no_name_gets_past_the_grants(packed: bytes) -> None:
+def test_arbitrary_name_bytes_cannot_bypass_prefix_permission(packed: bytes) -> None:
     """No bytes sent as a name can cause a crash, or match a permission for other names."""
     operation = variable.Set(packed, b"v")
-    lack = Permissions(writes=("secret/",)).missing_permission(operation)
+    missing = Permissions(writes=("secret/",)).missing_permission(operation)
     path = path_of(packed)
-    assert (lack is None) == (path is not None and path.startswith("secret/"))
+    assert (missing is None) == (path is not None and path.startswith("secret/"))
     assert ALL_PERMISSIONS.missing_permission(operation) is None
-    if lack is not None:
-        lack.message("worker").encode()
+    if missing is not None:
+        missing.message("worker").encode()
 
 
-def test_a_refusal_names_the_grant_and_the_command() -> None:
-    lack = Permissions().missing_permission(variable.Set(pack_name("web 1/x"), b"v"))
-    assert lack is not None
-    assert lack.message("worker") == (
+def test_permission_error_names_missing_permission_and_grant_command() -> None:
+    missing = Permissions().missing_permission(variable.Set(pack_name("web 1/x"), b"v"))
+    assert missing is not None
+    assert missing.message("worker") == (
         "the token 'worker' may not write 'web 1/x'; an administrator can allow it with "
         "`raftcoord token grant worker --write 'web 1/x'`"
     )
-    assert lack.message("") == "a token is required to write 'web 1/x': set RAFTCOORD_TOKEN or pass token="
+    assert missing.message("") == "a token is required to write 'web 1/x': set RAFTCOORD_TOKEN or pass token="
     assert MissingPermission(Needs.ADMIN).message("ops") == (
         "the token 'ops' may not administer the cluster; an administrator can allow it with "
         "`raftcoord token grant ops --admin`"
@@ -190,7 +194,7 @@ def test_a_refusal_names_the_grant_and_the_command() -> None:
     assert len(MissingPermission(Needs.WRITE, "n" * 500).message("ops")) < 200
 
 
-def test_texts_that_are_no_grants_are_refused() -> None:
+def test_invalid_permission_pattern_is_rejected_with_hint() -> None:
     for good in ("jobs/", "jobs/1", "*", "a b", "/"):
         assert check_pattern(good) == good
     for bad, hint in (
@@ -203,7 +207,7 @@ def test_texts_that_are_no_grants_are_refused() -> None:
             check_pattern(bad)
 
 
-def test_rights_are_joined_and_taken_away() -> None:
+def test_permissions_support_union_and_difference() -> None:
     one, other = Permissions(("a/",), ("b/",)), Permissions(("a/", "c"), (), admin=True)
     assert one.union(other) == Permissions(("a/", "c"), ("b/",), admin=True)
     assert one.union(other).without(one) == Permissions(("c",), (), admin=True)

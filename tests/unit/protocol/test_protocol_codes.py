@@ -19,23 +19,23 @@ from raftcoord.protocol.errors import (
 NOT_ERRORS = {Code.OK, Code.WAITING, Code.READ_AGAIN}
 
 
-def test_codes_are_unique_and_small() -> None:
+def test_status_codes_are_unique_and_fit_one_byte() -> None:
     assert len(Code.__members__) == len(set(Code))  # no aliases
     assert all(0 <= number < 256 for number in Code)
 
 
-def test_every_error_code_has_an_exception_and_success_has_none() -> None:
+def test_only_error_status_codes_map_to_exceptions() -> None:
     assert set(EXCEPTION_BY_CODE) == set(Code) - NOT_ERRORS
 
 
 @pytest.mark.parametrize("code", sorted(set(Code) - NOT_ERRORS), ids=lambda code: code.name)
-def test_the_exception_carries_the_message(code: Code) -> None:
+def test_exception_for_status_code_carries_message(code: Code) -> None:
     error = exception_for(int(code), "what happened")
     assert type(error) is EXCEPTION_BY_CODE[code]
     assert str(error) == "what happened"
 
 
-def test_every_exception_is_in_exactly_one_of_the_three_classes() -> None:
+def test_every_error_is_exactly_one_of_not_applied_indeterminate_rejected() -> None:
     roots = {RaftcoordError, NotApplied, Indeterminate, Rejected}
     kinds = {
         kind
@@ -48,7 +48,7 @@ def test_every_exception_is_in_exactly_one_of_the_three_classes() -> None:
 
 
 @pytest.mark.parametrize("code", [-1, 9, 1000, 2**70, *NOT_ERRORS])
-def test_an_unknown_status_is_a_bad_request_that_names_it(code: int) -> None:
+def test_unknown_status_code_maps_to_bad_request(code: int) -> None:
     error = exception_for(code, "text")
     assert type(error) is BadRequest
     assert str(error) == f"unknown status {code}: text"

@@ -33,18 +33,18 @@ def framed(payload: bytes) -> bytes:
     return len(payload).to_bytes(HEADER_BYTES, "big") + payload
 
 
-def test_a_frame_is_a_big_endian_length_and_msgpack() -> None:
+def test_frame_is_big_endian_length_followed_by_msgpack() -> None:
     assert encode_frame([1, "a", b"b"]) == b"\x00\x00\x00\x07\x93\x01\xa1a\xc4\x01b"
 
 
-def test_every_split_into_two_reads_gives_the_same_messages() -> None:
+def test_frame_decoder_handles_stream_split_at_any_byte() -> None:
     for cut in range(len(STREAM) + 1):
         decoder = FrameDecoder()
         assert decoder.feed(STREAM[:cut]) + decoder.feed(STREAM[cut:]) == MESSAGES, cut
         assert decoder.buffered_bytes == 0, cut
 
 
-def test_a_frame_is_given_out_with_its_last_byte_and_not_before() -> None:
+def test_frame_decoder_emits_message_only_after_last_byte() -> None:
     decoder = FrameDecoder()
     frame = encode_frame([1, b"value"])
     assert [decoder.feed(frame[i : i + 1]) for i in range(len(frame))] == [[]] * (len(frame) - 1) + [
@@ -53,24 +53,24 @@ def test_a_frame_is_given_out_with_its_last_byte_and_not_before() -> None:
 
 
 @pytest.mark.parametrize("length", [101, 2**31, 2**32 - 1])
-def test_an_oversized_frame_is_refused_on_its_header_alone(length: int) -> None:
+def test_oversized_frame_is_rejected_from_header_alone(length: int) -> None:
     decoder = FrameDecoder(frame_bytes_max=100)
     with pytest.raises(FrameError, match=f"frame of {length} bytes exceeds the limit of 100"):
         decoder.feed(length.to_bytes(HEADER_BYTES, "big"))
 
 
-def test_a_frame_of_exactly_the_bound_is_taken() -> None:
+def test_frame_at_exact_size_limit_is_accepted() -> None:
     payload = msgpack.packb(b"x" * 98)
     assert len(payload) == 100
     assert FrameDecoder(frame_bytes_max=100).feed(framed(payload)) == [b"x" * 98]
 
 
-def test_an_oversized_frame_behind_a_good_one_is_refused() -> None:
+def test_oversized_frame_after_valid_frame_is_rejected() -> None:
     with pytest.raises(FrameError, match="exceeds the limit"):
         FrameDecoder(frame_bytes_max=100).feed(encode_frame([1]) + (101).to_bytes(HEADER_BYTES, "big"))
 
 
-def test_a_header_that_promises_much_reserves_nothing() -> None:
+def test_frame_decoder_does_not_preallocate_announced_length() -> None:
     decoder = FrameDecoder()
     tracemalloc.start()
     try:
@@ -82,7 +82,7 @@ def test_a_header_that_promises_much_reserves_nothing() -> None:
     assert decoder.buffered_bytes == HEADER_BYTES + 1
 
 
-def test_a_frame_that_arrives_in_pieces_is_copied_once() -> None:
+def test_fragmented_frame_is_copied_only_once() -> None:
     decoder, frame = FrameDecoder(decode=len), framed(bytes(1_000_000))
     pieces = [frame[start : start + 65536] for start in range(0, len(frame), 65536)]
     tracemalloc.start()
@@ -95,7 +95,7 @@ def test_a_frame_that_arrives_in_pieces_is_copied_once() -> None:
     assert peak_bytes < 1.5 * len(frame)
 
 
-def test_an_array_header_that_promises_more_than_the_payload_holds_reserves_nothing() -> None:
+def test_oversized_msgpack_array_header_is_rejected_without_allocation() -> None:
     claim = b"\xdd" + (900_000).to_bytes(4, "big")
     tracemalloc.start()
     try:
@@ -126,16 +126,16 @@ def test_an_array_header_that_promises_more_than_the_payload_holds_reserves_noth
         pytest.param(b"\xc7\x05\xff12345", id="timestamp of a wrong size"),
     ],
 )
-def test_what_is_not_exactly_one_plain_value_is_a_frame_error(payload: bytes) -> None:
+def test_malformed_frame_payload_raises_frame_error(payload: bytes) -> None:
     with pytest.raises(FrameError, match="malformed frame"):
         FrameDecoder().feed(framed(payload))
 
 
-def test_a_frame_error_is_a_bad_request() -> None:
+def test_frame_error_is_subclass_of_bad_request() -> None:
     assert issubclass(FrameError, BadRequest)
 
 
-def test_the_timestamp_extension_decodes_to_a_plain_number() -> None:
+def test_msgpack_timestamp_decodes_to_float() -> None:
     decoded = decode_payload(msgpack.packb(msgpack.Timestamp(5, 500_000_000)))
     assert type(decoded) is float
     assert math.isclose(decoded, 5.5)

@@ -95,21 +95,21 @@ def defined(base: type[Operation[Any]] = Operation) -> Iterator[type[Operation[A
         yield from defined(operation)
 
 
-def test_every_tag_has_one_meaning_for_ever() -> None:
+def test_operation_tags_and_fields_are_unique_and_stable() -> None:
     operations = list(defined())
     assert len({tag_of(operation) for operation in operations}) == len(operations)
     shapes = {tag_of(one): " ".join([name_of(one), *one.__struct_fields__]) for one in operations}
     assert {tag: shapes.get(tag) for tag in TAGS} == TAGS
 
 
-def test_every_operation_states_a_label_of_its_own() -> None:
+def test_every_operation_declares_unique_label() -> None:
     assert Mark in defined()  # imported here, so that the result does not depend on which other tests run
     variants = {queue.ClaimExplained, queue.ClaimManyExplained, queue.NackExplained, queue.ItemsExplained}
     labels = [vars(operation)["label"] for operation in defined() if operation not in variants]
     assert len(set(labels)) == len(labels)
 
 
-def test_clients_may_ask_for_every_operation_but_those_of_the_leader() -> None:
+def test_clients_can_request_all_operations_except_leader_operations() -> None:
     assert {operation for operation in defined() if not issubclass(operation, LeaderOperation)} == REQUESTS
 
 
@@ -149,7 +149,9 @@ GOOD_AND_BAD: list[tuple[Any, list[Any], list[Any]]] = [
     GOOD_AND_BAD,
     ids=["Name", "Blob", "Blobs", "Counter", "Duration", "Condition", "Acked"],
 )
-def test_types_of_fields_allow_what_they_should(kind: Any, good: list[Any], bad: list[Any]) -> None:
+def test_operation_field_types_accept_valid_and_reject_invalid_values(
+    kind: Any, good: list[Any], bad: list[Any]
+) -> None:
     decode_one = msgspec.msgpack.Decoder(kind).decode
     for value in good:
         assert decode_one(msgspec.msgpack.encode(value)) == value
@@ -205,39 +207,39 @@ def with_field(operation: type[Operation[Any]], name: str | None, value: Any) ->
 
 
 ALL = sorted(defined(), key=tag_of)
-ALL_OF_THEM = frozenset(ALL)
-PLACES = [
+ALL_OPERATIONS = frozenset(ALL)
+FIELDS = [
     pytest.param(operation, field, id=f"{name_of(operation)}-{field.name}")
     for operation in ALL
     for field in fields_of(operation)
 ]
 
 
-@pytest.mark.parametrize(("operation", "field"), PLACES)
-def test_each_field_is_checked_in_its_place_and_named(
+@pytest.mark.parametrize(("operation", "field"), FIELDS)
+def test_operation_validation_error_names_invalid_field(
     operation: type[Operation[Any]], field: inspect.Field
 ) -> None:
     good, bad = edges(field.type)
     for value in good:
         plain = with_field(operation, field.name, value)
-        refusal = validate_operation(plain, ALL_OF_THEM)
+        refusal = validate_operation(plain, ALL_OPERATIONS)
         # A cross-field rule may still reject the value, but must not blame this field alone.
         assert refusal is None or not refusal.text.startswith(f"{name_of(operation)}: {field.name}:"), refusal
     for value in bad:
-        refusal = validate_operation(with_field(operation, field.name, value), ALL_OF_THEM)
+        refusal = validate_operation(with_field(operation, field.name, value), ALL_OPERATIONS)
         assert refusal is not None, repr(value)[:60]
         assert refusal.text.startswith(f"{name_of(operation)}: {field.name}: Expected "), repr(value)[:60]
         assert len(refusal.text) < 200
 
 
 @pytest.mark.parametrize("operation", ALL, ids=name_of)
-def test_the_number_of_fields_is_checked(operation: type[Operation[Any]]) -> None:
+def test_operation_with_wrong_field_count_is_malformed(operation: type[Operation[Any]]) -> None:
     good = with_field(operation, None, None)
     required = sum(field.required for field in fields_of(operation))
     for count in range(required, len(good)):
-        assert validate_operation(good[: 1 + count], ALL_OF_THEM) is None
+        assert validate_operation(good[: 1 + count], ALL_OPERATIONS) is None
     for plain in ([*good, None], *(good[: 1 + count] for count in range(required))):
-        refusal = validate_operation(plain, ALL_OF_THEM)
+        refusal = validate_operation(plain, ALL_OPERATIONS)
         assert refusal.code is Code.MALFORMED
         assert refusal.text.startswith(f"{name_of(operation)}: Expected `array` of at ")
 
@@ -253,14 +255,14 @@ def test_the_number_of_fields_is_checked(operation: type[Operation[Any]]) -> Non
     ],
     ids=repr,
 )
-def test_a_request_comes_back_as_it_was(operation: Operation[Any]) -> None:
+def test_request_encoding_round_trips(operation: Operation[Any]) -> None:
     for acked in (0, [3, 1]):
         packed = msgspec.msgpack.encode((5, acked, operation))
         assert decode(packed) == ReceivedRequest(5, acked, operation, packed)
         assert msgspec.msgpack.encode(Request(5, acked, operation)) == packed
 
 
-def test_what_fields_must_be_together_is_checked_where_an_operation_is_made_and_where_it_is_read() -> None:
+def test_cross_field_rules_are_checked_on_construction_and_decoding() -> None:
     for plain, text in (
         ([tag_of(lock.Acquire), [b"a", b"a"], 1, False, True], "names must not contain duplicates"),
         ([tag_of(lock.Acquire), [b"a", b"b"], 3, False, True], "count is larger than the number of names"),
@@ -283,7 +285,7 @@ def test_what_fields_must_be_together_is_checked_where_an_operation_is_made_and_
 
 
 @pytest.mark.parametrize("tag", [0, 99, -1, 2**64 - 1, True, 16.0, "16", b"16", None, [16], {}])
-def test_an_unknown_operation_is_named(tag: Any) -> None:
+def test_unknown_operation_tag_is_rejected_with_short_reason(tag: Any) -> None:
     for plain in ([tag], [tag, b"n", b"v"]):
         refusal = validate_operation(plain, REQUESTS)
         assert refusal.code is Code.UNKNOWN_OPERATION
@@ -291,20 +293,20 @@ def test_an_unknown_operation_is_named(tag: Any) -> None:
         assert len(refusal.text) < 80
 
 
-def test_what_is_no_list_with_a_tag_is_an_unknown_operation() -> None:
+def test_non_list_payload_is_rejected_as_unknown_operation() -> None:
     for plain in (None, [], {}, b"n", 16, "text", True):
         refusal = validate_operation(plain, REQUESTS)
         assert refusal.code is Code.UNKNOWN_OPERATION
 
 
-def test_a_value_over_the_limit_is_too_large_and_not_malformed() -> None:
+def test_oversized_operation_value_is_rejected_as_too_large() -> None:
     large = b"v" * (VALUE_BYTES_MAX + 1)
     for plain in ([tag_of(variable.Set), b"n", large], [tag_of(queue.Put), b"q", [b"v", large]]):
         refusal = validate_operation(plain, REQUESTS)
         assert refusal.code is Code.TOO_LARGE
 
 
-def test_deep_nesting_in_place_of_anything_has_a_short_reason() -> None:
+def test_deeply_nested_operation_is_rejected_with_short_reason() -> None:
     deep: list[Any] = []
     for _ in range(100_000):
         deep = [deep]
@@ -317,7 +319,7 @@ def test_deep_nesting_in_place_of_anything_has_a_short_reason() -> None:
         deep = deep.pop()
 
 
-def test_a_refusal_costs_little() -> None:
+def test_invalid_operation_is_rejected_in_few_function_calls() -> None:
     """A client that sends only invalid requests must not delay a replica's heartbeats."""
     plain = [tag_of(lock.Acquire), [b"a", b"a"], 1, False, True]
     validate_operation(plain, REQUESTS)
@@ -346,7 +348,7 @@ def value_of(kind: inspect.Type) -> Any:
 
 
 @pytest.mark.parametrize("operation", ALL, ids=name_of)
-def test_traits_agree_with_each_other(operation: type[Operation[Any]]) -> None:
+def test_operation_traits_are_mutually_consistent(operation: type[Operation[Any]]) -> None:
     one = operation(**{field.name: value_of(field.type) for field in fields_of(operation)})
     waits = "wait" in operation.__struct_fields__
     assert one.waits == waits
@@ -373,7 +375,7 @@ def sample(kind: inspect.Type) -> Any:
 
 
 @pytest.mark.parametrize("operation", [one for one in ALL if one.grants], ids=name_of)
-def test_what_was_granted_is_undone_by_an_operation_that_gives_back(operation: type[Operation[Any]]) -> None:
+def test_undo_of_granting_operation_is_valid_release(operation: type[Operation[Any]]) -> None:
     one = operation(**{field.name: edges(field.type)[0][0] for field in fields_of(operation)})
     bases = next(vars(kind)["__orig_bases__"] for kind in operation.__mro__ if "__orig_bases__" in vars(kind))
     (answer,) = get_args(bases[0])
@@ -385,12 +387,12 @@ def test_what_was_granted_is_undone_by_an_operation_that_gives_back(operation: t
 
 
 @pytest.mark.parametrize("operation", [variable.Set(b"n", b"v"), lock.Release(1)], ids=repr)
-def test_what_was_granted_nothing_cannot_be_undone(operation: Operation[Any]) -> None:
+def test_undo_of_non_granting_operation_raises(operation: Operation[Any]) -> None:
     with pytest.raises(NotImplementedError, match=f"{type(operation).__name__} grants nothing"):
         operation.undo(1, None)
 
 
-def test_what_is_no_message_at_all_is_refused() -> None:
+def test_request_decoder_raises_frame_error_on_garbage() -> None:
     for payload in (b"", b"\xc1", b"\x91" * 5000, b"\x93\x01\x00\xa1\xff", b"\xdd\xff\xff\xff\xff"):
         with pytest.raises(FrameError):
             decode(payload)
@@ -409,12 +411,14 @@ NEW = bytes((VERSION_MARKER, 3, 0x01))
     ],
     ids=repr,
 )
-def test_a_value_of_a_newer_type_needs_its_version(operation: Operation[Any], version: int) -> None:
+def test_operation_with_newer_value_type_requires_cluster_version(
+    operation: Operation[Any], version: int
+) -> None:
     assert version_needed(operation) == version
 
 
 @pytest.mark.parametrize("head", [b"\x93", b"\xdc\0\x03", b"\xdd\0\0\0\x03"])
-def test_a_request_is_kept_as_it_came_with_the_shortest_head(head: bytes) -> None:
+def test_decoded_request_keeps_raw_bytes_with_canonical_array_header(head: bytes) -> None:
     decode = request_decoder(frozenset([variable.Set]))
     parts = msgspec.msgpack.encode((7, 6, variable.Set(b"name", b"\x01")))[1:]
     request = decode(head + parts)

@@ -105,11 +105,11 @@ def same(left: Any, right: Any) -> bool:
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_a_value_comes_back_equal_and_of_the_same_type(value: Any) -> None:
+def test_value_round_trip_preserves_value_and_type(value: Any) -> None:
     assert same(unpack_value(pack_value(value)), value)
 
 
-def test_the_comparison_used_here_tells_types_apart() -> None:
+def test_strict_equality_helper_distinguishes_types() -> None:
     for left, right in [
         *((1, True), (1, 1.0), ([1], (1,)), ({1: 0}, {True: 0}), (0.0, -0.0), ("1", b"1"), ({1}, {1.0})),
         *(({1}, frozenset({1})), (decimal.Decimal("1.0"), decimal.Decimal("1.00"))),
@@ -185,9 +185,7 @@ class Order(BaseModel):
     ],
     ids=lambda value: value if isinstance(value, str) else type(value).__name__,
 )
-def test_what_cannot_be_stored_is_refused_by_the_name_of_its_type(
-    value: Any, name: str | None, hint: str
-) -> None:
+def test_unsupported_value_error_names_type_and_gives_hint(value: Any, name: str | None, hint: str) -> None:
     """`test_value_hints.py` runs the hints for other types."""
     for wrapped in (value, [value], (1, value), {"key": value}, [({"a": (value,)},)]):
         with pytest.raises(TypeError) as refusal:
@@ -198,7 +196,7 @@ def test_what_cannot_be_stored_is_refused_by_the_name_of_its_type(
 
 
 @pytest.mark.parametrize("key", [(1, 2), frozenset(), datetime.timedelta(1)], ids=repr)
-def test_a_dict_key_of_another_type_is_refused(key: Any) -> None:
+def test_pack_value_rejects_unsupported_dict_key_type(key: Any) -> None:
     with pytest.raises(TypeError, match=f"dict key of type {type(key).__qualname__}"):
         pack_value({key: 1})
 
@@ -211,7 +209,7 @@ def test_a_dict_key_of_another_type_is_refused(key: Any) -> None:
         (datetime.timezone(-datetime.timedelta(microseconds=999_999)), "an offset of less than a second"),
     ],
 )
-def test_a_time_in_a_zone_that_would_not_come_back_is_refused(zone: datetime.tzinfo, what: str) -> None:
+def test_pack_value_rejects_tzinfo_that_cannot_round_trip(zone: datetime.tzinfo, what: str) -> None:
     value = datetime.datetime(2024, 1, 1, tzinfo=zone)
     with pytest.raises(TypeError, match=f"a datetime with {what}: use .astimezone"):
         pack_value(value)
@@ -220,20 +218,20 @@ def test_a_time_in_a_zone_that_would_not_come_back_is_refused(zone: datetime.tzi
 
 
 @pytest.mark.parametrize("number", [2**64, -(2**63) - 1, 10**400])
-def test_an_int_over_64_bits_is_refused(number: int) -> None:
+def test_pack_value_rejects_int_over_64_bits(number: int) -> None:
     for wrapped in (number, [number], (number,), {"a": number}, {number: "a"}):
         with pytest.raises(ValueError, match="an int must fit in 64 bits"):
             pack_value(wrapped)
 
 
 @pytest.mark.parametrize("text", ["\ud800", "a\udfffb"])
-def test_text_with_lone_surrogates_is_refused(text: str) -> None:
+def test_pack_value_rejects_lone_surrogates(text: str) -> None:
     for wrapped in (text, [text], (text,), {text: 1}, ((text,),)):
         with pytest.raises(ValueError, match="not valid Unicode"):
             pack_value(wrapped)
 
 
-def test_the_size_limit_is_exact() -> None:
+def test_value_size_limit_is_exact() -> None:
     overhead = len(pack_value(b"x" * 70_000)) - 70_000
     assert len(pack_value(b"x" * (VALUE_BYTES_MAX - overhead))) == VALUE_BYTES_MAX
     with pytest.raises(ValueTooLarge, match=rf"value of {VALUE_BYTES_MAX + 1} bytes exceeds the limit of"):
@@ -291,7 +289,7 @@ NO_ELEMENTS: list[Any] = [[[1]], [{}], [1, 1], [1, True], 5, {1: 2}, b""]
     ],
     ids=lambda blob: blob[:12].hex() + f"-{len(blob)}",
 )
-def test_a_hostile_blob_is_a_bad_request(blob: bytes) -> None:
+def test_unpack_value_raises_bad_request_on_malformed_blob(blob: bytes) -> None:
     with pytest.raises(BadRequest, match="corrupt value"):
         unpack_value(blob)
 
@@ -301,7 +299,7 @@ def with_equal_hashes(count: int) -> list[uuid.UUID]:
     return [uuid.UUID(int=number * (2**61 - 1)) for number in range(count)]
 
 
-def test_a_blob_cannot_make_its_reader_compare_for_minutes() -> None:
+def test_value_codec_rejects_hash_collision_flood() -> None:
     assert len(set(map(hash, with_equal_hashes(50)))) == 1
     items = [msgpack.ExtType(6, msgpack.packb([item.bytes])) for item in with_equal_hashes(40_000)]
     keys = msgpack.Packer().pack_map_header(len(items)) + b"".join(
@@ -323,19 +321,19 @@ def test_a_blob_cannot_make_its_reader_compare_for_minutes() -> None:
     [range(1000), [str(n) for n in range(1000)], [(n, "a") for n in range(300)], [1, "1", 1.5, None, b"x"]],
     ids=lambda items: repr(items)[:20],
 )
-def test_equal_sets_have_one_blob(items: Any) -> None:
+def test_equal_sets_pack_to_identical_bytes(items: Any) -> None:
     assert pack_value({-1, *items}) == pack_value({*reversed(items), -1})
     assert pack_value(set(items)) != pack_value(frozenset(items))
 
 
-def test_the_order_in_which_a_set_iterates_does_not_matter() -> None:
+def test_set_encoding_is_independent_of_iteration_order() -> None:
     one, other = {0, 8}, {8, 0}  # both hash to the first slot of a small set
     assert list(one) != list(other)
     assert pack_value(one) == pack_value(other)
     assert pack_value({(0,), *one}) == pack_value({*other, (0,)})
 
 
-def test_a_decimal_has_one_blob_in_every_context() -> None:
+def test_decimal_encoding_is_independent_of_decimal_context() -> None:
     value = decimal.Decimal("1E+30")
     blob = pack_value(value)
     with decimal.localcontext(decimal.Context(prec=2, capitals=0, traps=[])):
@@ -347,12 +345,12 @@ def test_a_decimal_has_one_blob_in_every_context() -> None:
 
 
 @pytest.mark.parametrize(("text", "error"), [("sNaN", "signaling NaN"), ("1E+10000001", "exponent")])
-def test_a_decimal_that_cannot_be_compared_or_computed_with_is_refused(text: str, error: str) -> None:
+def test_pack_value_rejects_signaling_nan_and_huge_decimal_exponent(text: str, error: str) -> None:
     with pytest.raises(ValueError, match=error):
         pack_value([decimal.Decimal(text)])
 
 
-def test_a_small_stack_is_enough_for_any_nesting() -> None:
+def test_deeply_nested_blob_is_rejected_without_stack_overflow() -> None:
     refusals: list[str] = []
 
     def unpack() -> None:
@@ -393,9 +391,7 @@ LEVELS_OF_WRAP = [1, 1, 1, 1, 3]
 
 
 @pytest.mark.parametrize(("wrap", "levels"), [*zip(WRAPS, LEVELS_OF_WRAP, strict=True)])
-def test_the_deepest_value_comes_back_and_the_next_one_is_refused(
-    wrap: Callable[[Any], Any], levels: int
-) -> None:
+def test_value_nesting_limit_is_exact(wrap: Callable[[Any], Any], levels: int) -> None:
     deepest = nested(wrap, DEPTH_MAX // levels)
     assert unpack_value(pack_value(deepest)) == deepest
     for more in (DEPTH_MAX // levels + 1, 400):
@@ -403,14 +399,14 @@ def test_the_deepest_value_comes_back_and_the_next_one_is_refused(
             pack_value(nested(wrap, more))
 
 
-def test_a_date_at_the_deepest_level_comes_back_from_tuples() -> None:
+def test_date_in_tuples_at_nesting_limit_round_trips() -> None:
     value: Any = datetime.date(2024, 1, 1)
     for _ in range(DEPTH_MAX):
         value = (value,)
     assert unpack_value(pack_value(value)) == value
 
 
-def test_a_leaf_at_the_deepest_level_does_not_count_as_nesting() -> None:
+def test_leaf_value_does_not_count_toward_nesting_limit() -> None:
     for leaf in (datetime.datetime(2024, 1, 1), datetime.timedelta(1), "text"):
         value = nested(lambda inner: [inner], DEPTH_MAX - 1)
         innermost = value
@@ -420,14 +416,14 @@ def test_a_leaf_at_the_deepest_level_does_not_count_as_nesting() -> None:
         assert unpack_value(pack_value(value)) == value
 
 
-def test_a_list_that_contains_itself_is_refused() -> None:
+def test_pack_value_rejects_self_referential_list() -> None:
     loop: list[Any] = []
     loop.append(loop)
     with pytest.raises(ValueError, match="nested deeper"):
         pack_value(loop)
 
 
-def test_nothing_is_decoded_inside_of_a_decoder(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_value_decoding_never_nests_msgpack_decoders(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each nested decoder would use about 50 KB of stack, and the stack size varies by platform."""
     active, unpackb = [0], msgpack.unpackb
 
@@ -447,7 +443,9 @@ def test_nothing_is_decoded_inside_of_a_decoder(monkeypatch: pytest.MonkeyPatch)
         unpack_for_replica(blob)
 
 
-def test_a_replica_that_lacks_room_does_not_take_a_value_for_damaged(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replica_value_decoder_propagates_memory_and_recursion_errors(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The replica must stop. If it continued, it would diverge from the other replicas."""
     for lack in (RecursionError, MemoryError):
 

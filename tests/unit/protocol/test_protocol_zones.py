@@ -55,12 +55,12 @@ def packed_elsewhere() -> Iterator[list[bytes]]:
         yield blobs
 
 
-def test_a_zone_waits_for_its_version() -> None:
+def test_zoneinfo_value_requires_cluster_version_2() -> None:
     assert [version_of(pack_value(value)) for value in in_zone(BERLIN)] == [2, 2, 2]
     assert version_of(pack_value(NOON.astimezone(datetime.UTC))) == 1
 
 
-def test_the_zone_itself_comes_back() -> None:
+def test_datetime_round_trip_preserves_zoneinfo() -> None:
     found = unpack_value(pack_value(NOON))
     assert found.tzinfo is BERLIN
     assert found + datetime.timedelta(days=180) == datetime.datetime(2024, 12, 28, 12, tzinfo=BERLIN)
@@ -68,7 +68,7 @@ def test_the_zone_itself_comes_back() -> None:
     assert unpack_value(pack_value(uncached)).tzinfo is BERLIN
 
 
-def test_replicas_need_no_zones(packed_elsewhere: list[bytes]) -> None:
+def test_replica_compares_zoned_values_without_tzdata(packed_elsewhere: list[bytes]) -> None:
     for blob in packed_elsewhere:
         assert [ValueComparator(3).equal(blob, other) for other in packed_elsewhere] == [
             other is blob for other in packed_elsewhere
@@ -76,7 +76,7 @@ def test_replicas_need_no_zones(packed_elsewhere: list[bytes]) -> None:
         assert "ExtType(code=1" in repr(unpack_for_replica(blob))
 
 
-def test_a_reader_without_the_zone_is_told_and_keeps_the_value(packed_elsewhere: list[bytes]) -> None:
+def test_unpacking_unknown_time_zone_raises_wrong_type_with_raw_value(packed_elsewhere: list[bytes]) -> None:
     for number, blob in enumerate(packed_elsewhere):
         with pytest.raises(WrongType, match=rf"the time zone '{RARE}', which .*`pip install tzdata`") as info:
             unpack_value(blob)
@@ -87,7 +87,7 @@ def test_a_reader_without_the_zone_is_told_and_keeps_the_value(packed_elsewhere:
 
 
 @pytest.mark.parametrize("key", ["UTC", "Etc/UTC"])
-def test_utc_needs_no_files(key: str) -> None:
+def test_utc_zoneinfo_round_trips_without_tzdata(key: str) -> None:
     noon = NOON.replace(tzinfo=zoneinfo.ZoneInfo(key))
     blob = pack_value(noon)
     with without_zones(key):
@@ -96,7 +96,7 @@ def test_utc_needs_no_files(key: str) -> None:
         assert pack_value(found) == blob  # so that `compare_and_set` matches the value that was read
 
 
-def test_a_zone_that_others_could_not_find_is_refused() -> None:
+def test_pack_value_rejects_zoneinfo_not_in_time_zone_database() -> None:
     paths = [Path(path) for path in str(sysconfig.get_config_var("TZPATH")).split(":")]
     file = next(path / "Europe/Berlin" for path in paths if (path / "Europe/Berlin").exists())
     for key, reason in (
@@ -111,7 +111,7 @@ def test_a_zone_that_others_could_not_find_is_refused() -> None:
 
 
 @pytest.mark.parametrize("key", ["../../etc/passwd", "", "\0", 5, None, "a" * 10_000, "America", "zone.tab"])
-def test_a_hostile_name_of_a_zone_reads_no_other_file(key: Any) -> None:
+def test_unpack_value_rejects_path_traversal_and_invalid_zone_keys(key: Any) -> None:
     parts = msgpack.packb(["2024-07-01T12:00:00", 0, key])
     blob = b"\xc1\x02" + msgpack.packb(msgpack.ExtType(10, parts))
     with pytest.raises((BadRequest, WrongType)) as info:

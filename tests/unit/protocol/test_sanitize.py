@@ -45,7 +45,9 @@ TYPED = [
 
 
 @pytest.mark.parametrize("text", HOSTILE)
-def test_a_terminal_obeys_no_error_table_or_line(text: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_errors_and_cli_output_escape_terminal_control_characters(
+    text: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     shown = escape_controls(text)
     assert shown.isprintable()
     for code in EXCEPTION_BY_CODE:
@@ -64,7 +66,7 @@ def test_a_terminal_obeys_no_error_table_or_line(text: str, capsys: pytest.Captu
     assert all(line.isprintable() for line in lines)
 
 
-def test_handlers_of_a_program_get_visible_text(caplog: pytest.LogCaptureFixture) -> None:
+def test_log_arguments_have_control_characters_escaped(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.INFO, "raftcoord.client.x"):
         logger = get_logger("raftcoord.client.x")
         logger.info("left address=%s count=%d error=%s", HOSTILE[0], 3, ValueError(HOSTILE[1]))
@@ -78,7 +80,7 @@ def test_handlers_of_a_program_get_visible_text(caplog: pytest.LogCaptureFixture
     assert record.msg == "left address=%s count=%d error=%s"
 
 
-def test_commands_print_through_one_function() -> None:
+def test_cli_prints_only_through_sanitizing_output_module() -> None:
     """Any other code that prints would have to sanitize its own output."""
     allowed = {"__init__.py", "output.py", "completion.py"}  # the last prints a fixed script
     for path in (ROOT / "raftcoord/cli").rglob("*.py"):
@@ -88,7 +90,7 @@ def test_commands_print_through_one_function() -> None:
 
 
 @pytest.mark.parametrize("typed", TYPED)
-def test_no_error_has_a_token(typed: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_error_messages_redact_mistyped_tokens(typed: str, capsys: pytest.CaptureFixture[str]) -> None:
     texts = []
     for refuse in (TokenSource, Token.parse, parse_address, check_token_name):
         with pytest.raises(ValueError, match=r".") as caught:
@@ -108,5 +110,5 @@ def test_no_error_has_a_token(typed: str, capsys: pytest.CaptureFixture[str]) ->
     "text",
     ["it must start with 'raftcoord_'", "/etc/raftcoord_worker/token.txt", "raftcoord_nightly_job is set"],
 )
-def test_other_names_stay(text: str) -> None:
+def test_token_redaction_leaves_similar_text_unchanged(text: str) -> None:
     assert redact_tokens(text) == text

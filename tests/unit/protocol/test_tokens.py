@@ -18,13 +18,13 @@ SECRET = bytes(range(32))
 TOKEN = Token("web_1.front-end", SECRET)
 
 
-def test_a_token_survives_being_copied() -> None:
+def test_token_text_round_trips_despite_surrounding_whitespace() -> None:
     assert TOKEN.text.startswith("raftcoord_web_1.front-end_")
     for text in (TOKEN.text, f"  {TOKEN.text}\r\n"):
         assert Token.parse(text) == TOKEN
 
 
-def test_each_typing_error_is_told_without_the_token() -> None:
+def test_mistyped_token_is_rejected_without_echoing_secret() -> None:
     text = TOKEN.text
     wrong = [text[:-1], text[1:], text + "a", text.replace("front", "back")]
     wrong += ["", "secret", "raftcoord_", "ä" * 80]
@@ -37,7 +37,7 @@ def test_each_typing_error_is_told_without_the_token() -> None:
         assert text[-56:-20] not in str(caught.value)
 
 
-def test_a_token_leaks_neither_by_repr_nor_by_pickle() -> None:
+def test_token_secret_is_hidden_from_repr_and_pickle() -> None:
     assert repr(TOKEN) == str(TOKEN) == "Token(name='web_1.front-end')"
     for leak in (pickle.dumps, copy.deepcopy):
         with pytest.raises(TypeError, match="cannot pickle"):
@@ -47,12 +47,12 @@ def test_a_token_leaks_neither_by_repr_nor_by_pickle() -> None:
 
 
 @pytest.mark.parametrize("name", ["", "a" * 65, "a b", "_a", "ä", "a/b", "a\n", SECRET_PRINCIPAL])
-def test_names_that_no_token_can_have(name: str) -> None:
+def test_invalid_token_name_is_rejected(name: str) -> None:
     with pytest.raises(ValueError, match="invalid token name"):
         check_token_name(name)
 
 
-def test_a_seal_opens_with_its_secret_and_for_its_name_only() -> None:
+def test_sealed_token_opens_only_with_same_secret_and_name() -> None:
     sealer = Sealer([b"a long secret"])
     (seal,) = sealer.seal("web", SECRET)
     assert SECRET not in seal
@@ -62,13 +62,13 @@ def test_a_seal_opens_with_its_secret_and_for_its_name_only() -> None:
     assert not Sealer([]).can_seal
     assert Sealer([]).unseal("web", [seal]) is None
     for place in range(len(seal)):
-        damaged = bytearray(seal)
-        damaged[place] ^= 1
-        assert sealer.unseal("web", [bytes(damaged)]) is None
+        corrupt = bytearray(seal)
+        corrupt[place] ^= 1
+        assert sealer.unseal("web", [bytes(corrupt)]) is None
     assert sealer.unseal("web", [seal[:-1], b""]) is None
 
 
-def test_while_the_secret_changes_all_replicas_open_what_each_has_sealed() -> None:
+def test_sealed_tokens_stay_readable_during_secret_rotation() -> None:
     old, both, new = Sealer([b"old"]), Sealer([b"new", b"old"]), Sealer([b"new"])
     assert both.unseal("web", old.seal("web", SECRET)) == SECRET
     for replica in (old, both, new):
@@ -76,7 +76,7 @@ def test_while_the_secret_changes_all_replicas_open_what_each_has_sealed() -> No
     assert old.unseal("web", new.seal("web", SECRET)) is None
 
 
-def test_a_token_that_nobody_can_open_does_not_keep_the_others_from_being_sealed_anew() -> None:
+def test_token_resealing_skips_undecryptable_token() -> None:
     gone, old, new = (Sealer([secret * 16]) for secret in (b"g", b"o", b"n"))
     both = Sealer([b"n" * 16, b"o" * 16])
     table = {

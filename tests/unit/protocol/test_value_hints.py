@@ -88,12 +88,12 @@ def meters(number: float) -> Meters:
         (NOON.replace(tzinfo=Zone()), NOON.replace(tzinfo=datetime.UTC)),
     ],
 )
-def test_what_an_error_advises_works(value: Any, stored: Any) -> None:
+def test_unsupported_type_hint_yields_storable_value(value: Any, stored: Any) -> None:
     found = advised(value)
     assert (found, type(found)) == (stored, type(stored))
 
 
-def test_what_an_error_advises_works_for_pandas() -> None:
+def test_unsupported_type_hint_yields_storable_value_for_pandas() -> None:
     pandas = pytest.importorskip("pandas")
     days = pandas.to_datetime(["2024-07-01 12:00", "2024-07-02 12:00"])
     gap = pandas.to_datetime(["2024-07-01 12:00", None])
@@ -174,21 +174,21 @@ def moved_to_end() -> collections.OrderedDict[str, int]:
         (type("Money", (decimal.Decimal,), {"__slots__": ()})("1.50"), decimal.Decimal("1.50")),
     ],
 )
-def test_a_value_of_a_subclass_is_stored_as_what_it_is_a_kind_of(value: Any, plain: Any) -> None:
+def test_subclass_value_is_stored_as_base_type(value: Any, plain: Any) -> None:
     found = unpack_value(pack_value(value))
     assert (found, type(found)) == (plain, type(plain))
     assert repr(found) == repr(plain) or type(plain) is set  # compares nested types and order
     assert pack_value(value) == pack_value(plain)
 
 
-def test_nothing_is_lost_where_a_subclass_tells_texts_apart() -> None:
+def test_pack_value_rejects_subclass_keys_that_collide_as_base_type() -> None:
     for values in ({Exact("a"): 1, Exact("a"): 2}, {Exact("a"), Exact("a")}):
         assert len(values) == 2
         with pytest.raises(ValueError, match="would be duplicates after conversion to their base types"):
             pack_value(values)
 
 
-def test_a_member_of_an_enum_can_be_a_name() -> None:
+def test_enum_member_packs_as_name_like_plain_value() -> None:
     assert pack_name(Color.RED) == pack_name("red")
     assert pack_name(("jobs", Level.HIGH)) == pack_name(("jobs", 3))
     with pytest.raises(TypeError, match="not bool"):

@@ -12,7 +12,7 @@ from raftcoord.runtime.tls import Certificate, TlsFiles
 
 
 @pytest.mark.parametrize(("usage", "missing"), [("serverAuth", "clientAuth"), ("clientAuth", "serverAuth")])
-def test_a_missing_key_usage_is_loaded_with_a_warning(
+def test_certificate_missing_key_usage_loads_with_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, usage: str, missing: str
 ) -> None:
     cert, key = str(tmp_path / "crt"), str(tmp_path / "key")

@@ -11,15 +11,15 @@ import pytest
 from raftcoord.runtime.disk import RealDisk, RealFile
 
 
-def test_a_file_that_cannot_grow_is_as_large_as_before(
+def test_file_resize_on_full_disk_restores_original_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pwrite, room = RealFile.pwrite, [3]
+    pwrite, writes_left = RealFile.pwrite, [3]
 
     def bounded(file: RealFile, data: bytes, offset: int) -> None:
-        if not room[0]:
+        if not writes_left[0]:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        room[0] -= 1
+        writes_left[0] -= 1
         pwrite(file, data, offset)
 
     monkeypatch.delattr(os, "posix_fallocate")  # some file systems cannot preallocate
@@ -29,14 +29,12 @@ def test_a_file_that_cannot_grow_is_as_large_as_before(
         file.pwrite(b"x" * 100, 0)
         with pytest.raises(OSError, match="No space left"):
             file.resize(100_000_000)
-        assert (file.size(), room) == (100, [0])
+        assert (file.size(), writes_left) == (100, [0])
     finally:
         file.close()
 
 
-def test_a_write_that_the_system_cuts_short_goes_on_where_it_ended(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_short_pwrite_is_continued_until_complete(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pwrite = os.pwrite
     monkeypatch.setattr(os, "pwrite", lambda descriptor, data, offset: pwrite(descriptor, data[:3], offset))
     file = RealFile(str(tmp_path / "file"), os.O_RDWR | os.O_CREAT)

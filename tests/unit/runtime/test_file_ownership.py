@@ -16,11 +16,11 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can change 
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
-    folder = tmp_path / "of the service"
-    folder.mkdir()
-    os.chown(folder, *SERVICE)
-    return folder
+def directory(tmp_path: Path) -> Path:
+    directory = tmp_path / "of the service"
+    directory.mkdir()
+    os.chown(directory, *SERVICE)
+    return directory
 
 
 def owner_of(path: Path) -> tuple[int, int]:
@@ -28,33 +28,33 @@ def owner_of(path: Path) -> tuple[int, int]:
     return status.st_uid, status.st_gid
 
 
-def test_files_locks_and_folders_get_the_owner_of_their_folder(folder: Path) -> None:
+def test_files_created_by_root_inherit_directory_owner(directory: Path) -> None:
     disk = RealDisk()
-    disk.open(str(folder / "file"), create=True).close()
-    disk.lock(str(folder / "lock")).close()
-    disk.make_directory(str(folder / "a" / "b"))
-    disk.make_directory(str(folder / "a" / "b"))
-    disk.open(str(folder / "a" / "b" / "c"), create=True).close()
-    made = list(folder.rglob("*"))
+    disk.open(str(directory / "file"), create=True).close()
+    disk.lock(str(directory / "lock")).close()
+    disk.make_directory(str(directory / "a" / "b"))
+    disk.make_directory(str(directory / "a" / "b"))
+    disk.open(str(directory / "a" / "b" / "c"), create=True).close()
+    made = list(directory.rglob("*"))
     assert len(made) == 5
     assert {owner_of(path) for path in made} == {SERVICE}
 
 
-def test_a_file_that_was_there_keeps_its_owner(folder: Path) -> None:
-    (folder / "file").write_text("of another user")
-    os.chown(folder / "file", 99, 99)
-    RealDisk().open(str(folder / "file"), create=True).close()
-    assert owner_of(folder / "file") == (99, 99)
+def test_opening_existing_file_as_root_keeps_owner(directory: Path) -> None:
+    (directory / "file").write_text("of another user")
+    os.chown(directory / "file", 99, 99)
+    RealDisk().open(str(directory / "file"), create=True).close()
+    assert owner_of(directory / "file") == (99, 99)
 
 
-def test_what_a_link_leads_to_is_not_given_away(folder: Path, tmp_path: Path) -> None:
-    (folder / "file").symlink_to(tmp_path / "elsewhere")
-    RealDisk().open(str(folder / "file"), create=True).close()
+def test_symlink_target_owner_is_not_changed(directory: Path, tmp_path: Path) -> None:
+    (directory / "file").symlink_to(tmp_path / "elsewhere")
+    RealDisk().open(str(directory / "file"), create=True).close()
     assert owner_of(tmp_path / "elsewhere") == owner_of(tmp_path)
 
 
-def test_a_file_that_cannot_be_given_away_is_refused_by_its_name(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
+def test_chown_failure_names_file_and_leaves_nothing_behind(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object) -> None:
         raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
@@ -64,5 +64,5 @@ def test_a_file_that_cannot_be_given_away_is_refused_by_its_name(
         with pytest.raises(
             PermissionError, match=r"cannot change the owner of .*of the service/lock to uid 4321"
         ):
-            make(str(folder / "lock"))
-    assert not list(folder.iterdir())
+            make(str(directory / "lock"))
+    assert not list(directory.iterdir())

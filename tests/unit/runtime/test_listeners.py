@@ -23,7 +23,7 @@ pytestmark = pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this ma
 
 
 @pytest.mark.parametrize("host", ["::", "0:0::0"])
-async def test_any_address_of_ipv6_includes_those_of_ipv4(host: str) -> None:
+async def test_ipv6_wildcard_listener_is_dual_stack(host: str) -> None:
     network, port = LoopNetwork(), int(free_address().rpartition(":")[2])
     listener = await network.listen(asyncio.Protocol, host, port)
     for address in ("127.0.0.1", "::1"):
@@ -35,7 +35,7 @@ async def test_any_address_of_ipv6_includes_those_of_ipv4(host: str) -> None:
     await listener.wait_closed()
 
 
-async def test_all_ports_of_a_replica_serve_ipv4_there(tmp_path: Path) -> None:
+async def test_all_replica_ports_accept_ipv4_on_ipv6_wildcard(tmp_path: Path) -> None:
     ports = {
         setting: free_address().rpartition(":")[2] for setting in ("listen", "peer_listen", "ops_listen")
     }
@@ -48,7 +48,7 @@ async def test_all_ports_of_a_replica_serve_ipv4_there(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("host", ["[::]", "[0::0]", "0.0.0.0"])
-def test_clients_are_never_told_an_address_that_stands_for_all(host: str, tmp_path: Path) -> None:
+def test_wildcard_listen_address_requires_advertise_setting(host: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="advertise: must be set"):
         make_config(tmp_path, listen=f"{host}:7400")
 
@@ -67,7 +67,9 @@ def without_ipv6(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("host", ["::", "localhost"])
-async def test_a_machine_without_ipv6_serves_ipv4(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_listener_falls_back_to_ipv4_without_ipv6_support(
+    host: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     both = [
         (socket.AF_INET6, socket.SOCK_STREAM, 6, "", ("::1", 0, 0, 0)),
         (socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", 0)),
@@ -88,7 +90,7 @@ async def test_a_machine_without_ipv6_serves_ipv4(host: str, monkeypatch: pytest
     await listener.wait_closed()
 
 
-async def test_a_connection_that_takes_no_options_any_more_disturbs_nobody(
+async def test_listener_tolerates_setsockopt_failure_on_accepted_socket(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """On macOS, `setsockopt` fails once the client has disconnected."""

@@ -49,7 +49,7 @@ def ends(request: pytest.FixtureRequest) -> Iterator[tuple[socket.socket, socket
 
 @on_linux
 @pytest.mark.usefixtures("lookup_method")
-def test_the_system_knows_who_has_opened_a_connection(ends: tuple[socket.socket, socket.socket]) -> None:
+def test_peer_uid_reports_owner_of_open_loopback_socket(ends: tuple[socket.socket, socket.socket]) -> None:
     client, accepted = ends
     known = accepted.getpeername(), accepted.getsockname()
     assert peer_uid(*known) == os.geteuid()
@@ -61,7 +61,7 @@ def test_the_system_knows_who_has_opened_a_connection(ends: tuple[socket.socket,
 @on_linux
 @pytest.mark.usefixtures("lookup_method")
 @pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="only root can switch users")
-def test_a_socket_of_another_user(ends: tuple[socket.socket, socket.socket]) -> None:
+def test_peer_uid_reports_other_user_that_owns_socket(ends: tuple[socket.socket, socket.socket]) -> None:
     first, accepted = ends
     with socket.create_server((accepted.getsockname()[0], 0), family=accepted.family) as listening:
         os.seteuid(OTHER)
@@ -76,7 +76,7 @@ def test_a_socket_of_another_user(ends: tuple[socket.socket, socket.socket]) -> 
                 assert peer_uid(address, connection.getsockname()) == OTHER
 
 
-def test_whoever_uses_sudo_still_gets_in(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sudo_uid_counts_as_process_owner_only_for_root(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 0, raising=False)
     monkeypatch.setenv("SUDO_UID", "1000")
     assert process_owner_uids() == {0, 1000}
@@ -92,7 +92,7 @@ def test_whoever_uses_sudo_still_gets_in(monkeypatch: pytest.MonkeyPatch) -> Non
         (OTHER, False, True),  # a service has clients that run as many users
     ],
 )
-async def test_a_cluster_of_a_program_belongs_to_its_user(
+async def test_local_cluster_admits_only_owning_user(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, user: int | None, is_of_program: bool, is_let_in: bool
 ) -> None:
     tell: Callable[..., int | None] = lambda client, server: user  # noqa: E731

@@ -92,7 +92,7 @@ def tls_server() -> TlsServer:
     return TlsServer()
 
 
-async def test_it_understands_the_tls_of_python_in_both_directions(tls_server: TlsServer) -> None:
+async def test_tls_transport_interoperates_with_asyncio_ssl(tls_server: TlsServer) -> None:
     reader, writer = await tls_server.stream()
     writer.write(LARGE)
     near = tls_server.protocols[0]
@@ -108,7 +108,9 @@ async def test_it_understands_the_tls_of_python_in_both_directions(tls_server: T
 
 
 @pytest.mark.parametrize("is_small", [False, True])
-async def test_only_small_buffers_slice_a_large_write(tls_server: TlsServer, is_small: bool) -> None:
+async def test_tls_large_write_is_sliced_only_in_small_buffer_mode(
+    tls_server: TlsServer, is_small: bool
+) -> None:
     reader, writer = await tls_server.stream()
     await until(lambda: bool(tls_server.protocols[0].events))
     transport = tls_server.protocols[0].transport
@@ -123,7 +125,7 @@ async def test_only_small_buffers_slice_a_large_write(tls_server: TlsServer, is_
     await until(lambda: tls_server.protocols[0].events[-1] == "lost")
 
 
-async def test_what_was_written_before_a_close_arrives_and_nothing_after_it(tls_server: TlsServer) -> None:
+async def test_tls_close_flushes_earlier_writes_and_drops_later_writes(tls_server: TlsServer) -> None:
     reader, writer = await tls_server.stream()
     await until(lambda: bool(tls_server.protocols[0].events))
     transport = tls_server.protocols[0].transport
@@ -135,7 +137,7 @@ async def test_what_was_written_before_a_close_arrives_and_nothing_after_it(tls_
     writer.close()
 
 
-async def test_both_ends_pause_a_writer_whose_peer_does_not_read(tls_server: TlsServer) -> None:
+async def test_tls_backpressure_pauses_writer_on_both_ends(tls_server: TlsServer) -> None:
     client, protocol = await LoopNetwork().connect(Recorder, tls_server.host, tls_server.port, tls=True)
     await until(lambda: bool(tls_server.protocols[0].events))
     near = tls_server.protocols[0].transport
@@ -156,7 +158,7 @@ async def test_both_ends_pause_a_writer_whose_peer_does_not_read(tls_server: Tls
 
 
 @pytest.mark.parametrize("said", [b"\x16\x03\x01\x00\x05hello", b"\x16"])
-async def test_who_speaks_no_tls_after_all_reaches_no_protocol(tls_server: TlsServer, said: bytes) -> None:
+async def test_invalid_tls_handshake_never_reaches_protocol(tls_server: TlsServer, said: bytes) -> None:
     reader, writer = await asyncio.open_connection(tls_server.host, tls_server.port)
     writer.write(said)
     await reader.read(-1)
@@ -166,7 +168,7 @@ async def test_who_speaks_no_tls_after_all_reaches_no_protocol(tls_server: TlsSe
 
 
 @pytest.mark.parametrize("answer", [b"", b"HTTP/1.1 400 Bad Request\r\n\r\n"])
-async def test_a_client_says_that_the_other_side_speaks_no_tls(answer: bytes) -> None:
+async def test_tls_client_raises_handshake_error_on_plaintext_server(answer: bytes) -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)
         writer.write(answer)
@@ -180,7 +182,7 @@ async def test_a_client_says_that_the_other_side_speaks_no_tls(answer: bytes) ->
         assert protocol.events == []
 
 
-async def test_a_changed_record_ends_the_connection_and_is_not_passed_on(tls_server: TlsServer) -> None:
+async def test_tampered_tls_record_closes_connection_without_delivery(tls_server: TlsServer) -> None:
     reader, writer = await asyncio.open_connection(tls_server.host, tls_server.port)
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     far = client_context().wrap_bio(incoming, outgoing)
@@ -205,7 +207,7 @@ async def test_a_changed_record_ends_the_connection_and_is_not_passed_on(tls_ser
     writer.close()
 
 
-async def test_a_client_gives_up_on_a_handshake_that_never_ends() -> None:
+async def test_tls_client_handshake_times_out() -> None:
     closed = asyncio.Event()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -224,7 +226,7 @@ async def test_a_client_gives_up_on_a_handshake_that_never_ends() -> None:
         assert protocol.events == []
 
 
-async def test_nobody_is_served_with_an_older_tls() -> None:
+async def test_tls_listener_rejects_tls_1_2() -> None:
     older = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     older.check_hostname, older.verify_mode = False, ssl.CERT_NONE
     older.maximum_version = ssl.TLSVersion.TLSv1_2
@@ -234,7 +236,7 @@ async def test_nobody_is_served_with_an_older_tls() -> None:
         assert all(not protocol.events for protocol in tls_server.protocols)
 
 
-async def test_a_protocol_may_pause_whenever_it_gets_data() -> None:
+async def test_tls_pause_reading_in_data_received_loses_no_data() -> None:
     class Slow(Recorder):
         """Pauses after each read, and resumes in the next event loop iteration."""
 
@@ -318,10 +320,10 @@ def deliver(sender: End, receiver: End, sizes: Callable[[], int] = lambda: 1 << 
 class Peer:
     """Performs a normal `ssl` client handshake, and then sends arbitrary records."""
 
-    def __init__(self, near: End, folder: Path) -> None:
+    def __init__(self, near: End, directory: Path) -> None:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-        context.keylog_filename = str(folder / "keys")
+        context.keylog_filename = str(directory / "keys")
         self._near = near
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing)
@@ -331,7 +333,7 @@ class Peer:
             near.take(self._outgoing.read())
             self._hear()
         assert self._tls.cipher() == ("TLS_AES_256_GCM_SHA384", "TLSv1.3", 256)
-        lines = [line.split() for line in (folder / "keys").read_text().splitlines()]
+        lines = [line.split() for line in (directory / "keys").read_text().splitlines()]
         (secret,) = (words[2] for words in lines if words[0] == "CLIENT_TRAFFIC_SECRET_0")
         self._use(bytes.fromhex(secret))
 
@@ -377,7 +379,7 @@ SIZES = st.sampled_from([1, 2, 5, 21, 22, 23, 300, 16_384, 16_406, 40_000, 300_0
 
 @settings(max_examples=40)
 @given(data=st.data())
-def test_whatever_the_cuts_all_arrives_in_order_and_then_the_end(data: st.DataObject) -> None:
+def test_tls_delivers_data_in_order_under_arbitrary_fragmentation(data: st.DataObject) -> None:
     async def scenario() -> None:
         near = End(Recorder())
         far = End(Recorder(), "replica")
@@ -412,7 +414,7 @@ def test_whatever_the_cuts_all_arrives_in_order_and_then_the_end(data: st.DataOb
     run(scenario())
 
 
-async def test_a_huge_write_leaves_at_once_and_arrives() -> None:
+async def test_huge_tls_write_is_flushed_immediately_and_arrives_intact() -> None:
     near, far = End(Recorder()), End(Recorder(), "replica")
     while deliver(far, near) or deliver(near, far):
         pass
@@ -423,9 +425,7 @@ async def test_a_huge_write_leaves_at_once_and_arrives() -> None:
 
 
 @pytest.mark.parametrize("says_so", [True, False])
-async def test_the_end_in_the_middle_of_a_record_is_told_once_and_without_the_record(
-    tmp_path: Path, says_so: bool
-) -> None:
+async def test_tls_eof_is_reported_once_and_drops_partial_record(tmp_path: Path, says_so: bool) -> None:
     near = End(Recorder())
     peer = Peer(near, tmp_path)
     near.take(peer.record(DATA, b"whole") + (peer.closing() if says_so else peer.record(DATA, b"half")[:-1]))
@@ -442,7 +442,7 @@ def fail(transport: Any) -> None:
 @pytest.mark.parametrize(
     ("reaction", "ending"), [(TlsTransport.close, "closed"), (TlsTransport.abort, "aborted")]
 )
-async def test_who_closes_while_data_arrives_hears_no_more(
+async def test_tls_close_in_data_received_suppresses_eof_callback(
     tmp_path: Path, reaction: Callable[[Any], object], ending: str
 ) -> None:
     near = End(Recorder(reaction))
@@ -453,13 +453,13 @@ async def test_who_closes_while_data_arrives_hears_no_more(
     assert near.above.events == ["made", "lost"]
 
 
-async def test_who_aborts_as_soon_as_the_connection_is_made_hears_no_data() -> None:
-    class Hasty(Recorder):
+async def test_tls_abort_in_connection_made_suppresses_data() -> None:
+    class AbortingProtocol(Recorder):
         def connection_made(self, transport: Any) -> None:
             super().connection_made(transport)
             transport.abort()
 
-    near, far = End(Hasty()), End(Recorder(), "replica")
+    near, far = End(AbortingProtocol()), End(Recorder(), "replica")
     deliver(far, near)
     deliver(near, far)
     far.transport.write(b"right behind the handshake")
@@ -467,14 +467,14 @@ async def test_who_aborts_as_soon_as_the_connection_is_made_hears_no_data() -> N
     assert (near.above.data, near.above.events, near.below.ending) == (b"", ["made"], "aborted")
 
 
-async def test_an_error_of_the_protocol_reaches_the_connection_below_which_ends_it(tmp_path: Path) -> None:
+async def test_protocol_exception_propagates_to_underlying_transport(tmp_path: Path) -> None:
     near = End(Recorder(fail))
     peer = Peer(near, tmp_path)
     with pytest.raises(ValueError, match="of the protocol"):
         near.take(peer.record(DATA, b"one"))
 
 
-async def test_both_sides_may_take_new_keys_at_any_time(tmp_path: Path) -> None:
+async def test_tls_key_updates_do_not_interrupt_data(tmp_path: Path) -> None:
     near = End(Recorder(lambda transport: transport.write(b"answer")))
     peer = Peer(near, tmp_path)
     for count in range(1, 200):
@@ -483,7 +483,7 @@ async def test_both_sides_may_take_new_keys_at_any_time(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"x"])
-async def test_who_only_asks_for_new_keys_is_cut_off(tmp_path: Path, data: bytes) -> None:
+async def test_tls_key_update_flood_closes_connection(tmp_path: Path, data: bytes) -> None:
     near = End(Recorder())
     peer = Peer(near, tmp_path)
     flood = [peer.new_key() + (peer.record(DATA, data) if data else b"") for _ in range(5_000)]
@@ -500,7 +500,7 @@ async def test_who_only_asks_for_new_keys_is_cut_off(tmp_path: Path, data: bytes
     ),
     st.booleans(),
 )
-def test_before_the_handshake_ends_at_most_a_record_is_kept(
+def test_tls_handshake_buffers_at_most_one_record(
     records: list[tuple[int, int, bytes]], begins_well: bool
 ) -> None:
     async def scenario() -> None:

@@ -17,19 +17,19 @@ PAGE_BYTES = 4096
 PROMISE = "/data/promise"
 
 
-def lose(disk: FaultyDisk, path: str, at: int) -> None:
+def make_unreadable(disk: FaultyDisk, path: str, at: int) -> None:
     """Make a sector unreadable until it is overwritten."""
     disk.files[path].lost.add(at // SECTOR_BYTES)
 
 
-def place_of(member: Member, value: bytes, among: str) -> tuple[str, int]:
+def locate(member: Member, value: bytes, among: str) -> tuple[str, int]:
     found = ((path, inode.current.rfind(value)) for path, inode in member.disk.files.items() if among in path)
     return next((path, at) for path, at in found if at >= 0)
 
 
 @pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("among", ["/journal/", "/snapshots/"])
-async def test_a_replica_heals_that_cannot_read_a_sector(
+async def test_unreadable_sector_in_journal_or_snapshot_heals_from_peers(
     among: str, version: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(journals, "STAMPED_SINCE", 2 if version == 2 else 99)  # the segment format
@@ -42,31 +42,31 @@ async def test_a_replica_heals_that_cannot_read_a_sector(
         await members.write(b"last")
         await members.agree()
         await victim.kill()
-        lose(victim.disk, *place_of(victim, b"last" if among == "/journal/" else b"2...", among))
+        make_unreadable(victim.disk, *locate(victim, b"last" if among == "/journal/" else b"2...", among))
         await victim.start()
         await members.agree()
         await until(lambda: PROMISE not in victim.disk.files)
         assert victim in members.running
 
 
-async def test_a_bad_sector_where_nothing_was_written_is_no_damage() -> None:
+async def test_bad_sector_in_unwritten_journal_space_is_not_corruption() -> None:
     async with cluster("a") as one:
         await one.write(b"value")
         await one["a"].kill()
-        path, at = place_of(one["a"], b"value", "/journal/")
-        lose(one["a"].disk, path, at + 3 * PAGE_BYTES)
+        path, at = locate(one["a"], b"value", "/journal/")
+        make_unreadable(one["a"].disk, path, at + 3 * PAGE_BYTES)
         await one["a"].start()
         await one.write(*(b"%d" % number + b"." * PAGE_BYTES for number in range(5)))
         await one.agree()
 
 
-async def test_a_disk_that_reads_nothing_has_failed() -> None:
+async def test_fully_unreadable_disk_fails_start_without_discarding_files() -> None:
     """The disk may be only temporarily unavailable, so no data may be discarded."""
     async with cluster() as members:
         await members.write(b"value")
         victim, _ = await members.followers()
         await victim.kill()
-        path, _ = place_of(victim, b"value", "/journal/")
+        path, _ = locate(victim, b"value", "/journal/")
 
         open_file = victim.disk.open
 
@@ -83,11 +83,11 @@ async def test_a_disk_that_reads_nothing_has_failed() -> None:
         assert set(victim.disk.files) == before
 
 
-def test_what_can_be_read_stays_as_it_is(caplog: pytest.LogCaptureFixture) -> None:
+def test_bad_sector_reader_fills_only_unreadable_pages(caplog: pytest.LogCaptureFixture) -> None:
     disk = FaultyDisk()
     data = bytes(range(256)) * (4 * PAGE_BYTES // 256) + b"end"
     disk.put({"/f": data})
-    lose(disk, "/f", PAGE_BYTES)
+    make_unreadable(disk, "/f", PAGE_BYTES)
     left = BadSectorReader(disk, "/f")
     found = left.pread(len(data), 10)
     assert f"sector_unreadable file=/f offset={PAGE_BYTES}" in caplog.messages
@@ -102,7 +102,7 @@ def test_what_can_be_read_stays_as_it_is(caplog: pytest.LogCaptureFixture) -> No
 
 @pytest.mark.parametrize("lost", ["/data/identity", "/data/damaged/small.snap"])
 @pytest.mark.parametrize("other", ["/data/synced", "/data/given_up/starts"])
-def test_an_unreadable_small_file_is_corrupt_if_any_metadata_file_is_readable(lost: str, other: str) -> None:
+def test_unreadable_small_file_counts_as_corrupt_if_other_metadata_is_readable(lost: str, other: str) -> None:
     disk = FaultyDisk()
     disk.put({lost: b"lost", "/data/starts": b"", other: b"readable"})
     disk.files[lost].lost.add(0)

@@ -29,21 +29,21 @@ def open_directory(disk: FaultyDisk, name: str = "a", *, seed: int = SEED, path:
     return DataDirectory.open(disk=disk, rng=SeededRng(str(seed)), path=path, name=name)
 
 
-def test_a_new_folder_gets_an_identity_that_it_keeps() -> None:
+def test_new_data_directory_gets_durable_identity() -> None:
     disk = FaultyDisk()
-    folder = open_directory(disk)
-    assert len(folder.identity) == 32
-    assert int(folder.identity, 16)
-    assert (folder.name, folder.path, folder.members) == ("a", PATH, None)
-    assert disk.exists(folder.journal_directory)
-    assert disk.exists(folder.snapshot_directory)
-    assert folder.journal_directory != folder.snapshot_directory
+    directory = open_directory(disk)
+    assert len(directory.identity) == 32
+    assert int(directory.identity, 16)
+    assert (directory.name, directory.path, directory.members) == ("a", PATH, None)
+    assert disk.exists(directory.journal_directory)
+    assert disk.exists(directory.snapshot_directory)
+    assert directory.journal_directory != directory.snapshot_directory
     disk.lose_power(random.Random(SEED))
     again = open_directory(disk, seed=1)
-    assert (again.identity, again.members) == (folder.identity, None)
+    assert (again.identity, again.members) == (directory.identity, None)
 
 
-def test_the_names_of_folders_are_made_durable_if_an_earlier_start_was_killed_before_that() -> None:
+def test_data_directory_parents_are_synced_after_interrupted_first_start() -> None:
     disk = FaultyDisk()
     open_directory(disk)
     makes = [kind for kind, _ in disk.operations].index("lock")
@@ -59,21 +59,21 @@ def test_the_names_of_folders_are_made_durable_if_an_earlier_start_was_killed_be
 
 
 @pytest.mark.parametrize("lacks", ["nothing", "journal", "snapshots"])
-def test_the_folders_for_data_are_durable_before_anything_is_written_to_them(lacks: str) -> None:
+def test_journal_and_snapshot_directories_are_synced_on_creation(lacks: str) -> None:
     """Otherwise a power failure could remove them, along with everything synced inside them."""
     disk = FaultyDisk()
-    folder = open_directory(disk)
+    directory = open_directory(disk)
     if lacks != "nothing":  # deleted or not copied, because it was empty
         disk.kill()
         disk.directories.remove(f"{PATH}/{lacks}")
         disk.operations.clear()
-        folder = open_directory(disk)
-    for path in (folder.journal_directory, folder.snapshot_directory):
+        directory = open_directory(disk)
+    for path in (directory.journal_directory, directory.snapshot_directory):
         made = disk.operations.index(("make_directory", path))
         assert ("sync_directory", PATH) in disk.operations[made:], path
 
 
-def test_the_name_of_a_folder_that_was_moved_is_made_durable() -> None:
+def test_reopening_data_directory_syncs_only_direct_parent() -> None:
     disk = FaultyDisk()
     open_directory(disk).close()
     disk.operations.clear()
@@ -84,7 +84,7 @@ def test_the_name_of_a_folder_that_was_moved_is_made_durable() -> None:
 
 
 @pytest.mark.parametrize("number", [errno.EACCES, errno.EINVAL, errno.EROFS])
-def test_a_folder_may_be_in_one_that_cannot_be_synced_if_others_made_it(number: int) -> None:
+def test_parent_directory_fsync_error_is_tolerated_for_existing_data_directory(number: int) -> None:
     class Mounts(FaultyDisk):
         def sync_directory(self, path: str) -> None:
             if path == "/var/lib":
@@ -100,27 +100,27 @@ def test_a_folder_may_be_in_one_that_cannot_be_synced_if_others_made_it(number: 
     open_directory(disk)
 
 
-def test_a_slash_at_the_end_names_the_same_folder() -> None:
+def test_data_directory_path_ignores_trailing_slash() -> None:
     disk = FaultyDisk()
-    folder = open_directory(disk, path=PATH + "/")
-    assert folder.path == PATH
+    directory = open_directory(disk, path=PATH + "/")
+    assert directory.path == PATH
     disk.kill()
-    assert open_directory(disk).identity == folder.identity
+    assert open_directory(disk).identity == directory.identity
 
 
-def test_a_folder_is_used_by_one_process() -> None:
+def test_data_directory_lock_excludes_second_process() -> None:
     disk = FaultyDisk()
-    folder = open_directory(disk)
+    directory = open_directory(disk)
     with pytest.raises(DataDirectoryError, match="in use by another process") as raised:
         open_directory(disk)
     assert isinstance(raised.value, FatalError)
-    folder.close()
+    directory.close()
     again = open_directory(disk)
     disk.kill()  # the lock is released when the process dies
     assert open_directory(disk).identity == again.identity
 
 
-def test_a_folder_that_was_refused_is_not_left_locked() -> None:
+def test_data_directory_is_unlocked_after_name_mismatch_error() -> None:
     disk = FaultyDisk()
     open_directory(disk, "a").close()
     with pytest.raises(DataDirectoryError, match="belongs to replica 'a', not 'b'"):
@@ -129,59 +129,61 @@ def test_a_folder_that_was_refused_is_not_left_locked() -> None:
 
 
 @pytest.mark.parametrize("name", ["", "x" * 256, "é" * 128])
-def test_names_are_bounded(name: str) -> None:
+def test_data_directory_rejects_empty_or_overlong_replica_name(name: str) -> None:
     with pytest.raises(ValueError, match="name"):
         open_directory(FaultyDisk(), name)
 
 
-def test_members_are_recorded_once() -> None:
+def test_initial_members_are_durable_and_write_once() -> None:
     disk = FaultyDisk()
-    folder = open_directory(disk)
-    members = {"b": "2" * 32, "a": folder.identity, "ç": "3" * 32}
-    folder.record_members(members)
-    folder.record_members(dict(reversed(members.items())))
-    assert folder.members == members
+    directory = open_directory(disk)
+    members = {"b": "2" * 32, "a": directory.identity, "ç": "3" * 32}
+    directory.record_members(members)
+    directory.record_members(dict(reversed(members.items())))
+    assert directory.members == members
     with pytest.raises(DataDirectoryError, match="which conflict with"):
-        folder.record_members({**members, "b": "4" * 32})
+        directory.record_members({**members, "b": "4" * 32})
     disk.lose_power(random.Random(SEED))
     again = open_directory(disk)
-    assert (again.members, again.identity) == (members, folder.identity)
+    assert (again.members, again.identity) == (members, directory.identity)
     with pytest.raises(DataDirectoryError, match="which conflict with"):
-        again.record_members({"a": folder.identity})
+        again.record_members({"a": directory.identity})
     assert again.members == members
 
 
-def test_members_must_hold_their_owner() -> None:
-    folder = open_directory(FaultyDisk())
-    for members in ({}, {"b": folder.identity}, {"a": "0" * 32}):
+def test_initial_members_must_include_own_replica_and_fit_limit() -> None:
+    directory = open_directory(FaultyDisk())
+    for members in ({}, {"b": directory.identity}, {"a": "0" * 32}):
         with pytest.raises(ValueError, match="do not include"):
-            folder.record_members(members)
+            directory.record_members(members)
     with pytest.raises(ValueError, match="too many members"):
-        folder.record_members({"a": folder.identity} | {f"m{i}": "1" * 32 for i in range(1000)})
-    assert folder.members is None
+        directory.record_members({"a": directory.identity} | {f"m{i}": "1" * 32 for i in range(1000)})
+    assert directory.members is None
 
 
-def test_members_cannot_be_changed_from_outside() -> None:
-    folder = open_directory(FaultyDisk())
-    given = {"a": folder.identity}
-    folder.record_members(given)
+def test_recorded_initial_members_are_immutable() -> None:
+    directory = open_directory(FaultyDisk())
+    given = {"a": directory.identity}
+    directory.record_members(given)
     given["b"] = "?"
-    members = folder.members
+    members = directory.members
     assert members is not None
     with pytest.raises(TypeError):
         members["b"] = "?"  # type: ignore[index]
-    assert folder.members == {"a": folder.identity}
+    assert directory.members == {"a": directory.identity}
 
 
 @pytest.mark.parametrize("left", ["journal", "snapshots"])
-def test_data_without_an_identity_is_refused(left: str) -> None:
+def test_data_directory_with_data_but_no_identity_file_is_rejected(left: str) -> None:
     disk = FaultyDisk()
-    folder = open_directory(disk)
+    directory = open_directory(disk)
     if left == "journal":
-        Journal.open(disk=disk, directory=folder.journal_directory, segment_bytes=8192, snapshot=None).close()
+        Journal.open(
+            disk=disk, directory=directory.journal_directory, segment_bytes=8192, snapshot=None
+        ).close()
     else:
-        disk.open(f"{folder.snapshot_directory}/snapshot-{1:020d}-{1:010d}.snap", create=True)
-    folder.close()
+        disk.open(f"{directory.snapshot_directory}/snapshot-{1:020d}-{1:010d}.snap", create=True)
+    directory.close()
     disk.remove(FILE)
     with pytest.raises(DataDirectoryError, match="corrupt or mixed"):
         open_directory(disk)
@@ -190,7 +192,7 @@ def test_data_without_an_identity_is_refused(left: str) -> None:
 
 @pytest.mark.parametrize("left", [None, "lost+found"])
 @pytest.mark.parametrize("name", ["journal", "snapshots"])
-def test_a_folder_that_was_made_for_a_new_replica_is_not_taken_for_data(name: str, left: str | None) -> None:
+def test_precreated_empty_subdirectory_is_accepted_in_new_data_directory(name: str, left: str | None) -> None:
     """An operator may put the journal on a separate disk."""
     disk = FaultyDisk()
     for path in (PATH, f"{PATH}/{name}"):
@@ -201,10 +203,10 @@ def test_a_folder_that_was_made_for_a_new_replica_is_not_taken_for_data(name: st
     assert FILE in disk.files
 
 
-def test_every_flipped_bit_and_every_other_length_is_found() -> None:
+def test_identity_file_bit_flip_or_truncation_is_detected() -> None:
     disk = FaultyDisk()
-    folder = open_directory(disk)
-    folder.record_members({"a": folder.identity, "b": "2" * 32})
+    directory = open_directory(disk)
+    directory.record_members({"a": directory.identity, "b": "2" * 32})
     contents = disk.contents()
     good = contents[FILE]
     rng = random.Random(SEED)
@@ -231,7 +233,9 @@ def test_every_flipped_bit_and_every_other_length_is_found() -> None:
         ({"members": {"a": 1}}, "invalid fields"),
     ],
 )
-def test_files_of_other_shapes_are_refused(fields: dict[str, object], complaint: str) -> None:
+def test_identity_file_with_unknown_format_or_invalid_fields_is_rejected(
+    fields: dict[str, object], complaint: str
+) -> None:
     disk = FaultyDisk()
     open_directory(disk)
     contents = disk.contents()
@@ -241,7 +245,7 @@ def test_files_of_other_shapes_are_refused(fields: dict[str, object], complaint:
         open_directory(disk)
 
 
-def test_json_that_is_no_object_is_refused() -> None:
+def test_identity_file_that_is_not_json_object_is_rejected() -> None:
     disk = FaultyDisk()
     open_directory(disk)
     for text in (b"[]", b"null", b"{", b"\xff"):
@@ -251,7 +255,7 @@ def test_json_that_is_no_object_is_refused() -> None:
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EROFS, errno.EACCES, errno.EIO])
-def test_a_folder_that_cannot_be_written_is_refused_at_once(number: int) -> None:
+def test_unwritable_data_directory_fails_open_with_errno_and_path(number: int) -> None:
     for new in (True, False):
         for after in range(100):
             disk = FaultyDisk()
@@ -278,7 +282,7 @@ def test_a_folder_that_cannot_be_written_is_refused_at_once(number: int) -> None
             pytest.fail("no run completed without an injected fault")
 
 
-def test_power_failures_at_every_moment() -> None:
+def test_identity_and_initial_members_survive_power_loss_at_any_step() -> None:
     """An identity that was returned is durable, and so are recorded members."""
     for seed in range(examples(200)):
         rng = random.Random(seed)
@@ -287,12 +291,12 @@ def test_power_failures_at_every_moment() -> None:
         for attempt in range(8):
             disk.fail(PowerFailure(), after=rng.randint(0, 18))
             try:
-                folder = open_directory(disk, seed=seed * 100 + attempt)
-                assert identity in (None, folder.identity), f"seed {seed}"
-                assert members is None or folder.members == members, f"seed {seed}"
-                identity = folder.identity
-                folder.record_members({"a": identity, "b": "2" * 32})
-                members = folder.members
+                directory = open_directory(disk, seed=seed * 100 + attempt)
+                assert identity in (None, directory.identity), f"seed {seed}"
+                assert members is None or directory.members == members, f"seed {seed}"
+                identity = directory.identity
+                directory.record_members({"a": identity, "b": "2" * 32})
+                members = directory.members
             except PowerFailure:
                 pass
             if rng.random() < 0.7:
@@ -302,17 +306,17 @@ def test_power_failures_at_every_moment() -> None:
         assert identity in (None, open_directory(disk).identity), f"seed {seed}"
 
 
-def test_a_replica_that_joins_has_an_id_of_its_own() -> None:
+def test_joining_replica_id_includes_identity_suffix() -> None:
     disk = FaultyDisk()
-    folder = DataDirectory.open(disk=disk, rng=SeededRng("x"), path=PATH, name="a", joins=True)
-    assert folder.id == f"a~{folder.identity[:8]}"
-    folder.record_members({"b": "2" * 32})  # it is not an initial member
+    directory = DataDirectory.open(disk=disk, rng=SeededRng("x"), path=PATH, name="a", joins=True)
+    assert directory.id == f"a~{directory.identity[:8]}"
+    directory.record_members({"b": "2" * 32})  # it is not an initial member
     disk.kill()
-    assert open_directory(disk).id == folder.id
+    assert open_directory(disk).id == directory.id
     assert open_directory(FaultyDisk()).id == "a"
 
 
-def test_a_replica_without_data_may_begin_in_the_other_way() -> None:
+def test_empty_data_directory_can_switch_between_bootstrap_and_join() -> None:
     for joins in (True, False):
         disk, rng = FaultyDisk(), SeededRng("x")
         first = DataDirectory.open(disk=disk, rng=rng, path=PATH, name="a", joins=joins)
@@ -325,7 +329,7 @@ def test_a_replica_without_data_may_begin_in_the_other_way() -> None:
         assert DataDirectory.open(disk=disk, rng=rng, path=PATH, name="a", joins=not joins).id == second.id
 
 
-def test_a_folder_of_which_nobody_knows_how_it_began_is_not_begun_in_two_ways() -> None:
+def test_data_directory_of_first_release_cannot_switch_between_bootstrap_and_join() -> None:
     for joins in (True, False):
         disk = FaultyDisk()
         DataDirectory.open(disk=disk, rng=SeededRng("x"), path=PATH, name="a", joins=joins)
@@ -337,21 +341,21 @@ def test_a_folder_of_which_nobody_knows_how_it_began_is_not_begun_in_two_ways() 
             DataDirectory.open(disk=disk, rng=SeededRng("x"), path=PATH, name="a", joins=not joins)
 
 
-def test_who_was_removed_stays_out() -> None:
+def test_data_directory_of_removed_member_cannot_be_reopened() -> None:
     disk = FaultyDisk()
-    folder = open_directory(disk)
-    folder.record_exclusion("")
+    directory = open_directory(disk)
+    directory.record_exclusion("")
     disk.lose_power(random.Random(SEED))
     with pytest.raises(DataDirectoryError, match="removed from its cluster"):
         open_directory(disk)
 
 
-def test_a_folder_of_the_format_before_is_read() -> None:
+def test_identity_file_of_previous_format_is_readable() -> None:
     disk = FaultyDisk()
     identity = open_directory(disk).identity
     contents = disk.contents()
     fields = json.loads(contents[FILE].split(b"\n")[0])
     text = json.dumps({key: fields[key] for key in ("identity", "members", "name")} | {"format": 2}).encode()
     disk.put({**contents, FILE: b"%s\n%08x\n" % (text, zlib.crc32(text))})
-    folder = open_directory(disk)
-    assert (folder.identity, folder.id) == (identity, "a")
+    directory = open_directory(disk)
+    assert (directory.identity, directory.id) == (identity, "a")

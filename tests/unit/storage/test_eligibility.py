@@ -8,7 +8,7 @@ import pytest
 
 from raftcoord.storage.eligibility import Action, Condition, Diagnosis
 
-TROUBLES = (
+PROBLEMS = (
     *(
         Condition.CORRUPT,
         Condition.ROLLED_BACK,
@@ -19,7 +19,7 @@ TROUBLES = (
         Condition.WRONG_CLUSTER,
     ),
 )
-OTHERS = [fact for fact in Condition if fact not in TROUBLES]
+OTHERS = [fact for fact in Condition if fact not in PROBLEMS]
 
 
 def steps(facts: Condition) -> list[Action]:
@@ -33,12 +33,12 @@ def all_of(trouble: Condition) -> list[Condition]:
     return [Condition(sum(fact.value for fact in (trouble, *chosen))) for chosen in sets]
 
 
-@pytest.mark.parametrize("trouble", TROUBLES)
-def test_there_is_an_answer_to_all_that_can_be_found(trouble: Condition) -> None:
+@pytest.mark.parametrize("trouble", PROBLEMS)
+def test_recovery_policy_has_action_for_every_diagnosis(trouble: Condition) -> None:
     assert all(map(steps, all_of(trouble)))
 
 
-def test_a_damaged_replica_goes_on_only_with_what_it_has_promised() -> None:
+def test_recovery_policy_repairs_corrupt_log_only_with_proven_end() -> None:
     for facts in all_of(Condition.CORRUPT):
         step = steps(facts)[0]
         if step is Action.REPAIR_LOG:
@@ -50,12 +50,12 @@ def test_a_damaged_replica_goes_on_only_with_what_it_has_promised() -> None:
         assert Condition.HEAL_ENABLED in facts or step is Action.STOP
 
 
-def test_an_older_folder_never_goes_on_with_its_identity_unless_damage_explains_it() -> None:
+def test_recovery_policy_lets_rolled_back_replica_continue_only_while_catching_up() -> None:
     for facts in all_of(Condition.ROLLED_BACK):
         assert (steps(facts)[0] is Action.CONTINUE) == (Condition.CATCHING_UP in facts)
 
 
-def test_advice_can_be_typed() -> None:
+def test_recovery_advice_shell_quotes_data_directory_path() -> None:
     found = Diagnosis(
         conditions=Condition.CORRUPT | Condition.FEW_VOTERS, name="a", path="/my data", address="h:1"
     )
@@ -63,6 +63,6 @@ def test_advice_can_be_typed() -> None:
 
 
 @pytest.mark.parametrize("trouble", [Condition.REMOVED, Condition.DIVERGED, Condition.WRONG_CLUSTER])
-def test_nothing_lets_a_replica_go_on_that_must_stop(trouble: Condition) -> None:
+def test_recovery_policy_always_stops_removed_diverged_or_foreign_replica(trouble: Condition) -> None:
     ends = {step for facts in all_of(trouble) for step in steps(facts)}
     assert ends <= {Action.STOP, Action.STOP_PERMANENTLY, Action.EXCLUDE}

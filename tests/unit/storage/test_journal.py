@@ -45,7 +45,7 @@ def segments(disk: FaultyDisk) -> list[int]:
     return [int(name.removesuffix(".log")) for name in disk.list_directory(FOLDER)]
 
 
-def test_a_new_journal_is_empty() -> None:
+def test_new_journal_is_empty() -> None:
     journal = open_journal(new_disk())
     assert (len(journal), journal.last_index, journal.log_bytes) == (0, 0, 0)
     assert (journal.term, journal.vote, journal.commit_index) == (
@@ -57,7 +57,7 @@ def test_a_new_journal_is_empty() -> None:
     assert journal.sync() is False
 
 
-def test_one_sync_is_one_write_and_one_sync() -> None:
+def test_journal_sync_batches_changes_into_one_write_and_fsync() -> None:
     disk = new_disk()
     journal = open_journal(disk)
     add(journal, 1, 1)
@@ -69,7 +69,7 @@ def test_one_sync_is_one_write_and_one_sync() -> None:
     assert [kind for kind, _ in disk.operations] == ["pwrite", "sync"]
 
 
-def test_an_entry_must_follow_the_last_one() -> None:
+def test_journal_rejects_non_contiguous_entry() -> None:
     journal = open_journal(new_disk())
     add(journal, 1, 2)
     for index in (2, 4):
@@ -79,7 +79,7 @@ def test_an_entry_must_follow_the_last_one() -> None:
     assert not journal.pending
 
 
-def test_what_the_format_cannot_hold_is_refused() -> None:
+def test_journal_rejects_oversized_entry_or_vote() -> None:
     journal = open_journal(new_disk())
     with pytest.raises(ValueError, match="entry is too large"):
         journal.add(bytes(COMMAND_BYTES_MAX + 1), 1, 1)
@@ -89,7 +89,7 @@ def test_what_the_format_cannot_hold_is_refused() -> None:
 
 
 @pytest.mark.parametrize("before", [0, 1, 3])
-def test_a_batch_larger_than_a_segment_gets_one_of_its_size(before: int) -> None:
+def test_journal_creates_larger_segment_for_oversized_batch(before: int) -> None:
     disk = new_disk()
     journal = open_journal(disk)
     add(journal, 1, before, size=900)
@@ -100,7 +100,7 @@ def test_a_batch_larger_than_a_segment_gets_one_of_its_size(before: int) -> None
     assert max(len(data) for data in disk.contents().values()) > 30_000
 
 
-def test_more_than_a_batch_can_hold_is_split(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_journal_splits_sync_that_exceeds_batch_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcoord.storage.journal.journal.BATCH_BYTES_MAX", 2500)
     disk = new_disk()
     journal = open_journal(disk)
@@ -110,7 +110,7 @@ def test_more_than_a_batch_can_hold_is_split(monkeypatch: pytest.MonkeyPatch) ->
     assert indexes(reopen(disk)) == list(range(1, 31))
 
 
-def test_compaction_removes_whole_segments_and_keeps_the_index() -> None:
+def test_journal_compaction_removes_whole_segments_and_preserves_indexes() -> None:
     disk = new_disk()
     journal = open_journal(disk)
     journal.set_hard_state(3, "a")
@@ -135,7 +135,7 @@ def test_compaction_removes_whole_segments_and_keeps_the_index() -> None:
     )
 
 
-def test_compaction_never_forgets_the_last_entry() -> None:
+def test_journal_compaction_never_discards_last_entry() -> None:
     journal = open_journal(new_disk())
     add(journal, 1, 3)
     with pytest.raises(ValueError, match="cannot discard"):
@@ -144,7 +144,7 @@ def test_compaction_never_forgets_the_last_entry() -> None:
     assert indexes(journal) == [3]
 
 
-def test_nothing_is_removed_before_what_replaces_it_is_synced() -> None:
+def test_journal_reset_deletes_old_segments_only_after_sync() -> None:
     disk = new_disk()
     journal = open_journal(disk)
     add(journal, 1, 20, size=900)
@@ -157,7 +157,7 @@ def test_nothing_is_removed_before_what_replaces_it_is_synced() -> None:
     assert reopen(disk, (500, 3))[:] == [(STUB, 500, 3)]
 
 
-def test_compaction_of_a_log_that_is_not_synced_waits_for_the_sync() -> None:
+def test_journal_compaction_of_unsynced_entries_waits_for_sync() -> None:
     disk = new_disk()
     journal = open_journal(disk)
     add(journal, 1, 20, size=900)
@@ -173,7 +173,7 @@ def test_compaction_of_a_log_that_is_not_synced_waits_for_the_sync() -> None:
 
 
 @pytest.mark.parametrize("unsynced", [False, True])
-def test_entries_that_were_overwritten_keep_no_file(unsynced: bool) -> None:
+def test_journal_compaction_removes_segments_with_overwritten_entries(unsynced: bool) -> None:
     disk = new_disk()
     journal = open_journal(disk)
     add(journal, 1, 8, size=900)
@@ -188,7 +188,7 @@ def test_entries_that_were_overwritten_keep_no_file(unsynced: bool) -> None:
     assert segments(disk) == [3]
 
 
-def test_the_library_may_clear_and_start_anywhere() -> None:
+def test_cleared_journal_accepts_any_start_index() -> None:
     disk = new_disk()
     journal = open_journal(disk)
     add(journal, 1, 5)
@@ -202,7 +202,7 @@ def test_the_library_may_clear_and_start_anywhere() -> None:
 class TestAlignment:
     """Aligning the log with the newest snapshot at startup."""
 
-    def test_a_log_that_holds_the_snapshots_entry_is_kept_whole(self) -> None:
+    def test_journal_containing_snapshot_entry_is_kept_on_open(self) -> None:
         disk = new_disk()
         add(open_journal(disk), 1, 9, term=2)
         journal = reopen(disk, (6, 2))
@@ -210,7 +210,9 @@ class TestAlignment:
         assert journal.commit_index == 6
 
     @pytest.mark.parametrize("snapshot", [(10, 2), (500, 2), (5, 3)])
-    def test_a_log_that_ends_before_it_or_differs_is_reset_durably(self, snapshot: tuple[int, int]) -> None:
+    def test_journal_behind_or_conflicting_with_snapshot_is_reset_on_open(
+        self, snapshot: tuple[int, int]
+    ) -> None:
         disk = new_disk()
         journal = open_journal(disk)
         journal.set_hard_state(4, "b")
@@ -220,7 +222,7 @@ class TestAlignment:
             assert (journal.term, journal.vote) == (4, "b")
             assert not journal.pending
 
-    def test_a_log_that_begins_right_behind_it_is_kept(self) -> None:
+    def test_journal_starting_right_after_snapshot_is_kept_on_open(self) -> None:
         disk = new_disk()
         journal = open_journal(disk)
         journal.reset_to(50, 2)
@@ -233,7 +235,7 @@ class TestAlignment:
         assert indexes(reopen(disk, (52, 2)))[-1] == 56
 
     @pytest.mark.parametrize("snapshot", [None, (1, 1), (48, 2)])
-    def test_missing_entries_are_damage(self, snapshot: tuple[int, int] | None) -> None:
+    def test_gap_between_snapshot_and_journal_is_corruption(self, snapshot: tuple[int, int] | None) -> None:
         disk = new_disk()
         journal = open_journal(disk)
         journal.reset_to(50, 2)
@@ -243,7 +245,7 @@ class TestAlignment:
             reopen(disk, snapshot)
         assert disk.contents() == before
 
-    def test_a_missing_journal_is_damage_where_there_must_be_one(self) -> None:
+    def test_missing_required_journal_is_corruption(self) -> None:
         with pytest.raises(JournalDamaged, match="missing"):
             open_journal(new_disk(), (5, 1))
         with pytest.raises(JournalDamaged, match="missing"):
@@ -255,7 +257,7 @@ class TestAlignment:
 class TestPreparation:
     """Preparing the next segment while the active segment fills."""
 
-    def test_a_prepared_file_makes_a_roll_over_free(self) -> None:
+    def test_preallocated_segment_avoids_extra_io_at_rollover(self) -> None:
         disk = new_disk()
         journal = open_journal(disk)
         needs = [journal.needs_segment]
@@ -270,7 +272,7 @@ class TestPreparation:
         assert [kind for kind, _ in disk.operations] == ["pwrite", "sync"] * 3
         assert indexes(reopen(disk)) == [1, 2, 3, 4, 5, 6]
 
-    def test_a_prepared_file_is_found_again_after_a_restart(self) -> None:
+    def test_preallocated_segment_is_reused_after_restart(self) -> None:
         disk = new_disk()
         journal = open_journal(disk)
         add(journal, 1, 3, size=900)
@@ -281,7 +283,7 @@ class TestPreparation:
         add(journal, 4, 6, size=900)
         assert [kind for kind, _ in disk.operations] == ["pwrite", "sync"] * 3
 
-    def test_a_preparation_that_comes_too_late_does_nothing(self) -> None:
+    def test_segment_preallocation_after_rollover_is_no_op(self) -> None:
         disk = new_disk()
         journal = open_journal(disk)
         add(journal, 1, 5, size=900)
@@ -290,28 +292,28 @@ class TestPreparation:
         assert segments(disk) == [1, 2]
 
     @pytest.mark.parametrize("stop_at", ["create", "pwrite", "sync", "rename", "sync_directory"])
-    def test_a_roll_over_waits_for_a_preparation_under_way(self, stop_at: str) -> None:
+    def test_segment_rollover_waits_for_running_preallocation(self, stop_at: str) -> None:
         disk = new_disk()
         journal = open_journal(disk)
         add(journal, 1, 3, size=900)
-        reached, go_on = threading.Event(), threading.Event()
+        reached, resume = threading.Event(), threading.Event()
         preparation = threading.Thread(target=journal.prepare_segment)
 
         def on_operation(kind: str, path: str) -> None:
             if threading.current_thread() is preparation and kind == stop_at:
                 reached.set()
-                assert go_on.wait(10)
+                assert resume.wait(10)
 
         disk.on_operation = on_operation
         preparation.start()
         assert reached.wait(10)
         add(journal, 4, 4, size=50)  # fits in the active segment, so it does not wait
-        threading.Timer(0.005, go_on.set).start()
+        threading.Timer(0.005, resume.set).start()
         add(journal, 5, 12, size=900)
         preparation.join()
         assert indexes(reopen(disk)) == list(range(1, 13))
 
-    def test_no_file_is_made_after_close(self) -> None:
+    def test_closed_journal_does_not_preallocate_segment(self) -> None:
         disk = new_disk()
         journal = open_journal(disk)
         add(journal, 1, 3, size=900)
@@ -320,7 +322,7 @@ class TestPreparation:
         assert segments(disk) == [1]
 
 
-def test_a_closed_journal_refuses_changes() -> None:
+def test_closed_journal_rejects_writes() -> None:
     journal = open_journal(new_disk())
     add(journal, 1, 2)
     journal.close()
@@ -341,7 +343,7 @@ def test_a_closed_journal_refuses_changes() -> None:
 
 @pytest.mark.parametrize("length", [0, 1, 100, 4096, 4097, 10_000])
 @pytest.mark.parametrize("zeros", [0, 1, 4095, 4096, 12_289])
-def test_what_was_written_ends_behind_the_last_byte_but_zeros(length: int, zeros: int) -> None:
+def test_written_end_ignores_trailing_zeros(length: int, zeros: int) -> None:
     data = bytes(length - 1) + b"x" if length else b""
     assert written_end(data + bytes(zeros)) == length
 
@@ -393,7 +395,7 @@ def _fail_at(disk: FaultyDisk, operation: int, snapshot: tuple[int, int] | None)
 
 
 @pytest.mark.parametrize("is_new", [True, False])
-def test_whatever_the_disk_fails_at_is_told_and_leaves_nothing_open(is_new: bool) -> None:
+def test_journal_disk_error_names_failed_action_and_closes_files(is_new: bool) -> None:
     actions = set()
     for operation in count():
         disk = new_disk()
@@ -402,14 +404,14 @@ def test_whatever_the_disk_fails_at_is_told_and_leaves_nothing_open(is_new: bool
         error = _fail_at(disk, operation, snapshot)
         if error is None:
             break
-        told = re.match(rf"journal failed: ([a-z ]+) {FOLDER}(/\d+\.log)?: .* \(EIO\); ", error)
-        assert told, error
-        actions.add(told[1])
+        reported = re.match(rf"journal failed: ([a-z ]+) {FOLDER}(/\d+\.log)?: .* \(EIO\); ", error)
+        assert reported, error
+        actions.add(reported[1])
     assert operation > 30
     assert actions == ACTIONS | ({"creating a segment in"} if is_new else set())
 
 
-def test_what_a_disk_failed_to_cut_is_cut_at_the_next_start() -> None:
+def test_failed_torn_write_truncation_is_redone_at_next_start() -> None:
     """After the failed sync, the page cache has zeros where the disk still has the torn write."""
     path, found = f"{FOLDER}/{segment_name(1)}", 0
     for seed in range(40):
@@ -433,7 +435,7 @@ def test_what_a_disk_failed_to_cut_is_cut_at_the_next_start() -> None:
     assert found > 10
 
 
-def test_blank_files_behind_the_last_one_are_closed_too() -> None:
+def test_journal_close_also_closes_blank_segments() -> None:
     disk = new_disk()
     journal = open_journal(disk)
     add(journal, 1, 2)
@@ -451,12 +453,12 @@ def test_blank_files_behind_the_last_one_are_closed_too() -> None:
         str.__add__, st.text("0123456789abcdf_+ ²", min_size=18, max_size=21), st.sampled_from(["", ".log"])
     )
 )
-def test_a_name_is_that_of_a_segment_only_if_the_journal_would_give_it(name: str) -> None:
+def test_segment_number_accepts_only_canonical_file_names(name: str) -> None:
     number = segment_number(name)
     assert number is None or segment_name(number) == name
 
 
-def test_files_of_others_are_left_alone() -> None:
+def test_journal_garbage_collection_ignores_foreign_files() -> None:
     disk = new_disk()
     for name in ("notes.log", "x" * 20 + ".log", "²" * 20 + ".log", "lost+found"):
         disk.open(f"{FOLDER}/{name}", create=True).close()
@@ -468,7 +470,7 @@ def test_files_of_others_are_left_alone() -> None:
 
 
 @pytest.mark.parametrize("number", [1, 2, 3])
-def test_a_damaged_batch_is_named(number: int) -> None:
+def test_journal_corruption_error_names_batch_and_offset(number: int) -> None:
     disk = new_disk()
     journal = open_journal(disk)
     starts = []
@@ -486,7 +488,7 @@ def test_a_damaged_batch_is_named(number: int) -> None:
     assert "None" not in str(damage.value)
 
 
-def test_without_room_for_the_next_file_the_active_one_goes_on() -> None:
+def test_journal_keeps_appending_when_preallocation_hits_enospc() -> None:
     disk = new_disk()
     journal = open_journal(disk)
     while not journal.needs_segment:

@@ -16,7 +16,7 @@ from hypothesis_profiles import examples
 from raftcoord.storage.journal.journal import STUB_COMMAND, Journal
 from raftcoord.testing.world.faulty_disk import FaultyDisk, PowerFailure
 
-FOLDER = "/data/journal"
+DIRECTORY = "/data/journal"
 SEEDS = examples(1000)
 STEPS = 60
 
@@ -56,7 +56,7 @@ class Run:
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
         self.disk = FaultyDisk()
-        self.disk.make_directory(FOLDER)
+        self.disk.make_directory(DIRECTORY)
         self.snapshot: tuple[int, int] | None = None
         self.synced = self.state = State()
         self.maybe: State | None = None
@@ -68,7 +68,7 @@ class Run:
     def open(self) -> Journal:
         return Journal.open(
             disk=self.disk,
-            directory=FOLDER,
+            directory=DIRECTORY,
             segment_bytes=self.segment_bytes,
             snapshot=self.snapshot,
             salt=self.rng.randbytes(16),
@@ -181,7 +181,7 @@ class Run:
 
 
 @pytest.mark.parametrize("first_seed", range(0, SEEDS, 50))
-def test_what_was_synced_survives(first_seed: int) -> None:
+def test_synced_journal_entries_survive_random_crashes(first_seed: int) -> None:
     restarts = 0
     for seed in range(first_seed, first_seed + 50):
         run = Run(seed)
@@ -193,7 +193,7 @@ def test_what_was_synced_survives(first_seed: int) -> None:
     assert restarts > 150
 
 
-def test_the_disk_does_lose_what_was_not_synced() -> None:
+def test_simulated_power_loss_drops_or_tears_unsynced_writes() -> None:
     """The tests above would prove nothing on a disk that keeps unsynced data."""
     fates = set()
     for seed in range(200):

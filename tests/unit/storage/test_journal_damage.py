@@ -74,7 +74,7 @@ def scene() -> Scene:
     return Scene()
 
 
-def assert_damaged(disk: FaultyDisk, what: str, snapshot: tuple[int, int] | None = None) -> None:
+def assert_corrupt(disk: FaultyDisk, what: str, snapshot: tuple[int, int] | None = None) -> None:
     before = disk.contents()
     with pytest.raises(JournalDamaged) as raised:
         open_journal(disk, snapshot)
@@ -94,7 +94,7 @@ def assert_usable(disk: FaultyDisk, expected: object) -> None:
     assert state(open_journal(disk)) == after
 
 
-def test_the_last_batch_with_any_part_missing(scene: Scene) -> None:
+def test_torn_last_journal_batch_is_truncated(scene: Scene) -> None:
     start, end = scene.ends[3][-2:]
     data = scene.contents[path_of(3)]
     for first in range(start, end, STEP):
@@ -104,7 +104,7 @@ def test_the_last_batch_with_any_part_missing(scene: Scene) -> None:
                 assert_usable(scene.changed(path_of(3), hole), scene.states[-2])
 
 
-def test_the_first_batch_of_a_file_torn(scene: Scene) -> None:
+def test_torn_first_batch_of_segment_is_truncated(scene: Scene) -> None:
     contents = {path: data for path, data in scene.contents.items() if path != path_of(3)}
     third = scene.contents[path_of(3)]
     end = scene.ends[3][0]
@@ -114,7 +114,7 @@ def test_the_first_batch_of_a_file_torn(scene: Scene) -> None:
         assert_usable(scene.with_files({**contents, path_of(3): torn}), expected)
 
 
-def test_a_file_that_a_torn_batch_began_to_fill_is_blank_again(scene: Scene) -> None:
+def test_segment_with_only_torn_batch_is_reused_as_blank(scene: Scene) -> None:
     third = scene.contents[path_of(3)]
     torn = third[:HEADER_BYTES].ljust(len(third) - 1, b"\0") + b"t"
     disk = scene.with_files({**scene.contents, path_of(3): torn})
@@ -128,7 +128,7 @@ def test_a_file_that_a_torn_batch_began_to_fill_is_blank_again(scene: Scene) -> 
     assert state(open_journal(disk)) == expected
 
 
-def test_a_flipped_bit_in_what_was_synced_is_damage(scene: Scene) -> None:
+def test_bit_flip_in_synced_journal_batch_is_corruption(scene: Scene) -> None:
     """Covers all headers and all batches but the last. A thorough run covers every byte of the last
     segment.
     """
@@ -149,7 +149,7 @@ def test_a_flipped_bit_in_what_was_synced_is_damage(scene: Scene) -> None:
             assert disk.contents() == before
 
 
-def test_a_flipped_bit_in_the_last_batch_cuts_it(scene: Scene) -> None:
+def test_bit_flip_in_last_format_1_batch_truncates_batch(scene: Scene) -> None:
     rng = random.Random(SEED)
     start, end = scene.ends[3][-2:]
     data = scene.contents[path_of(3)]
@@ -158,13 +158,13 @@ def test_a_flipped_bit_in_the_last_batch_cuts_it(scene: Scene) -> None:
         assert_usable(disk, scene.states[-2])
 
 
-def test_a_lost_page_at_the_end_of_a_full_file_is_damage_there(scene: Scene) -> None:
+def test_zeroed_last_batch_of_full_segment_is_corruption(scene: Scene) -> None:
     start, end = scene.ends[1][-2:]
     disk = scene.changed(path_of(1), dict.fromkeys(range(start, end), 0))
-    assert_damaged(disk, rf"{path_of(1)} at byte {start}: batch \d+ is corrupt")
+    assert_corrupt(disk, rf"{path_of(1)} at byte {start}: batch \d+ is corrupt")
 
 
-def test_a_lost_write_under_later_ones_is_damage() -> None:
+def test_lost_write_exposing_stale_journal_batch_is_corruption() -> None:
     """The disk dropped one write, so an older batch with a valid checksum appears in its place."""
     histories = []
     for sizes in ((100, 100, 10), (224 + RECORD_BYTES, 10)):
@@ -177,20 +177,20 @@ def test_a_lost_write_under_later_ones_is_damage() -> None:
     start = HEADER_BYTES + 2 * (24 + RECORD_BYTES + 100) + RECORD_BYTES
     assert histories[0][start : start + 4] == histories[1][start : start + 4] != b"\0\0\0\0"
     disk.put({path_of(1): histories[0][:start] + histories[1][start:]})
-    assert_damaged(disk, "batch 3 is corrupt, not torn: it had been synced, because batch 2")
+    assert_corrupt(disk, "batch 3 is corrupt, not torn: it had been synced, because batch 2")
 
 
-def test_bytes_behind_the_batches_of_a_full_file_are_damage(scene: Scene) -> None:
-    assert_damaged(scene.changed(path_of(2), {8191: 1}), "stray bytes after the last batch")
+def test_stray_bytes_at_end_of_full_segment_are_corruption(scene: Scene) -> None:
+    assert_corrupt(scene.changed(path_of(2), {8191: 1}), "stray bytes after the last batch")
 
 
-def test_bytes_behind_the_last_batch_are_cut(scene: Scene) -> None:
+def test_stray_bytes_at_end_of_active_segment_are_truncated(scene: Scene) -> None:
     disk = scene.changed(path_of(3), {8191: 1, 7000: 9})
     assert state(open_journal(disk)) == scene.states[-1]
     assert disk.contents() == scene.contents
 
 
-def test_the_last_two_batches_lost_together_look_like_one_torn_write(scene: Scene) -> None:
+def test_loss_of_last_two_journal_batches_is_treated_as_torn_write(scene: Scene) -> None:
     """A single replica cannot detect this: nothing after the lost data shows that it was synced."""
     start, end = scene.ends[3][-3], scene.ends[3][-1]
     disk = scene.changed(path_of(3), dict.fromkeys(range(start, end), 0))
@@ -200,31 +200,31 @@ def test_the_last_two_batches_lost_together_look_like_one_torn_write(scene: Scen
 @pytest.mark.parametrize(
     ("missing", "what"), [([2], "file is missing"), ([1], "log starts at"), ([1, 2], "log starts at")]
 )
-def test_a_missing_file_is_damage(scene: Scene, missing: list[int], what: str) -> None:
+def test_missing_journal_segment_is_corruption(scene: Scene, missing: list[int], what: str) -> None:
     gone = [path_of(number) for number in missing]
     contents = {path: data for path, data in scene.contents.items() if path not in gone}
-    assert_damaged(scene.with_files(contents), what)
-    assert_damaged(scene.with_files(contents), what, (2, 2))
+    assert_corrupt(scene.with_files(contents), what)
+    assert_corrupt(scene.with_files(contents), what, (2, 2))
 
 
-def test_a_file_of_another_length_is_damage(scene: Scene) -> None:
+def test_journal_segment_with_wrong_size_is_corruption(scene: Scene) -> None:
     data = scene.contents[path_of(3)]
     for other in (b"", data[:100], data[:HEADER_BYTES], data[:-1], data + b"\0"):
-        assert_damaged(scene.with_files({**scene.contents, path_of(3): other}), r"bytes")
+        assert_corrupt(scene.with_files({**scene.contents, path_of(3): other}), r"bytes")
 
 
-def test_a_file_under_another_number_is_damage(scene: Scene) -> None:
+def test_journal_segment_under_wrong_number_is_corruption(scene: Scene) -> None:
     swapped = {**scene.contents, path_of(1): scene.contents[path_of(2)]}
-    assert_damaged(scene.with_files(swapped), "header belongs to segment 2")
+    assert_corrupt(scene.with_files(swapped), "header belongs to segment 2")
 
 
-def test_a_file_of_blanks_where_older_ones_were_removed_is_damage(scene: Scene) -> None:
+def test_blank_only_remaining_segment_is_corruption(scene: Scene) -> None:
     third = scene.contents[path_of(3)]
     blank = third[:HEADER_BYTES].ljust(len(third), b"\0")
-    assert_damaged(scene.with_files({path_of(3): blank}), "no valid batch", (8, 2))
+    assert_corrupt(scene.with_files({path_of(3): blank}), "no valid batch", (8, 2))
 
 
-def test_a_newer_format_is_refused(scene: Scene) -> None:
+def test_newer_segment_format_is_fatal_but_not_corruption(scene: Scene) -> None:
     page = bytearray(scene.contents[path_of(3)][: HEADER_BYTES - 4])
     struct.pack_into("<I", page, 8, 99)
     data = bytes(page) + struct.pack("<I", zlib.crc32(page)) + scene.contents[path_of(3)][HEADER_BYTES:]
@@ -233,7 +233,7 @@ def test_a_newer_format_is_refused(scene: Scene) -> None:
     assert not isinstance(refused.value, JournalDamaged)
 
 
-def test_damage_before_a_log_that_was_written_anew_does_not_matter() -> None:
+def test_corruption_in_segments_superseded_by_rewrite_is_ignored() -> None:
     """Power may fail before the corrupt files are removed."""
     disk = new_disk()
     journal = open_journal(disk)
@@ -246,16 +246,16 @@ def test_damage_before_a_log_that_was_written_anew_does_not_matter() -> None:
     journal.sync()
     expected = state(journal)
     before = disk.contents()
-    damaged = {path: data.replace(b"value 3", b"value 4") for path, data in before.items()}
+    corrupt = {path: data.replace(b"value 3", b"value 4") for path, data in before.items()}
     newest = max(path for path in before if b"value 3" in before[path])
     assert newest > path_of(1)
-    disk.put({**damaged, newest: before[newest]})
+    disk.put({**corrupt, newest: before[newest]})
     assert_usable(disk, expected)
-    disk.put(damaged)
-    assert_damaged(disk, r"batch \d+ is corrupt")
+    disk.put(corrupt)
+    assert_corrupt(disk, r"batch \d+ is corrupt")
 
 
-def test_a_batch_inside_a_value_is_not_taken_for_one() -> None:
+def test_journal_recovery_ignores_batch_embedded_in_value() -> None:
     """The value is a copy of the journal's own bytes, and its batch is torn after the value."""
     disk = new_disk()
     journal = open_journal(disk)
@@ -272,7 +272,7 @@ def test_a_batch_inside_a_value_is_not_taken_for_one() -> None:
     assert_usable(disk, expected)
 
 
-def test_leftovers_of_a_torn_batch_never_come_back() -> None:
+def test_truncated_torn_batch_never_reappears() -> None:
     """Truncate, append a shorter batch, and tear that too. The end of the first batch must not reappear."""
     disk = new_disk()
     journal = open_journal(disk)
@@ -291,14 +291,14 @@ def test_leftovers_of_a_torn_batch_never_come_back() -> None:
         assert disk.contents()[path_of(1)] == before
 
 
-def test_unfinished_and_foreign_names_do_no_harm(scene: Scene) -> None:
+def test_journal_open_removes_temporary_files_and_ignores_foreign_files(scene: Scene) -> None:
     extra = {path_of(4) + ".tmp": b"half", f"{FOLDER}/notes.txt": b"?", f"{FOLDER}/7.log": b"?"}
     disk = scene.with_files({**scene.contents, **extra})
     assert state(open_journal(disk)) == scene.states[-1]
     assert path_of(4) + ".tmp" not in disk.files
 
 
-def test_what_a_failed_sync_left_readable_is_durable_once_it_was_recovered() -> None:
+def test_journal_recovery_persists_entries_left_in_page_cache_by_failed_fsync() -> None:
     """After a failed sync, the kernel marks the pages clean: they are readable but not on disk."""
     disk = new_disk()
     journal = open_journal(disk)
@@ -315,7 +315,7 @@ def test_what_a_failed_sync_left_readable_is_durable_once_it_was_recovered() -> 
     assert state(open_journal(disk)) == recovered
 
 
-def test_a_full_disk_leaves_no_unfinished_file_behind() -> None:
+def test_journal_enospc_leaves_no_temporary_segment() -> None:
     disk = new_disk()
     disk.capacity_bytes = 3 * 8192 + 5000
     journal = open_journal(disk)

@@ -67,7 +67,7 @@ def changed(disk: FaultyDisk, data: bytes) -> FaultyDisk:
 
 
 @pytest.mark.parametrize("size", [1, 300, 2000])
-def test_each_flipped_bit_in_the_last_batch_is_corruption_and_only_an_intact_header_proves_the_end(
+def test_bit_flip_in_last_batch_is_corruption_and_intact_header_proves_log_end(
     size: int,
 ) -> None:
     disk, start, end = with_last_batch(size)
@@ -77,17 +77,17 @@ def test_each_flipped_bit_in_the_last_batch_is_corruption_and_only_an_intact_hea
         for bit in range(8) if size == 1 else [offset % 8]:
             data = bytearray(good)
             data[offset] ^= 1 << bit
-            damaged = changed(disk, bytes(data))
+            corrupt = changed(disk, bytes(data))
             with pytest.raises(JournalDamaged):
-                reopened(damaged)
-            assert damaged.contents() == {PATH: bytes(data)}
-            SyncedMark(damaged, "/data").write(NO_BATCH)
-            expected = (4, DurableMark(3, 3, 4)) if is_head_intact(damaged, start) else None
-            assert proven_log_end(damaged, "/data") == expected, f"byte {offset} bit {bit}"
+                reopened(corrupt)
+            assert corrupt.contents() == {PATH: bytes(data)}
+            SyncedMark(corrupt, "/data").write(NO_BATCH)
+            expected = (4, DurableMark(3, 3, 4)) if is_head_intact(corrupt, start) else None
+            assert proven_log_end(corrupt, "/data") == expected, f"byte {offset} bit {bit}"
 
 
 @pytest.mark.parametrize("size", [1, 300, 2000])
-def test_a_write_of_which_any_sectors_are_missing_is_cut(size: int) -> None:
+def test_last_batch_with_missing_sectors_is_truncated_as_torn_write(size: int) -> None:
     disk, start, end = with_last_batch(size)
     good = disk.contents()[PATH]
     sectors = range(start // SECTOR, (end - 1) // SECTOR + 1)
@@ -101,7 +101,7 @@ def test_a_write_of_which_any_sectors_are_missing_is_cut(size: int) -> None:
             assert journal.last_index == 3, missing
 
 
-def test_a_write_that_ends_anywhere_is_cut() -> None:
+def test_last_batch_cut_at_any_byte_is_truncated_as_torn_write() -> None:
     disk, start, end = with_last_batch(700)
     good = disk.contents()[PATH]
     end = len(good.rstrip(b"\0"))
@@ -110,7 +110,7 @@ def test_a_write_that_ends_anywhere_is_cut() -> None:
     assert reopened(disk).last_index == 4
 
 
-def test_a_loss_of_power_is_never_taken_for_damage() -> None:
+def test_power_loss_is_never_reported_as_journal_corruption() -> None:
     for seed in range(examples(300)):
         rng = random.Random(seed)
         disk = FaultyDisk()
@@ -129,7 +129,7 @@ def test_a_loss_of_power_is_never_taken_for_damage() -> None:
 
 
 @given(body=st.binary(max_size=3000), offset=st.integers(HEADER_BYTES // 8, HEADER_BYTES // 4))
-def test_a_batch_is_read_as_it_was_written_wherever_it_stands(body: bytes, offset: int) -> None:
+def test_stamped_batch_round_trips_at_any_offset(body: bytes, offset: int) -> None:
     layout, at, reached = LAYOUTS[STAMPED], 8 * offset, DurableMark(1, 2, 3)
     raw = layout.encode(body, 7, reached, 99, at)
     data = bytes(at) + raw
@@ -142,7 +142,7 @@ def test_a_batch_is_read_as_it_was_written_wherever_it_stands(body: bytes, offse
     assert layout.batch_at(data, 98, at) is None
 
 
-def test_files_change_their_format_when_the_version_rises() -> None:
+def test_segment_format_upgrades_with_cluster_version() -> None:
     disk = new_disk()
     journal = reopened(disk)
     journal.set_cluster_version(1)
@@ -164,7 +164,7 @@ def test_files_change_their_format_when_the_version_rises() -> None:
     assert [command for command, _, _ in reopened(disk)[:]] == [b"one", b"two", b"three"]
 
 
-def test_a_next_file_of_the_old_format_is_made_anew() -> None:
+def test_preallocated_old_format_segment_is_recreated_after_upgrade() -> None:
     disk = new_disk()
     journal = reopened(disk)
     journal.add(b"x" * 9000, 1, 1)

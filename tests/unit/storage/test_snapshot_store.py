@@ -50,7 +50,7 @@ def install(store: SnapshotStore, receiver: SnapshotReceiver) -> SnapshotMeta:
     return asyncio.run(store.install(receiver))
 
 
-def test_a_new_store_has_no_snapshot() -> None:
+def test_new_snapshot_store_is_empty() -> None:
     store = open_store(new_disk())
     assert store.latest is None
     with pytest.raises(SnapshotFailed, match="no snapshot"):
@@ -59,7 +59,7 @@ def test_a_new_store_has_no_snapshot() -> None:
         next(store.read())
 
 
-def test_slices_come_back_as_they_were_but_empty_ones(disk: FaultyDisk, store: SnapshotStore) -> None:
+def test_snapshot_round_trips_nonempty_slices(disk: FaultyDisk, store: SnapshotStore) -> None:
     meta = write(store, 12, 3)
     assert (meta.index, meta.term, store.latest) == (12, 3, meta)
     assert meta.size_bytes == len(disk.contents()[meta.path])
@@ -70,20 +70,22 @@ def test_slices_come_back_as_they_were_but_empty_ones(disk: FaultyDisk, store: S
     assert list(store.read()) == [data for data in SLICES if data]
 
 
-def test_a_state_without_slices_is_a_snapshot_too(disk: FaultyDisk) -> None:
+def test_snapshot_without_slices_round_trips(disk: FaultyDisk) -> None:
     write(open_store(disk), 5, slices=[])
     disk.kill()
     assert list(open_store(disk).read()) == []
 
 
-def test_a_newer_snapshot_replaces_the_older_one(disk: FaultyDisk, store: SnapshotStore) -> None:
+def test_newer_snapshot_replaces_older_snapshot_file(disk: FaultyDisk, store: SnapshotStore) -> None:
     for index in (5, 9, 20):
         write(store, index, slices=small(index))
     assert disk.list_directory(FOLDER) == ["snapshot-00000000000000000020-0000000001.snap"]
     assert b"".join(store.read()) == b"".join(small(20))
 
 
-def test_writing_what_the_latest_covers_returns_that_one(disk: FaultyDisk, store: SnapshotStore) -> None:
+def test_writing_older_snapshot_returns_latest_and_closes_iterator(
+    disk: FaultyDisk, store: SnapshotStore
+) -> None:
     latest = write(store, 9)
     closed = []
 
@@ -100,7 +102,7 @@ def test_writing_what_the_latest_covers_returns_that_one(disk: FaultyDisk, store
     assert len(disk.files) == 1
 
 
-def test_the_loop_gets_its_turn_while_slices_are_taken() -> None:
+def test_snapshot_write_yields_to_event_loop_between_slices() -> None:
     async def main() -> int:
         store = open_store(new_disk())
         turns = 0
@@ -119,7 +121,7 @@ def test_the_loop_gets_its_turn_while_slices_are_taken() -> None:
     assert asyncio.run(main()) >= 50
 
 
-def test_a_slice_that_raises_leaves_the_old_snapshot(disk: FaultyDisk, store: SnapshotStore) -> None:
+def test_snapshot_serialization_error_keeps_previous_snapshot(disk: FaultyDisk, store: SnapshotStore) -> None:
     latest = write(store, 4)
 
     def broken() -> Iterator[bytes]:
@@ -132,7 +134,7 @@ def test_a_slice_that_raises_leaves_the_old_snapshot(disk: FaultyDisk, store: Sn
     assert list(disk.files) == [latest.path]
 
 
-def test_a_cancelled_write_leaves_the_old_snapshot(disk: FaultyDisk, store: SnapshotStore) -> None:
+def test_cancelled_snapshot_write_keeps_previous_snapshot(disk: FaultyDisk, store: SnapshotStore) -> None:
     latest = write(store, 4)
 
     async def main(turns: int) -> bool:
@@ -170,16 +172,16 @@ class ThreadDisk(FaultyDisk):
         return await asyncio.get_running_loop().run_in_executor(None, function)
 
 
-def test_a_cancelled_write_waits_for_the_thread_that_uses_its_file() -> None:
+def test_cancelled_snapshot_write_waits_for_io_thread() -> None:
     disk = ThreadDisk()
     disk.make_directory(FOLDER)
     store = open_store(disk)
-    reached, go_on = threading.Event(), threading.Event()
+    reached, resume = threading.Event(), threading.Event()
 
     def on_operation(kind: str, path: str) -> None:
         if kind == "sync":
             reached.set()
-            assert go_on.wait(10)
+            assert resume.wait(10)
 
     disk.on_operation = on_operation
 
@@ -193,7 +195,7 @@ def test_a_cancelled_write_waits_for_the_thread_that_uses_its_file() -> None:
                 await asyncio.sleep(0)
             assert not task.done()
             assert disk.list_directory(FOLDER) == ["write-1.tmp"]
-        go_on.set()
+        resume.set()
         with pytest.raises(asyncio.CancelledError):
             await task
 
@@ -203,7 +205,7 @@ def test_a_cancelled_write_waits_for_the_thread_that_uses_its_file() -> None:
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EIO])
-def test_a_disk_that_refuses_anything_leaves_a_good_snapshot(number: int) -> None:
+def test_disk_error_at_any_step_leaves_valid_snapshot(number: int) -> None:
     """Fail every disk operation of a write and of an install in turn."""
     other = open_store(new_disk())
     write(other, 9, slices=small(9))
@@ -235,7 +237,9 @@ def test_a_disk_that_refuses_anything_leaves_a_good_snapshot(number: int) -> Non
                 break
 
 
-def test_a_full_disk_is_named(disk: FaultyDisk, store: SnapshotStore) -> None:
+def test_snapshot_write_on_full_disk_reports_enospc_and_cleans_up(
+    disk: FaultyDisk, store: SnapshotStore
+) -> None:
     disk.capacity_bytes = 200_000
     with pytest.raises(SnapshotFailed, match=r"ENOSPC\); free up space") as raised:
         write(store, 4)
@@ -243,7 +247,7 @@ def test_a_full_disk_is_named(disk: FaultyDisk, store: SnapshotStore) -> None:
     assert disk.files == {}
 
 
-def test_power_failures_at_every_moment() -> None:
+def test_written_snapshot_survives_power_loss_at_any_step() -> None:
     """A snapshot reported as written is durable. Recovery may find another only if it was being written."""
     for seed in range(examples(150)):
         rng = random.Random(seed)
@@ -275,7 +279,7 @@ def test_power_failures_at_every_moment() -> None:
 class TestReceiving:
     """Chunked transfer from one store to another."""
 
-    def test_a_snapshot_arrives_as_it_is(self, disk: FaultyDisk) -> None:
+    def test_received_snapshot_matches_sent_snapshot(self, disk: FaultyDisk) -> None:
         source, target = open_store(new_disk()), open_store(disk)
         sent = write(source, 30, 4)
         write(target, 10)
@@ -285,9 +289,7 @@ class TestReceiving:
         assert list(disk.files) == [meta.path]
         assert list(open_store(disk).read()) == [data for data in SLICES if data]
 
-    def test_a_file_that_was_cut_is_an_error_for_its_reader(
-        self, disk: FaultyDisk, store: SnapshotStore
-    ) -> None:
+    def test_snapshot_reader_fails_on_truncated_file(self, disk: FaultyDisk, store: SnapshotStore) -> None:
         meta = write(store, 30, 4)
         reader = store.open_reader()
         del disk.files[meta.path].current[1000:]
@@ -296,7 +298,7 @@ class TestReceiving:
             with pytest.raises(SnapshotFailed, match="truncated to 1000 of"):
                 reader.read(offset, 500)
 
-    def test_a_damaged_one_never_replaces_the_good_one(self) -> None:
+    def test_corrupt_received_snapshot_never_replaces_valid_snapshot(self) -> None:
         source = open_store(new_disk())
         write(source, 30, 4, small(30))
         reader = source.open_reader()
@@ -315,7 +317,7 @@ class TestReceiving:
             assert target.latest.index == 10
             assert list(disk.files) == [target.latest.path], f"byte {offset}, seed {SEED}"
 
-    def test_one_that_is_not_what_was_announced_is_refused(self) -> None:
+    def test_snapshot_install_rejects_index_or_term_mismatch(self) -> None:
         source, target = open_store(new_disk()), open_store(new_disk())
         write(source, 30, 4, small(30))
         reader = source.open_reader()
@@ -326,7 +328,7 @@ class TestReceiving:
                 install(target, receiver)
         assert target.latest is None
 
-    def test_an_incomplete_or_discarded_one_is_refused(self, disk: FaultyDisk) -> None:
+    def test_snapshot_install_rejects_incomplete_or_discarded_transfer(self, disk: FaultyDisk) -> None:
         source, target = open_store(new_disk()), open_store(disk)
         write(source, 30, 4, small(30))
         half = target.receive(index=30, term=4, size_bytes=source.open_reader().size_bytes)
@@ -340,7 +342,7 @@ class TestReceiving:
                 install(target, receiver)
         assert len(disk.files) == 1
 
-    def test_an_older_one_never_replaces_a_newer_one(self, disk: FaultyDisk) -> None:
+    def test_snapshot_install_never_replaces_newer_snapshot(self, disk: FaultyDisk) -> None:
         source, target = open_store(new_disk()), open_store(disk)
         write(source, 30, 4, small(30))
         receiver = transfer(source, target)
@@ -348,7 +350,7 @@ class TestReceiving:
         assert install(target, receiver) == newer == target.latest
         assert list(disk.files) == [newer.path]
 
-    def test_nonsense_about_size_and_order_is_refused(self) -> None:
+    def test_snapshot_receiver_rejects_bad_offset_or_size(self) -> None:
         target = open_store(new_disk())
         receiver = target.receive(index=3, term=1, size_bytes=10)
         assert receiver.add(0, b"12345")
@@ -360,7 +362,7 @@ class TestReceiving:
             install(target, target.receive(index=3, term=1, size_bytes=0))
 
 
-def test_a_transfer_goes_on_when_a_newer_snapshot_comes(disk: FaultyDisk) -> None:
+def test_snapshot_reader_survives_replacement_by_newer_snapshot(disk: FaultyDisk) -> None:
     source, target = open_store(disk), open_store(new_disk())
     meta = write(source, 10, slices=small(10))
     good = disk.contents()[meta.path]
@@ -375,7 +377,7 @@ def test_a_transfer_goes_on_when_a_newer_snapshot_comes(disk: FaultyDisk) -> Non
     assert install(target, receiver).index == 10
 
 
-def test_an_install_while_a_snapshot_is_being_written_wins() -> None:
+def test_snapshot_install_wins_over_concurrent_older_write() -> None:
     """Whenever the install interrupts the write, the newer snapshot is the latest and the only one kept."""
     source = open_store(new_disk())
     write(source, 50, 2, small(50))
@@ -400,7 +402,7 @@ def test_an_install_while_a_snapshot_is_being_written_wins() -> None:
     pytest.fail("the write never finished")
 
 
-def test_a_disk_that_takes_no_file_from_the_leader_is_named(disk: FaultyDisk, store: SnapshotStore) -> None:
+def test_snapshot_receive_on_full_disk_reports_enospc(disk: FaultyDisk, store: SnapshotStore) -> None:
     disk.fail_with(errno.ENOSPC, kind="create")
     with pytest.raises(SnapshotFailed, match=r"receiving .*ENOSPC"):
         store.receive(index=5, term=1, size_bytes=100)

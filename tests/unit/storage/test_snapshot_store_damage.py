@@ -23,32 +23,32 @@ def stored() -> tuple[str, bytes]:
     return meta.path, disk.contents()[meta.path]
 
 
-def damaged_disk(contents: dict[str, bytes]) -> FaultyDisk:
+def disk_with(contents: dict[str, bytes]) -> FaultyDisk:
     disk = new_disk()
     disk.put(contents)
     return disk
 
 
-def test_every_flipped_bit_is_found(stored: tuple[str, bytes]) -> None:
+def test_snapshot_bit_flip_at_any_byte_is_detected(stored: tuple[str, bytes]) -> None:
     path, good = stored
     rng = random.Random(SEED)
     for offset in range(len(good)):
         data = bytearray(good)
         data[offset] ^= 1 << rng.randrange(8)
-        broken = damaged_disk({path: bytes(data)})
+        broken = disk_with({path: bytes(data)})
         with pytest.raises(SnapshotDamaged, match="check the disk"):
             open_store(broken)
         assert broken.contents() == {path: bytes(data)}, f"byte {offset}, seed {SEED}"
 
 
-def test_every_other_length_is_found(stored: tuple[str, bytes]) -> None:
+def test_truncated_or_extended_snapshot_is_detected(stored: tuple[str, bytes]) -> None:
     path, good = stored
     for data in (*(good[:length] for length in range(len(good))), good + b"\0", good + good):
         with pytest.raises(SnapshotDamaged):
-            open_store(damaged_disk({path: data}))
+            open_store(disk_with({path: data}))
 
 
-def test_chunks_of_another_order_or_number_are_found() -> None:
+def test_reordered_missing_or_duplicate_snapshot_chunks_are_detected() -> None:
     disk = new_disk()
     meta = write(open_store(disk), 7, 2, [b"aaaa", b"bbbb", b"cccc"])
     good = disk.contents()[meta.path]
@@ -58,10 +58,10 @@ def test_chunks_of_another_order_or_number_are_found() -> None:
     a, b, c = chunks[:size], chunks[size : 2 * size], chunks[2 * size :]
     for patched in (a + c + b, a + b, a + b + c + c, b""):
         with pytest.raises(SnapshotDamaged, match="footer"):
-            open_store(damaged_disk({meta.path: head + patched + footer}))
+            open_store(disk_with({meta.path: head + patched + footer}))
 
 
-def test_a_length_is_bounded_before_it_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_chunk_length_is_validated_before_reading(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = new_disk()
     meta = write(open_store(disk), 7, 2, [b"aaaa"])
     data = bytearray(disk.contents()[meta.path])
@@ -76,7 +76,7 @@ def test_a_length_is_bounded_before_it_is_used(monkeypatch: pytest.MonkeyPatch) 
     for length in (50_000_000, 0xFFFFFFFF):
         struct.pack_into("<I", data, HEADER_BYTES, length)
         with pytest.raises(SnapshotDamaged, match="invalid chunk length"):
-            open_store(damaged_disk({meta.path: bytes(data)}))
+            open_store(disk_with({meta.path: bytes(data)}))
     assert max(lengths) < 1_000_000
 
 
@@ -84,22 +84,22 @@ def test_a_length_is_bounded_before_it_is_used(monkeypatch: pytest.MonkeyPatch) 
     ("offset", "field", "complaint"),
     [(0, b"somefile", "not a snapshot file"), (8, b"\3\0\0\0", "version 3")],
 )
-def test_other_kinds_and_versions_are_refused(
+def test_snapshot_with_wrong_magic_or_newer_format_is_rejected(
     stored: tuple[str, bytes], offset: int, field: bytes, complaint: str
 ) -> None:
     path, data = stored[0], bytearray(stored[1])
     data[offset : offset + len(field)] = field
     struct.pack_into("<I", data, HEADER_BYTES - 4, zlib.crc32(data[: HEADER_BYTES - 4]))
     with pytest.raises(FatalError, match=complaint) as refused:
-        open_store(damaged_disk({path: bytes(data)}))
+        open_store(disk_with({path: bytes(data)}))
     assert isinstance(refused.value, SnapshotDamaged) == (offset == 0)  # a newer format is not corruption
 
 
-def test_a_file_of_the_first_version_is_read(stored: tuple[str, bytes]) -> None:
+def test_snapshot_of_format_1_is_readable(stored: tuple[str, bytes]) -> None:
     """Format 1 has no membership section. Such a snapshot may still exist after an upgrade."""
     path, data = stored
     head = struct.pack("<8sIQQ", b"raftsnap", 1, 7, 2)
-    old = damaged_disk({path: head + struct.pack("<I", zlib.crc32(head)) + data[HEADER_BYTES:]})
+    old = disk_with({path: head + struct.pack("<I", zlib.crc32(head)) + data[HEADER_BYTES:]})
     store = open_store(old)
     assert (store.latest.index, store.latest.term, store.latest.members) == (7, 2, b"")
     assert b"".join(store.read()) == b"".join(small(7))
@@ -108,26 +108,26 @@ def test_a_file_of_the_first_version_is_read(stored: tuple[str, bytes]) -> None:
     assert b"".join(open_store(old).read()) == b"".join(small(8))
 
 
-def test_an_older_one_is_no_substitute() -> None:
+def test_corrupt_snapshot_does_not_fall_back_to_older_snapshot() -> None:
     disk = new_disk()
     store = open_store(disk)
     older = write(store, 5, slices=small(5))
     kept = disk.contents()[older.path]
     newer = write(store, 8, slices=small(8))
     broken = disk.contents()[newer.path][:-1] + b"?"
-    both = damaged_disk({older.path: kept, newer.path: broken})
+    both = disk_with({older.path: kept, newer.path: broken})
     with pytest.raises(SnapshotDamaged, match=newer.path):
         open_store(both)
     assert len(both.files) == 2
 
 
-def test_a_file_under_another_ones_name_is_found(stored: tuple[str, bytes]) -> None:
+def test_snapshot_file_name_and_header_mismatch_is_detected(stored: tuple[str, bytes]) -> None:
     path, good = stored
     with pytest.raises(SnapshotDamaged, match="header has index"):
-        open_store(damaged_disk({path.replace("7-", "8-"): good}))
+        open_store(disk_with({path.replace("7-", "8-"): good}))
 
 
-def test_damage_that_comes_later_is_found_by_reading() -> None:
+def test_snapshot_read_detects_corruption_after_open() -> None:
     disk = new_disk()
     store = open_store(disk)
     meta = write(store, 7)
@@ -136,7 +136,7 @@ def test_damage_that_comes_later_is_found_by_reading() -> None:
         list(store.read())
 
 
-def test_unfinished_and_foreign_files_do_no_harm() -> None:
-    disk = damaged_disk({f"{FOLDER}/write-1.tmp": b"half", f"{FOLDER}/notes.snap": b"?"})
+def test_snapshot_store_removes_temporary_files_and_ignores_foreign_files() -> None:
+    disk = disk_with({f"{FOLDER}/write-1.tmp": b"half", f"{FOLDER}/notes.snap": b"?"})
     assert open_store(disk).latest is None
     assert list(disk.files) == [f"{FOLDER}/notes.snap"]

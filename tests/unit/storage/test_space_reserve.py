@@ -49,7 +49,7 @@ def full_disk(held_bytes: int) -> tuple[FaultyDisk, Reserve]:
     return disk, held
 
 
-def test_a_write_without_room_takes_that_of_the_reserve_and_no_more() -> None:
+def test_write_on_full_disk_takes_only_needed_space_from_reserve() -> None:
     disk, held = full_disk(1000)
     with contextlib.closing(ReservedDisk(disk, held).open("/data/file", create=True)) as file:
         file.pwrite(b"x" * 300, 0)
@@ -58,7 +58,7 @@ def test_a_write_without_room_takes_that_of_the_reserve_and_no_more() -> None:
     assert held.size_bytes == len(disk.contents()["/data/reserve"]) == 600
 
 
-def test_without_a_reserve_a_full_disk_is_an_error() -> None:
+def test_write_larger_than_space_reserve_raises_enospc() -> None:
     disk, held = full_disk(1000)
     with contextlib.closing(ReservedDisk(disk, held).open("/data/file", create=True)) as file:
         with pytest.raises(OSError, match="No space left"):
@@ -67,7 +67,7 @@ def test_without_a_reserve_a_full_disk_is_an_error() -> None:
 
 
 @pytest.mark.parametrize(("kind", "number"), [("pwrite", errno.EIO), ("sync", errno.ENOSPC)])
-def test_nothing_else_is_tried_again(kind: str, number: int) -> None:
+def test_space_reserve_is_not_released_for_eio_or_fsync_errors(kind: str, number: int) -> None:
     disk, held = full_disk(1000)
     disk.capacity_bytes = None
     with contextlib.closing(ReservedDisk(disk, held).open("/data/file", create=True)) as file:
@@ -78,14 +78,14 @@ def test_nothing_else_is_tried_again(kind: str, number: int) -> None:
     assert held.size_bytes == 1000
 
 
-def test_a_reserve_that_cannot_grow_stays_as_it_is() -> None:
+def test_space_reserve_keeps_size_when_growth_fails() -> None:
     _, held = full_disk(1000)
     with pytest.raises(OSError, match="No space left"):
         held.allocate(1001)
     assert held.size_bytes == 1000
 
 
-async def test_reserves_follow_the_store_and_tell_when_there_is_no_room(
+async def test_space_reserves_track_store_size_and_report_full_disk(
     disk: FaultyDisk, reserves: Reserves
 ) -> None:
     assert reserves.needs_resize(1000)
@@ -107,7 +107,7 @@ async def test_reserves_follow_the_store_and_tell_when_there_is_no_room(
 
 
 @pytest.mark.parametrize("used", ["journal", "snapshot"])
-async def test_a_reserve_that_was_used_is_made_anew(used: str, disk: FaultyDisk, reserves: Reserves) -> None:
+async def test_released_space_reserve_is_reallocated(used: str, disk: FaultyDisk, reserves: Reserves) -> None:
     await reserves.resize(1000)
     whole = disk.contents()
     assert getattr(reserves, used).release(2500)
@@ -118,15 +118,13 @@ async def test_a_reserve_that_was_used_is_made_anew(used: str, disk: FaultyDisk,
     assert not reserves.needs_resize(1000)
 
 
-async def test_a_disk_that_fails_otherwise_is_not_taken_for_a_full_one(
-    disk: FaultyDisk, reserves: Reserves
-) -> None:
+async def test_space_reserve_resize_propagates_eio(disk: FaultyDisk, reserves: Reserves) -> None:
     disk.fail_with(errno.EIO)
     with pytest.raises(OSError, match="Input/output"):
         await reserves.resize(1000)
 
 
-async def test_waiting_ends_when_there_is_room() -> None:
+async def test_wait_for_space_returns_when_disk_space_is_freed() -> None:
     disk, _ = full_disk(100)
     waiting = asyncio.ensure_future(wait_for_space(disk, "/data", SEGMENT_BYTES))
     await let_pass(0.01)
@@ -135,7 +133,7 @@ async def test_waiting_ends_when_there_is_room() -> None:
     await asyncio.wait_for(waiting, 10)
 
 
-def test_the_cause_of_a_failure_tells_whether_room_is_missing() -> None:
+def test_is_out_of_space_detects_enospc_and_edquot_causes() -> None:
     def failed(number: int) -> FatalError:
         try:
             try:
@@ -152,7 +150,7 @@ def test_the_cause_of_a_failure_tells_whether_room_is_missing() -> None:
 
 
 @pytest.mark.parametrize("left_bytes", [0, 1_000_000, 2_000_000])
-def test_a_file_system_that_only_pretends_to_reserve_gets_bytes_that_take_their_place(
+def test_space_reserve_writes_incompressible_bytes_when_fallocate_is_sparse(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, left_bytes: int
 ) -> None:
     """ZFS behaves like this, and also compresses zeros away. Release 0.1.0 left such files."""
@@ -173,7 +171,7 @@ def test_a_file_system_that_only_pretends_to_reserve_gets_bytes_that_take_their_
     assert path.stat().st_blocks * 512 >= 1_500_000
 
 
-async def test_a_log_says_what_cannot_be_checked(
+async def test_space_reserve_fallback_to_written_bytes_is_logged_once(
     reserves: Reserves, caplog: pytest.LogCaptureFixture
 ) -> None:
     await reserves.resize(1000)
@@ -184,7 +182,7 @@ async def test_a_log_says_what_cannot_be_checked(
     assert [text.split()[0] for text in caplog.messages] == ["reserve_written"]
 
 
-def test_a_real_file_has_its_room_and_gives_it_back(tmp_path: Path) -> None:
+def test_space_reserve_allocates_and_releases_real_disk_blocks(tmp_path: Path) -> None:
     held = Reserve(RealDisk(), str(tmp_path / "reserve"))
     held.allocate(1_000_000)
     assert (tmp_path / "reserve").stat().st_blocks * 512 >= 1_000_000
