@@ -19,7 +19,7 @@ Membership
 Disks and snapshots
     a crash during compaction loses nearly all of the log                   [test_journal_crashes]
     a crash after a snapshot makes the restart clear the log                [log_compacted_before_snapshot]
-    a log is accepted without its snapshot                                  [test_journal_damage]
+    a log is accepted without its snapshot                                  [test_journal_corruption]
     a commit index beyond a lost tail lets a leader acknowledge alone       (raftcoord does not store it)
     a torn transfer is installed and reported as successful                 [test_snapshot_store]
     offsets have 32 bits, and a full disk causes SIGBUS
