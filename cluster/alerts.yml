@@ -216,3 +216,22 @@ groups:
           summary: "All replicas run a new release, but the upgrade is not finalized."
           description: >-
             Run `raftcoord upgrade` once you no longer need to roll back.
+      - alert: RaftcoordGatewayDown
+        expr: up == 0 and on (job, namespace, instance) last_over_time(raftcoord_http_connections[1d])
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The HTTP gateway {{ $labels.instance }} is down."
+          description: >-
+            Check its log, and restart it. Gateways are stateless, so callers can use any other.
+      - alert: RaftcoordGatewayErrors
+        expr: >-
+          sum without (route, status) (rate(raftcoord_http_requests_total{status=~"50[034]"}[5m]))
+          / sum without (route, status) (rate(raftcoord_http_requests_total[5m])) > 0.05
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The HTTP gateway {{ $labels.instance }} fails over 5% of its requests."
+          description: >-
+            Status 503 or 504 means that it cannot reach a leader (see its `/readyz`) or is overloaded (add gateways).
+            Status 500 is a bug: see its log.

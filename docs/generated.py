@@ -195,7 +195,7 @@ def alerts() -> str:
     (group,) = yaml.safe_load((HERE.parent / "cluster" / "alerts.yml").read_text("utf-8"))["groups"]
     rows = ["| Alert | Meaning | What to do |", "|---|---|---|"]
     for rule in group["rules"]:
-        summary = rule["annotations"]["summary"].replace(" {{ $labels.queue }}", "")
+        summary = re.sub(r"(queue|gateway|task) \{\{ \S+ }}", r"\1", rule["annotations"]["summary"])
         summary = re.sub(r"\{\{ \$labels\.\w+ }}", "a replica", summary)
         summary = summary[0].upper() + summary[1:]
         rows.append(f"| `{rule['alert']}` | {summary} | {rule['annotations']['description']} |")

@@ -14,6 +14,7 @@ from autojump_loop import run
 from prometheus_client import generate_latest
 from server_harness import serving
 
+from raftcoord.http_api.metrics import HttpMetrics
 from raftcoord.server.ops.prometheus import make_registry
 
 needs_promtool = pytest.mark.skipif(
@@ -52,6 +53,12 @@ HEALTHY = {
     'raftcoord_certificate_left_seconds{@, setting="tls_cert"}': "2592000",
     "raftcoord_cluster_version{@}": "2",
     "raftcoord_cluster_version_max{@}": "2",
+    # `%` stands for the labels of an HTTP gateway. Statuses 409 and 507 are not its fault.
+    "up{%}": "1",
+    "raftcoord_http_connections{%}": "0",
+    'raftcoord_http_requests_total{%, route="queue/get", status="409"}': "0+90",
+    'raftcoord_http_requests_total{%, route="queue/put", status="507"}': "0+10",
+    'raftcoord_http_requests_total{%, route="queue/put", status="503"}': "0+4",
 }
 # The relevant series of the other replica, a follower with stale data.
 FOLLOWER = {"raftcoord_ready_leader{@}": "0", 'raftcoord_queue_idle_seconds{@, queue="jobs"}': "9000"}
@@ -89,6 +96,8 @@ FAULTS: dict[str, dict[str, str]] = {
     "RaftcoordCertificateEnds": {'raftcoord_certificate_left_seconds{@, setting="tls_cert"}': "1728000"},
     "RaftcoordCertificateEndsNow": {'raftcoord_certificate_left_seconds{@, setting="tls_cert"}': "-60"},
     "RaftcoordUpgradeUnfinished": {"raftcoord_cluster_version_max{@}": "3"},
+    "RaftcoordGatewayDown": {"up{%}": "0", "raftcoord_http_connections{%}": "1x10 stale"},
+    "RaftcoordGatewayErrors": {'raftcoord_http_requests_total{%, route="queue/put", status="503"}': "0+6"},
 }
 GONE = "1x10 stale"
 # Other faults that fire the same alerts.
@@ -108,7 +117,7 @@ def cluster(labels: str, fault: dict[str, str]) -> dict[str, str]:
     follower = {series: GONE if fault.get(series) == GONE else FOLLOWER[series] for series in FOLLOWER}
     replicas = (("r1", {**HEALTHY, **fault}), ("r2", follower))
     return {
-        series.replace("@", f'{labels}, instance="{name}"'): values
+        series.replace("@", f'{labels}, instance="{name}"').replace("%", f'{labels}, instance="http"'): values
         for name, found in replicas
         for series, values in found.items()
     }
@@ -217,7 +226,8 @@ def test_alerts_and_panels_ask_for_metrics_that_exist(tmp_path: Path) -> None:
         async with serving(tmp_path) as server:
             return generate_latest(make_registry(server.observe, str(tmp_path))).decode()
 
-    there = set(re.findall(r"^(?:# HELP )?(\w+)[ {]", run(scenario()), re.MULTILINE))
+    metrics = run(scenario()) + generate_latest(HttpMetrics(lambda name: 0)).decode()
+    there = set(re.findall(r"^(?:# HELP )?(\w+)[ {]", metrics, re.MULTILINE))
     for name in ("alerts.yml", "grafana.json"):
         text = (CLUSTER / name).read_text("utf-8")
         asked = set(re.findall(r"\b(?:raftcoord|process)_\w+(?=[ {\[)<>=]|$)", text, re.MULTILINE))
