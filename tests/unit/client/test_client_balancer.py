@@ -66,7 +66,7 @@ def states(server: ReplicaServer) -> list[ConnectionState]:
 
 @with_and_without_token
 @pytest.mark.parametrize("is_advertised", [True, False], ids=["advertised", "unreachable hint"])
-async def test_a_client_connects_until_it_reaches_the_leader(
+async def test_client_reconnects_through_load_balancer_until_it_reaches_leader(
     tmp_path: Path, has_token: bool, is_advertised: bool
 ) -> None:
     async with (
@@ -77,7 +77,9 @@ async def test_a_client_connects_until_it_reaches_the_leader(
 
 
 @with_and_without_token
-async def test_each_follower_gets_one_standby_connection(tmp_path: Path, has_token: bool) -> None:
+async def test_client_behind_load_balancer_keeps_one_standby_per_follower(
+    tmp_path: Path, has_token: bool
+) -> None:
     async with balanced(tmp_path) as site:
         one, other = site.followers
         site.rotate(one, one, site.leader, one, site.leader, other)
@@ -92,7 +94,7 @@ async def test_each_follower_gets_one_standby_connection(tmp_path: Path, has_tok
             assert (len(site.balancer.chosen), client.session_id) == (connections, session)
 
 
-async def test_a_balancer_that_only_reaches_the_leader_gets_few_connections(tmp_path: Path) -> None:
+async def test_standby_search_backs_off_if_load_balancer_only_reaches_leader(tmp_path: Path) -> None:
     async with balanced(tmp_path) as site:
         site.rotate(site.leader)
         async with await site.client(has_token=True):
@@ -102,7 +104,7 @@ async def test_a_balancer_that_only_reaches_the_leader_gets_few_connections(tmp_
             assert len(site.balancer.chosen) <= connections + 1 <= 15
 
 
-async def test_a_client_leaves_a_follower_that_never_learns_the_leader(tmp_path: Path) -> None:
+async def test_client_behind_load_balancer_leaves_follower_without_leader_hint(tmp_path: Path) -> None:
     async with balanced(tmp_path) as site:
         stranded = site.followers[0]
         stranded._engine.leader_hint = lambda: None  # type: ignore[method-assign]
@@ -112,7 +114,7 @@ async def test_a_client_leaves_a_follower_that_never_learns_the_leader(tmp_path:
 
 
 @with_and_without_token
-async def test_a_watch_survives_the_loss_of_its_replica(tmp_path: Path, has_token: bool) -> None:
+async def test_watch_behind_load_balancer_survives_replica_failure(tmp_path: Path, has_token: bool) -> None:
     async with balanced(tmp_path) as site, await site.client(has_token=has_token) as client:
         servers = [site.leader, *site.followers]
         variable, changes = aio.Variable("config/x", client), client.watch("config/")
@@ -126,7 +128,9 @@ async def test_a_watch_survives_the_loss_of_its_replica(tmp_path: Path, has_toke
 
 
 @pytest.mark.parametrize("is_advertised", [True, False], ids=["advertised", "unreachable hint"])
-async def test_admin_requests_reach_every_replica(tmp_path: Path, is_advertised: bool) -> None:
+async def test_admin_requests_reach_every_replica_through_load_balancer(
+    tmp_path: Path, is_advertised: bool
+) -> None:
     async with balanced(tmp_path, is_advertised=is_advertised) as site:
         admin = Admin(site.address, secret=SECRET)
         labels = {name: f"{name}@{site.address}" for name in ("r1", "r2", "r3")}
@@ -136,14 +140,14 @@ async def test_admin_requests_reach_every_replica(tmp_path: Path, is_advertised:
         assert {status["name"]: label for label, status in responses.items()} == labels
 
 
-async def test_an_admin_request_reaches_the_leader_that_the_scan_found(tmp_path: Path) -> None:
+async def test_admin_request_reaches_leader_through_round_robin_balancer(tmp_path: Path) -> None:
     """With two replicas in turn, every scan would reach the leader, and every request the follower."""
     async with balanced(tmp_path) as site:
         site.rotate(site.leader, site.followers[0])
         assert await asyncio.to_thread(Admin(site.address, secret=SECRET).tokens) == []
 
 
-async def test_status_names_the_replica_that_is_down(tmp_path: Path) -> None:
+async def test_status_through_load_balancer_names_unreachable_replica(tmp_path: Path) -> None:
     async with balanced(tmp_path) as site:
         down, follower = site.followers
         await down.stop(graceful=False)

@@ -34,7 +34,7 @@ async def _disconnect(peer: Peer, client: aio.Client) -> Callable[[], None]:
 
 @pytest.mark.parametrize("answer", [nothing, waiting])
 @connected()
-async def test_a_cancelled_party_leaves_the_barrier(peer: Peer, client: aio.Client, answer: Any) -> None:
+async def test_cancelled_barrier_wait_sends_leave(peer: Peer, client: aio.Client, answer: Any) -> None:
     peer.answers = scripted({Arrive: answer, Leave: nothing})
     call = await peer.begun(aio.Barrier(2, "b", client).wait())
     call.cancel()
@@ -43,7 +43,7 @@ async def test_a_cancelled_party_leaves_the_barrier(peer: Peer, client: aio.Clie
 
 
 @connected(answers=scripted({Arrive: nothing}))
-async def test_a_party_that_gives_up_tells_the_next_leader(peer: Peer, client: aio.Client) -> None:
+async def test_timed_out_barrier_wait_sends_leave_after_reconnect(peer: Peer, client: aio.Client) -> None:
     call = await peer.begun(aio.Barrier(2, "b", client).wait("50ms"))
     reconnect = await _disconnect(peer, client)
     with pytest.raises(OutcomeUnknown):
@@ -54,7 +54,7 @@ async def test_a_party_that_gives_up_tells_the_next_leader(peer: Peer, client: a
 
 
 @connected()
-async def test_a_party_whose_call_was_not_sent_breaks_the_barrier(peer: Peer, client: aio.Client) -> None:
+async def test_barrier_wait_timing_out_before_send_breaks_barrier(peer: Peer, client: aio.Client) -> None:
     barrier = aio.Barrier(2, "b", client)
     reconnect = await _disconnect(peer, client)
     with pytest.raises(CallTimeout, match="before it was sent"):
@@ -67,7 +67,9 @@ async def test_a_party_whose_call_was_not_sent_breaks_the_barrier(peer: Peer, cl
 
 
 @connected()
-async def test_a_party_breaks_no_barrier_in_a_later_session(peer: Peer, client: aio.Client) -> None:
+async def test_barrier_timeout_does_not_break_barrier_in_later_session(
+    peer: Peer, client: aio.Client
+) -> None:
     barrier = aio.Barrier(2, "b", client)
     await _disconnect(peer, client)
     with pytest.raises(CallTimeout):
@@ -78,7 +80,9 @@ async def test_a_party_breaks_no_barrier_in_a_later_session(peer: Peer, client: 
 
 
 @unconnected(hello=lambda number, options: None)
-async def test_a_client_that_was_never_connected_is_no_party(client: aio.Client, peer: Peer) -> None:
+async def test_barrier_timeout_before_first_connection_does_not_break_barrier(
+    client: aio.Client, peer: Peer
+) -> None:
     barrier = aio.Barrier(2, "b", client)
     with pytest.raises(NotConnected):
         await barrier.wait("10ms")

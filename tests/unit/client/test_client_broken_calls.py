@@ -81,7 +81,9 @@ class Line:
 @pytest.mark.parametrize("arrives", [False, True])
 @pytest.mark.parametrize("when", [BEFORE, MEANWHILE, LATER])
 @pytest.mark.parametrize("what", CASES)
-def test_a_quiet_client_leaves_nothing_behind(what: str, when: str, arrives: bool) -> None:
+def test_idle_client_leaks_nothing_after_disconnect_at_any_message(
+    what: str, when: str, arrives: bool
+) -> None:
     ask, bring, clear = CASES[what]
 
     async def play(breaks_at: int) -> bool:

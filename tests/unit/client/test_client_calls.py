@@ -37,7 +37,7 @@ from raftcoord.protocol.values import pack_value
 
 
 @connected(answers=nothing)
-async def test_calls_of_one_turn_are_all_in_flight_at_once(peer: Peer, client: aio.Client) -> None:
+async def test_concurrent_calls_are_pipelined_on_one_connection(peer: Peer, client: aio.Client) -> None:
     variable = aio.Variable("x", client)
     sets = [asyncio.ensure_future(variable.set(value)) for value in range(5)]
     await peer.until(lambda peer: len(peer.requests) == 5)
@@ -51,7 +51,7 @@ async def test_calls_of_one_turn_are_all_in_flight_at_once(peer: Peer, client: a
 
 
 @connected(answers=scripted({queues.Get: lambda r: ok(r, [pack_value("item")])}))
-async def test_a_taken_item_is_confirmed_soon(peer: Peer, client: aio.Client) -> None:
+async def test_dequeued_item_is_confirmed_without_further_call(peer: Peer, client: aio.Client) -> None:
     assert await aio.Queue("q", client=client).get() == "item"
     await peer.until(lambda peer: bool(peer.of(sessions.Confirm)))
     get, confirm = peer.requests
@@ -59,7 +59,7 @@ async def test_a_taken_item_is_confirmed_soon(peer: Peer, client: aio.Client) ->
 
 
 @connected(answers=scripted({queues.Get: lambda r: ok(r, [b"\x01"])}))
-async def test_a_confirmation_rides_once_on_the_next_write(peer: Peer, client: aio.Client) -> None:
+async def test_item_confirmation_is_piggybacked_once_on_next_write(peer: Peer, client: aio.Client) -> None:
     queue, variable = aio.Queue("q", client=client), aio.Variable("x", client)
     assert await queue.get() == 1
     await variable.set(1)
@@ -69,7 +69,7 @@ async def test_a_confirmation_rides_once_on_the_next_write(peer: Peer, client: a
 
 
 @connected(answers=scripted({events.Wait: waiting}))
-async def test_waits_that_only_read_confirm_each_other(peer: Peer, client: aio.Client) -> None:
+async def test_event_wait_piggybacks_confirmation_of_previous_wait(peer: Peer, client: aio.Client) -> None:
     event = aio.Event("e", client)
     served: list[int] = []
     for sequence in (1, 2):
@@ -86,7 +86,7 @@ async def test_waits_that_only_read_confirm_each_other(peer: Peer, client: aio.C
 
 
 @connected(answers=scripted({queues.Get: lambda r: ok(r, [b"\x01"]), events.Wait: ok}))
-async def test_a_read_confirms_no_loan(peer: Peer, client: aio.Client) -> None:
+async def test_item_confirmation_is_not_piggybacked_on_read(peer: Peer, client: aio.Client) -> None:
     assert await aio.Queue("q", client=client).get() == 1
     assert await aio.Event("e", client).wait()
     await peer.until(lambda peer: bool(peer.of(sessions.Confirm)))
@@ -95,7 +95,7 @@ async def test_a_read_confirms_no_loan(peer: Peer, client: aio.Client) -> None:
 
 
 @connected(answers=scripted({events.Wait: waiting}))
-async def test_many_waits_that_ended_are_confirmed_soon(peer: Peer, client: aio.Client) -> None:
+async def test_completed_waits_are_confirmed_in_one_batch(peer: Peer, client: aio.Client) -> None:
     events = [aio.Event(number, client) for number in range(150)]
     pending = [asyncio.ensure_future(event.wait()) for event in events]
     await peer.until(lambda peer: len(peer.requests) == 150)
@@ -108,7 +108,7 @@ async def test_many_waits_that_ended_are_confirmed_soon(peer: Peer, client: aio.
 @connected(
     answers=scripted({variables.Get: waiting, sessions.Cancel: lambda r: ok(r, [int(Code.CANCELLED), None])})
 )
-async def test_a_wait_that_times_out_is_cancelled(peer: Peer, client: aio.Client) -> None:
+async def test_timed_out_wait_sends_cancel(peer: Peer, client: aio.Client) -> None:
     with pytest.raises(CallTimeout, match="variable 'x'"):
         await aio.Variable("x", client).get("20ms")
     assert peer.asked() == [variables.Get(b"\xa1x"), sessions.Cancel(1)]
@@ -117,7 +117,7 @@ async def test_a_wait_that_times_out_is_cancelled(peer: Peer, client: aio.Client
 @connected(
     answers=scripted({queues.Get: waiting, sessions.Cancel: lambda r: ok(r, [0, [pack_value("late")]])})
 )
-async def test_a_wait_that_was_granted_before_its_cancel_succeeds(peer: Peer, client: aio.Client) -> None:
+async def test_wait_granted_before_its_cancel_returns_grant(peer: Peer, client: aio.Client) -> None:
     assert await aio.Queue("q", client=client).get("20ms") == "late"
     lock = aio.Lock("l", client)
     peer.answers = scripted({locks.Acquire: waiting, sessions.Cancel: lambda r: ok(r, [0, [9, [b"\xa1l"]]])})
@@ -136,7 +136,7 @@ async def test_a_wait_that_was_granted_before_its_cancel_succeeds(peer: Peer, cl
         }
     )
 )
-async def test_a_call_that_does_not_wait_is_not_answered_late(peer: Peer, client: aio.Client) -> None:
+async def test_zero_timeout_call_fails_without_waiting_on_server(peer: Peer, client: aio.Client) -> None:
     queue, lock, variable = aio.Queue("q", 2, client), aio.Lock("l", client), aio.Variable("x", client)
     with pytest.raises(CallTimeout, match="queue 'q'"):
         await queue.get(0)
@@ -152,7 +152,9 @@ async def test_a_call_that_does_not_wait_is_not_answered_late(peer: Peer, client
 
 
 @connected(answers=scripted({variables.Set: nothing}))
-async def test_an_unanswered_write_is_cancelled_in_the_background(peer: Peer, client: aio.Client) -> None:
+async def test_timed_out_write_raises_outcome_unknown_and_sends_cancel(
+    peer: Peer, client: aio.Client
+) -> None:
     with pytest.raises(OutcomeUnknown):
         await aio.Variable("x", client).set(1, timeout="20ms")
     await peer.until(lambda peer: bool(peer.of(sessions.Cancel)))
@@ -160,7 +162,7 @@ async def test_an_unanswered_write_is_cancelled_in_the_background(peer: Peer, cl
 
 
 @connected(answers=nothing, timeout="50ms")
-async def test_the_clients_own_bound_ends_calls_without_a_timeout(client: aio.Client) -> None:
+async def test_client_default_timeout_applies_to_calls_without_timeout(client: aio.Client) -> None:
     variable, queue = aio.Variable("x", client), aio.Queue("q", client=client)
     outcomes = await asyncio.gather(variable.set(1), queue.qsize(), variable.add(1), return_exceptions=True)
     assert [type(outcome) for outcome in outcomes] == [OutcomeUnknown, NoAnswer, OutcomeUnknown]
@@ -171,7 +173,7 @@ async def test_the_clients_own_bound_ends_calls_without_a_timeout(client: aio.Cl
         {queues.Get: nothing, sessions.Cancel: lambda r: ok(r, [0, [b"\x01"]]), sessions.Return: nothing}
     )
 )
-async def test_nothing_confirms_items_of_a_cancelled_get(peer: Peer, client: aio.Client) -> None:
+async def test_cancelled_get_returns_items_without_confirming_them(peer: Peer, client: aio.Client) -> None:
     getting = await peer.begun(aio.Queue("q", client=client).get())
     getting.cancel()
     await peer.until(lambda peer: bool(peer.of(sessions.Return)))
@@ -188,7 +190,7 @@ async def test_nothing_confirms_items_of_a_cancelled_get(peer: Peer, client: aio
 
 
 @connected(answers=scripted({queues.Get: lambda r: answer(r, Code.TOO_LARGE, "too much")}))
-async def test_items_that_fit_into_no_answer_are_returned(peer: Peer, client: aio.Client) -> None:
+async def test_items_too_large_for_response_are_returned_to_queue(peer: Peer, client: aio.Client) -> None:
     with pytest.raises(ValueTooLarge):
         await aio.Queue("q", client=client).get(batch=True)
     await peer.until(lambda peer: bool(peer.of(sessions.Return)))
@@ -196,14 +198,14 @@ async def test_items_that_fit_into_no_answer_are_returned(peer: Peer, client: ai
 
 
 @connected()
-async def test_a_part_of_all_items_is_not_lost_with_the_next_one(peer: Peer, client: aio.Client) -> None:
+async def test_batch_get_keeps_first_page_if_next_request_is_denied(peer: Peer, client: aio.Client) -> None:
     parts = iter([(Code.OK, [pack_value(number) for number in range(BATCH_ITEMS_MAX)]), (Code.DENIED, "")])
     peer.answers = scripted({queues.Get: lambda request: answer(request, *next(parts))})
     assert await aio.Queue("q", client=client).get(batch=True) == [*range(BATCH_ITEMS_MAX)]
 
 
 @connected()
-async def test_nothing_is_sent_of_a_value_that_cannot_be_stored(peer: Peer, client: aio.Client) -> None:
+async def test_invalid_or_oversized_value_is_rejected_before_sending(peer: Peer, client: aio.Client) -> None:
     variable, queue = aio.Variable("x", client), aio.Queue("q", client=client)
     with pytest.raises(TypeError, match="complex"):
         await variable.set(1j)
@@ -233,7 +235,7 @@ async def test_nothing_is_sent_of_a_value_that_cannot_be_stored(peer: Peer, clie
     ],
 )
 @connected()
-async def test_codes_become_exceptions_that_name_the_object(
+async def test_error_codes_raise_exceptions_naming_object_without_retry(
     peer: Peer, client: aio.Client, code: int, error: type[Exception], text: str
 ) -> None:
     peer.answers = lambda request: [[request.sequence, int(code), None]]
@@ -243,7 +245,7 @@ async def test_codes_become_exceptions_that_name_the_object(
 
 
 @connected()
-async def test_compare_and_set_answers_with_a_bool(peer: Peer, client: aio.Client) -> None:
+async def test_compare_and_set_returns_false_on_conflict(peer: Peer, client: aio.Client) -> None:
     variable = aio.Variable("x", client)
     assert await variable.compare_and_set(1, 2)
     assert await variable.compare_and_set(value=3, revision=7)
@@ -254,7 +256,7 @@ async def test_compare_and_set_answers_with_a_bool(peer: Peer, client: aio.Clien
 
 
 @connected()
-async def test_watch_goes_from_revision_to_revision(peer: Peer, client: aio.Client) -> None:
+async def test_variable_watch_resumes_from_last_seen_revision(peer: Peer, client: aio.Client) -> None:
     def changes(request: Request) -> Answers:
         payloads: dict[int, Any] = {0: [pack_value("a"), 4], 4: [None, 0]}
         seen = request.operation.seen_revision
@@ -271,7 +273,7 @@ async def test_watch_goes_from_revision_to_revision(peer: Peer, client: aio.Clie
 
 
 @connected(answers=scripted({queues.Get: lambda r: ok(r, [b"\x01"]), locks.Acquire: waiting}))
-async def test_close_confirms_and_ends_the_session(peer: Peer, client: aio.Client) -> None:
+async def test_client_close_confirms_items_and_closes_session(peer: Peer, client: aio.Client) -> None:
     variable = aio.Variable("x", client)
     hanging = await peer.begun(aio.Lock("l", client).acquire())
     assert await aio.Queue("q", client=client).get() == 1
@@ -291,7 +293,7 @@ async def test_close_confirms_and_ends_the_session(peer: Peer, client: aio.Clien
 OPEN, WAITING, ANSWERED, DONE = "open", "waiting", "answered", "done"
 
 
-def test_a_repeated_call_confirms_nothing() -> None:
+def test_resent_call_carries_no_piggybacked_confirmation() -> None:
     state, taken, repeated = SessionState(), Call(Acquire([b"l"]), True), Call(Set(b"v", b"\x01"), False)
     state.begin_send(taken)
     state.register(taken)
@@ -303,7 +305,7 @@ def test_a_repeated_call_confirms_nothing() -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_what_is_open_and_what_replicas_may_forget(seed: int) -> None:
+def test_session_state_tracks_open_calls_and_ack_floor_like_model(seed: int) -> None:
     rng = random.Random(seed)
     state = SessionState()
     calls: dict[Call, str] = {}

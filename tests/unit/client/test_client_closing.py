@@ -55,7 +55,7 @@ def item(request: Request) -> Answers:
 
 
 @connected(answers=scripted({locks.Acquire: nothing}))
-async def test_a_late_registration_does_not_hold_up_a_close(peer: Peer, client: aio.Client) -> None:
+async def test_late_waiting_response_does_not_delay_client_close(peer: Peer, client: aio.Client) -> None:
     acquiring = await peer.begun(aio.Lock("l", client).acquire())
     took = elapsed()
     closing = asyncio.ensure_future(client.close())
@@ -69,7 +69,7 @@ async def test_a_late_registration_does_not_hold_up_a_close(peer: Peer, client: 
 
 
 @connected(answers=scripted({queues.Get: waiting}))
-async def test_what_was_taken_is_confirmed_before_the_end_however_much_it_is(
+async def test_client_close_confirms_all_items_beyond_one_request_limit(
     peer: Peer, client: aio.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(state, "LISTED_MAX", 2)
@@ -87,7 +87,7 @@ async def test_what_was_taken_is_confirmed_before_the_end_however_much_it_is(
 
 
 @connected(answers=scripted({locks.Acquire: nothing}))
-async def test_a_lock_that_is_granted_while_the_client_closes_is_lost(peer: Peer, client: aio.Client) -> None:
+async def test_lock_granted_during_client_close_is_reported_lost(peer: Peer, client: aio.Client) -> None:
     lock = aio.Lock("l", client)
     acquiring = await peer.begun(lock.acquire())
     closing = asyncio.ensure_future(client.close())
@@ -100,7 +100,7 @@ async def test_a_lock_that_is_granted_while_the_client_closes_is_lost(peer: Peer
 
 
 @connected(answers=nothing)
-async def test_a_cancelled_close_ends_the_connection_all_the_same(peer: Peer, client: aio.Client) -> None:
+async def test_cancelled_client_close_still_closes_connection(peer: Peer, client: aio.Client) -> None:
     closing = await peer.begun(client.close())
     closing.cancel()
     with pytest.raises(asyncio.CancelledError):
@@ -112,7 +112,9 @@ async def test_a_cancelled_close_ends_the_connection_all_the_same(peer: Peer, cl
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
 @connected(answers=nothing)
-async def test_an_unanswered_call_keeps_no_lock(peer: Peer, client: aio.Client, is_cancelled: bool) -> None:
+async def test_client_close_ends_session_despite_unacknowledged_write(
+    peer: Peer, client: aio.Client, is_cancelled: bool
+) -> None:
     setting = await peer.begun(aio.Variable("x", client).set(1))
     took = elapsed()
     closing = asyncio.ensure_future(client.close())
@@ -128,7 +130,7 @@ async def test_an_unanswered_call_keeps_no_lock(peer: Peer, client: aio.Client, 
 
 @pytest.mark.parametrize("waited_s", [0.0, 0.02])
 @connected()
-async def test_who_cancels_a_wait_and_leaves_sees_no_warning(
+async def test_cancelling_wait_then_closing_client_logs_no_warning(
     peer: Peer, client: aio.Client, waited_s: float, caplog: pytest.LogCaptureFixture
 ) -> None:
     def answers(request: Request) -> Answers:
@@ -147,7 +149,7 @@ async def test_who_cancels_a_wait_and_leaves_sees_no_warning(
     assert [record.getMessage() for record in caplog.records if record.levelno > logging.INFO] == []
 
 
-async def test_who_waits_for_a_connection_learns_that_the_client_was_closed(nobody: str) -> None:
+async def test_pending_connect_raises_client_closed_on_close(nobody: str) -> None:
     client = aio.Client(nobody, set_as_default=False)
     connecting = asyncio.ensure_future(client.connect())
     await asyncio.sleep(0.01)
@@ -156,7 +158,7 @@ async def test_who_waits_for_a_connection_learns_that_the_client_was_closed(nobo
         await connecting
 
 
-async def test_a_block_that_cannot_be_entered_leaves_no_client_behind() -> None:
+async def test_client_is_closed_if_async_with_fails_to_connect() -> None:
     async with Peer(hello=lambda number, options: refusal(Code.NOT_LEADER)) as peer:
         client = aio.Client(peer.address, set_as_default=False, timeout="50ms")
         with pytest.raises(NotConnected):
@@ -183,7 +185,7 @@ def loop_elsewhere() -> Iterator[asyncio.AbstractEventLoop]:
         loop.close()
 
 
-def test_a_client_that_is_closed_from_another_loop_ends_its_session() -> None:
+def test_client_close_from_another_event_loop_ends_session() -> None:
     async def scenario(loop: asyncio.AbstractEventLoop) -> None:
         async with Peer() as peer:
             client = aio.Client(peer.address, set_as_default=False)
@@ -197,7 +199,7 @@ def test_a_client_that_is_closed_from_another_loop_ends_its_session() -> None:
         asyncio.run(asyncio.wait_for(scenario(loop), 10))
 
 
-def test_a_client_whose_loop_stands_still_ends_its_session_when_it_runs_again() -> None:
+def test_client_close_with_stopped_loop_ends_session_when_loop_resumes() -> None:
     async def serve(started: threading.Event, addresses: list[str], stop: asyncio.Event) -> Peer:
         async with Peer() as peer:
             addresses.append(peer.address)
@@ -220,7 +222,7 @@ def test_a_client_whose_loop_stands_still_ends_its_session_when_it_runs_again() 
         assert serving.result(5).asked() == [sessions.CloseSession()]
 
 
-def test_a_client_whose_loop_is_closed_can_be_closed(nobody: str) -> None:
+def test_client_can_be_closed_after_its_event_loop_closed(nobody: str) -> None:
     client = aio.Client(nobody, set_as_default=False)
 
     async def begin() -> None:
@@ -234,7 +236,9 @@ def test_a_client_whose_loop_is_closed_can_be_closed(nobody: str) -> None:
 
 @pytest.mark.parametrize("code", [Code.LIMIT, Code.TOO_LARGE, Code.MALFORMED])
 @connected(answers=scripted({queues.Get: item, variables.Set: nothing}))
-async def test_what_a_refused_call_confirmed_is_confirmed(peer: Peer, client: aio.Client, code: Code) -> None:
+async def test_confirmation_piggybacked_on_rejected_call_is_resent(
+    peer: Peer, client: aio.Client, code: Code
+) -> None:
     """Otherwise a client crash would redeliver items that the caller has already received."""
 
     async def get_and_set() -> None:
@@ -253,7 +257,7 @@ async def test_what_a_refused_call_confirmed_is_confirmed(peer: Peer, client: ai
 
 @pytest.mark.parametrize("answers", [nothing, waiting, lambda request: answer(request, Code.BUSY)])
 @connected()
-async def test_a_closed_client_leaves_no_timer(
+async def test_client_close_cancels_all_timers(
     peer: Peer, client: aio.Client, answers: Callable[[Request], Answers]
 ) -> None:
     peer.answers = scripted({variables.Set: answers, locks.Acquire: answers})
@@ -270,7 +274,7 @@ async def test_a_closed_client_leaves_no_timer(
     assert [function for function in left if function.__module__.startswith("raftcoord.client")] == []
 
 
-def test_all_clients_of_a_process_close_together_when_it_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_exit_closes_all_clients_concurrently(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sync_client, "mark_exiting", lambda: None)
     peer = Peer()
     call(peer.__aenter__())
@@ -287,7 +291,7 @@ def test_all_clients_of_a_process_close_together_when_it_ends(monkeypatch: pytes
 
 
 @connected()
-async def test_who_closes_a_client_is_not_told_that_its_own_locks_are_lost(client: aio.Client) -> None:
+async def test_client_close_calls_on_lost_only_for_leases_of_other_tasks(client: aio.Client) -> None:
     lost: list[str] = []
     own, other = (
         aio.Semaphore(2, name, client, on_lost=functools.partial(lost.append, name))
@@ -309,7 +313,7 @@ async def test_who_closes_a_client_is_not_told_that_its_own_locks_are_lost(clien
     holding.cancel()
 
 
-async def test_a_block_that_is_given_up_before_it_begins_leaves_no_client() -> None:
+async def test_client_is_closed_if_cancelled_while_entering_async_with() -> None:
     async with Peer(hello=lambda *_: None) as peer:
         client = aio.Client(peer.address, set_as_default=False)
         entering = asyncio.ensure_future(client.__aenter__())
@@ -320,7 +324,7 @@ async def test_a_block_that_is_given_up_before_it_begins_leaves_no_client() -> N
         assert not links()
 
 
-async def test_a_client_that_is_closed_while_it_finds_its_cluster_never_connects(
+async def test_client_closed_during_local_cluster_discovery_never_connects(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with Peer() as peer:

@@ -203,7 +203,7 @@ async def play_and_close(seed: int) -> None:
 @pytest.mark.parametrize("scenario", [play, play_and_close])
 @settings(max_examples=examples(150), deadline=None)
 @given(seed=st.integers(0, 2**32 - 1))
-def test_nothing_is_lost_doubled_stuck_or_left_behind(
+def test_lossy_network_and_cancellation_lose_duplicate_and_leak_nothing(
     scenario: Callable[[int], Coroutine[Any, Any, None]], seed: int
 ) -> None:
     with pytest.MonkeyPatch.context() as patch:

@@ -51,7 +51,7 @@ async def behind_firewall(
         ("1h", 1, RELEASE_4),
     ],
 )
-async def test_a_write_recovers_at_any_ttl(
+async def test_write_recovers_from_blackholed_connection_at_any_session_ttl(
     tmp_path: Path, ttl: str, size_bytes: int, release: Release
 ) -> None:
     async with behind_firewall(tmp_path, ttl, release) as (firewall, client, direct):
@@ -63,7 +63,7 @@ async def test_a_write_recovers_at_any_ttl(
         assert await aio.Queue("q", client=direct).qsize() == 1
 
 
-async def test_a_blocked_call_recovers(tmp_path: Path) -> None:
+async def test_blocked_get_recovers_from_blackholed_connection(tmp_path: Path) -> None:
     async with behind_firewall(tmp_path, "1h") as (firewall, client, direct):
         getting = asyncio.create_task(aio.Queue("q", client=client).get())
         await let_pass(20)
@@ -75,7 +75,7 @@ async def test_a_blocked_call_recovers(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("release", [THIS_RELEASE, RELEASE_4], ids=lambda release: release.name)
-async def test_a_slow_upload_keeps_its_connection(tmp_path: Path, release: Release) -> None:
+async def test_slow_upload_is_not_mistaken_for_dead_connection(tmp_path: Path, release: Release) -> None:
     async with behind_firewall(tmp_path, "10m", release) as (firewall, client, _):
         states: list[ClientState] = []
         client.add_listener(states.append)
@@ -86,7 +86,7 @@ async def test_a_slow_upload_keeps_its_connection(tmp_path: Path, release: Relea
 
 
 @pytest.mark.parametrize("notify", [True, False])
-async def test_only_a_slow_request_of_a_client_that_asked_is_acknowledged(
+async def test_server_acks_partial_request_only_if_slow_and_client_opted_in(
     tmp_path: Path, notify: bool
 ) -> None:
     async with serving(tmp_path) as server:
@@ -108,7 +108,7 @@ def with_long_session() -> dict[str, object]:
 
 
 @connected(**with_long_session())
-async def test_a_silent_connection_is_kept_until_another_works(peer: Peer, client: aio.Client) -> None:
+async def test_silent_connection_is_kept_until_replacement_connects(peer: Peer, client: aio.Client) -> None:
     states: list[ClientState] = []
     client.add_listener(states.append)
     peer.hello, peer.answers, peer.keep_alive = lambda number, options: None, nothing, False
@@ -125,7 +125,7 @@ async def test_a_silent_connection_is_kept_until_another_works(peer: Peer, clien
 
 
 @connected(**with_long_session())
-async def test_a_slow_call_is_not_resent_while_keepalives_work(peer: Peer, client: aio.Client) -> None:
+async def test_slow_call_is_not_resent_while_keepalives_succeed(peer: Peer, client: aio.Client) -> None:
     await let_pass(60)
     assert peer.keep_alives == 0  # an idle client sends no probes
     peer.answers = nothing

@@ -44,7 +44,7 @@ async def two(server: ReplicaServer) -> AsyncIterator[tuple[aio.Client, aio.Clie
         yield anna, ben
 
 
-async def test_a_program_without_a_value_leads_under_the_name_of_its_client(server: ReplicaServer) -> None:
+async def test_election_value_defaults_to_client_name(server: ReplicaServer) -> None:
     async with two(server) as (anna, ben):
         observer = aio.Election("n", client=ben)
         assert await observer.leader() is None
@@ -57,7 +57,7 @@ async def test_a_program_without_a_value_leads_under_the_name_of_its_client(serv
 
 @pytest.mark.parametrize("value", [None, "http://host1"])
 @pytest.mark.parametrize("ephemeral", [False, True])
-async def test_a_variable_with_another_use_is_left_alone(
+async def test_election_does_not_overwrite_unrelated_variable_of_same_name(
     server: ReplicaServer, value: str | None, ephemeral: bool
 ) -> None:
     async with two(server) as (anna, ben):
@@ -77,7 +77,7 @@ async def test_a_variable_with_another_use_is_left_alone(
         assert await report.get() == "again"
 
 
-async def test_a_variable_that_changes_all_the_time_does_not_keep_the_leader_busy(
+async def test_election_backs_off_when_same_name_variable_keeps_changing(
     server: ReplicaServer,
 ) -> None:
     async with two(server) as (anna, ben):
@@ -90,7 +90,7 @@ async def test_a_variable_that_changes_all_the_time_does_not_keep_the_leader_bus
             assert anna.core.session.state.last_sequence < 60
 
 
-async def test_beside_programs_of_release_020_each_leader_is_known(server: ReplicaServer) -> None:
+async def test_election_interoperates_with_clients_of_release_0_2(server: ReplicaServer) -> None:
     async with two(server) as (anna, ben):
         old, new = LegacyElection("n", "old", anna), aio.Election("n", "new", ben)
         for _ in range(3):
@@ -110,7 +110,7 @@ async def test_beside_programs_of_release_020_each_leader_is_known(server: Repli
         assert await new.leader() is None
 
 
-async def test_whoever_follows_a_leader_of_020_that_stands_still_leads_and_says_so_later(
+async def test_election_winner_publishes_value_after_stalled_legacy_leader_clears(
     server: ReplicaServer,
 ) -> None:
     async with two(server) as (anna, ben):
@@ -128,7 +128,7 @@ async def test_whoever_follows_a_leader_of_020_that_stands_still_leads_and_says_
             assert await new.leader() == "new"
 
 
-async def test_in_a_full_store_somebody_leads_and_says_so_once_there_is_room(tmp_path: Path) -> None:
+async def test_election_in_full_store_publishes_value_once_space_is_free(tmp_path: Path) -> None:
     async with serving(tmp_path, limits={"store_bytes_max": 50_000}) as server, two(server) as (anna, ben):
         election, observer = aio.Election("n", "a", anna), aio.Election("n", "b", ben)
         for number in range(100):
@@ -145,7 +145,7 @@ async def test_in_a_full_store_somebody_leads_and_says_so_once_there_is_room(tmp
 
 
 @pytest.mark.parametrize("is_first", ["schedule", "election"])
-async def test_an_election_and_a_schedule_may_have_one_name(tmp_path: Path, is_first: str) -> None:
+async def test_election_and_schedule_can_share_name(tmp_path: Path, is_first: str) -> None:
     now_ms = lambda: round((BEGIN_S + asyncio.get_running_loop().time()) * 1000)  # noqa: E731
     with mock.patch.object(gateway, "wall_clock_ms", now_ms):
         async with serving(tmp_path) as server, two(server) as (anna, ben):
@@ -173,7 +173,7 @@ async def _lead_beside_a_schedule(anna: aio.Client, ben: aio.Client, schedule_is
 
 
 @connected(answers=GRANT)
-async def test_an_election_that_loses_its_session_before_its_caller_knows_stands_again(
+async def test_election_campaigns_again_if_session_is_lost_during_acquire(
     peer: Peer, client: aio.Client
 ) -> None:
     losses: list[str] = []
@@ -191,9 +191,7 @@ async def test_an_election_that_loses_its_session_before_its_caller_knows_stands
 
 
 @connected(answers=GRANT)
-async def test_an_election_inside_a_lock_that_is_lost_with_it_does_not_go_on(
-    peer: Peer, client: aio.Client
-) -> None:
+async def test_election_is_not_retried_if_enclosing_lock_was_lost(peer: Peer, client: aio.Client) -> None:
     async def program() -> None:
         async with aio.Lock("outer", client), aio.Election("n", client=client):
             pytest.fail("became leader without the outer lock")
@@ -207,9 +205,7 @@ async def test_an_election_inside_a_lock_that_is_lost_with_it_does_not_go_on(
 
 
 @connected(answers=GRANT)
-async def test_an_election_that_does_not_wait_or_has_no_time_left_does_not_stand_again(
-    peer: Peer, client: aio.Client
-) -> None:
+async def test_nonblocking_election_is_not_retried_after_session_loss(peer: Peer, client: aio.Client) -> None:
     election: Any = aio.Election("n", client=client)
     for session, options in ((8, {"blocking": False}), (9, {"timeout": 0})):
         standing = asyncio.ensure_future(election.acquire(**options))
@@ -220,7 +216,7 @@ async def test_an_election_that_does_not_wait_or_has_no_time_left_does_not_stand
 
 
 @connected(answers=scripted({Commit: lambda request: ok(request, [5])}))
-async def test_the_value_of_a_leader_goes_before_its_lock(peer: Peer, client: aio.Client) -> None:
+async def test_election_resign_deletes_value_before_releasing_lock(peer: Peer, client: aio.Client) -> None:
     async with aio.Election("n", client=client):
         peer.requests.clear()
     assert [type(operation) for operation in peer.asked()] == [variables.Delete, locks.Release]

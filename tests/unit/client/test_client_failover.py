@@ -53,7 +53,7 @@ from raftcoord.protocol.values import pack_value
 
 
 @unconnected()
-async def test_a_hint_is_followed_to_an_unknown_address(client: aio.Client, first: Peer) -> None:
+async def test_client_follows_leader_redirect_to_unknown_address(client: aio.Client, first: Peer) -> None:
     async with Peer() as leader:
         first.hello = lambda number, options: refusal(Code.NOT_LEADER, leader.address)
         await aio.Variable("x", client).set(1)
@@ -62,7 +62,9 @@ async def test_a_hint_is_followed_to_an_unknown_address(client: aio.Client, firs
 
 
 @unconnected()
-async def test_replicas_that_name_each_other(client: aio.Client, first: Peer, second: Peer) -> None:
+async def test_client_backs_off_in_leader_redirect_loop(
+    client: aio.Client, first: Peer, second: Peer
+) -> None:
     first.hello = lambda number, options: refusal(Code.NOT_LEADER, second.address)
     second.hello = lambda number, options: refusal(Code.NOT_LEADER, first.address)
     with pytest.raises(NotConnected, match="the leader is"):
@@ -71,7 +73,9 @@ async def test_replicas_that_name_each_other(client: aio.Client, first: Peer, se
 
 
 @unconnected()
-async def test_a_replica_that_says_nothing_is_left(client: aio.Client, silent: Peer, leader: Peer) -> None:
+async def test_client_skips_replica_that_ignores_handshake(
+    client: aio.Client, silent: Peer, leader: Peer
+) -> None:
     silent.hello = lambda number, options: None
     took = elapsed()
     await client.connect()
@@ -84,7 +88,9 @@ async def test_a_replica_that_says_nothing_is_left(client: aio.Client, silent: P
     "garbage", [b"\x00\x00\x00\x09half", encode_frame("what?"), b"\xff" * 9, encode_frame([1])]
 )
 @unconnected()
-async def test_nonsense_ends_only_the_connection(client: aio.Client, peer: Peer, garbage: bytes) -> None:
+async def test_garbage_response_causes_reconnect_and_resend(
+    client: aio.Client, peer: Peer, garbage: bytes
+) -> None:
     def break_off_once(request: Request) -> Answers:
         if request.connection > 1:
             return ok(request, 1)
@@ -111,7 +117,9 @@ async def test_nonsense_ends_only_the_connection(client: aio.Client, peer: Peer,
     ],
 )
 @unconnected()
-async def test_a_malformed_welcome_is_no_welcome(client: aio.Client, peer: Peer, hello: list[Any]) -> None:
+async def test_client_closes_connection_on_malformed_handshake_response(
+    client: aio.Client, peer: Peer, hello: list[Any]
+) -> None:
     peer.take = lambda connection, message: connection.send(hello)  # type: ignore[method-assign]
     with pytest.raises(NotConnected):
         await client.connect("100ms")
@@ -121,7 +129,9 @@ async def test_a_malformed_welcome_is_no_welcome(client: aio.Client, peer: Peer,
 
 
 @unconnected(session_ttl="1500ms")
-async def test_a_silent_leader_is_left_within_the_session(client: aio.Client, old: Peer, new: Peer) -> None:
+async def test_client_fails_over_from_silent_leader_keeping_session(
+    client: aio.Client, old: Peer, new: Peer
+) -> None:
     old.hello = lambda number, options: welcome(ttl_ms=1500)
     new.hello = lambda number, options: refusal(Code.NOT_LEADER, old.address)
     states: list[ClientState] = []
@@ -136,7 +146,9 @@ async def test_a_silent_leader_is_left_within_the_session(client: aio.Client, ol
 
 
 @unconnected()
-async def test_hints_on_the_way_lead_on(client: aio.Client, one: Peer, two: Peer) -> None:
+async def test_client_resends_in_flight_call_after_leader_redirect(
+    client: aio.Client, one: Peer, two: Peer
+) -> None:
     await client.connect()
     old, new = (one, two) if one.connections else (two, one)
     variable = aio.Variable("x", client)
@@ -155,7 +167,7 @@ async def test_hints_on_the_way_lead_on(client: aio.Client, one: Peer, two: Peer
 
 
 @unconnected(hello=lambda number, options: refusal(Code.UNSUPPORTED_VERSION, "I speak version 9"))
-async def test_a_refusal_for_good_is_told_at_once(client: aio.Client, peer: Peer) -> None:
+async def test_unsupported_protocol_version_fails_fast(client: aio.Client, peer: Peer) -> None:
     took = elapsed()
     with pytest.raises(UnsupportedVersion, match="version 9"):
         await client.connect()
@@ -165,7 +177,9 @@ async def test_a_refusal_for_good_is_told_at_once(client: aio.Client, peer: Peer
 
 
 @unconnected(answers=waiting)
-async def test_a_sent_wait_is_bounded_without_replicas(client: aio.Client, peer: Peer) -> None:
+async def test_wait_times_out_without_leader_and_is_cancelled_on_reconnect(
+    client: aio.Client, peer: Peer
+) -> None:
     getting = await peer.begun(aio.Queue("q", client=client).get("150ms"))
     peer.hello = lambda number, options: refusal(Code.NOT_LEADER)
     peer.connections[-1].transport.abort()
@@ -179,7 +193,9 @@ async def test_a_sent_wait_is_bounded_without_replicas(client: aio.Client, peer:
 
 
 @unconnected(answers=scripted({queues.Get: waiting}))
-async def test_a_lost_session_fails_its_calls_and_a_new_one_follows(client: aio.Client, peer: Peer) -> None:
+async def test_session_loss_fails_calls_and_locks_then_opens_new_session(
+    client: aio.Client, peer: Peer
+) -> None:
     events: list[object] = []
     client.add_listener(events.append)
     lock = aio.Lock("l", client, on_lost=lambda: events.append("lock lost"))
@@ -211,7 +227,7 @@ async def test_a_lost_session_fails_its_calls_and_a_new_one_follows(client: aio.
 
 @pytest.mark.parametrize("sequence", [0, -1, 1], ids=["message", "keep-alive", "call"])
 @unconnected()
-async def test_a_session_that_the_replicas_end_is_followed_by_one_on_a_new_connection(
+async def test_expired_session_is_replaced_on_new_connection(
     client: aio.Client, peer: Peer, sequence: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     await client.connect()
@@ -224,7 +240,9 @@ async def test_a_session_that_the_replicas_end_is_followed_by_one_on_a_new_conne
 
 
 @unconnected(busy_until=10**6)
-async def test_what_begins_with_a_loss_is_of_the_next_session(client: aio.Client, peer: Peer) -> None:
+async def test_call_started_by_session_loss_listener_uses_next_session(
+    client: aio.Client, peer: Peer
+) -> None:
     """At that point the old connection is still open, and the old session may still exist in the cluster."""
     begun, states = [], []
 
@@ -247,7 +265,9 @@ async def test_what_begins_with_a_loss_is_of_the_next_session(client: aio.Client
 
 
 @unconnected()
-async def test_replicas_that_are_gone_are_last(client: aio.Client, first: Peer, network: Network) -> None:
+async def test_reconnect_tries_unreachable_replicas_last(
+    client: aio.Client, first: Peer, network: Network
+) -> None:
     async with Peer() as second:
         hello = welcome()
         hello[3]["replicas"] = [second.address]
@@ -271,7 +291,7 @@ async def test_replicas_that_are_gone_are_last(client: aio.Client, first: Peer, 
     ids=["latch", "event"],
 )
 @unconnected(answers=nothing)
-async def test_a_wait_of_no_time_is_repeated_in_the_next_session(
+async def test_zero_timeout_wait_is_retried_in_next_session(
     client: aio.Client, peer: Peer, handle: Callable[[aio.Client], Any], done: object
 ) -> None:
     looking = await peer.begun(handle(client).wait(0))
@@ -281,7 +301,9 @@ async def test_a_wait_of_no_time_is_repeated_in_the_next_session(
 
 
 @unconnected()
-async def test_a_client_that_is_thrown_out_pauses(client: aio.Client, peer: Peer) -> None:
+async def test_client_backs_off_when_replica_keeps_dropping_connection(
+    client: aio.Client, peer: Peer
+) -> None:
     def throw_out(request: Request) -> Answers:
         peer.connections[-1].transport.abort()
         return []
@@ -293,7 +315,7 @@ async def test_a_client_that_is_thrown_out_pauses(client: aio.Client, peer: Peer
 
 
 @unconnected()
-async def test_an_answer_on_an_old_connection_does_not_count_twice(client: aio.Client, peer: Peer) -> None:
+async def test_client_ignores_duplicate_and_unknown_responses(client: aio.Client, peer: Peer) -> None:
     variable = aio.Variable("x", client)
     await variable.set(1)
     peer.send([1, int(Code.OK), 1], [1, int(Code.WAITING), None], [99, int(Code.OK), None])
@@ -302,7 +324,7 @@ async def test_an_answer_on_an_old_connection_does_not_count_twice(client: aio.C
     assert len(peer.connections) == 1
 
 
-def test_a_client_follows_to_a_new_loop_and_not_into_a_second_open_one(nobody: str) -> None:
+def test_client_moves_to_new_event_loop_only_after_old_one_closes(nobody: str) -> None:
     client = aio.Client(nobody, set_as_default=False, timeout="20ms")
 
     async def use() -> None:
@@ -321,7 +343,7 @@ def test_a_client_follows_to_a_new_loop_and_not_into_a_second_open_one(nobody: s
 
 
 @unconnected()
-async def test_a_program_that_cancels_all_tasks_of_its_loop_can_go_on(client: aio.Client, peer: Peer) -> None:
+async def test_client_reconnects_after_application_cancels_all_tasks(client: aio.Client, peer: Peer) -> None:
     lock = aio.Lock("l", client)
     await lock.acquire()
     for connections in (2, 3):
@@ -340,7 +362,9 @@ async def test_a_program_that_cancels_all_tasks_of_its_loop_can_go_on(client: ai
 @pytest.mark.parametrize("timeout", ["100ms", None], ids=["its own timeout", "that of the client"])
 @pytest.mark.parametrize("name", CALLS)
 @unconnected(timeout="200ms")
-async def test_no_call_outlasts_its_timeout(client: aio.Client, name: str, timeout: str | None) -> None:
+async def test_every_call_honors_timeout_when_cluster_is_unreachable(
+    client: aio.Client, name: str, timeout: str | None
+) -> None:
     took = elapsed()
     with pytest.raises(NotConnected, match=r"no replica at 127\.0\.0\.1:\d+ .* Check the addresses"):
         await CALLS[name](client, timeout)
@@ -348,7 +372,9 @@ async def test_no_call_outlasts_its_timeout(client: aio.Client, name: str, timeo
 
 
 @unconnected()
-async def test_a_process_that_stood_still_hears_the_answer(client: aio.Client, peer: Peer) -> None:
+async def test_handshake_does_not_time_out_because_client_process_stalled(
+    client: aio.Client, peer: Peer
+) -> None:
     def answer_late(number: int, options: dict[str, Any]) -> list[Any]:
         jumping_loop().stall(5)  # the process is busy with other work
         return welcome()
@@ -358,7 +384,9 @@ async def test_a_process_that_stood_still_hears_the_answer(client: aio.Client, p
     assert len(peer.connections) == 1
 
 
-async def test_something_else_at_an_address_is_named(caplog: pytest.LogCaptureFixture) -> None:
+async def test_connect_error_reports_non_raftcoord_server_at_address(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async def answer_in_http(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
         await writer.drain()
@@ -375,7 +403,9 @@ async def test_something_else_at_an_address_is_named(caplog: pytest.LogCaptureFi
 
 
 @unconnected(answers=nothing, timeout="300ms")
-async def test_a_wait_of_a_session_goes_on_through_an_outage(client: aio.Client, peer: Peer) -> None:
+async def test_blocking_get_survives_outage_longer_than_default_timeout(
+    client: aio.Client, peer: Peer
+) -> None:
     early = asyncio.ensure_future(aio.Variable("early", client).get())  # before there is a session
     await client.connect()
     peer.hello = lambda number, options: refusal(Code.NOT_LEADER)
@@ -392,7 +422,7 @@ async def test_a_wait_of_a_session_goes_on_through_an_outage(client: aio.Client,
 
 
 @unconnected()
-async def test_the_unreachable_leader_is_named(
+async def test_connect_error_names_unreachable_leader(
     client: aio.Client, first: Peer, second: Peer, nobody: str
 ) -> None:
     for follower in (first, second):
@@ -406,7 +436,9 @@ async def test_the_unreachable_leader_is_named(
 
 
 @unconnected(hello=lambda number, options: welcome(ttl_ms=60_000))
-async def test_a_suspended_session_is_soon_lost(client: aio.Client, peer: Peer, clock: LoopClock) -> None:
+async def test_machine_suspend_past_session_ttl_triggers_on_lost(
+    client: aio.Client, peer: Peer, clock: LoopClock
+) -> None:
     lost = asyncio.Event()
     lock = aio.Lock("l", client, on_lost=lost.set)
     await lock.acquire()
@@ -417,7 +449,9 @@ async def test_a_suspended_session_is_soon_lost(client: aio.Client, peer: Peer, 
 
 
 @unconnected(hello=lambda number, options: welcome(ttl_ms=500), session_ttl="500ms")
-async def test_a_late_answer_revives_no_session(client: aio.Client, peer: Peer, clock: LoopClock) -> None:
+async def test_late_keepalive_response_does_not_revive_expired_session(
+    client: aio.Client, peer: Peer, clock: LoopClock
+) -> None:
     lock = aio.Lock("l", client)
     await lock.acquire()
     clock.suspended_s = 0.6
@@ -456,7 +490,7 @@ GRANTS: list[Any] = [
 
 @pytest.mark.parametrize(("take", "kind", "payload"), GRANTS)
 @unconnected()
-async def test_a_grant_that_is_read_after_the_end_of_the_session_is_waited_for_again(
+async def test_grant_received_after_session_expiry_is_requested_again(
     client: aio.Client,
     peer: Peer,
     clock: LoopClock,
@@ -476,7 +510,9 @@ async def test_a_grant_that_is_read_after_the_end_of_the_session_is_waited_for_a
 
 
 @unconnected(answers=scripted({queues.Get: lambda request: ok(request, [ITEM])}))
-async def test_another_loop_learns_of_a_lost_grant(client: aio.Client, peer: Peer, clock: LoopClock) -> None:
+async def test_cross_loop_grant_check_fails_after_session_expiry(
+    client: aio.Client, peer: Peer, clock: LoopClock
+) -> None:
     told: list[bool] = []
 
     async def accept(payload: Any, is_there: GrantCheck) -> None:
@@ -490,7 +526,9 @@ async def test_another_loop_learns_of_a_lost_grant(client: aio.Client, peer: Pee
 
 
 @unconnected(answers=scripted({queues.Get: waiting}))
-async def test_an_expired_session_is_not_continued(client: aio.Client, peer: Peer, clock: LoopClock) -> None:
+async def test_client_does_not_resume_locally_expired_session(
+    client: aio.Client, peer: Peer, clock: LoopClock
+) -> None:
     taking = await peer.begun(get(client))
     clock.suspended_s = 3600
     peer.hello = lambda number, options: welcome(session=options["session"] or 8)
@@ -501,7 +539,7 @@ async def test_an_expired_session_is_not_continued(client: aio.Client, peer: Pee
 
 
 @unconnected()
-async def test_a_replica_that_accepts_an_expired_session_is_left(
+async def test_client_drops_connection_that_resumes_expired_session(
     client: aio.Client, peer: Peer, clock: LoopClock
 ) -> None:
     def accept_late(number: int, options: dict[str, Any]) -> list[Any]:
@@ -518,7 +556,9 @@ async def test_a_replica_that_accepts_an_expired_session_is_left(
 
 
 @unconnected(answers=scripted({queues.Claim: waiting}))
-async def test_a_guard_ends_a_block_that_noticed(client: aio.Client, peer: Peer, clock: LoopClock) -> None:
+async def test_lock_guard_aborts_block_before_it_gets_claim_in_new_session(
+    client: aio.Client, peer: Peer, clock: LoopClock
+) -> None:
     worked_on = []
 
     async def work() -> None:
@@ -539,7 +579,7 @@ async def test_a_guard_ends_a_block_that_noticed(client: aio.Client, peer: Peer,
 
 
 @pytest.mark.parametrize("reply", [welcome(), refusal(Code.UNAUTHENTICATED, "no")], ids=["ok", "refused"])
-async def test_connect_reports_an_outcome_that_coincides_with_its_timeout(reply: list[Any]) -> None:
+async def test_connect_outcome_is_consistent_when_handshake_races_timeout(reply: list[Any]) -> None:
     """Each timeout ends one loop iteration later than the last, so some end together with the handshake."""
     outcomes = set()
     async with Peer(hello=lambda number, options: reply) as peer:

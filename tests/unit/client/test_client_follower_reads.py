@@ -39,7 +39,7 @@ def servers_with_subscribers(servers: list[ReplicaServer]) -> list[ReplicaServer
     return [server for server in servers if server.gateway.subscribers._waits]
 
 
-async def test_messages_come_from_a_follower_and_from_another_one_when_it_stops(tmp_path: Path) -> None:
+async def test_follower_subscription_fails_over_to_another_follower(tmp_path: Path) -> None:
     async with serving_three(tmp_path) as servers, client_of(servers) as client:
         pub = aio.Pub("t", client)
         sub = aio.Sub("t", "start", client, read_from_followers=True)
@@ -62,7 +62,7 @@ async def _take(sub: aio.Sub, count: int) -> list[Any]:
     return [await sub.get() for _ in range(count)]
 
 
-async def test_a_deleted_topic_and_a_closed_client_end_the_wait(tmp_path: Path) -> None:
+async def test_follower_subscription_ends_on_topic_delete_or_client_close(tmp_path: Path) -> None:
     async with serving_three(tmp_path) as servers, client_of(servers) as client:
         pub = aio.Pub("t", client)
         await pub.put(0)
@@ -79,7 +79,9 @@ async def test_a_deleted_topic_and_a_closed_client_end_the_wait(tmp_path: Path) 
             await closed
 
 
-async def test_a_leader_is_left_for_followers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_follower_subscription_moves_when_its_replica_becomes_leader(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(follower_reads, "LEADER_FALLBACK_S", 1.0)
     async with serving_three(tmp_path) as servers, client_of(servers) as client:
         pub = aio.Pub("t", client)
@@ -99,7 +101,7 @@ async def test_a_leader_is_left_for_followers(tmp_path: Path, monkeypatch: pytes
         assert await reading == list(range(40))
 
 
-async def test_an_offset_of_another_store_is_no_endless_wait(tmp_path: Path) -> None:
+async def test_follower_subscription_validates_start_offset_with_leader(tmp_path: Path) -> None:
     async with serving_three(tmp_path) as servers, client_of(servers) as client:
         with pytest.raises(TopicDeleted):
             await aio.Sub("never", 1000, client, read_from_followers=True).get()
@@ -134,14 +136,16 @@ def sub_of(client: aio.Client) -> aio.Sub:
 
 
 @connected(follow=serve_offsets)
-async def test_every_message_is_taken_once_and_in_order(peer: Peer, client: aio.Client) -> None:
+async def test_follower_subscription_delivers_each_message_once_in_order(
+    peer: Peer, client: aio.Client
+) -> None:
     sub = sub_of(client)
     assert await _take(sub, 5) == [40, 41, 42, 43, 44]
     assert [request.operation.offset for request in peer.follows] == [40, 42, 44]
 
 
 @connected(answers=scripted({topics.Read: serve_offsets}), follow=serve_offsets)
-async def test_tasks_that_share_a_subscription_share_its_messages(
+async def test_tasks_sharing_subscription_get_each_message_once(
     peer: Peer, client: aio.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -155,7 +159,9 @@ async def test_tasks_that_share_a_subscription_share_its_messages(
 
 
 @connected()
-async def test_a_busy_replica_is_asked_until_it_refuses(peer: Peer, client: aio.Client) -> None:
+async def test_follower_subscription_retries_busy_and_raises_on_unsupported(
+    peer: Peer, client: aio.Client
+) -> None:
     codes = iter([(Code.BUSY, "busy"), (Code.BUSY, "busy"), (Code.UNKNOWN_OPERATION, "no such thing")])
     peer.follow = lambda request: answer(request, *next(codes))
     with pytest.raises(UnsupportedVersion, match="needs newer replicas: upgrade them"):
@@ -212,7 +218,7 @@ def greet(peer: Peer, name: str, *, leads: bool) -> None:
     ],
 )
 @pytest.mark.parametrize("alternative", ["another follower", "the leader"])
-async def test_a_replica_that_disappoints_is_left_for_another_one(
+async def test_follower_subscription_switches_away_from_faulty_replica(
     kind: str, alternative: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(follower_reads, "LONG_POLL_TIMEOUT_S", 0.3)
@@ -238,7 +244,7 @@ async def test_a_replica_that_disappoints_is_left_for_another_one(
         assert [len(good.follows), len(leader.follows)] == ([2, 0] if good in peers else [0, 2])
 
 
-async def test_many_subscriptions_share_one_attempt_and_its_pauses() -> None:
+async def test_follower_subscriptions_share_connection_attempts_and_backoff() -> None:
     away, leader = Peer(follow=reject), Peer(follow=reject)
     async with reading_from(away, leader) as client:
         subs = [aio.Sub("t", 40, client, read_from_followers=True) for _ in range(200)]
@@ -247,7 +253,7 @@ async def test_many_subscriptions_share_one_attempt_and_its_pauses() -> None:
         assert 2 <= len(away.connections) + len(leader.connections) < 100
 
 
-async def test_long_polls_need_no_tasks_and_end_when_the_client_closes() -> None:
+async def test_follower_long_polls_create_no_tasks_and_end_on_client_close() -> None:
     follower = Peer(follow=lambda request: [])
     async with reading_from(follower, Peer()) as client:
         polls = [await client.request_from_follower("follow", topics.Read(b"t", 40, 1))]
@@ -259,7 +265,7 @@ async def test_long_polls_need_no_tasks_and_end_when_the_client_closes() -> None
     assert [poll.result() for poll in polls] == [None] * 51
 
 
-async def test_a_refusal_for_good_is_raised() -> None:
+async def test_follower_subscription_raises_permanent_handshake_rejection() -> None:
     def hello(number: int, options: dict[str, Any]) -> list[Any]:
         return welcome() if options else refusal(Code.UNSUPPORTED_VERSION, "speaks version 9")
 
@@ -268,7 +274,7 @@ async def test_a_refusal_for_good_is_raised() -> None:
             await sub_of(client).get()
 
 
-async def test_a_connection_that_nobody_reads_from_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_follower_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(follower_reads, "IDLE_S", 0.05)
     follower, leader = Peer(follow=serve_offsets), Peer()
     async with reading_from(follower, leader) as client:
@@ -281,7 +287,7 @@ async def test_a_connection_that_nobody_reads_from_is_closed(monkeypatch: pytest
 
 
 @pytest.mark.parametrize("how", ["closes", "babbles"])
-async def test_many_reads_are_repeated_at_once_when_their_replica_is_left(how: str) -> None:
+async def test_pending_follower_polls_move_immediately_when_replica_fails(how: str) -> None:
     def disappoint(request: Request) -> Answers:
         if len(bad.follows) < 10:
             return []
@@ -310,7 +316,7 @@ async def wait_for_follower(client: aio.Client) -> None:
     await until(lambda: client.core.follower_reads._follower)
 
 
-async def test_a_follower_answers_reads_and_the_leader_all_else() -> None:
+async def test_follower_reads_send_reads_to_follower_and_writes_to_leader() -> None:
     follower, leader = Peer(answers=respond_with("follower")), Peer(answers=respond_with("leader"))
     async with reading_from(follower, leader, read_from_followers=True) as client:
         variable = aio.Variable("x", client)
@@ -335,7 +341,7 @@ async def test_a_follower_answers_reads_and_the_leader_all_else() -> None:
         Code.UNKNOWN_OPERATION,
     ],
 )
-async def test_what_a_follower_does_not_answer_the_leader_does(code: Code) -> None:
+async def test_refused_follower_read_falls_back_to_leader(code: Code) -> None:
     follower, leader = (
         Peer(answers=lambda request: answer(request, code)),
         Peer(answers=respond_with("leader")),
@@ -350,7 +356,7 @@ async def test_what_a_follower_does_not_answer_the_leader_does(code: Code) -> No
 
 
 @pytest.mark.parametrize("how", ["silent", "closes", "babbles"])
-async def test_no_read_waits_long_for_a_follower(how: str) -> None:
+async def test_follower_read_falls_back_quickly_if_follower_is_unresponsive(how: str) -> None:
     def disappoint(request: Request) -> Answers:
         if how == "closes":
             follower.connections[-1].transport.abort()
@@ -364,7 +370,7 @@ async def test_no_read_waits_long_for_a_follower(how: str) -> None:
         assert took() < (follower_reads.SILENCE_TIMEOUT_S + 0.1 if how == "silent" else 0.1)
 
 
-async def test_a_follower_with_much_work_is_left_later_than_a_silent_one() -> None:
+async def test_follower_read_waits_longer_for_slow_than_silent_follower() -> None:
     follower, leader = Peer(answers=lambda request: []), Peer(answers=respond_with("leader"))
     async with reading_from(follower, leader, read_from_followers=True) as client:
         await wait_for_follower(client)
@@ -380,7 +386,7 @@ async def test_a_follower_with_much_work_is_left_later_than_a_silent_one() -> No
         assert follower_reads.READ_TIMEOUT_S <= took() < 2
 
 
-async def test_a_flood_of_reads_is_shared(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_follower_reads_beyond_in_flight_limit_go_to_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(follower_reads, "NEWEST_MAX", 10)
     follower, leader = Peer(answers=respond_with("follower")), Peer(answers=respond_with("leader"))
     async with reading_from(follower, leader, read_from_followers=True) as client:
@@ -390,7 +396,7 @@ async def test_a_flood_of_reads_is_shared(monkeypatch: pytest.MonkeyPatch) -> No
         assert sorted(answers) == ["follower"] * 10 + ["leader"] * 20
 
 
-async def test_a_cancelled_read_leaves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cancelled_follower_read_leaves_no_pending_state(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(follower_reads, "IDLE_S", 0.5)
     follower, leader = Peer(answers=lambda request: []), Peer(answers=respond_with("leader"))
     async with reading_from(follower, leader, read_from_followers=True) as client:

@@ -29,7 +29,7 @@ def in_child(descriptor: int, data: bytes) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
 
-def test_a_child_writes_nothing_into_a_connection_that_it_inherits() -> None:
+def test_forked_child_cannot_write_to_inherited_connection() -> None:
     ours, theirs = socket.socketpair()
     with ours, theirs:
         forking.watch(ours, ours.fileno())
@@ -46,7 +46,7 @@ def socket_pair() -> tuple[int, int]:
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 @pytest.mark.parametrize("pair", [os.pipe, socket_pair])
-def test_a_child_keeps_what_got_the_number_of_a_connection_that_was_never_closed(
+def test_fork_handler_spares_reused_file_descriptor_of_leaked_connection(
     pair: Callable[[], tuple[int, int]],
 ) -> None:
     async def leave_open(address: tuple[str, int]) -> int:
@@ -73,7 +73,9 @@ async def use(client: aio.Client) -> None:
 
 
 @pytest.mark.parametrize("leave", [aio.Client.close, use])
-def test_a_child_frees_nothing_of_its_parent(leave: Callable[[aio.Client], Awaitable[None]]) -> None:
+def test_forked_child_does_not_garbage_collect_parent_client_state(
+    leave: Callable[[aio.Client], Awaitable[None]],
+) -> None:
     """Destructors would affect resources that both processes share."""
 
     async def connected() -> aio.Client:

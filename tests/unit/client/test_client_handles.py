@@ -35,7 +35,7 @@ ONLY_AIO = {
 ONLY_SYNC = {"aio", "run"}  # used by synchronous handles
 
 
-def test_both_clients_have_the_same_methods_with_the_same_arguments() -> None:
+def test_sync_and_asyncio_clients_have_same_method_signatures() -> None:
     def signatures(kind: type, without: set[str]) -> dict[str, list[tuple[str, object]]]:
         names = {name for name in dir(kind) if not name.startswith("_")} - without
         return {
@@ -51,7 +51,7 @@ def test_both_clients_have_the_same_methods_with_the_same_arguments() -> None:
     assert signatures(raftcoord.Client, ONLY_SYNC) == signatures(aio.Client, ONLY_AIO)
 
 
-def test_objects_use_the_client_created_last_that_is_open(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_default_client_is_newest_open_client(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("RAFTCOORD_ADDRESS", raising=False)
     first = raftcoord.Client("127.0.0.1:1")
     second = raftcoord.Client("127.0.0.1:2")
@@ -83,7 +83,7 @@ class FakeClient:
     closed: bool = False
 
 
-def test_only_the_current_client_is_found_by_its_addresses() -> None:
+def test_registry_lookup_by_address_matches_only_current_default_client() -> None:
     one, two = ("a:1", "b:1"), ("c:1",)
     for order in itertools.permutations(((one, None), (two, None), (one, "n"))):
         for closed in itertools.product((False, True), repeat=3):
@@ -100,7 +100,7 @@ def test_only_the_current_client_is_found_by_its_addresses() -> None:
                 assert found is (client if client is current else None)
 
 
-def test_handles_wake_up_with_the_client_of_their_address() -> None:
+def test_unpickled_handles_share_client_for_their_address() -> None:
     client = raftcoord.Client("127.0.0.1:1,127.0.0.1:2", set_as_default=False)
     originals = [
         raftcoord.Variable(("x", 1), client),
@@ -136,7 +136,7 @@ HANDLES: dict[str, Callable[[Any, Any], Any]] = {
 
 
 @pytest.mark.parametrize("kind", HANDLES)
-def test_handles_wake_up_with_their_options(kind: str) -> None:
+def test_unpickled_handles_keep_their_options(kind: str) -> None:
     for flavour in (raftcoord, aio):
         client = flavour.Client("127.0.0.1:1", set_as_default=False)
         original = HANDLES[kind](flavour, client)
@@ -160,13 +160,13 @@ NOT_PICKLED = {  # the client is pickled separately from the options; callbacks 
 }
 
 
-def test_a_claim_is_not_pickled() -> None:
+def test_pickling_claim_raises_type_error() -> None:
     client = aio.Client("127.0.0.1:1", set_as_default=False)
     with pytest.raises(TypeError, match="claim"):
         pickle.dumps(aio.Queue("q", client=client).claim())
 
 
-def test_a_client_in_a_replicas_process_has_no_address_before_it_connects() -> None:
+def test_client_address_raises_before_cluster_is_discovered() -> None:
     embedded = aio.Client.__new__(aio.Client)
     embedded._replicas = None
     with pytest.raises(RuntimeError, match="call connect"):
@@ -178,7 +178,9 @@ ADDRESSES: list[Addresses] = [("a:1", "b:1"), ("b:1", "a:1"), ("c:1",)]
 
 @pytest.mark.parametrize("namespace", [None, "n", "m"])
 @pytest.mark.parametrize("addresses", ADDRESSES)
-def test_clients_are_shared_within_a_namespace(addresses: Addresses, namespace: str | None) -> None:
+def test_registry_shares_clients_only_within_same_namespace(
+    addresses: Addresses, namespace: str | None
+) -> None:
     """Otherwise a handle sent to another process would operate on another namespace."""
     for current in (FakeClient(own, name) for own in (None, *ADDRESSES) for name in (None, "n", "m")):
         registry = Registry(FakeClient, unused, "test")
@@ -208,7 +210,9 @@ def test_clients_are_shared_within_a_namespace(addresses: Addresses, namespace: 
         ("Lock", {}),
     ],
 )
-def test_a_pickle_has_only_the_given_arguments(module: Any, kind: str, given: dict[str, Any]) -> None:
+def test_handle_pickle_contains_only_explicit_arguments(
+    module: Any, kind: str, given: dict[str, Any]
+) -> None:
     """An older release refuses arguments that it does not know."""
     with closing(raftcoord.Client("127.0.0.1:1")) as client:
         handle = getattr(module, kind)(name="x", client=client.aio if module is aio else client, **given)

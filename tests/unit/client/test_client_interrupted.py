@@ -74,7 +74,9 @@ KINDS = [
 
 @pytest.mark.parametrize("kind", KINDS)
 @threaded(answers=scripted(ITEMS))
-def test_an_interrupted_call_holds_nothing(client: raftcoord.Client, peer: Peer, kind: str) -> None:
+def test_keyboard_interrupt_at_any_point_of_call_leaks_no_grant(
+    client: raftcoord.Client, peer: Peer, kind: str
+) -> None:
     returned: set[int] = set()  # grants returned by uninterrupted calls
     interrupts = 0
     # These calls acquire shortly before their block is entered.
@@ -92,7 +94,7 @@ def test_an_interrupted_call_holds_nothing(client: raftcoord.Client, peer: Peer,
 
 @pytest.mark.parametrize("kind", ["leads", "offers a service"])
 @threaded(answers=scripted({**ITEMS, Commit: lambda request: ok(request, [request.sequence])}))
-def test_a_program_whose_block_was_interrupted_neither_leads_nor_offers_a_service(
+def test_keyboard_interrupt_leaks_no_election_value_or_service_registration(
     client: raftcoord.Client, peer: Peer, kind: str
 ) -> None:
     def announced() -> set[Any]:
@@ -124,9 +126,7 @@ def test_a_program_whose_block_was_interrupted_neither_leads_nor_offers_a_servic
 
 
 @threaded(answers=scripted(ITEMS))
-def test_a_client_whose_close_was_interrupted_is_closed_at_exit_at_the_latest(
-    client: raftcoord.Client, peer: Peer
-) -> None:
+def test_interrupted_client_close_is_completed_by_process_exit(client: raftcoord.Client, peer: Peer) -> None:
     clients: list[raftcoord.Client] = []
 
     def connected() -> raftcoord.Client:
@@ -145,7 +145,7 @@ def test_a_client_whose_close_was_interrupted_is_closed_at_exit_at_the_latest(
     assert len(peer.asked(sessions.CloseSession)) == len(clients)
 
 
-def test_what_a_thread_acquires_after_an_interrupt_stays_its_own() -> None:
+def test_cleanup_of_interrupted_call_spares_lock_acquired_afterwards() -> None:
     has_ended = threading.Event()
 
     async def slow() -> None:
@@ -182,7 +182,7 @@ def messages(request: Request) -> Any:
 
 
 @threaded(answers=scripted({**ITEMS, topics.Read: messages}))
-def test_an_interrupted_subscriber_gets_the_same_message_again(client: raftcoord.Client) -> None:
+def test_interrupted_subscription_get_redelivers_same_message(client: raftcoord.Client) -> None:
     subs = [raftcoord.Sub("n", 1, client)]
     for where in everywhere(lambda: subs[-1].get()):
         if where:

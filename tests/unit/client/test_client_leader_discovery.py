@@ -64,7 +64,7 @@ class Replicas:
 
 
 @unconnected()
-async def test_a_client_never_goes_back_to_an_older_cluster(
+async def test_client_never_returns_to_old_cluster_after_using_restored_one(
     client: aio.Client, follower: Peer, leader: Peer
 ) -> None:
     older, restored = Replicas(follower, session=7), Replicas(leader, session=10**15)
@@ -83,7 +83,7 @@ async def test_a_client_never_goes_back_to_an_older_cluster(
 
 
 @unconnected()
-async def test_a_failover_takes_as_long_as_the_election_however_many_addresses_are_gone(
+async def test_dead_addresses_do_not_slow_client_failover(
     a: Peer, b: Peer, c: Peer, clock: LoopClock, network: Network
 ) -> None:
     network.gone = {1, 2, 3}
@@ -104,7 +104,7 @@ async def test_a_failover_takes_as_long_as_the_election_however_many_addresses_a
 
 
 @unconnected()
-async def test_an_address_that_was_silent_is_tried_again_while_others_answer(
+async def test_leader_discovery_retries_silent_address_while_others_respond(
     client: aio.Client, follower: Peer, leader: Peer, network: Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftcoord.client.session.leader_discovery.SILENT_PAUSE_S", 0.2)
@@ -118,7 +118,7 @@ async def test_an_address_that_was_silent_is_tried_again_while_others_answer(
 
 
 @unconnected()
-async def test_an_address_that_answers_again_is_as_good_as_the_others(
+async def test_leader_discovery_stops_penalizing_recovered_address(
     client: aio.Client, follower: Peer, leader: Peer, network: Network
 ) -> None:
     follower.hello = lambda number, options: refusal(Code.NOT_LEADER)  # never learns the leader
@@ -136,7 +136,9 @@ async def test_an_address_that_answers_again_is_as_good_as_the_others(
 
 @pytest.mark.parametrize("named", ["the next leader", "itself", "nobody", "nonsense"])
 @unconnected()
-async def test_who_is_sent_away_asks_others(client: aio.Client, old: Peer, new: Peer, named: str) -> None:
+async def test_not_leader_notice_makes_client_try_other_replicas_first(
+    client: aio.Client, old: Peer, new: Peer, named: str
+) -> None:
     replicas = Replicas(old, new)
     await client.connect()
     replicas.leader = new
@@ -153,7 +155,7 @@ async def test_who_is_sent_away_asks_others(client: aio.Client, old: Peer, new: 
 
 
 @unconnected()
-async def test_a_slow_name_server_only_delays_the_first_connection(peer: Peer) -> None:
+async def test_slow_dns_delays_only_first_connection(peer: Peer) -> None:
     network = Network()
 
     async def answer_late() -> list[str]:
@@ -175,7 +177,7 @@ async def test_a_slow_name_server_only_delays_the_first_connection(peer: Peer) -
 
 
 @pytest.mark.parametrize("replicas", [1, 2, 3])
-async def test_a_name_may_stand_for_silent_hosts_too(replicas: int) -> None:
+async def test_leader_discovery_skips_dead_hosts_behind_one_dns_name(replicas: int) -> None:
     """A name may resolve to several replicas by port, and to several hosts of which only one serves."""
     network = Network()
     network.gone = {"127.0.0.2"}
@@ -212,7 +214,7 @@ async def test_a_name_may_stand_for_silent_hosts_too(replicas: int) -> None:
 
 
 @unconnected()
-async def test_a_client_does_not_move_to_another_cluster_while_its_own_one_elects_a_leader(
+async def test_client_does_not_switch_clusters_during_leader_election(
     client: aio.Client, left: Peer, first: Peer, second: Peer
 ) -> None:
     replicas = Replicas(first, second)
@@ -228,7 +230,9 @@ async def test_a_client_does_not_move_to_another_cluster_while_its_own_one_elect
 
 
 @unconnected()
-async def test_another_cluster_in_the_place_of_its_own_is_named(client: aio.Client, peer: Peer) -> None:
+async def test_connect_error_reports_different_cluster_at_same_address(
+    client: aio.Client, peer: Peer
+) -> None:
     Replicas(peer)
     await client.connect()
     Replicas(peer, cluster="Q", session=3)
@@ -242,7 +246,7 @@ async def test_another_cluster_in_the_place_of_its_own_is_named(client: aio.Clie
     await aio.Variable("x", client).set(1)
 
 
-async def test_clients_go_on_with_a_cluster_that_has_no_identity(tmp_path: Path) -> None:
+async def test_client_accepts_replacement_of_cluster_without_identity(tmp_path: Path) -> None:
     """Simulates a restart of `raftcoord up`."""
     listen = free_address()
     async with serving(tmp_path / "old", listen=listen, count_from=10**15) as server:
@@ -255,7 +259,9 @@ async def test_clients_go_on_with_a_cluster_that_has_no_identity(tmp_path: Path)
 
 
 @unconnected()
-async def test_an_old_pickle_finds_a_new_cluster(client: aio.Client, peer: Peer) -> None:
+async def test_cluster_identity_from_old_pickle_does_not_block_new_cluster(
+    client: aio.Client, peer: Peer
+) -> None:
     Replicas(peer, cluster="Q")
     client.replicas.add(Learned(cluster="P"))
     await client.connect(20)
@@ -266,7 +272,7 @@ async def test_an_old_pickle_finds_a_new_cluster(client: aio.Client, peer: Peer)
 
 
 @unconnected()
-async def test_reads_from_followers_work_over_a_slow_path(
+async def test_follower_reads_connect_over_high_latency_link(
     client: aio.Client, a: Peer, b: Peer, network: Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backoff, "CONNECT_TIMEOUT_INITIAL_S", 0.05)
@@ -288,7 +294,7 @@ async def test_reads_from_followers_work_over_a_slow_path(
 # Clients without a configured address.
 
 
-async def test_without_an_address_a_client_follows_raftcoord_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_without_address_follows_restarted_raftcoord_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("RAFTCOORD_ADDRESS", raising=False)
     async with AsyncExitStack() as ending, Peer() as new:
         old = await ending.enter_async_context(Peer())
@@ -310,7 +316,9 @@ async def test_without_an_address_a_client_follows_raftcoord_up(monkeypatch: pyt
             assert client.address == new.address
 
 
-async def test_without_an_address_a_client_joins_no_other_user(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_without_address_refuses_cluster_of_other_os_user(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.delenv("RAFTCOORD_ADDRESS", raising=False)
     async with Peer() as peer:
         monkeypatch.setattr(shared_cluster, "find_cluster", lambda: peer.address)
@@ -333,7 +341,7 @@ async def test_without_an_address_a_client_joins_no_other_user(monkeypatch: pyte
         (ValueError(), "ValueError"),
     ],
 )
-async def test_an_attempt_that_fails_says_why(error: Exception, problem: str) -> None:
+async def test_failed_handshake_attempt_reports_reason(error: Exception, problem: str) -> None:
     place = Endpoint("h:1", "h:1", "h", 1, error)
     assert await try_handshake(ConnectTimeouts(), Runtime(), place, "observer", {}, TokenSource()) == problem
 
@@ -343,7 +351,7 @@ async def test_an_attempt_that_fails_says_why(error: Exception, problem: str) ->
     [("no leader", 5, False), ("no leader", 60, False), ("silence", 5, True), ("silence", 60, True)],
 )
 @unconnected()
-async def test_a_client_leaves_its_cluster_only_if_nobody_answers(
+async def test_client_switches_local_cluster_only_if_old_one_is_unreachable(
     old: Peer, new: Peer, outage: str, outage_s: float, moves: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("RAFTCOORD_ADDRESS", raising=False)
@@ -376,7 +384,7 @@ async def hosts_of(names: Resolver, host: str) -> list[str]:
     return [place.host for place in places]
 
 
-async def test_a_lookup_outlasts_the_attempts_and_the_last_result_serves_meanwhile() -> None:
+async def test_resolver_keeps_slow_lookup_running_and_serves_cached_result() -> None:
     lookups: list[asyncio.Future[list[str]]] = []
 
     def look_up() -> asyncio.Future[list[str]]:
@@ -407,7 +415,7 @@ async def test_a_lookup_outlasts_the_attempts_and_the_last_result_serves_meanwhi
     assert unfinished.cancelled()
 
 
-async def test_an_address_needs_no_lookup_and_a_name_does(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_resolver_looks_up_host_names_but_not_ip_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     def no_such_name(*_: object, **__: object) -> None:
         raise socket.gaierror("no such name")
 
@@ -420,7 +428,7 @@ async def test_an_address_needs_no_lookup_and_a_name_does(monkeypatch: pytest.Mo
         await hosts_of(names, "replica.example")
 
 
-async def test_the_scope_of_a_link_local_address_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_resolver_keeps_scope_id_of_ipv6_link_local_address(monkeypatch: pytest.MonkeyPatch) -> None:
     found = [(*[0] * 4, ("fe80::1", 0, 0, 3)), (*[0] * 4, ("::1", 0, 0, 0)), (*[0] * 4, ("10.0.0.1", 0))]
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
     names = Resolver(LoopNetwork())
@@ -447,7 +455,9 @@ def of_a_handle(client: aio.Client) -> aio.Client:
     [lambda client: client, pickled, of_a_handle, lambda client: aio.Client(client.address)],
     ids=["in another event loop", "unpickled", "unpickled with a handle", "by its address"],
 )
-def test_a_client_outlives_the_replica_it_was_given(successor: Callable[[aio.Client], aio.Client]) -> None:
+def test_client_uses_advertised_replica_after_configured_one_is_gone(
+    successor: Callable[[aio.Client], aio.Client],
+) -> None:
     async def learn() -> tuple[aio.Client, str]:
         async with Peer() as old, Peer() as new:
             hello = welcome()
@@ -467,7 +477,7 @@ def test_a_client_outlives_the_replica_it_was_given(successor: Callable[[aio.Cli
     asyncio.run(go_on(successor(first), address))
 
 
-def test_what_others_had_learned_is_kept_within_bounds_until_a_replica_tells_more() -> None:
+def test_inherited_replica_addresses_are_bounded_and_replaced_by_advertised() -> None:
     replicas = KnownReplicas(["a:1", "b:1"])
     replicas.update_advertised(["b:1", "c:1"])
     replicas.add(Learned(("d:1",)))
@@ -479,7 +489,7 @@ def test_what_others_had_learned_is_kept_within_bounds_until_a_replica_tells_mor
 
 
 @pytest.mark.parametrize("passed_on", [pickled, of_a_handle], ids=["client", "handle"])
-async def test_a_copy_stays_with_the_cluster(passed_on: Callable[[aio.Client], aio.Client]) -> None:
+async def test_unpickled_client_keeps_cluster_identity(passed_on: Callable[[aio.Client], aio.Client]) -> None:
     async with Peer() as peer:
         peer.hello = lambda number, options: welcome(cluster="P")
         async with aio.Client(peer.address, set_as_default=False) as client:
@@ -489,7 +499,7 @@ async def test_a_copy_stays_with_the_cluster(passed_on: Callable[[aio.Client], a
         assert [options["cluster"] for options in peer.hellos] == ["", "P"]
 
 
-def test_the_cluster_that_a_client_knows_itself_counts() -> None:
+def test_known_cluster_identity_is_not_overwritten_by_inherited_one() -> None:
     replicas = KnownReplicas(["a:1"])
     replicas.add(Learned((), "P"))
     replicas.add(Learned((), "Q"))

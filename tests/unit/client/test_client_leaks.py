@@ -26,7 +26,9 @@ def without_a_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("kind", [raftcoord.Client, aio.Client])
-def test_one_warning_names_the_line(kind: type, nobody: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_unclosed_client_warning_is_logged_once_with_source_line(
+    kind: type, nobody: str, caplog: pytest.LogCaptureFixture
+) -> None:
     for _ in range(WARN_AT_CLIENTS - 1):
         kind(nobody)
     assert not caplog.messages
@@ -37,7 +39,7 @@ def test_one_warning_names_the_line(kind: type, nobody: str, caplog: pytest.LogC
     assert "one Client per process" in message
 
 
-def test_closed_scoped_and_internal_clients_do_not_count(
+def test_unclosed_client_warning_ignores_closed_scoped_and_internal_clients(
     nobody: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     entered, kept = [], []

@@ -48,9 +48,7 @@ GIVEN_BACK = (locks.Release, semaphores.Release, queues.Ack, queues.Nack)
 
 @pytest.mark.parametrize("name", [name for name in BLOCKS if name.startswith("guarded")])
 @connected()
-async def test_a_guard_cancels_its_task_when_the_lock_is_lost(
-    peer: Peer, client: aio.Client, name: str
-) -> None:
+async def test_lock_guard_cancels_task_when_lock_is_lost(peer: Peer, client: aio.Client, name: str) -> None:
     async def work() -> None:
         async with BLOCKS[name](client):
             entered.set()
@@ -68,7 +66,9 @@ async def test_a_guard_cancels_its_task_when_the_lock_is_lost(
 
 
 @connected()
-async def test_a_guard_that_ends_in_peace_releases_and_cancels_nobody(peer: Peer, client: aio.Client) -> None:
+async def test_lock_guard_releases_on_normal_exit_and_cancels_nothing_later(
+    peer: Peer, client: aio.Client
+) -> None:
     lock = aio.Lock("n", client)
     async with lock.guard("5s") as same:
         assert same is lock
@@ -91,7 +91,7 @@ async def test_a_guard_that_ends_in_peace_releases_and_cancels_nobody(peer: Peer
 
 
 @connected()
-async def test_a_guard_gives_back_as_its_block_does(peer: Peer, client: aio.Client) -> None:
+async def test_rwlock_and_claim_guards_release_like_plain_blocks(peer: Peer, client: aio.Client) -> None:
     rwlock, queue = aio.RWLock("n", client), aio.Queue("n", client=client)
     async with rwlock.guard_read(), rwlock.guard_write():
         assert rwlock.fence == 102
@@ -105,7 +105,7 @@ async def test_a_guard_gives_back_as_its_block_does(peer: Peer, client: aio.Clie
 
 
 @connected()
-async def test_a_guard_does_not_cancel_the_close_of_its_own_client(client: aio.Client) -> None:
+async def test_lock_guard_does_not_cancel_task_closing_its_own_client(client: aio.Client) -> None:
     entered = asyncio.Event()
 
     async def work() -> None:
@@ -134,14 +134,16 @@ async def test_a_guard_does_not_cancel_the_close_of_its_own_client(client: aio.C
 
 
 @connected(answers=scripted({locks.Acquire: lambda r: answer(r, Code.HELD)}))
-async def test_a_guard_that_is_not_granted_in_time_raises(client: aio.Client) -> None:
+async def test_lock_guard_raises_call_timeout_if_not_acquired(client: aio.Client) -> None:
     with pytest.raises(CallTimeout, match=r"was not acquired \(timeout=0\)"):
         async with aio.Lock("n", client).guard(0):
             raise AssertionError
 
 
 @connected()
-async def test_a_cancellation_from_elsewhere_is_not_taken_for_a_loss(peer: Peer, client: aio.Client) -> None:
+async def test_lock_guard_does_not_turn_external_cancellation_into_lock_lost(
+    peer: Peer, client: aio.Client
+) -> None:
     async def work() -> None:
         async with aio.Lock("n", client).guard():
             entered.set()
@@ -164,7 +166,7 @@ async def test_a_cancellation_from_elsewhere_is_not_taken_for_a_loss(peer: Peer,
 
 
 @connected()
-async def test_an_rlock_is_one_lock_in_the_store(peer: Peer, client: aio.Client) -> None:
+async def test_nested_rlock_acquires_send_one_acquire_and_one_release(peer: Peer, client: aio.Client) -> None:
     lock = aio.RLock("r", client)
     async with lock:
         async with lock:
@@ -180,7 +182,7 @@ async def test_an_rlock_is_one_lock_in_the_store(peer: Peer, client: aio.Client)
 
 
 @connected()
-async def test_an_rlock_belongs_to_one_task(peer: Peer, client: aio.Client) -> None:
+async def test_rlock_is_reentrant_only_for_owning_task(peer: Peer, client: aio.Client) -> None:
     lock = aio.RLock("r", client)
     await lock.acquire()
 
@@ -200,7 +202,7 @@ async def test_an_rlock_belongs_to_one_task(peer: Peer, client: aio.Client) -> N
 
 @pytest.mark.parametrize("kind", [aio.Lock, aio.RLock])
 @connected()
-async def test_a_generator_that_is_left_releases(
+async def test_abandoned_async_generator_releases_its_lock(
     peer: Peer, client: aio.Client, kind: type[aio.Lock]
 ) -> None:
     lock = kind("r", client)
@@ -224,7 +226,7 @@ async def test_a_generator_that_is_left_releases(
 
 
 @connected()
-async def test_generators_that_end_together_release_all_leases(peer: Peer, client: aio.Client) -> None:
+async def test_async_generators_collected_together_release_all_leases(peer: Peer, client: aio.Client) -> None:
     """As when a proxy aborts several downloads at once, each of which holds a lease."""
     semaphore, never = aio.Semaphore(3, "s", client), asyncio.Event()
 
@@ -249,7 +251,7 @@ async def test_generators_that_end_together_release_all_leases(peer: Peer, clien
 
 
 @connected()
-async def test_a_fork_inside_an_rlock_can_acquire_it(
+async def test_rlock_is_not_reentrant_across_fork(
     peer: Peer, client: aio.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lock = aio.RLock("r", client)
@@ -260,7 +262,7 @@ async def test_a_fork_inside_an_rlock_can_acquire_it(
 
 
 @connected()
-async def test_every_level_of_a_lost_rlock_raises(peer: Peer, client: aio.Client) -> None:
+async def test_lost_rlock_raises_lock_lost_at_every_nesting_level(peer: Peer, client: aio.Client) -> None:
     lock = aio.RLock("r", client)
     await lock.acquire()
     await lock.acquire()
@@ -283,7 +285,7 @@ async def test_every_level_of_a_lost_rlock_raises(peer: Peer, client: aio.Client
 
 
 @connected()
-async def test_a_semaphore_that_is_closed_is_not_used_any_more(peer: Peer, client: aio.Client) -> None:
+async def test_closed_semaphore_rejects_acquire_and_sends_no_release(peer: Peer, client: aio.Client) -> None:
     semaphore = aio.Semaphore(2, "s", client)
     async with semaphore:
         await semaphore.close()
@@ -300,7 +302,7 @@ async def test_a_semaphore_that_is_closed_is_not_used_any_more(peer: Peer, clien
 
 
 @connected(answers=scripted({locks.Acquire: lambda r: ok(r, [77, r.operation.names[1:2]])}))
-async def test_a_multilock_says_what_it_holds(peer: Peer, client: aio.Client) -> None:
+async def test_multilock_reports_which_names_it_holds(peer: Peer, client: aio.Client) -> None:
     multilock = aio.MultiLock(["a", ("b", 1), "a", b"c"], client)
     assert multilock.names == ("a", ("b", 1), b"c")
     assert not multilock.locked()
@@ -317,7 +319,9 @@ async def test_a_multilock_says_what_it_holds(peer: Peer, client: aio.Client) ->
 
 
 @connected()
-async def test_an_rwlock_asks_for_what_the_block_does(peer: Peer, client: aio.Client) -> None:
+async def test_rwlock_requests_shared_for_read_and_exclusive_for_write(
+    peer: Peer, client: aio.Client
+) -> None:
     rwlock = aio.RWLock("rw", client)
     async with rwlock.read() as same, rwlock.write("5s"):
         assert same is rwlock
@@ -351,7 +355,7 @@ async def test_an_rwlock_asks_for_what_the_block_does(peer: Peer, client: aio.Cl
 
 
 @connected()
-async def test_a_claim_is_settled_once_by_its_block_or_inside(peer: Peer, client: aio.Client) -> None:
+async def test_claim_is_acked_or_nacked_exactly_once(peer: Peer, client: aio.Client) -> None:
     queue = aio.Queue("q", 9, client, deliveries_max=3, dead_letter="dead")
     async with queue.claim("5s") as claim:
         assert (claim.value, claim.deliveries, claim.fence) == ("item", 1, 101)
@@ -382,7 +386,7 @@ async def test_a_claim_is_settled_once_by_its_block_or_inside(peer: Peer, client
 
 
 @connected()
-async def test_who_holds_and_who_waits_is_told_by_name(peer: Peer, client: aio.Client) -> None:
+async def test_lock_holder_and_waiters_include_client_names(peer: Peer, client: aio.Client) -> None:
     peer.answers = scripted(
         {
             locks.Status: lambda r: ok(r, [False, [[4, 99]], 3]),
@@ -406,7 +410,9 @@ async def test_who_holds_and_who_waits_is_told_by_name(peer: Peer, client: aio.C
 @pytest.mark.parametrize("end", ["returns", "raises", "is cancelled"])
 @pytest.mark.parametrize("name", BLOCKS)
 @connected()
-async def test_a_block_gives_back_what_it_held(peer: Peer, client: aio.Client, name: str, end: str) -> None:
+async def test_with_block_releases_on_return_exception_and_cancellation(
+    peer: Peer, client: aio.Client, name: str, end: str
+) -> None:
     async def work() -> None:
         async with BLOCKS[name](client):
             assert not peer.of(*GIVEN_BACK)

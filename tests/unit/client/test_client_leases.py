@@ -52,7 +52,7 @@ WAITING = dict.fromkeys(ASKS, waiting)
 
 
 @connected(answers=scripted({locks.Acquire: lambda r: ok(r, GRANT), Commit: nothing}))
-async def test_a_candidate_that_is_closed_begins_nothing_new(peer: Peer, client: aio.Client) -> None:
+async def test_closing_election_acquire_coroutine_starts_no_task(peer: Peer, client: aio.Client) -> None:
     candidate = aio.Election("n", client=client).acquire()
     candidate.send(None)  # waits for the lock
     await peer.until(lambda peer: bool(peer.asked(locks.Acquire)))
@@ -64,7 +64,7 @@ async def test_a_candidate_that_is_closed_begins_nothing_new(peer: Peer, client:
 
 
 @connected(answers=scripted({locks.Acquire: lambda r: ok(r, GRANT), Commit: nothing}))
-async def test_a_candidate_that_is_cancelled_before_its_value_is_announced_leaves_the_lock(
+async def test_election_cancelled_while_publishing_value_releases_lock(
     peer: Peer, client: aio.Client
 ) -> None:
     candidate = asyncio.create_task(aio.Election("n", client=client).acquire())
@@ -79,7 +79,7 @@ async def test_a_candidate_that_is_cancelled_before_its_value_is_announced_leave
 
 @pytest.mark.parametrize(("acquire", "grant", "undo"), ACQUIRES)
 @connected()
-async def test_what_a_cancelled_task_was_granted_is_given_back(
+async def test_grant_to_cancelled_task_is_released(
     peer: Peer, client: aio.Client, acquire: Acquire, grant: Any, undo: Operation[Any]
 ) -> None:
     peer.answers = scripted({**WAITING, sessions.Cancel: lambda r: ok(r, [0, grant])})
@@ -93,7 +93,7 @@ async def test_what_a_cancelled_task_was_granted_is_given_back(
 
 @pytest.mark.parametrize(("acquire", "grant", "undo"), ACQUIRES)
 @connected(answers=scripted(dict.fromkeys(ASKS, nothing)))
-async def test_what_meets_the_cancellation_of_its_task_is_given_back(
+async def test_grant_racing_with_task_cancellation_is_released(
     peer: Peer, client: aio.Client, acquire: Acquire, grant: Any, undo: Operation[Any]
 ) -> None:
     task = await peer.begun(acquire(client))
@@ -108,7 +108,7 @@ async def test_what_meets_the_cancellation_of_its_task_is_given_back(
 
 @pytest.mark.parametrize(("acquire", "grant", "undo"), ACQUIRES)
 @connected(answers=scripted({**WAITING, sessions.Cancel: nothing}))
-async def test_what_is_granted_after_its_time_is_given_back(
+async def test_grant_arriving_after_timeout_is_released(
     peer: Peer, client: aio.Client, acquire: Acquire, grant: Any, undo: Operation[Any]
 ) -> None:
     with pytest.MonkeyPatch.context() as patch:
@@ -123,7 +123,9 @@ async def test_what_is_granted_after_its_time_is_given_back(
 
 
 @connected(answers=scripted({locks.Acquire: waiting, sessions.Cancel: lambda r: ok(r, [0, []])}))
-async def test_an_odd_grant_does_not_end_the_connection(peer: Peer, client: aio.Client) -> None:
+async def test_malformed_grant_of_cancelled_call_keeps_connection_open(
+    peer: Peer, client: aio.Client
+) -> None:
     task = await peer.begun(aio.Lock("n", client).acquire())
     task.cancel()
     await asyncio.wait([task])
@@ -135,7 +137,7 @@ async def test_an_odd_grant_does_not_end_the_connection(peer: Peer, client: aio.
 
 
 @connected(answers=nothing, timeout="1h")
-async def test_a_timeout_is_for_all_requests_of_a_call(peer: Peer, client: aio.Client) -> None:
+async def test_timeout_covers_all_requests_of_multi_request_call(peer: Peer, client: aio.Client) -> None:
     loop = asyncio.get_running_loop()
     started = loop.time()
     lock, multilock = aio.Lock("n", client), aio.MultiLock(["n"], client)
@@ -155,7 +157,9 @@ async def test_a_timeout_is_for_all_requests_of_a_call(peer: Peer, client: aio.C
 
 @pytest.mark.parametrize("kind", ["lock", "semaphore", "multilock"])
 @connected()
-async def test_a_late_holder_releases_only_its_own(peer: Peer, client: aio.Client, kind: str) -> None:
+async def test_holder_from_lost_session_does_not_release_new_holders_lease(
+    peer: Peer, client: aio.Client, kind: str
+) -> None:
     handles: dict[str, Any] = {
         "lock": aio.Lock("n", client),
         "semaphore": aio.Semaphore(1, "n", client),
@@ -188,7 +192,7 @@ async def test_a_late_holder_releases_only_its_own(peer: Peer, client: aio.Clien
 
 
 @connected()
-async def test_who_is_told_may_be_an_async_def(peer: Peer, client: aio.Client) -> None:
+async def test_on_lost_callback_can_be_async(peer: Peer, client: aio.Client) -> None:
     told = asyncio.Event()
 
     async def tell() -> None:
@@ -201,7 +205,9 @@ async def test_who_is_told_may_be_an_async_def(peer: Peer, client: aio.Client) -
 
 
 @connected()
-async def test_several_lost_leases_are_told_once_and_each_raises(peer: Peer, client: aio.Client) -> None:
+async def test_lost_semaphore_leases_call_on_lost_once_and_each_release_raises(
+    peer: Peer, client: aio.Client
+) -> None:
     told: list[str] = []
     semaphore = aio.Semaphore(3, "s", client, on_lost=lambda: told.append("lost"))
     for _ in range(3):
@@ -225,7 +231,9 @@ async def test_several_lost_leases_are_told_once_and_each_raises(peer: Peer, cli
 
 @pytest.mark.parametrize("kind", ["lock", "rlock", "semaphore", "multilock", "rwlock", "claim"])
 @connected()
-async def test_a_loss_is_told_and_raised(peer: Peer, client: aio.Client, kind: str) -> None:
+async def test_lease_loss_calls_on_lost_and_raises_lock_lost(
+    peer: Peer, client: aio.Client, kind: str
+) -> None:
     told: list[str] = []
 
     def on_lost() -> None:
@@ -262,7 +270,7 @@ async def test_a_loss_is_told_and_raised(peer: Peer, client: aio.Client, kind: s
 
 
 @connected()
-async def test_an_unanswered_release_is_repeated(peer: Peer, client: aio.Client) -> None:
+async def test_timed_out_release_is_resent_not_cancelled(peer: Peer, client: aio.Client) -> None:
     releases = (locks.Release, semaphores.Release, queues.Ack, queues.Nack)
     peer.answers = scripted(dict.fromkeys(releases, nothing))
     rwlock, multilock = aio.RWLock("n", client), aio.MultiLock(["n"], client)
@@ -291,7 +299,9 @@ async def test_an_unanswered_release_is_repeated(peer: Peer, client: aio.Client)
 
 
 @connected()
-async def test_a_call_looks_at_few_leases(client: aio.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_semaphore_acquire_and_release_do_not_scan_all_held_leases(
+    client: aio.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     looks = 0
     is_alive = Hold.is_alive
 
@@ -328,7 +338,7 @@ async def lose_replicas(peer: Peer) -> None:
     ],
 )
 @connected()
-async def test_a_loss_names_its_cause(
+async def test_lock_lost_error_states_cause_of_session_loss(
     peer: Peer, client: aio.Client, work: Any, reason: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def hold() -> None:

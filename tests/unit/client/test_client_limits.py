@@ -32,7 +32,7 @@ def _reserved(request: Request) -> Answers:
 
 
 @connected(hello=lambda *_: welcome(version=3), answers=waiting)
-async def test_a_call_goes_on_waiting_in_the_next_session(peer: Peer, client: aio.Client) -> None:
+async def test_rate_limit_wait_continues_in_next_session(peer: Peer, client: aio.Client) -> None:
     call = await peer.begun(aio.RateLimit("api", 5, client=client).acquire(timeout=60))
     await asyncio.sleep(5)
     await lose_session(peer, client, session=8, version=3)
@@ -42,7 +42,7 @@ async def test_a_call_goes_on_waiting_in_the_next_session(peer: Peer, client: ai
 
 
 @connected(hello=lambda *_: welcome(version=3), answers=waiting)
-async def test_a_call_that_gives_up_is_cancelled_and_takes_nothing(peer: Peer, client: aio.Client) -> None:
+async def test_cancelled_rate_limit_acquire_returns_late_permit(peer: Peer, client: aio.Client) -> None:
     call = await peer.begun(aio.RateLimit("api", client=client).acquire())
     call.cancel()
     await peer.until(lambda peer: bool(peer.of(Cancel)))
@@ -56,7 +56,9 @@ async def test_a_call_that_gives_up_is_cancelled_and_takes_nothing(peer: Peer, c
     hello=lambda *_: welcome(version=3),
     answers=scripted({Take: lambda request: answer(request, Code.HELD, 5000)}),
 )
-async def test_a_turn_that_would_come_too_late_is_not_waited_for(peer: Peer, client: aio.Client) -> None:
+async def test_rate_limit_fails_fast_if_permit_would_come_after_timeout(
+    peer: Peer, client: aio.Client
+) -> None:
     limit, seconds = aio.RateLimit("api", client=client), elapsed()
     assert await limit.acquire(timeout=0) is await limit.acquire(timeout="1s") is False
     assert seconds() < 0.1
@@ -64,7 +66,7 @@ async def test_a_turn_that_would_come_too_late_is_not_waited_for(peer: Peer, cli
 
 
 @connected(hello=lambda *_: welcome(version=2), answers=scripted({Reserve: _reserved}))
-async def test_in_an_older_cluster_clients_reserve_their_turns(peer: Peer, client: aio.Client) -> None:
+async def test_rate_limit_uses_reservations_on_older_cluster(peer: Peer, client: aio.Client) -> None:
     limit, seconds = aio.RateLimit("api", 2, client=client), elapsed()
     assert await limit.acquire()
     assert seconds() == pytest.approx(3, abs=0.1)
@@ -77,7 +79,7 @@ async def test_in_an_older_cluster_clients_reserve_their_turns(peer: Peer, clien
     hello=lambda *_: welcome(version=2),
     answers=scripted({Reserve: lambda request: answer(request, Code.WRONG_TYPE)}),
 )
-async def test_there_a_variable_in_other_use_is_left_alone(peer: Peer, client: aio.Client) -> None:
+async def test_legacy_rate_limit_rejects_variable_of_same_name(peer: Peer, client: aio.Client) -> None:
     with pytest.raises(WrongType, match="rate limit 'api' conflicts with a variable of the same name"):
         await aio.RateLimit("api", client=client).acquire()
 
@@ -86,13 +88,13 @@ async def test_there_a_variable_in_other_use_is_left_alone(peer: Peer, client: a
     hello=lambda *_: welcome(version=1),
     answers=scripted({Reserve: lambda request: answer(request, Code.UPGRADE_NEEDED)}),
 )
-async def test_the_first_release_has_no_limits(peer: Peer, client: aio.Client) -> None:
+async def test_rate_limit_is_unsupported_on_first_release_cluster(peer: Peer, client: aio.Client) -> None:
     with pytest.raises(UnsupportedVersion):
         await asyncio.wait_for(aio.RateLimit("api", client=client).acquire(), 5)
 
 
 @connected(hello=lambda *_: welcome(version=3), answers=scripted({Take: lambda request: ok(request, 1)}))
-async def test_a_block_takes_one_permit_and_keeps_it(peer: Peer, client: aio.Client) -> None:
+async def test_rate_limit_block_consumes_one_permit_even_on_exception(peer: Peer, client: aio.Client) -> None:
     limit = aio.RateLimit("api", 5, client=client)
     with pytest.raises(KeyError):
         async with limit as entered:
@@ -106,14 +108,14 @@ async def test_a_block_takes_one_permit_and_keeps_it(peer: Peer, client: aio.Cli
     hello=lambda *_: welcome(version=3),
     answers=scripted({Take: lambda request: answer(request, Code.HELD, TTL_MS_MAX + 1)}),
 )
-async def test_a_block_is_not_entered_without_a_permit(client: aio.Client) -> None:
+async def test_rate_limit_block_is_not_entered_without_permit(client: aio.Client) -> None:
     with pytest.raises(CallTimeout, match="too many permits"):
         async with aio.RateLimit("api", client=client):
             pytest.fail("entered")
 
 
 @connected(hello=lambda *_: welcome(version=3), answers=scripted({Take: lambda request: ok(request, 1)}))
-async def test_burst_sets_the_bucket_size_and_never_raises_the_rate(peer: Peer, client: aio.Client) -> None:
+async def test_rate_limit_burst_sets_bucket_size_without_raising_rate(peer: Peer, client: aio.Client) -> None:
     for limit, burst in ((10, None), (10, 1), (10, 50), (3, 1)):
         await aio.RateLimit("api", limit, "2s", client, burst=burst).acquire(burst or 1)
     buckets = [(one.limit, one.per_ms) for one in peer.asked(Take)]
@@ -123,7 +125,7 @@ async def test_burst_sets_the_bucket_size_and_never_raises_the_rate(peer: Peer, 
 
 
 @connected()
-async def test_a_burst_that_does_not_suit_the_rate_is_refused(client: aio.Client) -> None:
+async def test_rate_limit_rejects_burst_out_of_range_for_rate(client: aio.Client) -> None:
     with pytest.raises(ValueError, match="burst must be between 1 and"):
         aio.RateLimit("api", 10, client=client, burst=0)
     with pytest.raises(ValueError, match="burst must be at least 5, "):
@@ -133,7 +135,7 @@ async def test_a_burst_that_does_not_suit_the_rate_is_refused(client: aio.Client
 
 
 @connected()
-async def test_burst_is_pickled_only_if_given(client: aio.Client) -> None:
+async def test_rate_limit_pickles_burst_only_if_given(client: aio.Client) -> None:
     for given in ({}, {"burst": 2}):
         _, (_, options, *_) = aio.RateLimit("api", 10, "1m", client, **given).__reduce__()
         assert options == {"name": "api", "limit": 10, "per": "1m", **given}

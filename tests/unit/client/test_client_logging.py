@@ -33,7 +33,7 @@ def lines(caplog: pytest.LogCaptureFixture, event: str) -> list[str]:
 
 
 @connected()
-async def test_a_clean_close_logs_no_lost_connection(
+async def test_clean_client_close_logs_no_connection_lost(
     client: aio.Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "raftcoord")
@@ -44,7 +44,7 @@ async def test_a_clean_close_logs_no_lost_connection(
 
 
 @connected()
-async def test_a_dropped_connection_is_logged(
+async def test_client_logs_dropped_connection_with_address(
     peer: Peer, client: aio.Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "raftcoord")
@@ -54,7 +54,7 @@ async def test_a_dropped_connection_is_logged(
 
 
 @connected()
-async def test_a_malformed_grant_is_logged_by_operation_name(
+async def test_malformed_grant_is_logged_by_operation_name(
     peer: Peer, client: aio.Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     peer.answers = scripted({locks.Acquire: waiting, Cancel: lambda request: ok(request, [Code.OK, None])})
@@ -65,7 +65,7 @@ async def test_a_malformed_grant_is_logged_by_operation_name(
 
 
 @connected()
-async def test_a_failing_listener_is_logged_by_name(
+async def test_failing_state_listener_is_logged_by_name_without_repr(
     client: aio.Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     client.add_listener(Account("hunter2").notify)
@@ -73,7 +73,7 @@ async def test_a_failing_listener_is_logged_by_name(
     assert lines(caplog, "listener_failed") == ["listener_failed listener=Account.notify state=lost"]
 
 
-def test_a_failing_callback_is_logged_without_its_arguments(caplog: pytest.LogCaptureFixture) -> None:
+def test_failing_callback_is_logged_without_arguments(caplog: pytest.LogCaptureFixture) -> None:
     finished = threading.Event()
     loop_thread().run_callback(functools.partial(Account.notify, Account("hunter2")))
     loop_thread().run_callback(finished.set)

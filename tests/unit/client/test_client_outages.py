@@ -67,7 +67,9 @@ def granting(request: Request) -> Any:
 
 @pytest.mark.parametrize("wait", WAITS)
 @connected(answers=STANDING)
-async def test_a_wait_outlasts_its_session(peer: Peer, client: aio.Client, wait: Wait) -> None:
+async def test_blocking_wait_continues_across_session_loss(
+    peer: Peer, client: aio.Client, wait: Wait
+) -> None:
     task = await peer.begun(wait(client, None))
     for session in (8, 9):
         await lose_session(peer, client, session=session)
@@ -81,7 +83,7 @@ async def test_a_wait_outlasts_its_session(peer: Peer, client: aio.Client, wait:
 
 @pytest.mark.parametrize("wait", WAITS)
 @connected(answers=STANDING)
-async def test_a_timeout_is_for_all_sessions(peer: Peer, client: aio.Client, wait: Wait) -> None:
+async def test_wait_timeout_is_not_reset_by_session_loss(peer: Peer, client: aio.Client, wait: Wait) -> None:
     loop = asyncio.get_running_loop()
     began = loop.time()
     task = await peer.begun(wait(client, "5s"))
@@ -103,7 +105,7 @@ async def inside(
 
 @pytest.mark.parametrize("wait", WAITS)
 @connected(answers=granting)
-async def test_who_loses_a_lock_does_not_wait_for_another_one(
+async def test_wait_fails_on_session_loss_if_caller_held_lock(
     peer: Peer, client: aio.Client, wait: Wait
 ) -> None:
     entered = asyncio.Event()
@@ -120,7 +122,7 @@ async def test_who_loses_a_lock_does_not_wait_for_another_one(
 
 @pytest.mark.parametrize("wait", WAITS)
 @connected(answers=granting)
-async def test_who_has_lost_a_lock_gives_back_what_comes_instead(
+async def test_grant_in_new_session_is_released_if_caller_lost_lock(
     peer: Peer, client: aio.Client, wait: Wait
 ) -> None:
     """The call starts while disconnected and is sent in the next session."""
@@ -140,7 +142,7 @@ async def test_who_has_lost_a_lock_gives_back_what_comes_instead(
 
 
 @connected(answers=granting)
-async def test_a_task_whose_starter_loses_a_lock_gets_nothing_either(peer: Peer, client: aio.Client) -> None:
+async def test_child_task_wait_fails_if_parent_task_lost_lock(peer: Peer, client: aio.Client) -> None:
     async def work() -> None:
         async with asyncio.TaskGroup() as group:
             group.create_task(enter(aio.Lock("b", client)))
@@ -158,7 +160,9 @@ async def test_a_task_whose_starter_loses_a_lock_gets_nothing_either(peer: Peer,
 
 
 @connected(answers=granting)
-async def test_others_of_the_same_client_wait_on(peer: Peer, client: aio.Client) -> None:
+async def test_wait_survives_session_loss_if_only_unrelated_task_held_lock(
+    peer: Peer, client: aio.Client
+) -> None:
     entered = asyncio.Event()
     holder = asyncio.ensure_future(inside(aio.Lock("a", client), entered, asyncio.Event().wait))
     await entered.wait()
@@ -171,7 +175,7 @@ async def test_others_of_the_same_client_wait_on(peer: Peer, client: aio.Client)
 
 
 @connected(answers=nothing)
-async def test_a_call_that_does_not_wait_is_not_made_again(peer: Peer, client: aio.Client) -> None:
+async def test_nonblocking_acquire_is_not_retried_after_session_loss(peer: Peer, client: aio.Client) -> None:
     """The old session may have acquired the lock and still hold it briefly, so a retry would fail."""
     task = await peer.begun(aio.Lock("n", client).acquire(blocking=False))
     await lose_session(peer, client, session=8)
@@ -180,9 +184,7 @@ async def test_a_call_that_does_not_wait_is_not_made_again(peer: Peer, client: a
 
 
 @connected(answers=STANDING)
-async def test_who_gives_up_between_two_sessions_asks_for_nothing_more(
-    peer: Peer, client: aio.Client
-) -> None:
+async def test_acquire_cancelled_between_sessions_is_not_resent(peer: Peer, client: aio.Client) -> None:
     task = await peer.begun(aio.Lock("n", client).acquire())
     peer.hello = lambda number, options: None
     peer.connections[-1].transport.abort()
@@ -197,7 +199,7 @@ async def test_who_gives_up_between_two_sessions_asks_for_nothing_more(
 
 
 @connected(answers=STANDING)
-async def test_a_close_between_two_sessions_ends_the_wait(peer: Peer, client: aio.Client) -> None:
+async def test_client_close_between_sessions_ends_pending_wait(peer: Peer, client: aio.Client) -> None:
     task = await peer.begun(aio.Lock("n", client).acquire())
     peer.hello = lambda number, options: None
     peer.connections[-1].transport.abort()
@@ -208,7 +210,7 @@ async def test_a_close_between_two_sessions_ends_the_wait(peer: Peer, client: ai
 
 
 @connected(answers=nothing, timeout="15s")
-async def test_a_read_goes_on_within_its_timeout(peer: Peer, client: aio.Client) -> None:
+async def test_read_is_retried_after_session_loss_within_its_timeout(peer: Peer, client: aio.Client) -> None:
     loop = asyncio.get_running_loop()
     began, variable = loop.time(), aio.Variable("x", client)
     reading, late = (

@@ -53,7 +53,7 @@ from raftcoord.runtime import SystemRng
         (Fraction(1, 4), 0.25),
     ],
 )
-def test_timeouts_as_users_write_them(timeout: Any, seconds: float | None) -> None:
+def test_parse_timeout_converts_supported_forms_to_seconds(timeout: Any, seconds: float | None) -> None:
     assert parse_timeout(timeout) == pytest.approx(seconds)
 
 
@@ -73,18 +73,18 @@ def test_timeouts_as_users_write_them(timeout: Any, seconds: float | None) -> No
         (b"1s", TypeError),
     ],
 )
-def test_other_timeouts_are_refused(timeout: Any, error: type[Exception]) -> None:
+def test_parse_timeout_rejects_invalid_values(timeout: Any, error: type[Exception]) -> None:
     with pytest.raises(error, match=r"timeout|duration"):
         parse_timeout(timeout)
 
 
 @pytest.mark.parametrize("duration", [None, 0, "0s", float("inf"), -1])
-def test_a_duration_is_finite_and_positive(duration: Any) -> None:
+def test_parse_duration_requires_finite_positive_value(duration: Any) -> None:
     with pytest.raises(ValueError, match="session_ttl"):
         parse_duration(duration, what="session_ttl")
 
 
-def test_addresses_keep_their_order_and_lose_their_doubles() -> None:
+def test_parse_addresses_keeps_order_and_drops_duplicates() -> None:
     assert parse_addresses("a:1, b:2,a:1,, c") == ("a:1", "b:2", "c:7400")
     assert parse_addresses(["a:1", "[::1]:5", "[::1]"]) == ("a:1", "[::1]:5", "[::1]:7400")
 
@@ -92,18 +92,18 @@ def test_addresses_keep_their_order_and_lose_their_doubles() -> None:
 @pytest.mark.parametrize(
     "address", ["", " , ", "a:0", "a:65536", "a:b", ":7400", "a b:1", "[::1", "[::1]7", "http://a:1", "a:²"]
 )
-def test_what_is_no_address_is_refused(address: str) -> None:
+def test_parse_addresses_rejects_invalid_address(address: str) -> None:
     with pytest.raises(ValueError, match="address"):
         parse_addresses(address)
 
 
-def test_what_may_be_iterated_over_may_be_an_iterator() -> None:
+def test_address_name_and_item_lists_accept_iterators() -> None:
     assert parse_addresses(iter(["a:1", "b:2"])) == ("a:1", "b:2")
     assert list(check_names(iter("ab")).values()) == ["a", "b"]
     assert pack_items(iter([1, 2])) == [b"\x01", b"\x02"]
 
 
-def test_pauses_grow_from_short_to_the_bound_and_start_over() -> None:
+def test_reconnect_backoff_grows_to_cap_and_resets() -> None:
     backoff = Backoff(SystemRng())
     pauses = [backoff.next_s() for _ in range(60)]
     assert pauses[0] <= BACKOFF_INITIAL_S * 1.25
@@ -114,12 +114,12 @@ def test_pauses_grow_from_short_to_the_bound_and_start_over() -> None:
 
 
 @pytest.mark.parametrize("ttl_s", [0.5, 1.0, 1.5, 3.0, 10.0, 60.0])
-def test_silence_is_noticed_while_the_session_can_still_be_saved(ttl_s: float) -> None:
+def test_silence_timeout_leaves_time_to_reconnect_before_session_expires(ttl_s: float) -> None:
     # Worst case: the replica stops right after a keep-alive response, and the next is due ttl/3 later.
     assert ttl_s / 3 + silence_timeout_s(ttl_s) * 1.25 < ttl_s
 
 
-def test_conditions_of_compare_and_set() -> None:
+def test_compare_and_set_requires_exactly_one_valid_condition() -> None:
     assert pack_condition(UNSET, None) is None
     assert pack_condition(None, None) == b"\xc0"
     assert pack_condition(5, None) == b"\x05"
@@ -133,7 +133,7 @@ def test_conditions_of_compare_and_set() -> None:
             pack_condition(NOT_GIVEN, bad)  # type: ignore[arg-type]
 
 
-def test_a_batch_that_cannot_be_put_is_refused_whole() -> None:
+def test_put_many_rejects_whole_batch_if_oversized_or_invalid() -> None:
     assert pack_items([1, "a"]) == [b"\x01", b"\xa1a"]
     with pytest.raises(ValueTooLarge, match=f"{BATCH_ITEMS_MAX:,} items, not {BATCH_ITEMS_MAX + 1:,}"):
         pack_items(range(BATCH_ITEMS_MAX + 1))
@@ -144,7 +144,7 @@ def test_a_batch_that_cannot_be_put_is_refused_whole() -> None:
 
 
 @pytest.mark.parametrize("count", [9, 100, 3000, BATCH_ITEMS_MAX])
-def test_a_put_is_as_large_as_a_frame_allows(count: int) -> None:
+def test_largest_accepted_put_batch_fits_in_one_frame(count: int) -> None:
     """The largest accepted batch of equal-sized items fills a frame without exceeding it."""
 
     def fits(length: int) -> bool:
@@ -183,7 +183,7 @@ def test_a_put_is_as_large_as_a_frame_allows(count: int) -> None:
         (lambda c: aio.Variable("x"), RuntimeError),
     ],
 )
-def test_bad_arguments_are_refused_where_they_are_given(
+def test_client_api_rejects_invalid_arguments_before_connecting(
     make: Callable[[aio.Client], object], error: type[Exception], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("RAFTCOORD_ADDRESS", raising=False)
@@ -191,21 +191,21 @@ def test_bad_arguments_are_refused_where_they_are_given(
         make(aio.Client("127.0.0.1:1", set_as_default=False))
 
 
-def test_what_is_no_namespace_is_refused() -> None:
+def test_client_rejects_invalid_namespace() -> None:
     for flavour in (raftcoord, aio):
         for wrong, error in ((7, TypeError), ("", ValueError), ("x" * 600, ValueError)):
             with pytest.raises(error):
                 flavour.Client("127.0.0.1:1", namespace=wrong, set_as_default=False)
 
 
-def test_random_names_do_not_meet() -> None:
+def test_generated_object_names_are_unique() -> None:
     client = aio.Client("127.0.0.1:1", set_as_default=False)
     names = {aio.Lock(client=client).name for _ in range(100)}
     assert len(names) == 100
 
 
 @pytest.mark.parametrize("count", [1, 7, BATCH_ITEMS_MAX])
-def test_a_put_may_have_exactly_as_many_bytes_as_are_left_for_its_items(count: int) -> None:
+def test_put_batch_byte_limit_is_exact(count: int) -> None:
     left = FRAME_BYTES_MAX - batches._ENVELOPE_BYTES - count * batches._ITEM_HEADER_BYTES
     small = [b""] * (count - 1)
     assert len(pack_items([*small, bytes(left)], bytes)) == count

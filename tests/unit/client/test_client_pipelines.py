@@ -46,7 +46,7 @@ def requests_of(client: aio.Client) -> int:
 
 
 @every_version
-async def test_writes_leave_what_they_would_leave_one_by_one(version: int, tmp_path: Path) -> None:
+async def test_pipelined_writes_give_same_state_as_sequential_writes(version: int, tmp_path: Path) -> None:
     async with cluster_of(version, tmp_path) as client:
         found = []
         for is_piped in (0, 1):
@@ -82,7 +82,7 @@ async def test_writes_leave_what_they_would_leave_one_by_one(version: int, tmp_p
 
 
 @every_version
-async def test_many_puts_share_few_requests(version: int, tmp_path: Path) -> None:
+async def test_pipeline_batches_many_writes_into_few_requests(version: int, tmp_path: Path) -> None:
     async with cluster_of(version, tmp_path) as client:
         queue = aio.Queue[int]("jobs", client=client)
         async with client.pipeline() as pipeline:
@@ -99,7 +99,7 @@ async def test_many_puts_share_few_requests(version: int, tmp_path: Path) -> Non
 
 
 @every_version
-async def test_nothing_overtakes_a_put_that_waits_for_room(version: int, tmp_path: Path) -> None:
+async def test_pipeline_holds_later_writes_while_put_waits_for_space(version: int, tmp_path: Path) -> None:
     async with cluster_of(version, tmp_path) as client:
         queue, last = aio.Queue[int]("small", 3, client), aio.Variable[bool]("last", client)
         async with client.pipeline() as pipeline:
@@ -115,7 +115,7 @@ async def test_nothing_overtakes_a_put_that_waits_for_room(version: int, tmp_pat
 
 
 @every_version
-async def test_a_put_that_bounds_a_longer_queue_is_not_lost(version: int, tmp_path: Path) -> None:
+async def test_pipeline_reports_put_refused_by_new_maxsize(version: int, tmp_path: Path) -> None:
     async with cluster_of(version, tmp_path) as client:
         await aio.Queue("long", client=client).put_many([1, 2, 3])
         pipeline = client.pipeline(timeout=0)
@@ -127,7 +127,7 @@ async def test_a_put_that_bounds_a_longer_queue_is_not_lost(version: int, tmp_pa
 
 
 @every_version
-async def test_the_first_error_stops_all_later_writes(version: int, tmp_path: Path) -> None:
+async def test_pipeline_error_stops_all_later_writes(version: int, tmp_path: Path) -> None:
     async with cluster_of(version, tmp_path) as client:
         queue, text = aio.Queue[int]("jobs", client=client), aio.Variable[str]("text", client)
         await text.set("no number")
@@ -142,7 +142,7 @@ async def test_the_first_error_stops_all_later_writes(version: int, tmp_path: Pa
 
 
 @every_version
-async def test_items_expire_where_the_cluster_can_do_that(version: int, tmp_path: Path) -> None:
+async def test_pipeline_put_with_ttl_expires_or_fails_on_older_cluster(version: int, tmp_path: Path) -> None:
     async with cluster_of(version, tmp_path) as client:
         queue, pipeline = aio.Queue[int]("jobs", client=client), client.pipeline()
         await pipeline.set(aio.Variable("first", client), 1)
@@ -155,7 +155,7 @@ async def test_items_expire_where_the_cluster_can_do_that(version: int, tmp_path
         assert (pipeline.done, await queue.get(batch=True)) == ((2, [0]) if version < 3 else (5, [0, 3]))
 
 
-async def test_options_of_a_queue_are_insisted_on_once(server: ReplicaServer) -> None:
+async def test_pipeline_checks_queue_options_only_on_first_use(server: ReplicaServer) -> None:
     async with client_of(server) as client, client_of(server) as other:
         queue = aio.Queue[int]("jobs", 5, client)
         async with client.pipeline() as pipeline:
@@ -169,7 +169,7 @@ async def test_options_of_a_queue_are_insisted_on_once(server: ReplicaServer) ->
             await pipeline.flush()
 
 
-async def test_large_values_and_times_to_live(server: ReplicaServer) -> None:
+async def test_pipeline_splits_large_values_and_honors_variable_ttl(server: ReplicaServer) -> None:
     async with client_of(server) as client:
         queue, short = aio.Queue[bytes]("large", client=client), aio.Variable[int]("short", client)
         async with client.pipeline() as pipeline:
@@ -183,7 +183,9 @@ async def test_large_values_and_times_to_live(server: ReplicaServer) -> None:
 
 
 @connected()
-async def test_wrong_arguments_raise_at_once_and_stop_nothing(peer: Peer, client: aio.Client) -> None:
+async def test_pipeline_rejects_invalid_argument_immediately_and_continues(
+    peer: Peer, client: aio.Client
+) -> None:
     queue: Any = aio.Queue("jobs", client=client)
     other = aio.Client(peer.address, set_as_default=False)
     async with client.pipeline() as pipeline:
@@ -206,7 +208,7 @@ def values_in(requests: list[Request]) -> list[Any]:
 
 
 @connected()
-async def test_a_busy_replica_does_not_change_the_order(peer: Peer, client: aio.Client) -> None:
+async def test_pipeline_keeps_write_order_across_busy_retries(peer: Peer, client: aio.Client) -> None:
     taken: list[Request] = []
 
     def every_other(request: Request) -> Answers:
@@ -226,7 +228,7 @@ async def test_a_busy_replica_does_not_change_the_order(peer: Peer, client: aio.
 
 @pytest.mark.parametrize(("bound", "size"), [("WRITES_MAX", 3), ("BYTES_MAX", 2500)])
 @connected(answers=nothing)
-async def test_a_call_waits_while_too_much_is_unanswered(
+async def test_pipeline_applies_backpressure_at_in_flight_limit(
     peer: Peer, client: aio.Client, monkeypatch: pytest.MonkeyPatch, bound: str, size: int
 ) -> None:
     monkeypatch.setattr(pipeline_sender_handle, bound, size)
@@ -245,7 +247,9 @@ async def test_a_call_waits_while_too_much_is_unanswered(
 
 @pytest.mark.parametrize("end", ["timeout", "session", "stale", "close"])
 @connected(answers=nothing)
-async def test_what_may_have_taken_effect_is_not_sent_again(peer: Peer, client: aio.Client, end: str) -> None:
+async def test_pipeline_does_not_resend_write_with_unknown_outcome(
+    peer: Peer, client: aio.Client, end: str
+) -> None:
     queue, pipeline = aio.Queue[int]("jobs", client=client), client.pipeline(timeout=5)
     await pipeline.put(queue, 1)
     await peer.begun(pipeline.put(queue, 2))
@@ -263,7 +267,7 @@ async def test_what_may_have_taken_effect_is_not_sent_again(peer: Peer, client: 
 
 
 @connected()
-async def test_an_exception_in_the_block_waits_for_the_writes(peer: Peer, client: aio.Client) -> None:
+async def test_pipeline_block_flushes_writes_on_exception(peer: Peer, client: aio.Client) -> None:
     async def fail() -> None:
         async with client.pipeline() as pipeline:
             await pipeline.put(aio.Queue("jobs", client=client), 1)
@@ -279,7 +283,7 @@ async def test_an_exception_in_the_block_waits_for_the_writes(peer: Peer, client
 
 
 @pytest.mark.parametrize("is_at_end", [False, True])
-async def test_a_cancelled_block_drops_what_waits(server: ReplicaServer, is_at_end: bool) -> None:
+async def test_cancelled_pipeline_block_drops_pending_writes(server: ReplicaServer, is_at_end: bool) -> None:
     async with client_of(server) as client:
         queue, pipeline = aio.Queue[int]("small", 1, client), client.pipeline()
 
@@ -297,7 +301,7 @@ async def test_a_cancelled_block_drops_what_waits(server: ReplicaServer, is_at_e
             await pipeline.put(queue, 3)
 
 
-async def test_a_generator_that_is_closed_in_the_block_drops_nothing(server: ReplicaServer) -> None:
+async def test_pipeline_flushes_when_enclosing_generator_is_closed(server: ReplicaServer) -> None:
     async with client_of(server) as client:
         queue = aio.Queue[int]("small", 3, client)
 
@@ -325,7 +329,7 @@ class BusyClock(LoopClock):
         return super().now() + self.busy_s
 
 
-async def test_a_busy_caller_lets_the_pipeline_send_in_call_order(server: ReplicaServer) -> None:
+async def test_pipeline_sends_in_order_while_caller_is_cpu_bound(server: ReplicaServer) -> None:
     clock = BusyClock()
     async with aio.Client(server.config.listen, runtime=Runtime(clock=clock)) as client:
         queue, before = aio.Queue[int]("q"), requests_of(client)
@@ -339,7 +343,7 @@ async def test_a_busy_caller_lets_the_pipeline_send_in_call_order(server: Replic
         assert await queue.get(batch=True) == list(range(12))
 
 
-async def test_a_cancelled_flush_stops_nothing(server: ReplicaServer) -> None:
+async def test_cancelled_pipeline_flush_does_not_stop_writes(server: ReplicaServer) -> None:
     async with client_of(server) as client, client.pipeline() as pipeline:
         queue = aio.Queue[int]("small", 1, client)
         for number in range(3):

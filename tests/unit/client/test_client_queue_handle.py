@@ -51,7 +51,7 @@ def named(peer: Peer) -> list[Options | None]:
 
 
 @connected()
-async def test_a_handle_insists_on_its_options_until_accepted(peer: Peer, client: aio.Client) -> None:
+async def test_queue_handle_enforces_its_options_until_first_accepted(peer: Peer, client: aio.Client) -> None:
     await aio.Queue("q", client=client).put(1)
     assert named(peer) == [None]
     queue = aio.Queue("q", 3, client, retry_delay="2s", deliveries_max=4, dead_letter="dead")
@@ -78,7 +78,7 @@ async def test_a_handle_insists_on_its_options_until_accepted(peer: Peer, client
 
 
 @connected()
-async def test_a_client_insists_on_options_once_for_all_its_handles(
+async def test_queue_options_are_enforced_once_per_client_not_per_handle(
     peer: Peer, client: aio.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(options_handle, "ACCEPTED_MAX", 2)
@@ -102,7 +102,7 @@ async def test_a_client_insists_on_options_once_for_all_its_handles(
 
 
 @connected()
-async def test_a_handle_names_what_it_has_configured(peer: Peer, client: aio.Client) -> None:
+async def test_queue_handle_sends_updated_options_after_configure(peer: Peer, client: aio.Client) -> None:
     queue = aio.Queue("q", 3, client)
     await queue.configure(9, deliveries_max=2)
     await queue.put(1)
@@ -114,7 +114,7 @@ async def test_a_handle_names_what_it_has_configured(peer: Peer, client: aio.Cli
 
 
 @connected()
-async def test_delays_and_keys_are_sent_as_they_are_meant(peer: Peer, client: aio.Client) -> None:
+async def test_queue_put_and_nack_validate_and_encode_delay_and_key(peer: Peer, client: aio.Client) -> None:
     queue = aio.Queue("q", client=client)
     peer.answers = scripted({queues.Put: lambda r: ok(r, 0 if r.operation.key else 7)})
     assert await queue.put(1, delay=0)
@@ -137,7 +137,9 @@ async def test_delays_and_keys_are_sent_as_they_are_meant(peer: Peer, client: ai
 
 
 @connected(namespace="tests")
-async def test_messages_name_a_dead_letter_queue_as_the_user_does(peer: Peer, client: aio.Client) -> None:
+async def test_option_conflict_error_names_dead_letter_queue_without_namespace(
+    peer: Peer, client: aio.Client
+) -> None:
     queue = aio.Queue("q", client=client, deliveries_max=1, dead_letter="b")
     other = client.key_of("a")
     peer.answers = scripted({queues.Put: lambda r: answer(r, Code.CONFLICT, ["dead_letters", other])})
@@ -147,7 +149,9 @@ async def test_messages_name_a_dead_letter_queue_as_the_user_does(peer: Peer, cl
 
 @pytest.mark.parametrize("error", [ValueError, SystemExit, asyncio.CancelledError])
 @connected()
-async def test_an_item_of_a_failed_block(peer: Peer, client: aio.Client, error: type[BaseException]) -> None:
+async def test_exception_in_claim_block_nacks_item(
+    peer: Peer, client: aio.Client, error: type[BaseException]
+) -> None:
     with pytest.raises(error):
         async with aio.Queue("q", client=client).claim():
             raise error
@@ -155,7 +159,7 @@ async def test_an_item_of_a_failed_block(peer: Peer, client: aio.Client, error: 
 
 
 @connected()
-async def test_a_claim_that_has_ended_begins_no_other_block(peer: Peer, client: aio.Client) -> None:
+async def test_finished_or_lost_claim_cannot_be_entered_again(peer: Peer, client: aio.Client) -> None:
     claim = await aio.Queue("q", client=client).claim()
     async with claim:
         pass
@@ -171,7 +175,9 @@ async def test_a_claim_that_has_ended_begins_no_other_block(peer: Peer, client: 
 
 @pytest.mark.parametrize("last", [Code.EMPTY, Code.CANCELLED, Code.CLOSED])
 @connected()
-async def test_a_worker_ends_when_the_store_says_so(peer: Peer, client: aio.Client, last: Code) -> None:
+async def test_claim_loop_ends_when_queue_is_empty_or_closed(
+    peer: Peer, client: aio.Client, last: Code
+) -> None:
     seen = []
     codes = iter([Code.OK, Code.OK, last])
 
@@ -187,7 +193,7 @@ async def test_a_worker_ends_when_the_store_says_so(peer: Peer, client: aio.Clie
 
 
 @connected()
-async def test_a_worker_ends_if_its_queue_is_closed(peer: Peer, client: aio.Client) -> None:
+async def test_claim_loop_ends_after_ack_finds_queue_closed(peer: Peer, client: aio.Client) -> None:
     peer.answers = scripted({queues.Ack: lambda r: answer(r, Code.NOT_HOLDER)})
     async for claim in aio.Queue("q", client=client).claims():
         with pytest.raises(QueueClosed):
@@ -197,14 +203,14 @@ async def test_a_worker_ends_if_its_queue_is_closed(peer: Peer, client: aio.Clie
 
 
 @connected()
-async def test_the_loop_of_a_worker_raises_if_nobody_answers(peer: Peer, client: aio.Client) -> None:
+async def test_claim_loop_raises_if_cluster_does_not_respond(peer: Peer, client: aio.Client) -> None:
     peer.answers = scripted({queues.Claim: nothing, sessions.Cancel: nothing})
     with pytest.raises(CallTimeout, match="not answered"):
         await anext(aio.Queue("q", client=client).claims("100ms"))
 
 
 @connected()
-async def test_the_loop_of_a_worker_outlives_its_session(peer: Peer, client: aio.Client) -> None:
+async def test_claim_loop_continues_in_next_session(peer: Peer, client: aio.Client) -> None:
     peer.answers = scripted({queues.Claim: waiting})
     item = await peer.begun(anext(aio.Queue("q", client=client).claims()))
     peer.answers = scripted({queues.Ack: lambda r: answer(r, Code.NOT_HOLDER)})
@@ -216,14 +222,16 @@ async def test_the_loop_of_a_worker_outlives_its_session(peer: Peer, client: aio
 
 
 @connected(answers=scripted({queues.Claim: lambda r: answer(r, Code.CONFLICT, ["deliveries_max", 0])}))
-async def test_who_names_dead_letters_learns_that_there_will_be_none(client: aio.Client) -> None:
+async def test_claim_rejects_dead_letter_queue_without_deliveries_max(client: aio.Client) -> None:
     queue = aio.Queue("q", client=client, dead_letter="dead")
     with pytest.raises(InconsistentOptions, match="pass both, for example deliveries_max=5"):
         await queue.claim()
 
 
 @connected()
-async def test_only_what_needs_a_newer_cluster_asks_for_one(peer: Peer, client: aio.Client) -> None:
+async def test_put_uses_newer_operation_only_for_priority_headers_or_window(
+    peer: Peer, client: aio.Client
+) -> None:
     queue = aio.Queue[str]("q", client=client)
     await queue.put("plain", key="k", delay=1)
     await queue.put_many(["a", "b"], priority=9)
@@ -250,7 +258,7 @@ async def test_only_what_needs_a_newer_cluster_asks_for_one(peer: Peer, client: 
     ],
 )
 @connected()
-async def test_wrong_labels_are_told_before_anything_is_sent(
+async def test_put_rejects_invalid_priority_or_headers_before_sending(
     peer: Peer, client: aio.Client, arguments: dict[str, Any], error: type[Exception], text: str
 ) -> None:
     with pytest.raises(error, match=text):
@@ -260,7 +268,9 @@ async def test_wrong_labels_are_told_before_anything_is_sent(
 
 @pytest.mark.parametrize("code", [Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION])
 @unconnected()
-async def test_a_first_claim_works_in_an_older_cluster(client: aio.Client, peer: Peer, code: Code) -> None:
+async def test_first_claim_falls_back_to_legacy_operation_on_older_cluster(
+    client: aio.Client, peer: Peer, code: Code
+) -> None:
     def old(request: Request) -> list[list[Any]]:
         return answer(request, code, "it is too new")
 
@@ -278,14 +288,14 @@ async def test_a_first_claim_works_in_an_older_cluster(client: aio.Client, peer:
 
 
 @connected()
-async def test_a_full_answer_is_not_taken_for_all_items(peer: Peer, client: aio.Client) -> None:
+async def test_batch_get_requests_more_after_full_response(peer: Peer, client: aio.Client) -> None:
     answers = iter([[b"\x01"] * BATCH_ITEMS_MAX, [b"\x02"]])
     peer.answers = scripted({queues.Get: lambda request: ok(request, next(answers))})
     assert await aio.Queue("q", client=client).get(batch=True) == [1] * BATCH_ITEMS_MAX + [2]
 
 
 @connected()
-async def test_a_claim_that_was_undone_takes_the_next_item(peer: Peer, client: aio.Client) -> None:
+async def test_undone_claim_takes_next_item_when_awaited_again(peer: Peer, client: aio.Client) -> None:
     """As happens when the waiting thread is interrupted."""
     blobs = iter([b"\x01", b"\x02"])
     peer.answers = scripted({queues.Claim: lambda r: ok(r, [100 + r.sequence, next(blobs), 1])})
@@ -300,7 +310,7 @@ PLAIN = [pack_value("no job"), 0, None, None, 0, None]
 
 
 @connected()
-async def test_items_come_page_by_page(peer: Peer, client: aio.Client) -> None:
+async def test_queue_items_paginates_and_decodes_values_lazily(peer: Peer, client: aio.Client) -> None:
     pages = iter([[[1, 0, 7, 0], [LETTER]], [None, [PLAIN]]])
     peer.answers = scripted({queues.Items: lambda request: ok(request, next(pages))})
     first, second = [item async for item in aio.Queue("q", client=client, type=dict[str, int]).items()]
@@ -315,7 +325,9 @@ async def test_items_come_page_by_page(peer: Peer, client: aio.Client) -> None:
 
 @pytest.mark.parametrize("code", [Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION])
 @connected()
-async def test_an_old_cluster_lists_no_items(peer: Peer, client: aio.Client, code: Code) -> None:
+async def test_queue_items_raises_unsupported_version_on_older_cluster(
+    peer: Peer, client: aio.Client, code: Code
+) -> None:
     peer.answers = scripted({queues.Items: lambda request: answer(request, code)})
     with pytest.raises(UnsupportedVersion, match=r"queue 'q' cannot be listed: .* `raftcoord upgrade`"):
         _ = [item async for item in aio.Queue("q", client=client).items()]
@@ -326,7 +338,9 @@ def entry(kind: str, dead_letters: bytes | None) -> list[Any]:
 
 
 @connected()
-async def test_a_queue_knows_its_dead_letters(peer: Peer, client: aio.Client) -> None:
+async def test_queue_dead_letters_returns_configured_dead_letter_queue(
+    peer: Peer, client: aio.Client
+) -> None:
     found: list[Any] = []
     peer.answers = scripted({Find: lambda request: ok(request, found)})
     queue = aio.Queue("q", client=client, type=str)

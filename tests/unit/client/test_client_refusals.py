@@ -123,7 +123,9 @@ COMPOSITE_HANDLES = {"Election", "Service"}  # built on locks, variables and `wa
 
 @pytest.mark.parametrize("name", USES)
 @connected()
-async def test_a_refusal_of_any_request_is_raised(peer: Peer, client: aio.Client, name: str) -> None:
+async def test_every_handle_call_raises_when_any_request_is_rejected(
+    peer: Peer, client: aio.Client, name: str
+) -> None:
     texts: list[str] = []
     for refused in range(1, 10):
         peer.requests.clear()
@@ -145,7 +147,7 @@ def _refusing(peer: Peer, request: Request, refused: int) -> Answers:
 
 
 @connected(answers=WORKING, namespace="tests")
-async def test_all_that_a_client_names_is_in_its_namespace(peer: Peer, client: aio.Client) -> None:
+async def test_every_handle_call_uses_only_names_in_client_namespace(peer: Peer, client: aio.Client) -> None:
     inside = {client.key_of("n"), client.key_of("m")}
     for use, call in USES.items():
         peer.requests.clear()
@@ -159,12 +161,12 @@ async def test_all_that_a_client_names_is_in_its_namespace(peer: Peer, client: a
         assert named - {None} <= inside, use
 
 
-def test_every_handle_is_used() -> None:
+def test_rejection_tests_cover_every_handle_class() -> None:
     handles = {name for name, kind in vars(aio).items() if inspect.isclass(kind) and issubclass(kind, Handle)}
     assert {name.partition(".")[0] for name in USES} | COMPOSITE_HANDLES == handles
 
 
-async def test_a_refusal_for_good_by_one_replica_is_not_that_of_all(nobody: str) -> None:
+async def test_handshake_rejection_is_not_final_while_other_replica_is_down(nobody: str) -> None:
     async with Peer(hello=lambda number, options: refusal(Code.UNSUPPORTED_VERSION)) as peer:
         client = aio.Client([peer.address, nobody], set_as_default=False)
         with pytest.raises(NotConnected):
@@ -173,7 +175,9 @@ async def test_a_refusal_for_good_by_one_replica_is_not_that_of_all(nobody: str)
 
 
 @connected(answers=lambda request: answer(request, Code.UNKNOWN_OPERATION, "unknown operation 224"))
-async def test_what_the_replicas_do_not_know_needs_a_newer_release(peer: Peer, client: aio.Client) -> None:
+async def test_unknown_operation_raises_unsupported_version_with_upgrade_hint(
+    peer: Peer, client: aio.Client
+) -> None:
     with pytest.raises(UnsupportedVersion, match="schedule 'n' needs newer replicas: upgrade them"):
         await aio.Schedule("n", "m", every="1d", client=client).start()
 
@@ -183,7 +187,7 @@ REFUSALS = [Code.STORE_FULL, Code.DENIED, Code.UNAUTHENTICATED, Code.LIMIT, Code
 
 @pytest.mark.parametrize("code", [*REFUSALS, Code.UPGRADE_NEEDED, Code.WRONG_TYPE])
 @connected()
-async def test_a_schedule_ends_only_if_it_is_refused_for_good(
+async def test_schedule_runner_retries_transient_errors_and_stops_on_permanent(
     peer: Peer, client: aio.Client, code: Code, caplog: pytest.LogCaptureFixture
 ) -> None:
     due = {variables.Get: lambda request: ok(request, [pack_value(0), 5]), TimeOfDay: _now}
@@ -221,7 +225,9 @@ def refuse_first_with_limit(then: Callable[[Request], Answers]) -> Callable[[Req
 
 
 @connected()
-async def test_a_lock_granted_beside_a_refused_cancel_is_released(peer: Peer, client: aio.Client) -> None:
+async def test_rejected_cancel_is_retried_and_late_lock_grant_released(
+    peer: Peer, client: aio.Client
+) -> None:
     granted = refuse_first_with_limit(lambda request: ok(request, [int(Code.OK), [33, [b"n"]]]))
     peer.answers = scripted({locks.Acquire: waiting, Cancel: granted})
     acquiring = await peer.begun(aio.Lock("n", client).acquire())
@@ -232,7 +238,7 @@ async def test_a_lock_granted_beside_a_refused_cancel_is_released(peer: Peer, cl
 
 
 @connected()
-async def test_a_refused_confirmation_is_repeated_whole(peer: Peer, client: aio.Client) -> None:
+async def test_rejected_confirmation_is_resent_with_same_sequences(peer: Peer, client: aio.Client) -> None:
     registered = {queues.Get: lambda request: [*waiting(request), *ok(request, [b"\xa4item"])]}
     peer.answers = scripted({**registered, Confirm: refuse_first_with_limit(ok)})
     assert await aio.Queue("n", client=client).get() == "item"

@@ -54,7 +54,7 @@ KINDS = ["lock", "rlock", "semaphore", "multilock", "rwlock", "ack", "nack"]
 
 @pytest.mark.parametrize("kind", KINDS)
 @connected()
-async def test_a_release_with_a_bad_timeout_keeps_all(peer: Peer, client: aio.Client, kind: str) -> None:
+async def test_release_with_invalid_timeout_keeps_lease(peer: Peer, client: aio.Client, kind: str) -> None:
     handle, release = await held(kind, client)
     for timeout in ("soon", -1):
         with pytest.raises(ValueError, match=r"timeout|duration"):
@@ -66,7 +66,7 @@ async def test_a_release_with_a_bad_timeout_keeps_all(peer: Peer, client: aio.Cl
 
 
 @connected()
-async def test_an_inner_release_with_such_a_timeout_costs_no_level(peer: Peer, client: aio.Client) -> None:
+async def test_rlock_release_with_invalid_timeout_keeps_nesting_level(peer: Peer, client: aio.Client) -> None:
     lock = aio.RLock("r", client)
     await lock.acquire()
     await lock.acquire()
@@ -82,7 +82,9 @@ async def test_an_inner_release_with_such_a_timeout_costs_no_level(peer: Peer, c
 
 @pytest.mark.parametrize("kind", ["lock", "rlock"])
 @connected()
-async def test_a_task_releases_its_own_lock(peer: Peer, client: aio.Client, kind: str) -> None:
+async def test_release_prefers_own_lease_over_lost_lease_of_other_task(
+    peer: Peer, client: aio.Client, kind: str
+) -> None:
     acquired: asyncio.Future[tuple[Any, Callable[..., Any]]] = asyncio.Future()
     ends = asyncio.Event()
 
@@ -105,7 +107,7 @@ async def test_a_task_releases_its_own_lock(peer: Peer, client: aio.Client, kind
 
 @pytest.mark.parametrize("kind", KINDS)
 @connected()
-async def test_a_release_is_not_refused_because_much_waits_to_be_sent(
+async def test_release_bypasses_send_queue_limit(
     peer: Peer, client: aio.Client, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, release = await held(kind, client)
@@ -127,7 +129,9 @@ async def test_a_release_is_not_refused_because_much_waits_to_be_sent(
 
 @pytest.mark.parametrize("kind", KINDS)
 @connected()
-async def test_a_release_over_a_bound_is_repeated(peer: Peer, client: aio.Client, kind: str) -> None:
+async def test_release_rejected_by_session_limit_is_retried(
+    peer: Peer, client: aio.Client, kind: str
+) -> None:
     refused: list[Request] = []
 
     def refuse_twice(request: Request) -> Answers:
@@ -147,7 +151,7 @@ async def test_a_release_over_a_bound_is_repeated(peer: Peer, client: aio.Client
 
 
 @connected()
-async def test_a_release_is_repeated_less_and_less_often(peer: Peer, client: aio.Client) -> None:
+async def test_release_retries_back_off(peer: Peer, client: aio.Client) -> None:
     def refuse_ten_times(request: Request) -> Answers:
         full = len(peer.of(locks.Release)) <= 10
         return answer(request, Code.LIMIT if full else Code.OK)
@@ -171,7 +175,9 @@ async def in_another_task(work: Coroutine[Any, Any, Any]) -> Any:
 
 @pytest.mark.parametrize("kind", ["lock", "rlock", "semaphore", "multilock", "rwlock"])
 @connected()
-async def test_a_lease_is_of_who_called_for_it(peer: Peer, client: aio.Client, kind: str) -> None:
+async def test_lease_belongs_to_calling_task_even_if_awaited_in_another(
+    peer: Peer, client: aio.Client, kind: str
+) -> None:
     handle, release = await held(kind, client)
     acquire = handle.acquire_read if kind == "rwlock" else handle.acquire
     await in_another_task(release())
@@ -203,7 +209,7 @@ async def test_a_lease_is_of_who_called_for_it(peer: Peer, client: aio.Client, k
 
 
 @connected()
-async def test_what_another_task_works_under_is_not_given_back(peer: Peer, client: aio.Client) -> None:
+async def test_release_never_takes_lease_of_another_running_task(peer: Peer, client: aio.Client) -> None:
     multilock = aio.MultiLock(["gpu0", "gpu1"], client)
 
     async def acquire() -> None:
@@ -238,7 +244,7 @@ async def test_what_another_task_works_under_is_not_given_back(peer: Peer, clien
 
 @pytest.mark.parametrize("kind", ["lock", "semaphore", "multilock", "rwlock"])
 @connected()
-async def test_a_task_gives_back_for_its_starter(peer: Peer, client: aio.Client, kind: str) -> None:
+async def test_child_task_can_release_lease_of_parent_task(peer: Peer, client: aio.Client, kind: str) -> None:
     handle, release = await held(kind, client)
 
     async def clean_up() -> None:
@@ -258,7 +264,7 @@ async def test_a_task_gives_back_for_its_starter(peer: Peer, client: aio.Client,
 
 
 @connected()
-async def test_a_task_does_not_choose_what_it_gives_back(peer: Peer, client: aio.Client) -> None:
+async def test_release_from_other_task_raises_if_lease_is_ambiguous(peer: Peer, client: aio.Client) -> None:
     semaphore = aio.Semaphore(5, "s", client)
 
     async def acquire() -> None:
@@ -280,7 +286,9 @@ async def test_a_task_does_not_choose_what_it_gives_back(peer: Peer, client: aio
 
 @pytest.mark.parametrize("kind", ["lock", "rlock", "semaphore", "multilock", "rwlock"])
 @connected()
-async def test_what_an_ended_task_lost_is_forgotten(peer: Peer, client: aio.Client, kind: str) -> None:
+async def test_lost_lease_of_finished_task_is_forgotten_on_next_acquire(
+    peer: Peer, client: aio.Client, kind: str
+) -> None:
     handle, release = await asyncio.ensure_future(held(kind, client))
     acquire = handle.acquire_read if kind == "rwlock" else handle.acquire
     await lose_session(peer, client, session=8)
@@ -294,7 +302,7 @@ async def test_what_an_ended_task_lost_is_forgotten(peer: Peer, client: aio.Clie
 
 
 @connected()
-async def test_a_claim_is_used_from_any_task(peer: Peer, client: aio.Client) -> None:
+async def test_claim_can_be_acked_from_any_task(peer: Peer, client: aio.Client) -> None:
     claim, _ = await held("ack", client)
 
     async def work() -> None:
@@ -307,7 +315,7 @@ async def test_a_claim_is_used_from_any_task(peer: Peer, client: aio.Client) -> 
     assert released(peer) == [101]
 
 
-async def test_a_thread_does_not_give_back_what_a_running_one_has() -> None:
+async def test_thread_can_release_lock_of_other_thread_only_after_it_exits() -> None:
     loop = asyncio.get_running_loop()
     async with Peer() as peer:
         client = raftcoord.Client(peer.address, set_as_default=False)
@@ -327,7 +335,9 @@ async def test_a_thread_does_not_give_back_what_a_running_one_has() -> None:
 
 
 @connected()
-async def test_nothing_is_acquired_beside_a_close(peer: Peer, client: aio.Client) -> None:
+async def test_semaphore_acquire_racing_with_close_raises_without_request(
+    peer: Peer, client: aio.Client
+) -> None:
     semaphore = aio.Semaphore(1, "s", client)
     closed, acquired = await asyncio.gather(semaphore.close(), semaphore.acquire(), return_exceptions=True)
     assert closed is None
@@ -336,7 +346,7 @@ async def test_nothing_is_acquired_beside_a_close(peer: Peer, client: aio.Client
 
 
 @connected(answers=scripted({semaphores.Acquire: nothing}))
-async def test_a_lease_that_is_granted_after_the_close_is_given_back(peer: Peer, client: aio.Client) -> None:
+async def test_semaphore_lease_granted_after_close_is_released(peer: Peer, client: aio.Client) -> None:
     semaphore = aio.Semaphore(1, "s", client)
     acquiring = await peer.begun(semaphore.acquire())
     await semaphore.close()
@@ -347,7 +357,7 @@ async def test_a_lease_that_is_granted_after_the_close_is_given_back(peer: Peer,
 
 
 @connected(answers=scripted({semaphores.Release: lambda r: answer(r, Code.NOT_HOLDER)}))
-async def test_a_release_beside_a_close_is_sent_and_done(peer: Peer, client: aio.Client) -> None:
+async def test_semaphore_release_racing_with_close_succeeds(peer: Peer, client: aio.Client) -> None:
     semaphore = aio.Semaphore(2, "s", client)
     await semaphore.acquire()
     await semaphore.acquire()
@@ -360,7 +370,7 @@ async def test_a_release_beside_a_close_is_sent_and_done(peer: Peer, client: aio
 
 
 @connected()
-async def test_a_close_that_failed_leaves_everything_as_it_was(peer: Peer, client: aio.Client) -> None:
+async def test_failed_semaphore_close_keeps_leases_and_handle_usable(peer: Peer, client: aio.Client) -> None:
     semaphore = aio.Semaphore(2, "s", client)
     await semaphore.acquire()
     with pytest.raises(ValueError, match="duration"):
@@ -373,7 +383,7 @@ async def test_a_close_that_failed_leaves_everything_as_it_was(peer: Peer, clien
 
 
 @connected(answers=scripted({semaphores.Release: lambda r: answer(r, Code.NOT_HOLDER)}))
-async def test_a_release_tells_the_handle_of_the_close(peer: Peer, client: aio.Client) -> None:
+async def test_semaphore_handle_learns_of_close_from_release_response(peer: Peer, client: aio.Client) -> None:
     semaphore = aio.Semaphore(2, "s", client)
     await semaphore.acquire()
     with pytest.raises(SemaphoreClosed, match="invalid"):
@@ -387,7 +397,7 @@ async def test_a_release_tells_the_handle_of_the_close(peer: Peer, client: aio.C
 
 
 @connected()
-async def test_a_claim_that_two_tasks_await_takes_one_item(peer: Peer, client: aio.Client) -> None:
+async def test_claim_awaited_by_two_tasks_takes_one_item(peer: Peer, client: aio.Client) -> None:
     claim = aio.Queue("q", client=client).claim()
 
     async def take() -> Any:
@@ -404,7 +414,7 @@ async def test_a_claim_that_two_tasks_await_takes_one_item(peer: Peer, client: a
 
 
 @connected(answers=scripted({queues.Claim: lambda r: answer(r, Code.EMPTY)}))
-async def test_a_claim_may_be_awaited_again_when_there_was_nothing(peer: Peer, client: aio.Client) -> None:
+async def test_claim_can_be_awaited_again_after_timeout(peer: Peer, client: aio.Client) -> None:
     claim = aio.Queue("q", client=client).claim(0)
     with pytest.raises(CallTimeout):
         await claim
@@ -427,7 +437,7 @@ async def awaited(coroutine: Coroutine[Any, Any, None]) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_call_belongs_to_the_task_that_makes_it(seed: int) -> None:
+def test_call_owner_is_task_that_created_coroutine(seed: int) -> None:
     """A task that awaits another task's call keeps its own identity before and after that call."""
     rng = random.Random(seed)
 

@@ -112,17 +112,17 @@ class ConcurrentRequest:
 # Each request has its own client
 
 
-def test_two_requests_each_use_their_own_client() -> None:
+def test_concurrent_threads_each_default_to_their_own_scoped_client() -> None:
     assert two_requests(lambda wait: current()) == ["a", "b"]
 
 
-def test_jobs_for_a_shared_pool_belong_to_the_request() -> None:
+def test_thread_pool_jobs_inherit_scoped_client_of_submitter() -> None:
     with ThreadPoolExecutor(1) as pool:
         assert two_requests(lambda wait: pool.submit(current).result()) == ["a", "b"]
         assert two_requests(lambda wait: list(pool.map(current, "xy"))) == [["a", "a"], ["b", "b"]]
 
 
-def test_threads_belong_to_the_request_that_starts_them() -> None:
+def test_new_threads_inherit_scoped_client_of_starter() -> None:
     assert two_requests(lambda wait: in_thread(current)) == ["a", "b"]
     assert two_requests(lambda wait: in_thread(lambda: in_thread(current))) == ["a", "b"]
 
@@ -133,7 +133,7 @@ def test_threads_belong_to_the_request_that_starts_them() -> None:
     assert two_requests(with_pool) == [["a"], ["b"]]
 
 
-def test_callbacks_belong_to_the_request_that_registers_them() -> None:
+def test_callbacks_use_scoped_client_active_at_registration() -> None:
     def listen(wait: Callable[[], object]) -> list[str | None]:
         seen: list[str | None] = []
         told = threading.Semaphore(0)
@@ -163,7 +163,7 @@ def test_callbacks_belong_to_the_request_that_registers_them() -> None:
     assert two_requests(listen) == [["a"] * 2, ["b"] * 2]
 
 
-def test_unpickled_handles_and_new_workers_use_the_client_of_the_request() -> None:
+def test_unpickled_handles_and_child_processes_use_scoped_client() -> None:
     def unpickle(wait: object) -> bool:
         handle = raftcoord.Lock("x")
         return pickle.loads(pickle.dumps(handle)).client is handle.client  # noqa: S301 - our own
@@ -177,7 +177,7 @@ def test_unpickled_handles_and_new_workers_use_the_client_of_the_request() -> No
     assert two_requests(told) == ["a", "b"]
 
 
-def test_two_tasks_each_use_their_own_client() -> None:
+def test_concurrent_tasks_each_default_to_their_own_scoped_client() -> None:
     seen: list[str | None] = []
 
     async def request(namespace: str) -> str | None:
@@ -203,7 +203,7 @@ def test_two_tasks_each_use_their_own_client() -> None:
     assert asyncio.run(main()) == (["a", "b"], [["a", "a"], ["b", "b"]])
 
 
-def test_an_asyncio_listener_belongs_to_the_task_that_adds_it() -> None:
+def test_asyncio_listener_uses_scoped_client_of_task_that_added_it() -> None:
     seen: list[str | None] = []
 
     async def main() -> None:
@@ -239,7 +239,7 @@ def test_an_asyncio_listener_belongs_to_the_task_that_adds_it() -> None:
 # Other threads and tasks keep their clients
 
 
-def test_a_request_leaves_the_client_of_the_program_to_others() -> None:
+def test_scoped_client_does_not_replace_global_default_in_other_threads() -> None:
     with closing(client("module")), ConcurrentRequest():
         assert current() == "module"
         assert in_thread(current) == "module"
@@ -251,7 +251,7 @@ def test_a_request_leaves_the_client_of_the_program_to_others() -> None:
         assert current() == in_thread(current) == "main"
 
 
-def test_a_request_leaves_the_client_of_a_server_to_others() -> None:
+def test_scoped_client_does_not_replace_lifespan_client_in_other_tasks() -> None:
     async def main() -> list[str | None]:
         ready, end = asyncio.Event(), asyncio.Event()
 
@@ -278,7 +278,9 @@ def test_a_request_leaves_the_client_of_a_server_to_others() -> None:
     assert asyncio.run(main()) == ["own", "server"]
 
 
-def test_nobody_takes_a_client_whose_block_is_about_to_begin(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_about_to_enter_with_block_is_not_default_for_other_threads(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(registry, "_UNDECIDED_S", 60)
     made, asked, begun, end = (threading.Event() for _ in range(4))
 
@@ -311,7 +313,7 @@ def used_in_the_block(around: Callable[[], str | None]) -> str | None:
         return around()
 
 
-def test_a_client_without_a_block_serves_everybody() -> None:
+def test_client_without_with_block_is_default_for_all_threads() -> None:
     with closing(client("first")):
         in_thread(lambda: client("main"))
         assert current() == in_thread(current) == "main"
@@ -319,7 +321,7 @@ def test_a_client_without_a_block_serves_everybody() -> None:
         assert current() == "first"
 
 
-def test_a_client_that_is_made_inside_a_block_is_newer() -> None:
+def test_client_created_inside_with_block_overrides_scoped_client() -> None:
     def nested() -> tuple[str | None, ...]:
         with client("outer"):
             with closing(client("inner")):
@@ -329,7 +331,7 @@ def test_a_client_that_is_made_inside_a_block_is_newer() -> None:
     assert nested() == in_thread(nested) == ("inner", "inner", "outer")
 
 
-def test_a_block_that_is_entered_elsewhere_serves_those_without_one() -> None:
+def test_client_entered_in_other_context_is_default_for_unscoped_code() -> None:
     """As a web framework does with a request dependency, or pytest with a fixture."""
     own = client("main")
     with ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
@@ -345,7 +347,7 @@ def test_a_block_that_is_entered_elsewhere_serves_those_without_one() -> None:
     own.close()
 
 
-def test_an_executor_of_a_loop_finds_the_client() -> None:
+def test_run_in_executor_inherits_scoped_client() -> None:
     async def main() -> tuple[str | None, ...]:
         with client("main"):
             return await asyncio.get_running_loop().run_in_executor(None, current), current()
@@ -392,13 +394,17 @@ def in_pool() -> str | None:
 
 @pytest.mark.parametrize("work", [current, after_a_block_of_its_own, in_pool])
 @pytest.mark.parametrize("namespace", ["a", "other request"])
-def test_a_thread_that_outlives_its_block_borrows_no_client(namespace: str, work: Callable[[], Any]) -> None:
+def test_thread_outliving_client_scope_does_not_borrow_another_client(
+    namespace: str, work: Callable[[], Any]
+) -> None:
     finish = outlive(namespace, work)
     with ConcurrentRequest(), pytest.raises(RuntimeError, match=r"block .* has ended.* client="):
         finish()
 
 
-def test_a_thread_that_outlives_its_block_stays_in_its_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_thread_outliving_client_scope_falls_back_only_to_same_namespace(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("RAFTCOORD_ADDRESS", "127.0.0.1:1")
     with pytest.raises(RuntimeError, match="has ended"):
         outlive("a", current)()
@@ -408,7 +414,7 @@ def test_a_thread_that_outlives_its_block_stays_in_its_namespace(monkeypatch: py
             outlive("a", current)()
 
 
-def test_a_thread_that_outlives_its_block_can_create_a_client() -> None:
+def test_thread_outliving_client_scope_can_create_own_client() -> None:
     def work() -> str | None:
         with closing(client("own")):
             return current()
@@ -417,7 +423,7 @@ def test_a_thread_that_outlives_its_block_can_create_a_client() -> None:
 
 
 @pytest.mark.parametrize("is_nested", [False, True])
-def test_only_tasks_started_in_an_ended_block_lose_the_client_of_the_server(is_nested: bool) -> None:
+def test_only_tasks_started_in_ended_scope_lose_default_client(is_nested: bool) -> None:
     async def namespace(resume: asyncio.Event) -> str | None:
         await resume.wait()
         return aio.get_client().namespace
@@ -441,7 +447,7 @@ def test_only_tasks_started_in_an_ended_block_lose_the_client_of_the_server(is_n
 # Unusual exits from a block
 
 
-def test_blocks_may_end_in_any_order() -> None:
+def test_client_scopes_can_end_in_any_order() -> None:
     def work() -> list[str | None]:
         outer, inner = client("outer"), client("inner")
         outer.__enter__()
@@ -458,7 +464,7 @@ def test_blocks_may_end_in_any_order() -> None:
     assert in_thread(work) == ["inner", "inner", "third", "third"]
 
 
-def test_a_client_may_be_entered_twice() -> None:
+def test_client_with_block_can_be_entered_twice() -> None:
     own = client("own")
 
     def work() -> None:
@@ -476,7 +482,7 @@ def test_a_client_may_be_entered_twice() -> None:
     assert sync_client.registry.clients == []
 
 
-def test_a_client_that_cannot_connect_has_no_block(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_that_fails_to_connect_does_not_become_default(monkeypatch: pytest.MonkeyPatch) -> None:
     async def refuse(client: aio.Client, timeout: object = None) -> None:
         raise raftcoord.NotConnected("nobody is there")
 
@@ -502,7 +508,7 @@ def test_a_client_that_cannot_connect_has_no_block(monkeypatch: pytest.MonkeyPat
         asyncio.run(task())
 
 
-def test_a_client_that_is_no_default_does_not_become_one_in_its_block() -> None:
+def test_with_block_honors_set_as_default_false() -> None:
     def work() -> str | None:
         with client("aside", set_as_default=False):
             return current()
@@ -511,7 +517,7 @@ def test_a_client_that_is_no_default_does_not_become_one_in_its_block() -> None:
         assert work() == in_thread(work) == "module"
 
 
-def test_a_generator_may_leave_its_block_in_another_context() -> None:
+def test_client_scope_can_be_exited_from_another_task() -> None:
     @asynccontextmanager
     async def fixture() -> AsyncIterator[None]:
         async with aio_client("fixture"):
@@ -529,7 +535,7 @@ def test_a_generator_may_leave_its_block_in_another_context() -> None:
     asyncio.run(main())
 
 
-def test_closed_clients_do_not_stay_in_memory() -> None:
+def test_inherited_scope_does_not_keep_closed_client_in_memory() -> None:
     """A thread or task may long outlive the block that started it."""
     end = threading.Event()
     ended: list[weakref.ref[raftcoord.Client]] = []
@@ -554,7 +560,7 @@ def test_closed_clients_do_not_stay_in_memory() -> None:
 # Interaction with other libraries
 
 
-def test_nothing_is_wrapped_before_a_request_needs_it() -> None:
+def test_threading_is_patched_only_once_scope_propagation_is_needed() -> None:
     start, submit = threading.Thread.start, ThreadPoolExecutor.submit
     with client("main"), client("nested"):
         in_thread(current)
@@ -595,7 +601,7 @@ def wrap_run(calls: list[str]) -> None:
 
 
 @pytest.mark.parametrize("first", ["the other library", "raftcoord"])
-def test_another_library_may_wrap_the_same_functions(first: str) -> None:
+def test_scope_propagation_coexists_with_other_thread_wrappers(first: str) -> None:
     calls: list[str] = []
     if first == "raftcoord":
         propagate_scopes_to_threads()
@@ -604,7 +610,7 @@ def test_another_library_may_wrap_the_same_functions(first: str) -> None:
     assert calls == ["run", "run"]
 
 
-def test_another_library_may_have_wrapped_the_start_of_timers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scope_propagates_to_timer_whose_start_was_already_wrapped(monkeypatch: pytest.MonkeyPatch) -> None:
     start = threading.Thread.start
     monkeypatch.setattr(threading.Timer, "start", lambda thread: start(thread), raising=False)
     seen: list[str | None] = []
@@ -619,7 +625,7 @@ def test_another_library_may_have_wrapped_the_start_of_timers(monkeypatch: pytes
         assert in_thread(lambda: used_in_the_block(work)) == "main"
 
 
-def test_subclasses_of_threads_work_as_before() -> None:
+def test_scope_propagates_to_thread_subclass_overriding_start_and_run() -> None:
     class Worker(threading.Thread):
         def __init__(self) -> None:
             super().__init__()
@@ -642,7 +648,7 @@ def test_subclasses_of_threads_work_as_before() -> None:
     assert in_thread(lambda: used_in_the_block(work)) == ["start", "main"]  # type: ignore[arg-type, return-value]
 
 
-def test_a_thread_that_could_not_start_can_be_started_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scope_propagates_when_thread_start_is_retried_after_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     start, fails = threading.Thread.start, True
 
     def fail_once(thread: threading.Thread) -> None:
@@ -667,7 +673,7 @@ def test_a_thread_that_could_not_start_can_be_started_again(monkeypatch: pytest.
     assert in_thread(lambda: used_in_the_block(work)) == "main"
 
 
-def test_a_thread_does_not_keep_itself_in_memory() -> None:
+def test_scope_propagation_creates_no_thread_reference_cycle() -> None:
     def work() -> None:
         gc.disable()
         try:
@@ -683,7 +689,7 @@ def test_a_thread_does_not_keep_itself_in_memory() -> None:
     in_thread(lambda: used_in_the_block(work))  # type: ignore[arg-type, func-returns-value]
 
 
-def test_a_thread_with_a_context_of_its_own_keeps_it() -> None:
+def test_scope_propagation_respects_explicit_thread_context() -> None:
     """Since Python 3.14 a thread can be given an explicit context, and some builds inherit the caller's."""
 
     class WithContext(threading.Thread):

@@ -38,7 +38,9 @@ VALUE = b"v" * 200_000
 
 
 @connected(answers=nothing)
-async def test_the_write_buffer_is_bounded_also_on_a_new_connection(peer: Peer, client: aio.Client) -> None:
+async def test_resend_after_reconnect_keeps_write_buffer_bounded_and_ordered(
+    peer: Peer, client: aio.Client
+) -> None:
     """Pending requests are resent in order, and no faster than the replica reads them."""
     variable = aio.Variable("x", client)
     setting = [asyncio.ensure_future(variable.set(VALUE)) for _ in range(150)]
@@ -61,7 +63,7 @@ async def test_the_write_buffer_is_bounded_also_on_a_new_connection(peer: Peer, 
 
 
 @connected(reads=False)
-async def test_calls_at_different_times_may_fill_the_write_buffer_too(peer: Peer, client: aio.Client) -> None:
+async def test_separate_calls_pause_on_full_write_buffer_and_resume(peer: Peer, client: aio.Client) -> None:
     connection = client.core.dispatcher.connection
     assert connection is not None
     setting = []
@@ -77,7 +79,9 @@ async def test_calls_at_different_times_may_fill_the_write_buffer_too(peer: Peer
     hello=lambda number, options: welcome(frame_bytes_max=1000),
     answers=scripted({queues.Get: lambda request: ok(request, [b"\x01"])}),
 )
-async def test_what_rides_on_too_large_a_request_rides_again(peer: Peer, client: aio.Client) -> None:
+async def test_confirmation_on_oversized_request_moves_to_next_request(
+    peer: Peer, client: aio.Client
+) -> None:
     assert await aio.Queue("q", client=client).get() == 1
     variable = aio.Variable("x", client)
     with pytest.raises(ValueTooLarge):
@@ -87,7 +91,7 @@ async def test_what_rides_on_too_large_a_request_rides_again(peer: Peer, client:
 
 
 @connected()
-async def test_a_bad_argument_fails_only_its_own_call(peer: Peer, client: aio.Client) -> None:
+async def test_unencodable_argument_fails_only_its_own_call(peer: Peer, client: aio.Client) -> None:
     with pytest.raises(BadRequest, match="cannot encode an argument"):
         await client.request(variables.Watch(b"\xa1x", 2**70), None)
     variable = aio.Variable("x", client)
@@ -99,7 +103,7 @@ async def test_a_bad_argument_fails_only_its_own_call(peer: Peer, client: aio.Cl
 
 
 @connected()
-async def test_the_first_of_many_unsent_calls_is_found_at_once(client: aio.Client) -> None:
+async def test_send_queue_uses_ordered_dict_for_constant_time_head(client: aio.Client) -> None:
     """Finding the first key of a dict skips over all deleted leading entries, which would be quadratic."""
     assert isinstance(client.core.dispatcher.send_queue.unsent, OrderedDict)
 
@@ -112,7 +116,7 @@ class _MidpointRng(SystemRng):
 
 
 @connected(runtime=Runtime(rng=_MidpointRng()))
-async def test_a_busy_replica_is_asked_less_and_less_often(
+async def test_busy_response_is_retried_with_exponential_backoff(
     peer: Peer, client: aio.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pauses: list[float] = []
@@ -140,7 +144,7 @@ async def test_a_busy_replica_is_asked_less_and_less_often(
 
 
 @connected(busy_until=5, hello=lambda number, options: welcome(ttl_ms=500), session_ttl="500ms")
-async def test_a_session_does_not_expire_because_its_replica_is_busy(peer: Peer, client: aio.Client) -> None:
+async def test_session_survives_busy_responses_to_keepalives(peer: Peer, client: aio.Client) -> None:
     session = client.core.session
     await peer.until(lambda peer: peer.keep_alives > peer.busy_until)
     await asyncio.sleep(0.1)
@@ -149,7 +153,7 @@ async def test_a_session_does_not_expire_because_its_replica_is_busy(peer: Peer,
 
 
 @connected(answers=scripted({queues.Size: lambda request: answer(request, Code.BUSY)}))
-async def test_a_call_that_was_given_up_is_not_sent_again(peer: Peer, client: aio.Client) -> None:
+async def test_cancelled_call_is_not_retried_after_busy_response(peer: Peer, client: aio.Client) -> None:
     reading = await peer.begun(aio.Queue("q", client=client).qsize())
     reading.cancel()
     await asyncio.sleep(0.05)
@@ -160,14 +164,16 @@ async def test_a_call_that_was_given_up_is_not_sent_again(peer: Peer, client: ai
 
 
 @connected(answers=scripted({locks.Acquire: granted}))
-async def test_grants_make_room_for_what_waits(client: aio.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lock_grant_frees_in_flight_slot_for_queued_call(
+    client: aio.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(send_queue, "IN_FLIGHT_MAX", 1)
     locks = [aio.Lock(name, client) for name in "abc"]
     assert await asyncio.gather(*(lock.acquire(timeout=0) for lock in locks)) == [True, True, True]
 
 
 @connected(answers=scripted({queues.Size: nothing, queues.Put: lambda request: ok(request, 1)}))
-async def test_what_waits_to_be_sent_is_sent_when_reads_are_given_up(
+async def test_cancelled_read_frees_in_flight_slot_for_queued_call(
     peer: Peer, client: aio.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(send_queue, "IN_FLIGHT_MAX", 1)
@@ -181,7 +187,7 @@ async def test_what_waits_to_be_sent_is_sent_when_reads_are_given_up(
 
 
 @connected(answers=scripted({variables.Set: nothing, locks.Acquire: waiting}))
-async def test_what_is_in_flight_is_bounded_and_waits_do_not_count(peer: Peer, client: aio.Client) -> None:
+async def test_in_flight_limit_applies_to_writes_but_not_parked_waits(peer: Peer, client: aio.Client) -> None:
     lock, variable = aio.Lock("l", client), aio.Variable("x", client)
     waits = [asyncio.ensure_future(lock.acquire()) for _ in range(50)]
     sets = [asyncio.ensure_future(variable.set(value)) for value in range(IN_FLIGHT_MAX + 500)]
@@ -199,7 +205,7 @@ async def test_what_is_in_flight_is_bounded_and_waits_do_not_count(peer: Peer, c
 
 @pytest.mark.parametrize("answers_take_s", [2.0, 3.0, 3.9])
 @unconnected(session_ttl=10)
-async def test_a_client_makes_progress_and_keeps_its_session(
+async def test_client_keeps_session_and_progresses_with_slow_responses(
     client: aio.Client, peer: Peer, answers_take_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     send = fake_replica._PeerConnection.send

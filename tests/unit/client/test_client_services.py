@@ -41,14 +41,14 @@ def listed(request: Request) -> Answers:
 
 
 @connected(answers=scripted({store.List: listed, store.Changes: lambda request: ok(request, [9, []])}))
-async def test_a_pick_costs_one_short_read(peer: Peer, client: aio.Client) -> None:
+async def test_service_pick_costs_one_incremental_read(peer: Peer, client: aio.Client) -> None:
     web = aio.Service("web", client)
     assert [await web.pick() for _ in range(3)] == ["a"] * 3
     assert [type(operation) for operation in peer.asked()] == [store.List, store.Changes, store.Changes]
     assert [changes.seen for changes in peer.asked(store.Changes)] == [5, 9]
 
 
-async def test_what_changed_before_the_call_is_known(server: ReplicaServer) -> None:
+async def test_service_lookup_sees_all_earlier_registrations(server: ReplicaServer) -> None:
     options = {"set_as_default": False, "runtime": Runtime(clock=LoopClock())}
     async with aio.Client(server.config.listen, **options) as client:
         web, offers = aio.Service("web", client), [aio.Service("web", client) for _ in range(5)]
@@ -72,7 +72,9 @@ async def test_what_changed_before_the_call_is_known(server: ReplicaServer) -> N
 
 
 @connected()
-async def test_an_answer_that_had_no_room_for_more_is_not_the_last(peer: Peer, client: aio.Client) -> None:
+async def test_service_lookup_fetches_more_after_truncated_change_list(
+    peer: Peer, client: aio.Client
+) -> None:
     changed = {5: [7, [[ADDRESS, None, 7]]], 7: [9, [[OTHER, pack_value("b"), 8]]]}
     changes = lambda request: ok(request, changed[request.operation.seen])  # noqa: E731
     peer.answers = scripted({store.List: listed, store.Changes: changes})
@@ -83,7 +85,7 @@ async def test_an_answer_that_had_no_room_for_more_is_not_the_last(peer: Peer, c
 
 @pytest.mark.parametrize("changes", [[9, None], [3, []]], ids=["forgotten", "another store"])
 @connected()
-async def test_what_the_leader_does_not_remember_is_listed_anew(
+async def test_service_lookup_relists_when_change_history_is_gone(
     peer: Peer, client: aio.Client, changes: list[object]
 ) -> None:
     peer.answers = scripted({store.List: listed, store.Changes: lambda request: ok(request, changes)})
@@ -94,21 +96,21 @@ async def test_what_the_leader_does_not_remember_is_listed_anew(
 
 
 @connected(answers=scripted({store.List: lambda request: answer(request, Code.DENIED, "not for you")}))
-async def test_many_that_pick_at_once_each_learn_the_reason(client: aio.Client) -> None:
+async def test_concurrent_service_picks_each_raise_access_denied(client: aio.Client) -> None:
     web = aio.Service("web", client)
     errors = await asyncio.gather(*(web.pick() for _ in range(5)), return_exceptions=True)
     assert [type(error) for error in errors] == [AccessDenied] * 5
 
 
 @unconnected(timeout="1s")
-async def test_many_that_pick_without_a_cluster_each_learn_the_reason(client: aio.Client) -> None:
+async def test_concurrent_service_picks_each_raise_not_connected(client: aio.Client) -> None:
     web = aio.Service("web", client)
     errors = await asyncio.gather(*(web.pick() for _ in range(5)), return_exceptions=True)
     assert [type(error) for error in errors] == [NotConnected] * 5
 
 
 @connected(answers=scripted({store.List: listed, store.Changes: nothing}))
-async def test_while_no_replica_answers_a_known_address_is_picked(
+async def test_service_pick_uses_cached_address_during_outage(
     peer: Peer, client: aio.Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     web, loop = aio.Service("web", client), asyncio.get_running_loop()
@@ -124,7 +126,7 @@ async def test_while_no_replica_answers_a_known_address_is_picked(
 
 
 @connected()
-async def test_a_registration_that_is_refused_is_tried_again(
+async def test_rejected_service_reregistration_is_retried(
     peer: Peer, client: aio.Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING)

@@ -39,7 +39,7 @@ def standby_count(server: ReplicaServer) -> int:
     return sum(each.state is ConnectionState.STANDBY for each in server.gateway.connections)
 
 
-async def test_a_failover_needs_no_handshake(tmp_path: Path) -> None:
+async def test_standby_connection_lets_failover_skip_new_handshake(tmp_path: Path) -> None:
     async with serving_three(tmp_path, secret=SECRET) as servers, connected(servers) as client:
         lock = aio.Lock("l", client)
         await lock.acquire()
@@ -56,7 +56,7 @@ async def test_a_failover_needs_no_handshake(tmp_path: Path) -> None:
         assert sum(map(standby_count, followers)) == 1, "the other follower still has a standby connection"
 
 
-async def test_they_last_as_long_as_the_client(tmp_path: Path) -> None:
+async def test_idle_standby_connections_stay_open_until_client_closes(tmp_path: Path) -> None:
     async with serving_three(tmp_path, secret=SECRET) as servers:
         async with connected(servers):
             await let_pass(LEISURE_S)
@@ -68,7 +68,7 @@ async def test_they_last_as_long_as_the_client(tmp_path: Path) -> None:
         await until(lambda: not any(len(server.gateway.connections) for server in servers))
 
 
-async def test_a_replica_that_comes_back_gets_one_again(tmp_path: Path) -> None:
+async def test_closed_standby_connection_is_reopened(tmp_path: Path) -> None:
     async with serving_three(tmp_path, secret=SECRET) as servers, connected(servers) as client:
         await let_pass(LEISURE_S)
         follower = next(server for server in servers if not server.gateway.is_serving)
@@ -79,7 +79,7 @@ async def test_a_replica_that_comes_back_gets_one_again(tmp_path: Path) -> None:
         assert len(client.core._standby) == 2
 
 
-async def test_a_token_that_is_removed_leaves_none(tmp_path: Path) -> None:
+async def test_token_removal_closes_standby_connections(tmp_path: Path) -> None:
     async with serving_three(tmp_path, secret=SECRET) as servers, connected(servers):
         await let_pass(LEISURE_S)
         assert sum(map(standby_count, servers)) == 2
@@ -87,7 +87,9 @@ async def test_a_token_that_is_removed_leaves_none(tmp_path: Path) -> None:
         await until(lambda: not sum(map(standby_count, servers)))
 
 
-async def test_they_give_way_to_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_standby_connection_is_evicted_at_connection_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(RawClient, "speaks_tls", True)
     async with serving(tmp_path, limits={"connections_max": 2}) as server:
         first, second = [await RawClient.connect(server) for _ in range(2)]
@@ -98,7 +100,7 @@ async def test_they_give_way_to_others(tmp_path: Path, monkeypatch: pytest.Monke
         assert standby_count(server) == 1
 
 
-async def test_one_that_is_not_served_yet_stays_open(tmp_path: Path) -> None:
+async def test_standby_connection_stays_open_after_not_leader_response(tmp_path: Path) -> None:
     async with serving_three(tmp_path) as servers:
         follower = next(server for server in servers if not server.gateway.is_serving)
         client = await RawClient.connect(follower)
@@ -109,7 +111,7 @@ async def test_one_that_is_not_served_yet_stays_open(tmp_path: Path) -> None:
         assert await client.receive() is None
 
 
-async def test_one_that_says_hello_gets_a_session(tmp_path: Path) -> None:
+async def test_standby_connection_upgrades_to_session_on_hello(tmp_path: Path) -> None:
     async with serving(tmp_path) as server:
         client = await RawClient.connect(server)
         assert (await client.hello("standby", {}))[2] == Code.OK
@@ -120,7 +122,7 @@ async def test_one_that_says_hello_gets_a_session(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("message", [[1, 0, [1]], [MAGIC, PROTOCOL_VERSION, "standby"], "standby"])
-async def test_one_that_says_anything_else_is_closed(tmp_path: Path, message: Any) -> None:
+async def test_standby_connection_is_closed_on_non_hello_message(tmp_path: Path, message: Any) -> None:
     async with serving(tmp_path) as server:
         client = await RawClient.connect(server)
         assert (await client.hello("standby", {}))[2] == Code.OK
@@ -129,7 +131,7 @@ async def test_one_that_says_anything_else_is_closed(tmp_path: Path, message: An
         assert standby_count(server) == 0
 
 
-async def test_who_has_only_one_asks_it_first_who_leads(tmp_path: Path) -> None:
+async def test_reconnect_asks_remaining_standby_for_leader_first(tmp_path: Path) -> None:
     """Otherwise half of all clients would handshake with a replica that only redirects them."""
     async with serving_three(tmp_path, secret=SECRET) as servers, connected(servers) as client:
         await let_pass(LEISURE_S)
@@ -142,7 +144,7 @@ async def test_who_has_only_one_asks_it_first_who_leads(tmp_path: Path) -> None:
             await let_pass(LEISURE_S)
 
 
-async def test_a_search_needs_one_handshake_however_long_it_takes(tmp_path: Path) -> None:
+async def test_leaderless_discovery_reuses_one_handshake_per_replica(tmp_path: Path) -> None:
     """Otherwise the clients would overload a replica with handshakes while there is no leader."""
     async with serving_three(tmp_path, secret=SECRET) as servers, connected(servers) as client:
         leader = leader_of(servers)
@@ -155,7 +157,7 @@ async def test_a_search_needs_one_handshake_however_long_it_takes(tmp_path: Path
         assert last.metrics.connections_accepted <= accepted + 1
 
 
-async def test_only_a_standby_that_asked_is_told_of_a_new_leader(tmp_path: Path) -> None:
+async def test_new_leader_notification_goes_only_to_opted_in_standby(tmp_path: Path) -> None:
     async with serving_three(tmp_path) as servers:
         leader, (follower, _) = await leader_and_followers(servers)
         new, old = [await RawClient.connect(follower) for _ in range(2)]
@@ -182,7 +184,7 @@ def two_replicas(leader: Peer, follower: Peer, *, follower_term: int = 5) -> Non
 
 
 @unconnected()
-async def test_only_a_later_term_ends_the_connection(
+async def test_leader_notification_switches_connection_only_for_higher_term(
     client: aio.Client, leader: Peer, follower: Peer
 ) -> None:
     two_replicas(leader, follower)
@@ -202,7 +204,7 @@ async def test_only_a_later_term_ends_the_connection(
 
 
 @unconnected()
-async def test_a_term_of_another_cluster_is_followed_once(
+async def test_higher_term_from_other_cluster_causes_only_one_reconnect(
     client: aio.Client, leader: Peer, follower: Peer
 ) -> None:
     """A replica of the cluster that a restore has replaced can be in a higher term."""
@@ -213,7 +215,7 @@ async def test_a_term_of_another_cluster_is_followed_once(
 
 
 @unconnected()
-async def test_a_notification_is_not_mistaken_for_the_hello_response(
+async def test_leader_notification_is_not_mistaken_for_hello_response(
     client: aio.Client, leader: Peer, follower: Peer
 ) -> None:
     two_replicas(leader, follower)
@@ -232,7 +234,7 @@ async def test_a_notification_is_not_mistaken_for_the_hello_response(
 
 
 @unconnected()
-async def test_older_replicas_get_no_standby_without_a_token(
+async def test_tokenless_client_opens_no_standby_to_older_replicas(
     client: aio.Client, leader: Peer, follower: Peer
 ) -> None:
     leader.hello = lambda number, options: welcome(version=3)
@@ -242,7 +244,7 @@ async def test_older_replicas_get_no_standby_without_a_token(
     assert all("session" in options for options in (*leader.hellos, *follower.hellos))
 
 
-async def test_the_last_one_is_replaced_at_once(tmp_path: Path) -> None:
+async def test_last_standby_connection_is_replaced_immediately(tmp_path: Path) -> None:
     async with serving_three(tmp_path, secret=SECRET) as servers, connected(servers):
         await let_pass(1)
         (watched,) = (server for server in servers if standby_count(server))
@@ -252,7 +254,7 @@ async def test_the_last_one_is_replaced_at_once(tmp_path: Path) -> None:
 
 
 @unconnected()
-async def test_a_long_poll_leaves_the_old_leader_too(
+async def test_leader_notification_ends_long_poll_on_old_leader(
     client: aio.Client, leader: Peer, follower: Peer
 ) -> None:
     two_replicas(leader, follower)

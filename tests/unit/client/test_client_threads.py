@@ -67,7 +67,7 @@ class Level(IntEnum):
 
 
 @threaded(answers=scripted({**NAMES, variables.Get: lambda request: answer(request, Code.UNSET)}))
-def test_an_update_does_not_change_the_default_that_it_was_given(client: raftcoord.Client) -> None:
+def test_variable_update_does_not_mutate_default_argument(client: raftcoord.Client) -> None:
     default: dict[str, list[int]] = {"numbers": []}
 
     def with_one_more(value: dict[str, list[int]]) -> dict[str, list[int]]:
@@ -80,7 +80,7 @@ def test_an_update_does_not_change_the_default_that_it_was_given(client: raftcoo
 
 
 @threaded(answers=scripted(NAMES))
-def test_the_thread_of_the_caller_converts_values(client: raftcoord.Client) -> None:
+def test_sync_client_converts_typed_values_on_calling_thread(client: raftcoord.Client) -> None:
     threading.current_thread().name = "caller"
     THREADS.clear()
     value = Named("a")
@@ -122,7 +122,7 @@ class Handler(logging.Handler):
 
 
 @threaded(answers=scripted(NAMES))
-def test_a_log_handler_uses_the_client_that_has_logged(client: raftcoord.Client) -> None:
+def test_log_handler_can_call_client_that_emitted_record(client: raftcoord.Client) -> None:
     logger = get_logger("raftcoord.test")
     handler = Handler(raftcoord.Variable("log", client))
     logger.addHandler(handler)
@@ -156,7 +156,7 @@ class Job:
 
 
 @threaded(answers=scripted(NAMES))
-def test_a_destructor_gives_back_whichever_thread_runs_it(client: raftcoord.Client, peer: Peer) -> None:
+def test_destructor_on_loop_thread_can_release_lock(client: raftcoord.Client, peer: Peer) -> None:
     async def collect() -> None:
         gc.collect()
 
@@ -170,7 +170,7 @@ def test_a_destructor_gives_back_whichever_thread_runs_it(client: raftcoord.Clie
 
 
 @threaded(answers=scripted(NAMES))
-def test_a_destructor_on_the_event_loop_does_not_fail_in_silence(
+def test_failed_call_from_destructor_on_loop_thread_is_logged(
     client: raftcoord.Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def collect() -> None:
@@ -188,7 +188,7 @@ def test_a_destructor_on_the_event_loop_does_not_fail_in_silence(
 
 
 @threaded(answers=scripted(NAMES))
-def test_a_long_coroutine_keeps_nothing_open(
+def test_long_client_run_coroutine_does_not_exhaust_in_flight_limit(
     client: raftcoord.Client, peer: Peer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftcoord.client.session.send_queue.IN_FLIGHT_MAX", 5)
@@ -204,7 +204,7 @@ def test_a_long_coroutine_keeps_nothing_open(
 
 
 @threaded(answers=scripted(NAMES))
-def test_a_task_that_outlives_its_call_confirms_what_it_gets(client: raftcoord.Client, peer: Peer) -> None:
+def test_task_outliving_client_run_confirms_its_items(client: raftcoord.Client, peer: Peer) -> None:
     jobs, tasks = raftcoord.aio.Queue("n", client=client.aio), []
 
     async def begin() -> None:
@@ -224,7 +224,7 @@ def test_a_task_that_outlives_its_call_confirms_what_it_gets(client: raftcoord.C
 
 
 @threaded(answers=scripted(NAMES))
-def test_what_a_thread_gets_is_confirmed_without_another_call(client: raftcoord.Client, peer: Peer) -> None:
+def test_sync_queue_get_is_confirmed_without_further_call(client: raftcoord.Client, peer: Peer) -> None:
     jobs = raftcoord.Queue("n", client=client)
     for count in (1, 2, 3):  # repeatedly
         jobs.get()
@@ -236,7 +236,9 @@ def test_what_a_thread_gets_is_confirmed_without_another_call(client: raftcoord.
 
 @pytest.mark.parametrize("name", ["a claim", "an answer of acquire", "a block"])
 @threaded(answers=scripted(NAMES))
-def test_a_look_at_what_is_held_gives_nothing_back(client: raftcoord.Client, peer: Peer, name: str) -> None:
+def test_reading_exit_attribute_does_not_release_lock_or_claim(
+    client: raftcoord.Client, peer: Peer, name: str
+) -> None:
     """Debuggers read all attributes of an object."""
     block: Any
     if name == "a claim":
@@ -253,7 +255,7 @@ def test_a_look_at_what_is_held_gives_nothing_back(client: raftcoord.Client, pee
     assert len(peer.of(queues.Ack, locks.Release)) == 1
 
 
-def test_a_thread_does_not_wait_for_a_call_that_was_cancelled_before_its_first_step(
+def test_sync_call_cancelled_before_start_raises_instead_of_hanging(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     start_calls, begun = LoopThread.start_calls, []
@@ -275,7 +277,7 @@ def test_a_thread_does_not_wait_for_a_call_that_was_cancelled_before_its_first_s
     assert begun == [True]
 
 
-def test_after_the_thread_was_stopped_the_next_call_starts_another_one(
+def test_stopped_loop_thread_restarts_on_next_call(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(_process_state, "threads", {})  # the process-wide loop thread is in use
@@ -300,7 +302,7 @@ async def stop_the_loop() -> None:
 
 @pytest.mark.parametrize("mischief", [exit_in_a_task, stop_the_loop])
 @threaded(answers=scripted(NAMES))
-def test_a_coroutine_cannot_end_the_loop_thread(client: raftcoord.Client, mischief: Any) -> None:
+def test_coroutine_cannot_terminate_loop_thread(client: raftcoord.Client, mischief: Any) -> None:
     client.connect()
     session = client.session_id
     client.run(mischief())
@@ -308,7 +310,7 @@ def test_a_coroutine_cannot_end_the_loop_thread(client: raftcoord.Client, mischi
     assert client.session_id == session
 
 
-def test_calls_fail_if_the_loop_thread_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loop_thread_crash_fails_calls_with_outcome_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     def run_and_fail(thread: LoopThread) -> None:
         thread.loop.run_forever()
         raise MemoryError
@@ -324,7 +326,7 @@ def test_calls_fail_if_the_loop_thread_fails(monkeypatch: pytest.MonkeyPatch) ->
     assert stop_loop_thread()
 
 
-def test_a_call_that_arrives_while_the_loop_stops_runs_on_the_next_loop(
+def test_call_submitted_while_loop_thread_stops_runs_on_next_loop(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     forget, late = _process_state.forget, []
@@ -342,7 +344,7 @@ def test_a_call_that_arrives_while_the_loop_stops_runs_on_the_next_loop(
     assert stop_loop_thread()
 
 
-def test_what_is_no_coroutine_is_refused_and_not_waited_for(nobody: str) -> None:
+def test_client_run_rejects_non_coroutine(nobody: str) -> None:
     client: Any = raftcoord.Client(nobody, set_as_default=False)
     with pytest.raises(TypeError, match=r"requires a coroutine, not function: .* as in run\(work\(\)\)"):
         client.run(asyncio.sleep)
@@ -362,7 +364,7 @@ BLOCKS: dict[str, Callable[[raftcoord.Client], Any]] = {
 
 @pytest.mark.parametrize("name", BLOCKS)
 @threaded(answers=scripted(NAMES))
-def test_a_block_may_end_in_another_thread_than_it_began_in(
+def test_with_block_exited_in_another_thread_still_releases(
     client: raftcoord.Client, peer: Peer, name: str
 ) -> None:
     def dependency() -> Iterator[None]:
@@ -379,7 +381,7 @@ def test_a_block_may_end_in_another_thread_than_it_began_in(
 
 @pytest.mark.parametrize("kind", [aio.Lock, aio.RLock])
 @threaded(answers=scripted(NAMES))
-def test_a_release_on_a_wrong_event_loop_costs_no_lock(
+def test_release_on_wrong_event_loop_raises_and_keeps_lock(
     client: raftcoord.Client, peer: Peer, kind: type[aio.Lock]
 ) -> None:
     lock = kind("n", client.aio)
@@ -391,7 +393,7 @@ def test_a_release_on_a_wrong_event_loop_costs_no_lock(
 
 
 @threaded(answers=scripted(NAMES))
-def test_two_tasks_of_one_run_do_not_share_a_lock(client: raftcoord.Client, peer: Peer) -> None:
+def test_tasks_inside_client_run_are_separate_rlock_owners(client: raftcoord.Client, peer: Peer) -> None:
     async def enter(lock: aio.RLock) -> int:
         async with lock, lock:
             return lock.fence
@@ -412,7 +414,7 @@ def test_two_tasks_of_one_run_do_not_share_a_lock(client: raftcoord.Client, peer
     assert len(peer.of(locks.Acquire)) == 3
 
 
-def test_a_callback_that_exits_ends_no_other_callback(caplog: pytest.LogCaptureFixture) -> None:
+def test_system_exit_in_callback_does_not_stop_later_callbacks(caplog: pytest.LogCaptureFixture) -> None:
     called = threading.Event()
     loop_thread().run_callback(sys.exit)
     loop_thread().run_callback(called.set)
@@ -420,7 +422,7 @@ def test_a_callback_that_exits_ends_no_other_callback(caplog: pytest.LogCaptureF
     assert "callback_exited" in caplog.text
 
 
-def test_a_callback_may_be_an_async_def() -> None:
+def test_loop_thread_runs_async_callbacks() -> None:
     called = threading.Event()
 
     async def call() -> None:
@@ -431,7 +433,7 @@ def test_a_callback_may_be_an_async_def() -> None:
     assert called.wait(10)
 
 
-def test_the_end_of_a_program_is_no_loss_of_its_locks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_callbacks_are_not_run_during_interpreter_exit(monkeypatch: pytest.MonkeyPatch) -> None:
     lost: list[str] = []
     called = threading.Event()
     loop_thread().run_callback(bool)  # the callback thread already exists
@@ -451,7 +453,7 @@ def test_the_end_of_a_program_is_no_loss_of_its_locks(monkeypatch: pytest.Monkey
         ("eventlet", {"eventlet.patcher": SimpleNamespace(is_monkey_patched=lambda name: name == "thread")}),
     ],
 )
-def test_eventlet_and_gevent_on_windows_are_refused_by_name(
+def test_sync_client_rejects_eventlet_and_gevent_on_windows(
     monkeypatch: pytest.MonkeyPatch, name: str, module: dict[str, Any], is_first_call: bool
 ) -> None:
     loop_thread()

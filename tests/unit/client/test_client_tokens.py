@@ -32,7 +32,7 @@ def client_of(address: str, secret: str | None = None, **options: Any) -> aio.Cl
     return client
 
 
-async def test_a_client_proves_what_it_knows_and_is_told_what_is_wrong(tmp_path: Path) -> None:
+async def test_client_authenticates_with_secret_and_reports_bad_credentials(tmp_path: Path) -> None:
     async with serving(tmp_path, secret=SECRET) as server:
         address = server.config.listen
         async with client_of(address, SECRET) as client:
@@ -49,7 +49,7 @@ async def test_a_client_proves_what_it_knows_and_is_told_what_is_wrong(tmp_path:
             await client.close()
 
 
-async def test_the_audit_log_has_who_did_not_prove_a_token(
+async def test_audit_log_records_failed_token_authentication(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(RawClient, "speaks_tls", True)
@@ -70,7 +70,7 @@ async def test_the_audit_log_has_who_did_not_prove_a_token(
     ]
 
 
-async def test_somebody_in_between_is_named(tmp_path: Path) -> None:
+async def test_client_detects_tls_man_in_the_middle(tmp_path: Path) -> None:
     async with serving(tmp_path, secret=SECRET) as server:
         address, own = free_address(), Certificate(NO_FILES, MonotonicClock())
         relay = await listen(address, lambda: Relay(server.config.listen, tls=True), own)
@@ -82,7 +82,7 @@ async def test_somebody_in_between_is_named(tmp_path: Path) -> None:
         relay.close()
 
 
-async def test_a_client_with_a_token_never_speaks_plain_text() -> None:
+async def test_client_with_token_never_falls_back_to_plaintext() -> None:
     said: list[bytes] = []
 
     async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -101,7 +101,7 @@ async def test_a_client_with_a_token_never_speaks_plain_text() -> None:
     assert all(data[:1] == b"\x16" for data in said)
 
 
-def test_the_token_is_looked_for_anew_each_time(tmp_path: Path) -> None:
+def test_token_file_is_reread_on_each_lookup(tmp_path: Path) -> None:
     file = tmp_path / "token"
     environment = {"RAFTCOORD_TOKEN_FILE": str(file)}
     source = TokenSource(environment=environment)
@@ -122,7 +122,7 @@ def test_the_token_is_looked_for_anew_each_time(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["worker", TOKEN.text[:-1]])
-def test_a_text_that_is_no_token_is_refused_and_not_repeated(text: str, tmp_path: Path) -> None:
+def test_malformed_token_is_rejected_without_echoing_it(text: str, tmp_path: Path) -> None:
     with pytest.raises(ValueError) as caught:
         aio.Client("127.0.0.1:1", token=text, set_as_default=False)
     assert text not in str(caught.value)
@@ -132,7 +132,7 @@ def test_a_text_that_is_no_token_is_refused_and_not_repeated(text: str, tmp_path
         TokenSource(environment={"RAFTCOORD_TOKEN_FILE": str(file)}).find()
 
 
-def test_a_token_in_the_path_of_an_undecodable_file_is_redacted(tmp_path: Path) -> None:
+def test_token_in_path_of_undecodable_file_is_redacted(tmp_path: Path) -> None:
     file = tmp_path / TOKEN.text
     file.write_bytes(b"\x80")
     with pytest.raises(ValueError, match=r"cannot read a token from .* neither UTF-8") as caught:
@@ -140,7 +140,7 @@ def test_a_token_in_the_path_of_an_undecodable_file_is_redacted(tmp_path: Path) 
     assert TOKEN.text.rpartition("_")[2] not in str(caught.value)
 
 
-def test_a_token_is_in_no_repr_and_no_pickle() -> None:
+def test_token_is_absent_from_client_repr_and_pickle() -> None:
     client = aio.Client("127.0.0.1:1", token=TOKEN.text, set_as_default=False)
     tail = TOKEN.text.rpartition("_")[2]
     for shown in (repr(client), repr(client._token), repr(client._token.find())):
@@ -166,7 +166,9 @@ AROUND = [
 
 @pytest.mark.parametrize("around", AROUND)
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_a_token_is_found_in_what_people_save(tmp_path: Path, around: str, encoding: str) -> None:
+def test_token_is_extracted_despite_surrounding_text_and_encoding(
+    tmp_path: Path, around: str, encoding: str
+) -> None:
     text = around.format(TOKEN.text)
     (tmp_path / "token").write_bytes(text.encode(encoding))
     for environment in ({"RAFTCOORD_TOKEN": text}, {"RAFTCOORD_TOKEN_FILE": str(tmp_path / "token")}):
@@ -179,7 +181,7 @@ def test_a_token_is_found_in_what_people_save(tmp_path: Path, around: str, encod
 @pytest.mark.parametrize(
     "text", ["{0}\n{1}\n", "RAFTCOORD_TOKEN={0}\nRAFTCOORD_TOKEN={1}\n", "\n", "# nothing"]
 )
-def test_a_file_with_two_tokens_or_none_is_refused(text: str) -> None:
+def test_token_source_rejects_text_with_no_or_two_tokens(text: str) -> None:
     source = TokenSource(
         environment={"RAFTCOORD_TOKEN": text.format(TOKEN.text, Token("b", b"b" * 32).text) + "x"}
     )
@@ -187,7 +189,9 @@ def test_a_file_with_two_tokens_or_none_is_refused(text: str) -> None:
 
 
 @pytest.mark.parametrize("variable", ["RAFTCOORD_TOKEN", "RAFTCOORD_TOKEN_FILE"])
-async def test_what_is_no_token_is_told_at_once(monkeypatch: pytest.MonkeyPatch, variable: str) -> None:
+async def test_invalid_token_setting_fails_fast_without_reachable_replica(
+    monkeypatch: pytest.MonkeyPatch, variable: str
+) -> None:
     """The error is raised even if no replica is reachable."""
     monkeypatch.setenv(variable, "/nonexistent")
     text = variable if variable == "RAFTCOORD_TOKEN" else "/nonexistent"
@@ -203,7 +207,7 @@ async def test_what_is_no_token_is_told_at_once(monkeypatch: pytest.MonkeyPatch,
     assert asyncio.get_running_loop().time() - began < 1
 
 
-async def test_a_wrong_token_is_told_at_once_also_if_another_replica_is_down(tmp_path: Path) -> None:
+async def test_unknown_token_fails_fast_even_if_another_replica_is_down(tmp_path: Path) -> None:
     async with serving(tmp_path, secret=SECRET) as server:
         client = client_of(f"{free_address()},{server.config.listen}", token=TOKEN.text)
         began = asyncio.get_running_loop().time()
@@ -213,7 +217,7 @@ async def test_a_wrong_token_is_told_at_once_also_if_another_replica_is_down(tmp
         await client.close()
 
 
-async def test_a_client_that_has_connected_waits_for_a_file_that_is_written_anew(
+async def test_reconnect_waits_while_token_file_is_being_rewritten(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with serving(tmp_path, secret=SECRET) as server:

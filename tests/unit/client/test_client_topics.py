@@ -68,7 +68,7 @@ class Topic:
 
 
 @connected()
-async def test_a_subscription_begins_where_it_was_awaited(peer: Peer, client: aio.Client) -> None:
+async def test_subscription_starts_at_offset_current_when_awaited(peer: Peer, client: aio.Client) -> None:
     topic = Topic(7, 40)
     peer.answers = topic.script()
     sub = aio.Sub("t", client=client)
@@ -91,7 +91,9 @@ async def test_a_subscription_begins_where_it_was_awaited(peer: Peer, client: ai
 
 @pytest.mark.parametrize("kind", ["silent", "session lost"])
 @connected(answers=nothing, timeout="100ms")
-async def test_waiting_begins_however_long_it_takes(peer: Peer, client: aio.Client, kind: str) -> None:
+async def test_subscription_retries_start_offset_lookup_until_timeout(
+    peer: Peer, client: aio.Client, kind: str
+) -> None:
     reading = await peer.begun(aio.Sub("t", "start", client).get())
     if kind == "session lost":
         await lose_session(peer, client, session=9)
@@ -106,7 +108,7 @@ async def test_waiting_begins_however_long_it_takes(peer: Peer, client: aio.Clie
 
 
 @connected()
-async def test_a_cancelled_get_loses_no_message_of_a_batch(peer: Peer, client: aio.Client) -> None:
+async def test_cancelled_subscription_get_loses_no_prefetched_message(peer: Peer, client: aio.Client) -> None:
     topic = Topic(0, 20)
     peer.answers = topic.script()
     sub = aio.Sub("t", 10, client, prefetch=4)
@@ -132,7 +134,7 @@ async def test_a_cancelled_get_loses_no_message_of_a_batch(peer: Peer, client: a
 
 
 @connected(answers=scripted({topics.Read: waiting}))
-async def test_large_messages_are_confirmed_soon(peer: Peer, client: aio.Client) -> None:
+async def test_large_topic_responses_are_confirmed_promptly(peer: Peer, client: aio.Client) -> None:
     subs = [await aio.Sub(number, 1, client) for number in range(3)]
     getting = [asyncio.ensure_future(sub.get()) for sub in subs]
     await peer.until(lambda peer: len(peer.of(topics.Read)) == 3)
@@ -145,7 +147,9 @@ async def test_large_messages_are_confirmed_soon(peer: Peer, client: aio.Client)
 
 
 @connected()
-async def test_what_was_missed_is_counted_and_told(peer: Peer, client: aio.Client) -> None:
+async def test_subscription_counts_missed_messages_and_calls_on_missed(
+    peer: Peer, client: aio.Client
+) -> None:
     topic = Topic(8, 10)
     peer.answers = topic.script()
 
@@ -167,7 +171,7 @@ async def test_what_was_missed_is_counted_and_told(peer: Peer, client: aio.Clien
 @connected(
     answers=scripted({topics.Read: lambda r: answer(r, Code.CLOSED), topics.Delete: lambda r: ok(r, True)})
 )
-async def test_a_deleted_topic_ends_its_subscriptions(client: aio.Client) -> None:
+async def test_subscription_raises_topic_deleted_after_delete(client: aio.Client) -> None:
     with pytest.raises(TopicDeleted, match="topic 't'"):
         await aio.Sub("t", 4, client).get()
     with pytest.raises(TopicDeleted):
@@ -176,7 +180,7 @@ async def test_a_deleted_topic_ends_its_subscriptions(client: aio.Client) -> Non
 
 
 @connected(answers=scripted({topics.Read: lambda r: ok(r, [2, 0, [b"\xc1", b"\x01"]])}))
-async def test_a_damaged_message_is_passed_over(client: aio.Client) -> None:
+async def test_subscription_raises_on_corrupt_message_then_continues(client: aio.Client) -> None:
     sub = aio.Sub("t", 0, client)
     with pytest.raises(BadRequest):
         await sub.get()
@@ -184,7 +188,7 @@ async def test_a_damaged_message_is_passed_over(client: aio.Client) -> None:
 
 
 @connected(answers=scripted({topics.Publish: lambda r: ok(r, [6, 6 + len(r.operation.values)])}))
-async def test_publishing_carries_the_retention_and_returns_offsets(peer: Peer, client: aio.Client) -> None:
+async def test_publish_sends_retention_limits_and_returns_offsets(peer: Peer, client: aio.Client) -> None:
     pub = aio.Pub("t", client, retention_count=5, retention_bytes=1000, retention_age="1500ms")
     assert await pub.put("a") == 6
     assert await pub.put_many(iter("bc")) == range(6, 8)
@@ -198,7 +202,7 @@ async def test_publishing_carries_the_retention_and_returns_offsets(peer: Peer, 
 
 
 @connected(answers=nothing, timeout="1h")
-async def test_a_queue_is_drained_within_the_timeout(peer: Peer, client: aio.Client) -> None:
+async def test_batch_get_returns_items_received_before_timeout(peer: Peer, client: aio.Client) -> None:
     queue = aio.Queue("q", client=client)
     with pytest.raises(CallTimeout):
         await queue.get("30ms", batch=True)
@@ -210,7 +214,7 @@ async def test_a_queue_is_drained_within_the_timeout(peer: Peer, client: aio.Cli
     assert peer.asked(queues.Get) == [queues.Get(b"\xa1q", queues.ALL, wait=False)] * 3
 
 
-def test_a_synchronous_subscription_without_a_replica_fails_in_time(nobody: str) -> None:
+def test_sync_subscription_times_out_when_cluster_is_unreachable(nobody: str) -> None:
     client = raftcoord.Client(nobody, timeout="100ms", set_as_default=False)
     with pytest.raises(NotConnected):
         raftcoord.Sub("t", client=client)
@@ -225,7 +229,7 @@ def test_a_synchronous_subscription_without_a_replica_fails_in_time(nobody: str)
 
 
 @connected()
-async def test_an_update_is_tried_again_with_what_somebody_else_set(peer: Peer, client: aio.Client) -> None:
+async def test_variable_update_retries_with_new_value_on_conflict(peer: Peer, client: aio.Client) -> None:
     def compare(request: Request) -> Answers:
         first = request.operation.condition == 7
         return answer(request, Code.CONFLICT, [b"\x05", 9]) if first else ok(request, 10)
@@ -248,7 +252,7 @@ async def test_an_update_is_tried_again_with_what_somebody_else_set(peer: Peer, 
 
 
 @connected()
-async def test_an_update_takes_the_default_or_waits(peer: Peer, client: aio.Client) -> None:
+async def test_variable_update_uses_default_or_waits_if_unset(peer: Peer, client: aio.Client) -> None:
     def unset(request: Request) -> Answers:
         return waiting(request) if request.operation.wait else answer(request, Code.UNSET)
 
@@ -286,14 +290,14 @@ async def test_an_update_takes_the_default_or_waits(peer: Peer, client: aio.Clie
         }
     )
 )
-async def test_an_update_that_conflicts_ends_with_its_timeout(peer: Peer, client: aio.Client) -> None:
+async def test_variable_update_times_out_under_constant_conflicts(peer: Peer, client: aio.Client) -> None:
     with pytest.raises(TimeoutError):  # CallTimeout, or OutcomeUnknown if it ends during a compare_and_set
         await aio.Variable("v", client).update(lambda value: value, "50ms")
     assert len(peer.requests) > 2
 
 
 @connected(answers=lambda r: ok(r, 1))
-async def test_a_value_is_set_with_its_end(peer: Peer, client: aio.Client) -> None:
+async def test_variable_set_sends_ttl_and_ephemeral_flag(peer: Peer, client: aio.Client) -> None:
     variable = aio.Variable("v", client)
     await variable.set(1)
     await variable.set(1, ttl="1.5s")
@@ -304,7 +308,7 @@ async def test_a_value_is_set_with_its_end(peer: Peer, client: aio.Client) -> No
 
 
 @connected(answers=scripted({variables.Watch: waiting}))
-async def test_watching_through_losses_ends_with_its_timeout(peer: Peer, client: aio.Client) -> None:
+async def test_variable_watch_times_out_despite_repeated_session_loss(peer: Peer, client: aio.Client) -> None:
     watching = await peer.begun(aio.Variable("v", client).next_change(3, "2s"))
     session = 7
     while not watching.done():
@@ -316,7 +320,7 @@ async def test_watching_through_losses_ends_with_its_timeout(peer: Peer, client:
 
 
 @connected(answers=scripted({events.Wait: nothing}))
-async def test_waiting_for_an_event_goes_on_in_the_next_session(peer: Peer, client: aio.Client) -> None:
+async def test_event_wait_continues_in_next_session(peer: Peer, client: aio.Client) -> None:
     event = aio.Event("e", client)
     pending = await peer.begun(event.wait("10s"))
     peer.answers = scripted({events.Wait: ok})
@@ -340,7 +344,7 @@ async def test_waiting_for_an_event_goes_on_in_the_next_session(peer: Peer, clie
 
 
 @connected()
-async def test_what_a_watch_had_found_is_for_the_next_caller(peer: Peer, client: aio.Client) -> None:
+async def test_prefix_watch_keeps_fetched_changes_after_timeout(peer: Peer, client: aio.Client) -> None:
     variable = [pack_name("f/1"), "variables", 0, 3, [], 0, pack_value("a"), [], None, None, 0, 0]
     peer.answers = scripted({List: lambda request: ok(request, [5, None, [variable]]), Changes: nothing})
     watch = Watch(client, "f/")
@@ -352,7 +356,7 @@ async def test_what_a_watch_had_found_is_for_the_next_caller(peer: Peer, client:
 
 
 @connected()
-async def test_a_watch_learns_what_changed_while_it_read_the_later_pages(
+async def test_prefix_watch_catches_changes_made_during_paginated_listing(
     peer: Peer, client: aio.Client
 ) -> None:
     def page(request: Request) -> Answers:
@@ -372,7 +376,7 @@ async def test_a_watch_learns_what_changed_while_it_read_the_later_pages(
 
 
 @connected()
-async def test_a_watch_learns_what_a_restored_store_has(peer: Peer, client: aio.Client) -> None:
+async def test_prefix_watch_reports_rollback_after_restore(peer: Peer, client: aio.Client) -> None:
     def variable(name: str, value: str, revision: int) -> list[Any]:
         return [pack_name(name), "variables", 0, revision, [], 0, pack_value(value), [], None, None, 0, 0]
 
@@ -388,13 +392,13 @@ async def test_a_watch_learns_what_a_restored_store_has(peer: Peer, client: aio.
 
 @pytest.mark.parametrize("timeout", [None, "100ms"])
 @unconnected(timeout="1s")
-async def test_a_watch_without_a_cluster_names_the_address(client: aio.Client, timeout: str | None) -> None:
+async def test_prefix_watch_error_names_unreachable_address(client: aio.Client, timeout: str | None) -> None:
     with pytest.raises(NotConnected, match=client.address):
         await Watch(client, "f/").next_changes(timeout)
 
 
 @connected()
-async def test_a_message_that_comes_back_is_the_next_one_and_none_is_skipped(
+async def test_subscription_redelivers_put_back_message_without_skipping(
     peer: Peer, client: aio.Client
 ) -> None:
     peer.answers = scripted({topics.Read: lambda r: ok(r, [r.operation.offset + 1, 0, [pack_value(1)]])})
@@ -406,7 +410,7 @@ async def test_a_message_that_comes_back_is_the_next_one_and_none_is_skipped(
 
 
 @connected(answers=scripted({variables.Set: nothing}))
-async def test_a_service_whose_offer_may_have_come_is_withdrawn(peer: Peer, client: aio.Client) -> None:
+async def test_service_registration_with_unknown_outcome_is_deleted(peer: Peer, client: aio.Client) -> None:
     with pytest.raises(OutcomeUnknown):
         await aio.Service("web", client).register("10.0.0.1:80", "20ms")
     await peer.until(lambda peer: bool(peer.of(variables.Delete)))

@@ -22,7 +22,7 @@ from raftcoord.protocol.values import pack_value, unpack_value
 
 
 @connected(answers=scripted({variables.Get: lambda request: ok(request, [pack_value(100), 1]), Commit: ok}))
-async def test_two_payments_to_one_account_both_count(peer: Peer, client: aio.Client) -> None:
+async def test_transaction_reads_its_own_writes(peer: Peer, client: aio.Client) -> None:
     account = aio.Variable("account", client)
 
     async def pay_twice(transaction: aio.Transaction) -> None:
@@ -47,7 +47,7 @@ async def test_two_payments_to_one_account_both_count(peer: Peer, client: aio.Cl
         ("put", raftcoord.Queue, [*ItemOptions.__annotations__]),
     ],
 )
-def test_a_transaction_of_threads_passes_on_every_option(name: str, kind: Any, options: list[str]) -> None:
+def test_sync_transaction_forwards_every_option(name: str, kind: Any, options: list[str]) -> None:
     client = raftcoord.Client("127.0.0.1:1", set_as_default=False)
     transaction = sync_transaction.Transaction(client, Deadline(None, time.monotonic, "a transaction"))
     with mock.patch.object(transaction, "_aio") as passed_on:
@@ -55,7 +55,7 @@ def test_a_transaction_of_threads_passes_on_every_option(name: str, kind: Any, o
     assert getattr(passed_on, name).call_args.kwargs == dict.fromkeys(options, "given") != {}
 
 
-def test_several_calls_share_one_timeout() -> None:
+def test_transaction_deadline_is_shared_across_calls() -> None:
     now = iter([0.0, 4.0, 9.0, 10.0])
     deadline = Deadline(10, lambda: next(now), "a transaction")
     assert [deadline.left_s(), deadline.left_s()] == [6.0, 1.0]

@@ -102,7 +102,7 @@ PART = Part(uuid.UUID(int=5), Decimal("1.50"), Color.BLUE)
     ],
     ids=repr,
 )
-def test_a_value_comes_back_as_it_was(kind: Any, value: Any, stored: Any) -> None:
+def test_typed_value_round_trips_unchanged(kind: Any, value: Any, stored: Any) -> None:
     pack, unpack = converters(kind, "variable 'x'")
     blob = pack(value)
     found = unpack(blob)
@@ -127,13 +127,13 @@ class Word(enum.StrEnum):
     ],
     ids=repr,
 )
-def test_a_value_may_be_a_kind_of_the_named_type(kind: Any, value: Any, stored: Any) -> None:
+def test_typed_handle_accepts_subclass_of_declared_type(kind: Any, value: Any, stored: Any) -> None:
     pack, unpack = converters(kind, "variable 'x'")
     found = unpack(pack(value))
     assert (found, repr(found)) == (stored, repr(stored))
 
 
-def test_nan_and_ints_as_floats_are_welcome() -> None:
+def test_float_type_accepts_nan_and_int() -> None:
     pack, unpack = converters(list[float], "x")
     assert math.isnan(unpack(pack([math.nan]))[0])
     assert unpack(pack([1])) == [1.0]
@@ -163,7 +163,7 @@ Other = namedtuple("Other", "a")
         (object, object(), "cannot store a value of type builtins.object"),
     ],
 )
-def test_a_value_that_does_not_fit_is_refused(kind: Any, value: Any, text: str) -> None:
+def test_typed_handle_rejects_value_of_wrong_type(kind: Any, value: Any, text: str) -> None:
     pack, _ = converters(kind, "variable 'x'")
     with pytest.raises(TypeError, match=text):
         pack(value)
@@ -186,7 +186,7 @@ class Pair(NamedTuple):
     ],
     ids=["list", "tuple", "named tuple", "dict", "dataclass", "lists"],
 )
-def test_one_part_that_would_change_is_enough_to_refuse_a_value(around: Callable[..., Any]) -> None:
+def test_typed_handle_rejects_value_if_any_element_would_not_round_trip(around: Callable[..., Any]) -> None:
     """Under `Any`, nothing marks an element as a `Part`, so it would be decoded as a dict."""
     value = around(1, "a", [])
     pack, unpack = converters(type(value), "x")
@@ -196,7 +196,7 @@ def test_one_part_that_would_change_is_enough_to_refuse_a_value(around: Callable
             pack(around(*parts))
 
 
-def test_a_value_in_the_store_that_does_not_fit_is_told() -> None:
+def test_reading_mismatched_value_raises_wrong_type_carrying_value() -> None:
     _, unpack = converters(Part, "variable 'x'")
     with pytest.raises(
         WrongType, match="variable 'x' has type=Part, but contains 'abc': Expected `object`, got `str`"
@@ -217,7 +217,7 @@ class Rank:
         _ = {"first": 1}[self.name]
 
 
-def test_no_item_is_lost_that_cannot_be_read() -> None:
+def test_undecodable_batch_is_preserved_in_wrong_type_error() -> None:
     """This holds both when user code rejects the value and when its type is from a newer release."""
     _, unpack = converters(Rank, "queue 'x'")
     newer = msgpack.packb(msgpack.ExtType(99, b"\x90"))
@@ -227,12 +227,12 @@ def test_no_item_is_lost_that_cannot_be_read() -> None:
         assert info.value.value == [{"name": "first"}, value]
 
 
-def test_a_type_that_cannot_be_read_is_refused_at_once() -> None:
+def test_unsupported_type_argument_is_rejected_immediately() -> None:
     with pytest.raises(TypeError, match=r"variable 'x': type=.* is not supported"):
         converters(list[int] | set[int], "variable 'x'")
 
 
-def test_a_value_that_contains_itself_is_refused() -> None:
+def test_typed_handle_rejects_self_referential_value() -> None:
     loop: list[Any] = []
     loop.append(loop)
     pack, _ = converters(list, "x")
@@ -240,5 +240,5 @@ def test_a_value_that_contains_itself_is_refused() -> None:
         pack(loop)
 
 
-def test_without_a_type_nothing_is_between_an_object_and_the_store() -> None:
+def test_untyped_handle_uses_plain_codec_directly() -> None:
     assert converters(None, "x") == (pack_value, unpack_value)

@@ -52,7 +52,7 @@ from raftcoord.protocol.errors import Code
     ],
 )
 @connected()
-async def test_programs_that_disagree_read_both_numbers(
+async def test_conflicting_size_option_error_shows_both_values(
     peer: Peer,
     client: aio.Client,
     call: Callable[[aio.Client], Awaitable[object]],
@@ -64,7 +64,7 @@ async def test_programs_that_disagree_read_both_numbers(
         await call(client)
 
 
-def test_a_client_of_the_other_flavour_is_told_by_its_full_name() -> None:
+def test_sync_asyncio_client_mixup_error_names_both_classes() -> None:
     threads = raftcoord.Client("127.0.0.1:1", set_as_default=False)
     with pytest.raises(TypeError, match=r"must be a raftcoord\.Client, not raftcoord\.aio\.Client"):
         raftcoord.Variable("x", threads.aio)  # type: ignore[arg-type]
@@ -75,7 +75,7 @@ def test_a_client_of_the_other_flavour_is_told_by_its_full_name() -> None:
     threads.close()
 
 
-def test_without_a_client_the_error_names_the_one_that_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_client_error_names_required_client_class(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(ADDRESS_ENVIRONMENT, raising=False)
     threads = raftcoord.Client("127.0.0.1:1")
     with pytest.raises(
@@ -101,7 +101,7 @@ def test_without_a_client_the_error_names_the_one_that_is_needed(monkeypatch: py
         ("workers", "as in 'workers/'"),
     ],
 )
-def test_a_pattern_in_the_place_of_a_prefix_is_told_the_prefix(
+def test_glob_pattern_as_prefix_error_suggests_plain_prefix(
     offline_client: raftcoord.Client, prefix: str, text: str
 ) -> None:
     for call in (offline_client.names, offline_client.watch):
@@ -125,7 +125,7 @@ def defined(class_name: str, module: str = "__main__", /, **fields: Any) -> Any:
     ids=["class", "list", "dict or None", "dataclass"],
 )
 @pytest.mark.parametrize("more", [{}, {"name": str}])
-def test_a_class_that_a_notebook_has_defined_again_is_told(
+def test_type_error_explains_class_redefined_in_notebook(
     offline_client: raftcoord.Client,
     wrap_type: Callable[[Any], Any],
     wrap: Callable[[Any], Any],
@@ -139,7 +139,7 @@ def test_a_class_that_a_notebook_has_defined_again_is_told(
             jobs.put(value)
 
 
-def test_classes_of_one_name_are_told_by_their_modules(offline_client: raftcoord.Client) -> None:
+def test_type_error_distinguishes_same_named_classes_by_module(offline_client: raftcoord.Client) -> None:
     shop, stock = defined("Job", "shop", id=int), defined("Job", "stock", id=int)
     with pytest.raises(TypeError, match=r"the value contains a stock\.Job, not a shop\.Job"):
         raftcoord.Variable("x", offline_client, type=shop).set(stock(1))
@@ -154,7 +154,7 @@ def offline_client(nobody: str) -> Iterator[raftcoord.Client]:
 
 
 @pytest.mark.parametrize("blocking", [0.5, 5, "5s", None, 1.0, -1, datetime.timedelta(1), object()])
-def test_a_timeout_in_the_place_of_blocking_is_refused(
+def test_acquire_rejects_timeout_passed_as_blocking_argument(
     offline_client: raftcoord.Client, blocking: Any
 ) -> None:
     rwlock = raftcoord.RWLock("x", offline_client)
@@ -223,7 +223,7 @@ rc: Any = raftcoord  # these calls deliberately fail type checking
         (lambda c: rc.Variable("v", c, type="int"), "type='int' is not supported"),
     ],
 )
-def test_what_people_type_first_is_told_as_it_is_called_here(
+def test_common_api_mistakes_raise_errors_naming_correct_usage(
     offline_client: raftcoord.Client, call: Callable[[raftcoord.Client], Any], text: str
 ) -> None:
     with pytest.raises((TypeError, ValueError, AttributeError), match=text):
@@ -233,14 +233,16 @@ def test_what_people_type_first_is_told_as_it_is_called_here(
 @pytest.mark.parametrize(
     ("kind", "option"), [("Semaphore", "max_leases"), ("Barrier", "parties"), ("Latch", "count")]
 )
-def test_the_name_may_come_before_the_count(offline_client: raftcoord.Client, kind: str, option: str) -> None:
+def test_constructors_accept_name_and_count_in_either_order(
+    offline_client: raftcoord.Client, kind: str, option: str
+) -> None:
     make = getattr(raftcoord.aio, kind)
     for arguments, name in ((5, "s"), "s"), (("s", 5), "s"), ((5, 7), 7):
         made = make(*arguments, offline_client.aio)
         assert (made.name, made._options()[option]) == (name, 5)
 
 
-def test_objects_can_be_copied_and_asked_for_what_they_lack(offline_client: raftcoord.Client) -> None:
+def test_handles_support_copy_and_hasattr_of_missing_attributes(offline_client: raftcoord.Client) -> None:
     # the queue may already have deliveries_max
     queue = raftcoord.Queue("q", client=offline_client, dead_letter="failed")
     assert copy.copy(queue).name == "q"
@@ -249,7 +251,7 @@ def test_objects_can_be_copied_and_asked_for_what_they_lack(offline_client: raft
 
 
 @pytest.mark.parametrize("values", ["abc", b"abc"])
-def test_a_single_text_is_not_several_values(offline_client: raftcoord.Client, values: Any) -> None:
+def test_put_many_rejects_single_string_or_bytes(offline_client: raftcoord.Client, values: Any) -> None:
     for many in (raftcoord.Queue("q", client=offline_client), raftcoord.Pub("t", client=offline_client)):
         with pytest.raises(TypeError, match="iterable of values, such as a list, not a single"):
             many.put_many(values)
@@ -268,14 +270,14 @@ def test_a_single_text_is_not_several_values(offline_client: raftcoord.Client, v
         (lambda client: aio.Semaphore(1, "a", client).acquire(), "Semaphore.acquire"),
     ],
 )
-def test_a_forgotten_await_names_the_method(make: Callable[[aio.Client], object], name: str) -> None:
+def test_never_awaited_warning_names_public_method(make: Callable[[aio.Client], object], name: str) -> None:
     client = aio.Client("127.0.0.1:1", set_as_default=False)
     with pytest.warns(RuntimeWarning, match=rf"coroutine '{re.escape(name)}' was never awaited"):
         make(client)
 
 
 @connected(answers=scripted({variables.Get: waiting}))
-async def test_a_long_wait_for_an_unset_variable_is_told_once(
+async def test_long_wait_for_unset_variable_logs_hint_once(
     client: aio.Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with asyncio.TaskGroup() as group:
@@ -297,7 +299,7 @@ async def test_a_long_wait_for_an_unset_variable_is_told_once(
 
 
 @pytest.mark.parametrize("flavour", [rc, rc.aio])
-def test_names_of_other_libraries_are_not_offered(flavour: Any) -> None:
+def test_dir_of_handle_omits_method_names_of_other_libraries(flavour: Any) -> None:
     queue = flavour.Queue("q", client=flavour.Client("127.0.0.1:1", set_as_default=False))
     assert {"put", "_client", "put_nowait"} - set(dir(queue)) == {"put_nowait"}
 
@@ -315,7 +317,9 @@ def positions_before_the_client() -> Iterator[Any]:
 
 
 @pytest.mark.parametrize(("kind", "parameter"), list(positions_before_the_client()))
-def test_a_client_in_another_position(kind: Any, parameter: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_passed_in_wrong_position_error_suggests_keyword(
+    kind: Any, parameter: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv(ADDRESS_ENVIRONMENT, raising=False)
     valid = {"name": "x", "parties": 2, "count": 2, "max_leases": 2, "limit": 2}
     earlier = itertools.takewhile(parameter.__ne__, inspect.signature(kind).parameters)

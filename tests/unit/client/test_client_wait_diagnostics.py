@@ -57,7 +57,9 @@ SILENT = None
         ([Code.BUSY], None),
     ],
 )
-def test_which_refusals_are_those_of_a_cluster(codes: list[int | None], final: int | None) -> None:
+def test_handshake_rejections_are_classified_as_permanent_or_transient(
+    codes: list[int | None], final: int | None
+) -> None:
     assert permanent_rejection(codes) == final
 
 
@@ -78,7 +80,7 @@ REASONS = {
 
 @pytest.mark.parametrize("code", REASONS)
 @pytest.mark.parametrize("call", ["Queue.get", "Lock.acquire", "Sub.get", "Event.wait"])
-async def test_a_wait_without_end_ends_with_the_reason_although_an_address_is_silent(
+async def test_unbounded_wait_raises_permanent_rejection_despite_dead_address(
     code: Code, call: str, nobody: str
 ) -> None:
     async with Peer(answers=waiting) as leader, Peer() as follower:
@@ -94,7 +96,9 @@ async def test_a_wait_without_end_ends_with_the_reason_although_an_address_is_si
 
 
 @threaded(answers=waiting)
-def test_a_thread_gets_the_reason_too(peer: Peer, client: raftcoord.Client) -> None:
+def test_sync_acquire_raises_authentication_failure_after_reconnect(
+    peer: Peer, client: raftcoord.Client
+) -> None:
     peer.hello = lambda number, options: refusal(Code.UNAUTHENTICATED, "this is why")
     core = client.aio.core
     core.loop.call_soon_threadsafe(core.disconnect, "the test wants it")
@@ -104,7 +108,7 @@ def test_a_thread_gets_the_reason_too(peer: Peer, client: raftcoord.Client) -> N
         raftcoord.Lock("l", client).acquire()
 
 
-async def test_another_cluster_at_an_old_address_does_not_judge_the_token(tmp_path: Path) -> None:
+async def test_token_rejection_by_other_cluster_at_old_address_is_ignored(tmp_path: Path) -> None:
     """The other cluster has a leader and rejects the token, while the client's own cluster has no leader."""
     secret = "a secret of the replicas"
     own, old = free_address(), free_address()
@@ -122,7 +126,7 @@ async def test_another_cluster_at_an_old_address_does_not_judge_the_token(tmp_pa
             await client.close()
 
 
-def test_a_question_for_a_proof_names_the_cluster_only_if_it_is_known() -> None:
+def test_auth_challenge_includes_cluster_identity_only_if_known() -> None:
     credential = Credential("worker", b"w" * 32)
     assert "cluster" not in ClientAuthExchange(credential, b"", b"").challenge[3]
     assert ClientAuthExchange(credential, b"", b"", "P").challenge[3]["cluster"] == "P"
@@ -146,7 +150,9 @@ SAYS_IF = {
 
 @pytest.mark.parametrize("name", sorted(set(CALLS) - {"connect"} - SAYS_IF))
 @connected()
-async def test_no_call_takes_an_outage_for_an_answer(client: aio.Client, peer: Peer, name: str) -> None:
+async def test_timeout_during_outage_raises_no_answer_not_negative_result(
+    client: aio.Client, peer: Peer, name: str
+) -> None:
     await lose_leader(client, peer)
     began = asyncio.get_running_loop().time()
     with pytest.raises(NoAnswer, match=r"no replica at .* accepted the session") as caught:
@@ -158,15 +164,13 @@ async def test_no_call_takes_an_outage_for_an_answer(client: aio.Client, peer: P
 
 @pytest.mark.parametrize("name", sorted(SAYS_IF))
 @connected()
-async def test_a_program_that_waits_for_a_time_goes_on_in_an_outage(
-    client: aio.Client, peer: Peer, name: str
-) -> None:
+async def test_timed_waits_return_false_during_outage(client: aio.Client, peer: Peer, name: str) -> None:
     await lose_leader(client, peer)
     assert not await CALLS[name](client, "100ms")
 
 
 @connected(answers=nothing)
-async def test_a_leader_that_says_nothing_is_not_an_answer(client: aio.Client) -> None:
+async def test_silent_leader_raises_no_answer_naming_leader(client: aio.Client) -> None:
     with pytest.raises(NoAnswer, match="last known leader is 'peer'"):
         await aio.Queue("q", client=client).get(timeout="100ms")
     with pytest.raises(NoAnswer, match="last known leader is 'peer'"):
@@ -174,14 +178,14 @@ async def test_a_leader_that_says_nothing_is_not_an_answer(client: aio.Client) -
 
 
 @connected(answers=waiting)
-async def test_what_others_hold_is_still_no_error(client: aio.Client, peer: Peer) -> None:
+async def test_timeout_on_held_lock_or_unset_event_returns_false(client: aio.Client, peer: Peer) -> None:
     assert not await aio.Lock("l", client).acquire(timeout="100ms")
     assert not await aio.Event("e", client).wait("100ms")
 
 
 @pytest.mark.parametrize("sent", [True, False])
 @connected()
-async def test_a_timeout_during_a_failover_waits_for_the_truth(
+async def test_acquire_timing_out_during_failover_waits_for_definite_result(
     client: aio.Client, peer: Peer, sent: bool
 ) -> None:
     """An application that polls every 50 ms must not fail because of a leader change."""
@@ -200,14 +204,14 @@ async def test_a_timeout_during_a_failover_waits_for_the_truth(
 
 
 @connected()
-async def test_a_write_says_as_before_what_is_known(client: aio.Client, peer: Peer) -> None:
+async def test_write_without_response_raises_outcome_unknown(client: aio.Client, peer: Peer) -> None:
     peer.answers = nothing
     with pytest.raises(OutcomeUnknown):
         await aio.Variable("x", client).set(1, timeout="100ms")
 
 
 @unconnected()
-async def test_who_reaches_only_followers_is_told_which_address_is_missing(
+async def test_client_reaching_only_followers_reports_unreachable_leader_address(
     client: aio.Client, first: Peer, second: Peer, nobody: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     await client.connect()
@@ -228,7 +232,7 @@ async def test_who_reaches_only_followers_is_told_which_address_is_missing(
 
 @pytest.mark.parametrize("version", [2, 3])
 @connected()
-async def test_a_turn_that_nobody_grants_is_waited_for_only_a_little_longer(
+async def test_rate_limit_acquire_during_outage_raises_within_grace_period(
     client: aio.Client, peer: Peer, version: int
 ) -> None:
     await lose_leader(client, peer)

@@ -41,14 +41,14 @@ LIMITS = {
 
 @pytest.mark.parametrize("text", LIMITS)
 @connected()
-async def test_errors_of_the_state_machine_get_their_limit(peer: Peer, client: aio.Client, text: str) -> None:
+async def test_limit_reached_error_includes_numeric_limit(peer: Peer, client: aio.Client, text: str) -> None:
     peer.answers = lambda request: answer(request, Code.LIMIT, text)
     with pytest.raises(LimitReached, match=text) as raised:
         await aio.Queue("q", client=client).put(1)
     assert re.findall(r"\d[\d,]+\d", str(raised.value)) == [f"{limit:,}" for limit in LIMITS[text]]
 
 
-async def test_a_batch_beyond_maxsize_names_both_sizes(server: ReplicaServer) -> None:
+async def test_batch_over_maxsize_error_names_both_sizes(server: ReplicaServer) -> None:
     async with aio.Client(server.config.listen):
         jobs = aio.Queue[int]("jobs", 2)
         for call in (jobs.put_many(range(3)), jobs.get(batch=3)):
@@ -57,7 +57,7 @@ async def test_a_batch_beyond_maxsize_names_both_sizes(server: ReplicaServer) ->
             assert raised.value.__notes__ == ["The batch has 3 items, and this handle has maxsize=2."]
 
 
-async def test_an_empty_batch_does_not_accept_the_options(server: ReplicaServer) -> None:
+async def test_empty_put_many_does_not_mark_queue_options_accepted(server: ReplicaServer) -> None:
     async with aio.Client(server.config.listen):
         await aio.Queue("jobs", 2).put(1)
         other = aio.Queue[int]("jobs", 5)
@@ -72,7 +72,7 @@ async def test_an_empty_batch_does_not_accept_the_options(server: ReplicaServer)
     ("size", "read", "text"),
     [(1, 10_001, "10,000 items, not 10,001 or more"), (1_000_000, 9, "first 9 items have 9,000,090 bytes")],
 )
-def test_a_generator_is_read_only_up_to_the_limit(
+def test_put_many_consumes_generator_only_up_to_limit(
     kind: Any, value_type: Any, size: int, read: int, text: str
 ) -> None:
     counter, value = itertools.count(), bytes(size)
@@ -95,7 +95,7 @@ def test_a_generator_is_read_only_up_to_the_limit(
     ],
     ids=lambda value: repr(value)[:12],
 )
-def test_an_oversized_value_is_not_built(value: Any) -> None:
+def test_oversized_value_is_rejected_without_full_serialization(value: Any) -> None:
     tracemalloc.start()
     try:
         with pytest.raises(ValueTooLarge, match=r"at least \d+ bytes exceeds the limit of 10000 bytes"):
@@ -109,14 +109,14 @@ def test_an_oversized_value_is_not_built(value: Any) -> None:
 @pytest.mark.parametrize(
     "value", ["", [0] * 9, {"": ""}, [[[]]], ("é", {b"a"}), [Decimal(1)], {1: {2: None}}]
 )
-def test_a_value_of_exactly_the_limit_is_accepted(value: Any) -> None:
+def test_value_of_exactly_size_limit_is_accepted(value: Any) -> None:
     blob = pack_value(value)
     assert pack_value(value, len(blob)) == blob
     with pytest.raises(ValueTooLarge):
         pack_value(value, len(blob) - 1)
 
 
-async def test_a_transaction_has_separate_limits_for_reads_and_writes(server: ReplicaServer) -> None:
+async def test_transaction_has_separate_limits_for_reads_and_writes(server: ReplicaServer) -> None:
     async def fill(transaction: aio.Transaction) -> None:
         for variable in variables:
             await transaction.get(variable, 0)

@@ -29,11 +29,11 @@ def _schedule(**when: Any) -> aio.Schedule:
         (datetime(2027, 6, 1, 12, tzinfo=UTC), "2027-06-02T02:30:00+02:00"),
     ],
 )
-def test_a_night_in_which_the_clocks_change(tz: Any, after: datetime, due: str) -> None:
+def test_cron_next_due_handles_daylight_saving_transitions(tz: Any, after: datetime, due: str) -> None:
     assert _schedule(cron="30 2 * * *", tz=tz).next_due(after).isoformat() == due
 
 
-def test_without_a_time_it_is_the_next_one_from_now() -> None:
+def test_schedule_next_due_defaults_to_next_run_from_now() -> None:
     due = _schedule(every="5m").next_due()
     assert 0 < (due - datetime.now(UTC)).total_seconds() <= 300
     assert due.tzinfo is UTC
@@ -46,12 +46,12 @@ def test_without_a_time_it_is_the_next_one_from_now() -> None:
         ({"cron": "30 2 * * *", "tz": 1}, "tz must be a time zone name such as 'Europe/Zurich', not int"),
     ],
 )
-def test_a_time_zone_that_would_be_ignored_is_refused(when: dict[str, Any], text: str) -> None:
+def test_schedule_rejects_time_zone_that_would_be_ignored(when: dict[str, Any], text: str) -> None:
     with pytest.raises(TypeError, match=text):
         _schedule(**when)
 
 
-async def test_a_name_alone_is_not_enough_to_start() -> None:
+async def test_schedule_with_only_name_cannot_start() -> None:
     schedule = aio.Schedule("nightly", client=CLIENT)
     for call in (schedule.start, schedule.run):
         with pytest.raises(TypeError, match=f"`{call.__name__}` also needs into= and either cron= or every="):
@@ -73,6 +73,6 @@ async def test_a_name_alone_is_not_enough_to_start() -> None:
         ({"name": None}, "either cron="),
     ],
 )
-def test_arguments_that_belong_together_are_given_together(some: dict[str, Any], text: str) -> None:
+def test_schedule_rejects_incomplete_argument_combinations(some: dict[str, Any], text: str) -> None:
     with pytest.raises(TypeError, match=text):
         aio.Schedule(**{"name": "nightly", "client": CLIENT, **some})

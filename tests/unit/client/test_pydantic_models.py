@@ -65,12 +65,12 @@ class Envelope:
         (RootModel[Order | int], RootModel[Order | int](Order(id=1))),
     ],
 )
-def test_a_model_round_trips(kind: Any, value: Any) -> None:
+def test_pydantic_model_round_trips(kind: Any, value: Any) -> None:
     pack, unpack = converters(kind, "queue 'q'")
     assert unpack(pack(value)) == value
 
 
-def test_a_model_is_stored_as_a_dict() -> None:
+def test_pydantic_model_is_stored_as_dict() -> None:
     pack, _ = converters(Order, "queue 'q'")
     assert unpack_value(pack(Order(id=1))) == {"id": 1}
 
@@ -79,13 +79,13 @@ def test_a_model_is_stored_as_a_dict() -> None:
     ("kind", "value"),
     [(Order, {"id": 1}), (Order, Order.model_construct(id=0)), (Login, Login(password=SecretStr("a")))],
 )
-def test_a_value_that_would_not_round_trip_is_rejected(kind: Any, value: Any) -> None:
+def test_pydantic_value_that_would_not_round_trip_is_rejected(kind: Any, value: Any) -> None:
     pack, _ = converters(kind, "queue 'q'")
     with pytest.raises(TypeError, match=f"queue 'q' has type={kind.__name__}: "):
         pack(value)
 
 
-def test_reading_an_invalid_model_raises_wrong_type() -> None:
+def test_reading_invalid_pydantic_model_raises_wrong_type() -> None:
     _, unpack = converters(Order, "queue 'q'")
     with pytest.raises(WrongType, match="greater than 0") as caught:
         unpack(pack_value({"id": 0}))

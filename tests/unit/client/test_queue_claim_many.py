@@ -29,13 +29,13 @@ def newest(harness: Harness) -> Harness:
     return harness
 
 
-def test_an_answer_ends_with_the_item_that_passes_its_bound(newest: Harness) -> None:
+def test_claim_many_response_stops_at_byte_limit(newest: Harness) -> None:
     client = newest.open()
     client.send(Put(b"q", [bytes(VALUE_BYTES_MAX)] * 7))
     assert len(client.send(ClaimMany([b"q"], 7, []))[1]) == 5
 
 
-def test_waits_for_several_queues_have_a_bound(newest: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_multi_queue_waiters_are_limited(newest: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(groups, "PLACES_MAX", 12)
     client, wait = newest.open(), ClaimMany([b"a", b"b"], 1, [])
     assert [client.send(wait)[0] for _ in range(2)] == [Code.WAITING] * 2
@@ -46,7 +46,7 @@ def test_waits_for_several_queues_have_a_bound(newest: Harness, monkeypatch: pyt
     assert client.send(wait)[0] == Code.WAITING
 
 
-def test_a_group_chooses_among_all_that_older_waits_leave(newest: Harness) -> None:
+def test_group_claim_picks_highest_priority_left_by_earlier_waiters(newest: Harness) -> None:
     client = newest.open()
     client.send(Claim(b"b"))
     client.send(ClaimMany([b"a", b"b"], 1, []))
@@ -56,7 +56,7 @@ def test_a_group_chooses_among_all_that_older_waits_leave(newest: Harness) -> No
     assert (older[1], group[0][2]) == (b"first", b"second")
 
 
-def test_many_items_expire_in_parts(newest: Harness) -> None:
+def test_mass_item_expiry_is_spread_over_batches(newest: Harness) -> None:
     newest.open().send(PutTimed(b"q", [b"item"] * (RELEASED_PER_BATCH_MAX + 5), ttl_ms=10))
     newest.let_pass(10)
     assert newest.ask(Size(b"q")) == (Code.OK, 5)
@@ -64,7 +64,7 @@ def test_many_items_expire_in_parts(newest: Harness) -> None:
     assert (newest.machine.counts()["queues"], newest.machine.next_deadline_ms()) == (0, None)
 
 
-def test_operations_of_releases_take_nothing_new(newest: Harness) -> None:
+def test_released_queue_operations_reject_newer_fields(newest: Harness) -> None:
     """The leader of an older cluster would log new fields that its replicas cannot decode."""
     options, timed_put = (
         [None, None, None, None, False, 5],
@@ -79,7 +79,7 @@ NEW = (ClaimMany, PutTimed, queues.GetTimed, queues.Clear, queues.ConfigureTimed
 
 
 @connected(answers=scripted(dict.fromkeys(NEW, lambda r: answer(r, Code.UPGRADE_NEEDED, "run upgrade"))))
-async def test_an_older_cluster_refuses_what_is_new(client: aio.Client) -> None:
+async def test_groups_batch_claims_and_item_ttl_are_unsupported_on_older_cluster(client: aio.Client) -> None:
     plain, replies = aio.Queue("q", client=client), aio.Queue("r", client=client, unused_ttl=60)
     calls: list[Any] = [
         *(aio.QueueGroup(["a", "b"], client).claim(), plain.claim_many(2), plain.clear()),
@@ -93,7 +93,7 @@ async def test_an_older_cluster_refuses_what_is_new(client: aio.Client) -> None:
 
 
 @connected()
-async def test_the_next_claim_does_not_wait_for_the_acknowledgement(peer: Peer, client: aio.Client) -> None:
+async def test_ack_with_next_claims_without_waiting_for_ack_response(peer: Peer, client: aio.Client) -> None:
     peer.answers = scripted({queues.Ack: nothing})
     loop = aio.Queue("q", client=client).claims(ack_with_next=True)
     async with await anext(loop):
@@ -104,7 +104,7 @@ async def test_the_next_claim_does_not_wait_for_the_acknowledgement(peer: Peer, 
 
 
 @connected()
-async def test_a_lost_acknowledgement_ends_a_loop_that_finds_nothing(peer: Peer, client: aio.Client) -> None:
+async def test_ack_with_next_raises_lock_lost_even_if_queue_is_empty(peer: Peer, client: aio.Client) -> None:
     loop = aio.Queue("q", client=client).claims(ack_with_next=True)
     claim = await anext(loop)
     peer.answers = scripted({queues.Ack: nothing, Claim: lambda r: answer(r, Code.EMPTY)})
@@ -117,14 +117,14 @@ async def test_a_lost_acknowledgement_ends_a_loop_that_finds_nothing(peer: Peer,
 
 
 @connected()
-async def test_a_group_says_for_how_long_it_stayed_empty(peer: Peer, client: aio.Client) -> None:
+async def test_queue_group_timeout_error_states_wait_duration(peer: Peer, client: aio.Client) -> None:
     peer.answers = scripted({ClaimMany: waiting, sessions.Cancel: lambda r: ok(r, [Code.CANCELLED, None])})
     with pytest.raises(CallTimeout, match=r"group of queue 'a' and 2 more stayed empty for 0\.05 s"):
         await aio.QueueGroup(["a", "b", "c"], client).claim_many(2, timeout=0.05)
 
 
 @connected()
-async def test_claims_that_come_after_a_cancellation_return(peer: Peer, client: aio.Client) -> None:
+async def test_batch_granted_after_cancellation_is_returned(peer: Peer, client: aio.Client) -> None:
     claimed = [[1, 7, b"\x01", 1, None], [0, 8, b"\x02", 1, None]]
     peer.answers = scripted({ClaimMany: waiting, sessions.Cancel: lambda r: ok(r, [0, claimed])})
     call = await peer.begun(aio.QueueGroup(["a", "b"], client).claim_many(2))
@@ -153,7 +153,7 @@ def at_version(harness: Harness, version: int) -> Harness:
         (5, 1, [3]),
     ],
 )
-def test_a_last_redelivery_is_a_batch_of_its_own(
+def test_claim_many_isolates_item_on_its_last_redelivery(
     harness: Harness, version: int, deliveries_max: int, batches: list[int]
 ) -> None:
     options = queues.Options(deliveries_max=deliveries_max)
@@ -165,7 +165,7 @@ def test_a_last_redelivery_is_a_batch_of_its_own(
     assert sizes == batches
 
 
-def test_a_batch_of_a_group_ends_before_a_last_delivery(harness: Harness) -> None:
+def test_group_batch_ends_before_item_on_its_last_delivery(harness: Harness) -> None:
     client = at_version(harness, 4).open()
     client.send(Put(b"a", [b"1", b"2"]))
     client.send(Put(b"b", [b"last"], queues.Options(deliveries_max=1)))
@@ -174,7 +174,7 @@ def test_a_batch_of_a_group_ends_before_a_last_delivery(harness: Harness) -> Non
     assert [[claimed[2] for claimed in batch] for batch in batches] == [[b"1", b"2"], [b"last"], [b"3"]]
 
 
-def test_unclaim_takes_back_even_a_last_delivery_and_serves_waiters(harness: Harness) -> None:
+def test_unclaim_refunds_last_delivery_and_wakes_waiter(harness: Harness) -> None:
     holder, other = at_version(harness, 4).open(), harness.open()
     holder.send(Put(b"q", [b"item"], queues.Options(deliveries_max=1)))
     unclaim = queues.Unclaim(b"q", holder.send(Claim(b"q"))[1][0])
@@ -197,7 +197,9 @@ def endings(peer: Peer) -> list[str]:
 
 
 @with_a_batch()
-async def test_a_failed_block_requeues_the_rest_uncounted(peer: Peer, client: aio.Client) -> None:
+async def test_failed_batch_block_requeues_unread_items_without_counting_delivery(
+    peer: Peer, client: aio.Client
+) -> None:
     claims = await aio.QueueGroup(["q", "r"], client).claim_many(3)
     with pytest.raises(KeyError):
         async with claims, claims[0] as claim:
@@ -208,14 +210,16 @@ async def test_a_failed_block_requeues_the_rest_uncounted(peer: Peer, client: ai
 
 
 @with_a_batch(version=3)
-async def test_an_older_cluster_gets_a_nack_without_delay(peer: Peer, client: aio.Client) -> None:
+async def test_batch_block_nacks_unread_items_without_delay_on_older_cluster(
+    peer: Peer, client: aio.Client
+) -> None:
     async with await aio.Queue("q", client=client).claim_many(3):
         pass
     assert [(one.fence, one.delay_ms) for one in peer.asked(queues.Nack)] == [(1, 0), (2, 0), (3, 0)]
 
 
 @with_a_batch()
-async def test_items_that_were_read_before_a_failure_count(peer: Peer, client: aio.Client) -> None:
+async def test_failed_batch_block_nacks_items_already_read(peer: Peer, client: aio.Client) -> None:
     with pytest.raises(KeyError):
         async with await aio.Queue("q", client=client).claim_many(3) as claims:
             raise KeyError(claims[0].value, claims[2].headers)
@@ -224,7 +228,7 @@ async def test_items_that_were_read_before_a_failure_count(peer: Peer, client: a
 
 
 @with_a_batch()
-async def test_a_block_leaves_entered_and_ended_claims_alone(peer: Peer, client: aio.Client) -> None:
+async def test_batch_block_exit_skips_entered_and_acked_claims(peer: Peer, client: aio.Client) -> None:
     claims = await aio.Queue("q", client=client).claim_many(3)
     async with claims[0], claims:
         assert [claim.value for claim in claims] == [1, 2, 3]
@@ -233,7 +237,7 @@ async def test_a_block_leaves_entered_and_ended_claims_alone(peer: Peer, client:
 
 
 @with_a_batch()
-async def test_a_block_whose_session_was_lost_sends_nothing(peer: Peer, client: aio.Client) -> None:
+async def test_batch_block_sends_nothing_after_session_loss(peer: Peer, client: aio.Client) -> None:
     async with await aio.Queue("q", client=client).claim_many(3) as claims:
         await lose_session(peer, client, session=8, version=4)
     await client.close()
@@ -241,7 +245,7 @@ async def test_a_block_whose_session_was_lost_sends_nothing(peer: Peer, client: 
 
 
 @with_a_batch()
-async def test_only_untouched_claims_are_requeued_when_collected(peer: Peer, client: aio.Client) -> None:
+async def test_garbage_collection_requeues_only_unread_claims(peer: Peer, client: aio.Client) -> None:
     kept, read, untouched = await aio.Queue("q", client=client).claim_many(3)
     assert read.value == 2
     del read, untouched
@@ -251,7 +255,9 @@ async def test_only_untouched_claims_are_requeued_when_collected(peer: Peer, cli
 
 
 @with_a_batch()
-async def test_closing_requeues_untouched_items_past_its_own_waits(peer: Peer, client: aio.Client) -> None:
+async def test_client_close_cancels_waits_before_requeuing_unread_claims(
+    peer: Peer, client: aio.Client
+) -> None:
     queue = aio.Queue("q", client=client)
     claims = await queue.claim_many(3)
     assert claims[0].value == 1
@@ -265,14 +271,14 @@ async def test_closing_requeues_untouched_items_past_its_own_waits(peer: Peer, c
 
 
 @with_a_batch(version=3)
-async def test_closing_sends_an_older_cluster_nothing_new(peer: Peer, client: aio.Client) -> None:
+async def test_client_close_sends_no_unclaim_to_older_cluster(peer: Peer, client: aio.Client) -> None:
     claims = await aio.Queue("q", client=client).claim_many(3)
     await client.close()
     assert (len(claims), endings(peer)) == (3, [])
 
 
 @connected(hello=lambda *_: welcome(version=4))
-async def test_a_held_claim_adds_few_objects_to_garbage_collection(peer: Peer, client: aio.Client) -> None:
+async def test_held_claim_adds_few_gc_tracked_objects(peer: Peer, client: aio.Client) -> None:
     """Full collections visit every held claim, and are the main cost of holding many."""
     claimed = [[0, fence, b"\x01", 1, None] for fence in range(1, 1001)]
     peer.answers = scripted({ClaimMany: lambda request: ok(request, claimed), queues.Unclaim: ok})

@@ -50,7 +50,7 @@ async def fail_one(jobs: aio.Queue[Any]) -> None:
             raise KeyError(SECRET)
 
 
-async def test_an_exception_is_shown_wherever_the_item_is_but_never_logged(
+async def test_claim_exception_is_stored_as_last_failure_but_never_logged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
@@ -70,7 +70,7 @@ async def test_an_exception_is_shown_wherever_the_item_is_but_never_logged(
         assert SECRET not in caplog.text + repr(item)
 
 
-async def test_a_failed_batch_gives_its_exception_to_the_items_that_it_read(tmp_path: Path) -> None:
+async def test_failed_batch_records_exception_only_on_items_already_read(tmp_path: Path) -> None:
     async with jobs_at(tmp_path) as jobs:
         await jobs.put_many([0, 1])
         with pytest.raises(ZeroDivisionError):
@@ -85,7 +85,7 @@ async def test_a_failed_batch_gives_its_exception_to_the_items_that_it_read(tmp_
 @pytest.mark.parametrize(
     ("setting", "options"), [("0", {}), ("flase", {}), ("1", {"record_failures": False})]
 )
-async def test_recording_can_be_turned_off(
+async def test_failure_recording_can_be_disabled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, setting: str, options: dict[str, bool]
 ) -> None:
     monkeypatch.setenv("RAFTCOORD_RECORD_FAILURES", setting)
@@ -97,7 +97,7 @@ async def test_recording_can_be_turned_off(
 
 
 @pytest.mark.parametrize("version", [2, 3, 4])
-async def test_an_older_cluster_has_no_failures(tmp_path: Path, version: int) -> None:
+async def test_last_failure_is_none_on_older_cluster(tmp_path: Path, version: int) -> None:
     async with jobs_at(tmp_path, version) as jobs:
         await fail_one(jobs)
         async with aio.Client(jobs.client.addresses, set_as_default=False) as other:
@@ -110,7 +110,7 @@ async def test_an_older_cluster_has_no_failures(tmp_path: Path, version: int) ->
             await unconnected.close()
 
 
-async def test_an_invalid_reason_keeps_the_claim(tmp_path: Path) -> None:
+async def test_nack_with_invalid_reason_keeps_claim(tmp_path: Path) -> None:
     async with jobs_at(tmp_path) as jobs:
         await jobs.put("job")
         claim = await jobs.claim()
@@ -120,14 +120,14 @@ async def test_an_invalid_reason_keeps_the_claim(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("character", ["x", "é", "🙂", "\udc80"])
-def test_long_texts_keep_the_start_of_the_message_and_the_end_of_the_details(character: str) -> None:
+def test_failure_reason_truncation_keeps_message_start_and_details_end(character: str) -> None:
     reason = bounded_reason("<" + character * 1024, character * 1024 + ">", error_type=character * 200)
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(reason), type=Reason) == reason  # within its bounds
     assert min(len(reason.message), len(reason.details)) > REASON_BYTES_MAX - 4
     assert (reason.message.decode()[0], reason.details.decode()[-1]) == ("<", ">")
 
 
-def test_unusual_exceptions_are_described() -> None:
+def test_failure_reason_handles_unprintable_grouped_and_deep_exceptions() -> None:
     class Unprintable(Exception):
         def __str__(self) -> str:
             raise RuntimeError
@@ -144,7 +144,7 @@ def test_unusual_exceptions_are_described() -> None:
 
 
 @pytest.mark.parametrize("version", [3, 4, 5])
-async def test_requeued_items_keep_their_priority_and_headers(
+async def test_requeued_dead_letters_keep_priority_and_headers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int
 ) -> None:
     monkeypatch.setattr(requeue_handle, "MOVED_MAX", 1)
@@ -163,7 +163,7 @@ async def test_requeued_items_keep_their_priority_and_headers(
 
 
 @pytest.mark.parametrize("version", [4, 5])
-async def test_a_full_queue_stops_or_delays_the_requeue(tmp_path: Path, version: int) -> None:
+async def test_dead_letter_requeue_waits_or_times_out_on_full_queue(tmp_path: Path, version: int) -> None:
     async with jobs_at(tmp_path, version) as jobs:
         await jobs.configure(maxsize=2)
         await failed_of(jobs).put_many(["a", "b", "c", "d"])
@@ -176,7 +176,7 @@ async def test_a_full_queue_stops_or_delays_the_requeue(tmp_path: Path, version:
 
 
 @pytest.mark.parametrize("version", [3, 4, 5])
-async def test_waiting_for_a_full_queue_does_not_use_up_a_dead_letters_deliveries(
+async def test_requeue_waiting_on_full_queue_spares_dead_letter_deliveries(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int
 ) -> None:
     monkeypatch.setattr(requeue_handle, "_FULL_PAUSE_S", 0.001)
@@ -191,7 +191,7 @@ async def test_waiting_for_a_full_queue_does_not_use_up_a_dead_letters_deliverie
         assert left == [("job", 1 if version == 3 else 0)]  # version 3 counts every claim
 
 
-async def test_a_subclass_with_its_own_constructor_can_requeue(tmp_path: Path) -> None:
+async def test_queue_subclass_with_custom_constructor_can_requeue_dead_letters(tmp_path: Path) -> None:
     class Jobs(aio.Queue[str]):
         def __init__(self, client: aio.Client) -> None:
             super().__init__("jobs", client=client)
@@ -201,7 +201,7 @@ async def test_a_subclass_with_its_own_constructor_can_requeue(tmp_path: Path) -
         assert await Jobs(jobs.client).requeue_dead_letters() == 1
 
 
-async def test_listed_items_are_pickled_compatibly_with_older_releases(tmp_path: Path) -> None:
+async def test_listed_queue_items_pickle_compatibly_with_older_releases(tmp_path: Path) -> None:
     async with jobs_at(tmp_path) as jobs:
         await fail_one(jobs)
         await failed_of(jobs).put("plain")
@@ -211,7 +211,7 @@ async def test_listed_items_are_pickled_compatibly_with_older_releases(tmp_path:
     assert (first.last_failure.error_type, second.value, second.last_failure) == ("KeyError", "plain", None)
 
 
-async def test_an_item_that_overtakes_the_head_keeps_its_own_priority(
+async def test_dead_letter_arriving_during_requeue_keeps_own_priority(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with jobs_at(tmp_path, 4) as jobs:
@@ -230,7 +230,7 @@ async def test_an_item_that_overtakes_the_head_keeps_its_own_priority(
         assert await contents(failed) == [("second", 1, {})]
 
 
-async def test_a_cluster_that_cannot_list_items_still_requeues_them(tmp_path: Path) -> None:
+async def test_dead_letter_requeue_works_on_cluster_without_item_listing(tmp_path: Path) -> None:
     async with jobs_at(tmp_path, 2) as jobs:
         await fail_one(jobs)
         assert await jobs.requeue_dead_letters() == 1
@@ -238,7 +238,7 @@ async def test_a_cluster_that_cannot_list_items_still_requeues_them(tmp_path: Pa
         assert (claim.value, claim.headers, await failed_of(jobs).qsize()) == ("job", {"trace": "a"}, 0)
 
 
-async def test_a_cluster_without_transactions_keeps_its_dead_letters(tmp_path: Path) -> None:
+async def test_dead_letter_requeue_is_unsupported_on_cluster_without_transactions(tmp_path: Path) -> None:
     async with jobs_at(tmp_path, 1) as jobs:
         await failed_of(jobs).put("job")
         with pytest.raises(UnsupportedVersion):
@@ -246,7 +246,7 @@ async def test_a_cluster_without_transactions_keeps_its_dead_letters(tmp_path: P
         assert (await jobs.qsize(), await failed_of(jobs).qsize()) == (0, 1)
 
 
-async def test_a_queue_without_a_dead_letter_queue_says_so(tmp_path: Path) -> None:
+async def test_requeue_without_dead_letter_queue_raises_value_error(tmp_path: Path) -> None:
     async with jobs_at(tmp_path) as jobs:
         with pytest.raises(ValueError, match="queue 'failed' has no dead-letter queue"):
             await failed_of(jobs).requeue_dead_letters()

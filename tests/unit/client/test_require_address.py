@@ -22,7 +22,9 @@ def local_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("value", ["1", "true", "ture"])
-def test_the_variable_forbids_a_local_cluster(monkeypatch: pytest.MonkeyPatch, value: str) -> None:
+def test_require_address_environment_variable_forbids_local_cluster(
+    monkeypatch: pytest.MonkeyPatch, value: str
+) -> None:
     monkeypatch.setenv("RAFTCOORD_REQUIRE_ADDRESS", value)
     with pytest.raises(RuntimeError, match="RAFTCOORD_REQUIRE_ADDRESS forbids"):
         Client()
@@ -31,25 +33,25 @@ def test_the_variable_forbids_a_local_cluster(monkeypatch: pytest.MonkeyPatch, v
 
 
 @pytest.mark.parametrize("value", ["", "0", "False"])
-def test_the_argument_forbids_a_local_cluster(monkeypatch: pytest.MonkeyPatch, value: str) -> None:
+def test_require_address_argument_forbids_local_cluster(monkeypatch: pytest.MonkeyPatch, value: str) -> None:
     monkeypatch.setenv("RAFTCOORD_REQUIRE_ADDRESS", value)
     assert Client(set_as_default=False).address == LOCAL
     with pytest.raises(RuntimeError, match="require_address=True forbids"):
         Client(require_address=True)
 
 
-def test_a_configured_address_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_require_address_accepts_configured_address(monkeypatch: pytest.MonkeyPatch) -> None:
     assert Client(CONFIGURED, require_address=True, set_as_default=False).address == CONFIGURED
     monkeypatch.setenv("RAFTCOORD_ADDRESS", CONFIGURED)
     assert Client(require_address=True, set_as_default=False).address == CONFIGURED
     assert _default_address() == CONFIGURED
 
 
-def test_celery_and_dramatiq_honor_the_variable() -> None:
+def test_celery_and_dramatiq_honor_require_address_variable() -> None:
     with pytest.raises(ConnectionError, match="RAFTCOORD_REQUIRE_ADDRESS forbids"):
         _default_address()
 
 
-def test_dask_honors_the_variable() -> None:
+def test_dask_honors_require_address_variable() -> None:
     with pytest.raises(RuntimeError, match="RAFTCOORD_REQUIRE_ADDRESS forbids"):
         SharedClients().addresses(None, None)

@@ -48,7 +48,7 @@ def _put(commit: Commit) -> list[int]:
 
 
 @connected(answers=scripted(_script({})))
-async def test_the_last_time_is_made_up_for(peer: Peer, client: aio.Client) -> None:
+async def test_schedule_missed_last_enqueues_only_latest_run(peer: Peer, client: aio.Client) -> None:
     await _runner(client, "10s", "last").put_due()
     [commit] = peer.asked(Commit)
     assert _put(commit) == TIMES[-1:]
@@ -56,7 +56,7 @@ async def test_the_last_time_is_made_up_for(peer: Peer, client: aio.Client) -> N
 
 
 @connected(answers=scripted(_script({})))
-async def test_all_times_are_made_up_for_more_and_more_at_once(peer: Peer, client: aio.Client) -> None:
+async def test_schedule_missed_all_catches_up_in_doubling_batches(peer: Peer, client: aio.Client) -> None:
     runner = _runner(client, "1m", "all")
     for _ in range(4):
         await runner.put_due()
@@ -68,7 +68,9 @@ async def test_all_times_are_made_up_for_more_and_more_at_once(peer: Peer, clien
 
 
 @connected()
-async def test_a_queue_without_room_for_several_gets_one(peer: Peer, client: aio.Client) -> None:
+async def test_schedule_catch_up_falls_back_to_one_run_if_queue_is_full(
+    peer: Peer, client: aio.Client
+) -> None:
     def has_room_for_one(request: Request) -> Answers:
         return answer(request, Code.OK if len(_put(request.operation)) == 1 else Code.FULL)
 

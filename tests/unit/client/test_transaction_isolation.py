@@ -69,7 +69,7 @@ VERSIONS = pytest.mark.parametrize("version", [2, 3])
 
 @VERSIONS
 @unconnected()
-async def test_an_error_counts_only_if_what_was_read_fits_together(
+async def test_transaction_propagates_exception_only_from_consistent_snapshot(
     peer: Peer, client: aio.Client, version: int
 ) -> None:
     bank, (a, b), sums = Bank(peer, version), accounts(client), []
@@ -95,7 +95,7 @@ async def test_an_error_counts_only_if_what_was_read_fits_together(
 
 
 @VERSIONS
-def test_the_function_of_a_thread_is_called_again(version: int) -> None:
+def test_sync_transaction_retries_function_on_read_conflict(version: int) -> None:
     @threaded(hello=lambda number, options: welcome(version=version))
     def pay(peer: Peer, client: raftcoord.Client) -> None:
         bank, caught = Bank(peer, version), []
@@ -119,7 +119,7 @@ def test_the_function_of_a_thread_is_called_again(version: int) -> None:
 
 
 @unconnected()
-async def test_a_change_of_one_variable_disturbs_nobody_who_saw_its_new_value(
+async def test_read_only_transaction_needs_no_retry_if_unread_variable_changes(
     peer: Peer, client: aio.Client
 ) -> None:
     bank, (a, b), calls = Bank(peer, 3), accounts(client), []
@@ -138,7 +138,7 @@ async def test_a_change_of_one_variable_disturbs_nobody_who_saw_its_new_value(
 
 @VERSIONS
 @unconnected()
-async def test_a_function_that_catches_everything_is_called_again(
+async def test_transaction_retries_even_if_function_swallows_read_conflict(
     peer: Peer, client: aio.Client, version: int
 ) -> None:
     bank, (a, b), results = Bank(peer, version), accounts(client), []
@@ -161,7 +161,7 @@ async def test_a_function_that_catches_everything_is_called_again(
 
 
 @unconnected()
-async def test_tasks_of_one_function_see_one_moment(peer: Peer, client: aio.Client) -> None:
+async def test_concurrent_reads_in_transaction_see_one_snapshot(peer: Peer, client: aio.Client) -> None:
     bank, (a, b) = Bank(peer, 3), accounts(client)
 
     async def pay(transaction: aio.Transaction) -> int:
@@ -180,7 +180,7 @@ async def test_tasks_of_one_function_see_one_moment(peer: Peer, client: aio.Clie
 
 
 @unconnected()
-async def test_a_cancelled_function_is_not_called_again(peer: Peer, client: aio.Client) -> None:
+async def test_cancelled_transaction_is_not_retried(peer: Peer, client: aio.Client) -> None:
     bank, (a, b), calls = Bank(peer, 2), accounts(client), []
 
     async def pay(transaction: aio.Transaction) -> None:
@@ -199,7 +199,7 @@ async def test_a_cancelled_function_is_not_called_again(peer: Peer, client: aio.
 
 @VERSIONS
 @unconnected()
-async def test_a_transaction_ends_though_others_change_everything_all_the_time(
+async def test_transaction_times_out_under_constant_conflicts(
     peer: Peer, client: aio.Client, version: int
 ) -> None:
     bank, (a, b) = Bank(peer, version), accounts(client)
@@ -233,7 +233,7 @@ def changes(client: aio.Client) -> dict[str, Callable[[Any], object]]:
 @pytest.mark.parametrize("is_known", [True, False])
 @VERSIONS
 @unconnected()
-async def test_an_old_cluster_takes_what_can_be_joined(
+async def test_transaction_on_older_cluster_merges_puts_or_raises_unsupported(
     peer: Peer, client: aio.Client, version: int, is_known: bool
 ) -> None:
     Bank(peer, version)
@@ -258,7 +258,9 @@ async def test_an_old_cluster_takes_what_can_be_joined(
 
 
 @unconnected()
-async def test_a_new_bound_loses_no_item_in_an_old_cluster(peer: Peer, client: aio.Client) -> None:
+async def test_transaction_put_with_new_maxsize_loses_no_item_on_older_cluster(
+    peer: Peer, client: aio.Client
+) -> None:
     bank = Bank(peer, 2)
     bank.other.send(queues.Put(pack_name("q"), [pack_value(1)] * 5))
     bounded = aio.Queue("q", 3, client)
