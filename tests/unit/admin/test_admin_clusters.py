@@ -26,17 +26,19 @@ Status = dict[str, Any]
 
 
 @asynccontextmanager
-async def original_and_copy(folder: Path) -> AsyncIterator[tuple[list[ReplicaServer], ReplicaServer]]:
+async def original_and_copy(directory: Path) -> AsyncIterator[tuple[list[ReplicaServer], ReplicaServer]]:
     """Yield the two surviving replicas of a cluster, and a restored copy at r1's client address."""
-    async with serving_three(folder / "original") as servers:
+    async with serving_three(directory / "original") as servers:
         address = ",".join(server.config.listen for server in servers)
-        await asyncio.to_thread(Admin(address).backup, folder / "store.backup")
+        await asyncio.to_thread(Admin(address).backup, directory / "store.backup")
         retired = servers.pop(0)
         await retired.stop()
-        config = make_config(folder / "copy", listen=retired.config.listen, peers=dict(retired.config.peers))
+        config = make_config(
+            directory / "copy", listen=retired.config.listen, peers=dict(retired.config.peers)
+        )
         config.peers.clear()
         config.peers["r1"] = retired.config.members["r1"]
-        await asyncio.to_thread(restore, str(folder / "store.backup"), config.data_dir, "r1")
+        await asyncio.to_thread(restore, str(directory / "store.backup"), config.data_dir, "r1")
         copy = ReplicaServer(config, Runtime(clock=LoopClock()))
         # Without this patch, the split-brain guard would find the original replicas and refuse to start.
         with mock.patch.object(Admission, "record_if_rival"):
@@ -52,7 +54,7 @@ def address_of(*servers: ReplicaServer) -> str:
     return ",".join(server.config.listen for server in servers)
 
 
-async def test_nothing_is_done_for_two_clusters(
+async def test_admin_commands_reject_addresses_of_two_clusters(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], nobody: str
 ) -> None:
     async with original_and_copy(tmp_path) as (servers, copy):
@@ -77,7 +79,7 @@ async def test_nothing_is_done_for_two_clusters(
         assert before == [server.engine_status().last_index for server in (copy, *servers)]
 
 
-async def test_a_member_is_not_taken_for_the_copy_at_its_address(tmp_path: Path) -> None:
+async def test_admin_does_not_mistake_restored_copy_for_member_at_same_address(tmp_path: Path) -> None:
     async with original_and_copy(tmp_path) as (servers, copy):
         for server in servers:
             admin = Admin(server.config.listen)
@@ -92,11 +94,11 @@ async def test_a_member_is_not_taken_for_the_copy_at_its_address(tmp_path: Path)
         assert (address, answer.keys()) == (copy.config.listen, {"before", "after"})
 
 
-async def test_replicas_that_tell_no_founders_are_told_apart_as_well(tmp_path: Path) -> None:
+async def test_status_grouping_separates_clusters_without_reported_initial_members(tmp_path: Path) -> None:
     """Release 0.1.0 does not report its initial members."""
     async with original_and_copy(tmp_path) as (servers, copy):
         everyone = {one.config.listen: one.status() for one in (copy, *servers)}
-        silent = {address: without_founders(status) for address, status in everyone.items()}
+        silent = {address: without_initial_members(status) for address, status in everyone.items()}
         for statuses in (
             everyone,
             silent,
@@ -110,25 +112,25 @@ async def test_replicas_that_tell_no_founders_are_told_apart_as_well(tmp_path: P
         assert len(group_by_cluster(alone)) == 2  # the copy is a leader that does not know this replica
 
 
-def without_founders(status: Status) -> Status:
+def without_initial_members(status: Status) -> Status:
     return {key: value for key, value in status.items() if key != "founders"}
 
 
-async def test_one_cluster_is_one_whoever_is_connected_and_whatever_release_runs(tmp_path: Path) -> None:
+async def test_status_grouping_keeps_one_cluster_across_releases_and_disconnects(tmp_path: Path) -> None:
     async with serving_three(tmp_path) as servers:
         statuses = {one.config.listen: one.status() for one in servers}
         for address in statuses:
-            statuses[address] = without_founders(statuses[address])
+            statuses[address] = without_initial_members(statuses[address])
             assert len(group_by_cluster(statuses)) == 1
         [leader] = [one for one in servers if one.gateway.is_serving]
         [lost, other] = [one for one in servers if one is not leader]
         await lost.stop(graceful=False)
         await until(lambda: not all(peer["connected"] for peer in other.status()["peers"]))
-        statuses |= {one.config.listen: without_founders(one.status()) for one in (leader, other)}
+        statuses |= {one.config.listen: without_initial_members(one.status()) for one in (leader, other)}
         assert len(group_by_cluster(statuses)) == 1  # the leader has heard from this replica before
 
 
-async def test_who_has_no_cluster_yet_is_in_none(tmp_path: Path) -> None:
+async def test_status_grouping_omits_unbootstrapped_replica(tmp_path: Path) -> None:
     async with serving_three(tmp_path) as servers:
         newcomer = {**servers[0].status(), "formed": False, "founders": {}}
         statuses = {"a:1": newcomer, "b:1": servers[1].status()}
@@ -136,7 +138,7 @@ async def test_who_has_no_cluster_yet_is_in_none(tmp_path: Path) -> None:
         assert group_by_cluster({"a:1": newcomer}) == []
 
 
-async def test_the_error_is_one_that_programs_know(tmp_path: Path) -> None:
+async def test_admin_api_raises_request_impossible_for_two_clusters(tmp_path: Path) -> None:
     async with original_and_copy(tmp_path) as (servers, copy):
         admin = Admin(address_of(copy, *servers))
         for request in (admin.members, admin.verify, admin.transfer_leadership, admin.upgrade):
@@ -147,7 +149,7 @@ async def test_the_error_is_one_that_programs_know(tmp_path: Path) -> None:
         assert not (tmp_path / "new.backup").exists()
 
 
-async def test_who_needs_a_token_is_known_only_if_every_replica_says_so(tmp_path: Path) -> None:
+async def test_auth_refusal_report_requires_every_replica_to_respond(tmp_path: Path) -> None:
     async with serving_three(tmp_path, secret="s" * 32) as servers:
         admin = Admin(address_of(*servers), secret="s" * 32)
         assert await asyncio.to_thread(admin.refusals) == []
@@ -156,7 +158,7 @@ async def test_who_needs_a_token_is_known_only_if_every_replica_says_so(tmp_path
             await asyncio.to_thread(admin.refusals)
 
 
-def test_who_leads_in_the_newest_term_is_the_leader() -> None:
+def test_find_leader_picks_leader_of_newest_term() -> None:
     deposed, newest = ({"role": "leader", "ready": True, "term": term} for term in (3, 4))
     assert find_leader({"h1:1": deposed, "h2:1": newest}) == "h2:1"
     assert find_leader({"h1:1": deposed, "h2:1": {**newest, "role": "follower"}}) is None

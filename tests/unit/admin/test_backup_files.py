@@ -29,7 +29,7 @@ from raftcoord.protocol.values import pack_name
 from raftcoord.runtime.disk import RealFile
 
 SEED = 20_240_601
-FOUNDERS = {"r1": "i", "r2": "j"}
+INITIAL_MEMBERS = {"r1": "i", "r2": "j"}
 
 
 def some_machine(number: int = 0) -> Machine:
@@ -43,7 +43,7 @@ def some_machine(number: int = 0) -> Machine:
     return harness.machine
 
 
-def test_what_was_written_is_read(tmp_path: Path) -> None:
+def test_backup_file_round_trips(tmp_path: Path) -> None:
     path, machine = tmp_path / "store.backup", some_machine()
     info = write_backup(path, machine)
     with open_backup(str(path)) as backup:
@@ -53,7 +53,7 @@ def test_what_was_written_is_read(tmp_path: Path) -> None:
     assert [file.name for file in tmp_path.iterdir()] == ["store.backup"]
 
 
-def test_damage_of_any_kind_is_refused_before_anything_is_written(tmp_path: Path) -> None:
+def test_restore_rejects_corrupt_backup_before_writing(tmp_path: Path) -> None:
     path, rng = tmp_path / "store.backup", random.Random(SEED)
     write_backup(path, some_machine())
     data, new = path.read_bytes(), tmp_path / "new"
@@ -81,14 +81,14 @@ def test_damage_of_any_kind_is_refused_before_anything_is_written(tmp_path: Path
         ),
     ],
 )
-def test_foreign_files_are_refused_with_the_reason(data: bytes, message: str, tmp_path: Path) -> None:
+def test_restore_rejects_foreign_file_with_reason(data: bytes, message: str, tmp_path: Path) -> None:
     path = tmp_path / "store"
     path.write_bytes(data)
     with pytest.raises(BackupError, match=message):
         restore.restore(str(path), str(tmp_path / "new"), "r1")
 
 
-def test_an_unfinished_backup_leaves_the_older_one_alone(tmp_path: Path) -> None:
+def test_incomplete_backup_does_not_overwrite_previous_backup(tmp_path: Path) -> None:
     path = tmp_path / "store.backup"
     info = write_backup(path, some_machine())
     data = path.read_bytes()
@@ -105,7 +105,9 @@ def test_an_unfinished_backup_leaves_the_older_one_alone(tmp_path: Path) -> None
         BackupWriter(str(tmp_path / "missing" / "file"), info)
 
 
-def test_a_full_disk_costs_no_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backup_on_full_disk_leaks_no_files_or_descriptors(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path = tmp_path / "store.backup"
     info = write_backup(path, some_machine())
     path.unlink()
@@ -123,7 +125,7 @@ def test_a_full_disk_costs_no_files(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_clock_behind_the_backup_is_refused(tmp_path: Path) -> None:
+def test_restore_rejects_wall_clock_behind_backup(tmp_path: Path) -> None:
     path, new = tmp_path / "store.backup", str(tmp_path / "new")
     write_backup(path, some_machine())
     with pytest.raises(BackupError) as refusal:
@@ -145,9 +147,7 @@ def test_a_clock_behind_the_backup_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("without_tokens", [False, True])
-def test_a_new_cluster_has_the_old_tokens_unless_it_is_to_have_none(
-    tmp_path: Path, without_tokens: bool
-) -> None:
+def test_restore_keeps_tokens_unless_without_tokens_is_set(tmp_path: Path, without_tokens: bool) -> None:
     path, machine = tmp_path / "store.backup", some_machine()
     machine.apply_entry(entry(0, by_leader(RaiseVersion(2, "2"))))
     machine.apply_entry(entry(0, by_leader(AddToken("worker", Permissions(), [bytes(SEAL_BYTES)]))))
@@ -174,7 +174,7 @@ def test_a_new_cluster_has_the_old_tokens_unless_it_is_to_have_none(
     assert [list(each.tokens.table) for each in made] == [left, left]
 
 
-def test_a_new_cluster_says_which_schedules_go_on(tmp_path: Path) -> None:
+def test_restore_and_recover_report_schedules_that_resume(tmp_path: Path) -> None:
     path, harness = tmp_path / "store.backup", Harness()
     token = AddToken("worker", Permissions(writes=("*",)), [bytes(SEAL_BYTES)])
     harness.apply(by_leader(RaiseVersion(3, "3")), by_leader(token))
@@ -202,7 +202,7 @@ def test_a_new_cluster_says_which_schedules_go_on(tmp_path: Path) -> None:
         assert (made.schedules, made.counts["schedules"]) == ((), 1)
 
 
-def test_a_folder_in_use_is_refused(tmp_path: Path) -> None:
+def test_restore_rejects_existing_data_directory(tmp_path: Path) -> None:
     path, new = tmp_path / "store.backup", str(tmp_path / "new")
     write_backup(path, some_machine())
     restore.restore(str(path), new, "r1")
@@ -210,7 +210,7 @@ def test_a_folder_in_use_is_refused(tmp_path: Path) -> None:
         restore.restore(str(path), new, "r1")
 
 
-def test_only_its_own_oldest_files_are_removed(tmp_path: Path) -> None:
+def test_backup_rotation_removes_only_its_own_oldest_files(tmp_path: Path) -> None:
     rotation = Rotation(str(tmp_path / "store.backup"), keep=2)
     others = [
         "store.backup",
@@ -228,7 +228,7 @@ def test_only_its_own_oldest_files_are_removed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("keep", [1, 2, 4])
-def test_the_newest_backup_stays_also_if_the_clock_was_ahead_before(tmp_path: Path, keep: int) -> None:
+def test_backup_rotation_keeps_newest_backup_despite_future_timestamps(tmp_path: Path, keep: int) -> None:
     rotation = Rotation(str(tmp_path / "store.backup"), keep)
     ahead = [rotation.path_at(TAKEN_AT_MS + 3_600_000 * hour) for hour in (100, 101, 102)]
     own = [rotation.path_at(TAKEN_AT_MS + 3_600_000 * hour) for hour in range(3)]
@@ -245,33 +245,37 @@ REMOVED_I = Membership(removed=(RemovedMember("r1", "i"),)).encode()
 @pytest.mark.parametrize(
     ("before", "after", "text"),
     [
-        ({"founders": FOUNDERS}, {"founders": FOUNDERS, "identity": "j", "index": 71}, None),
+        ({"founders": INITIAL_MEMBERS}, {"founders": INITIAL_MEMBERS, "identity": "j", "index": 71}, None),
         (
-            {"founders": FOUNDERS},
+            {"founders": INITIAL_MEMBERS},
             {"founders": {"r1": "k"}, "index": 71},
             "it is from a different cluster than",
         ),
         (
-            {"founders": FOUNDERS},
-            {"founders": FOUNDERS, "index": 69},
+            {"founders": INITIAL_MEMBERS},
+            {"founders": INITIAL_MEMBERS, "index": 69},
             "its cluster was rolled back: its log ends before",
         ),
         (
-            {"founders": FOUNDERS},
-            {"founders": FOUNDERS, "index": 71, "term": 2},
+            {"founders": INITIAL_MEMBERS},
+            {"founders": INITIAL_MEMBERS, "index": 71, "term": 2},
             "its cluster was rolled back: its log ends before",
         ),
         # Release 0.1.0 does not report its initial members.
         ({}, {"index": 71}, None),
-        ({}, {"founders": FOUNDERS, "identity": "j", "index": 71}, None),
+        ({}, {"founders": INITIAL_MEMBERS, "identity": "j", "index": 71}, None),
         ({}, {"identity": "j", "seen": ["i", "j"], "index": 71}, None),
         ({"seen": ["i", "j"]}, {"identity": "j", "index": 71}, None),
         ({}, {"identity": "j", "members": REMOVED_I, "index": 71}, None),
         ({}, {"identity": "k", "index": 71}, "it is from a different cluster than"),
-        ({"identity": "l"}, {"founders": FOUNDERS, "index": 71}, "it is from a different cluster than"),
+        (
+            {"identity": "l"},
+            {"founders": INITIAL_MEMBERS, "index": 71},
+            "it is from a different cluster than",
+        ),
     ],
 )
-def test_only_a_backup_that_continues_an_older_one_takes_its_place(
+def test_backup_replaces_older_backup_only_of_same_lineage(
     before: dict[str, Any], after: dict[str, Any], text: str | None, tmp_path: Path
 ) -> None:
     rotation = Rotation(str(tmp_path / "store.backup"), keep=1)
@@ -291,11 +295,11 @@ def test_only_a_backup_that_continues_an_older_one_takes_its_place(
             check_replacement(str(older), str(newer))
 
 
-def test_what_another_cluster_left_is_kept_for_good(tmp_path: Path) -> None:
+def test_backup_rotation_keeps_backups_of_other_cluster(tmp_path: Path) -> None:
     rotation = Rotation(str(tmp_path / "store.backup"), keep=2)
     paths = [rotation.path_at(TAKEN_AT_MS + 1000 * number) for number in range(8)]
     for number, path in enumerate(paths[:4]):
-        write_backup(path, EMPTY, founders=FOUNDERS, index=70 + number)
+        write_backup(path, EMPTY, founders=INITIAL_MEMBERS, index=70 + number)
     paths[1].write_bytes(b"damaged")
     for number, path in enumerate(paths[4:]):
         write_backup(path, EMPTY, founders={"r1": "k"}, index=70 + number)
@@ -304,7 +308,7 @@ def test_what_another_cluster_left_is_kept_for_good(tmp_path: Path) -> None:
     assert sorted(tmp_path.iterdir()) == [*paths[:4], *paths[6:]]
 
 
-def test_the_numbers_of_a_restore_are_those_of_the_wall_clock(tmp_path: Path) -> None:
+def test_restore_derives_counter_from_wall_clock(tmp_path: Path) -> None:
     path = tmp_path / "store.backup"
     write_backup(path, some_machine(), taken_at_ms=restore.wall_clock_ms())
     before = restore.wall_clock_ms()

@@ -21,9 +21,9 @@ def temporary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def is_cleaned(folder: Path) -> bool:
+def is_cleaned(directory: Path) -> bool:
     """Whether systemd-tmpfiles would clean the directory. It skips directories that it cannot lock."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         return True
@@ -34,30 +34,30 @@ def is_cleaned(folder: Path) -> bool:
 
 
 @pytest.mark.parametrize("kept", [False, True])
-def test_the_folder_of_a_cluster_is_not_cleaned_while_its_owner_uses_it(kept: bool, temporary: Path) -> None:
-    folder = ClusterDirectory(temporary / "data" if kept else None)
-    folder.claim()
-    folder.create()
-    assert folder.path.parent == temporary
-    assert not is_cleaned(folder.path)
-    folder.close()
-    assert is_cleaned(folder.path)
+def test_local_cluster_directory_is_locked_against_tmpfiles_cleanup(kept: bool, temporary: Path) -> None:
+    directory = ClusterDirectory(temporary / "data" if kept else None)
+    directory.claim()
+    directory.create()
+    assert directory.path.parent == temporary
+    assert not is_cleaned(directory.path)
+    directory.close()
+    assert is_cleaned(directory.path)
 
 
-def test_the_folder_that_names_the_clusters_of_a_user_is_not_cleaned_either(temporary: Path) -> None:
+def test_cluster_registry_directory_is_locked_against_tmpfiles_cleanup(temporary: Path) -> None:
     assert register_cluster("up", "127.0.0.1:7400")
-    (folder,) = temporary.iterdir()
-    assert not is_cleaned(folder)
+    (directory,) = temporary.iterdir()
+    assert not is_cleaned(directory)
 
 
-def test_a_journal_continues_after_somebody_removed_a_file_that_it_does_not_need(tmp_path: Path) -> None:
-    folder = tmp_path / "journal"
-    folder.mkdir()
-    journal = Journal.open(disk=RealDisk(), directory=str(folder), segment_bytes=8192, snapshot=None)
+def test_journal_garbage_collection_tolerates_already_deleted_segment(tmp_path: Path) -> None:
+    directory = tmp_path / "journal"
+    directory.mkdir()
+    journal = Journal.open(disk=RealDisk(), directory=str(directory), segment_bytes=8192, snapshot=None)
     for index in range(1, 50):
         journal.add(bytes(900), index, 1)
         journal.sync()
-    first, second, *_, last = sorted(folder.glob("*.log"))
+    first, second, *_, last = sorted(directory.glob("*.log"))
     first.unlink()
     journal.compact_to(40)
     journal.collect_garbage()

@@ -50,9 +50,9 @@ def problem_texts(answers: dict[str, Any]) -> list[str]:
     return [str(problem) for problem in find_problems(summarize_all(answers), DEFAULT_FORMATTER)]
 
 
-def write_config(server: ReplicaServer, folder: Path) -> str:
+def write_config(server: ReplicaServer, directory: Path) -> str:
     """Write a configuration file with the settings that admin commands need, and return its path."""
-    config, file = server.config, folder / "raftcoord.toml"
+    config, file = server.config, directory / "raftcoord.toml"
     file.write_text(
         f'name = "{config.name}"\ndata_dir = "x"\nlisten = "{config.listen}"\nsecret = "{SECRET}"\n'
         f'[peers]\n{config.name} = "{config.peers[config.name]}"\n'
@@ -81,12 +81,12 @@ def hosts(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[str]]:
 
 
 @asynccontextmanager
-async def behind_one_name(folder: Path, hosts: dict[str, list[str]]) -> AsyncIterator[list[ReplicaServer]]:
+async def behind_one_name(directory: Path, hosts: dict[str, list[str]]) -> AsyncIterator[list[ReplicaServer]]:
     """Yield three replicas behind `rc.test`, the leader last. Their own hostnames do not resolve."""
     port, peers = free_address().rpartition(":")[2], dict(zip(NAMES, free_addresses(3), strict=True))
     configs = [
         make_config(
-            folder / name,
+            directory / name,
             name=name,
             peers=peers,
             listen=f"127.0.0.{number}:{port}",
@@ -102,7 +102,7 @@ async def behind_one_name(folder: Path, hosts: dict[str, list[str]]) -> AsyncIte
         yield [*followers, leader]
 
 
-async def test_commands_find_the_leader_behind_one_name(
+async def test_admin_commands_find_leader_behind_round_robin_dns(
     tmp_path: Path, hosts: dict[str, list[str]], capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with behind_one_name(tmp_path, hosts) as servers:
@@ -126,7 +126,7 @@ async def test_commands_find_the_leader_behind_one_name(
             assert "systemctl" not in out
 
 
-async def test_of_a_replica_behind_one_name_it_is_said_what_was_tried(
+async def test_status_reports_address_tried_for_down_replica_behind_shared_hostname(
     tmp_path: Path, hosts: dict[str, list[str]]
 ) -> None:
     async with behind_one_name(tmp_path, hosts) as (lost, *others):
@@ -140,7 +140,9 @@ async def test_of_a_replica_behind_one_name_it_is_said_what_was_tried(
         assert text.startswith(f"{lost.config.name} is not running. ")
 
 
-async def test_a_host_with_two_addresses_is_one_replica(tmp_path: Path, hosts: dict[str, list[str]]) -> None:
+async def test_status_counts_host_with_two_ip_addresses_as_one_replica(
+    tmp_path: Path, hosts: dict[str, list[str]]
+) -> None:
     async with serving(tmp_path) as server:
         port = server.config.listen.rpartition(":")[2]
         hosts["host.test"] = ["127.0.0.9", "127.0.0.1"]  # nothing listens on the first address
@@ -150,14 +152,14 @@ async def test_a_host_with_two_addresses_is_one_replica(tmp_path: Path, hosts: d
         assert problem_texts(answers) == []
 
 
-async def test_a_name_that_is_unknown_here_is_no_replica_that_is_down(hosts: dict[str, list[str]]) -> None:
+async def test_status_reports_dns_failure_instead_of_down_replica(hosts: dict[str, list[str]]) -> None:
     answers = await asyncio.to_thread(Admin("r1.test:7400").statuses)
     _, text = problem_texts(answers)
     assert "r1.test:7400: cannot resolve the host name: Name or service not known" in text
     assert "Start it" not in text
 
 
-async def test_a_silent_name_service_hides_no_replica(
+async def test_status_reaches_other_replicas_when_dns_hangs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The DNS server may be affected by the same power failure."""
@@ -191,7 +193,7 @@ class SlowRelay(Relay):
 
 
 @pytest.mark.parametrize("slow_s", [0.7, 1.3])
-async def test_a_slow_leader_is_seen_as_leader(
+async def test_status_recognizes_slow_leader(
     tmp_path: Path, slow_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with serving_three(tmp_path) as servers:
@@ -208,7 +210,7 @@ async def test_a_slow_leader_is_seen_as_leader(
         relay.close()
 
 
-async def test_a_replica_that_others_reach_is_not_down(tmp_path: Path) -> None:
+async def test_status_reports_replica_reachable_by_peers_as_running(tmp_path: Path) -> None:
     """Its client address is unreachable, but this host may be partitioned from it."""
     peers = dict(zip(NAMES, free_addresses(3), strict=True))
     nowhere = {"r1": free_address()}
@@ -226,7 +228,7 @@ async def test_a_replica_that_others_reach_is_not_down(tmp_path: Path) -> None:
         assert text.startswith("r1 is running and connected to r2 and r3, but ")
 
 
-async def test_top_shows_what_is_held_although_a_replica_is_silent(
+async def test_top_shows_holders_despite_unresponsive_replica(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Its address accepts connections but never responds, and the client may try it first."""
@@ -244,10 +246,10 @@ async def test_top_shows_what_is_held_although_a_replica_is_silent(
 
 @asynccontextmanager
 async def lone_restarted_replica(
-    folder: Path, *, has_snapshot: bool
+    directory: Path, *, has_snapshot: bool
 ) -> AsyncIterator[tuple[ReplicaServer, str]]:
     """Yield the only one of three replicas that has restarted, and an admin token."""
-    async with serving_three(folder, secret=SECRET) as servers:
+    async with serving_three(directory, secret=SECRET) as servers:
         leader = leader_of(servers)
         admin = Admin(leader.config.listen, secret=SECRET)
         token = await asyncio.to_thread(lambda: admin.add_token("me", admin=True, write=["*"]))
@@ -259,7 +261,7 @@ async def lone_restarted_replica(
             yield alone, token
 
 
-async def test_who_proves_the_secret_sees_what_a_replica_waits_for(tmp_path: Path) -> None:
+async def test_leaderless_replica_shows_missing_peers_only_with_cluster_secret(tmp_path: Path) -> None:
     async with lone_restarted_replica(tmp_path, has_snapshot=False) as (alone, token):
         address, name = alone.config.listen, alone.config.name
         answers = await asyncio.to_thread(Admin(address, secret=SECRET).statuses)
@@ -278,13 +280,13 @@ async def test_who_proves_the_secret_sees_what_a_replica_waits_for(tmp_path: Pat
         assert text.endswith("raftcoord status --config /etc/raftcoord.toml")
 
 
-async def test_a_token_in_a_snapshot_is_known_without_a_leader(tmp_path: Path) -> None:
+async def test_token_in_snapshot_authenticates_without_leader(tmp_path: Path) -> None:
     async with lone_restarted_replica(tmp_path, has_snapshot=True) as (alone, token):
         answers = await asyncio.to_thread(Admin(alone.config.listen, token=token).statuses)
         assert any(text.startswith(f"{alone.config.name} is waiting for ") for text in problem_texts(answers))
 
 
-async def test_the_settings_of_a_replica_are_enough_for_every_operator(
+async def test_admin_commands_work_with_replica_config_file_alone(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RAFTCOORD_ADDRESS", "127.0.0.1:1")  # belongs to another cluster
@@ -305,7 +307,7 @@ async def test_the_settings_of_a_replica_are_enough_for_every_operator(
             assert "denied" not in out.lower()
 
 
-async def test_in_a_container_the_environment_is_enough(
+async def test_admin_commands_work_with_replica_environment_alone(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with serving(tmp_path, secret=SECRET) as server:
@@ -329,7 +331,7 @@ async def test_in_a_container_the_environment_is_enough(
             assert "unreachable" not in out
 
 
-async def test_status_names_what_a_replica_has_set_aside(tmp_path: Path) -> None:
+async def test_status_reports_quarantined_files(tmp_path: Path) -> None:
     async with serving(tmp_path) as server:
         os.mkdir(f"{server.config.data_dir}/given_up")
         answers = await asyncio.to_thread(Admin(server.config.listen).statuses)

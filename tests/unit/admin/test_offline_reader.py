@@ -65,8 +65,8 @@ class Replica:
     def copy(self) -> Iterator[dict[str, bytes]]:
         """Copy the data directory in small steps. The last value yielded is the complete copy."""
         copied = {}
-        for folder in (PATH, self.folder.journal_directory, self.folder.snapshot_directory):
-            paths = [f"{folder}/{name}" for name in self.disk.list_directory(folder)]
+        for directory in (PATH, self.folder.journal_directory, self.folder.snapshot_directory):
+            paths = [f"{directory}/{name}" for name in self.disk.list_directory(directory)]
             self.rng.shuffle(paths)
             for path in paths:
                 if path in self.disk.files:  # otherwise it is a directory, or has been removed
@@ -108,7 +108,7 @@ def copied(contents: dict[str, bytes]) -> FaultyDisk:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_after_a_crash_all_that_was_synced_is_there(seed: int) -> None:
+def test_offline_reader_finds_all_synced_entries_after_power_loss(seed: int) -> None:
     replica = Replica(seed)
     for _ in range(replica.rng.randint(0, 60)):
         replica.work()
@@ -117,7 +117,7 @@ def test_after_a_crash_all_that_was_synced_is_there(seed: int) -> None:
     assert read(replica.disk) == (replica.synced, ())
 
 
-def test_a_copy_of_a_running_folder_is_read_as_far_as_it_is_whole() -> None:
+def test_offline_reader_reads_intact_prefix_of_live_copy_or_reports_defect() -> None:
     flawed = 0
     for seed in range(examples(150)):
         replica = Replica(seed)
@@ -134,7 +134,7 @@ def test_a_copy_of_a_running_folder_is_read_as_far_as_it_is_whole() -> None:
     assert flawed
 
 
-def test_each_damage_is_named_and_costs_no_more_than_it_must() -> None:
+def test_offline_reader_reports_each_corruption_and_keeps_intact_prefix() -> None:
     replica = Replica()
     for _ in range(40):
         replica.add()
@@ -174,7 +174,7 @@ def test_each_damage_is_named_and_costs_no_more_than_it_must() -> None:
     assert defects == (f"{PATH}/identity: the file is corrupt: checksum mismatch",)
 
 
-def test_the_members_are_told_as_far_as_the_folder_knows_them() -> None:
+def test_offline_reader_reports_newest_known_membership() -> None:
     """The members come from the newest membership entry, else the snapshot, else the initial members."""
 
     def voters(disk: FaultyDisk) -> list[str]:
@@ -182,12 +182,12 @@ def test_the_members_are_told_as_far_as_the_folder_knows_them() -> None:
             return survivor.voters
 
     new = FaultyDisk()
-    folder = DataDirectory.open(disk=new, rng=Runtime().rng, path=PATH, name="a")
+    directory = DataDirectory.open(disk=new, rng=Runtime().rng, path=PATH, name="a")
     new.kill()
     assert voters(new) == [], "it has not met its peers yet"
 
-    folder = DataDirectory.open(disk=new, rng=Runtime().rng, path=PATH, name="a")
-    folder.record_members({"b": "2", "a": folder.identity})
+    directory = DataDirectory.open(disk=new, rng=Runtime().rng, path=PATH, name="a")
+    directory.record_members({"b": "2", "a": directory.identity})
     new.kill()
     assert voters(new) == ["a", "b"]
 
@@ -209,14 +209,14 @@ def test_the_members_are_told_as_far_as_the_folder_knows_them() -> None:
     assert voters(copied(replica.disk.contents())) == ["b", "c", "d"]
 
 
-def test_entries_that_a_snapshot_replaced_are_not_used() -> None:
+def test_offline_reader_ignores_entries_superseded_by_snapshot() -> None:
     replica = Replica()
     replica.add(10)
     asyncio.run(replica.store.write(8, 2, iter([b"up to 8"])))  # from a later leader, before a power loss
     assert read(copied(replica.disk.contents())) == (8, ())
 
 
-def test_a_folder_that_a_new_cluster_began_with_is_read() -> None:
+def test_offline_reader_reads_freshly_restored_data_directory() -> None:
     disk = FaultyDisk()
     state = iter([b"up to 7"])
     asyncio.run(
@@ -225,7 +225,7 @@ def test_a_folder_that_a_new_cluster_began_with_is_read() -> None:
     assert read(disk) == (7, ())
 
 
-def test_a_folder_in_use_and_what_is_no_data_folder_are_refused() -> None:
+def test_offline_reader_rejects_locked_or_invalid_data_directory() -> None:
     for disk, path, reason in (
         (Replica().disk, f"{PATH}/", "data directory /data is in use: stop its replica first"),
         (FaultyDisk(), "/x", "/x is not a replica's data directory: it has no 'journal' subdirectory"),
@@ -234,7 +234,7 @@ def test_a_folder_in_use_and_what_is_no_data_folder_are_refused() -> None:
             pass
 
 
-def test_a_replica_does_not_start_while_its_folder_is_read() -> None:
+def test_offline_reader_locks_data_directory_against_replica_start() -> None:
     replica = Replica()
     replica.disk.kill()
     with (

@@ -56,14 +56,14 @@ def make_cluster(folder: Path, logs: dict[str, list[int]]) -> dict[str, str]:
     return paths
 
 
-def refusal(*folders: str) -> str:
+def refusal(*directories: str) -> str:
     """Return the error message with which the comparison of these directories fails."""
-    with pytest.raises(BackupError) as refused, compare_data_directories(folders):
+    with pytest.raises(BackupError) as refused, compare_data_directories(directories):
         pass
     return str(refused.value)
 
 
-def test_the_newest_term_goes_furthest_not_the_longest_log(tmp_path: Path) -> None:
+def test_recover_prefers_newest_term_over_longest_log(tmp_path: Path) -> None:
     paths = make_cluster(tmp_path, {"r1": [1, 1, 1, 1, 1], "r2": [1, 1, 2], "r3": [1]})
     with compare_data_directories([paths["r1"], paths["r2"]]) as comparison:
         assert (comparison.most_up_to_date.id, comparison.most_up_to_date.last) == ("r2", (2, 3))
@@ -78,7 +78,7 @@ def test_the_newest_term_goes_furthest_not_the_longest_log(tmp_path: Path) -> No
         assert comparison.has_all_acknowledged_writes
 
 
-def test_it_says_what_may_be_missing(tmp_path: Path) -> None:
+def test_recover_warns_of_possible_data_loss_without_quorum_of_directories(tmp_path: Path) -> None:
     paths = make_cluster(tmp_path, {"r1": [1, 1, 1], "r2": [1, 1, 2], "r3": [1]})
     with compare_data_directories([paths["r1"]]) as comparison:
         assert comparison.verdict == (
@@ -95,7 +95,7 @@ def test_it_says_what_may_be_missing(tmp_path: Path) -> None:
         assert not comparison.has_all_acknowledged_writes
 
 
-def test_a_damaged_folder_does_not_count_even_if_another_one_goes_furthest(tmp_path: Path) -> None:
+def test_recover_does_not_count_corrupt_directory_toward_quorum(tmp_path: Path) -> None:
     """The corrupt log may have been longer."""
     paths = make_cluster(tmp_path, {"r1": [1, 1, 1], "r2": [1, 1, 2], "r3": [1]})
     journal = open_journal(f"{paths['r1']}/journal")
@@ -111,7 +111,7 @@ def test_a_damaged_folder_does_not_count_even_if_another_one_goes_furthest(tmp_p
         assert comparison.verdict.startswith("Writes may be missing: the data directories of 2 of 3 members")
 
 
-def test_the_folder_of_a_replica_that_was_replaced_does_not_count(tmp_path: Path) -> None:
+def test_recover_does_not_count_directory_of_replaced_member(tmp_path: Path) -> None:
     paths = make_cluster(tmp_path, {"r1": [1, 1], "r2": [1, 1], "r3": [1]})
     journal = open_journal(f"{paths['r1']}/journal")
     ids = {"r1": "r1", "r2": "r2", "r3~0a1b2c3d": "r3"}
@@ -125,19 +125,19 @@ def test_the_folder_of_a_replica_that_was_replaced_does_not_count(tmp_path: Path
         assert comparison.verdict.endswith("If you have the data directory of r2 or r3, add it.")
 
 
-def test_folders_that_do_not_belong_together_are_refused(tmp_path: Path) -> None:
+def test_recover_rejects_duplicate_or_foreign_data_directories(tmp_path: Path) -> None:
     one = make_cluster(tmp_path / "one", {"r1": [1], "r2": [1]})
     two = make_cluster(tmp_path / "two", {"r1": [1], "r2": [1]})
     three = make_cluster(tmp_path / "three", {"r3": [1]})
-    for stranger in (two["r2"], three["r3"]):
-        text = refusal(one["r1"], stranger)
+    for foreign in (two["r2"], three["r3"]):
+        text = refusal(one["r1"], foreign)
         assert "belong to different clusters: pass only data directories of one cluster" in text
     assert "the same data directory was given twice: list each one once" in refusal(
         one["r1"], f"{one['r1']}/"
     )
 
 
-def test_of_a_replica_that_has_given_up_its_folder_that_one_counts(tmp_path: Path) -> None:
+def test_recover_reads_directory_archived_for_rejoin(tmp_path: Path) -> None:
     """The abandoned directory counts until the replica has rejoined, and so has all the data again."""
     paths = make_cluster(tmp_path, {"r1": [1, 1], "r2": [1], "r3": [1]})
     runtime, old = Runtime(), paths["r1"]
@@ -155,7 +155,7 @@ def test_of_a_replica_that_has_given_up_its_folder_that_one_counts(tmp_path: Pat
     assert "there is no data in" in refusal(old)
 
 
-def test_empty_folders_and_entries_of_other_releases_are_refused(tmp_path: Path) -> None:
+def test_recover_rejects_empty_directory_and_unknown_log_entries(tmp_path: Path) -> None:
     paths = make_cluster(tmp_path, {"r1": [], "r2": [1]})
     assert "there is no data in" in refusal(paths["r1"])
     with compare_data_directories([paths["r2"]]) as comparison:
@@ -174,7 +174,7 @@ def test_empty_folders_and_entries_of_other_releases_are_refused(tmp_path: Path)
     assert not (tmp_path / "new").exists()
 
 
-def test_a_read_only_disk_changes_nothing(tmp_path: Path) -> None:
+def test_read_only_disk_rejects_all_modifications(tmp_path: Path) -> None:
     disk, path = ReadOnlyDisk(), tmp_path / "file"
     path.write_bytes(snapshot(Machine(KINDS)))
     file = disk.open(str(path))
@@ -193,7 +193,7 @@ def test_a_read_only_disk_changes_nothing(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_on_nfs_the_lock_is_opened_for_writing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recover_locks_data_directory_on_nfs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """NFS refuses an exclusive lock on a file that is open read-only."""
     path, flock = make_cluster(tmp_path, {"r1": [1]})["r1"], fcntl.flock
 
@@ -212,7 +212,7 @@ def test_on_nfs_the_lock_is_opened_for_writing(tmp_path: Path, monkeypatch: pyte
         assert "is in use: stop its replica first" in refusal(path)
 
 
-def test_a_folder_that_cannot_be_locked_is_refused_with_a_way_out(
+def test_recover_lock_error_suggests_copying_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = make_cluster(tmp_path, {"r1": [1]})["r1"]
@@ -226,7 +226,7 @@ def test_a_folder_that_cannot_be_locked_is_refused_with_a_way_out(
     assert os.listdir("/proc/self/fd") == opened
 
 
-def test_a_state_that_differed_is_the_last_resort(tmp_path: Path) -> None:
+def test_recover_uses_diverged_replica_only_as_last_resort(tmp_path: Path) -> None:
     paths = make_cluster(tmp_path, {"r1": [1, 1], "r2": [1, 1], "r3": [1, 1, 1]})
     Path(paths["r3"], "differs").touch()
     with compare_data_directories(list(paths.values())) as comparison:
@@ -236,7 +236,7 @@ def test_a_state_that_differed_is_the_last_resort(tmp_path: Path) -> None:
         assert not comparison.has_all_acknowledged_writes
 
 
-def test_suggested_commands_quote_their_directories(
+def test_recover_shell_quotes_directories_in_suggested_commands(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     old, new = make_cluster(tmp_path / "old data", {"r1": [1, 1]})["r1"], str(tmp_path / "new data")
@@ -246,7 +246,7 @@ def test_suggested_commands_quote_their_directories(
     assert f"raftcoord serve --name r1 --data-dir '{new}'\n" in capsys.readouterr().out
 
 
-def test_a_log_that_has_lost_all_its_commands_is_refused(tmp_path: Path) -> None:
+def test_recover_rejects_log_without_commands(tmp_path: Path) -> None:
     """The recovered cluster would run at version 1, without authentication."""
     path = make_cluster(tmp_path, {"r1": []})["r1"]
     journal = open_journal(f"{path}/journal")

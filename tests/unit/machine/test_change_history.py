@@ -26,14 +26,16 @@ def write(recent: RecentChanges, name: str, numbers: range) -> None:
         recent.record(number, pack_name(name))
 
 
-def test_only_the_newest_changes_are_kept_for_an_unwatched_prefix(recent: RecentChanges) -> None:
+def test_change_history_keeps_only_newest_changes_for_unwatched_prefix(recent: RecentChanges) -> None:
     write(recent, "a/1", range(1, 11))
     assert recent.names_since(5, None, "a/") is None
     assert recent.names_since(6, None, "a/") == {pack_name("a/1"): 10}
 
 
 @pytest.mark.parametrize("is_other_watched", [False, True])
-def test_unrelated_writes_never_force_a_resync(recent: RecentChanges, is_other_watched: bool) -> None:
+def test_unrelated_writes_never_force_prefix_watch_resync(
+    recent: RecentChanges, is_other_watched: bool
+) -> None:
     write(recent, "other/1", range(1, 4))
     assert recent.names_since(1, None, "a/") == {}
     if is_other_watched:
@@ -42,21 +44,21 @@ def test_unrelated_writes_never_force_a_resync(recent: RecentChanges, is_other_w
     assert recent.names_since(1, None, "a/") == {}
 
 
-def test_a_slow_watcher_gets_a_change_that_left_the_global_history(recent: RecentChanges) -> None:
+def test_slow_prefix_watcher_gets_change_evicted_from_global_history(recent: RecentChanges) -> None:
     assert recent.names_since(0, None, "a/") == {}
     write(recent, "a/1", range(1, 2))
     write(recent, "other/1", range(2, 100))
     assert recent.names_since(0, None, "a/") == {pack_name("a/1"): 1}
 
 
-def test_a_renewal_does_not_read_the_global_history(recent: RecentChanges) -> None:
+def test_prefix_watch_renewal_does_not_scan_global_history(recent: RecentChanges) -> None:
     assert recent.names_since(0, None, "a/") == {}
     recent._changes = deque([(1, pack_name("a/found only by a scan"))])
     assert recent.names_since(0, None, "a/") == {}
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_result_is_complete_or_refused(recent: RecentChanges, seed: int) -> None:
+def test_change_history_returns_complete_result_or_requires_resync(recent: RecentChanges, seed: int) -> None:
     rng = random.Random(seed)
     names: list[str] = []  # change n is at index n - 1
     restored_at = 0

@@ -47,11 +47,11 @@ def texts_in(source: str) -> Iterator[str]:
                     yield f"{code[9:-1]}: {payload}"
 
 
-def test_the_texts_of_answers_never_change() -> None:
+def test_state_machine_error_texts_are_frozen() -> None:
     files = [*(PACKAGE / "machine").glob("*.py"), *(PACKAGE / "objects").glob("*/*.py")]
     assert {text for file in files for text in texts_in(file.read_text())} == TEXTS
 
 
-def test_texts_that_are_put_together_are_found_too() -> None:
+def test_error_text_scanner_finds_formatted_and_concatenated_strings() -> None:
     source = 'FULL = (int(Code.LIMIT), f"over {most}")\ndef f(): return int(Code.FULL), "no " + what'
     assert list(texts_in(source)) == ["LIMIT: f'over {most}'", "FULL: 'no ' + what"]

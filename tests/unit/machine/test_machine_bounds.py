@@ -57,7 +57,7 @@ MAKES: list[OfName] = [
 
 
 @pytest.mark.parametrize("make", MAKES, ids=named)
-def test_objects_of_a_kind_are_bounded(
+def test_object_count_per_kind_is_limited(
     harness: Harness, client: Client, monkeypatch: pytest.MonkeyPatch, make: OfName
 ) -> None:
     monkeypatch.setattr(object_kind, "OBJECTS_PER_KIND_MAX", 1)
@@ -68,7 +68,7 @@ def test_objects_of_a_kind_are_bounded(
     harness.restore()
 
 
-def test_names_of_locks_are_bounded(
+def test_multi_lock_acquire_respects_lock_count_limit(
     harness: Harness, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(object_kind, "OBJECTS_PER_KIND_MAX", 3)
@@ -98,7 +98,7 @@ WAITS: list[OfName] = [
 
 
 @pytest.mark.parametrize("wait", WAITS, ids=named)
-def test_waiters_of_an_object_are_bounded(
+def test_waiter_count_per_object_is_limited(
     harness: Harness, client: Client, monkeypatch: pytest.MonkeyPatch, wait: OfName
 ) -> None:
     monkeypatch.setattr(context, "WAITERS_PER_OBJECT_MAX", 1)
@@ -121,7 +121,7 @@ HOLDS: list[OfName] = [
 
 
 @pytest.mark.parametrize("hold", HOLDS, ids=named)
-def test_what_a_session_holds_is_bounded_and_waits_count(
+def test_session_hold_limit_includes_waits(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, hold: OfName
 ) -> None:
     monkeypatch.setattr(context, "HOLDS_PER_SESSION_MAX", 3)
@@ -137,7 +137,7 @@ def test_what_a_session_holds_is_bounded_and_waits_count(
     assert client.send(hold(b"4"))[0] is Code.LIMIT
 
 
-def test_an_ephemeral_variable_that_is_set_anew_is_held_once(
+def test_rewritten_ephemeral_variable_counts_once_toward_hold_limit(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(context, "HOLDS_PER_SESSION_MAX", 2)
@@ -145,7 +145,7 @@ def test_an_ephemeral_variable_that_is_set_anew_is_held_once(
         assert client.send(variable.Set(b"v", V, ephemeral=True))[0] is Code.OK
 
 
-def test_claims_of_a_queue_are_bounded(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_claim_count_per_queue_is_limited(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue_state, "HOLDERS_MAX", 1)
     worker, waiting = harness.open(), harness.open()
     waiting.send(queue.Claim(b"q"))
@@ -158,7 +158,7 @@ def test_claims_of_a_queue_are_bounded(harness: Harness, monkeypatch: pytest.Mon
     assert (session, sequence, payload[1:]) == (worker.session, 1, [b"2", 1])
 
 
-def test_readers_over_the_bound_wait_in_line(
+def test_shared_lock_requests_beyond_holder_limit_wait(
     harness: Harness, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lock_state, "HOLDERS_MAX", 2)
@@ -170,7 +170,7 @@ def test_readers_over_the_bound_wait_in_line(
 
 
 @pytest.mark.parametrize("operation", in_order(LOGGED), ids=name_of)
-def test_every_operation_has_an_answer_when_there_is_no_room_for_an_object(
+def test_no_operation_creates_object_beyond_object_limit(
     monkeypatch: pytest.MonkeyPatch, operation: type[Operation[Any]]
 ) -> None:
     monkeypatch.setattr(object_kind, "OBJECTS_PER_KIND_MAX", 0)

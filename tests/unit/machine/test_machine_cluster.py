@@ -33,7 +33,7 @@ def begin(harness: Harness, *runs: int) -> HashCheckStarted | HashCheckFinished 
     return comparisons[0] if comparisons else None
 
 
-def test_the_version_only_rises() -> None:
+def test_cluster_version_never_decreases() -> None:
     machine = Machine(KINDS, NEXT)
     assert machine.version == 1
     for version, after in ((2, 2), (1, 2), (2, 2), (3, 3)):
@@ -42,7 +42,7 @@ def test_the_version_only_rises() -> None:
         assert machine.version == after
 
 
-def test_a_cluster_may_begin_to_count_anywhere_and_never_counts_back(harness: Harness) -> None:
+def test_cluster_identity_and_counter_are_initialized_only_once(harness: Harness) -> None:
     assert Machine(KINDS).is_new
     harness.apply(by_leader(BeginCluster(0xC0FFEE, 10**15)))
     assert not harness.machine.is_new
@@ -53,14 +53,14 @@ def test_a_cluster_may_begin_to_count_anywhere_and_never_counts_back(harness: Ha
     assert harness.open().session == 10**15 + 2
 
 
-def test_an_older_release_stops_at_the_rise_and_says_what_it_needs() -> None:
+def test_older_release_stops_at_unsupported_version_upgrade_entry() -> None:
     machine = Machine(KINDS)
     with pytest.raises(MachineError, match=TOO_OLD):
         machine.apply_entry(entry(0, by_leader(RaiseVersion(NEXT.max_version, "7.0.0"))))
     assert machine.version == 1
 
 
-def test_an_older_release_refuses_the_snapshot_of_a_cluster_that_has_risen() -> None:
+def test_older_release_rejects_snapshot_after_cluster_version_upgrade() -> None:
     newer = Machine(KINDS, NEXT)
     assert restored(snapshot(newer)).version == 1  # a downgrade is still possible
     newer.apply(0, [by_leader(RaiseVersion(NEXT.max_version, "7.0.0"))])
@@ -71,7 +71,7 @@ def test_an_older_release_refuses_the_snapshot_of_a_cluster_that_has_risen() -> 
     assert again.version == NEXT.max_version
 
 
-def test_releases_with_other_kinds_of_objects_write_the_same_bytes() -> None:
+def test_snapshot_bytes_do_not_depend_on_unused_object_kinds() -> None:
     older, newer = Machine(KINDS[:2]), Machine(KINDS)
     assert snapshot(older) == snapshot(newer)
     unpacker = msgpack.Unpacker()
@@ -79,14 +79,14 @@ def test_releases_with_other_kinds_of_objects_write_the_same_bytes() -> None:
     assert unpacker.unpack()[2] == THIS_RELEASE.first_releases[0]
 
 
-def test_only_those_that_are_named_take_part_and_all_count() -> None:
+def test_hash_check_runs_only_on_listed_replicas_but_is_always_counted() -> None:
     harness = checking_harness()
     assert begin(harness, 1, 2) is None
     frozen = begin(harness, RUN, 2)
     assert frozen.number == harness.machine.comparisons == 2
 
 
-def test_a_comparison_sees_the_state_at_its_point_also_in_the_middle_of_a_batch() -> None:
+def test_hash_check_sees_state_at_its_position_within_batch() -> None:
     harness = checking_harness()
     client = harness.open()
     client.send(variable.Set(b"v", b"\x01"))
@@ -101,7 +101,7 @@ def test_a_comparison_sees_the_state_at_its_point_also_in_the_middle_of_a_batch(
     assert b"".join(frozen.slices) == snapshot(other)
 
 
-def test_a_comparison_is_skipped_while_a_snapshot_is_written_and_ends_when_one_begins() -> None:
+def test_hash_check_is_skipped_or_aborted_by_snapshot_write() -> None:
     harness = checking_harness()
     for number in range(3):
         harness.open().send(variable.Set(bytes([number + 1]), b"\x01"))
@@ -116,7 +116,7 @@ def test_a_comparison_is_skipped_while_a_snapshot_is_written_and_ends_when_one_b
     assert harness.machine._context.cow.is_at_rest
 
 
-def test_the_end_of_a_comparison_is_told_and_changes_nothing(harness: Harness) -> None:
+def test_hash_check_end_is_reported_without_changing_state(harness: Harness) -> None:
     before = snapshot(harness.machine)
     applied = harness.apply(by_leader(EndComparison(7, b"d" * 32, 1)))
     assert applied.hash_checks == [HashCheckFinished(7, b"d" * 32, 1)]

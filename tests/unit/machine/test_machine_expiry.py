@@ -21,7 +21,7 @@ V = b"\x01"
 UNSET = (Code.UNSET, None)
 
 
-def test_so_much_expires_in_one_batch_and_the_rest_in_the_next(
+def test_expiries_per_batch_are_limited_and_continue_in_next_batch(
     harness: Harness, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(machine, "EXPIRIES_PER_BATCH_MAX", 2)
@@ -36,16 +36,14 @@ def test_so_much_expires_in_one_batch_and_the_rest_in_the_next(
     assert harness.machine.counts()["variables"] == 0
 
 
-def test_a_batch_with_an_older_stamp_neither_expires_nor_gives_more_time(
-    harness: Harness, client: Client
-) -> None:
+def test_ttl_counts_from_cluster_time_when_batch_timestamp_is_older(harness: Harness, client: Client) -> None:
     harness.let_pass(1000)
     harness.now_ms = 0
     client.send(Set(b"v", V, ttl_ms=10))
     assert harness.machine.next_deadline_ms() == 1010
 
 
-def test_an_add_does_not_save_what_is_due_and_not_gone_yet(
+def test_add_does_not_extend_ttl_of_overdue_variable(
     harness: Harness, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(machine, "EXPIRIES_PER_BATCH_MAX", 1)
@@ -57,7 +55,7 @@ def test_an_add_does_not_save_what_is_due_and_not_gone_yet(
     assert harness.ask(Get(b"b", wait=False)) == UNSET
 
 
-def test_the_largest_times_fit(harness: Harness) -> None:
+def test_maximum_time_and_ttl_survive_snapshot(harness: Harness) -> None:
     harness.now_ms = TIME_MS_MAX
     harness.open().send(Set(b"v", V, ttl_ms=TTL_MS_MAX))
     harness.restore()
@@ -65,20 +63,20 @@ def test_the_largest_times_fit(harness: Harness) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_deadlines_behave_like_a_sorted_dict(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deadline_index_matches_sorted_dict_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sorted_list, "BLOCK_VALUES_MAX", 2)
     rng = random.Random(seed)
     kind = Variables(Context())
     held = Deadlines()
-    all_of_them: dict[bytes, tuple[int, int]] = {}
+    model: dict[bytes, tuple[int, int]] = {}
     for number in range(400):
         name = b"%d" % rng.randrange(8)
         chance = rng.random()
         if chance < 0.6:
-            all_of_them[name] = (rng.randrange(100), number)
-            held.set(kind, name, *all_of_them[name])
+            model[name] = (rng.randrange(100), number)
+            held.set(kind, name, *model[name])
         elif chance < 0.8:
-            all_of_them.pop(name, None)
+            model.pop(name, None)
             held.clear(kind, name)
         else:
             now_ms = rng.randrange(100)
@@ -86,15 +84,15 @@ def test_deadlines_behave_like_a_sorted_dict(seed: int, monkeypatch: pytest.Monk
             while (taken := held.pop_due(now_ms)) is not None:
                 assert taken[0] is kind
                 due.append(taken[1])
-            expected = sorted((when, one) for one, when in all_of_them.items() if when[0] <= now_ms)
+            expected = sorted((when, one) for one, when in model.items() if when[0] <= now_ms)
             assert due == [one for _, one in expected]
             for one in due:
-                del all_of_them[one]
-        assert held.next_ms() == min((when for when, _ in all_of_them.values()), default=None)
+                del model[one]
+        assert held.next_ms() == min((when for when, _ in model.values()), default=None)
 
 
 @pytest.mark.parametrize("change", ["postponed", "cleared"])
-def test_an_expiry_does_not_go_through_the_deadlines_that_changed_behind_it(change: str) -> None:
+def test_expiry_cost_is_independent_of_postponed_or_cleared_deadlines(change: str) -> None:
     kind, held = Variables(Context()), Deadlines()
     for number in range(5000):
         held.set(kind, b"%d" % number, 100 + number, number)

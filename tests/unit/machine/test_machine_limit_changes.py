@@ -27,15 +27,15 @@ def takes(client: Client, limit: int, cost: int = 1, per_ms: int = HOUR_MS) -> b
 
 
 @pytest.mark.parametrize(("version", "permits"), [(3, 152), (4, 100)])
-def test_alternating_limits_stay_within_the_larger(harness: Harness, version: int, permits: int) -> None:
+def test_alternating_rate_limits_stay_within_larger_limit(
+    harness: Harness, version: int, permits: int
+) -> None:
     client = client_at(harness, version)
     assert sum(takes(client, limit) for limit in (100, 100, 100, 10) * 50) == permits
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_any_mix_of_limits_stays_within_the_largest_burst_and_fastest_rate(
-    harness: Harness, seed: int
-) -> None:
+def test_mixed_rate_limits_stay_within_largest_burst_and_fastest_rate(harness: Harness, seed: int) -> None:
     client, rng = client_at(harness, 4), random.Random(seed)
     options = [(rng.randint(1, 30), rng.randint(500, 5000)) for _ in range(3)]
     burst, rate = max(limit for limit, _ in options), max(limit / per_ms for limit, per_ms in options)
@@ -48,7 +48,7 @@ def test_any_mix_of_limits_stays_within_the_largest_burst_and_fastest_rate(
         assert level <= burst + 0.01
 
 
-def test_permits_beyond_a_lowered_limit_are_repaid_at_the_old_rate(harness: Harness) -> None:
+def test_permits_beyond_lowered_rate_limit_refill_at_old_rate(harness: Harness) -> None:
     client = client_at(harness, 4)
     assert takes(client, 100, cost=100)
     wait_ms = HOUR_MS * 90 // 100 + HOUR_MS // 10
@@ -62,7 +62,7 @@ def test_permits_beyond_a_lowered_limit_are_repaid_at_the_old_rate(harness: Harn
     assert [takes(client, 10), takes(client, 10)] == [True, False]
 
 
-def test_a_waiter_pays_its_whole_cost_after_the_bucket_has_shrunk(harness: Harness) -> None:
+def test_rate_limit_waiter_pays_full_cost_after_bucket_shrinks(harness: Harness) -> None:
     client = client_at(harness, 4)
     assert takes(client, 100, cost=100)
     assert client.send(Take(b"api", 100, HOUR_MS, 50, TTL_MS_MAX))[0] == Code.WAITING
@@ -72,7 +72,7 @@ def test_a_waiter_pays_its_whole_cost_after_the_bucket_has_shrunk(harness: Harne
     assert [takes(client, 100, cost=51), takes(client, 100, cost=50)] == [False, True]
 
 
-def test_giving_back_does_not_cancel_the_overdraft(harness: Harness) -> None:
+def test_returning_permits_does_not_cancel_rate_limit_overdraft(harness: Harness) -> None:
     client = client_at(harness, 4)
     assert takes(client, 100, cost=90)
     _, until_us = client.send(Take(b"api", 100, HOUR_MS, 10, 0, wait=False))
@@ -81,7 +81,7 @@ def test_giving_back_does_not_cancel_the_overdraft(harness: Harness) -> None:
     assert not takes(client, 100, cost=11)
 
 
-def test_extreme_limits_fit_into_a_snapshot(harness: Harness) -> None:
+def test_extreme_rate_limits_survive_snapshot(harness: Harness) -> None:
     client = client_at(harness, 4)
     assert takes(client, LIMIT_MAX, LIMIT_MAX, TTL_MS_MAX)
     assert not takes(client, 1, 1, TTL_MS_MAX)
@@ -89,7 +89,7 @@ def test_extreme_limits_fit_into_a_snapshot(harness: Harness) -> None:
     assert harness.ask(Until(b"api", 1, TTL_MS_MAX, 1))[1] <= 2 * TTL_MS_MAX
 
 
-def test_giving_back_part_of_an_overdraft_admits_nothing_beyond_the_lowered_limit(harness: Harness) -> None:
+def test_partly_returned_overdraft_admits_nothing_beyond_lowered_rate_limit(harness: Harness) -> None:
     client = client_at(harness, 4)
     untils_us = [client.send(Take(b"api", 100, HOUR_MS, 10, 0, wait=False))[1] for _ in range(10)]
     assert not takes(client, 10)

@@ -35,7 +35,7 @@ def reserve(client: Client, cost: int = 1, wait_ms_max: int = HOUR_MS) -> tuple[
     return client.send(Reserve(API, 2, 1000, cost, wait_ms_max))
 
 
-def test_programs_of_the_last_release_stand_in_the_same_line() -> None:
+def test_legacy_and_new_rate_limit_clients_share_wait_queue() -> None:
     harness = harness_of(3)
     new, old = harness.open(), harness.open()
     assert take(new, 2)[0] == Code.OK
@@ -55,7 +55,7 @@ def test_programs_of_the_last_release_stand_in_the_same_line() -> None:
     assert harness.machine.counts()["limits"] == 0
 
 
-def test_an_old_program_that_always_comes_back_does_not_starve_a_new_one() -> None:
+def test_legacy_rate_limit_client_does_not_starve_new_client() -> None:
     harness = harness_of(3)
     new, old = harness.open(), harness.open()
     taken, free_at_ms = 0, 0
@@ -72,7 +72,7 @@ def test_an_old_program_that_always_comes_back_does_not_starve_a_new_one() -> No
     assert 8 <= taken <= 12  # out of 20 in 10 s
 
 
-def test_what_was_taken_before_an_upgrade_stays_taken() -> None:
+def test_rate_limit_keeps_used_permits_across_version_upgrade() -> None:
     harness = harness_of(2)
     client = harness.open()
     assert reserve(client, 2) == (Code.OK, [0, 2])
@@ -84,7 +84,7 @@ def test_what_was_taken_before_an_upgrade_stays_taken() -> None:
 
 
 @pytest.mark.parametrize("ttl_ms", [0, 100])
-def test_a_variable_of_the_same_name_is_left_alone(ttl_ms: int) -> None:
+def test_rate_limit_is_independent_of_variable_with_same_name(ttl_ms: int) -> None:
     harness = harness_of(3)
     client = harness.open()
     client.send(Set(API, pack_value(100), ttl_ms))
@@ -94,7 +94,7 @@ def test_a_variable_of_the_same_name_is_left_alone(ttl_ms: int) -> None:
     assert take(client, wait_ms_max=0) == (Code.HELD, 500)
 
 
-def test_a_reserved_place_needs_no_session() -> None:
+def test_legacy_rate_limit_reservation_survives_session_expiry() -> None:
     harness = harness_of(3)
     new, old = harness.open(), harness.open()
     assert take(new, 2)[0] == Code.OK
@@ -108,7 +108,7 @@ def test_a_reserved_place_needs_no_session() -> None:
     assert [code for _, _, code, _ in harness.completed] == [Code.OK]
 
 
-def test_a_limit_that_changes_to_and_fro_forgets_nothing_and_takes_nothing() -> None:
+def test_flapping_rate_limit_neither_gains_nor_loses_permits() -> None:
     harness = harness_of(3)
     client = harness.open()
     assert take(client, 2)[0] == Code.OK

@@ -44,7 +44,9 @@ def listed(
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_table_has_its_names_in_order(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_name_table_keeps_names_sorted_under_random_changes(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(runs_module, "BLOCK_VALUES_MAX", 6)
     monkeypatch.setattr(table, "NEW_NAMES_MAX", 4)
     monkeypatch.setattr(table, "SORTED_AT_ONCE_MAX", 5)
@@ -80,7 +82,7 @@ NAMES = [
 
 
 @pytest.mark.parametrize("count", [1, 2, 5, 100])
-def test_names_come_in_order_and_each_once(harness: Harness, count: int) -> None:
+def test_paginated_listing_returns_each_name_once_in_order(harness: Harness, count: int) -> None:
     fill(harness.open(), NAMES)
     texts = sorted(name for name in NAMES if isinstance(name, str))
     found = [name for _, name in listed(harness, count=count)]
@@ -92,7 +94,7 @@ def test_names_come_in_order_and_each_once(harness: Harness, count: int) -> None
 
 
 @pytest.mark.parametrize("count", [1, 2, 5, 100])
-def test_a_namespace_has_names_of_its_own(harness: Harness, count: int) -> None:
+def test_listing_is_scoped_to_namespace(harness: Harness, count: int) -> None:
     fill(harness.open(), NAMES)
     own = [name for name in NAMES if isinstance(name, tuple) and name[0] == "n"]
     texts = sorted(name[1] for name in own if isinstance(name[1], str))
@@ -103,7 +105,7 @@ def test_a_namespace_has_names_of_its_own(harness: Harness, count: int) -> None:
     assert with_prefix == [text for text in texts if text.startswith("a/")]
 
 
-def test_all_kinds_of_one_name_are_on_one_page(harness: Harness, client: Client) -> None:
+def test_listing_keeps_all_kinds_of_one_name_on_one_page(harness: Harness, client: Client) -> None:
     fill(client, ["a", "b"])
     client.send(lock.Acquire([pack_name("a")]))
     client.send(event.Set(pack_name("a")))
@@ -114,13 +116,13 @@ def test_all_kinds_of_one_name_are_on_one_page(harness: Harness, client: Client)
     assert entries[0].holders == [(client.session, "c1")]
 
 
-def test_what_does_not_exist_is_not_listed_though_calls_wait_for_it(harness: Harness, client: Client) -> None:
+def test_listing_omits_nonexistent_objects_with_waiters(harness: Harness, client: Client) -> None:
     assert client.send(variable.Get(pack_name("a")))[0] == Code.WAITING
     assert client.send(event.Wait(pack_name("a")))[0] == Code.WAITING
     assert list(listed(harness, count=1)) == []
 
 
-def test_values_come_on_request(harness: Harness, client: Client) -> None:
+def test_listing_includes_values_only_on_request(harness: Harness, client: Client) -> None:
     _, revision = client.send(variable.Set(pack_name("a"), VALUE, ephemeral=True))
     holders = [(client.session, "c1")]
     _, _, [entry] = page(harness, None, "a", b"")
@@ -130,14 +132,14 @@ def test_values_come_on_request(harness: Harness, client: Client) -> None:
     assert number == revision
 
 
-def test_a_page_of_large_values_is_shorter(harness: Harness, client: Client) -> None:
+def test_listing_page_is_shortened_for_large_values(harness: Harness, client: Client) -> None:
     for name in range(5):
         client.send(variable.Set(pack_name(f"v{name}"), pack_value(b"x" * 600_000)))
     _, after, entries = page(harness, None, "", b"", values=True)
     assert (after, len(entries)) == (pack_name("v1"), 2)
 
 
-def test_garbage_as_the_last_name_does_no_harm(harness: Harness) -> None:
+def test_listing_tolerates_garbage_cursor(harness: Harness) -> None:
     fill(harness.open(), NAMES)
     rng = random.Random(3)
     for _ in range(300):
@@ -156,13 +158,13 @@ def restored_with_backlog(monkeypatch: pytest.MonkeyPatch) -> Harness:
     return harness
 
 
-def test_a_listing_indexes_restored_names_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_listing_indexes_restored_names_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
     harness = restored_with_backlog(monkeypatch)
     pages = [page(harness, None, "", None) for _ in range(4)]
     assert [entries and len(entries) for _, _, entries in pages] == [None, None, 8, 8]
 
 
-def test_restored_names_are_indexed_without_a_listing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restored_names_are_indexed_in_background(monkeypatch: pytest.MonkeyPatch) -> None:
     harness = restored_with_backlog(monkeypatch)
     client = harness.open()
     client.send(variable.Delete(pack_name("v0")))
@@ -174,7 +176,9 @@ def test_restored_names_are_indexed_without_a_listing(monkeypatch: pytest.Monkey
     assert [unpack_value(name) for name, *_ in entries] == [f"v{number}" for number in range(1, 8)]
 
 
-def test_replayed_names_are_indexed_later_and_new_ones_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_name_index_defers_replayed_names_and_adds_new_names_immediately(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(table, "NEW_NAMES_MAX", 0)
     names: Table[int] = Table()
     names.load({b"a": 1, b"b": 2})
@@ -186,7 +190,7 @@ def test_replayed_names_are_indexed_later_and_new_ones_at_once(monkeypatch: pyte
     assert list(names._sorted_by_length[1]) == list(names) == [b"a", b"b", b"c", b"e"]
 
 
-def test_a_restored_name_that_is_deleted_twice_leaves_the_index() -> None:
+def test_recreated_and_deleted_restored_name_leaves_name_index() -> None:
     names: Table[int] = Table()
     names.load({b"a": 1, b"b": 2})
     del names[b"a"]
@@ -196,7 +200,7 @@ def test_a_restored_name_that_is_deleted_twice_leaves_the_index() -> None:
     assert [list(run) for run in (names.sorted_names() or {}).values()] == [[b"b"]]
 
 
-def test_new_names_are_indexed_without_a_listing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_names_are_indexed_before_first_listing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(table, "NEW_NAMES_MAX", 3)
     monkeypatch.setattr(table, "SORTED_AT_ONCE_MAX", 3)
     harness = Harness()
@@ -204,7 +208,7 @@ def test_new_names_are_indexed_without_a_listing(monkeypatch: pytest.MonkeyPatch
     assert len(page(harness, None, "", None)[2]) == 50
 
 
-def test_the_last_change_of_each_variable_in_a_folder(harness: Harness, client: Client) -> None:
+def test_prefix_changes_return_latest_change_per_variable(harness: Harness, client: Client) -> None:
     fill(client, ["a/1", "a/2", "b/1", "a/1"])
     start = harness.machine._context.number
     client.send(variable.Delete(pack_name("a/2")))
@@ -227,7 +231,7 @@ def test_the_last_change_of_each_variable_in_a_folder(harness: Harness, client: 
 
 
 @pytest.mark.parametrize("replica_lag", [0, 1])
-def test_a_waiting_watch_outlasts_the_global_history(
+def test_waiting_prefix_watch_survives_global_history_overflow(
     harness: Harness, client: Client, replica_lag: int
 ) -> None:
     harness.machine._context.kinds["variables"].recent._changes = deque(maxlen=2)  # type: ignore[attr-defined]
@@ -237,7 +241,7 @@ def test_a_waiting_watch_outlasts_the_global_history(
     assert harness.machine.follower_query(poll) is None
 
 
-def test_changes_need_version_2() -> None:
+def test_prefix_changes_require_cluster_version_2() -> None:
     assert Harness().ask(Changes(None, "a/", 0))[0] == Code.UPGRADE_NEEDED
 
 

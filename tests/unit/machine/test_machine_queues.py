@@ -31,20 +31,22 @@ def fill(client: Client, *values: bytes) -> None:
         client.send(Put(Q, [value], wait=False))
 
 
-def test_the_items_of_one_answer_fit_into_a_frame(harness: Harness, client: Client) -> None:
+def test_queue_get_exceeding_frame_size_is_rejected_without_dequeuing(
+    harness: Harness, client: Client
+) -> None:
     fill(client, *[MIB] * 8)
     assert client.send(Get(Q, 8, wait=False))[0] is Code.TOO_LARGE
     assert harness.ask(Size(Q)) == (Code.OK, 8)
     assert client.send(Get(Q, 7, wait=False)) == (Code.OK, [MIB] * 7)
 
 
-def test_the_bound_on_an_answer_leaves_room_for_what_msgpack_adds() -> None:
+def test_queue_response_limit_leaves_room_for_msgpack_overhead() -> None:
     item = b"v" * (GET_BYTES_MAX // BATCH_ITEMS_MAX)
     answer = [SEQUENCE_MAX, 0, [0, [item] * BATCH_ITEMS_MAX]]
     assert len(msgpack.packb(answer)) <= FRAME_BYTES_MAX
 
 
-def test_a_drain_takes_a_bounded_part(client: Client) -> None:
+def test_queue_drain_is_limited_in_items_and_bytes(client: Client) -> None:
     fill(client, *[MIB] * 6)
     assert client.send(Get(Q, ALL)) == (Code.OK, [MIB] * (RESULT_BYTES_MAX // VALUE_BYTES_MAX))
     assert client.send(Get(Q, ALL)) == (Code.OK, [MIB] * 2)
@@ -54,7 +56,7 @@ def test_a_drain_takes_a_bounded_part(client: Client) -> None:
         assert client.send(Get(Q, ALL)) == (Code.OK, values)
 
 
-def test_a_waiting_get_whose_items_cannot_fit_ends_without_taking_any(harness: Harness) -> None:
+def test_oversized_waiting_get_fails_without_dequeuing(harness: Harness) -> None:
     greedy, modest = harness.open(), harness.open()
     greedy.send(Get(Q, 8))
     modest.send(Get(Q, 1))
@@ -65,7 +67,7 @@ def test_a_waiting_get_whose_items_cannot_fit_ends_without_taking_any(harness: H
     assert harness.ask(Size(Q)) == (Code.OK, 7)
 
 
-def test_items_that_came_back_count_with_their_size(harness: Harness, client: Client) -> None:
+def test_requeued_items_count_toward_response_size_limit(harness: Harness, client: Client) -> None:
     fill(client, *[MIB] * 9)
     for fence in [client.send(Claim(Q))[1][0] for _ in range(9)]:
         client.send(Nack(Q, fence, 0))
@@ -74,14 +76,14 @@ def test_items_that_came_back_count_with_their_size(harness: Harness, client: Cl
     assert len(client.send(Get(Q, ALL))[1]) == RESULT_BYTES_MAX // VALUE_BYTES_MAX
 
 
-def test_the_largest_item_with_the_longest_key_fits(harness: Harness, client: Client) -> None:
+def test_queue_accepts_largest_item_with_longest_deduplication_key(harness: Harness, client: Client) -> None:
     assert client.send(Put(Q, [MIB], delay_ms=1, key=b"k" * 512, wait=False)) == (Code.OK, 1)
     harness.restore()
     harness.let_pass(1)
     assert client.send(Get(Q, 1, wait=False)) == (Code.OK, [MIB])
 
 
-def test_a_queue_without_maxsize_is_bounded_too(
+def test_queue_item_limit_applies_regardless_of_maxsize(
     harness: Harness, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(queue, "QUEUE_ITEMS_MAX", 2)
@@ -92,7 +94,7 @@ def test_a_queue_without_maxsize_is_bounded_too(
     assert harness.take_completed() == [(client.session, 3, Code.OK, 2)]
 
 
-def test_without_room_for_another_queue_an_item_is_delivered_again_rather_than_lost(
+def test_item_is_redelivered_when_dead_letter_queue_cannot_be_created(
     harness: Harness, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client.send(Put(Q, [b"item"], Options(retry_delay_ms=0, deliveries_max=1, dead_letters=DEAD)))
@@ -104,7 +106,7 @@ def test_without_room_for_another_queue_an_item_is_delivered_again_rather_than_l
     assert client.send(Claim(Q))[1][1:] == [b"item", 3]
 
 
-def test_dead_letters_need_a_last_delivery(harness: Harness, client: Client) -> None:
+def test_dead_letter_option_requires_deliveries_max(harness: Harness, client: Client) -> None:
     named = Options(dead_letters=DEAD)
     client.send(Put(Q, [b"one"]))
     assert client.send(Claim(Q, named, wait=False))[0] is Code.OK  # as in release 0.1.0
@@ -120,7 +122,7 @@ def test_dead_letters_need_a_last_delivery(harness: Harness, client: Client) -> 
     assert client.send(Claim(Q, named))[0] is Code.OK
 
 
-def test_many_items_that_are_due_together_join_the_line_in_order_and_in_several_batches(
+def test_delayed_items_due_together_become_ready_in_order_across_batches(
     harness: Harness, client: Client
 ) -> None:
     values = [b"%d" % number for number in range(2 * BATCH_ITEMS_MAX)]
@@ -140,7 +142,7 @@ def test_many_items_that_are_due_together_join_the_line_in_order_and_in_several_
 
 
 @pytest.mark.parametrize("fullness", [QuotaState.FULL, QuotaState.OVERFULL])
-def test_in_a_full_store_items_return_and_options_are_not_set(
+def test_full_store_allows_nack_but_not_queue_option_changes(
     harness: Harness, client: Client, fullness: QuotaState
 ) -> None:
     client.send(Put(Q, [b"item"], wait=False))
@@ -156,7 +158,7 @@ def test_in_a_full_store_items_return_and_options_are_not_set(
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_getters_and_putters_never_wait_for_each_other(harness: Harness, seed: int) -> None:
+def test_queue_never_blocks_consumers_and_producers_at_once(harness: Harness, seed: int) -> None:
     rng = random.Random(seed)
     clients = [harness.open() for _ in range(6)]
     waits: dict[tuple[int, int], Operation[Any]] = {}

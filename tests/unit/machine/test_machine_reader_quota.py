@@ -28,10 +28,10 @@ from raftcoord.protocol.sessions import Cancel, CloseSession, Confirm
 from raftcoord.protocol.tokens import SEAL_BYTES
 
 LIMIT = 400_000
-ROOM = 100_000
+QUOTA_BYTES = 100_000
 READ = Permissions(reads=("*",))
 WRITE = Permissions(reads=("*",), writes=("jobs/",))
-A_LOT = 1000
+MANY = 1000
 
 
 class Cluster(Harness):
@@ -59,11 +59,11 @@ class Cluster(Harness):
     def held_bytes(self) -> int:
         """Return the bytes held by read-only clients, after checking that a recount agrees."""
         context = self.machine._context
-        anew = ReaderQuota(context.metadata)
-        anew.recount(context.sessions.values(), self.machine._is_read_only)
-        assert context.reader_quota.held_bytes == anew.held_bytes
-        assert +context.reader_quota._bytes_by_token == +anew._bytes_by_token
-        return anew.held_bytes
+        recounted = ReaderQuota(context.metadata)
+        recounted.recount(context.sessions.values(), self.machine._is_read_only)
+        assert context.reader_quota.held_bytes == recounted.held_bytes
+        assert +context.reader_quota._bytes_by_token == +recounted._bytes_by_token
+        return recounted.held_bytes
 
 
 @pytest.fixture(autouse=True)
@@ -73,28 +73,28 @@ def small_quota(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def wait_for_many(client: Client) -> int:
     """Wait on unset variables until a wait is rejected. Return the number of accepted waits."""
-    for count in range(A_LOT):
+    for count in range(MANY):
         code, text = client.send(variable.Get(b"%d/%d" % (client.session, count)))
         if code is not Code.WAITING:
             assert code is Code.LIMIT
             assert "of this token, which permits only to read" in text
             return count
-    return A_LOT
+    return MANY
 
 
-def test_a_reader_waits_in_room_of_its_own_and_leaves_some_for_other_readers() -> None:
+def test_reader_quota_limits_waits_per_token_without_using_store_quota() -> None:
     cluster = Cluster()
     viewer, other, worker = map(cluster.open_as, ("viewer", "other", "worker"))
     before = cluster.machine.quota_used_bytes
     first, second = wait_for_many(viewer), wait_for_many(other)
-    assert 30 < second < first < A_LOT
-    assert cluster.held_bytes <= ROOM
+    assert 30 < second < first < MANY
+    assert cluster.held_bytes <= QUOTA_BYTES
     assert cluster.machine.quota_used_bytes <= before, "read-only clients must not use up the store quota"
-    assert wait_for_many(cluster.open_as("worker")) == A_LOT, "writers are limited only by the store quota"
+    assert wait_for_many(cluster.open_as("worker")) == MANY, "writers are limited only by the store quota"
     assert worker.send(variable.Set(b"n", b"v"))[0] is Code.OK
 
 
-def test_a_reader_without_room_can_end_waits_and_then_wait_again() -> None:
+def test_cancelling_waits_frees_reader_quota() -> None:
     cluster = Cluster()
     viewer = cluster.open_as("viewer")
     count = wait_for_many(viewer)
@@ -110,20 +110,20 @@ def test_a_reader_without_room_can_end_waits_and_then_wait_again() -> None:
     assert wait_for_many(cluster.open_as("viewer")) >= count - 1
 
 
-def test_answers_that_a_reader_does_not_confirm_count_as_well() -> None:
+def test_unconfirmed_results_count_toward_reader_quota() -> None:
     cluster = Cluster()
     viewer, worker = cluster.open_as("viewer"), cluster.open_as("worker")
     while viewer.send(variable.Get(b"n%d" % viewer.sequence))[0] is Code.WAITING:
         worker.send(variable.Set(b"n%d" % (viewer.sequence - 1), b"v" * 2000), acked=worker.sequence)
     assert 10 < viewer.sequence < 30
-    codes = {viewer.send(Confirm())[0] for _ in range(A_LOT)}
+    codes = {viewer.send(Confirm())[0] for _ in range(MANY)}
     assert codes == {Code.OK, Code.LIMIT}
-    assert cluster.held_bytes < 2.1 * ROOM
+    assert cluster.held_bytes < 2.1 * QUOTA_BYTES
     assert viewer.send(Confirm(), acked=[viewer.sequence, *range(1, 30)])[0] is Code.OK
     assert viewer.send(variable.Get(b"unset"))[0] is Code.WAITING
 
 
-def test_a_value_for_which_many_wait_is_not_stored_for_each_of_them() -> None:
+def test_reader_quota_replaces_excess_results_with_read_again() -> None:
     cluster = Cluster()
     viewer, worker = cluster.open_as("viewer"), cluster.open_as("worker")
     for _ in range(60):
@@ -132,24 +132,24 @@ def test_a_value_for_which_many_wait_is_not_stored_for_each_of_them() -> None:
     answers = cluster.take_completed()
     assert len(answers) == 60
     assert {code for _, _, code, _ in answers} == {Code.OK, Code.READ_AGAIN}
-    assert cluster.held_bytes < ROOM
+    assert cluster.held_bytes < QUOTA_BYTES
 
 
-def test_sessions_of_readers_are_bounded_like_their_waits() -> None:
+def test_reader_quota_limits_sessions_of_read_only_tokens() -> None:
     cluster = Cluster()
     codes = [
         cluster.apply_as_leader(
             OpenTokenSession(bytes(8) + number.to_bytes(8, "little"), 10_000, "", "viewer")
         )[0]
-        for number in range(A_LOT)
+        for number in range(MANY)
     ]
     assert codes[0] == Code.OK
     assert codes[-1] == Code.LIMIT
-    assert cluster.held_bytes < ROOM
+    assert cluster.held_bytes < QUOTA_BYTES
     cluster.open_as("worker")
 
 
-def test_what_a_token_permits_decides_whatever_it_permitted_before() -> None:
+def test_reader_quota_follows_token_permission_changes() -> None:
     cluster = Cluster()
     viewer = cluster.open_as("viewer")
     wait_for_many(viewer)
@@ -165,20 +165,20 @@ def test_what_a_token_permits_decides_whatever_it_permitted_before() -> None:
     assert cluster.held_bytes == 0
 
 
-def test_clusters_of_older_versions_and_without_a_limit_are_as_they_were() -> None:
+def test_reader_quota_is_off_before_version_3_or_without_store_limit() -> None:
     before = Cluster(version=2)
-    assert wait_for_many(before.open_as("viewer")) == A_LOT
+    assert wait_for_many(before.open_as("viewer")) == MANY
     assert before.machine.quota_used_bytes == before.machine.store_bytes
     before.apply_as_leader(RaiseVersion(3, "0.3.0"))
-    assert before.held_bytes > ROOM
+    assert before.held_bytes > QUOTA_BYTES
     assert wait_for_many(before.open_as("other")) < 5
     unlimited = Cluster()
     unlimited.apply_as_leader(SetStoreLimit(0, counts_detected=True))
-    assert wait_for_many(unlimited.open_as("viewer")) == A_LOT
+    assert wait_for_many(unlimited.open_as("viewer")) == MANY
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_the_room_of_readers_is_known_exactly_whatever_happens(seed: int) -> None:
+def test_reader_quota_accounting_is_exact_under_random_commands(seed: int) -> None:
     """Sends arbitrary commands, as if permissions had changed after authorization."""
     rng, cluster = random.Random(seed), Cluster()
     operations = weighted(LOGGED)
@@ -197,7 +197,7 @@ def test_the_room_of_readers_is_known_exactly_whatever_happens(seed: int) -> Non
         assert cluster.held_bytes >= 0
 
 
-def test_readers_leave_room_in_the_crowd(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_only_waiters_leave_broadcast_capacity_for_writers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(context, "BROADCAST_EXEMPT_WAITERS", 1)
     monkeypatch.setattr(context, "BROADCAST_WAITERS_MAX", 6)
     cluster = Cluster()

@@ -26,7 +26,9 @@ def read(harness: Harness, offset: int, count_max: int = 100) -> tuple[Code, obj
     return harness.ask(topic.Read(T, offset, count_max, wait=False))
 
 
-def test_a_reader_gets_what_it_had_not_read_and_is_told_of_the_gap(harness: Harness, client: Client) -> None:
+def test_topic_reader_gets_unread_messages_and_gap_count_after_restore(
+    harness: Harness, client: Client
+) -> None:
     first, following = publish(client, b"\x01", b"\x02", b"\x03")
     harness.machine.reset_for_restore(NUMBER)
     assert read(harness, first + 1) == (Code.OK, [following, 0, [b"\x02", b"\x03"]])
@@ -39,7 +41,7 @@ def test_a_reader_gets_what_it_had_not_read_and_is_told_of_the_gap(harness: Harn
     assert read(harness, NUMBER + 1) == (Code.OK, [NUMBER + 2, 0, [b"\x05"]])
 
 
-def test_topics_survive_several_restores_and_forget_the_gaps_with_the_messages(harness: Harness) -> None:
+def test_topic_offset_gaps_survive_multiple_restores_until_trimmed(harness: Harness) -> None:
     first, _ = publish(harness.open(), b"\x01", b"\x02")
     harness.machine.reset_for_restore(NUMBER)
     harness.machine.reset_for_restore(2 * NUMBER)  # no publish between the resets, so only one gap
@@ -63,7 +65,7 @@ def test_topics_survive_several_restores_and_forget_the_gaps_with_the_messages(h
     assert read(harness, first) == (Code.OK, [3 * NUMBER + 2, 3 * NUMBER - first, [b"\x04", b"\x05"]])
 
 
-def test_a_topic_without_retained_messages_goes_on_behind_the_gap(harness: Harness, client: Client) -> None:
+def test_empty_topic_continues_at_new_offset_after_restore(harness: Harness, client: Client) -> None:
     client.send(topic.Publish(T, 10, 100, 50, [b"\x01"]))
     harness.let_pass(60)
     harness.machine.reset_for_restore(NUMBER)
@@ -71,7 +73,7 @@ def test_a_topic_without_retained_messages_goes_on_behind_the_gap(harness: Harne
     assert publish(harness.open(), b"\x02") == [NUMBER, NUMBER + 1]
 
 
-def test_a_topic_that_is_made_again_begins_above_all_old_offsets(harness: Harness) -> None:
+def test_recreated_topic_starts_above_all_old_offsets_after_restore(harness: Harness) -> None:
     publish(harness.open(), b"\x01")
     harness.machine.reset_for_restore(NUMBER)
     client = harness.open()
@@ -80,7 +82,7 @@ def test_a_topic_that_is_made_again_begins_above_all_old_offsets(harness: Harnes
     assert publish(client, b"\x03")[0] > following
 
 
-def test_numbers_never_go_back(harness: Harness, client: Client) -> None:
+def test_restore_reset_rejects_counter_that_does_not_advance(harness: Harness, client: Client) -> None:
     _, following = publish(client, *[b"\x02"] * 50)
     with pytest.raises(ValueError, match=f"to offset {following}: it is already at {following}"):
         restored(snapshot(harness.machine)).reset_for_restore(following)
@@ -89,7 +91,7 @@ def test_numbers_never_go_back(harness: Harness, client: Client) -> None:
         harness.machine.reset_for_restore(revision)
 
 
-def test_clients_take_a_restored_cluster_for_theirs(harness: Harness) -> None:
+def test_restore_reset_preserves_cluster_identity(harness: Harness) -> None:
     harness.apply(Command(0, 0, 0, BeginCluster(0xBEE)))
     harness.machine.reset_for_restore(NUMBER)
     assert harness.machine.identity == restored(snapshot(harness.machine)).identity == "bee"
@@ -100,13 +102,13 @@ def test_clients_take_a_restored_cluster_for_theirs(harness: Harness) -> None:
     assert without.machine.identity
 
 
-def test_a_snapshot_says_what_is_in_it(harness: Harness, client: Client) -> None:
+def test_verify_snapshot_reports_contents_and_rejects_corruption(harness: Harness, client: Client) -> None:
     client.send(variable.Set(b"v", b"\x01"))
     harness.let_pass(70)
     data = snapshot(harness.machine)
     contents = verify_snapshot([data])
     assert (contents.now_ms, contents.number) == (70, 2)
     assert {tag: count for tag, count in contents.counts.items() if count} == {"sessions": 1, "variables": 1}
-    for damaged in (data[:-1], data[:20] + b"\x00" + data[21:], b""):
+    for corrupt in (data[:-1], data[:20] + b"\x00" + data[21:], b""):
         with pytest.raises(ValueError):
-            verify_snapshot([damaged])
+            verify_snapshot([corrupt])

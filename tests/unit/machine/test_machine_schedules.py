@@ -82,7 +82,9 @@ def client(cluster: Cluster) -> Client:
     return cluster.open()
 
 
-def test_each_item_says_its_turn_in_its_headers(cluster: Cluster, client: Client) -> None:
+def test_scheduled_item_carries_schedule_name_and_due_time_in_headers(
+    cluster: Cluster, client: Client
+) -> None:
     client.send(Keep(NAME, definition(item=b"\x01", priority=3, title="tick")))
     assert cluster.take(BEGIN, BEGIN + 1500, seen_ms=0) == Code.OK
     _, (_, items) = cluster.ask(Items(JOBS, 10))
@@ -92,15 +94,13 @@ def test_each_item_says_its_turn_in_its_headers(cluster: Cluster, client: Client
     ]
 
 
-def test_a_turn_with_all_times_may_meet_a_schedule_that_wants_the_last(
-    cluster: Cluster, client: Client
-) -> None:
+def test_schedule_with_missed_last_enqueues_only_latest_run(cluster: Cluster, client: Client) -> None:
     client.send(Keep(NAME, definition(LAST)))
     assert cluster.take(BEGIN, BEGIN + 1000, seen_ms=0) == Code.OK
     assert (cluster.taken(client), cluster.machine.schedules.missed) == ([1000], 1)
 
 
-def test_a_due_time_has_one_item_however_often_it_is_logged(cluster: Cluster, client: Client) -> None:
+def test_scheduled_run_logged_repeatedly_is_enqueued_once(cluster: Cluster, client: Client) -> None:
     client.send(Keep(NAME, definition()))
     cluster.take(seen_ms=0, last_ms=BEGIN)
     for _ in range(3):  # logged by successive leaders
@@ -111,7 +111,7 @@ def test_a_due_time_has_one_item_however_often_it_is_logged(cluster: Cluster, cl
     assert cluster.waiting == 2
 
 
-def test_a_turn_under_way_does_not_count_for_another_definition(cluster: Cluster, client: Client) -> None:
+def test_in_flight_scheduled_run_is_dropped_after_redefinition(cluster: Cluster, client: Client) -> None:
     client.send(Keep(NAME, definition()))
     cluster.take(seen_ms=0, last_ms=BEGIN)
     client.send(Keep(NAME, definition(times="every 5000")))
@@ -121,7 +121,7 @@ def test_a_turn_under_way_does_not_count_for_another_definition(cluster: Cluster
     assert cluster.machine.query(Look(NAME))[1][2:4] == [0, 0]  # type: ignore[index]  # it restarts
 
 
-def test_a_full_store_or_queue_keeps_the_schedule_where_it_is(cluster: Cluster, client: Client) -> None:
+def test_full_store_or_queue_does_not_advance_schedule(cluster: Cluster, client: Client) -> None:
     client.send(Configure(JOBS, Options(maxsize=1)))
     client.send(Keep(NAME, definition()))
     cluster.take(seen_ms=0, last_ms=BEGIN)
@@ -135,7 +135,7 @@ def test_a_full_store_or_queue_keeps_the_schedule_where_it_is(cluster: Cluster, 
     assert cluster.taken(client) == [2000]
 
 
-def test_what_nobody_takes_waits_once_unless_all_times_count(cluster: Cluster, client: Client) -> None:
+def test_unconsumed_scheduled_item_makes_later_runs_count_as_missed(cluster: Cluster, client: Client) -> None:
     client.send(Keep(NAME, definition(LAST)))
     cluster.take(seen_ms=0, last_ms=BEGIN)
     for number in range(5):
@@ -145,7 +145,7 @@ def test_what_nobody_takes_waits_once_unless_all_times_count(cluster: Cluster, c
 
 
 @version_3
-def test_programs_of_the_last_release_share_the_due_times(cluster: Cluster, client: Client) -> None:
+def test_schedule_shares_position_with_legacy_clients(cluster: Cluster, client: Client) -> None:
     client.send(Set(NAME, pack_value(BEGIN)))  # the position before the upgrade
     client.send(Run(NAME, definition()))
     assert cluster.take(BEGIN + 1000, seen_ms=BEGIN) == Code.OK
@@ -160,7 +160,7 @@ def test_programs_of_the_last_release_share_the_due_times(cluster: Cluster, clie
 
 
 @version_3
-def test_a_time_that_a_wrong_clock_told_is_reset(cluster: Cluster, client: Client) -> None:
+def test_schedule_position_from_wrong_clock_is_reset(cluster: Cluster, client: Client) -> None:
     client.send(Set(NAME, pack_value(BEGIN + 86_400_000)))
     client.send(Run(NAME, definition()))
     cluster.take(seen_ms=BEGIN + 86_400_000, last_ms=BEGIN, now_ms=BEGIN)
@@ -170,7 +170,9 @@ def test_a_time_that_a_wrong_clock_told_is_reset(cluster: Cluster, client: Clien
 
 
 @pytest.mark.parametrize("value", ["text", 100, None])
-def test_a_variable_in_other_use_is_left_alone(cluster: Cluster, client: Client, value: Any) -> None:
+def test_schedule_leaves_unrelated_variable_with_same_name_unchanged(
+    cluster: Cluster, client: Client, value: Any
+) -> None:
     client.send(Set(NAME, pack_value(value)))
     client.send(Keep(NAME, definition()))
     cluster.take(seen_ms=0, last_ms=BEGIN)
@@ -179,7 +181,7 @@ def test_a_variable_in_other_use_is_left_alone(cluster: Cluster, client: Client,
     assert client.send(Read(NAME, wait=False))[1][0] == pack_value(value)
 
 
-def test_what_is_removed_is_forgotten_whole(cluster: Cluster, client: Client) -> None:
+def test_removing_schedule_deletes_all_its_state(cluster: Cluster, client: Client) -> None:
     client.send(Keep(NAME, definition()))
     cluster.take(seen_ms=0, last_ms=BEGIN)
     assert client.send(Remove(NAME)) == (Code.OK, True)
@@ -188,7 +190,7 @@ def test_what_is_removed_is_forgotten_whole(cluster: Cluster, client: Client) ->
     assert cluster.machine.counts()["schedules"] == 0
 
 
-def test_bytes_are_counted_as_they_are_stored(cluster: Cluster, client: Client) -> None:
+def test_schedule_size_accounting_matches_snapshot_restore(cluster: Cluster, client: Client) -> None:
     other = cluster.open()
     for step in (
         lambda: client.send(Keep(NAME, definition())),
@@ -204,7 +206,7 @@ def test_bytes_are_counted_as_they_are_stored(cluster: Cluster, client: Client) 
         assert cluster.machine.store_bytes == counted
 
 
-def test_a_queue_that_was_closed_is_made_anew_with_its_options(cluster: Cluster, client: Client) -> None:
+def test_schedule_recreates_closed_queue_with_its_options(cluster: Cluster, client: Client) -> None:
     client.send(Keep(NAME, definition(options=Options(maxsize=1, yields=True))))
     cluster.take(seen_ms=0, last_ms=BEGIN)
     cluster.take(BEGIN + 1000, seen_ms=BEGIN)
@@ -213,7 +215,7 @@ def test_a_queue_that_was_closed_is_made_anew_with_its_options(cluster: Cluster,
     assert cluster.take(BEGIN + 3000, seen_ms=BEGIN + 2000) == Code.FULL
 
 
-def test_of_programs_that_differ_the_newest_counts_that_still_runs(cluster: Cluster) -> None:
+def test_newest_live_client_definition_of_schedule_wins(cluster: Cluster) -> None:
     old, new = cluster.open(), cluster.open()
     old.send(Run(NAME, definition(times="every 1000")))
     new.send(Run(NAME, definition(times="every 2000")))
@@ -226,7 +228,7 @@ def test_of_programs_that_differ_the_newest_counts_that_still_runs(cluster: Clus
     assert cluster.machine.query(Look(NAME))[1][0][1] == "every 2000"  # type: ignore[index]
 
 
-def test_an_item_that_awaits_its_retry_holds_back_runs_only_in_version_3(
+def test_item_awaiting_retry_blocks_scheduled_runs_only_in_version_3(
     cluster: Cluster, client: Client
 ) -> None:
     client.send(Keep(NAME, definition(LAST)))
@@ -239,7 +241,7 @@ def test_an_item_that_awaits_its_retry_holds_back_runs_only_in_version_3(
     assert cluster.taken(client) == ([] if cluster.machine.version == 3 else [1000])
 
 
-def test_only_its_own_items_count_towards_the_backlog_since_version_4(
+def test_schedule_backlog_counts_only_own_items_since_version_4(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(state, "QUEUED_MAX", 2)
@@ -253,7 +255,7 @@ def test_only_its_own_items_count_towards_the_backlog_since_version_4(
 
 
 @since_version_4
-def test_blocked_producers_let_one_item_pass(cluster: Cluster, client: Client) -> None:
+def test_schedule_enqueues_one_item_ahead_of_blocked_producers(cluster: Cluster, client: Client) -> None:
     client.send(Put(JOBS, [b"\x01"], Options(maxsize=1)))
     assert cluster.open().send(Put(JOBS, [b"\x02"]))[0] == Code.WAITING
     client.send(Keep(NAME, definition()))
@@ -265,7 +267,7 @@ def test_blocked_producers_let_one_item_pass(cluster: Cluster, client: Client) -
 
 
 @since_version_4
-def test_fired_runs_survive_a_snapshot_in_bounded_space(cluster: Cluster, client: Client) -> None:
+def test_fired_run_history_survives_snapshot_in_bounded_space(cluster: Cluster, client: Client) -> None:
     client.send(Keep(NAME, definition()))
     times_ms = [BEGIN + 1000 * number for number in (*range(20), 5000)]
     for seen_ms, due_ms in zip([0, *times_ms], times_ms, strict=False):
@@ -282,7 +284,7 @@ def test_fired_runs_survive_a_snapshot_in_bounded_space(cluster: Cluster, client
 
 @since_version_4
 @pytest.mark.parametrize("operation", [Keep, Run])
-def test_the_variable_of_the_same_name_belongs_to_the_user(
+def test_schedule_does_not_use_same_name_variable_since_version_4(
     cluster: Cluster, client: Client, operation: Any
 ) -> None:
     client.send(operation(NAME, definition()))
@@ -310,7 +312,7 @@ def run_as_release_0_2(client: Client) -> Code:
 
 @since_version_4
 @pytest.mark.parametrize("start_ms", [BEGIN - 1000, BEGIN + 5000])
-def test_a_client_of_release_0_2_joins_a_schedule_without_gap_or_duplicate(
+def test_release_0_2_client_joins_schedule_without_gap_or_duplicate(
     cluster: Cluster, client: Client, start_ms: int
 ) -> None:
     client.send(Keep(NAME, definition()))
@@ -326,9 +328,7 @@ def test_a_client_of_release_0_2_joins_a_schedule_without_gap_or_duplicate(
 
 
 @version_3
-def test_a_marker_from_version_3_is_kept_until_the_user_writes_the_variable(
-    cluster: Cluster, client: Client
-) -> None:
+def test_schedule_updates_legacy_marker_until_user_writes_variable(cluster: Cluster, client: Client) -> None:
     client.send(Keep(NAME, definition()))
     cluster.take(BEGIN, seen_ms=0)
     cluster.apply(by_leader(RaiseVersion(4, "")))
@@ -349,7 +349,7 @@ def jump_to(cluster: Cluster, second: int) -> None:
 
 
 @since_version_4
-def test_new_times_start_with_no_fired_runs(cluster: Cluster, client: Client) -> None:
+def test_schedule_redefinition_clears_fired_run_history(cluster: Cluster, client: Client) -> None:
     client.send(Keep(NAME, definition(times="every 2000")))
     cluster.take(BEGIN, BEGIN + 2000, seen_ms=0)
     cluster.taken(client)
@@ -368,7 +368,7 @@ def test_new_times_start_with_no_fired_runs(cluster: Cluster, client: Client) ->
     ],
     ids=["after many outages", "with many small gaps while ahead", "after many jumps far ahead"],
 )
-def test_the_runs_that_a_jump_skipped_fire_since_version_5(
+def test_scheduled_runs_skipped_by_clock_jump_fire_later_since_version_5(
     cluster: Cluster, client: Client, expected: list[int], before: range, ahead: list[int]
 ) -> None:
     client.send(Keep(NAME, definition()))
@@ -382,7 +382,7 @@ def test_the_runs_that_a_jump_skipped_fire_since_version_5(
 
 
 @version_5
-def test_a_run_that_was_skipped_for_a_waiting_item_has_not_fired(cluster: Cluster, client: Client) -> None:
+def test_scheduled_run_skipped_for_backlog_is_not_recorded_as_fired(cluster: Cluster, client: Client) -> None:
     client.send(Keep(NAME, definition(LAST)))
     for second in (0, 1):
         jump_to(cluster, second)
@@ -394,7 +394,7 @@ def test_a_run_that_was_skipped_for_a_waiting_item_has_not_fired(cluster: Cluste
 
 
 @version_5
-def test_a_run_of_release_0_2_does_not_fire_again(cluster: Cluster, client: Client) -> None:
+def test_scheduled_run_fired_by_release_0_2_client_is_not_repeated(cluster: Cluster, client: Client) -> None:
     client.send(Keep(NAME, definition()))
     jump_to(cluster, 0)
     client.send(Set(NAME, pack_value(BEGIN)))
@@ -407,7 +407,7 @@ def test_a_run_of_release_0_2_does_not_fire_again(cluster: Cluster, client: Clie
 
 @since_version_4
 @pytest.mark.parametrize("seed", range(5))
-def test_a_run_fires_once_or_counts_as_missed_wherever_the_clock_goes(
+def test_scheduled_run_fires_once_or_counts_as_missed_under_clock_jumps(
     cluster: Cluster, client: Client, seed: int
 ) -> None:
     rng, second, enqueued, dropped = random.Random(seed), 0, set[int](), 0

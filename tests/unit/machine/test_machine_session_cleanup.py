@@ -46,7 +46,7 @@ def finish(harness: Harness) -> int:
     return count
 
 
-def test_locks_are_released_with_this_batch_and_the_next_ones(harness: Harness) -> None:
+def test_expired_session_releases_locks_across_several_batches(harness: Harness) -> None:
     client, other = harness.open(), harness.open()
     for name in NAMES:
         client.send(lock.Acquire([name]))
@@ -64,7 +64,7 @@ def test_locks_are_released_with_this_batch_and_the_next_ones(harness: Harness) 
     assert harness.machine.is_at_rest
 
 
-def test_a_grant_of_many_locks_is_a_part_of_its_own(harness: Harness) -> None:
+def test_session_cleanup_releases_multi_lock_grant_in_one_batch(harness: Harness) -> None:
     client = harness.open()
     client.send(lock.Acquire([b"first"]))
     client.send(lock.Acquire(NAMES, count=5))
@@ -74,7 +74,7 @@ def test_a_grant_of_many_locks_is_a_part_of_its_own(harness: Harness) -> None:
     assert finish(harness) == 1
 
 
-def test_small_sessions_need_not_wait_for_a_large_one(harness: Harness) -> None:
+def test_small_session_cleanup_does_not_wait_for_large_session(harness: Harness) -> None:
     large, small = harness.open(), harness.open()
     small.send(lock.Acquire([b"small"]))
     for name in NAMES:
@@ -85,7 +85,7 @@ def test_small_sessions_need_not_wait_for_a_large_one(harness: Harness) -> None:
     assert held(harness) == NAMES[:1]
 
 
-def test_waits_end_with_this_batch_and_the_next_ones(harness: Harness) -> None:
+def test_expired_session_cancels_waits_across_several_batches(harness: Harness) -> None:
     holder, client, other = harness.open(), harness.open(), harness.open()
     for name in NAMES:
         for each in (holder, client, other):
@@ -106,7 +106,7 @@ def test_waits_end_with_this_batch_and_the_next_ones(harness: Harness) -> None:
     assert harness.machine.is_at_rest
 
 
-def test_what_an_ended_session_gets_while_its_waits_end_is_given_back(harness: Harness) -> None:
+def test_item_granted_to_expired_session_during_cleanup_is_requeued(harness: Harness) -> None:
     client, other = harness.open(), harness.open()
     for name in NAMES:
         client.send(queue.Get(name, 1))
@@ -116,7 +116,7 @@ def test_what_an_ended_session_gets_while_its_waits_end_is_given_back(harness: H
     assert other.send(queue.Get(NAMES[-1], 1, wait=False))[1] == [V]
 
 
-def test_claimed_items_return_in_their_order(harness: Harness) -> None:
+def test_expired_session_requeues_claims_in_original_order(harness: Harness) -> None:
     client = harness.open()
     client.send(queue.Put(b"q", NAMES))
     for _ in NAMES:
@@ -137,7 +137,7 @@ TAKE: dict[str, Callable[[bytes], Operation[Any]]] = {
 
 
 @pytest.mark.parametrize("take", TAKE.values(), ids=TAKE)
-def test_a_replica_that_starts_from_a_snapshot_goes_on_alike(
+def test_session_cleanup_is_deterministic_across_snapshot_restore(
     harness: Harness, take: Callable[[bytes], Operation[Any]]
 ) -> None:
     clients = [harness.open(), harness.open()]
@@ -164,7 +164,7 @@ def test_a_replica_that_starts_from_a_snapshot_goes_on_alike(
     assert states[0] == states[1]
 
 
-def test_waits_go_on_to_end_in_a_replica_that_starts_from_a_snapshot(harness: Harness) -> None:
+def test_wait_cancellation_of_expired_session_resumes_after_snapshot_restore(harness: Harness) -> None:
     holder, waiting = harness.open(), harness.open()
     for client in (holder, waiting):
         for name in NAMES:
@@ -186,7 +186,7 @@ CHANGES: dict[str, tuple[Callable[[bytes], Operation[Any]], Callable[[bytes], Op
 
 
 @pytest.mark.parametrize(("take", "change"), CHANGES.values(), ids=CHANGES)
-def test_others_may_change_an_object_that_is_not_released_yet(
+def test_object_awaiting_session_cleanup_accepts_changes_from_other_clients(
     harness: Harness,
     take: Callable[[bytes], Operation[Any]],
     change: Callable[[bytes], Operation[Any]],
@@ -206,7 +206,7 @@ def test_others_may_change_an_object_that_is_not_released_yet(
         assert all(harness.ask(variable.Get(name))[0] is Code.OK for name in NAMES)
 
 
-def test_all_is_released_at_once_in_clusters_of_version_1(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_cleanup_is_single_batch_in_cluster_version_1(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session_cleanup, "RELEASED_PER_BATCH_MAX", 2)
     harness = Harness()
     client = harness.open()
@@ -217,7 +217,7 @@ def test_all_is_released_at_once_in_clusters_of_version_1(monkeypatch: pytest.Mo
     assert harness.machine.next_deadline_ms() is None
 
 
-def test_as_few_variables_expire_with_each_batch(harness: Harness) -> None:
+def test_variable_expiry_shares_cleanup_batch_limit(harness: Harness) -> None:
     client = harness.open()
     for name in NAMES:
         client.send(variable.Set(name, V, ttl_ms=1000))
@@ -226,7 +226,7 @@ def test_as_few_variables_expire_with_each_batch(harness: Harness) -> None:
     assert finish(harness) == 2
 
 
-def test_a_cluster_from_a_backup_begins_with_nothing_held(harness: Harness) -> None:
+def test_restore_reset_releases_all_locks(harness: Harness) -> None:
     clients: list[Client] = [harness.open(), harness.open()]
     for client in clients:
         for name in NAMES:
@@ -237,7 +237,7 @@ def test_a_cluster_from_a_backup_begins_with_nothing_held(harness: Harness) -> N
     assert harness.machine.counts()["locks"] == 0
 
 
-def test_a_snapshot_with_a_hold_of_nobody_is_refused_in_version_1(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_version_1_snapshot_with_orphaned_hold_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     harness = Harness()
     client = harness.open()
     client.send(lock.Acquire([b"l"]))
@@ -248,7 +248,7 @@ def test_a_snapshot_with_a_hold_of_nobody_is_refused_in_version_1(monkeypatch: p
         Harness().machine.restore([data])
 
 
-def test_nonces_of_ended_sessions_are_free_again(harness: Harness) -> None:
+def test_nonce_of_expired_session_opens_new_session(harness: Harness) -> None:
     client = harness.open()
     client.send(lock.Acquire(NAMES[:1]))
     harness.expire(client)

@@ -29,7 +29,7 @@ HELLO = by_leader(OpenSession(NONCE, TTL_MS, "c"))
 SET = tag_of(variable.Set)
 
 
-def test_a_repeated_nonce_opens_one_session_and_a_nonce_of_an_ended_one_a_new_session(
+def test_open_session_is_deduplicated_by_nonce_until_session_ends(
     harness: Harness,
 ) -> None:
     first = harness.apply(HELLO, HELLO)
@@ -45,7 +45,7 @@ def test_a_repeated_nonce_opens_one_session_and_a_nonce_of_an_ended_one_a_new_se
     assert list(harness.machine.sessions()) == again.opened
 
 
-def test_sessions_are_bounded(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_count_is_limited(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "SESSIONS_MAX", 2)
     harness.open(), harness.open()
     applied = harness.apply(HELLO)
@@ -53,7 +53,7 @@ def test_sessions_are_bounded(harness: Harness, monkeypatch: pytest.MonkeyPatch)
     assert applied.opened == []
 
 
-def test_unconfirmed_sequences_are_bounded_and_room_comes_back(
+def test_unconfirmed_sequence_limit_frees_up_after_acknowledgment(
     harness: Harness, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(session, "OPEN_SEQUENCES_MAX", 3)
@@ -66,7 +66,7 @@ def test_unconfirmed_sequences_are_bounded_and_room_comes_back(
     assert client.repeat(4, variable.Set(b"v", b"\x01"), acked=1)[0] is Code.OK  # the result was not stored
 
 
-def test_a_session_full_of_waits_can_cancel_and_release(
+def test_session_at_sequence_limit_can_still_cancel_and_release(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(session, "OPEN_SEQUENCES_MAX", 3)
@@ -82,7 +82,7 @@ def test_a_session_full_of_waits_can_cancel_and_release(
     assert client.send(CloseSession()) == (Code.OK, None)
 
 
-def test_time_never_goes_back() -> None:
+def test_cluster_time_is_monotonic() -> None:
     store = Machine(KINDS)
     store.apply(5, [])
     store.apply(3, [])
@@ -102,7 +102,7 @@ NO_BATCHES = [[], [1], [1, {}], [1, [], 2], [1.5, []], [-1, []], [2**63, []], [T
     ],
     ids=repr,
 )
-def test_an_entry_that_is_no_batch_raises_and_changes_nothing(harness: Harness, payload: bytes) -> None:
+def test_malformed_log_entry_raises_without_changing_state(harness: Harness, payload: bytes) -> None:
     harness.open()
     before = snapshot(harness.machine)
     with pytest.raises(MachineError):
@@ -143,9 +143,7 @@ UNKNOWN: list[Any] = [
 
 
 @pytest.mark.parametrize("command", UNKNOWN, ids=repr)
-def test_a_command_that_this_release_does_not_know_raises_before_anything_is_applied(
-    harness: Harness, command: Any
-) -> None:
+def test_unknown_command_raises_before_any_of_batch_is_applied(harness: Harness, command: Any) -> None:
     assert harness.open().session == 1
     before = snapshot(harness.machine)
     for commands in ([GOOD, command], [command, GOOD]):
@@ -165,7 +163,7 @@ def test_a_command_that_this_release_does_not_know_raises_before_anything_is_app
     ],
     ids=repr,
 )
-def test_what_a_session_may_not_do_is_answered_and_changes_nothing(
+def test_command_with_invalid_session_or_sequence_is_rejected_as_malformed(
     harness: Harness, command: Command[Any]
 ) -> None:
     assert harness.open().session == 1
@@ -175,6 +173,6 @@ def test_what_a_session_may_not_do_is_answered_and_changes_nothing(
 
 
 @pytest.mark.parametrize("session_id", [0, 99])
-def test_an_unknown_session_is_lost(session_id: int) -> None:
+def test_command_for_unknown_session_returns_session_lost(session_id: int) -> None:
     applied = Harness().apply(Command(session_id, 1, 0, variable.Set(b"v", b"\x01")))
     assert applied.results == [(int(Code.SESSION_LOST), None)]

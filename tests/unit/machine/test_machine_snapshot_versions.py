@@ -33,7 +33,7 @@ AADdAAAAAZMCBJUhxAFyAcDD3QAAAADdAAAAAN0AAAAFAAUB3QAAAALEAWzEAW3ClAECA5UwkcQBbAHC
 )
 
 
-def test_a_snapshot_of_an_earlier_build_is_restored_and_goes_on(harness: Harness) -> None:
+def test_snapshot_from_earlier_build_restores_working_state(harness: Harness) -> None:
     harness.machine = restored(WRITTEN_BEFORE)
     one, two = Client(harness, 1), Client(harness, 2)
     one.sequence = two.sequence = 10
@@ -51,7 +51,7 @@ def test_a_snapshot_of_an_earlier_build_is_restored_and_goes_on(harness: Harness
     assert two.send(queue.Get(b"q", queue.ALL)) == (Code.OK, [b"\x01", b"\x02", b"\x04"])
 
 
-def test_a_snapshot_tells_its_version() -> None:
+def test_snapshot_header_contains_format_version() -> None:
     unpacker = msgpack.Unpacker()
     unpacker.feed(snapshot(Harness().machine))
     assert unpacker.unpack()[:2] == ["raftcoord-machine", FORMAT_VERSION]
@@ -64,19 +64,17 @@ def encoded(values: list[Any]) -> list[bytes]:
 
 
 @pytest.mark.parametrize("version", [0, FORMAT_VERSION - 1, FORMAT_VERSION + 1, "1", None])
-def test_any_other_version_is_refused_with_both_numbers(version: object) -> None:
+def test_snapshot_format_mismatch_error_names_both_versions(version: object) -> None:
     with pytest.raises(ValueError, match=rf"version {version}, .* reads .* version {FORMAT_VERSION}$"):
         Machine(KINDS).restore(encoded([["raftcoord-machine", version, 0, 0, {}, []]]))
 
 
-def test_a_later_format_says_which_release_reads_it() -> None:
+def test_newer_snapshot_format_error_names_required_release() -> None:
     with pytest.raises(ValueError, match=rf"version {FORMAT_VERSION}: install raftcoord 9\.1\.0 or newer"):
         Machine(KINDS).restore(encoded([["raftcoord-machine", FORMAT_VERSION + 1, "9.1.0", "anything"]]))
 
 
-def test_a_snapshot_with_another_number_of_objects_than_it_says_is_refused(
-    harness: Harness, client: Client
-) -> None:
+def test_snapshot_with_wrong_object_count_is_rejected(harness: Harness, client: Client) -> None:
     for name in (b"a", b"b"):
         client.send(variable.Set(name, b"\x01"))
     values = list(read_values([snapshot(harness.machine)]))
@@ -88,7 +86,7 @@ def test_a_snapshot_with_another_number_of_objects_than_it_says_is_refused(
             Machine(KINDS).restore(encoded(found))
 
 
-def test_a_wait_of_an_operation_that_does_not_wait_is_refused(harness: Harness, client: Client) -> None:
+def test_snapshot_with_non_blocking_operation_as_waiter_is_rejected(harness: Harness, client: Client) -> None:
     client.send(lock.Acquire([b"l"]))
     client.send(lock.Acquire([b"l"]))
     values = list(read_values([snapshot(harness.machine)]))
@@ -98,11 +96,11 @@ def test_a_wait_of_an_operation_that_does_not_wait_is_refused(harness: Harness, 
         Machine(KINDS).restore(encoded(values))
 
 
-def test_a_snapshot_with_any_damage_is_refused() -> None:
+def test_truncated_or_bit_flipped_machine_snapshot_is_rejected() -> None:
     """This holds even if the corrupt bytes would decode to another valid state."""
     data = WRITTEN_BEFORE
     cuts = [data[:length] for length in range(len(data))]
     flips = [data[:at] + bytes([data[at] ^ 1 << at % 8]) + data[at + 1 :] for at in range(len(data))]
-    for damaged in [*cuts, *flips, data + b"\0", data + data]:
+    for corrupt in [*cuts, *flips, data + b"\0", data + data]:
         with pytest.raises(ValueError):
-            restored(damaged, chunk_bytes=150)
+            restored(corrupt, chunk_bytes=150)

@@ -75,7 +75,7 @@ def cluster() -> Cluster:
     return Cluster()
 
 
-def test_removing_a_token_ends_its_sessions_and_serves_the_next_in_line(cluster: Cluster) -> None:
+def test_token_removal_ends_its_sessions_and_grants_lock_to_next_waiter(cluster: Cluster) -> None:
     cluster.add("worker")
     cluster.add("other")
     one, two = cluster.open_as("worker"), cluster.open_as("worker")
@@ -99,7 +99,7 @@ def test_removing_a_token_ends_its_sessions_and_serves_the_next_in_line(cluster:
     ids=["remove", "revoke", "expire"],
 )
 @pytest.mark.parametrize("confirms", [True, False])
-def test_an_item_comes_again_if_its_session_ends_before_it_is_confirmed(
+def test_unconfirmed_queue_item_is_redelivered_when_session_ends(
     cluster: Cluster, ending: Any, confirms: bool
 ) -> None:
     """No replica knows whether the client received the item, so dropping it could lose it."""
@@ -116,7 +116,7 @@ def test_an_item_comes_again_if_its_session_ends_before_it_is_confirmed(
     assert cluster.ask(queue.Size(b"q")) == (Code.OK, 0 if confirms else 1)
 
 
-def test_less_rights_end_sessions_and_more_do_not(cluster: Cluster) -> None:
+def test_revoking_permissions_ends_sessions_but_granting_does_not(cluster: Cluster) -> None:
     cluster.add("worker")
     client = cluster.open_as("worker")
     assert cluster.apply_as_leader(GrantRights("worker", Permissions(("config/",)))) == (Code.OK, None)
@@ -131,7 +131,7 @@ def test_less_rights_end_sessions_and_more_do_not(cluster: Cluster) -> None:
     assert token.rights == Permissions(("config/",))
 
 
-def test_another_secret_keeps_sessions_and_the_old_one_for_a_while(cluster: Cluster) -> None:
+def test_token_rotation_keeps_sessions_and_old_key_for_grace_period(cluster: Cluster) -> None:
     cluster.add("worker")
     cluster.open_as("worker")
 
@@ -158,7 +158,7 @@ def test_another_secret_keeps_sessions_and_the_old_one_for_a_while(cluster: Clus
     assert cluster.machine.counts()["sessions"] == 1
 
 
-def test_a_removed_token_has_no_secret_that_could_end(cluster: Cluster) -> None:
+def test_token_removal_cancels_rotation_deadline(cluster: Cluster) -> None:
     cluster.add("worker")
     cluster.apply_as_leader(RotateToken("worker", [seal(2)], 1000))
     assert cluster.apply_as_leader(RemoveToken("worker")) == (Code.OK, True)
@@ -166,7 +166,7 @@ def test_a_removed_token_has_no_secret_that_could_end(cluster: Cluster) -> None:
     assert cluster.let_pass(1000).invalidated_principals == []
 
 
-def test_seals_are_replaced_one_secret_at_a_time(cluster: Cluster) -> None:
+def test_token_resealing_replaces_seals_of_one_key_only(cluster: Cluster) -> None:
     cluster.add("worker")
     cluster.apply_as_leader(RotateToken("worker", [seal(2)], 1000))
     assert cluster.apply_as_leader(SealToken("worker", seal(1), [seal(5), seal(1)])) == (Code.OK, None)
@@ -174,7 +174,7 @@ def test_seals_are_replaced_one_secret_at_a_time(cluster: Cluster) -> None:
     assert [key.seals for key in token.keys] == [(seal(2),), (seal(5), seal(1))]
 
 
-def test_the_first_token_closes_a_new_cluster_and_ends_the_sessions_of_nobody(cluster: Cluster) -> None:
+def test_first_token_enforces_authentication_and_ends_anonymous_sessions(cluster: Cluster) -> None:
     cluster.apply_as_leader(SetAccess(Access.CLOSED_BEYOND_LOOPBACK))
     tokens = cluster.machine.tokens
     assert tokens.needs_token(is_local=False)
@@ -190,7 +190,7 @@ def test_the_first_token_closes_a_new_cluster_and_ends_the_sessions_of_nobody(cl
     assert administrator.send(lock.Acquire([b"l"]))[0] is Code.OK
 
 
-def test_a_cluster_that_began_with_an_old_release_stays_open_until_it_is_told(cluster: Cluster) -> None:
+def test_upgraded_cluster_allows_anonymous_sessions_until_auth_is_enforced(cluster: Cluster) -> None:
     client = cluster.open()
     cluster.add("worker")
     with_token = cluster.open_as("worker")
@@ -204,7 +204,7 @@ def test_a_cluster_that_began_with_an_old_release_stays_open_until_it_is_told(cl
 
 
 @pytest.mark.parametrize("before", [Access.CLOSED, Access.CLOSED_BEYOND_LOOPBACK])
-def test_a_closed_cluster_that_observes_closes_again_by_itself(cluster: Cluster, before: Access) -> None:
+def test_permissive_auth_mode_reverts_to_enforced_after_timeout(cluster: Cluster, before: Access) -> None:
     cluster.apply_as_leader(SetAccess(before))
     cluster.add("worker")
     tokens = cluster.machine.tokens
@@ -229,7 +229,7 @@ def test_a_closed_cluster_that_observes_closes_again_by_itself(cluster: Cluster,
 
 
 @pytest.mark.parametrize("access", [Access.CLOSED, Access.OPEN, Access.OBSERVED])
-def test_who_says_who_needs_a_token_ends_the_observing(cluster: Cluster, access: Access) -> None:
+def test_setting_auth_mode_cancels_permissive_timeout(cluster: Cluster, access: Access) -> None:
     cluster.apply_as_leader(SetAccess(Access.CLOSED))
     cluster.apply_as_leader(ObserveAccess(1000))
     cluster.apply_as_leader(SetAccess(access))
@@ -237,7 +237,7 @@ def test_who_says_who_needs_a_token_ends_the_observing(cluster: Cluster, access:
     assert cluster.machine.tokens.access is access
 
 
-def test_a_cluster_that_was_never_closed_observes_for_as_long_as_it_takes(cluster: Cluster) -> None:
+def test_permissive_auth_mode_has_no_timeout_if_never_enforced(cluster: Cluster) -> None:
     cluster.apply_as_leader(ObserveAccess(1000))
     cluster.apply_as_leader(ObserveAccess(1000))
     cluster.let_pass(10**9)
@@ -245,7 +245,7 @@ def test_a_cluster_that_was_never_closed_observes_for_as_long_as_it_takes(cluste
     assert cluster.machine.next_deadline_ms() is None
 
 
-def test_a_session_is_reopened_by_its_own_token_only(cluster: Cluster) -> None:
+def test_session_can_be_resumed_only_with_its_own_token(cluster: Cluster) -> None:
     cluster.add("worker")
     cluster.add("thief")
     session = cluster.open_as("worker").session
@@ -258,7 +258,7 @@ def test_a_session_is_reopened_by_its_own_token_only(cluster: Cluster) -> None:
     assert cluster.apply_as_leader(OpenSession(nonce, 10_000, "")) == (Code.UNAUTHENTICATED, None)
 
 
-def test_what_cannot_be_done_has_its_code_and_changes_nothing(cluster: Cluster) -> None:
+def test_failed_token_operations_return_error_code_without_changing_state(cluster: Cluster) -> None:
     cluster.add("worker")
     before = snapshot(cluster.machine)
     assert cluster.apply_as_leader(AddToken("worker", WRITE_JOBS, [seal(1)])) == (Code.OK, None)  # a retry
@@ -278,7 +278,7 @@ def test_what_cannot_be_done_has_its_code_and_changes_nothing(cluster: Cluster) 
     assert snapshot(cluster.machine) == before
 
 
-def test_there_are_only_so_many_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_token_count_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     assert TOKENS_MAX >= 1000
     monkeypatch.setattr("raftcoord.machine.tokens.TOKENS_MAX", 1)
     cluster = Cluster()
@@ -286,7 +286,7 @@ def test_there_are_only_so_many_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
     assert cluster.apply_as_leader(AddToken("two", WRITE_JOBS, [seal(1)])) == (Code.LIMIT, None)
 
 
-def test_a_snapshot_has_all_of_it_and_none_of_it_before_version_2(cluster: Cluster) -> None:
+def test_snapshot_includes_tokens_only_since_version_2(cluster: Cluster) -> None:
     cluster.add("worker", Permissions(("a",), ("b/",), admin=True))
     cluster.open_as("worker")
     machine: Machine = restored(snapshot(cluster.machine))
@@ -300,7 +300,7 @@ def test_a_snapshot_has_all_of_it_and_none_of_it_before_version_2(cluster: Clust
 
 
 @pytest.mark.parametrize("without_tokens", [False, True])
-def test_a_new_cluster_from_old_data_has_its_tokens_unless_it_is_to_have_none(
+def test_restore_reset_keeps_tokens_unless_without_tokens_is_set(
     cluster: Cluster, without_tokens: bool
 ) -> None:
     cluster.apply_as_leader(SetAccess(Access.CLOSED))

@@ -44,7 +44,7 @@ def follow(harness: Harness, offset: int, count_max: int = 10) -> Result | None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_a_reader_sees_every_message_in_order_or_is_told_how_many_it_missed(seed: int) -> None:
+def test_subscriber_gets_messages_in_order_or_exact_missed_count(seed: int) -> None:
     rng = random.Random(seed)
     harness = Harness()
     publisher, subscriber = harness.open(), harness.open()
@@ -91,7 +91,7 @@ def test_a_reader_sees_every_message_in_order_or_is_told_how_many_it_missed(seed
     assert len(seen) + missed_total + gone == published
 
 
-def test_a_read_is_bounded_in_messages_and_bytes_but_never_empty(harness: Harness, client: Client) -> None:
+def test_topic_read_is_limited_by_count_and_bytes(harness: Harness, client: Client) -> None:
     big = b"v" * (READ_BYTES_MAX // 4)
     first = publish(client, *[big] * 6)
     assert read(harness, first, 2)[1][0] == first + 2
@@ -114,7 +114,7 @@ class CountedBlocks(deque[list[bytes]]):
 
 @pytest.mark.parametrize("retained", [100, 93, 2])
 @pytest.mark.parametrize("batch", [1, 4, 20])
-def test_a_read_does_not_visit_the_messages_before_its_offset(
+def test_topic_read_does_not_scan_messages_before_offset(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, retained: int, batch: int
 ) -> None:
     """Otherwise replaying a topic takes quadratic time."""
@@ -132,7 +132,7 @@ def test_a_read_does_not_visit_the_messages_before_its_offset(
                 assert blocks.visited <= (end - begin) // 4 + 2
 
 
-def test_an_older_state_says_that_it_does_not_know_an_offset_yet() -> None:
+def test_lagging_replica_reports_behind_for_unknown_topic_offset() -> None:
     newer, older = Harness(), Harness()
     publisher, same = newer.open(), older.open()
     offset = publish(publisher, b"1")
@@ -144,7 +144,7 @@ def test_an_older_state_says_that_it_does_not_know_an_offset_yet() -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_a_reader_between_states_of_any_age_sees_each_topic_in_order(seed: int) -> None:
+def test_topic_reads_stay_ordered_across_lagging_replicas(seed: int) -> None:
     rng = random.Random(seed)
     harnesses = [Harness(), Harness(), Harness()]  # the first never lags
     publishers = [harness.open() for harness in harnesses]
@@ -189,7 +189,7 @@ def test_a_reader_between_states_of_any_age_sees_each_topic_in_order(seed: int) 
     assert deletions_seen > 0
 
 
-def test_append_keeps_every_limit_of_an_existing_topic() -> None:
+def test_topic_append_keeps_existing_retention_limits() -> None:
     harness = Harness()
     client = harness.open()
     client.send(Read(T, 0, 1))  # a waiting reader does not create the topic

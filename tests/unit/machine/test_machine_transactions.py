@@ -27,7 +27,7 @@ from raftcoord.protocol.values import VERSION_MARKER, pack_value
 ONE, TWO = pack_value(1), pack_value(2)
 
 
-def test_a_condition_that_is_not_met_is_named(client: Client) -> None:
+def test_transaction_conflict_reports_index_of_failed_condition(client: Client) -> None:
     client.send(variable.Set(b"v", ONE))
     _, (fence, _) = client.send(lock.Acquire([b"l"]))
     met = [Is(b"v", ONE), Is(b"v", 2), Is(b"w", None), Holds(fence)]
@@ -37,7 +37,7 @@ def test_a_condition_that_is_not_met_is_named(client: Client) -> None:
     assert client.send(Commit(met, [variable.Set(b"v", TWO)]))[0] == Code.OK
 
 
-def test_what_makes_no_sense_is_refused() -> None:
+def test_transaction_rejects_blocking_or_duplicate_changes() -> None:
     with pytest.raises(ValueError, match="cannot wait"):
         Commit([], [queue.Put(b"q", [ONE])])
     with pytest.raises(ValueError, match="cannot wait"):
@@ -51,7 +51,9 @@ def test_what_makes_no_sense_is_refused() -> None:
     "write",
     [variable.Set(b"v", ONE), queue.Put(b"q", [ONE], wait=False), Commit([], [variable.Set(b"v", ONE)])],
 )
-def test_the_reserve_lasts_until_the_store_is_overfull(harness: Harness, client: Client, write: Any) -> None:
+def test_quota_reserve_accepts_writes_until_store_is_overfull(
+    harness: Harness, client: Client, write: Any
+) -> None:
     harness.apply(by_leader(SetFullness(QuotaState.OVERFULL)))
     assert client.send(UseReserve(write)) == (Code.STORE_FULL, None)
     harness.apply(by_leader(SetFullness(QuotaState.FULL)))
@@ -61,14 +63,14 @@ def test_the_reserve_lasts_until_the_store_is_overfull(harness: Harness, client:
     assert version_needed(UseReserve(write)) == 4
 
 
-def test_a_newer_value_in_a_part_counts() -> None:
+def test_transaction_requires_cluster_version_of_newest_value_type() -> None:
     newer = bytes((VERSION_MARKER, 7)) + ONE
     assert version_needed(Commit([], [variable.Set(b"v", ONE)])) == 2
     assert version_needed(Commit([], [event.Set(b"e"), variable.Set(b"v", newer)])) == 7
     assert version_needed(Commit([Is(b"v", newer)], [])) == 7
 
 
-def _without_answers(harness: Harness, client: Client) -> list[Any]:
+def _without_results(harness: Harness, client: Client) -> list[Any]:
     """Return the state without the session's stored results."""
     client.send(Confirm(), acked=client.sequence)
     client.send(Confirm(), acked=client.sequence)
@@ -82,7 +84,7 @@ def _without_answers(harness: Harness, client: Client) -> list[Any]:
 
 @pytest.mark.parametrize("commit", [Commit, CommitInOrder])
 @pytest.mark.parametrize("seed", range(8))
-def test_all_changes_are_made_or_none(
+def test_random_transactions_are_atomic(
     seed: int, commit: type[Commit], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftcoord.machine.object_kind.OBJECTS_PER_KIND_MAX", 3)
@@ -107,13 +109,13 @@ def test_all_changes_are_made_or_none(
             operation = commit(parts[0] if rng.random() < 0.2 else [], parts[1])
         except ValueError:
             continue
-        before = _without_answers(harness, client)
+        before = _without_results(harness, client)
         code, payload = client.send(operation)
         outcomes.add(code)
         if code == Code.OK:
             assert len(payload) == len(operation.changes)
         else:
-            assert _without_answers(harness, client) == before, operation
+            assert _without_results(harness, client) == before, operation
         size_bytes = harness.machine.store_bytes
         harness.restore()
         assert harness.machine.store_bytes == size_bytes
@@ -140,9 +142,7 @@ def _any_change(rng: random.Random, fences: list[int]) -> Any:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_each_change_does_what_it_would_do_after_the_others(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_ordered_transaction_matches_sequential_execution(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcoord.objects.queue.queue.QUEUE_ITEMS_MAX", 7)
     monkeypatch.setattr("raftcoord.objects.queue.queue.ONCE_KEYS_MAX", 1)
     rng, harness = random.Random(seed), Harness()
@@ -157,7 +157,7 @@ def test_each_change_does_what_it_would_do_after_the_others(
         fences = [*client.harness.machine._context.sessions[client.session].holds, claim[0] if claim else 0]
         changes = [_any_change(rng, fences) for _ in range(rng.randint(1, 5))]
 
-        before = _without_answers(harness, client)  # this confirms the items that were taken
+        before = _without_results(harness, client)  # this confirms the items that were taken
         alone = Harness()
         alone.machine, alone.now_ms = restored(snapshot(harness.machine)), harness.now_ms
         other = Client(alone, client.session)
@@ -171,14 +171,14 @@ def test_each_change_does_what_it_would_do_after_the_others(
         outcomes.add(code)
         if answers[-1][0] == Code.OK:
             assert (code, payload) == (Code.OK, [answer for _, answer in answers]), changes
-            assert _without_answers(harness, client) == _without_answers(alone, other)
+            assert _without_results(harness, client) == _without_results(alone, other)
         else:
             assert (code, payload) == (answers[-1][0], [len(answers) - 1, answers[-1][1]]), changes
-            assert _without_answers(harness, client) == before
+            assert _without_results(harness, client) == before
     assert {Code.OK, Code.FULL} <= outcomes
 
 
-def test_waits_are_served_when_all_changes_are_made(harness: Harness) -> None:
+def test_transaction_wakes_waiters_only_after_all_changes(harness: Harness) -> None:
     harness.apply(by_leader(RaiseVersion(3, "0.3.0")))
     client, worker = harness.open(), harness.open()
     worker.send(queue.Get(b"q", 1))
@@ -193,7 +193,7 @@ def test_waits_are_served_when_all_changes_are_made(harness: Harness) -> None:
     assert [payload for *_, payload in harness.take_completed()] == [None, [b"urgent"], [6, 0, [b"1", b"2"]]]
 
 
-def test_an_item_is_not_lost_if_a_transaction_bounds_its_queue(harness: Harness) -> None:
+def test_transaction_that_lowers_maxsize_fails_without_losing_items(harness: Harness) -> None:
     harness.apply(by_leader(RaiseVersion(3, "0.3.0")))
     client = harness.open()
     client.send(queue.Put(b"q", [ONE] * 5))
@@ -202,7 +202,7 @@ def test_an_item_is_not_lost_if_a_transaction_bounds_its_queue(harness: Harness)
     assert harness.ask(queue.Size(b"q")) == (Code.OK, 5)
 
 
-def test_a_read_says_for_how_long_its_value_was_so(harness: Harness) -> None:
+def test_transactional_read_returns_revision_range_or_conflict(harness: Harness) -> None:
     harness.apply(by_leader(RaiseVersion(3, "0.3.0")))
     client = harness.open()
     assert harness.ask(ReadTogether(b"v", [])) == (Code.OK, [1, None, None])

@@ -41,7 +41,9 @@ def failures(harness: Harness, name: bytes = Q) -> list[Any]:
     return [item[7] if item[7:] else None for item in harness.ask(ops.ItemsExplained(name, 100))[1][1]]
 
 
-def test_a_failure_is_reported_only_to_operations_that_ask_for_it(harness: Harness, worker: Client) -> None:
+def test_queue_item_failure_is_returned_only_by_explained_operations(
+    harness: Harness, worker: Client
+) -> None:
     worker.send(ops.PutLabelled(Q, [b"a"], headers=b"h"))
     fail(worker)
     harness.let_pass(70)
@@ -60,7 +62,7 @@ def test_a_failure_is_reported_only_to_operations_that_ask_for_it(harness: Harne
         assert worker.send(Return(worker.sequence)) == (Code.OK, 1)  # which is not a failure
 
 
-def test_the_age_of_a_failure_includes_outages(harness: Harness, worker: Client) -> None:
+def test_queue_item_failure_age_includes_cluster_outages(harness: Harness, worker: Client) -> None:
     for epoch_ms in (1000, 3000):
         harness.apply(by_leader(SetEpoch(epoch_ms, after_outage=True)))
     worker.send(ops.Put(Q, [b"a"]))
@@ -71,7 +73,7 @@ def test_the_age_of_a_failure_includes_outages(harness: Harness, worker: Client)
     assert worker.send(ops.ClaimExplained(Q))[1][4][1] == 5000
 
 
-def test_the_end_of_a_session_is_a_failure(harness: Harness, worker: Client) -> None:
+def test_session_end_is_recorded_as_queue_item_failure(harness: Harness, worker: Client) -> None:
     worker.send(ops.Put(Q, [b"a", b"b"], ONE_DELIVERY))
     other = harness.open()
     for client in (worker, other):
@@ -84,7 +86,7 @@ def test_the_end_of_a_session_is_a_failure(harness: Harness, worker: Client) -> 
     ]
 
 
-def test_a_session_that_takes_several_batches_to_end(
+def test_multi_batch_session_cleanup_records_failure_for_each_claim(
     harness: Harness, worker: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(session_cleanup, "RELEASED_PER_BATCH_MAX", 1)
@@ -101,7 +103,7 @@ def test_a_session_that_takes_several_batches_to_end(
     ]
 
 
-def test_nothing_is_recorded_before_version_5(harness: Harness) -> None:
+def test_queue_item_failures_are_not_recorded_before_version_5(harness: Harness) -> None:
     harness.apply(by_leader(RaiseVersion(4, "0.4.0")))
     one, two = harness.open(), harness.open()
     one.send(ops.Put(Q, [b"a", b"b"]))
@@ -114,7 +116,7 @@ def test_nothing_is_recorded_before_version_5(harness: Harness) -> None:
 
 
 @pytest.mark.parametrize("state", [QuotaState.FULL, QuotaState.OVERFULL])
-def test_a_failure_counts_in_the_quota_and_a_full_store_records_none(
+def test_queue_item_failure_counts_toward_quota_and_is_dropped_when_full(
     harness: Harness, worker: Client, state: QuotaState
 ) -> None:
     worker.send(ops.Put(Q, [b"a"]))
@@ -129,13 +131,13 @@ def test_a_failure_counts_in_the_quota_and_a_full_store_records_none(
     assert failures(harness) == [None]
 
 
-def test_reasons_are_bounded_so_that_a_response_fits_into_a_frame() -> None:
+def test_failure_reason_limits_keep_response_within_frame_size() -> None:
     item_bytes = ops.ERROR_TYPE_BYTES_MAX + 2 * ops.REASON_BYTES_MAX + 4 * CLIENT_NAME_BYTES_MAX + 200
     values_bytes = RESULT_BYTES_MAX + VALUE_BYTES_MAX + ops.HEADERS_BYTES_MAX
     assert values_bytes + max(ops.CLAIMED_MAX, ops.PAGE_ITEMS_MAX) * item_bytes < FRAME_BYTES_MAX
 
 
-def test_a_move_keeps_priority_headers_and_failure(harness: Harness, worker: Client) -> None:
+def test_queue_move_preserves_priority_headers_and_failure(harness: Harness, worker: Client) -> None:
     worker.send(ops.PutLabelled(Q, [b"a"], ONE_DELIVERY, key=b"k", priority=3, once_for_ms=9, headers=b"h"))
     fail(worker)
     (failure,) = failures(harness, DEAD)
@@ -152,7 +154,9 @@ def test_a_move_keeps_priority_headers_and_failure(harness: Harness, worker: Cli
     assert worker.send(ops.PutLabelled(DEAD, [b"c"], key=b"k", once_for_ms=9)) == (Code.OK, 2)
 
 
-def test_a_move_respects_maxsize_and_serves_both_queues(harness: Harness, worker: Client) -> None:
+def test_queue_move_respects_maxsize_and_wakes_waiters_of_both_queues(
+    harness: Harness, worker: Client
+) -> None:
     other = harness.open()
     worker.send(ops.Put(DEAD, [b"a", b"b", b"c", b"d"], ops.Options(maxsize=4)))
     other.send(ops.Put(DEAD, [b"e"]))

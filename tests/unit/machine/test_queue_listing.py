@@ -53,7 +53,7 @@ def listed(harness: Harness, count: int = PAGE_ITEMS_MAX) -> list[bytes]:
     return [item.value for page in pages(harness, count) for item in page]
 
 
-def test_items_are_told_in_the_order_in_which_they_will_be_taken(newest: Harness) -> None:
+def test_queue_listing_returns_items_in_delivery_order(newest: Harness) -> None:
     client = newest.open()
     client.send(Put(Q, [b"claimed"]))
     client.send(Claim(Q))
@@ -74,16 +74,16 @@ def test_items_are_told_in_the_order_in_which_they_will_be_taken(newest: Harness
     assert newest.ask(Size(Q)) == (Code.OK, 5)
 
 
-def test_a_queue_that_does_not_exist_has_no_items(newest: Harness) -> None:
+def test_listing_nonexistent_queue_returns_no_items(newest: Harness) -> None:
     assert newest.ask(Items(Q, 1)) == (Code.OK, [None, []])
 
 
-def test_a_cluster_of_an_older_version_says_that_it_needs_an_upgrade(harness: Harness) -> None:
+def test_queue_listing_requires_cluster_version_3(harness: Harness) -> None:
     harness.apply(by_leader(RaiseVersion(2, "0.2.0")))
     assert harness.ask(Items(Q, 1)) == (Code.UPGRADE_NEEDED, None)
 
 
-def test_a_page_has_a_bound_on_its_bytes_and_at_least_one_item(newest: Harness) -> None:
+def test_queue_listing_page_is_limited_in_bytes_but_never_empty(newest: Harness) -> None:
     client = newest.open()
     for _ in range(3):
         client.send(Put(Q, [b"v" * VALUE_BYTES_MAX]))
@@ -102,7 +102,7 @@ def test_a_page_has_a_bound_on_its_bytes_and_at_least_one_item(newest: Harness) 
         Place(1, -1, SEQUENCE_MAX, SEQUENCE_MAX),
     ],
 )
-def test_any_place_is_answered(newest: Harness, place: Place) -> None:
+def test_queue_listing_accepts_arbitrary_cursor(newest: Harness, place: Place) -> None:
     newest.open().send(Put(Q, [b"a", b"b"]))
     code, (following, items) = newest.ask(Items(Q, 5, place))
     assert code == Code.OK
@@ -110,7 +110,7 @@ def test_any_place_is_answered(newest: Harness, place: Place) -> None:
     assert len(items) in (0, 2)
 
 
-def test_a_list_does_not_go_on_in_a_new_queue_of_the_same_name(newest: Harness) -> None:
+def test_queue_listing_cursor_does_not_continue_in_recreated_queue(newest: Harness) -> None:
     client = newest.open()
     client.send(Put(Q, [b"old"] * 5))
     listing = pages(newest, 2)
@@ -162,7 +162,7 @@ class Traffic:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_an_item_that_stays_comes_once_and_in_order(
+def test_queue_listing_returns_unmoved_items_once_under_concurrent_changes(
     newest: Harness, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sorted_list, "BLOCK_VALUES_MAX", 4)
@@ -184,7 +184,7 @@ def test_an_item_that_stays_comes_once_and_in_order(
         assert [value for value in found if value in stayed] == [value for value in before if value in stayed]
 
 
-def test_a_restored_replica_goes_on_at_the_same_place(newest: Harness) -> None:
+def test_queue_listing_cursor_survives_snapshot_restore(newest: Harness) -> None:
     client: Client = newest.open()
     client.send(Put(Q, [b"%d" % number for number in range(9)]))
     client.send(Get(Q, 3))

@@ -14,7 +14,7 @@ V = b"\x01"
 YEAR_S = 365 * 24 * 3600
 
 
-def test_a_time_is_a_little_early_at_most_and_notes_stay_few() -> None:
+def test_revision_time_estimate_is_never_late_and_samples_stay_bounded() -> None:
     moments, given = RevisionTimes(), dict[int, int]()
     now_ms = number = 0
     step_ms = 40
@@ -33,7 +33,7 @@ def test_a_time_is_a_little_early_at_most_and_notes_stay_few() -> None:
     assert [copy.time_of_ms(one) for one in given] == late
 
 
-def test_notes_stay_few_under_constant_load() -> None:
+def test_revision_time_samples_stay_bounded_under_constant_load() -> None:
     moments = RevisionTimes()
     for second in range(50_000):
         moments.record(10 * second, 1000 * second)
@@ -47,7 +47,7 @@ def entries(harness: Harness) -> dict[str, Entry]:
     return {entry.kind: entry for entry in payload[2]}
 
 
-def test_a_list_says_how_long_ago_an_object_changed_and_how_long_others_wait() -> None:
+def test_listing_reports_time_since_change_and_wait_duration() -> None:
     harness = Harness()
     client, other = harness.open(), harness.open()
     client.send(variable.Set(b"\xa1a", V))

@@ -39,7 +39,7 @@ def same_value(left: bytes, right: bytes) -> bool:
     ],
     ids=repr,
 )
-def test_equal_values_are_the_same(left: Any, right: Any) -> None:
+def test_packed_value_comparison_matches_python_equality(left: Any, right: Any) -> None:
     assert left == right
     assert same_value(pack_value(left), pack_value(right))
     assert same_value(pack_value([{"a": (left,)}]), pack_value([{"a": (right,)}]))
@@ -55,7 +55,7 @@ def test_equal_values_are_the_same(left: Any, right: Any) -> None:
     ],
     ids=repr,
 )
-def test_other_values_are_not(left: Any, right: Any) -> None:
+def test_packed_value_comparison_distinguishes_unequal_values(left: Any, right: Any) -> None:
     assert not same_value(pack_value(left), pack_value(right))
     assert not same_value(pack_value([left]), pack_value([right]))
 
@@ -68,7 +68,7 @@ def test_other_values_are_not(left: Any, right: Any) -> None:
     ],
     ids=repr,
 )
-def test_a_damaged_value_equals_no_other_and_adds_to_none(blob: bytes) -> None:
+def test_corrupt_packed_value_compares_unequal_and_fails_add(blob: bytes) -> None:
     for value in (0, 1, [1, 1], {1}, (1, 2), ID):
         assert not same_value(blob, pack_value(value))
         assert not same_value(pack_value(value), blob)
@@ -76,13 +76,13 @@ def test_a_damaged_value_equals_no_other_and_adds_to_none(blob: bytes) -> None:
     assert add_blobs(b"\x01", blob, 2) is Code.WRONG_TYPE
 
 
-def test_only_ints_and_floats_can_be_added() -> None:
+def test_add_accepts_only_ints_and_floats() -> None:
     for value in (Decimal(1), {1}, ID, True, "1"):
         assert add_blobs(pack_value(value), b"\x01", 2) is Code.WRONG_TYPE
         assert add_blobs(b"\x01", pack_value(value), 2) is Code.WRONG_TYPE
 
 
-def test_no_value_makes_a_replica_compare_for_minutes() -> None:
+def test_packed_value_comparison_resists_hash_collision_flood() -> None:
     """Numbers with colliding hashes are easy to find, and building a set or dict of them is quadratic."""
     ids = [
         msgpack.packb(msgpack.ExtType(6, msgpack.packb([(n * (2**61 - 1)).to_bytes(16)])))
@@ -98,7 +98,7 @@ def test_no_value_makes_a_replica_compare_for_minutes() -> None:
 
 
 @pytest.mark.parametrize("version", [1, 2])
-def test_a_sum_has_64_bits_and_its_sign_is_one_of_them(version: int) -> None:
+def test_add_overflows_beyond_signed_64_bits_since_version_2(version: int) -> None:
     top = 2**63 - 1 if version > 1 else 2**64 - 1  # version 1 keeps the first release's behavior
     assert add_blobs(pack_value(top - 1), b"\x01", version) == pack_value(top)
     assert add_blobs(pack_value(top), b"\x01", version) is Code.OVERFLOW
