@@ -11,7 +11,7 @@ How to change anything that replicas share:
      with `Context.version`. Keep the old behaviour for older versions.
   4. Set `since` on a new value type (`extensions.py`).
   5. Sessions cache results, so every result is replicated state, including its error text. These texts never
-     change, and `tests/unit/machine/test_machine_answer_texts.py` pins them. Improve the wording in the
+     change, and `tests/unit/machine/test_machine_result_texts.py` pins them. Improve the wording in the
      client instead.
   6. Widening a bound needs a new version, because an older release stops at an entry beyond its own bound.
      Put the new bound on the field, and have the leader enforce the old bound until the version is raised
