@@ -126,7 +126,7 @@ class Leader:
         (HOUR_MS, (HOUR_MS,), HOUR_MS),
     ],
 )
-def test_the_majority_of_clocks_decides_and_the_log_breaks_ties(
+def test_agreed_clock_follows_majority_and_log_breaks_ties(
     own_ms: int, peers_ms: tuple[int, ...], expected_ms: int
 ) -> None:
     leader = Leader()
@@ -135,7 +135,7 @@ def test_the_majority_of_clocks_decides_and_the_log_breaks_ties(
     assert leader.agreed.now_ms() - leader.true_ms == expected_ms
 
 
-def test_a_report_is_extrapolated_and_outlives_its_connection_for_a_while() -> None:
+def test_peer_clock_sample_is_extrapolated_until_its_ttl_expires() -> None:
     leader = Leader()
     leader.off_ms = HOUR_MS
     leader.hear(0, 0)
@@ -146,7 +146,7 @@ def test_a_report_is_extrapolated_and_outlives_its_connection_for_a_while() -> N
     assert leader.agreed.now_ms() == leader.true_ms + HOUR_MS
 
 
-def test_reports_from_an_earlier_term_never_look_new() -> None:
+def test_agreed_clock_does_not_treat_old_reports_as_fresh() -> None:
     leader = Leader()
     leader.hear(0, 0)
     leader.elapsed_ms += HOUR_MS
@@ -156,7 +156,7 @@ def test_reports_from_an_earlier_term_never_look_new() -> None:
     assert not leader.agreed.is_confirmed()
 
 
-def test_a_term_waits_briefly_for_a_quorum_of_clocks() -> None:
+def test_new_leader_waits_briefly_for_quorum_of_clock_reports() -> None:
     leader = Leader()
     leader.hear(HOUR_MS)
     assert not leader.timekeeper.prepare()
@@ -170,7 +170,7 @@ def test_a_term_waits_briefly_for_a_quorum_of_clocks() -> None:
     assert leader.timekeeper.is_at_rest
 
 
-def test_a_replica_that_loses_leadership_while_it_waits_stops_waiting() -> None:
+def test_leadership_loss_cancels_wait_for_clock_reports() -> None:
     leader = Leader()
     assert not leader.timekeeper.prepare()
     assert leader.timekeeper.is_waiting
@@ -179,14 +179,14 @@ def test_a_replica_that_loses_leadership_while_it_waits_stops_waiting() -> None:
 
 
 @pytest.mark.parametrize("peers_ms", [(HOUR_MS, 0, 0, 0), (HOUR_MS, 0)])
-def test_two_fast_clocks_of_five_have_no_effect_even_among_three(peers_ms: tuple[int, ...]) -> None:
+def test_agreed_clock_ignores_two_fast_clocks_of_five(peers_ms: tuple[int, ...]) -> None:
     leader = Leader(voters=FIVE_VOTERS)
     leader.off_ms = HOUR_MS
     leader.hear(*peers_ms)
     assert leader.agreed.now_ms() == leader.true_ms
 
 
-def test_the_clocks_of_learners_do_not_count() -> None:
+def test_agreed_clock_ignores_learner_clocks() -> None:
     leader = Leader()
     leader.off_ms = HOUR_MS
     leader.hear(0)
@@ -198,7 +198,7 @@ def test_the_clocks_of_learners_do_not_count() -> None:
     assert leader.agreed.bounds_ms() == (leader.true_ms, leader.true_ms + HOUR_MS)
 
 
-def test_a_new_leader_gets_a_new_report() -> None:
+def test_follower_sends_fresh_clock_report_to_new_leader() -> None:
     replica = Leader()
     replica.elapsed_ms += 900
     replica.agreed.poll()
@@ -208,7 +208,7 @@ def test_a_new_leader_gets_a_new_report() -> None:
     assert replica.reported_ms == BEGIN_MS + 900
 
 
-def test_a_term_does_not_wait_for_a_release_that_reports_no_clock() -> None:
+def test_new_leader_does_not_wait_for_clock_report_from_old_release() -> None:
     leader = Leader()
     leader.peers = {"r2": Report(release="0.3.0")}
     assert leader.timekeeper.prepare()
@@ -217,7 +217,9 @@ def test_a_term_does_not_wait_for_a_release_that_reports_no_clock() -> None:
 @pytest.mark.parametrize(
     ("version", "expected"), [(3, [5000, 2 * HOUR_MS]), (4, [None, HOUR_MS]), (5, [None, HOUR_MS])]
 )
-def test_an_outage_shortens_delays_but_no_ttl(version: int, expected: list[int | None]) -> None:
+def test_cluster_outage_counts_toward_queue_delays_but_not_ttls(
+    version: int, expected: list[int | None]
+) -> None:
     leader = Leader(version)
     for delay_ms in (5000, 2 * HOUR_MS):
         leader.send(Put(NAME, [b"\x01"], delay_ms=delay_ms))
@@ -228,7 +230,7 @@ def test_an_outage_shortens_delays_but_no_ttl(version: int, expected: list[int |
     assert leader.send(Get(NAME, wait=False))[0] == Code.OK
 
 
-def test_a_delay_that_starts_after_an_outage_has_its_full_length() -> None:
+def test_queue_delay_set_after_outage_runs_full_length() -> None:
     leader = Leader()
     leader.outage(HOUR_MS)
     leader.send(Put(NAME, [b"\x01"], delay_ms=5000))
@@ -237,7 +239,7 @@ def test_a_delay_that_starts_after_an_outage_has_its_full_length() -> None:
 
 
 @pytest.mark.parametrize("step_ms", [HOUR_MS, -HOUR_MS])
-def test_a_clock_that_is_set_during_a_term_changes_no_delay(step_ms: int) -> None:
+def test_wall_clock_step_during_term_does_not_change_queue_delay(step_ms: int) -> None:
     leader = Leader()
     leader.send(Put(NAME, [b"\x01"], delay_ms=5000))
     leader.off_ms = step_ms
@@ -248,7 +250,7 @@ def test_a_clock_that_is_set_during_a_term_changes_no_delay(step_ms: int) -> Non
 
 
 @pytest.mark.parametrize("version", [4, 5])
-def test_a_leader_with_a_skewed_clock_shortens_no_delay(version: int) -> None:
+def test_leader_clock_skew_does_not_shorten_queue_delay(version: int) -> None:
     leader = Leader(version)
     leader.send(Put(NAME, [b"\x01"], delay_ms=60_000))
     for leader.off_ms in (3000, 0, -3000) * 5:
@@ -258,7 +260,7 @@ def test_a_leader_with_a_skewed_clock_shortens_no_delay(version: int) -> None:
 
 
 @pytest.mark.parametrize("version", [4, 5])
-def test_late_reports_shorten_no_delay(version: int) -> None:
+def test_late_clock_reports_do_not_shorten_queue_delay(version: int) -> None:
     leader = Leader(version)
     leader.send(Put(NAME, [b"\x01"], delay_ms=60_000))
     for _ in range(5):
@@ -269,7 +271,7 @@ def test_late_reports_shorten_no_delay(version: int) -> None:
 
 
 @pytest.mark.parametrize("peers_ms", [(-HOUR_MS,), ()], ids=["a slow clock", "no report"])
-def test_an_outage_that_was_not_measured_shortens_no_later_delay(peers_ms: tuple[int, ...]) -> None:
+def test_unmeasured_outage_does_not_shorten_later_queue_delay(peers_ms: tuple[int, ...]) -> None:
     leader = Leader()
     leader.outage(HOUR_MS, peers_ms)
     leader.send(Put(NAME, [b"\x01"], delay_ms=60_000))
@@ -280,7 +282,7 @@ def test_an_outage_that_was_not_measured_shortens_no_later_delay(peers_ms: tuple
 
 
 @pytest.mark.parametrize("peers_ms", [(HOUR_MS,), (-HOUR_MS,), (2**63,), ()])
-def test_outages_count_in_full_once_a_tie_is_over(peers_ms: tuple[int, ...]) -> None:
+def test_outage_counts_fully_toward_queue_delay_after_clock_tie_resolves(peers_ms: tuple[int, ...]) -> None:
     leader = Leader()
     leader.outage(HOUR_MS, peers_ms)
     leader.send(Put(NAME, [b"\x01"], delay_ms=60_000))
@@ -292,7 +294,7 @@ def test_outages_count_in_full_once_a_tie_is_over(peers_ms: tuple[int, ...]) -> 
 
 @pytest.mark.parametrize("voters", [VOTERS, FIVE_VOTERS[:4], FIVE_VOTERS])
 @pytest.mark.parametrize("seed", range(10))
-def test_no_minority_of_wrong_clocks_shortens_a_delay(voters: tuple[str, ...], seed: int) -> None:
+def test_minority_of_wrong_clocks_never_shortens_queue_delay(voters: tuple[str, ...], seed: int) -> None:
     """In each step, any minority of the clocks is off by any amount, and any of them may be unreachable."""
     leader, rng = Leader(voters=voters), random.Random(seed)
     due_ms = []
@@ -314,7 +316,7 @@ def test_no_minority_of_wrong_clocks_shortens_a_delay(voters: tuple[str, ...], s
 
 
 @pytest.mark.parametrize("peers_ms", [(0, 0), (400, 700), ()])
-def test_steady_clocks_add_nothing_to_the_log(peers_ms: tuple[int, ...]) -> None:
+def test_timekeeper_proposes_nothing_while_clocks_are_steady(peers_ms: tuple[int, ...]) -> None:
     leader = Leader()
     leader.hear(*peers_ms)
     with mock.patch.object(leader, "submit") as submit:
@@ -322,7 +324,7 @@ def test_steady_clocks_add_nothing_to_the_log(peers_ms: tuple[int, ...]) -> None
     submit.assert_not_called()
 
 
-def test_a_term_counts_the_current_voters() -> None:
+def test_clock_quorum_uses_current_voter_set() -> None:
     leader = Leader()
     leader.hear(0)
     leader.voters = FIVE_VOTERS

@@ -38,11 +38,11 @@ def written(caplog: pytest.LogCaptureFixture) -> list[Any]:
     return Entries()
 
 
-def texts(folder: Path) -> dict[str, str]:
-    return {path.name: path.read_text() for path in folder.iterdir()}
+def texts(directory: Path) -> dict[str, str]:
+    return {path.name: path.read_text() for path in directory.iterdir()}
 
 
-async def test_refusals_of_a_host_for_a_reason_make_one_line_a_minute(written: list[Any]) -> None:
+async def test_audit_log_aggregates_denials_per_host_and_reason_each_minute(written: list[Any]) -> None:
     audit = Audit()
     for port in range(1000):
         audit.record_denial("", f"a name at 10.0.0.{port % 2}", "connect", "a token")
@@ -60,7 +60,7 @@ async def test_refusals_of_a_host_for_a_reason_make_one_line_a_minute(written: l
     assert {len(each) for each in counts.values()} == {5}  # immediately, once a minute, and on close
 
 
-async def test_few_lines_come_of_strangers_with_many_addresses_and_names(written: list[Any]) -> None:
+async def test_audit_log_stays_bounded_under_denials_from_many_addresses(written: list[Any]) -> None:
     audit = Audit()
     for number in range(3000):
         audit.record_denial("", f"a name at [2001:db8::{number:x}]", "connect", "a token")
@@ -72,7 +72,7 @@ async def test_few_lines_come_of_strangers_with_many_addresses_and_names(written
     assert len(audit.recent_denials) == RECENT_DENIALS_MAX
 
 
-async def test_a_host_that_is_refused_again_and_again_hides_no_other_one() -> None:
+async def test_denial_flood_from_one_host_does_not_evict_other_denials() -> None:
     audit = Audit()
     audit.record_denial("worker", "10.0.0.1:5", "queue_put", "--write jobs")
     for number in range(3 * RECENT_DENIALS_MAX):
@@ -81,13 +81,13 @@ async def test_a_host_that_is_refused_again_and_again_hides_no_other_one() -> No
     audit.close()
 
 
-async def test_the_arguments_of_a_request_are_cut(written: list[Any]) -> None:
+async def test_audit_log_truncates_request_arguments(written: list[Any]) -> None:
     Audit().record_admin_request("ops", "10.0.0.1:5", "token_add", ["x" * 2 * ARGUMENTS_LENGTH_MAX], "ok")
     [entry] = written
     assert len(str(entry)) < 1000
 
 
-async def test_nobody_pushes_out_what_administrators_did(
+async def test_admin_audit_entries_survive_rotation_by_denial_flood(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(audit_file, "FILE_BYTES_MAX", 2000)

@@ -35,8 +35,8 @@ def parse(flags: Sequence[str], environment: Mapping[str, str]) -> LoadedConfig:
     return load_config(parser.parse_args(flags), environment)
 
 
-def load(data: bytes | str, folder: Path, *flags: str, **environment: str) -> LoadedConfig:
-    path = folder / "replica.toml"
+def load(data: bytes | str, directory: Path, *flags: str, **environment: str) -> LoadedConfig:
+    path = directory / "replica.toml"
     path.write_bytes(data if isinstance(data, bytes) else data.encode())
     return parse(["--config", str(path), *flags], environment)
 
@@ -48,7 +48,7 @@ def refused(*flags: str, **environment: str) -> str:
     return str(caught.value)
 
 
-def test_defaults_describe_a_cluster_of_one() -> None:
+def test_default_config_is_single_replica_on_loopback() -> None:
     config = parse(MINIMAL, {}).config
     assert config.listen == config.client_address == "127.0.0.1:7400"
     assert config.members == {"a": "127.0.0.1:7401"}
@@ -56,14 +56,14 @@ def test_defaults_describe_a_cluster_of_one() -> None:
     assert parse(MINIMAL, {}).warnings == ()
 
 
-def test_flags_win_over_environment_and_environment_over_file(tmp_path: Path) -> None:
+def test_config_precedence_is_flags_then_environment_then_file(tmp_path: Path) -> None:
     text = 'name = "file"\ndata_dir = "/file"\nheartbeat_ms = 50\nlog_level = "error"\n'
     loaded = load(text, tmp_path, "--name", "flag", RAFTCOORD_NAME="env", RAFTCOORD_DATA_DIR="/env")
     assert (loaded.config.name, loaded.config.data_dir) == ("flag", "/env")
     assert (loaded.config.heartbeat_ms, loaded.config.log_level) == (50, "error")
 
 
-def test_tables_are_merged_key_by_key_and_peers_are_replaced(tmp_path: Path) -> None:
+def test_config_tables_merge_by_key_but_peers_are_replaced(tmp_path: Path) -> None:
     text = '[peers]\na = "h:1"\nold = "h:2"\n[limits]\nin_flight_max = 7\nconnections_max = 8\n'
     flags = [
         *MINIMAL,
@@ -81,7 +81,7 @@ def test_tables_are_merged_key_by_key_and_peers_are_replaced(tmp_path: Path) -> 
     assert config.peers == {"a": "h:1", "b": "h:2", "c": "h:3"}
 
 
-def test_environment_reaches_peers_and_limits() -> None:
+def test_environment_variables_set_peers_and_limits() -> None:
     peers = ",".join(f"{name}={address}" for name, address in THREE.items())
     config = parse(
         MINIMAL, {"RAFTCOORD_PEERS": peers, "RAFTCOORD_LIMITS_IN_FLIGHT_MAX": "12", "PATH": "/bin"}
@@ -90,18 +90,18 @@ def test_environment_reaches_peers_and_limits() -> None:
     assert config.limits.in_flight_max == 12
 
 
-def test_the_engine_is_told_what_was_configured() -> None:
+def test_server_config_is_passed_to_engine_config() -> None:
     flags = ["--advertise", "example.org:9", "--peer-listen", "0.0.0.0:8", "--peer", "a=h:1", "--secret", "s"]
     engine = parse([*MINIMAL, *flags], {}).config.engine_config()
     assert (engine.client_address, engine.listen, engine.secret) == ("example.org:9", "0.0.0.0:8", "s")
     assert engine.peers == {"a": "h:1"}
 
 
-def test_the_secret_is_not_shown() -> None:
+def test_config_repr_hides_secret() -> None:
     assert "hush" not in repr(parse([*MINIMAL, "--secret", "hush"], {}).config)
 
 
-def test_files_that_cannot_be_read(tmp_path: Path) -> None:
+def test_unreadable_config_file_is_rejected_with_reason(tmp_path: Path) -> None:
     assert "No such file" in refused("--config", str(tmp_path / "missing"))
     assert "directory" in refused("--config", str(tmp_path))
     (tmp_path / "binary").write_bytes(b"\x7fELF\x00")
@@ -148,12 +148,12 @@ def test_files_that_cannot_be_read(tmp_path: Path) -> None:
         (["--limits-session-ttl-ms-min", "1"], "expected int >= 500"),
     ],
 )
-def test_flag_mistakes(flags: list[str], expected: str) -> None:
+def test_invalid_flag_value_is_rejected_with_reason(flags: list[str], expected: str) -> None:
     assert expected in refused(*flags)
 
 
 @pytest.mark.parametrize("empty", ["", " ", ",", " , "])
-def test_an_empty_variable_replaces_nothing(empty: str, tmp_path: Path) -> None:
+def test_empty_environment_variable_is_ignored_with_warning(empty: str, tmp_path: Path) -> None:
     text = 'secret = "s"\njoin = "h:7"\nheartbeat_ms = 50\n[peers]\na = "h:1"\nb = "h:2"\nc = "h:3"\n'
     names = ("PEERS", "JOIN", "SECRET", "HEARTBEAT_MS", "LIMITS_IN_FLIGHT_MAX")
     loaded = load(text, tmp_path, *MINIMAL, **{f"RAFTCOORD_{name}": empty for name in names})
@@ -162,23 +162,23 @@ def test_an_empty_variable_replaces_nothing(empty: str, tmp_path: Path) -> None:
     assert ignored == {f"RAFTCOORD_{name}" for name in names}
 
 
-def test_without_an_address_for_http_there_is_none() -> None:
+def test_empty_ops_listen_disables_ops_port() -> None:
     assert parse([*MINIMAL, "--ops-listen", ""], {}).config.ops_listen == ""
     assert parse(MINIMAL, {"RAFTCOORD_OPS_LISTEN": ""}).config.ops_listen == ""
 
 
-def test_environment_mistakes_name_the_variable() -> None:
+def test_invalid_environment_value_error_names_variable() -> None:
     assert refused(RAFTCOORD_HEARTBEAT_MS="x").startswith("RAFTCOORD_HEARTBEAT_MS: 'x' is not a duration")
     assert refused(RAFTCOORD_PEERS="a").startswith("RAFTCOORD_PEERS: 'a' is not NAME=HOST:PORT")
 
 
 @pytest.mark.parametrize(("missing", "flag"), [("name", "--data-dir"), ("data_dir", "--name")])
-def test_what_has_no_default_must_be_given(missing: str, flag: str) -> None:
+def test_missing_required_setting_is_rejected(missing: str, flag: str) -> None:
     with pytest.raises(ConfigError, match=f"{missing}: must be set"):
         parse([flag, "x"], {})
 
 
-def test_warnings_for_what_is_allowed_but_odd() -> None:
+def test_config_warns_on_unknown_variable_even_voter_count_and_missing_secret() -> None:
     loaded = parse([*MINIMAL, "--peer", "a=10.0.0.1:1", "--peer", "b=10.0.0.2:1"], {"RAFTCOORD_TYPO": "1"})
     texts = " | ".join(loaded.warnings)
     assert "RAFTCOORD_TYPO: ignored because there is no such setting" in texts
@@ -189,7 +189,9 @@ def test_warnings_for_what_is_allowed_but_odd() -> None:
 @pytest.mark.parametrize("hosts", [("127.0.0.1", "localhost", "::1"), ("127.0.0.1", "10.0.0.2", "10.0.0.3")])
 @pytest.mark.parametrize("count", [1, 2, 3])
 @pytest.mark.parametrize("secret", ["", "short", "s" * 16])
-def test_there_is_a_warning_exactly_where_one_is_due(hosts: tuple[str, ...], count: int, secret: str) -> None:
+def test_config_warns_only_for_weak_secret_missing_advertise_or_two_peers(
+    hosts: tuple[str, ...], count: int, secret: str
+) -> None:
     peers = {
         name: f"[{host}]:{number}" for number, (name, host) in enumerate(zip("abc", hosts, strict=True), 1)
     }
@@ -201,7 +203,7 @@ def test_there_is_a_warning_exactly_where_one_is_due(hosts: tuple[str, ...], cou
     assert about == {name for name in due if due[name]}
 
 
-def test_other_programs_variables_are_left_alone() -> None:
+def test_client_environment_variables_cause_no_config_warning() -> None:
     environment = {
         "RAFTCOORD_ADDRESS": "h:1",
         "RAFTCOORD_NAMESPACE": "shop",
@@ -212,7 +214,7 @@ def test_other_programs_variables_are_left_alone() -> None:
     assert parse(MINIMAL, environment).warnings == ()
 
 
-def test_every_setting_has_a_flag_and_a_variable() -> None:
+def test_flags_and_environment_variables_yield_same_config() -> None:
     changed: dict[str, Any] = {
         "heartbeat_ms": 10,
         "segment_bytes": 1 << 20,
@@ -226,7 +228,7 @@ def test_every_setting_has_a_flag_and_a_variable() -> None:
     assert by_flag != parse(MINIMAL, {}).config
 
 
-def test_a_replica_founds_a_cluster_or_joins_one() -> None:
+def test_bootstrap_flag_is_parsed_and_conflicts_with_join() -> None:
     for flags in (["--found"], ["--found", "true"], ["--found", "--log-level", "info"]):
         assert parse([*MINIMAL, *flags], {}).config.engine_config().found
     assert parse(MINIMAL, {"RAFTCOORD_FOUND": "true"}).config.found
@@ -234,7 +236,7 @@ def test_a_replica_founds_a_cluster_or_joins_one() -> None:
     assert "found: a replica with `join`" in refused("--found", "--join", "h:1", "--peer", "a=h:2")
 
 
-def test_all_replicas_may_have_the_same_line_with_those_to_join() -> None:
+def test_join_list_drops_own_address_unless_list_would_be_empty() -> None:
     join = ["--join", "h1:7401,h2:7401"]
     assert parse([*MINIMAL, *join, "--peer", "a=h1:7401"], {}).config.engine_config().join == ("h2:7401",)
     # A replica whose only join address is its own must not bootstrap a new cluster.
@@ -246,7 +248,9 @@ SAME = 'data_dir = "/d"\nlisten = "0.0.0.0:7400"\npeer_listen = "0.0.0.0:7401"\n
 
 
 @pytest.mark.parametrize("host", ["node-1", "node-1.east.example.org", "NODE-1"])
-def test_all_may_have_the_same_file(host: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shared_config_file_derives_replica_name_from_hostname(
+    host: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("socket.gethostname", lambda: host)
     addresses = {f"node-{number}": f"node-{number}.east.example.org:7401" for number in range(3)}
     for peers in ("node-{0..2}.east.example.org:7401", ", ".join(addresses.values())):
@@ -260,7 +264,9 @@ def test_all_may_have_the_same_file(host: str, tmp_path: Path, monkeypatch: pyte
     assert joined.config.engine_config().join == others
 
 
-def test_a_host_names_the_one_replica_on_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_name_is_derived_from_hostname_only_if_exactly_one_peer_matches(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("socket.gethostname", lambda: "h2")
     named = '[peers]\nr1 = "h1:1"\nr2 = "h2:1"\nr3 = "h3:1"'
     assert load(SAME + named, tmp_path).config.name == "r2"
@@ -275,13 +281,13 @@ def test_a_host_names_the_one_replica_on_it(tmp_path: Path, monkeypatch: pytest.
             load(SAME + peers, tmp_path)
 
 
-def test_ranges_keep_their_zeros_and_count_together() -> None:
+def test_peer_ranges_expand_in_parallel_and_keep_zero_padding() -> None:
     environment = {"RAFTCOORD_PEERS": "r{8..10}=host{08..10}:7401", "RAFTCOORD_NAME": "r9"}
     peers = parse(["--data-dir", "/d"], environment).config.peers
     assert peers == {"r8": "host08:7401", "r9": "host09:7401", "r10": "host10:7401"}
 
 
-def test_a_variable_may_name_a_file_with_the_value(tmp_path: Path) -> None:
+def test_secret_file_variable_reads_secret_from_file(tmp_path: Path) -> None:
     (tmp_path / "secret").write_text("from a file\n")
     assert parse(MINIMAL, {"RAFTCOORD_SECRET_FILE": str(tmp_path / "secret")}).config.secret == "from a file"
     assert "RAFTCOORD_SECRET_FILE: cannot read '/no'" in refused(RAFTCOORD_SECRET_FILE="/no")
@@ -290,7 +296,7 @@ def test_a_variable_may_name_a_file_with_the_value(tmp_path: Path) -> None:
     assert loaded.warnings == ("RAFTCOORD_SECRET_FILE: ignored because it is empty",)
 
 
-def test_members_to_join_may_be_given_one_by_one() -> None:
+def test_repeated_join_flags_accumulate() -> None:
     flags = [*MINIMAL, "--peer", "a=host:7401", "--join", "h1:7401", "--join", "h2:7401, h3:7401"]
     assert parse(flags, {}).config.engine_config().join == ("h1:7401", "h2:7401", "h3:7401")
     (warning,) = parse([*flags, "--advertise", "h:7400"], {}).warnings
@@ -300,7 +306,7 @@ def test_members_to_join_may_be_given_one_by_one() -> None:
     assert "add --peer a=HOST:PORT" in refused("--join", "h1:7401", "--peer-listen", "0.0.0.0:7401")
 
 
-def test_a_new_cluster_on_a_network_needs_a_secret_that_cannot_be_guessed() -> None:
+def test_bootstrap_beyond_loopback_requires_16_character_secret() -> None:
     def config(**changes: Any) -> ServerConfig:
         return ServerConfig(name="a", data_dir="/d", **{"peers": {"a": "10.0.0.1:1"}, **changes})
 
@@ -317,14 +323,14 @@ def test_a_new_cluster_on_a_network_needs_a_secret_that_cannot_be_guessed() -> N
     ("listen", "local"),
     [("0.0.0.0:1", "127.0.0.1:1"), ("[::]:1", "[::1]:1"), ("10.0.0.1:1", "10.0.0.1:1")],
 )
-def test_programs_on_its_machine_reach_a_replica_where_it_listens(listen: str, local: str) -> None:
+def test_local_address_maps_wildcard_listen_to_loopback(listen: str, local: str) -> None:
     assert (
         ServerConfig(name="a", data_dir="/d", listen=listen, advertise="db.example:1").local_address == local
     )
 
 
 @pytest.mark.parametrize("setting", ["listen", "advertise", "peer_listen"])
-def test_a_replica_that_others_reach_through_a_proxy_is_not_on_loopback(setting: str) -> None:
+def test_any_non_loopback_address_makes_replica_non_loopback(setting: str) -> None:
     assert ServerConfig(name="a", data_dir="/d").is_on_loopback
     assert not ServerConfig(name="a", data_dir="/d", **{setting: "db.example:1"}).is_on_loopback  # type: ignore[arg-type]
     beyond = ServerConfig(name="a", data_dir="/d", peers={"a": "db.example:1"}, peer_listen="127.0.0.1:1")
@@ -335,7 +341,7 @@ def test_a_replica_that_others_reach_through_a_proxy_is_not_on_loopback(setting:
     ("files", "missing"),
     [({"tls_cert": "c"}, "tls_key"), ({"tls_key": "k"}, "tls_cert"), ({"tls_ca": "a"}, "tls_cert")],
 )
-def test_files_for_tls_come_together(files: dict[str, str], missing: str) -> None:
+def test_incomplete_tls_settings_are_rejected(files: dict[str, str], missing: str) -> None:
     with pytest.raises(ConfigError, match=f"{missing}: must be set"):
         validate_config(ServerConfig(name="a", data_dir="/d", **files))  # type: ignore[arg-type]
 
@@ -353,11 +359,11 @@ connections_max = 500
 RIGHT = {"name": "r1", "data_dir": "data-r1", "listen": "127.0.0.1:7500"}
 
 
-def refusal(data: bytes | str, folder: Path, *flags: str) -> str:
+def refusal(data: bytes | str, directory: Path, *flags: str) -> str:
     with pytest.raises(ConfigError) as caught:
-        load(data, folder, *flags)
+        load(data, directory, *flags)
     assert "\n" not in str(caught.value)
-    return str(caught.value).removeprefix(f"{folder / 'replica.toml'}: ")
+    return str(caught.value).removeprefix(f"{directory / 'replica.toml'}: ")
 
 
 @pytest.mark.parametrize(
@@ -373,7 +379,7 @@ def refusal(data: bytes | str, folder: Path, *flags: str) -> str:
     ],
     ids=["plain", "mark", "utf-16", "utf-16-be", "utf-32", "crlf", "cr"],
 )
-def test_encodings_and_line_ends_do_not_matter(data: bytes, tmp_path: Path) -> None:
+def test_config_file_accepts_unicode_encodings_and_any_line_ending(data: bytes, tmp_path: Path) -> None:
     config = load(data, tmp_path).config
     assert {name: getattr(config, name) for name in RIGHT} == RIGHT
     assert config.limits.connections_max == 500
@@ -424,7 +430,7 @@ def test_encodings_and_line_ends_do_not_matter(data: bytes, tmp_path: Path) -> N
         ("= 5", "is not valid TOML"),
     ],
 )
-def test_a_refusal_names_place_and_cure(data: bytes | str, expected: str, tmp_path: Path) -> None:
+def test_config_file_error_names_location_and_fix(data: bytes | str, expected: str, tmp_path: Path) -> None:
     assert expected in refusal(data if isinstance(data, bytes) else data + "\n", tmp_path, *MINIMAL)
 
 
@@ -447,7 +453,9 @@ def test_a_refusal_names_place_and_cure(data: bytes | str, expected: str, tmp_pa
         ("log_format", "JSON", "json"),
     ],
 )
-def test_a_text_means_the_same_everywhere(setting: str, text: str, value: Any, tmp_path: Path) -> None:
+def test_setting_parses_identically_from_file_flag_and_environment(
+    setting: str, text: str, value: Any, tmp_path: Path
+) -> None:
     flag = "--" + setting.replace("_", "-")
     found = [
         load(f'{setting} = "{text}"\nname = "a"\ndata_dir = "/data"\n', tmp_path).config,
@@ -458,19 +466,21 @@ def test_a_text_means_the_same_everywhere(setting: str, text: str, value: Any, t
 
 
 @pytest.mark.parametrize("text", ["16M", "16 Mio", "1,5MB", "-1", "1e9", "MB", "0.5", "٣"])
-def test_a_size_that_is_not_clear_is_refused(text: str, tmp_path: Path) -> None:
+def test_ambiguous_size_setting_is_rejected(text: str, tmp_path: Path) -> None:
     message = refusal(f'segment_bytes = "{text}"', tmp_path)
     assert message.startswith(f"segment_bytes: {text!r} is not a ")
 
 
-def test_members_may_be_given_as_lists_and_as_text(tmp_path: Path) -> None:
+def test_config_accepts_peers_as_string_and_join_as_list(tmp_path: Path) -> None:
     text = 'name = "a"\ndata_dir = "d"\npeers = "a=h:1, b=h:2, c=h:3"\njoin = ["h:2", "h:3"]\n'
     config = load(text, tmp_path).config
     assert config.peers == {"a": "h:1", "b": "h:2", "c": "h:3"}
     assert config.engine_config().join == ("h:2", "h:3")
 
 
-def test_a_tilde_is_the_home_folder_and_never_a_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_data_dir_expands_tilde_and_rejects_ambiguous_paths(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.chdir(tmp_path)
     text = 'name = "r1"\ndata_dir = "~/data-r1"\n'
@@ -483,7 +493,7 @@ def test_a_tilde_is_the_home_folder_and_never_a_name(tmp_path: Path, monkeypatch
     assert load(text.replace("~", "./~"), tmp_path).config.data_dir == "./~/data-r1"
 
 
-def test_port_0_is_any_free_port_of_a_listener(tmp_path: Path) -> None:
+def test_listen_port_0_picks_free_port(tmp_path: Path) -> None:
     flags = ["--listen", "127.0.0.1:0", "--ops-listen", "localhost:0", "--peer-listen", "[::1]:0"]
     config = parse([*MINIMAL, *flags], {}).config
     addresses = [parse_address(text) for text in (config.listen, config.ops_listen, config.peer_listen)]
@@ -496,7 +506,7 @@ def test_port_0_is_any_free_port_of_a_listener(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("secret", ["shared by all members", "the same long random text on all members"])
-def test_the_example_of_a_manual_is_no_secret(secret: str) -> None:
+def test_example_secret_from_manual_is_rejected_for_new_cluster(secret: str) -> None:
     """Existing clusters keep working with it, but get a warning."""
     on_network = ServerConfig(
         name="a", data_dir="/d", listen="10.0.0.1:1", peer_listen="10.0.0.1:2", secret=secret
@@ -507,7 +517,7 @@ def test_the_example_of_a_manual_is_no_secret(secret: str) -> None:
     assert any("example from the manual" in warning for warning in config_warnings(on_network))
 
 
-def test_no_page_shows_a_secret_that_works() -> None:
+def test_docs_contain_no_literal_secret() -> None:
     """Readers copy and paste examples."""
     root = Path(__file__).resolve().parents[3]
     for page in (*root.glob("docs/**/*.md"), *root.glob("cluster/*"), root / "README.md"):
@@ -515,7 +525,7 @@ def test_no_page_shows_a_secret_that_works() -> None:
             assert not re.search(r'^secret = "[^"]', page.read_text(), re.MULTILINE), page
 
 
-def test_a_cluster_that_began_on_loopback_needs_a_secret_before_a_network_reaches_it() -> None:
+def test_loopback_bootstrapped_cluster_needs_secret_before_network_exposure() -> None:
     config = ServerConfig(name="a", data_dir="/d", peer_listen="127.0.0.1:2")
     check_bootstrap_secret(config, is_new=False, has_bootstrapped=True)
     for change in (
@@ -532,7 +542,7 @@ def test_a_cluster_that_began_on_loopback_needs_a_secret_before_a_network_reache
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be-marked", "utf-32"])
 @pytest.mark.parametrize("end", ["", "\n", "\r\n", " \r"])
-def test_a_secret_in_a_file_means_the_same_whatever_editor_saved_it(
+def test_secret_file_ignores_encoding_and_trailing_whitespace(
     tmp_path: Path, encoding: str, end: str
 ) -> None:
     text = f"sixteen lettérs!{end}"
@@ -542,7 +552,7 @@ def test_a_secret_in_a_file_means_the_same_whatever_editor_saved_it(
     assert config.secret == "sixteen lettérs!"
 
 
-def test_a_replica_of_0_2_0_counts_the_mark_of_a_file_as_part_of_the_secret(tmp_path: Path) -> None:
+def test_secret_file_with_bom_stays_compatible_with_release_0_2(tmp_path: Path) -> None:
     (tmp_path / "secret").write_text("sixteen letters!", "utf-8-sig")
     environment = {"RAFTCOORD_SECRET_FILE": str(tmp_path / "secret")}
     loaded = parse(MINIMAL, environment)
@@ -555,7 +565,7 @@ def test_a_replica_of_0_2_0_counts_the_mark_of_a_file_as_part_of_the_secret(tmp_
 @pytest.mark.parametrize(
     "flags", [["--secret", "one", "two three"], ["--secret=one", "two three"], ["--secrt=two three"]]
 )
-def test_a_command_line_that_is_wrong_is_refused_without_the_secret(
+def test_command_line_error_does_not_echo_secret(
     flags: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit):

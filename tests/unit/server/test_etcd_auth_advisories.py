@@ -40,7 +40,7 @@ from raftcoord.protocol.values import pack_name
 __all__ = ["_believing"]  # a fixture that trusts each client's claimed identity
 
 
-def test_a_transaction_needs_all_that_its_parts_need() -> None:
+def test_transaction_requires_permissions_of_all_its_operations() -> None:
     changes: list[Any] = [operation for operation, _ in NEEDED if type(operation) in get_args(store.Change)]
     parts = [replace(change, wait=False) if change.waits else change for change in changes]
     assert len({type(part) for part in parts}) == len(get_args(store.Change))
@@ -62,12 +62,12 @@ def test_a_transaction_needs_all_that_its_parts_need() -> None:
     ],
     ids=repr,
 )
-def test_no_area_is_larger_than_the_grant(area: Any) -> None:
+def test_listing_or_watch_wider_than_permission_is_denied(area: Any) -> None:
     for grants in (("jobs/",), ("jobs/1",), ("j",), ("jobs",)):
         assert Permissions(grants, grants).missing_permission(area) is not None
 
 
-async def test_a_list_of_one_prefix_has_no_names_of_a_namespace_or_beyond_the_prefix(tmp_path: Path) -> None:
+async def test_prefix_listing_leaks_no_names_outside_prefix_or_namespace(tmp_path: Path) -> None:
     async with serving(tmp_path, secret=SECRET) as server:
         client, _ = await connected(server, "")
         names = [pack_name(name) for name in ("jobs/1", ("other", "jobs/1"), "jobs0", "z")]
@@ -79,7 +79,7 @@ async def test_a_list_of_one_prefix_has_no_names_of_a_namespace_or_beyond_the_pr
             assert (code, [entry[0] for entry in payload[2]]) == (Code.OK, found)
 
 
-async def test_what_somebody_else_holds_is_not_released_with_its_number(tmp_path: Path) -> None:
+async def test_guessed_fencing_token_cannot_release_another_sessions_hold(tmp_path: Path) -> None:
     """Fencing tokens can be guessed, and these operations need no permission."""
     async with serving(tmp_path, secret=SECRET) as server:
         admin = await administrator(server)
@@ -106,7 +106,7 @@ async def test_what_somebody_else_holds_is_not_released_with_its_number(tmp_path
         assert (await worker.ask([10, 0, queue.Ack(JOB, fences[3])]))[1] == Code.OK
 
 
-async def test_without_a_token_nobody_learns_who_the_members_are_or_touches_a_session(tmp_path: Path) -> None:
+async def test_unauthenticated_client_cannot_see_members_or_attach_session(tmp_path: Path) -> None:
     async with serving(tmp_path, secret=SECRET) as server:
         await asked(await administrator(server), "token_add", "worker", KEY, Permissions())
         worker, _ = await connected(server, "worker")
@@ -115,8 +115,8 @@ async def test_without_a_token_nobody_learns_who_the_members_are_or_touches_a_se
             ("session", session_options()),
             ("session", session_options(session=worker.session)),
         ):
-            stranger = await RawClient.connect(server)
-            _, _, code, text = await stranger.hello(kind, {**options, "as": ""})
+            anonymous = await RawClient.connect(server)
+            _, _, code, text = await anonymous.hello(kind, {**options, "as": ""})
             assert code == Code.UNAUTHENTICATED
             assert server.config.name not in text
             assert server.config.listen not in text
@@ -126,7 +126,9 @@ async def test_without_a_token_nobody_learns_who_the_members_are_or_touches_a_se
             assert code != Code.OK
 
 
-async def test_a_read_without_its_right_is_empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_read_fails_when_permission_is_revoked_during_read_barrier(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with serving(tmp_path, secret=SECRET) as server:
         admin, gateway = await administrator(server), server.gateway
         await asked(admin, "token_add", "worker", KEY, Permissions(("jobs/",)))
@@ -150,14 +152,14 @@ async def test_a_read_without_its_right_is_empty(tmp_path: Path, monkeypatch: py
         assert answer[:2] == [0, Code.SESSION_LOST]
 
 
-def test_a_proof_that_was_overheard_is_worth_nothing_on_another_connection() -> None:
+def test_authentication_proof_cannot_be_replayed_on_another_connection() -> None:
     def replica(nonce: bytes) -> ReplicaAuthExchange:
         return ReplicaAuthExchange("worker", (KEY,), b"c" * 32, nonce, b"certificate")
 
-    heard = replica(b"1" * 32)
+    exchange = replica(b"1" * 32)
     parts = (b"worker", b"c" * 32, b"1" * 32, b"certificate")
     said = authentication.compute_proof(KEY, authentication._CLIENT_LABEL, parts)
-    assert heard.verify_proof(said)
+    assert exchange.verify_proof(said)
     assert not replica(b"2" * 32).verify_proof(said)
-    for answer in heard.respond(leads=True)["proofs"]:
-        assert not heard.verify_proof(answer)  # a replica's proof is not a valid client proof
+    for answer in exchange.respond(leads=True)["proofs"]:
+        assert not exchange.verify_proof(answer)  # a replica's proof is not a valid client proof

@@ -40,9 +40,7 @@ def files() -> int:
 
 
 @pytest.mark.parametrize("said", [b"", b"\0", b"G", b"\x16\x03\x01"], ids=repr)
-async def test_a_flood_at_all_ports_takes_no_more_files_than_were_asked_for(
-    tmp_path: Path, said: bytes
-) -> None:
+async def test_connection_flood_on_all_ports_stays_within_fd_budget(tmp_path: Path, said: bytes) -> None:
     shares = FdBudget(clients=20, surplus=10, waiting=15)
     config = make_config(tmp_path, ops_listen=free_address())
     server = ReplicaServer(config, Runtime(clock=LoopClock()), fd_budget=shares)
@@ -67,7 +65,7 @@ async def test_a_flood_at_all_ports_takes_no_more_files_than_were_asked_for(
 
 
 @pytest.mark.parametrize("allowed", [500, 700, 1024, 4096, 10_000, 11_100, 20_000])
-def test_if_the_system_allows_fewer_files_the_shares_shrink(allowed: int) -> None:
+def test_fd_budget_shrinks_to_fit_lower_system_limit(allowed: int) -> None:
     wanted = FdBudget(10_000)
     shares = fit_fd_budget(allowed, wanted)
     assert shares.files <= allowed
@@ -75,7 +73,7 @@ def test_if_the_system_allows_fewer_files_the_shares_shrink(allowed: int) -> Non
     assert min(shares.clients, shares.surplus, shares.waiting) > 0
 
 
-def test_the_system_is_asked_for_all_files_and_else_the_replica_says_what_it_does(
+def test_fd_limit_is_raised_or_shortfall_is_logged(
     file_limit: int, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     connections = min(file_limit, 20_000) // 2

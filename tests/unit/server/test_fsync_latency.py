@@ -6,7 +6,7 @@ from raftcoord.runtime.histogram import LATENCY_S_BOUNDS, Histogram
 from raftcoord.server.health.fsync_latency import SYNCS_MIN, WINDOW_S, FsyncLatency
 
 
-def test_only_the_newest_syncs_count() -> None:
+def test_fsync_latency_estimate_uses_only_recent_samples() -> None:
     pace, syncs = FsyncLatency(), Histogram(LATENCY_S_BOUNDS)
     now = 0.0
 

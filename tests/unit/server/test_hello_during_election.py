@@ -14,7 +14,7 @@ from raftcoord.server.api.handshake import HELLO_HOLD_S
 from raftcoord.server.replica import ReplicaServer
 
 
-async def test_hello_held_during_election_gets_the_result(servers: list[ReplicaServer]) -> None:
+async def test_hello_during_election_is_held_until_leader_is_known(servers: list[ReplicaServer]) -> None:
     leader, followers = await leader_and_followers(servers)
     await RawClient.with_session(leader)  # the cluster is no longer new
     clients = [await RawClient.connect(server) for server in followers]
@@ -33,7 +33,7 @@ async def test_hello_held_during_election_gets_the_result(servers: list[ReplicaS
             assert answer[2:] == [Code.NOT_LEADER, successor.config.listen]
 
 
-async def test_nobody_waits_long_for_a_leader_that_cannot_come(servers: list[ReplicaServer]) -> None:
+async def test_held_hello_times_out_with_not_leader_without_quorum(servers: list[ReplicaServer]) -> None:
     leader, (last, other) = await leader_and_followers(servers)
     client, gone = await RawClient.connect(last), await RawClient.connect(last)
     await other.stop(graceful=False)

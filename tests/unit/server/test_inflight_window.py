@@ -15,7 +15,7 @@ def after(flight_s: float, work_s: float, batches: int = 200) -> InflightWindow:
     return seen
 
 
-def test_a_leader_begins_with_one() -> None:
+def test_inflight_window_starts_at_one_batch() -> None:
     assert InflightWindow().width == 1
 
 
@@ -32,11 +32,11 @@ def test_a_leader_begins_with_one() -> None:
         (3, 0, 1),
     ],
 )
-def test_the_further_away_the_followers_the_more(flight_ms: float, work_ms: float, width: int) -> None:
+def test_inflight_window_grows_with_follower_latency(flight_ms: float, work_ms: float, width: int) -> None:
     assert after(flight_ms / 1000, work_ms / 1000).width == width
 
 
-def test_one_long_pause_changes_little() -> None:
+def test_inflight_window_ignores_single_latency_spike() -> None:
     seen = after(0.0012, 0.0008)
     seen.observe(0.010, 0.0008)
     assert seen.width == 1

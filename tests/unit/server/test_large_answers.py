@@ -31,7 +31,9 @@ CHANGES: list[tuple[Operation[Any], Operation[Any]]] = [
 
 
 @pytest.mark.parametrize(("wait", "change"), CHANGES, ids=lambda operation: type(operation).__name__)
-def test_a_large_value_is_stored_once_for_all(wait: Operation[Any], change: Operation[Any]) -> None:
+def test_large_value_is_not_copied_into_each_waiting_session(
+    wait: Operation[Any], change: Operation[Any]
+) -> None:
     harness = Harness()
     clients = [harness.open() for _ in range(20)]
     for client in clients:
@@ -43,7 +45,7 @@ def test_a_large_value_is_stored_once_for_all(wait: Operation[Any], change: Oper
     assert clients[1].send(wait) == (Code.READ_AGAIN, None)  # this wait was logged after the change
 
 
-async def test_waiting_clients_get_the_large_value(tmp_path: Path) -> None:
+async def test_waiting_clients_receive_large_value(tmp_path: Path) -> None:
     async def waits(server: ReplicaServer, count: int) -> None:
         await until(lambda: server.counts()["waiters"] == count)
 
@@ -63,7 +65,7 @@ async def test_waiting_clients_get_the_large_value(tmp_path: Path) -> None:
 
 
 @connected()
-async def test_a_value_that_has_gone_again_is_waited_for(peer: Peer, client: aio.Client) -> None:
+async def test_client_resumes_waiting_after_read_again(peer: Peer, client: aio.Client) -> None:
     def answers(request: Request) -> Answers:
         if request.sequence == 1:
             return answer(request, Code.READ_AGAIN)
@@ -75,7 +77,7 @@ async def test_a_value_that_has_gone_again_is_waited_for(peer: Peer, client: aio
 
 
 @connected()
-async def test_reading_again_and_again_ends(peer: Peer, client: aio.Client) -> None:
+async def test_endless_read_again_retries_end_in_call_timeout(peer: Peer, client: aio.Client) -> None:
     def read_again(request: Request) -> list[Any]:
         jumping_loop().stall(0.05)  # otherwise the client retries ten thousand times
         return answer(request, Code.READ_AGAIN)
@@ -85,7 +87,7 @@ async def test_reading_again_and_again_ends(peer: Peer, client: aio.Client) -> N
         await aio.Variable("x", client).get("1ms")
 
 
-def test_a_refusal_is_told_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_limit_error_is_not_replaced_by_read_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(context, "LARGE_ANSWER_BYTES", 1)
     monkeypatch.setattr(object_kind, "OBJECTS_PER_KIND_MAX", 0)
     assert Harness().open().send(variables.Get(b"x")) == TOO_MANY_OBJECTS

@@ -73,7 +73,7 @@ def machines(tmp_path: Path) -> Machines:
     return Machines(tmp_path)
 
 
-async def test_a_machine_is_added_listed_replaced_and_removed(
+async def test_member_commands_add_list_replace_and_remove_replica(
     machines: Machines, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def command(machines: Machines, *arguments: str) -> tuple[int, str, str]:
@@ -111,7 +111,7 @@ async def test_a_machine_is_added_listed_replaced_and_removed(
     assert list((await members(machines)).values()) == ["voter", "voter"]
 
 
-async def test_a_leader_is_removed_through_the_next_one(machines: Machines) -> None:
+async def test_admin_removes_current_leader_and_warns_about_two_voters(machines: Machines) -> None:
     leader, admin = await machines.start_three(), Admin(machines.address)
     assert await asyncio.to_thread(admin.remove_member, leader) == [
         "two voters remain: the cluster stops if either of them fails"
@@ -123,7 +123,7 @@ async def test_a_leader_is_removed_through_the_next_one(machines: Machines) -> N
         await asyncio.to_thread(admin.add_member, "r 4", "127.0.0.1:1")
 
 
-async def test_a_client_that_knows_one_machine_finds_those_that_came_later(machines: Machines) -> None:
+async def test_client_discovers_members_added_after_connecting(machines: Machines) -> None:
     await machines.start("r1")
     admin = Admin(machines.address)
     client = Client(machines.servers["r1"].config.listen, session_ttl="1s")
@@ -138,12 +138,12 @@ async def test_a_client_that_knows_one_machine_finds_those_that_came_later(machi
     await client.close()
 
 
-def test_nobody_to_ask_is_told() -> None:
+def test_member_list_raises_not_connected_without_reachable_replica() -> None:
     with pytest.raises(NotConnected, match="refused"):
         list_members({"h:1": ObserveError("h:1: refused")})
 
 
-async def test_members_are_told_also_by_a_follower(machines: Machines) -> None:
+async def test_member_list_works_through_follower(machines: Machines) -> None:
     leader, servers = await machines.start_three(), machines.servers
     await until(lambda: all(server.engine_status().leader == leader for server in servers.values()))
     clients = {name: server.config.listen for name, server in servers.items()}
@@ -171,12 +171,12 @@ def startup_messages(caplog: pytest.LogCaptureFixture) -> Iterator[list[str]]:
     startup_logger.removeFilter(collect)
 
 
-async def test_what_is_missing_is_said_until_it_has_come(
+async def test_startup_log_reports_missing_peers_until_quorum_connects(
     machines: Machines, startup_messages: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     peers = {name: free_address() for name in ("r1", "r2")}
     first = await machines.start("r1", peers=peers)
-    telling = asyncio.create_task(report_startup_progress(weak_getter(first, ReplicaServer.engine_status)))
+    reporting = asyncio.create_task(report_startup_progress(weak_getter(first, ReplicaServer.engine_status)))
     await until(lambda: len(startup_messages) > 1)
     assert startup_messages[0].startswith(f"waiting for r2 ({peers['r2']}): ")
     assert "Connect" in startup_messages[0]
@@ -193,14 +193,14 @@ async def test_what_is_missing_is_said_until_it_has_come(
     assert str(RequestRefused(*refusal)) == "it does not know of a leader"
     await machines.start("r2", peers=peers, listen=second.config.listen)
     await until(lambda: startup_messages[-1] == "connected to a quorum")
-    telling.cancel()
+    reporting.cancel()
 
 
-async def test_who_begins_a_cluster_alone_says_so_before_and_after(
+async def test_startup_log_reports_objection_period_and_new_cluster(
     machines: Machines, startup_messages: list[str]
 ) -> None:
     first = await machines.start("r1", found=False)
-    telling = asyncio.create_task(report_startup_progress(weak_getter(first, ReplicaServer.engine_status)))
+    reporting = asyncio.create_task(report_startup_progress(weak_getter(first, ReplicaServer.engine_status)))
     await until(lambda: bool(startup_messages))
     assert unready_reason(first.engine_status()) == startup_messages[0]
     await until(lambda: len(startup_messages) > 1)
@@ -209,23 +209,23 @@ async def test_who_begins_a_cluster_alone_says_so_before_and_after(
         "bootstrapped a new, empty cluster: r1. If these replicas had data before, stop them and "
         "restore their data directories",
     ]
-    telling.cancel()
+    reporting.cancel()
 
 
-async def test_who_tells_what_is_missing_keeps_no_replica_in_memory(machines: Machines) -> None:
+async def test_startup_progress_reporter_does_not_keep_replica_alive(machines: Machines) -> None:
     await machines.start("r1")
     status = weak_getter(machines.servers["r1"], ReplicaServer.engine_status)
     assert status() is not None
-    telling = asyncio.create_task(report_startup_progress(status))
+    reporting = asyncio.create_task(report_startup_progress(status))
     await let_pass(20)
     await machines.servers["r1"].stop(graceful=False)
     machines.servers.clear()
     gc.collect()
     assert status() is None
-    await telling
+    await reporting
 
 
-async def test_what_is_no_address_never_gets_into_the_list_of_members(server: ReplicaServer) -> None:
+async def test_member_requests_reject_malformed_peer_address(server: ReplicaServer) -> None:
     operator, before = await RawClient.observer(server), server.engine_status()
     for address in ("nowhere", ":1", "a:0", "a:65536", "a b:1", "a:1,b:1", "[::1", "::1:1"):
         for request in (

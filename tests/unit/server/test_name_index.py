@@ -17,7 +17,7 @@ from raftcoord.runtime import Runtime
 from raftcoord.server.replica import ReplicaServer
 
 
-async def test_the_first_listing_after_a_restore_needs_no_retry(
+async def test_first_listing_after_snapshot_restore_needs_no_retry(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(table, "SORTED_AT_ONCE_MAX", 1)
@@ -30,9 +30,7 @@ async def test_the_first_listing_after_a_restore_needs_no_retry(
     assert len(entries) == 5
 
 
-async def test_indexing_waits_until_the_log_is_replayed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_name_indexing_waits_for_log_replay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with serving(tmp_path) as server:
         client = await RawClient.with_session(server)
         await client.ask([1, 0, variable.Set(pack_name("v"), VALUE)])

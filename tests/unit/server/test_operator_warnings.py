@@ -71,7 +71,7 @@ def days(*ends: float | None) -> tuple[int | None, ...]:
     return tuple(None if end is None else round((end - NOW.timestamp()) / DAY_S) for end in ends)
 
 
-def test_the_authorities_that_count_are_those_of_the_own_certificate() -> None:
+def test_ca_expiry_considers_only_chain_of_own_certificate() -> None:
     root = sign("root", 700)
     renewed, between = sign("root", 900, key=root.key), sign("between", 300, root)
     own, another = sign("r1", 90, between), sign("another", 3)
@@ -97,7 +97,7 @@ async def warnings_of(server: ReplicaServer) -> list[str]:
     return found
 
 
-async def test_a_certificate_that_ends_is_told_until_a_new_one_is_there(tmp_path: Path) -> None:
+async def test_expiring_certificate_warning_clears_after_renewal(tmp_path: Path) -> None:
     ca = sign("ca", 20)
     (tmp_path / "ca").write_bytes(ca.pem)
     files = sign("r1", 5.5, ca).write(tmp_path)
@@ -109,9 +109,9 @@ async def test_a_certificate_that_ends_is_told_until_a_new_one_is_there(tmp_path
             assert left_s is not None
             return left_s / DAY_S
 
-        certificate, authority = await warnings_of(server)
+        certificate, ca_warning = await warnings_of(server)
         assert certificate.startswith(f"the certificate expires in 5 days (tls_cert = {files['tls_cert']})")
-        assert authority.startswith(f"the CA certificate expires in 19 days (tls_ca = {tmp_path / 'ca'})")
+        assert ca_warning.startswith(f"the CA certificate expires in 19 days (tls_ca = {tmp_path / 'ca'})")
         assert 5.4 < left_days("tls_cert") < 5.6
         assert 19.9 < left_days("tls_ca") <= 20
 
@@ -134,7 +134,7 @@ async def test_a_certificate_that_ends_is_told_until_a_new_one_is_there(tmp_path
         assert left_days("tls_cert") > 89
 
 
-async def test_a_replica_answers_also_without_its_files(tmp_path: Path) -> None:
+async def test_status_warns_when_certificate_file_is_missing(tmp_path: Path) -> None:
     files = sign("r1", 90).write(tmp_path)
     async with serving(tmp_path, **files) as server:
         (tmp_path / "cert").unlink()
@@ -142,13 +142,15 @@ async def test_a_replica_answers_also_without_its_files(tmp_path: Path) -> None:
         assert "cert: No such file" in unused
 
 
-async def test_a_certificate_that_a_replica_has_made_needs_no_care(tmp_path: Path) -> None:
+async def test_self_generated_certificate_has_no_expiry_warning(tmp_path: Path) -> None:
     async with serving(tmp_path) as server:
         assert await warnings_of(server) == []
         assert "certificate_left_seconds{" not in generate_latest(make_registry(server.observe, "")).decode()
 
 
-async def test_the_log_has_each_warning_at_once_and_then_once_a_day(caplog: pytest.LogCaptureFixture) -> None:
+async def test_operator_warning_is_logged_immediately_and_then_daily(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     loop = asyncio.get_running_loop()
     began = loop.time()
 
@@ -176,7 +178,7 @@ def _backups_are_soon_old(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("_backups_are_soon_old")
-async def test_a_cluster_without_backups_says_so(tmp_path: Path) -> None:
+async def test_status_warns_when_backup_is_missing_or_old(tmp_path: Path) -> None:
     async with serving(tmp_path) as server:
         await let_pass(150)
         assert await warnings_of(server) == []
@@ -192,14 +194,14 @@ async def test_a_cluster_without_backups_says_so(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("_backups_are_soon_old")
-async def test_a_cluster_that_a_program_runs_needs_no_backups(tmp_path: Path) -> None:
+async def test_local_cluster_has_no_backup_warning(tmp_path: Path) -> None:
     async with serving(tmp_path) as server:
         server._ends_with_owner = True
         await let_pass(200)
         assert await warnings_of(server) == []
 
 
-async def test_a_failing_backup_shows_from_its_first_attempt_until_one_succeeds(
+async def test_scheduled_backup_failure_warns_until_backup_succeeds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     outcomes: list[Any] = [BackupFailed("no space")] * 3 + [{"ago_s": 0}]
@@ -224,7 +226,7 @@ async def test_a_failing_backup_shows_from_its_first_attempt_until_one_succeeds(
         assert registry.get_sample_value("raftcoord_backup_failures") == 0
 
 
-async def test_an_audit_log_that_cannot_be_written_shows(
+async def test_unwritable_audit_log_shows_in_status_and_metrics(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for attribute in ("handlers", "propagate", "level"):
@@ -251,6 +253,6 @@ async def test_an_audit_log_that_cannot_be_written_shows(
         ({"backups": operator_warnings.BackupHealth(retention_error="busy")}, "were not removed: busy"),
     ],
 )
-def test_a_warning_has_its_cause_in_the_first_sentence(facts: dict[str, Any], text: str) -> None:
+def test_operator_warning_states_cause_in_first_sentence(facts: dict[str, Any], text: str) -> None:
     (warning,) = OperatorWarnings(**facts).warnings().values()
     assert text in warning.partition(". ")[0]

@@ -81,7 +81,7 @@ def threads_take_no_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ThreadPoolExecutor, "submit", submit_and_wait)
 
 
-async def test_a_listener_rests_between_the_connections_of_a_flood() -> None:
+async def test_listener_throttles_accepts_during_connection_flood() -> None:
     """The throttle also applies when the listener drops connections, which frees slots for others."""
     async with listening(pending_max=2, accepts_per_turn=2, grace_s=0.0, accept_pause_s=0.1) as (
         _,
@@ -96,7 +96,7 @@ async def test_a_listener_rests_between_the_connections_of_a_flood() -> None:
             assert 0.99 < jumping_loop().time() - began < listener.PENDING_TIMEOUT_S
 
 
-async def test_a_listener_without_files_waits_until_there_are_some(caplog: pytest.LogCaptureFixture) -> None:
+async def test_listener_resumes_accepting_after_fd_exhaustion(caplog: pytest.LogCaptureFixture) -> None:
     async with listening() as (_, host, port):
         client = socket.socket()
         limits = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -114,7 +114,7 @@ async def test_a_listener_without_files_waits_until_there_are_some(caplog: pytes
 
 
 @pytest.mark.usefixtures("threads_take_no_time")
-async def test_handshakes_of_one_address_that_fail_leave_time_for_others() -> None:
+async def test_abandoned_tls_handshakes_are_limited_per_address() -> None:
     """Each handshake costs CPU time, even if the peer disconnects halfway."""
     begun = 0
 
@@ -139,7 +139,7 @@ async def test_handshakes_of_one_address_that_fail_leave_time_for_others() -> No
 
 
 @pytest.mark.usefixtures("threads_take_no_time")
-async def test_an_address_whose_handshakes_stall_does_not_block_the_line() -> None:
+async def test_stalled_handshakes_from_one_address_do_not_block_others() -> None:
     said = client_hello()
 
     async def stall(host: str, port: int) -> None:
@@ -194,7 +194,7 @@ def stalling() -> Iterator[Stalling]:
     certificate.go_on.set()
 
 
-async def test_others_are_served_while_handshakes_are_computed(stalling: Stalling) -> None:
+async def test_tls_handshake_computation_does_not_block_event_loop(stalling: Stalling) -> None:
     async with listening(certificate=stalling) as (_, host, port):
         first = asyncio.ensure_future(is_served(host, port, tls=True))
         async with asyncio.timeout(PENDING_TIMEOUT_S):
@@ -207,7 +207,7 @@ async def test_others_are_served_while_handshakes_are_computed(stalling: Stallin
         assert all(await asyncio.gather(first, *more))
 
 
-async def test_a_listener_closes_while_a_handshake_is_computed(stalling: Stalling) -> None:
+async def test_listener_closes_cleanly_during_tls_handshake(stalling: Stalling) -> None:
     async with listening(certificate=stalling) as (server, host, port):
         dialling = [asyncio.ensure_future(is_served(host, port, tls=True)) for _ in range(4)]
         async with asyncio.timeout(PENDING_TIMEOUT_S):
@@ -219,7 +219,7 @@ async def test_a_listener_closes_while_a_handshake_is_computed(stalling: Stallin
 
 
 @pytest.mark.parametrize("piece_bytes", [7, 10_000])
-async def test_a_handshake_may_come_in_any_pieces_with_data_behind_it(piece_bytes: int) -> None:
+async def test_listener_accepts_fragmented_tls_handshake_with_trailing_data(piece_bytes: int) -> None:
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     tls = client_context().wrap_bio(incoming, outgoing)
     async with listening() as (_, host, port):
@@ -241,7 +241,7 @@ async def test_a_handshake_may_come_in_any_pieces_with_data_behind_it(piece_byte
         writer.close()
 
 
-async def test_one_port_serves_tls_and_plain_text() -> None:
+async def test_listener_serves_tls_and_plaintext_on_one_port() -> None:
     async with listening() as (_, host, port):
         for tls in (False, True):
             assert await is_served(host, port, tls=tls)
@@ -249,7 +249,7 @@ async def test_one_port_serves_tls_and_plain_text() -> None:
 
 @pytest.mark.parametrize("said", [b"", b"\x16", b"\x16\x03\x01\x02\x00\x01"])
 @pytest.mark.usefixtures("threads_take_no_time")
-async def test_whoever_does_not_go_on_is_cut_off(said: bytes) -> None:
+async def test_stalled_pending_connection_times_out(said: bytes) -> None:
     async with listening() as (server, host, port):
         began = jumping_loop().time()
         reader, writer = await asyncio.open_connection(host, port)
@@ -261,7 +261,7 @@ async def test_whoever_does_not_go_on_is_cut_off(said: bytes) -> None:
         writer.close()
 
 
-async def test_a_connection_that_is_made_stays_though_the_replica_stood_still() -> None:
+async def test_established_connection_survives_event_loop_stall() -> None:
     class Late(Echo):
         def connection_made(self, transport: Any) -> None:
             super().connection_made(transport)
@@ -272,7 +272,7 @@ async def test_a_connection_that_is_made_stays_though_the_replica_stood_still() 
         assert await is_served(host, port)
 
 
-async def test_the_address_with_most_unfinished_connections_loses_its_places() -> None:
+async def test_pending_limit_evicts_from_address_with_most_connections() -> None:
     async with listening(pending_max=4) as (server, host, port):
         patient = await asyncio.open_connection(host, port, local_addr=("127.0.0.3", 0))
         flood = [await asyncio.open_connection(host, port, local_addr=("127.0.0.2", 0)) for _ in range(20)]
@@ -284,7 +284,7 @@ async def test_the_address_with_most_unfinished_connections_loses_its_places() -
             writer.close()
 
 
-async def test_who_has_spoken_keeps_his_place_though_the_replica_was_slow_to_listen() -> None:
+async def test_pending_connection_with_unread_data_is_not_evicted() -> None:
     async with listening(pending_max=2, grace_s=0) as (_, host, port):
         clients = [socket.create_connection((host, port)) for _ in range(6)]  # in one loop iteration
         for client in clients:
@@ -296,7 +296,7 @@ async def test_who_has_spoken_keeps_his_place_though_the_replica_was_slow_to_lis
 
 
 @pytest.mark.usefixtures("threads_take_no_time")
-async def test_a_client_is_greeted_before_others_of_its_address_get_their_handshake(
+async def test_tls_handshakes_per_address_wait_for_earlier_client_hellos(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(listener, "AWAITING_HELLO_MAX", 2)
@@ -327,7 +327,7 @@ async def test_a_client_is_greeted_before_others_of_its_address_get_their_handsh
             transport.close()
 
 
-async def test_a_server_that_knows_no_tls_is_told_from_one_that_is_not_there() -> None:
+async def test_tls_connect_distinguishes_refused_connection_from_failed_handshake() -> None:
     host, _, port = free_address().rpartition(":")
     network = LoopNetwork()
     with pytest.raises(ConnectionRefusedError):
@@ -341,7 +341,7 @@ async def test_a_server_that_knows_no_tls_is_told_from_one_that_is_not_there() -
             await network.connect(Echo, host, int(port), tls=True)
 
 
-async def test_certificates_are_read_anew_while_connections_stay(tmp_path: Path) -> None:
+async def test_certificate_reload_keeps_existing_connections(tmp_path: Path) -> None:
     files = TlsFiles(str(tmp_path / "cert"), str(tmp_path / "key"))
 
     def renew() -> None:
@@ -363,13 +363,13 @@ async def test_certificates_are_read_anew_while_connections_stay(tmp_path: Path)
             transport.close()
 
 
-def test_files_that_cannot_be_used_are_named(tmp_path: Path) -> None:
+def test_certificate_load_error_names_file(tmp_path: Path) -> None:
     with pytest.raises(TlsError, match="no-such-file"):
         Certificate(TlsFiles(str(tmp_path / "no-such-file"), "key"), MonotonicClock()).load()
     assert issubclass(ssl.SSLError, OSError)
 
 
-async def test_connections_without_a_hello_keep_no_place(tmp_path: Path) -> None:
+async def test_connections_without_hello_are_evicted_at_connection_limit(tmp_path: Path) -> None:
     async with serving(tmp_path, limits={"connections_max": 3}) as server:
         held = [await RawClient.connect(server) for _ in range(3)]
         for each in held:

@@ -11,7 +11,7 @@ from raftcoord.server.api import read_barrier
 from raftcoord.server.api.read_barrier import ReadBarrier
 
 
-def test_work_that_is_collected_together_asks_for_one_turn() -> None:
+def test_read_barrier_requests_one_turn_per_batch_of_reads() -> None:
     turns: list[str] = []
     done: list[int] = []
     queue = ReadBarrier(lambda: turns.append("asked"))
@@ -37,7 +37,7 @@ def test_work_that_is_collected_together_asks_for_one_turn() -> None:
     assert turns == ["asked"] * 4
 
 
-def test_what_does_not_fit_into_a_turn_waits_for_the_next_one_in_order() -> None:
+def test_read_barrier_defers_excess_reads_to_next_turn_in_order() -> None:
     done: list[int] = []
     queue = ReadBarrier(lambda: None)
     connection: Any = SimpleNamespace(principal="", is_turn_full=True)
@@ -53,7 +53,7 @@ def test_what_does_not_fit_into_a_turn_waits_for_the_next_one_in_order() -> None
     assert queue.is_at_rest
 
 
-def test_a_token_that_floods_leaves_room_and_turns_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_barrier_shares_capacity_fairly_between_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(read_barrier, "READS_PENDING_MAX", 100)
     monkeypatch.setattr(read_barrier, "OTHERS_PENDING_MAX", 200)
     done: list[tuple[str, int]] = []

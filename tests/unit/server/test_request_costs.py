@@ -69,12 +69,12 @@ def objects_bytes(payload: bytes) -> int:
     ],
     ids=bytes.hex,
 )
-def test_a_replica_makes_no_objects_of_a_large_frame_that_is_no_request(head: bytes, part: bytes) -> None:
+def test_large_malformed_frame_is_rejected_with_bounded_memory(head: bytes, part: bytes) -> None:
     payload = head + many(part)
     assert objects_bytes(payload) < 3_000_000 < 8 * PARTS
 
 
-def test_a_large_request_that_is_refused_has_its_reason() -> None:
+def test_oversized_request_is_rejected_with_specific_reason() -> None:
     large = b"v" * (VALUE_BYTES_MAX + 1)
     cases: list[tuple[list[Any], Code, str]] = [
         (
@@ -101,14 +101,14 @@ def test_a_large_request_that_is_refused_has_its_reason() -> None:
         assert found.rejection.text.startswith(text)
 
 
-def test_the_largest_requests_about_a_replica_are_read() -> None:
+def test_largest_valid_control_requests_are_decoded() -> None:
     names = [b"%0*d" % (NAME_BYTES_MAX, number) for number in range(store.PAGE_NAMES_MAX)]
     grants = [name.decode() for name in names]
     for message in ([-1, "look", [179, names]], [-1, "token_grant", "name", [grants, grants, False]]):
         assert decode(msgspec.msgpack.encode(message)) == message
 
 
-def test_parts_are_counted_at_any_depth() -> None:
+def test_payload_part_limit_counts_nested_elements() -> None:
     for value, parts in (([1, 2, 3], 5), ([[[]]], 8), ({"a": {"b": 1}}, 6), ([{}, {}, {}], 11), ("text", 0)):
         packed = msgspec.msgpack.encode(value)
         assert decode_payload(packed, parts) == value
@@ -157,7 +157,7 @@ def records(count: int, number: float) -> bytes:
     )
 
 
-def test_a_large_value_is_compared_in_few_steps() -> None:
+def test_large_value_comparison_takes_fewer_calls_since_version_3() -> None:
     one, other = records(26_000, 1), records(26_000, 1.0)
     answers = {}
 
@@ -184,7 +184,7 @@ def test_a_large_value_is_compared_in_few_steps() -> None:
     ],
     ids=bytes.hex,
 )
-def test_what_has_too_many_parts_is_equal_only_as_it_is_packed(part: bytes) -> None:
+def test_value_with_too_many_parts_is_compared_bytewise(part: bytes) -> None:
     count = (VALUE_BYTES_MAX - 5) // len(part)
     packed = b"\xdd" + count.to_bytes(4, "big") + part * count
     other = packed[: -len(part)] + b"\xc3"
@@ -194,7 +194,7 @@ def test_what_has_too_many_parts_is_equal_only_as_it_is_packed(part: bytes) -> N
     assert values.compare(b"n", packed, packed) is Code.OK
 
 
-def test_a_transaction_looks_at_no_more_parts_than_a_single_command() -> None:
+def test_transaction_conditions_share_one_comparison_budget() -> None:
     """Values with identical encodings are cheap to compare, so their number is not limited."""
     values = Values(3)
     names = [b"%d" % number for number in range(20)]
@@ -210,7 +210,7 @@ def test_a_transaction_looks_at_no_more_parts_than_a_single_command() -> None:
     assert 0 < place < 5
 
 
-def test_messages_are_not_copied_for_each_reader_that_waits() -> None:
+def test_large_publish_tells_waiting_readers_to_read_again() -> None:
     harness = Harness()
     reader, publisher = harness.open(), harness.open()
     for count in range(5000, 5050):
@@ -221,7 +221,7 @@ def test_messages_are_not_copied_for_each_reader_that_waits() -> None:
     assert [code for _, _, code, _ in answers] == [Code.READ_AGAIN] * 50
 
 
-def test_one_command_serves_only_so_many_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wait_queue_length_is_limited_since_version_3(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(context, "WAIT_QUEUE_LENGTH_MAX", 3)
     for version, waiting in ((2, 10), (3, 3)):
         client = Values(version).client
@@ -230,18 +230,18 @@ def test_one_command_serves_only_so_many_calls(monkeypatch: pytest.MonkeyPatch) 
         assert set(codes[waiting:]) <= {Code.LIMIT}
 
 
-CROWDED = {
+BROADCAST_KINDS = {
     "events": (event.Wait, event.Set),
     "topics": (lambda name: topic.Read(name, 0, 1), lambda name: topic.Publish(name, 1, 100, 0, [b"v"])),
     "variables": (variable.Get, lambda name: variable.Set(name, b"v")),
 }
 
 
-@pytest.mark.parametrize("kind", CROWDED)
-def test_one_transaction_answers_only_so_many_calls(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+@pytest.mark.parametrize("kind", BROADCAST_KINDS)
+def test_waiters_woken_by_one_transaction_are_limited(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     monkeypatch.setattr(context, "BROADCAST_EXEMPT_WAITERS", 2)
     monkeypatch.setattr(context, "BROADCAST_WAITERS_MAX", 5)
-    wait, change = CROWDED[kind]
+    wait, change = BROADCAST_KINDS[kind]
     values = Values(3)
     client, names = values.client, [b"1", b"2", b"3", b"4"]
     codes = [client.send(wait(name))[0] for _ in range(4) for name in names]
@@ -261,7 +261,7 @@ def test_one_transaction_answers_only_so_many_calls(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("version", [2, 3])
-def test_a_transaction_puts_no_more_values_than_one_command(version: int) -> None:
+def test_transaction_item_count_is_limited_like_single_command(version: int) -> None:
     values = Values(version)
     client = values.client
     half = [b"v"] * (BATCH_ITEMS_MAX // 2)
@@ -276,7 +276,7 @@ def test_a_transaction_puts_no_more_values_than_one_command(version: int) -> Non
     assert values.harness.machine.query(queue.Size(b"r")) == (Code.OK, 0 if version == 3 else 1)
 
 
-def test_a_short_value_is_not_compared_with_a_long_one_part_by_part() -> None:
+def test_comparison_of_short_with_long_value_short_circuits() -> None:
     """Otherwise each of a thousand small commands in one log entry could cost as much as a large command."""
     large = records(20_000, 1)
     assert steps_of(lambda: ValueComparator(3).equal(large, b"\x91\x01")) < 20

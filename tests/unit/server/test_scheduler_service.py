@@ -85,14 +85,14 @@ class Replica:
         return [round(unpack_value(blob)["due"].timestamp()) - BEGIN_S for blob in blobs]
 
 
-async def test_items_come_when_they_are_due() -> None:
+async def test_scheduler_enqueues_runs_when_due() -> None:
     replica = Replica()
     replica.keep()
     await asyncio.sleep(3.5)
     assert replica.take() == [1, 2, 3]
 
 
-async def test_after_an_outage_all_come_in_parts() -> None:
+async def test_scheduler_catches_up_all_missed_runs_in_batches_after_outage() -> None:
     replica = Replica()
     replica.keep()
     await asyncio.sleep(0.5)
@@ -105,7 +105,9 @@ async def test_after_an_outage_all_come_in_parts() -> None:
 
 
 @pytest.mark.parametrize(("missed", "expected"), [(LAST, [1000]), (NONE, [])])
-async def test_or_only_the_last_one_or_none(missed: int, expected: list[int]) -> None:
+async def test_scheduler_enqueues_last_or_no_missed_run_after_outage(
+    missed: int, expected: list[int]
+) -> None:
     replica = Replica()
     replica.keep("every 500000", missed)
     await asyncio.sleep(0.5)
@@ -116,7 +118,7 @@ async def test_or_only_the_last_one_or_none(missed: int, expected: list[int]) ->
     assert replica.take() == expected
 
 
-async def test_a_clock_that_was_ahead_stops_nothing_for_long() -> None:
+async def test_scheduler_resumes_soon_after_clock_is_set_back_one_day() -> None:
     replica = Replica()
     replica.off_s = 86_400.0
     replica.keep()
@@ -128,7 +130,7 @@ async def test_a_clock_that_was_ahead_stops_nothing_for_long() -> None:
 
 
 @pytest.mark.parametrize("missed", [ALL, LAST])
-async def test_no_run_fires_again_after_the_clock_is_set_back(missed: int) -> None:
+async def test_scheduled_run_does_not_fire_twice_after_clock_is_set_back(missed: int) -> None:
     replica, fired = Replica(), []
     replica.keep("every 10000", missed)
     await asyncio.sleep(5)
@@ -139,7 +141,7 @@ async def test_no_run_fires_again_after_the_clock_is_set_back(missed: int) -> No
     assert fired == list(range(10, 451, 10))
 
 
-async def test_a_run_that_a_fast_clock_fired_early_is_skipped_and_the_others_fire() -> None:
+async def test_scheduled_run_fired_early_by_fast_clock_is_not_repeated() -> None:
     replica, fired = Replica(), []
     replica.keep("every 10000", LAST)
     await asyncio.sleep(5)
@@ -153,7 +155,7 @@ async def test_a_run_that_a_fast_clock_fired_early_is_skipped_and_the_others_fir
 
 @pytest.mark.parametrize("ahead_s", [8, 30, 600, 86_400])
 @pytest.mark.parametrize("missed", [LAST, NONE])
-async def test_runs_resume_when_a_fast_clock_is_corrected(ahead_s: int, missed: int) -> None:
+async def test_scheduled_runs_resume_after_fast_clock_is_corrected(ahead_s: int, missed: int) -> None:
     replica = Replica()
     replica.keep(missed=missed)
     await asyncio.sleep(0.5)
@@ -167,7 +169,7 @@ async def test_runs_resume_when_a_fast_clock_is_corrected(ahead_s: int, missed: 
 
 
 @pytest.mark.parametrize(("missed", "expected"), [(LAST, [1000]), (NONE, [])])
-async def test_a_run_that_was_due_while_the_clock_was_ahead_is_caught_up(
+async def test_scheduled_run_skipped_by_fast_clock_follows_missed_policy(
     missed: int, expected: list[int]
 ) -> None:
     replica = Replica()
@@ -182,7 +184,7 @@ async def test_a_run_that_was_due_while_the_clock_was_ahead_is_caught_up(
     assert replica.take() == expected
 
 
-async def test_a_schedule_that_was_inactive_when_the_clock_was_corrected_resumes() -> None:
+async def test_schedule_inactive_during_clock_correction_resumes() -> None:
     replica = Replica()
     run = Run(NAME, Definition(JOBS, "every 1000", LAST, NAME, b"\xa1k"))
     replica.off_s = 86_400
@@ -197,7 +199,7 @@ async def test_a_schedule_that_was_inactive_when_the_clock_was_corrected_resumes
     assert replica.take() == [86_401, 22, 23]
 
 
-async def test_a_full_queue_gets_its_items_once_it_has_room() -> None:
+async def test_scheduler_delivers_pending_runs_when_full_queue_drains() -> None:
     replica = Replica()
     replica.keep(options=Options(maxsize=2, yields=True))
     await asyncio.sleep(10.5)
@@ -211,7 +213,7 @@ async def test_a_full_queue_gets_its_items_once_it_has_room() -> None:
     assert found[:10] == list(range(1, 11))
 
 
-async def test_what_this_host_cannot_read_stops_no_other(caplog: pytest.LogCaptureFixture) -> None:
+async def test_unparsable_schedule_does_not_block_other_schedules(caplog: pytest.LogCaptureFixture) -> None:
     replica = Replica()
     for name, times in ((b"\xa3bad", "cron Nowhere/Land * * * * *"), (b"\xa3odd", "sometimes")):
         replica.send(Run(name, Definition(JOBS, times, ALL, name, b"\xa1k")))
@@ -224,7 +226,7 @@ async def test_what_this_host_cannot_read_stops_no_other(caplog: pytest.LogCaptu
     assert "schedule_unreadable name='bad' error=" in caplog.text
 
 
-async def test_each_step_has_some_schedules_only() -> None:
+async def test_scheduler_limits_schedules_per_log_entry() -> None:
     replica = Replica()
     for number in range(1000):
         name = b"\xa4" + f"{number:04}".encode()
@@ -235,7 +237,7 @@ async def test_each_step_has_some_schedules_only() -> None:
     assert max(len(one.turns) for one in replica.logged) <= 250
 
 
-async def test_the_leader_knows_what_is_late_and_for_how_long() -> None:
+async def test_scheduler_reports_blocked_schedule_count_and_lateness() -> None:
     replica = Replica()
     full = Options(maxsize=1, yields=True)
     replica.keep(options=full)
@@ -255,7 +257,7 @@ async def test_the_leader_knows_what_is_late_and_for_how_long() -> None:
     assert replica.schedules.lateness is None
 
 
-def test_an_agenda_forgets_times_that_do_not_count_any_more() -> None:
+def test_schedule_heap_discards_superseded_entries() -> None:
     agenda = ScheduleHeap()
     for time_ms in range(10_000, 0, -1):
         agenda.set(NAME, time_ms)

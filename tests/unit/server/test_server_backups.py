@@ -53,8 +53,8 @@ async def fetch(client: RawClient, name: bytes = KEY) -> bytes:
         data += piece
 
 
-def restored(data: bytes, folder: Path) -> Machine:
-    path = folder / "fetched.snap"
+def restored(data: bytes, directory: Path) -> Machine:
+    path = directory / "fetched.snap"
     path.write_bytes(data)
     machine = Machine(KINDS)
     with contextlib.closing(ReadOnlyDisk().open(str(path))) as file:
@@ -68,7 +68,7 @@ def is_at_rest(server: ReplicaServer) -> bool:
     return "<Control" not in repr(server.at_work()) and not any(".snap" in path for path in descriptors)
 
 
-async def test_a_backup_has_all_that_was_acknowledged_before(tmp_path: Path) -> None:
+async def test_backup_contains_all_writes_acknowledged_before_start(tmp_path: Path) -> None:
     async with serving(tmp_path) as server:
         writer, operator = await RawClient.with_session(server), await RawClient.observer(server)
         for sequence in range(1, 30):
@@ -89,7 +89,7 @@ async def test_a_backup_has_all_that_was_acknowledged_before(tmp_path: Path) -> 
         assert answer[1][0] == b"\x01" * 20_000
 
 
-async def test_a_file_is_closed_when_it_is_not_needed_any_more(server: ReplicaServer) -> None:
+async def test_backup_file_is_closed_on_end_or_idle_timeout(server: ReplicaServer) -> None:
     operator = await RawClient.observer(server)
     assert (await operator.ask([-1, "backup_read", KEY, 0]))[1] == Code.REFUSED
     await begin(operator)
@@ -107,7 +107,7 @@ async def test_a_file_is_closed_when_it_is_not_needed_any_more(server: ReplicaSe
     assert is_at_rest(server)
 
 
-async def test_the_number_of_open_files_is_bounded(server: ReplicaServer) -> None:
+async def test_concurrent_backup_count_is_limited(server: ReplicaServer) -> None:
     operator = await RawClient.observer(server)
     for number in range(BACKUPS_MAX):
         await begin(operator, key(number))
@@ -122,7 +122,7 @@ async def test_the_number_of_open_files_is_bounded(server: ReplicaServer) -> Non
     await begin(operator)
 
 
-async def test_a_backup_that_nobody_fetches_any_more_makes_room_for_the_next_one(
+async def test_idle_backup_is_preempted_by_new_backup(
     server: ReplicaServer,
 ) -> None:
     operator = await RawClient.observer(server)
@@ -140,7 +140,9 @@ async def test_a_backup_that_nobody_fetches_any_more_makes_room_for_the_next_one
     await until(lambda: is_at_rest(server))
 
 
-async def test_after_a_killed_command_the_next_backup_begins_at_once(server: ReplicaServer) -> None:
+async def test_backup_of_disconnected_client_is_preempted_after_reconnect_grace(
+    server: ReplicaServer,
+) -> None:
     for number, reads in enumerate((False, True, False)):
         operator = await RawClient.observer(server)
         await begin(operator, key(number))
@@ -162,7 +164,9 @@ async def test_after_a_killed_command_the_next_backup_begins_at_once(server: Rep
     assert (await other)[1] == Code.REFUSED
 
 
-async def test_only_a_leader_begins_a_backup(servers: list[ReplicaServer]) -> None:
+async def test_backup_starts_only_on_leader_but_survives_leadership_transfer(
+    servers: list[ReplicaServer],
+) -> None:
     leader = next(server for server in servers if server.gateway.is_serving)
     follower = next(server for server in servers if server is not leader)
     operator = await RawClient.observer(follower)
@@ -176,7 +180,7 @@ async def test_only_a_leader_begins_a_backup(servers: list[ReplicaServer]) -> No
     assert len(await fetch(operator)) == info["size_bytes"]
 
 
-async def test_a_replica_stops_while_backups_are_begun_and_read(tmp_path: Path) -> None:
+async def test_replica_shutdown_closes_in_progress_backups(tmp_path: Path) -> None:
     async with serving(tmp_path) as server:
         operator = await RawClient.observer(server)
         await begin(operator)

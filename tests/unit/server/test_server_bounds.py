@@ -32,7 +32,7 @@ OTHER = pack_name("another name")
 LARGE = b"\xc6" + b"x" * (1024 * 1024 - 1)
 
 
-async def test_silence_instead_of_a_hello_is_cut_off(server: ReplicaServer) -> None:
+async def test_connection_without_hello_times_out(server: ReplicaServer) -> None:
     started = jumping_loop().time()
     silent, half = await RawClient.connect(server), await RawClient.connect(server)
     half.send_bytes(b"\x00\x00\x00\x20\x94")
@@ -42,7 +42,7 @@ async def test_silence_instead_of_a_hello_is_cut_off(server: ReplicaServer) -> N
     assert server.metrics.rejected == {"hello_timeout": 1}  # a silent connection is not counted yet
 
 
-async def test_half_a_frame_and_silence_ends_with_the_session(server: ReplicaServer) -> None:
+async def test_partial_frame_buffer_is_freed_when_session_expires(server: ReplicaServer) -> None:
     client = await RawClient.with_session(server, ttl_ms=1000)
     client.send_bytes(b"\x00\x00\x10\x00" + b"x" * 100)
     assert await client.rest() == [[0, Code.SESSION_LOST, "the session has expired"]]
@@ -50,7 +50,7 @@ async def test_half_a_frame_and_silence_ends_with_the_session(server: ReplicaSer
     assert server.gateway.connections.shared.buffered_bytes == 0
 
 
-async def test_a_silent_connection_ends_even_if_its_session_cannot(server: ReplicaServer) -> None:
+async def test_idle_connection_times_out_even_without_session_expiry(server: ReplicaServer) -> None:
     before = jumping_loop().time()
     client = await RawClient.with_session(server, ttl_ms=8000)
     server.gateway.session_expirer.demote()
@@ -59,14 +59,14 @@ async def test_a_silent_connection_ends_even_if_its_session_cannot(server: Repli
     assert server.metrics.rejected == {"silence": 1}
 
 
-async def test_a_silent_observer_is_cut_off_late(server: ReplicaServer) -> None:
+async def test_idle_observer_connection_is_closed_after_observer_timeout(server: ReplicaServer) -> None:
     started = jumping_loop().time()
     observer = await RawClient.observer(server)
     assert await observer.rest() == []
     assert jumping_loop().time() - started >= OBSERVER_IDLE_TIMEOUT_S
 
 
-async def test_a_frame_over_the_limit_closes_only_its_connection(server: ReplicaServer) -> None:
+async def test_oversized_frame_closes_only_offending_connection(server: ReplicaServer) -> None:
     good, bad = await RawClient.with_session(server), await RawClient.observer(server)
     early = await RawClient.connect(server)
     bad.send_bytes((FRAME_BYTES_MAX + 1).to_bytes(4, "big"))
@@ -77,7 +77,7 @@ async def test_a_frame_over_the_limit_closes_only_its_connection(server: Replica
     assert (await good.ask([1, 0, variable.Set(NAME, VALUE)]))[1] == Code.OK
 
 
-async def test_connections_over_the_limit_are_told_and_the_others_go_on(tmp_path: Path) -> None:
+async def test_connection_over_limit_is_rejected_without_affecting_others(tmp_path: Path) -> None:
     async with serving(tmp_path, limits={"connections_max": 20}) as server:
         client = await RawClient.with_session(server)
         idle = [await RawClient.observer(server) for _ in range(19)]
@@ -91,7 +91,7 @@ async def test_connections_over_the_limit_are_told_and_the_others_go_on(tmp_path
         assert (await RawClient.with_session(server, nonce=b"t" * 16)).session > 0
 
 
-async def test_a_client_over_the_connection_limit_names_the_setting(tmp_path: Path) -> None:
+async def test_connection_limit_error_names_connections_max_setting(tmp_path: Path) -> None:
     async with serving(tmp_path, limits={"connections_max": 1}) as server:
         first = await RawClient.with_session(server, ttl_ms=server.config.limits.session_ttl_ms_max)
         client = aio.Client(server.config.listen, timeout="2s", set_as_default=False)
@@ -109,7 +109,7 @@ async def test_a_client_over_the_connection_limit_names_the_setting(tmp_path: Pa
             await client.close()
 
 
-async def test_far_too_many_connections_are_cut_off_without_a_word(
+async def test_connection_beyond_surplus_slots_is_closed_without_response(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Virtual time jumps whenever the kernel delivers data late, so the timeouts must not apply here.
@@ -132,7 +132,7 @@ async def test_far_too_many_connections_are_cut_off_without_a_word(
         assert (await client.ask([1, 0, variable.Set(NAME, VALUE)]))[1] == Code.OK
 
 
-async def test_too_many_requests_in_flight_are_put_off_and_none_is_lost(tmp_path: Path) -> None:
+async def test_requests_over_in_flight_limit_get_busy_and_succeed_on_retry(tmp_path: Path) -> None:
     async with serving(tmp_path, limits={"in_flight_max": 8}) as server:
         client = await RawClient.with_session(server)
         for sequence in range(1, 101):
@@ -142,21 +142,21 @@ async def test_too_many_requests_in_flight_are_put_off_and_none_is_lost(tmp_path
             sequence, code, _ = await client.receive()
             answers[sequence] = code
         assert set(answers.values()) == {Code.OK, Code.BUSY}
-        put_off = [sequence for sequence, code in answers.items() if code == Code.BUSY]
-        for sequence in put_off:
+        busy = [sequence for sequence, code in answers.items() if code == Code.BUSY]
+        for sequence in busy:
             assert (await client.ask([sequence, 0, variable.Set(NAME, VALUE)]))[:2] == [sequence, Code.OK]
         assert not server.gateway.batcher.pending_bytes
 
 
 @pytest.mark.parametrize(("of_a_client", "of_all"), [(2, 16), (16, 2)])
-async def test_slow_requests_of_operators_are_bounded(
+async def test_concurrent_admin_requests_over_limit_get_busy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, of_a_client: int, of_all: int
 ) -> None:
     monkeypatch.setattr(control, "ADMIN_TASKS_MAX", of_all)
-    goes_on = asyncio.Event()
+    resume = asyncio.Event()
 
     async def snapshot() -> int:
-        await goes_on.wait()
+        await resume.wait()
         return 5
 
     async with serving(tmp_path, limits={"in_flight_max": of_a_client}) as server:
@@ -165,12 +165,12 @@ async def test_slow_requests_of_operators_are_bounded(
         for identifier in (-1, -2, -3):
             operator.send([identifier, "snapshot"])
         assert (await operator.receive())[:2] == [-3, Code.BUSY]
-        goes_on.set()
+        resume.set()
         assert [await operator.receive() for _ in range(2)] == [[-1, Code.OK, 5], [-2, Code.OK, 5]]
         assert await operator.ask([-3, "snapshot"]) == [-3, Code.OK, 5]
 
 
-async def test_what_needs_a_barrier_is_put_off_while_too_much_waits_for_one(
+async def test_full_read_barrier_queue_returns_busy(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = await RawClient.with_session(server)
@@ -185,7 +185,7 @@ async def test_what_needs_a_barrier_is_put_off_while_too_much_waits_for_one(
     assert (await client.ask([1, 0, variable.Get(NAME, wait=False)]))[1] == Code.UNSET
 
 
-async def test_what_needs_the_log_is_put_off_while_that_has_no_room(
+async def test_full_proposal_buffer_returns_busy(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = await RawClient.with_session(server)
@@ -198,7 +198,7 @@ async def test_what_needs_the_log_is_put_off_while_that_has_no_room(
     assert (await client.ask([1, 0, variable.Get(NAME)]))[1] == Code.WAITING
 
 
-async def test_commands_wait_up_to_the_bound_and_not_beyond_it(
+async def test_batcher_accepts_commands_up_to_pending_byte_limit(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     batcher, command = server.gateway.batcher, Command(0, 0, 0, variable.Set(NAME, VALUE * 10))
@@ -216,21 +216,21 @@ def _speaks_tls(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.usefixtures("_speaks_tls")
-async def test_a_client_that_does_not_read_neither_fills_memory_nor_stops_others(
+async def test_non_reading_client_gets_busy_without_blocking_others(
     server: ReplicaServer,
 ) -> None:
     good = await RawClient.with_session(server, nonce=b"g" * 16)
     await good.ask([1, 0, variable.Set(NAME, LARGE)])
     greedy = await RawClient.with_session(server, nonce=b"d" * 16)
-    its_socket = greedy.writer.get_extra_info("socket")
-    its_socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 * 1024)  # limit the kernel's buffer
+    greedy_socket = greedy.writer.get_extra_info("socket")
+    greedy_socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 * 1024)  # limit the kernel's buffer
     greedy.writer.transport.pause_reading()
     for sequence in range(1, 101):
         greedy.send([sequence, 0, variable.Get(NAME, wait=False)])
     for sequence in range(2, 30):
         assert (await good.ask([sequence, 1, variable.Set(OTHER, VALUE)]))[1] == Code.OK
-    [its_connection] = [c for c in server.gateway.connections if c.session == greedy.session]
-    await until(lambda: its_connection.is_congested)
+    [greedy_connection] = [c for c in server.gateway.connections if c.session == greedy.session]
+    await until(lambda: greedy_connection.is_congested)
     greedy.writer.transport.resume_reading()
     codes = [(await greedy.receive())[1] for _ in range(100)]
     assert set(codes) == {Code.OK, Code.BUSY}
@@ -238,7 +238,7 @@ async def test_a_client_that_does_not_read_neither_fills_memory_nor_stops_others
 
 
 @pytest.mark.usefixtures("_speaks_tls")
-async def test_a_client_that_does_not_read_is_not_read_from(tmp_path: Path) -> None:
+async def test_backpressure_stops_reading_from_non_reading_client(tmp_path: Path) -> None:
     async with serving(tmp_path, limits={"in_flight_max": 8}) as server:
         client = await RawClient.with_session(server)
         await client.ask([1, 0, variable.Set(NAME, LARGE)])
@@ -253,7 +253,7 @@ async def test_a_client_that_does_not_read_is_not_read_from(tmp_path: Path) -> N
         assert {(await client.receive())[1] for _ in range(2, 40)} <= {Code.OK, Code.BUSY}
 
 
-async def test_many_large_items_that_are_taken_at_once_all_arrive(
+async def test_concurrent_large_queue_gets_all_arrive_despite_write_buffer_limit(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The responses are produced together, and exceed the limit on a client's unread data."""
@@ -274,7 +274,7 @@ async def test_many_large_items_that_are_taken_at_once_all_arrive(
     assert not server.metrics.rejected
 
 
-async def test_large_answers_to_many_clients_are_spread_over_turns(
+async def test_large_read_responses_are_spread_across_turns(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clients = [await RawClient.with_session(server, nonce=bytes([n]) * 16) for n in range(40)]
@@ -294,7 +294,7 @@ async def test_large_answers_to_many_clients_are_spread_over_turns(
     assert max(in_turns) <= connection_module.READS_OF_TURN_BYTES_MAX + 2 * len(LARGE)
 
 
-async def test_clients_that_read_slowly_leave_room_for_small_answers(
+async def test_slow_readers_do_not_block_small_responses(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_module, "UNREAD_BYTES_MAX", 40 * len(LARGE))
@@ -316,7 +316,7 @@ async def test_clients_that_read_slowly_leave_room_for_small_answers(
     assert server.gateway.connections.shared.unread_bytes == 0
 
 
-async def test_a_client_whose_address_the_system_does_not_know_is_cut_off_like_any_other(
+async def test_connection_with_unknown_peer_address_is_rejected_cleanly(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """The client may have disconnected before the connection was accepted."""
@@ -352,7 +352,7 @@ async def test_a_client_whose_address_the_system_does_not_know_is_cut_off_like_a
     await connections.close()
 
 
-async def test_an_entry_of_the_log_compares_only_so_much(server: ReplicaServer) -> None:
+async def test_large_compare_and_set_commands_get_separate_log_entries(server: ReplicaServer) -> None:
     """An entry is applied in one step, and comparing values is much slower than storing them."""
     client = await RawClient.with_session(server)
     value = b"v" * 20_000

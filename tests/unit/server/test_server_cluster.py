@@ -38,7 +38,7 @@ from raftcoord.storage.errors import FatalError
 QUEUE = pack_name("a queue")
 
 
-async def test_followers_name_the_leader_and_answer_observers(servers: list[ReplicaServer]) -> None:
+async def test_follower_redirects_session_to_leader_and_serves_observer(servers: list[ReplicaServer]) -> None:
     leader, followers = await leader_and_followers(servers)
     for server in followers:
         client = await RawClient.connect(server)
@@ -50,7 +50,7 @@ async def test_followers_name_the_leader_and_answer_observers(servers: list[Repl
         assert (await observer.ask([-2, "transfer", None]))[:2] == [-2, Code.NOT_LEADER]
 
 
-async def test_a_transfer_moves_sessions_with_their_waits(servers: list[ReplicaServer]) -> None:
+async def test_session_and_waits_survive_leadership_transfer(servers: list[ReplicaServer]) -> None:
     leader, followers = await leader_and_followers(servers)
     client = await RawClient.with_session(leader)
     request = [1, 0, queue.Get(QUEUE, 1)]
@@ -67,7 +67,7 @@ async def test_a_transfer_moves_sessions_with_their_waits(servers: list[ReplicaS
     assert sorted(answers, key=lambda answer: int(answer[0]))[0] == [1, Code.OK, [VALUE]]
 
 
-async def test_a_leader_that_stops_tells_its_clients_who_leads_next(servers: list[ReplicaServer]) -> None:
+async def test_graceful_leader_shutdown_redirects_clients_to_successor(servers: list[ReplicaServer]) -> None:
     leader, others = await leader_and_followers(servers)
     client = await RawClient.with_session(leader)
     assert (await client.ask([1, 0, variable.Set(NAME, VALUE)]))[1] == Code.OK
@@ -81,7 +81,7 @@ async def test_a_leader_that_stops_tells_its_clients_who_leads_next(servers: lis
     assert (await moved.ask([2, 1, variable.Get(NAME, wait=False)]))[2][0] == VALUE
 
 
-async def test_without_a_majority_nothing_is_answered_ok(servers: list[ReplicaServer]) -> None:
+async def test_leader_without_quorum_acknowledges_no_request(servers: list[ReplicaServer]) -> None:
     leader = leader_of(servers)
     client = await RawClient.with_session(leader, ttl_ms=60_000)
     await client.ask([1, 0, variable.Set(NAME, VALUE)])
@@ -98,7 +98,7 @@ async def test_without_a_majority_nothing_is_answered_ok(servers: list[ReplicaSe
     assert [message[:2] for message in messages] == [[0, Code.NOT_LEADER]]
 
 
-async def test_an_entry_that_cannot_be_applied_stops_the_replica(server: ReplicaServer) -> None:
+async def test_malformed_log_entry_stops_replica_and_disconnects_clients(server: ReplicaServer) -> None:
     client = await RawClient.with_session(server)
     server._engine.propose([b"this is no batch"], None)
     server.gateway.turns.request_turn()
@@ -109,7 +109,7 @@ async def test_an_entry_that_cannot_be_applied_stops_the_replica(server: Replica
     assert not server.gateway.is_serving
 
 
-async def test_a_snapshot_on_request_that_fails_stops_the_replica(
+async def test_failed_on_demand_snapshot_stops_replica(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(disk: RealDisk, path: str, *, create: bool = False) -> RealFile:
@@ -128,7 +128,7 @@ async def write(client: RawClient, sequence: int) -> None:
 
 
 @pytest.mark.parametrize("others_run", [True, False])
-async def test_one_that_still_applies_its_log_is_passed_over_or_waited_for_if_there_is_no_other(
+async def test_leadership_transfer_skips_or_awaits_follower_still_applying_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, others_run: bool
 ) -> None:
     held: set[object] = set()  # the state machines that apply no entries
@@ -170,7 +170,7 @@ async def test_one_that_still_applies_its_log_is_passed_over_or_waited_for_if_th
         assert successor.gateway.is_serving
 
 
-async def test_patience_has_an_end(tmp_path: Path) -> None:
+async def test_leadership_transfer_gives_up_when_all_followers_stay_behind(tmp_path: Path) -> None:
     async with serving_three(tmp_path, heartbeat_ms=50, election_timeout_ms=300) as servers:
         leader = leader_of(servers)
         others = [server for server in servers if server is not leader]
@@ -186,7 +186,7 @@ async def test_patience_has_an_end(tmp_path: Path) -> None:
         assert leader.gateway.is_serving
 
 
-async def test_a_failure_is_said_of_the_replica_that_failed(servers: list[ReplicaServer]) -> None:
+async def test_member_status_attributes_failure_to_failed_replica(servers: list[ReplicaServer]) -> None:
     leader = leader_of(servers)
     name = leader.config.name
     leader._engine.fail(FatalError("its disk is broken"))
@@ -204,7 +204,7 @@ async def test_a_failure_is_said_of_the_replica_that_failed(servers: list[Replic
     assert set(problems.values()) == {f"{name} has failed"}
 
 
-async def test_two_replicas_of_one_name_are_told_apart(
+async def test_status_shows_ids_for_two_replicas_with_same_name(
     servers: list[ReplicaServer], capsys: pytest.CaptureFixture[str]
 ) -> None:
     status = servers[0].engine_status()

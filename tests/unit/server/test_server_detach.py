@@ -38,7 +38,7 @@ async def attach(client: RawClient, nonce: bytes, session: int = 0, **options: A
     return code, payload
 
 
-async def test_a_detached_session_keeps_its_lock_and_its_responses(server: ReplicaServer) -> None:
+async def test_detached_session_keeps_lock_and_stored_responses(server: ReplicaServer) -> None:
     client = await RawClient.with_session(server, nonce=FIRST)
     granted = await client.ask([1, 0, lock.Acquire([NAME])])
     assert await client.ask([-9, "detach", 0]) == DETACHED
@@ -49,7 +49,7 @@ async def test_a_detached_session_keeps_its_lock_and_its_responses(server: Repli
     assert await client.ask([1, 0, lock.Acquire([NAME])]) == granted
 
 
-async def test_detach_can_end_the_session_and_keep_the_connection(server: ReplicaServer) -> None:
+async def test_detach_can_close_session_and_keep_connection(server: ReplicaServer) -> None:
     client = await RawClient.with_session(server, nonce=FIRST)
     await client.ask([1, 0, lock.Acquire([NAME])])
     assert await client.ask([-9, "detach", 2]) == DETACHED
@@ -58,7 +58,7 @@ async def test_detach_can_end_the_session_and_keep_the_connection(server: Replic
     assert (await client.ask([1, 0, lock.Acquire([NAME], wait=False)]))[1] == Code.OK
 
 
-async def test_the_next_session_is_no_subscriber_of_the_topics_that_the_old_one_read(
+async def test_detach_clears_topic_subscriptions_of_connection(
     server: ReplicaServer,
 ) -> None:
     client, observer = await RawClient.with_session(server), await administrator(server)
@@ -70,7 +70,7 @@ async def test_the_next_session_is_no_subscriber_of_the_topics_that_the_old_one_
     assert (await observer.ask([-2, "subscribers"]))[2] == []
 
 
-async def test_neither_a_grant_nor_the_expiry_of_the_old_session_reaches_the_next(
+async def test_detached_session_events_do_not_reach_next_session_on_connection(
     server: ReplicaServer,
 ) -> None:
     holder = await RawClient.with_session(server, ttl_ms=60_000)
@@ -100,7 +100,7 @@ async def test_neither_a_grant_nor_the_expiry_of_the_old_session_reaches_the_nex
         ([], [[1, 0, variable.Set(NAME, VALUE)]]),
     ],
 )
-async def test_detach_is_refused_while_a_request_has_no_response(
+async def test_detach_returns_busy_while_request_is_in_flight(
     server: ReplicaServer, before: list[Any], after: list[Any], close: int
 ) -> None:
     client = await RawClient.with_session(server)
@@ -110,14 +110,14 @@ async def test_detach_is_refused_while_a_request_has_no_response(
     assert await client.ask([-9, "detach", close]) == DETACHED
 
 
-async def test_a_detached_connection_cannot_use_the_session(server: ReplicaServer) -> None:
+async def test_detached_connection_cannot_send_session_requests(server: ReplicaServer) -> None:
     client = await RawClient.with_session(server)
     await client.ask([-9, "detach", 0])
     assert (await client.ask([1, 0, variable.Set(NAME, VALUE)]))[2] == Code.MALFORMED
     assert await client.rest() == []
 
 
-async def test_a_request_during_a_closing_detach_is_a_protocol_violation(server: ReplicaServer) -> None:
+async def test_request_during_closing_detach_closes_connection(server: ReplicaServer) -> None:
     client = await RawClient.with_session(server)
     [connection] = server.gateway.connections
     connection.data_received(encode_frame([-9, "detach", 1]))
@@ -128,13 +128,13 @@ async def test_a_request_during_a_closing_detach_is_a_protocol_violation(server:
 
 
 @pytest.mark.parametrize("close", [-1, 2**62 + 1, True, None, "1"])
-async def test_a_malformed_detach_changes_nothing(server: ReplicaServer, close: Any) -> None:
+async def test_malformed_detach_keeps_session_attached(server: ReplicaServer, close: Any) -> None:
     client = await RawClient.with_session(server)
     assert (await client.ask([-9, "detach", close]))[1] == Code.MALFORMED
     assert (await client.ask([-1, "keep_alive"]))[1] == Code.OK
 
 
-async def test_detach_needs_a_session_but_no_permission(server: ReplicaServer) -> None:
+async def test_detach_requires_session_but_no_permission(server: ReplicaServer) -> None:
     admin = await administrator(server)
     assert (await admin.ask([-9, "detach", 0]))[1] == Code.MALFORMED
     await asked(admin, "token_add", "nobody", KEY, Permissions())
@@ -145,7 +145,7 @@ async def test_detach_needs_a_session_but_no_permission(server: ReplicaServer) -
     assert await client.rest() == []
 
 
-async def test_detach_waits_for_cluster_version_4(tmp_path: Path) -> None:
+async def test_detach_requires_cluster_version_4(tmp_path: Path) -> None:
     older = Release("0.3.0", THIS_RELEASE.first_releases[:3])
     async with serving_three(tmp_path, (older,) * 3) as servers:
         [leader] = [server for server in servers if server.gateway.is_serving]
@@ -155,7 +155,7 @@ async def test_detach_waits_for_cluster_version_4(tmp_path: Path) -> None:
         assert (await client.ask([-1, "keep_alive"]))[1] == Code.OK
 
 
-async def test_optional_sessions_leave_room_for_other_clients(
+async def test_optional_pooled_sessions_leave_capacity_for_other_clients(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(session_expiry, "SESSIONS_MAX", 20)

@@ -24,7 +24,7 @@ SEED = 20_240_601
 TICK_S = 0.001  # cluster time has a resolution of one millisecond
 
 
-async def test_a_variable_expires_on_time_and_its_watcher_is_told(server: ReplicaServer) -> None:
+async def test_variable_ttl_expiry_notifies_watcher_on_time(server: ReplicaServer) -> None:
     client = await RawClient.with_session(server, ttl_ms=60_000)
     started = jumping_loop().time()
     _, code, revision = await client.ask([1, 0, variable.Set(NAME, VALUE, 5000)])
@@ -34,7 +34,7 @@ async def test_a_variable_expires_on_time_and_its_watcher_is_told(server: Replic
     assert 5.0 - TICK_S <= jumping_loop().time() - started < 5.5
 
 
-async def test_a_change_of_leader_prolongs_a_time_to_live_by_seconds_only(
+async def test_leader_change_extends_ttl_by_only_seconds(
     servers: list[ReplicaServer],
 ) -> None:
     leader = leader_of(servers)
@@ -50,7 +50,7 @@ async def test_a_change_of_leader_prolongs_a_time_to_live_by_seconds_only(
     assert 100 <= jumping_loop().time() - started < 100 + STAMP_EVERY_S + 5
 
 
-async def test_the_log_learns_the_time_while_something_is_going_to_expire() -> None:
+async def test_leader_logs_periodic_timestamps_while_deadline_is_pending() -> None:
     batcher = FakeBatcher()
     deadline = batcher.now_ms() + 22_500
     machine_now = [batcher.now_ms()]
@@ -79,7 +79,7 @@ async def test_the_log_learns_the_time_while_something_is_going_to_expire() -> N
     clock.demote()
 
 
-async def test_more_than_one_batch_expires_goes_on_at_once(
+async def test_expiry_backlog_continues_without_retry_delay(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(machine, "EXPIRIES_PER_BATCH_MAX", 1)
@@ -107,7 +107,7 @@ class FakeBatcher(Batcher):
 
 
 @pytest.mark.parametrize("delay_ms", [-500, 0, 1, 1500, 40_000])
-async def test_a_proposal_comes_at_its_time_and_is_repeated_while_it_has_no_effect(delay_ms: int) -> None:
+async def test_expiry_is_proposed_at_deadline_and_retried_until_applied(delay_ms: int) -> None:
     batcher = FakeBatcher()
     start_ms = batcher.now_ms()
     deadline: list[int | None] = [start_ms + delay_ms]
@@ -151,7 +151,7 @@ class Log:
         return True
 
 
-def test_the_time_of_the_cluster_goes_on_under_every_leader() -> None:
+def test_cluster_time_advances_continuously_across_leaders() -> None:
     """Cluster time is the sum of all leaders' time in office, regardless of their clocks' offsets."""
     rng, led_ms = random.Random(SEED), 0
     log: Any = Log()  # implements just enough of the engine

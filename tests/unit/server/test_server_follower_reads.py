@@ -41,7 +41,7 @@ def record_read_index_requests(leader: ReplicaServer, monkeypatch: pytest.Monkey
     return asked
 
 
-async def test_a_follower_sees_every_write_that_was_answered_before(servers: list[ReplicaServer]) -> None:
+async def test_follower_read_sees_every_acknowledged_write(servers: list[ReplicaServer]) -> None:
     leader, followers = await leader_and_followers(servers)
     client = await RawClient.with_session(leader)
     readers = [await RawClient.observer(server) for server in followers]
@@ -55,7 +55,7 @@ async def test_a_follower_sees_every_write_that_was_answered_before(servers: lis
     assert all(server.gateway.reads.follower_barrier.is_at_rest for server in servers)
 
 
-async def test_many_reads_share_few_questions(
+async def test_follower_reads_share_read_index_requests(
     servers: list[ReplicaServer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader, (follower, _) = await leader_and_followers(servers)
@@ -70,7 +70,7 @@ async def test_many_reads_share_few_questions(
     assert 0 < len(asked) < 50
 
 
-async def test_a_read_is_not_answered_by_an_older_question(
+async def test_follower_read_does_not_use_earlier_read_index_request(
     servers: list[ReplicaServer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader, follower, session, reader = await reading(servers)
@@ -93,7 +93,7 @@ async def test_a_read_is_not_answered_by_an_older_question(
     assert (await reader.receive())[:2] == [2, Code.UNSET]
 
 
-async def test_what_a_follower_cannot_answer_is_left_to_the_leader(servers: list[ReplicaServer]) -> None:
+async def test_follower_rejects_requests_that_only_leader_can_serve(servers: list[ReplicaServer]) -> None:
     _, _, session, reader = await reading(servers)
     for request, code in (
         ([0, GET], Code.NOT_LEADER),  # unknown session: this may be another cluster
@@ -109,13 +109,13 @@ async def test_what_a_follower_cannot_answer_is_left_to_the_leader(servers: list
     assert (await reader.ask([2, session, GET]))[:2] == [2, Code.UNSET]
 
 
-async def test_a_leader_leaves_such_reads_to_the_connection_of_the_session(server: ReplicaServer) -> None:
+async def test_leader_rejects_follower_read_on_observer_connection(server: ReplicaServer) -> None:
     client = await RawClient.with_session(server)
     reader = await RawClient.observer(server)
     assert (await reader.ask([1, client.session, GET]))[:2] == [1, Code.NOT_LEADER]
 
 
-async def test_reads_end_when_the_leader_is_lost(
+async def test_pending_follower_reads_fail_when_leader_is_lost(
     servers: list[ReplicaServer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader, (follower, other) = await leader_and_followers(servers)
@@ -133,7 +133,7 @@ async def test_reads_end_when_the_leader_is_lost(
     assert follower.gateway.reads.follower_barrier.is_at_rest
 
 
-async def test_a_leader_that_does_not_answer_holds_nobody_up_for_long(
+async def test_follower_read_times_out_when_leader_ignores_read_index(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with serving_three(tmp_path, heartbeat_ms=75, election_timeout_ms=400) as servers:
@@ -157,7 +157,9 @@ async def test_a_leader_that_does_not_answer_holds_nobody_up_for_long(
         assert (await reader.receive())[:2] == [2, Code.UNSET]
 
 
-async def test_a_follower_asks_only_who_knows_the_question(servers: list[ReplicaServer]) -> None:
+async def test_follower_read_is_rejected_when_leader_lacks_read_index_support(
+    servers: list[ReplicaServer],
+) -> None:
     _, follower, session, reader = await reading(servers)
     follower._engine._configuration.address_book.relay_capable.clear()  # as if all replicas ran release 0.1.0
     assert (await reader.ask([1, session, GET]))[:2] == [1, Code.NOT_LEADER]
@@ -170,7 +172,9 @@ def hold(server: ReplicaServer, kind: str, monkeypatch: pytest.MonkeyPatch) -> l
     return held
 
 
-async def test_among_three_the_question_completes_the_majority(servers: list[ReplicaServer]) -> None:
+async def test_follower_read_index_needs_no_heartbeat_round_with_three_voters(
+    servers: list[ReplicaServer],
+) -> None:
     leader, (follower, _) = await leader_and_followers(servers)
     client, reader = await RawClient.with_session(leader), await RawClient.observer(follower)
     rounds, began_at = leader._engine._leader_reads.started_count, jumping_loop().time()
@@ -181,7 +185,7 @@ async def test_among_three_the_question_completes_the_majority(servers: list[Rep
     assert jumping_loop().time() - began_at < leader.config.heartbeat_ms / 1000
 
 
-async def test_a_leader_answers_at_once_only_when_ready_and_asked_in_its_term(
+async def test_read_index_fast_path_requires_ready_leader_same_term_and_voter(
     servers: list[ReplicaServer],
 ) -> None:
     leader, (follower, _) = await leader_and_followers(servers)
@@ -196,7 +200,7 @@ async def test_a_leader_answers_at_once_only_when_ready_and_asked_in_its_term(
 
 
 @pytest.mark.parametrize(("takes_s", "at_once"), [(0.0, 1), (0.4, read_index.ROUNDS_MAX)])
-async def test_reads_have_rounds_of_their_own_if_the_others_are_far(
+async def test_read_index_requests_are_pipelined_on_high_latency_link(
     servers: list[ReplicaServer], monkeypatch: pytest.MonkeyPatch, takes_s: float, at_once: int
 ) -> None:
     leader, follower, session, reader = await reading(servers)
@@ -219,7 +223,7 @@ async def test_reads_have_rounds_of_their_own_if_the_others_are_far(
     assert follower.gateway.reads.follower_barrier._pending == 19, "the response must not cover later reads"
 
 
-async def test_reads_share_rounds_while_these_are_late(servers: list[ReplicaServer]) -> None:
+async def test_read_index_window_shrinks_while_rounds_are_slow(servers: list[ReplicaServer]) -> None:
     leader, *_ = await leader_and_followers(servers)
     rounds = leader._engine._leader_reads
     rounds.reset_rtt()
@@ -235,6 +239,6 @@ async def test_reads_share_rounds_while_these_are_late(servers: list[ReplicaServ
     assert width_after(*[0.005] * 100) == read_index.ROUNDS_MAX
 
 
-async def test_questions_of_another_start_have_other_numbers(servers: list[ReplicaServer]) -> None:
+async def test_read_index_request_numbers_differ_per_engine_start(servers: list[ReplicaServer]) -> None:
     await leader_and_followers(servers)
     assert len({server._engine._follower_reads._first_number for server in servers}) == len(servers)

@@ -62,12 +62,12 @@ OPENINGS = st.sampled_from(["none", "observer", "session"])
 
 
 @contextlib.contextmanager
-def running_server(folder: Path) -> Iterator[tuple[asyncio.Runner, JumpingLoop, ReplicaServer, RawClient]]:
+def running_server(directory: Path) -> Iterator[tuple[asyncio.Runner, JumpingLoop, ReplicaServer, RawClient]]:
     loop = JumpingLoop()
     with asyncio.Runner(loop_factory=lambda: loop) as runner:
 
         async def start() -> tuple[ReplicaServer, RawClient]:
-            server = ReplicaServer(make_config(folder), Runtime(clock=LoopClock()))
+            server = ReplicaServer(make_config(directory), Runtime(clock=LoopClock()))
             await server.start()
             await until(lambda: server.gateway.is_serving)
             # Examples advance virtual time, so the witness session has the maximum TTL.
@@ -95,7 +95,9 @@ async def opened(server: ReplicaServer, opening: str, nonce: bytes) -> RawClient
     max_examples=examples(150), deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
 @given(opening=OPENINGS, pieces=PIECES, cut=st.integers(0, 200))
-def test_any_bytes_are_survived(stage: Any, opening: str, pieces: list[bytes], cut: int) -> None:
+def test_client_port_survives_arbitrary_bytes(
+    stage: Any, opening: str, pieces: list[bytes], cut: int
+) -> None:
     runner, loop, server, witness, counter = stage
     data = b"".join(pieces)
     counter[0] += 1
@@ -125,7 +127,9 @@ def test_any_bytes_are_survived(stage: Any, opening: str, pieces: list[bytes], c
         ("observer", b"\x92\xff"),  # the name of a connection-level request
     ],
 )
-def test_nesting_as_deep_as_a_frame_can_be_is_survived(stage: Any, opening: str, head: bytes) -> None:
+def test_client_port_rejects_deeply_nested_frame_without_crashing(
+    stage: Any, opening: str, head: bytes
+) -> None:
     runner, loop, server, _, counter = stage
 
     async def example(depth: int) -> None:
@@ -145,7 +149,7 @@ def test_nesting_as_deep_as_a_frame_can_be_is_survived(stage: Any, opening: str,
     max_examples=examples(100), deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
 @given(requests=st.lists(REQUEST, min_size=1, max_size=10))
-def test_every_answerable_request_is_answered_or_the_connection_ends(stage: Any, requests: list[Any]) -> None:
+def test_fuzzed_requests_get_response_or_connection_closes(stage: Any, requests: list[Any]) -> None:
     runner, loop, server, _, counter = stage
     counter[0] += 1  # nonces must be unique, even when an example is replayed
     nonce = counter[0].to_bytes(16, "big")

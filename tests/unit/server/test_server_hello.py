@@ -25,7 +25,7 @@ async def greeted(server: ReplicaServer, kind: str = "session", **options: Any) 
     return client, await client.hello(kind, (session_options() if kind == "session" else {}) | options)
 
 
-async def test_a_new_session_is_welcomed(server: ReplicaServer) -> None:
+async def test_hello_opens_new_session(server: ReplicaServer) -> None:
     _, answer = await greeted(server, ttl_ms=3000)
     assert answer[:3] == [MAGIC, PROTOCOL_VERSION, Code.OK]
     assert answer[3]["session"] > 0
@@ -33,13 +33,13 @@ async def test_a_new_session_is_welcomed(server: ReplicaServer) -> None:
     assert answer[3]["frame_bytes_max"] == server.config.limits.frame_bytes_max
 
 
-async def test_the_time_to_live_is_kept_within_bounds(server: ReplicaServer) -> None:
+async def test_requested_session_ttl_is_clamped_to_limits(server: ReplicaServer) -> None:
     for asked_ms, given_ms in ((0, 10_000), (1, 500), (10**9, 3_600_000)):
         _, answer = await greeted(server, nonce=asked_ms.to_bytes(16), ttl_ms=asked_ms)
         assert answer[3]["ttl_ms"] == given_ms
 
 
-async def test_a_repeated_hello_opens_one_session(server: ReplicaServer) -> None:
+async def test_retried_hello_with_same_nonce_opens_one_session(server: ReplicaServer) -> None:
     first = await RawClient.with_session(server, nonce=b"a" * 16)
     again = await RawClient.with_session(server, nonce=b"a" * 16)
     other = await RawClient.with_session(server, nonce=b"b" * 16)
@@ -50,7 +50,7 @@ async def test_a_repeated_hello_opens_one_session(server: ReplicaServer) -> None
         await client.close()
 
 
-async def test_attaching_closes_the_older_connection_and_keeps_the_session(server: ReplicaServer) -> None:
+async def test_session_reattach_closes_older_connection(server: ReplicaServer) -> None:
     older = await RawClient.with_session(server)
     assert (await older.ask([1, 0, variable.Set(NAME, VALUE)]))[:2] == [1, Code.OK]
     newer = await RawClient.with_session(server, session=older.session)
@@ -59,7 +59,7 @@ async def test_attaching_closes_the_older_connection_and_keeps_the_session(serve
     assert repeated[:2] == [1, Code.OK]
 
 
-async def test_clients_of_another_cluster_are_refused(
+async def test_hello_with_other_cluster_id_is_rejected(
     server: ReplicaServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     for kind in ("session", "observer"):
@@ -73,7 +73,7 @@ async def test_clients_of_another_cluster_are_refused(
     assert len(told) == 1, "the warning must be logged only once"
 
 
-async def test_who_knows_its_cluster_waits_until_a_new_one_has_its_identity(
+async def test_hello_with_cluster_id_gets_busy_until_cluster_has_identity(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Machine, "identity", None)
@@ -81,18 +81,18 @@ async def test_who_knows_its_cluster_waits_until_a_new_one_has_its_identity(
         assert (await greeted(server, cluster=cluster))[1][2] == code
 
 
-async def test_clients_of_a_cluster_are_refused_by_one_without_an_identity(tmp_path: Path) -> None:
+async def test_hello_with_cluster_id_is_rejected_by_cluster_without_identity(tmp_path: Path) -> None:
     async with serving(tmp_path, count_from=10**15) as server:
         assert (await greeted(server, cluster="another"))[1][2] == Code.OTHER_CLUSTER
 
 
-async def test_an_unknown_session_is_lost(server: ReplicaServer) -> None:
+async def test_hello_for_unknown_session_returns_session_lost(server: ReplicaServer) -> None:
     client, answer = await greeted(server, session=12345)
     assert answer[2] == Code.SESSION_LOST
     assert await client.rest() == []
 
 
-async def test_another_clients_session_cannot_be_taken(server: ReplicaServer) -> None:
+async def test_session_attach_with_wrong_nonce_is_rejected(server: ReplicaServer) -> None:
     owner = await RawClient.with_session(server, nonce=b"a" * 16)
     _, answer = await greeted(server, nonce=b"b" * 16, session=owner.session)
     assert answer[2] == Code.SESSION_LOST
@@ -123,7 +123,7 @@ BAD_HELLOS: list[tuple[Any, Code]] = [
 ]
 
 
-async def test_a_wrong_hello_is_refused_and_the_connection_closed(server: ReplicaServer) -> None:
+async def test_malformed_hello_is_rejected_and_connection_closed(server: ReplicaServer) -> None:
     for count, (message, code) in enumerate(BAD_HELLOS, 1):
         client = await RawClient.connect(server)
         answer = await client.ask(message)
@@ -134,7 +134,7 @@ async def test_a_wrong_hello_is_refused_and_the_connection_closed(server: Replic
     assert server.counts()["sessions"] == 0
 
 
-async def test_a_request_before_the_answer_to_the_hello_closes_the_connection(server: ReplicaServer) -> None:
+async def test_request_before_hello_response_closes_connection(server: ReplicaServer) -> None:
     client = await RawClient.connect(server)
     client.send([*HELLO, "session", session_options()])
     client.send([1, 0, variable.Set(NAME, VALUE)])
@@ -142,7 +142,7 @@ async def test_a_request_before_the_answer_to_the_hello_closes_the_connection(se
     assert server.metrics.rejected == {"early": 1}
 
 
-async def test_a_stopping_replica_says_so(server: ReplicaServer) -> None:
+async def test_hello_during_shutdown_returns_shutting_down(server: ReplicaServer) -> None:
     client = await RawClient.connect(server)
     observer = await RawClient.observer(server)
     server.gateway.set_phase(Phase.STOPPING)
@@ -153,7 +153,7 @@ async def test_a_stopping_replica_says_so(server: ReplicaServer) -> None:
     assert await observer.rest() == []
 
 
-async def test_a_replica_that_does_not_lead_points_elsewhere(server: ReplicaServer) -> None:
+async def test_hello_to_non_leader_returns_not_leader(server: ReplicaServer) -> None:
     server.gateway.serve(TurnEvents(leadership_lost=True))
     client, answer = await greeted(server)
     assert answer[:3] == [MAGIC, PROTOCOL_VERSION, Code.NOT_LEADER]

@@ -35,20 +35,20 @@ def logged(style: str, level: str, act: object) -> str:
     return stream.getvalue()
 
 
-def test_text_is_one_line_per_record() -> None:
+def test_text_log_has_one_line_per_record() -> None:
     text = logged("text", "info", lambda log: log.info("client_rejected peer=%s text=%r", "h:1", "a\nb"))
     assert text.count("\n") == 1
     assert text.endswith("Z INFO raftcoord.test client_rejected peer=h:1 text='a\\nb'\n")
 
 
-def test_control_characters_become_visible() -> None:
+def test_text_log_escapes_control_characters() -> None:
     text = logged("text", "info", lambda log: log.info("event name=%s", "\x1b[2J\x07\nnext"))
     assert "\x1b" not in text
     assert "\x07" not in text
     assert "name=\\u001b[2J\\u0007\\nnext" in text
 
 
-def test_json_carries_the_pairs() -> None:
+def test_json_log_has_event_and_key_value_fields() -> None:
     act = lambda log: log.warning("client_rejected peer=%s count=%d text=%r", "h:1", 3, "no hello")  # noqa: E731
     entry = json.loads(logged("json", "info", act))
     assert (entry["level"], entry["logger"]) == ("warning", "raftcoord.test")
@@ -57,7 +57,7 @@ def test_json_carries_the_pairs() -> None:
 
 
 @pytest.mark.parametrize("style", ["text", "json"])
-def test_a_traceback_belongs_to_its_record(style: str) -> None:
+def test_logged_traceback_stays_in_one_record_without_user_data(style: str) -> None:
     def act(log: logging.Logger) -> None:
         try:
             raise ValueError(VALUE)
@@ -73,19 +73,19 @@ def test_a_traceback_belongs_to_its_record(style: str) -> None:
         assert all(line.startswith("    ") for line in text.splitlines()[1:])
 
 
-def test_the_level_is_obeyed() -> None:
+def test_log_level_filters_lower_levels() -> None:
     assert logged("text", "error", lambda log: log.warning("quiet")) == ""
     assert "loud" in logged("text", "error", lambda log: log.error("loud"))
 
 
-def test_a_closed_stream_does_not_raise() -> None:
+def test_logging_to_closed_stream_does_not_raise() -> None:
     stream = io.StringIO()
     configure_logging("info", "text", stream)
     stream.close()
     logging.getLogger("raftcoord.test").info("nobody listens")
 
 
-def test_out_of_memory_is_found_among_the_causes() -> None:
+def test_is_out_of_memory_inspects_exception_causes() -> None:
     def failed(cause: BaseException) -> BaseException:
         try:
             try:

@@ -33,7 +33,7 @@ class Counting(RawClient):
         return message
 
 
-async def test_counters_count_what_happened(server: ReplicaServer) -> None:
+async def test_server_counters_match_client_activity(server: ReplicaServer) -> None:
     Counting.wrote = Counting.read = 0
     one, two = [await Counting.with_session(server, nonce=nonce * 16) for nonce in (b"a", b"b")]
     status = (await (await Counting.observer(server)).ask([-1, "status"]))[2]
@@ -55,7 +55,7 @@ async def test_counters_count_what_happened(server: ReplicaServer) -> None:
     assert server.metrics.as_counters()["sessions_expired"] == 2
 
 
-async def test_metrics_tell_whether_workers_keep_up(tmp_path: Path) -> None:
+async def test_queue_metrics_report_depth_and_idle_time(tmp_path: Path) -> None:
     async with serving(tmp_path, metrics_queues="jobs, shop/mail") as server:
         registry = make_registry(server.observe, str(tmp_path))
 
@@ -82,7 +82,7 @@ async def test_metrics_tell_whether_workers_keep_up(tmp_path: Path) -> None:
             assert (seen("items", "jobs"), seen("idle_seconds", "jobs")) == (0, 0)
 
 
-async def test_the_leader_tells_how_old_the_newest_backup_is(tmp_path: Path) -> None:
+async def test_backup_age_metric_tracks_newest_backup(tmp_path: Path) -> None:
     async with serving(tmp_path) as server:
         registry = make_registry(server.observe, str(tmp_path))
         assert registry.get_sample_value("raftcoord_backup_ago_seconds") is None
@@ -96,7 +96,7 @@ async def test_the_leader_tells_how_old_the_newest_backup_is(tmp_path: Path) -> 
 
 
 @pytest.mark.usefixtures("virtual_wall_clock")
-async def test_schedules_have_metrics_together_and_no_names(tmp_path: Path) -> None:
+async def test_schedule_metrics_are_aggregated_without_names(tmp_path: Path) -> None:
     async with serving(tmp_path) as server, aio.Client(server.config.listen, set_as_default=False) as client:
         full = aio.Queue("full", client=client, maxsize=1)
         await full.put(1)
@@ -111,7 +111,7 @@ async def test_schedules_have_metrics_together_and_no_names(tmp_path: Path) -> N
         assert b"secret plan" not in generate_latest(registry)
 
 
-async def test_a_metric_has_a_value_for_each_of_its_labels(server: ReplicaServer, tmp_path: Path) -> None:
+async def test_labeled_metrics_export_value_per_label(server: ReplicaServer, tmp_path: Path) -> None:
     registry, counts = make_registry(server.observe, str(tmp_path)), {"frame": 2, "hello": 1, "silence": 3}
     server.metrics.rejected.update(counts)
     server.metrics.comparisons.update(different=4, same=5)

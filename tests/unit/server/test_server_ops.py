@@ -72,7 +72,7 @@ def server(tmp_path: Path) -> AbstractAsyncContextManager[ReplicaServer]:
     return serving(tmp_path, ops_listen=free_address())
 
 
-async def test_health_readiness_and_metrics(server: ReplicaServer) -> None:
+async def test_ops_port_serves_health_readiness_and_metrics(server: ReplicaServer) -> None:
     client = await RawClient.with_session(server)
     for sequence in range(1, 4):
         await client.ask([sequence, 0, variable.Set(NAME, VALUE)])
@@ -98,7 +98,7 @@ async def test_health_readiness_and_metrics(server: ReplicaServer) -> None:
     assert (await get(server, "other"))[0] == 404
 
 
-async def test_queue_calls_keep_their_released_labels(
+async def test_queue_operations_keep_released_metric_labels(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, audit_logger.name)
@@ -119,7 +119,7 @@ async def test_queue_calls_keep_their_released_labels(
     assert set(re.findall(r"'operation': '(queue_\w+)'", caplog.text)) == set(writes)
 
 
-async def test_the_ui_lists_items_of_an_older_cluster_without_counting_errors(tmp_path: Path) -> None:
+async def test_ui_queue_listing_on_older_cluster_counts_no_errors(tmp_path: Path) -> None:
     release = Release(THIS_RELEASE.name, THIS_RELEASE.first_releases[:4])
     async with (
         serving(tmp_path, release=release) as server,
@@ -129,7 +129,7 @@ async def test_the_ui_lists_items_of_an_older_cluster_without_counting_errors(tm
         assert {code for _, code in server.metrics.operations} == {0}
 
 
-async def test_a_token_in_plain_text_is_refused_beyond_loopback(
+async def test_ops_port_rejects_plaintext_bearer_token_beyond_loopback(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     headers = "authorization: Bearer raftcoord_worker_secret\r\n"
@@ -140,7 +140,7 @@ async def test_a_token_in_plain_text_is_refused_beyond_loopback(
         assert (await get(server, "healthz", scheme=scheme))[0] == 200
 
 
-async def test_metrics_show_no_name_of_a_user(server: ReplicaServer) -> None:
+async def test_ops_endpoints_expose_no_client_or_object_names(server: ReplicaServer) -> None:
     client = await RawClient.connect(server)
     options = {**session_options(b"n" * 16), "name": "private client"}
     assert (await client.hello("session", options))[2] == 0
@@ -163,22 +163,26 @@ async def test_metrics_show_no_name_of_a_user(server: ReplicaServer) -> None:
         (b"GET /" + b"x" * http_server.REQUEST_BYTES_MAX, 431),
     ],
 )
-async def test_a_request_gets_one_answer(server: ReplicaServer, request_: bytes, status: int) -> None:
+async def test_ops_port_returns_expected_status_for_raw_request(
+    server: ReplicaServer, request_: bytes, status: int
+) -> None:
     assert (await ask(server, request_))[0] == status
 
 
-async def test_a_response_has_a_date(server: ReplicaServer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_ops_response_has_date_header(server: ReplicaServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcoord.server.ops.http_server.wall_clock_ms", lambda: 86_400_000)
     reader, writer = await open_http(server)
     writer.write(b"GET /healthz HTTP/1.1\r\n\r\n")
     assert b"\r\nDate: Fri, 02 Jan 1970 00:00:00 GMT\r\n" in await read_response(reader)
 
 
-async def test_only_the_head_is_sent_if_only_that_is_asked_for(server: ReplicaServer) -> None:
+async def test_ops_head_request_returns_no_body(server: ReplicaServer) -> None:
     assert await ask(server, b"HEAD /metrics HTTP/1.1\r\n\r\n") == (200, "")
 
 
-async def test_a_request_in_pieces_is_read_and_half_a_request_is_cut_off(server: ReplicaServer) -> None:
+async def test_ops_port_reads_fragmented_request_and_times_out_incomplete_request(
+    server: ReplicaServer,
+) -> None:
     reader, writer = await open_http(server)
     for piece in (b"GET /heal", b"thz HTTP/1.1\r\n\r", b"\n"):
         writer.write(piece)
@@ -191,7 +195,7 @@ async def test_a_request_in_pieces_is_read_and_half_a_request_is_cut_off(server:
     assert http_server.REQUEST_TIMEOUT_S <= jumping_loop().time() - began < http_server.REQUEST_TIMEOUT_S + 1
 
 
-async def test_a_flood_of_half_requests_keeps_out_only_its_own_address(server: ReplicaServer) -> None:
+async def test_slowloris_flood_on_ops_port_evicts_only_its_own_address(server: ReplicaServer) -> None:
     patient_reader, patient = await open_http(server, source="127.0.0.3")
     patient.write(b"G")
     assert server._ops is not None
@@ -204,7 +208,7 @@ async def test_a_flood_of_half_requests_keeps_out_only_its_own_address(server: R
     assert b"200 OK" in await read_response(patient_reader)
 
 
-async def test_silent_connections_keep_no_probe_waiting(server: ReplicaServer) -> None:
+async def test_idle_connections_do_not_delay_health_probe(server: ReplicaServer) -> None:
     for _ in range(3 * OPS_BOUNDS.pending_max):
         await open_http(server, source="127.0.0.2")
     began = jumping_loop().time()
@@ -212,7 +216,7 @@ async def test_silent_connections_keep_no_probe_waiting(server: ReplicaServer) -
     assert jumping_loop().time() - began < 0.5
 
 
-async def test_metrics_are_made_at_most_once_a_second(
+async def test_metrics_response_is_cached_for_one_second(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = []
@@ -225,7 +229,7 @@ async def test_metrics_are_made_at_most_once_a_second(
     assert len(made) == 2
 
 
-async def test_a_fatal_error_shows(server: ReplicaServer) -> None:
+async def test_fatal_error_fails_health_and_readiness_probes(server: ReplicaServer) -> None:
     server.gateway.serve(TurnEvents(leadership_lost=True, failure=FatalError("the disk is gone")))
     assert str(await server.wait_fatal()) == "the disk is gone"
     for path in ("healthz", "readyz"):
@@ -233,7 +237,7 @@ async def test_a_fatal_error_shows(server: ReplicaServer) -> None:
         assert (status, "the disk is gone" in text) == (503, True)
 
 
-async def test_a_full_store_stays_ready_and_says_what_it_refuses(tmp_path: Path) -> None:
+async def test_full_store_stays_ready_with_warning(tmp_path: Path) -> None:
     limits = {"store_bytes_max": 1000}
     async with serving(tmp_path, ops_listen=free_address(), limits=limits) as server:
 
@@ -256,7 +260,7 @@ async def test_a_full_store_stays_ready_and_says_what_it_refuses(tmp_path: Path)
 
 
 @pytest.mark.parametrize("setting", ["listen", "peer_listen", "ops_listen"])
-async def test_a_port_in_use_is_told_by_name_and_leaves_nothing_behind(setting: str, tmp_path: Path) -> None:
+async def test_port_in_use_error_names_setting_and_releases_resources(setting: str, tmp_path: Path) -> None:
     async with serving(tmp_path / "first") as other:
         taken = other.config.listen
         config = make_config(tmp_path / "second", **{setting: taken})
@@ -279,7 +283,7 @@ async def test_a_port_in_use_is_told_by_name_and_leaves_nothing_behind(setting: 
         ({"behind": 2}, "this replica is at least 2 entries behind the leader"),
     ],
 )
-def test_why_a_replica_is_not_ready(changes: dict[str, Any], reason: str | None) -> None:
+def test_readiness_check_reports_reason_when_not_ready(changes: dict[str, Any], reason: str | None) -> None:
     values: dict[str, Any] = {"name": "a", "leader": "b", "formed": True, **changes}
     found = unready_reason(EngineStatus(**values))
     assert is_ready(EngineStatus(**values)) is (reason is None)
@@ -289,7 +293,7 @@ def test_why_a_replica_is_not_ready(changes: dict[str, Any], reason: str | None)
     assert found == reason if reason is None else found is not None and reason in found
 
 
-def test_histograms_count_up_to_and_including_each_bound() -> None:
+def test_histogram_buckets_are_cumulative_and_inclusive() -> None:
     histogram = Histogram((1.0, 10.0))
     for value in (0.5, 1.0, 5.0, 10.0, 11.0):
         histogram.observe(value)

@@ -98,7 +98,9 @@ async def authenticate(server: ReplicaServer) -> tuple[bytes, Any]:
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_no_stranger_gets_in(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_fuzzed_handshake_without_token_never_authenticates(
+    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(RawClient, "speaks_tls", True)
     async with serving(tmp_path, secret=SECRET) as server:
         seals = Sealer([SECRET.encode()]).seal("worker", KEY)
@@ -109,8 +111,8 @@ async def test_no_stranger_gets_in(seed: int, tmp_path: Path, monkeypatch: pytes
         assert code == Code.OK
         rng = random.Random(seed)
         for number in range(ATTEMPTS):
-            stranger = UnauthenticatedClient(await RawClient.connect(server), rng, overheard)
-            answer = await stranger.greet(number, welcome["session"])
+            attacker = UnauthenticatedClient(await RawClient.connect(server), rng, overheard)
+            answer = await attacker.greet(number, welcome["session"])
             assert answer is None or answer[2] != Code.OK, answer
         assert server.counts()["sessions"] == 1
         assert server.fatal_error is None

@@ -59,7 +59,7 @@ class Caller:
         return code, payload
 
 
-async def test_a_full_store_refuses_data_until_some_was_deleted(tmp_path: Path) -> None:
+async def test_store_over_quota_rejects_writes_until_data_is_deleted(tmp_path: Path) -> None:
     async with serving(tmp_path, limits={"store_bytes_max": LIMIT_BYTES}) as server:
         caller = Caller(await RawClient.with_session(server))
         assert await caller.call(queue.Put(b"q", [b"item"])) == (Code.OK, 1)
@@ -90,7 +90,7 @@ async def test_a_full_store_refuses_data_until_some_was_deleted(tmp_path: Path) 
         assert (await caller.call(variable.Set(b"x", VALUE)))[0] == Code.OK
 
 
-async def test_a_majority_without_room_on_its_disks_makes_the_store_full(server: ReplicaServer) -> None:
+async def test_full_disk_on_quorum_marks_store_full(server: ReplicaServer) -> None:
     caller = Caller(await RawClient.with_session(server))
     reserves = server._engine._recovered.reserves
     await until(lambda: reserves.is_at_rest)  # a refill in progress would report free space
@@ -118,14 +118,12 @@ async def test_a_majority_without_room_on_its_disks_makes_the_store_full(server:
         (10, QuotaState.OVERFULL, QuotaState.HAS_ROOM),
     ],
 )
-def test_fullness_has_some_distance_between_its_ends(
-    percent: int, before: QuotaState, now: QuotaState
-) -> None:
+def test_quota_state_has_hysteresis(percent: int, before: QuotaState, now: QuotaState) -> None:
     assert fullness_of(percent * 10, 1000, before) is now
     assert fullness_of(percent * 10, 0, before) is QuotaState.HAS_ROOM
 
 
-FULL, HAS_ROOM = (msgspec.msgpack.encode(Report(has_room=has_room)) for has_room in (False, True))
+FULL, HAS_SPACE = (msgspec.msgpack.encode(Report(has_room=has_room)) for has_room in (False, True))
 
 
 @contextmanager
@@ -141,7 +139,7 @@ def fake_disk_reports(server: ReplicaServer) -> Iterator[Callable[[dict[str, byt
     engine.status = lambda: status
 
     def report_disks(reports: dict[str, bytes]) -> bool:
-        engine.reports = lambda: {"r1": HAS_ROOM, **reports}
+        engine.reports = lambda: {"r1": HAS_SPACE, **reports}
         capacity._check_disks()
         return capacity._disks_have_room
 
@@ -151,17 +149,17 @@ def fake_disk_reports(server: ReplicaServer) -> Iterator[Callable[[dict[str, byt
         del engine.status, engine.reports
 
 
-async def test_voters_that_stopped_without_room_still_count_and_learners_do_not(
+async def test_disk_full_quorum_counts_stopped_voters_but_not_learners(
     server: ReplicaServer,
 ) -> None:
     with fake_disk_reports(server) as report_disks:
         assert report_disks({"r2": FULL, "l1": FULL, "l2": FULL})
         assert not report_disks({"r2": FULL, "r3": FULL})
         assert not report_disks({"r3": FULL})  # r2 has used up its reserve and stopped
-        assert report_disks({"r2": HAS_ROOM, "r3": FULL})
+        assert report_disks({"r2": HAS_SPACE, "r3": FULL})
 
 
-async def test_a_new_leader_keeps_a_store_full_until_a_majority_has_reported_room(tmp_path: Path) -> None:
+async def test_new_leader_keeps_store_full_until_quorum_reports_free_disk(tmp_path: Path) -> None:
     async with serving(tmp_path, limits={"store_bytes_max": LIMIT_BYTES}) as server:
         with fake_disk_reports(server) as report_disks:
             server.gateway.quota.promote()
@@ -172,10 +170,10 @@ async def test_a_new_leader_keeps_a_store_full_until_a_majority_has_reported_roo
             server.gateway.quota.promote()
             assert not report_disks({})
             assert not report_disks({"r2": FULL})
-            assert report_disks({"r2": HAS_ROOM})  # r3 may be down
+            assert report_disks({"r2": HAS_SPACE})  # r3 may be down
 
 
-async def test_the_smallest_limit_of_all_voters_counts_and_status_says_whose_it_is(tmp_path: Path) -> None:
+async def test_smallest_voter_store_limit_applies_and_status_names_voter(tmp_path: Path) -> None:
     async with serving(tmp_path, limits={"store_bytes_max": 10 * LIMIT_BYTES}) as server:
         reports = {"r2": Report(store_bytes_max=LIMIT_BYTES), "r3": Report(), "l1": Report(store_bytes_max=1)}
         with fake_disk_reports(server) as report_disks:
@@ -193,20 +191,20 @@ async def test_the_smallest_limit_of_all_voters_counts_and_status_says_whose_it_
             assert server.status()["store_limit_of"] == ["r2"]
 
 
-async def test_the_next_leader_knows_the_limit_of_a_voter_that_is_down(tmp_path: Path) -> None:
+async def test_store_limit_of_down_voter_survives_leader_change(tmp_path: Path) -> None:
     async with serving(tmp_path, limits={"store_bytes_max": 10 * LIMIT_BYTES}) as server:
         with fake_disk_reports(server) as report_disks:
-            report_disks({"r2": msgspec.msgpack.encode(Report(store_bytes_max=LIMIT_BYTES)), "r3": HAS_ROOM})
+            report_disks({"r2": msgspec.msgpack.encode(Report(store_bytes_max=LIMIT_BYTES)), "r3": HAS_SPACE})
             await until(lambda: server._machine.store_limit == LIMIT_BYTES)
             capacity = server.gateway.quota
             capacity._voter_reports.clear()  # as after a leader change
-            report_disks({"r3": HAS_ROOM})
+            report_disks({"r3": HAS_SPACE})
             capacity._update_limit()
             assert server.status()["store_bytes_max"] == LIMIT_BYTES
 
 
 @pytest.mark.parametrize("release", [Release("0.1.0", ("0.1.0",)), THIS_RELEASE])
-async def test_a_detected_limit_fills_the_store_of_a_cluster_that_began_with_it(
+async def test_detected_store_limit_is_enforced_only_in_newly_bootstrapped_cluster(
     tmp_path: Path, release: Release
 ) -> None:
     machine, runtime = Machine(KINDS, release), Runtime(clock=LoopClock())
@@ -223,7 +221,7 @@ async def test_a_detected_limit_fills_the_store_of_a_cluster_that_began_with_it(
     await server.stop()
 
 
-async def test_a_detected_limit_does_not_fill_a_store_when_the_version_rises(tmp_path: Path) -> None:
+async def test_version_upgrade_does_not_enforce_detected_store_limit(tmp_path: Path) -> None:
     runtime = Runtime(clock=LoopClock())
     server = ReplicaServer(make_config(tmp_path), runtime, store_bytes_fit=(LIMIT_BYTES, 2**30))
     with mock.patch.object(Bootstrapper, "_common_version", return_value=1):
@@ -237,7 +235,7 @@ async def test_a_detected_limit_does_not_fill_a_store_when_the_version_rises(tmp
     await server.stop()
 
 
-async def test_an_upgrade_is_refused_if_counting_ttls_would_fill_the_store(tmp_path: Path) -> None:
+async def test_upgrade_is_rejected_if_ttl_overhead_would_exceed_quota(tmp_path: Path) -> None:
     config = make_config(tmp_path, limits={"store_bytes_max": LIMIT_BYTES})
     server = ReplicaServer(config, Runtime(clock=LoopClock()))
     with mock.patch.object(Bootstrapper, "_common_version", return_value=3):
@@ -281,7 +279,7 @@ CREATE: dict[str, Callable[[bytes], Any]] = {
 
 
 @pytest.mark.parametrize("kind", CREATE)
-def test_the_quota_is_close_to_the_memory_of_small_objects(kind: str) -> None:
+def test_quota_usage_approximates_memory_of_small_objects(kind: str) -> None:
     harness = newest_version()
     session = harness.open().session
     writes = (CREATE[kind](b"results/%012d" % number) for number in range(5000))
@@ -301,7 +299,7 @@ def test_the_quota_is_close_to_the_memory_of_small_objects(kind: str) -> None:
     [variable.Set(NAME, b"v", ttl_ms=1000), queue.Put(NAME, [b"v"], delay_ms=1000)],
     ids=["TTL", "delay"],
 )
-def test_a_deadline_counts_until_it_has_passed(write: Any) -> None:
+def test_deadline_overhead_counts_toward_quota_until_expiry(write: Any) -> None:
     harness = newest_version()
     harness.open().send(write)
     before_bytes = harness.machine.quota_used_bytes - harness.machine.store_bytes
@@ -309,7 +307,7 @@ def test_a_deadline_counts_until_it_has_passed(write: Any) -> None:
     assert harness.machine.quota_used_bytes - harness.machine.store_bytes == before_bytes - DEADLINE_BYTES
 
 
-def test_only_a_topic_that_was_published_to_has_an_overhead() -> None:
+def test_topic_overhead_counts_toward_quota_only_after_publish() -> None:
     harness = newest_version()
     client = harness.open()
 
@@ -330,7 +328,7 @@ def test_only_a_topic_that_was_published_to_has_an_overhead() -> None:
     assert overhead_bytes() == 0
 
 
-async def test_a_detected_limit_does_not_fill_a_store_that_had_room(
+async def test_detected_limit_below_existing_store_size_only_warns(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with serving(tmp_path) as server:
@@ -349,7 +347,9 @@ async def test_a_detected_limit_does_not_fill_a_store_that_had_room(
     ]
 
 
-async def test_the_log_warns_while_the_store_fills(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_store_usage_warning_is_logged_at_80_and_90_percent(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     def warned() -> list[int]:
         texts = [record.getMessage() for record in caplog.records]
         return [int(text.split("=")[1].split()[0]) for text in texts if text.startswith("store_filling")]

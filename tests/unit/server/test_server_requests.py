@@ -20,7 +20,7 @@ SET = tag_of(variable.Set)
 QUEUE = pack_name("a queue")
 
 
-async def test_reads_do_not_grow_the_log(server: ReplicaServer) -> None:
+async def test_reads_and_keepalives_do_not_append_to_log(server: ReplicaServer) -> None:
     client = await RawClient.with_session(server)
     await client.ask([1, 0, variable.Set(NAME, VALUE)])
     before = server.engine_status().last_index
@@ -30,7 +30,7 @@ async def test_reads_do_not_grow_the_log(server: ReplicaServer) -> None:
     assert server.engine_status().last_index == before
 
 
-async def test_many_requests_in_one_write_are_all_answered_and_share_entries(server: ReplicaServer) -> None:
+async def test_pipelined_writes_are_batched_into_few_log_entries(server: ReplicaServer) -> None:
     client = await RawClient.with_session(server)
     before = server.engine_status().last_index
     for sequence in range(1, 1001):
@@ -42,7 +42,7 @@ async def test_many_requests_in_one_write_are_all_answered_and_share_entries(ser
     assert server.engine_status().last_index - before < 100
 
 
-async def test_a_wait_is_announced_and_served_on_the_connection_that_its_session_has_then(
+async def test_wait_result_is_delivered_to_current_connection_of_session(
     server: ReplicaServer,
 ) -> None:
     getter = await RawClient.with_session(server, nonce=b"g" * 16)
@@ -58,7 +58,7 @@ async def test_a_wait_is_announced_and_served_on_the_connection_that_its_session
     assert await again.ask(request) == [1, Code.OK, [VALUE]]  # stored until it is acknowledged
 
 
-async def test_a_wait_served_in_its_own_batch_is_announced_first(server: ReplicaServer) -> None:
+async def test_wait_completed_in_same_batch_gets_waiting_response_first(server: ReplicaServer) -> None:
     client = await RawClient.with_session(server)
     client.send([1, 0, queue.Get(QUEUE, 1)])
     client.send([2, 0, queue.Put(QUEUE, [VALUE], wait=False)])
@@ -93,7 +93,7 @@ BAD_REQUESTS: list[tuple[list[Any], Code]] = [
 ]
 
 
-async def test_a_bad_request_is_answered_and_leaves_no_trace(server: ReplicaServer) -> None:
+async def test_invalid_request_is_rejected_without_log_entry(server: ReplicaServer) -> None:
     client = await RawClient.with_session(server)
     before = server.engine_status().last_index
     for request_tail, code in BAD_REQUESTS:
@@ -104,7 +104,7 @@ async def test_a_bad_request_is_answered_and_leaves_no_trace(server: ReplicaServ
     assert (await client.ask([1, 0, variable.Set(NAME, VALUE)]))[1] == Code.OK, "the session must survive"
 
 
-async def test_what_cannot_be_answered_closes_the_connection(server: ReplicaServer) -> None:
+async def test_request_without_valid_id_closes_connection(server: ReplicaServer) -> None:
     messages: list[Any] = [5, None, "text", {}, [], [1], ["1", 0, [SET]], [1.0, 0], [0, 0], [2**63, 0, 1]]
     for count, message in enumerate(messages, 1):
         client = await RawClient.with_session(server)
@@ -113,7 +113,7 @@ async def test_what_cannot_be_answered_closes_the_connection(server: ReplicaServ
         assert server.metrics.rejected == {"request": count}
 
 
-async def test_observers_ask_about_the_replica_and_nothing_else(server: ReplicaServer) -> None:
+async def test_observer_can_query_status_but_not_use_session_requests(server: ReplicaServer) -> None:
     observer = await RawClient.observer(server)
     sequence, code, status = await observer.ask([-7, "status"])
     assert (sequence, code) == (-7, Code.OK)
@@ -125,7 +125,7 @@ async def test_observers_ask_about_the_replica_and_nothing_else(server: ReplicaS
     assert (await observer.ask([-8, "keep_alive"]))[:2] == [-8, Code.MALFORMED]
 
 
-async def test_bad_connection_level_requests(server: ReplicaServer) -> None:
+async def test_unknown_or_malformed_control_request_is_rejected(server: ReplicaServer) -> None:
     observer = await RawClient.observer(server)
     for tail in (["dance"], [5], [["status"]]):
         assert (await observer.ask([-1, *tail]))[:2] == [-1, Code.UNKNOWN_OPERATION]
@@ -134,7 +134,7 @@ async def test_bad_connection_level_requests(server: ReplicaServer) -> None:
     assert (await observer.ask([-2, "status"]))[1] == Code.OK
 
 
-async def test_a_snapshot_on_request(server: ReplicaServer) -> None:
+async def test_snapshot_request_writes_snapshot_at_applied_index(server: ReplicaServer) -> None:
     client = await RawClient.with_session(server)
     await client.ask([1, 0, variable.Set(NAME, VALUE)])
     applied = server.engine_status().applied_index
@@ -143,7 +143,7 @@ async def test_a_snapshot_on_request(server: ReplicaServer) -> None:
     assert server.engine_status().snapshot_index == applied
 
 
-async def test_losing_the_leadership_sends_sessions_away_and_leaves_observers(server: ReplicaServer) -> None:
+async def test_leadership_loss_disconnects_sessions_but_keeps_observers(server: ReplicaServer) -> None:
     client, observer = await RawClient.with_session(server), await RawClient.observer(server)
     client.send([1, 0, variable.Set(NAME, VALUE)])
     client.send([2, 0, variable.Get(NAME, wait=False)])

@@ -30,7 +30,7 @@ async def attach_code(server: ReplicaServer, session: int, nonce: bytes = b"n" *
     return int(answer[2])
 
 
-async def test_a_silent_session_expires_after_its_time_to_live_and_not_before(server: ReplicaServer) -> None:
+async def test_idle_session_expires_after_ttl_and_not_before(server: ReplicaServer) -> None:
     started = jumping_loop().time()
     client = await RawClient.with_session(server, ttl_ms=2000)
     assert await client.rest() == [[0, Code.SESSION_LOST, "the session has expired"]]
@@ -40,7 +40,7 @@ async def test_a_silent_session_expires_after_its_time_to_live_and_not_before(se
     assert await attach_code(server, client.session) == Code.SESSION_LOST
 
 
-async def test_only_a_new_cluster_begins_to_count_where_it_is_told_to(tmp_path: Path) -> None:
+async def test_initial_counter_applies_only_to_new_cluster(tmp_path: Path) -> None:
     numbers = []
     for count_from, nonce in ((10**15, b"a"), (10**16, b"b"), (0, b"c")):
         async with serving(tmp_path, count_from=count_from) as server:
@@ -48,7 +48,7 @@ async def test_only_a_new_cluster_begins_to_count_where_it_is_told_to(tmp_path: 
     assert numbers == [10**15 + 1, 10**15 + 2, 10**15 + 3]
 
 
-async def test_keep_alives_and_requests_renew(server: ReplicaServer) -> None:
+async def test_keepalives_and_requests_renew_session(server: ReplicaServer) -> None:
     client = await RawClient.with_session(server, ttl_ms=1000)
     for number in range(1, 6):
         await let_pass(0.7)
@@ -59,7 +59,7 @@ async def test_keep_alives_and_requests_renew(server: ReplicaServer) -> None:
     assert server.counts()["sessions"] == 1
 
 
-async def test_a_client_that_has_come_back_keeps_its_session_however_long_the_barrier_takes(
+async def test_reattaching_session_does_not_expire_during_slow_read_barrier(
     server: ReplicaServer,
 ) -> None:
     client = await RawClient.with_session(server, ttl_ms=1000)
@@ -75,7 +75,7 @@ async def test_a_client_that_has_come_back_keeps_its_session_however_long_the_ba
     assert await coming == Code.OK
 
 
-async def test_what_is_open_when_a_session_ends_is_answered(server: ReplicaServer) -> None:
+async def test_session_expiry_sends_session_lost_to_waiting_client(server: ReplicaServer) -> None:
     holder = await RawClient.with_session(server, nonce=b"h" * 16, ttl_ms=60_000)
     await holder.ask([1, 0, lock.Acquire([LOCK])])
     waiter = await RawClient.with_session(server, nonce=b"w" * 16, ttl_ms=1000)
@@ -84,7 +84,7 @@ async def test_what_is_open_when_a_session_ends_is_answered(server: ReplicaServe
     assert [message[:2] for message in messages] == [[0, Code.SESSION_LOST]]
 
 
-async def test_closing_a_session_answers_before_the_connection_ends(server: ReplicaServer) -> None:
+async def test_close_session_responds_before_closing_connection(server: ReplicaServer) -> None:
     client = await RawClient.with_session(server)
     client.send([1, 0, sessions.CloseSession()])
     assert await client.rest() == [[1, Code.OK, None]]
@@ -92,7 +92,7 @@ async def test_closing_a_session_answers_before_the_connection_ends(server: Repl
     assert server.metrics.sessions_expired == 0
 
 
-async def test_once_its_expiry_is_proposed_a_session_is_not_said_to_live(server: ReplicaServer) -> None:
+async def test_session_cannot_be_renewed_after_expiry_is_proposed(server: ReplicaServer) -> None:
     client = await RawClient.with_session(server, ttl_ms=1000)
     entry = server.gateway.session_expirer.entries[client.session]
     newcomer = await RawClient.connect(server)
@@ -102,7 +102,7 @@ async def test_once_its_expiry_is_proposed_a_session_is_not_said_to_live(server:
     assert answer[2] == Code.SESSION_LOST
 
 
-async def test_a_keep_alive_that_waited_out_a_stall_counts(server: ReplicaServer) -> None:
+async def test_keepalive_buffered_during_stall_renews_session(server: ReplicaServer) -> None:
     client = await RawClient.with_session(server, ttl_ms=1000)
     silent = await RawClient.with_session(server, nonce=b"s" * 16, ttl_ms=1000)
     client.send([-1, "keep_alive"])
@@ -113,7 +113,7 @@ async def test_a_keep_alive_that_waited_out_a_stall_counts(server: ReplicaServer
     assert await silent.rest() == []
 
 
-async def test_a_client_that_was_not_read_from_has_its_time_to_live_anew_and_no_more(
+async def test_session_ttl_restarts_after_backpressure_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with serving(tmp_path, limits={"in_flight_max": 1}) as server:
@@ -130,7 +130,7 @@ async def test_a_client_that_was_not_read_from_has_its_time_to_live_anew_and_no_
         assert 1.0 <= jumping_loop().time() - answered < 1.5
 
 
-async def test_a_new_leader_gives_every_session_its_full_time(server: ReplicaServer) -> None:
+async def test_new_leader_resets_every_session_ttl(server: ReplicaServer) -> None:
     client = await RawClient.with_session(server, ttl_ms=2000)
     await client.close()
     await let_pass(1.5)
@@ -142,7 +142,7 @@ async def test_a_new_leader_gives_every_session_its_full_time(server: ReplicaSer
     assert server.counts()["sessions"] == 0
 
 
-async def test_sessions_survive_a_restart_for_their_time_to_live(tmp_path: Path) -> None:
+async def test_session_survives_restart_until_ttl_expires(tmp_path: Path) -> None:
     async with serving(tmp_path) as server:
         client = await RawClient.with_session(server, ttl_ms=5000)
     async with serving(tmp_path) as server:
@@ -152,7 +152,7 @@ async def test_sessions_survive_a_restart_for_their_time_to_live(tmp_path: Path)
 
 
 @pytest.mark.usefixtures("virtual_wall_clock")
-async def test_many_sessions_expire_together(server: ReplicaServer) -> None:
+async def test_simultaneous_session_expiries_share_one_log_entry(server: ReplicaServer) -> None:
     for number in range(300):
         client = await RawClient.with_session(server, nonce=number.to_bytes(16, "big"), ttl_ms=60_000)
         await client.close()
@@ -168,7 +168,7 @@ async def test_many_sessions_expire_together(server: ReplicaServer) -> None:
     assert server.engine_status().last_index - before == 1
 
 
-async def test_a_session_keeps_nothing_of_a_connection_that_has_ended(server: ReplicaServer) -> None:
+async def test_session_holds_no_reference_to_closed_connection(server: ReplicaServer) -> None:
     """A partially received frame may be large, and there may be many sessions without a connection."""
     client = await RawClient.with_session(server, ttl_ms=60_000)
     client.send_bytes(b"\x00\x02\x00\x00" + b"x" * 100_000)

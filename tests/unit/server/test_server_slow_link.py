@@ -64,9 +64,7 @@ def client_at(address: str, secret: str) -> aio.Client:
 
 
 @pytest.mark.parametrize("secret", ["", "a secret of the replicas"], ids=["plain", "tls"])
-async def test_a_dozen_large_values_come_over_a_slow_link_and_all_keep_their_locks(
-    tmp_path: Path, secret: str
-) -> None:
+async def test_large_reads_over_slow_link_keep_sessions_and_locks(tmp_path: Path, secret: str) -> None:
     """The responses take longer than the session TTL."""
     async with (
         serving(tmp_path, secret=secret) as server,
@@ -91,7 +89,7 @@ async def test_a_dozen_large_values_come_over_a_slow_link_and_all_keep_their_loc
             await lock.release()
 
 
-async def test_a_client_with_a_token_keeps_its_place_in_the_queue_of_a_busy_replica(tmp_path: Path) -> None:
+async def test_authenticating_client_waits_for_busy_replica_without_reconnecting(tmp_path: Path) -> None:
     """Reconnecting would cost both sides more than waiting, for example after a failover."""
     begun: list[object] = []
 

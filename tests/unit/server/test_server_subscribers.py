@@ -35,7 +35,7 @@ def waiting_at(server: ReplicaServer) -> int:
     return len(server.gateway.subscribers._waits)
 
 
-async def test_every_replica_serves_the_same_messages(servers: list[ReplicaServer]) -> None:
+async def test_every_replica_serves_same_topic_messages(servers: list[ReplicaServer]) -> None:
     leader, _ = await leader_and_followers(servers)
     publisher = await RawClient.with_session(leader)
     offset = await publish(publisher, 1, VALUE, b"\x01", b"\x02")
@@ -50,7 +50,7 @@ async def test_every_replica_serves_the_same_messages(servers: list[ReplicaServe
         assert await subscriber.receive() == [-2, Code.OK, [offset + 4, 0, [b"\x03"]]]
 
 
-async def test_a_deleted_topic_ends_the_waits_of_its_subscribers(servers: list[ReplicaServer]) -> None:
+async def test_topic_deletion_ends_subscriber_long_poll(servers: list[ReplicaServer]) -> None:
     leader, (follower, _) = await leader_and_followers(servers)
     publisher = await RawClient.with_session(leader)
     offset = await publish(publisher, 1, VALUE)
@@ -61,7 +61,7 @@ async def test_a_deleted_topic_ends_the_waits_of_its_subscribers(servers: list[R
     assert await subscriber.receive() == [-1, Code.CLOSED, None]
 
 
-async def test_a_wait_ends_with_nothing_after_a_while(server: ReplicaServer) -> None:
+async def test_subscriber_long_poll_times_out_with_empty(server: ReplicaServer) -> None:
     publisher = await RawClient.with_session(server)
     offset = await publish(publisher, 1, VALUE)
     subscriber = await RawClient.observer(server)
@@ -71,7 +71,7 @@ async def test_a_wait_ends_with_nothing_after_a_while(server: ReplicaServer) -> 
     assert repr(server.gateway.subscribers) == "<Subscribers waiting=0 topics=0>"
 
 
-async def test_each_of_many_waits_ends_after_its_own_while(server: ReplicaServer) -> None:
+async def test_each_subscriber_long_poll_has_its_own_deadline(server: ReplicaServer) -> None:
     subscriber, began = await RawClient.observer(server), {}
     for identifier, after_s in ((-1, 0), (-2, 0), (-3, 3), (-4, 0), (-5, LONG_POLL_S / 2)):
         await let_pass(after_s)
@@ -82,7 +82,7 @@ async def test_each_of_many_waits_ends_after_its_own_while(server: ReplicaServer
         assert LONG_POLL_S <= jumping_loop().time() - at < LONG_POLL_S + 1
 
 
-async def test_waits_that_time_out_together_end_in_several_steps(
+async def test_simultaneous_long_poll_timeouts_are_processed_in_batches(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reads, "EXPIRIES_PER_STEP_MAX", 2)
@@ -97,7 +97,7 @@ async def test_waits_that_time_out_together_end_in_several_steps(
     assert [(await subscriber.receive())[0] for _ in range(5)] == [*range(-5, 0)]
 
 
-async def test_a_replica_out_of_touch_turns_subscribers_away(servers: list[ReplicaServer]) -> None:
+async def test_follower_without_leader_contact_rejects_subscribers(servers: list[ReplicaServer]) -> None:
     leader, (follower, other) = await leader_and_followers(servers)
     offset = await publish(await RawClient.with_session(leader), 1, VALUE)
     subscriber = await RawClient.observer(follower)
@@ -110,7 +110,7 @@ async def test_a_replica_out_of_touch_turns_subscribers_away(servers: list[Repli
     assert (await subscriber.ask([-3, "follow", read(offset)]))[:2] == [-3, Code.NOT_LEADER]
 
 
-async def test_what_cannot_be_followed_is_refused(server: ReplicaServer) -> None:
+async def test_invalid_follow_request_is_rejected(server: ReplicaServer) -> None:
     subscriber = await RawClient.observer(server)
     for arguments, code in (
         ([[READ, NAME, 0, 1, True]], Code.MALFORMED),
@@ -129,7 +129,7 @@ async def test_what_cannot_be_followed_is_refused(server: ReplicaServer) -> None
     assert (await subscriber.ask([-2, "status"]))[1] == Code.OK
 
 
-async def test_waits_are_bounded_and_those_of_closed_connections_go(
+async def test_subscriber_waits_are_limited_and_freed_on_disconnect(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reads, "WAITS_MAX", 2)
@@ -148,14 +148,14 @@ async def test_waits_are_bounded_and_those_of_closed_connections_go(
     assert repr(server.gateway.subscribers) == "<Subscribers waiting=2 topics=1>"
 
 
-async def test_an_id_that_waits_is_not_taken_again(server: ReplicaServer) -> None:
+async def test_follow_request_with_duplicate_pending_id_is_rejected(server: ReplicaServer) -> None:
     subscriber = await RawClient.observer(server)
     subscriber.send([-1, "follow", read(99)])
     assert (await subscriber.ask([-1, "follow", read(99)]))[:2] == [-1, Code.MALFORMED]
     assert waiting_at(server) == 1
 
 
-async def test_a_replica_that_stays_behind_a_subscriber_turns_it_away(server: ReplicaServer) -> None:
+async def test_replica_lagging_behind_subscriber_offset_returns_not_leader(server: ReplicaServer) -> None:
     offset = await publish(await RawClient.with_session(server), 1, VALUE)
     subscriber = await RawClient.observer(server)
     for identifier, name in ((-1, NAME), (-2, pack_name("there is no such topic"))):
@@ -163,7 +163,7 @@ async def test_a_replica_that_stays_behind_a_subscriber_turns_it_away(server: Re
         assert answer == [identifier, Code.NOT_LEADER, None]
 
 
-async def test_answers_of_one_turn_are_bounded(
+async def test_subscriber_responses_over_byte_limit_get_busy(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     publisher = await RawClient.with_session(server)
@@ -178,7 +178,7 @@ async def test_answers_of_one_turn_are_bounded(
     assert (await subscriber.receive())[:2] == [-2, Code.BUSY]
 
 
-async def test_a_restored_state_serves_those_who_wait(server: ReplicaServer) -> None:
+async def test_snapshot_install_wakes_waiting_subscribers(server: ReplicaServer) -> None:
     publisher = await RawClient.with_session(server)
     machine = server._machine
     offset = await publish(publisher, 1, VALUE)
@@ -194,7 +194,7 @@ async def test_a_restored_state_serves_those_who_wait(server: ReplicaServer) -> 
     assert await subscriber.receive() == [-1, Code.OK, [offset + 2, 0, [b"\x01"]]]
 
 
-async def test_a_replica_tells_how_far_its_subscribers_are_behind(server: ReplicaServer) -> None:
+async def test_subscribers_request_reports_lag_per_subscriber(server: ReplicaServer) -> None:
     publisher = await RawClient.with_session(server)
     offset = await publish(publisher, 1, VALUE, VALUE, VALUE)
     slow, fast = (await RawClient.with_session(server, nonce=b"s" * 16), await RawClient.observer(server))

@@ -33,7 +33,7 @@ class Watch:
         return item
 
 
-async def test_items_are_reported_in_order_and_never_early() -> None:
+async def test_timer_heap_fires_in_deadline_order_and_never_early() -> None:
     watch = Watch()
     for name, after_s in (("late", 3.0), ("early", 1.0), ("middle", 2.0)):
         watch.add(name, after_s)
@@ -42,7 +42,7 @@ async def test_items_are_reported_in_order_and_never_early() -> None:
     assert all(at >= due for (_, at), due in zip(watch.reported, (1.0, 2.0, 3.0), strict=True))
 
 
-async def test_a_renewed_item_waits_for_its_new_deadline() -> None:
+async def test_timer_heap_honors_extended_deadline() -> None:
     watch = Watch()
     item = watch.add("renewed", 1.0)
     for _ in range(5):
@@ -54,7 +54,7 @@ async def test_a_renewed_item_waits_for_its_new_deadline() -> None:
     assert watch.reported[0][1] >= 5.0
 
 
-async def test_forgotten_items_leave_the_heap_long_before_a_far_deadline() -> None:
+async def test_timer_heap_drops_cancelled_item_before_its_deadline() -> None:
     watch = Watch()
     item = watch.add("forgotten", 3600.0)
     item.deadline = None
@@ -63,7 +63,7 @@ async def test_forgotten_items_leave_the_heap_long_before_a_far_deadline() -> No
     assert watch.reported == []
 
 
-async def test_a_far_deadline_is_kept_over_many_visits() -> None:
+async def test_timer_heap_keeps_far_deadline_across_revisits() -> None:
     watch = Watch()
     watch.add("far", 10 * REVISIT_S)
     await let_pass(9 * REVISIT_S)
@@ -72,7 +72,7 @@ async def test_a_far_deadline_is_kept_over_many_visits() -> None:
     assert [name for name, _ in watch.reported] == ["far"]
 
 
-async def test_what_waits_to_be_read_counts_however_long_each_turn_takes() -> None:
+async def test_timer_heap_lets_pending_reads_renew_items_after_stall() -> None:
     """A slow disk blocks the event loop, and uvloop runs overdue timers before it reads pending data."""
     watch = Watch()
     renewed, silent = watch.add("renewed", 10.0), watch.add("silent", 10.0)
@@ -86,7 +86,7 @@ async def test_what_waits_to_be_read_counts_however_long_each_turn_takes() -> No
     assert [name for name, _ in watch.reported] == [silent.name, renewed.name]
 
 
-async def test_nothing_is_reported_that_was_cleared_while_the_loop_read() -> None:
+async def test_timer_heap_clear_suppresses_overdue_items() -> None:
     watch = Watch()
     watch.add("gone", 1.0)
     jumping_loop().stall(60.0)
@@ -99,7 +99,7 @@ async def test_nothing_is_reported_that_was_cleared_while_the_loop_read() -> Non
     assert [name for name, _ in watch.reported] == ["early"]
 
 
-async def test_an_early_deadline_after_a_suspension_does_not_wait_for_a_late_one() -> None:
+async def test_timer_heap_fires_overdue_items_promptly_after_system_suspend() -> None:
     watch = Watch()
     watch.add("late", 20.0)
     watch.clock.suspended_s = 60.0  # timers stop during a suspend, but the clock does not

@@ -66,7 +66,7 @@ def server(tmp_path: Path) -> AbstractAsyncContextManager[ReplicaServer]:
     return serving(tmp_path, secret=SECRET)
 
 
-async def test_what_a_token_permits(server: ReplicaServer) -> None:
+async def test_token_permissions_allow_or_deny_each_request(server: ReplicaServer) -> None:
     admin = await administrator(server)
     await asked(admin, "token_add", "worker", KEY, Permissions(("config/",), ("jobs/",)))
     client, _ = await connected(server, "worker")
@@ -97,7 +97,9 @@ async def test_what_a_token_permits(server: ReplicaServer) -> None:
     ]
 
 
-async def test_a_token_shows_what_it_may_read(server: ReplicaServer) -> None:
+async def test_stale_reads_are_limited_to_token_permissions_and_denials_recorded(
+    server: ReplicaServer,
+) -> None:
     admin = await administrator(server)
     await asked(admin, "token_add", "worker", KEY, Permissions(("config/",), ("jobs/1",)))
     worker = await administrator(server, "worker")
@@ -116,7 +118,7 @@ async def test_a_token_shows_what_it_may_read(server: ReplicaServer) -> None:
     ]
 
 
-async def test_a_token_that_is_removed_loses_its_lock_its_session_and_all_its_connections(
+async def test_token_removal_releases_locks_and_closes_sessions_and_connections(
     tmp_path: Path,
 ) -> None:
     async with serving_three(tmp_path, secret=SECRET) as servers:
@@ -140,7 +142,7 @@ async def test_a_token_that_is_removed_loses_its_lock_its_session_and_all_its_co
         assert not await asked(admin, "token_remove", "worker")
 
 
-async def test_only_its_own_token_attaches_to_a_session(server: ReplicaServer) -> None:
+async def test_session_attach_requires_same_token(server: ReplicaServer) -> None:
     admin = await administrator(server)
     for name in ("worker", "other"):
         await asked(admin, "token_add", name, KEY, Permissions((), ("*",)))
@@ -152,7 +154,7 @@ async def test_only_its_own_token_attaches_to_a_session(server: ReplicaServer) -
     assert answer[2] == Code.OK
 
 
-async def test_another_secret_has_clients_prove_themselves_again_and_keeps_their_sessions(
+async def test_token_rotation_forces_reauthentication_but_keeps_session(
     server: ReplicaServer,
 ) -> None:
     admin, keys_of = await administrator(server), server.gateway._keyring.keys_of
@@ -168,32 +170,32 @@ async def test_another_secret_has_clients_prove_themselves_again_and_keeps_their
     assert answer[2] == Code.OK
 
 
-async def test_a_loopback_cluster_is_open_until_it_has_a_token(server: ReplicaServer) -> None:
+async def test_loopback_cluster_allows_anonymous_clients_until_first_token(server: ReplicaServer) -> None:
     client, _ = await connected(server, "")
     assert (await client.ask([1, 0, variable.Set(NAME, b"\x01")]))[1] == Code.OK
-    stranger = await administrator(server, "")
-    await asked(stranger, "snapshot")
-    _, code, text = await stranger.ask([-2, "token_add", "mine", KEY, Permissions((), (), admin=True)])
+    anonymous = await administrator(server, "")
+    await asked(anonymous, "snapshot")
+    _, code, text = await anonymous.ask([-2, "token_add", "mine", KEY, Permissions((), (), admin=True)])
     assert code == Code.DENIED
     assert text.startswith("a token is required to administer the cluster")
     assert "Create the first one with `raftcoord token add NAME --admin --config FILE`" in text
     assert len(text) <= 190  # clients truncate longer messages
     await asked(await administrator(server), "token_add", "worker", KEY, Permissions())
     assert (await client.receive())[1] == Code.SESSION_LOST
-    assert await stranger.receive() is None
+    assert await anonymous.receive() is None
     _, answer = await connected(server, "")
     assert answer[2] == Code.UNAUTHENTICATED
     assert len(answer[3]) <= 190
 
 
-async def test_without_a_secret_there_are_no_tokens(tmp_path: Path) -> None:
+async def test_token_add_requires_cluster_secret(tmp_path: Path) -> None:
     async with serving(tmp_path) as server:
         request = [-1, "token_add", "worker", KEY, Permissions()]
         _, code, text = await (await administrator(server)).ask(request)
         assert (code, "`secret`" in text) == (Code.REFUSED, True)
 
 
-async def test_while_it_observes_nobody_is_refused_and_all_who_would_be_are_noted(
+async def test_permissive_mode_allows_requests_and_records_would_be_denials(
     server: ReplicaServer,
 ) -> None:
     admin = await administrator(server)
@@ -217,7 +219,7 @@ async def test_while_it_observes_nobody_is_refused_and_all_who_would_be_are_note
     assert server.counts()["sessions"] == 1
 
 
-async def test_the_audit_log_has_refusals_and_changes_but_no_secret(
+async def test_audit_log_records_denials_and_admin_changes_without_secrets(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
@@ -234,7 +236,7 @@ async def test_the_audit_log_has_refusals_and_changes_but_no_secret(
         assert secret not in caplog.text
 
 
-async def test_what_no_token_can_be_called_is_noted_nowhere(
+async def test_invalid_token_name_in_handshake_is_never_logged(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
@@ -242,18 +244,18 @@ async def test_what_no_token_can_be_called_is_noted_nowhere(
     admin = await administrator(server)
     question = {"nonce": bytes(NONCE_BYTES)}
     for name in ("x; echo planted >planted #", "$(planted)", "a\nplanted", "-planted", "", "planted" * 10):
-        stranger = await RawClient.connect(server)
-        stranger.send([MAGIC, PROTOCOL_VERSION, PROVE, {"token": name, **question}])
-        assert await stranger.rest() == []
+        anonymous = await RawClient.connect(server)
+        anonymous.send([MAGIC, PROTOCOL_VERSION, PROVE, {"token": name, **question}])
+        assert await anonymous.rest() == []
     assert await asked(admin, "refusals") == []
     assert "planted" not in caplog.text
-    stranger = await RawClient.connect(server)  # a valid name, which may be a typo
-    answer = await stranger.ask([MAGIC, PROTOCOL_VERSION, PROVE, {"token": "worker-1", **question}])
+    anonymous = await RawClient.connect(server)  # a valid name, which may be a typo
+    answer = await anonymous.ask([MAGIC, PROTOCOL_VERSION, PROVE, {"token": "worker-1", **question}])
     assert answer[2:] == [Code.UNAUTHENTICATED, "the cluster has no token 'worker-1'"]
     assert [refusal[1:4] for refusal in await asked(admin, "refusals")] == [["worker-1", "", "connect"]]
 
 
-async def test_a_token_that_takes_all_places_does_not_keep_others_out(tmp_path: Path) -> None:
+async def test_connection_limit_reserves_slots_for_other_tokens(tmp_path: Path) -> None:
     async with serving(tmp_path, secret=SECRET, limits={"connections_max": 12}) as server:
         ops = await administrator(server)
         for index, name in enumerate(("greedy", "modest")):
@@ -270,23 +272,23 @@ async def test_a_token_that_takes_all_places_does_not_keep_others_out(tmp_path: 
         await administrator(server)
 
 
-def leading_batcher(proposed: list[Batch], room: int) -> Batcher:
+def leading_batcher(proposed: list[Batch], capacity_bytes: int) -> Batcher:
     batcher = Batcher(
         engine=mock.Mock(propose=lambda entry, batch: proposed.append(batch) or True, busy_s=0.0),
         clock=mock.Mock(now=lambda: 0.0),
         metrics=Metrics(),
         wake=lambda: None,
-        pending_bytes_max=room,
+        pending_bytes_max=capacity_bytes,
         machine=mock.Mock(version=2, now_ms=0),
     )
     batcher.promote()
     return batcher
 
 
-def test_one_token_does_not_take_the_room_of_others() -> None:
+def test_proposal_buffer_is_shared_fairly_between_tokens() -> None:
     proposed: list[Batch] = []
-    room = 100_000
-    batcher = leading_batcher(proposed, room)
+    capacity_bytes = 100_000
+    batcher = leading_batcher(proposed, capacity_bytes)
     command = Command(1, 1, 0, variable.Set(JOB, bytes(1000)))
 
     def fill(bearer: str) -> int:
@@ -295,17 +297,17 @@ def test_one_token_does_not_take_the_room_of_others() -> None:
             pass
         return batcher.pending_bytes - before
 
-    assert room / 2 - 1100 < fill("greedy") <= room / 2
-    assert room / 4 - 1100 < fill("late") <= room / 4
-    assert fill("") > room / 4 - 2200  # no fair share without a token: the cluster has one tenant
+    assert capacity_bytes / 2 - 1100 < fill("greedy") <= capacity_bytes / 2
+    assert capacity_bytes / 4 - 1100 < fill("late") <= capacity_bytes / 4
+    assert fill("") > capacity_bytes / 4 - 2200  # no fair share without a token: the cluster has one tenant
     while batcher.pending_bytes:
         batcher.propose()
         batcher.deliver_results(proposed[-1], [(0, 1)] * len(proposed[-1].submitted))
     assert batcher.is_at_rest
-    assert room / 2 - 1100 < fill("late") <= room / 2
+    assert capacity_bytes / 2 - 1100 < fill("late") <= capacity_bytes / 2
 
 
-def test_a_large_command_of_a_token_gets_in_beside_others() -> None:
+def test_proposal_buffer_admits_first_large_command_beyond_fair_share() -> None:
     batcher = leading_batcher([], 100_000)
 
     def submit(bearer: str, size_bytes: int) -> bool:
@@ -317,7 +319,7 @@ def test_a_large_command_of_a_token_gets_in_beside_others() -> None:
     assert not submit("other", 10)
 
 
-def test_a_token_that_floods_the_log_lets_others_in_between() -> None:
+def test_batcher_interleaves_other_tokens_with_flooding_token() -> None:
     proposed: list[Batch] = []
     batcher = leading_batcher(proposed, 64 * 2**20)
     answered: list[tuple[str, int]] = []
@@ -344,7 +346,7 @@ def test_a_token_that_floods_the_log_lets_others_in_between() -> None:
     assert answered.index(("other", 7)) < answered.index(("flood", 14))
 
 
-async def test_a_new_cluster_beyond_loopback_begins_closed(
+async def test_new_non_loopback_cluster_enforces_authentication(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ServerConfig, "is_on_loopback", False)
@@ -358,12 +360,12 @@ async def test_a_new_cluster_beyond_loopback_begins_closed(
         assert answer[2] == Code.OK
 
 
-def test_a_replica_that_knows_no_tokens_yet_sends_clients_elsewhere(
+def test_authorizer_of_empty_replica_reports_missing_auth_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ServerConfig, "is_on_loopback", False)
-    judge = Authorizer(Machine(KINDS), make_config(tmp_path, secret=SECRET))
-    assert [judge.lacks_auth_state(bearer) for bearer in ("", "worker", SECRET_PRINCIPAL)] == [
+    authorizer = Authorizer(Machine(KINDS), make_config(tmp_path, secret=SECRET))
+    assert [authorizer.lacks_auth_state(bearer) for bearer in ("", "worker", SECRET_PRINCIPAL)] == [
         True,
         True,
         False,
@@ -380,7 +382,7 @@ async def give_tokens(server: ReplicaServer) -> None:
         await asked(admin, "token_add", name, KEY, Permissions((), ("*",)))
 
 
-async def test_a_token_leaves_room_for_the_sessions_of_others(
+async def test_one_token_cannot_exhaust_session_limit(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(session_expiry, "SESSIONS_MAX", 8)
@@ -396,7 +398,7 @@ async def test_a_token_leaves_room_for_the_sessions_of_others(
     assert answer[2] == Code.LIMIT
 
 
-async def test_a_token_leaves_room_for_the_subscribers_of_others(
+async def test_one_token_cannot_exhaust_subscriber_limit(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reads, "WAITS_IN_ALL_MAX", 8)
@@ -417,7 +419,7 @@ async def test_a_token_leaves_room_for_the_subscribers_of_others(
     await until(lambda: len(waiting) == 4)
 
 
-async def test_whoever_keeps_most_requests_incomplete_is_cut_off(
+async def test_receive_buffer_limit_evicts_token_with_most_partial_requests(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "BUFFERED_BYTES_MAX", 900_000)
@@ -442,7 +444,7 @@ async def test_whoever_keeps_most_requests_incomplete_is_cut_off(
 # Connections whose token has been revoked, or was never valid.
 
 
-async def test_a_snapshot_that_closes_the_cluster_ends_the_waits_of_those_without_a_token(
+async def test_snapshot_that_enforces_auth_disconnects_anonymous_subscribers(
     server: ReplicaServer,
 ) -> None:
     machine = server._machine
@@ -454,15 +456,15 @@ async def test_a_snapshot_that_closes_the_cluster_ends_the_waits_of_those_withou
     assert code == Code.OK
     closed = list(machine.begin_snapshot())
     machine.restore(while_open)
-    stranger = await administrator(server, "")
-    stranger.send([-1, "follow", topic.Read(TOPIC, payload[0], 1)])
+    anonymous = await administrator(server, "")
+    anonymous.send([-1, "follow", topic.Read(TOPIC, payload[0], 1)])
     await until(lambda: not server.gateway.subscribers.is_at_rest)
     machine.restore(closed)
     server.gateway.serve(TurnEvents(restored=True))
-    assert await stranger.rest() == []
+    assert await anonymous.rest() == []
 
 
-async def test_after_a_snapshot_every_token_must_be_proved_again(server: ReplicaServer) -> None:
+async def test_snapshot_install_forces_token_reauthentication(server: ReplicaServer) -> None:
     """The replica cannot tell which tokens were revoked in the entries that the snapshot replaces."""
     admin = await administrator(server)
     await asked(admin, "token_add", "viewer", KEY, Permissions(("*",), ()))
@@ -472,7 +474,9 @@ async def test_after_a_snapshot_every_token_must_be_proved_again(server: Replica
     assert len(await asked(admin, "token_list")) == 1  # the cluster secret stays valid
 
 
-async def test_who_reads_which_topic_is_no_reason_to_note_a_missing_grant(server: ReplicaServer) -> None:
+async def test_listing_subscribers_records_no_missing_permission_in_permissive_mode(
+    server: ReplicaServer,
+) -> None:
     """In permissive mode, an operator grants each token the permissions that were recorded as missing."""
     admin = await administrator(server)
     assert await asked(admin, "access", "observe") == "observed"
@@ -488,7 +492,7 @@ async def test_who_reads_which_topic_is_no_reason_to_note_a_missing_grant(server
     assert await asked(admin, "access_notes") == []
 
 
-async def test_a_restricted_token_lists_only_its_own_sessions(server: ReplicaServer) -> None:
+async def test_restricted_token_lists_only_its_own_sessions(server: ReplicaServer) -> None:
     admin = await administrator(server)
     for name, grants in (("worker", ("jobs/",)), ("other", ("jobs/",)), ("viewer", ("*",))):
         await asked(admin, "token_add", name, KEY, Permissions(grants))
@@ -506,7 +510,7 @@ async def test_a_restricted_token_lists_only_its_own_sessions(server: ReplicaSer
         ("token_rotate", (b"2" * 32, 0), None),
     ],
 )
-async def test_whoever_takes_his_own_rights_away_is_told_that_it_worked(
+async def test_self_revocation_is_acknowledged_before_disconnect(
     request_: str, arguments: tuple[Any, ...], answer: Any, server: ReplicaServer
 ) -> None:
     await asked(await administrator(server), "token_add", "ops", KEY, Permissions(("*",), admin=True))
@@ -517,7 +521,7 @@ async def test_whoever_takes_his_own_rights_away_is_told_that_it_worked(
     assert server.gateway.subscribers.is_at_rest
 
 
-async def test_a_replica_without_a_leader_since_its_start_shows_values_only_to_who_proves_the_secret(
+async def test_restarted_leaderless_replica_serves_stale_reads_only_with_cluster_secret(
     tmp_path: Path,
 ) -> None:
     """Its snapshot may contain tokens that have since been revoked."""
@@ -542,7 +546,7 @@ async def test_a_replica_without_a_leader_since_its_start_shows_values_only_to_w
             await alone.stop(graceful=False)
 
 
-async def test_what_a_token_still_reaches_as_dead_letters(server: ReplicaServer) -> None:
+async def test_dead_letter_targets_outside_token_permissions_are_reported(server: ReplicaServer) -> None:
     admin = await administrator(server)
     await asked(admin, "token_add", "worker", KEY, Permissions((), ("jobs/", "failed/")))
     client, _ = await connected(server, SECRET_PRINCIPAL)

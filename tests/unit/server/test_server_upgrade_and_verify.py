@@ -69,7 +69,7 @@ class Newer(LeaderOperation[None], tag=9001):
 
 
 @pytest.mark.parametrize(("founders", "version"), [([NEXT] * 3, NEXT.max_version), ([NEXT, FIRST, NEXT], 1)])
-async def test_a_new_cluster_has_the_newest_version_that_all_its_founders_know(
+async def test_new_cluster_uses_newest_version_common_to_initial_members(
     tmp_path: Path, founders: list[Release], version: int
 ) -> None:
     async with serving_three(tmp_path, founders) as servers:
@@ -78,7 +78,9 @@ async def test_a_new_cluster_has_the_newest_version_that_all_its_founders_know(
 
 
 @pytest.mark.parametrize(("releases", "version"), [([NEXT] * 3, NEXT.max_version), ([NEXT, FIRST, FIRST], 1)])
-async def test_a_busy_founder_is_waited_for(tmp_path: Path, releases: list[Release], version: int) -> None:
+async def test_bootstrap_waits_for_late_version_report(
+    tmp_path: Path, releases: list[Release], version: int
+) -> None:
     send = RawReports.send
     busy_until = LoopClock().now() + 8
 
@@ -92,14 +94,14 @@ async def test_a_busy_founder_is_waited_for(tmp_path: Path, releases: list[Relea
             await until(lambda: {server._machine.version for server in servers} == {version})
 
 
-async def test_a_founder_that_never_reports_does_not_hold_up_the_others(tmp_path: Path) -> None:
+async def test_bootstrap_proceeds_without_version_report_after_timeout(tmp_path: Path) -> None:
     with mock.patch.object(RawReports, "send"):
         async with serving_three(tmp_path) as servers:
             assert leader_of(servers)._machine.version == THIS
             await write(leader_of(servers))
 
 
-async def test_a_founder_that_has_gone_again_is_waited_for_a_moment_only() -> None:
+async def test_bootstrap_waits_only_briefly_for_disconnected_initial_member() -> None:
     peers = tuple(PeerStatus(name, "", name == "r2", id=name) for name in ("r2", "r3"))
     status = EngineStatus("r1", id="r1", peers=peers)
     reports = {"r2": Report(release="new", version=THIS)}
@@ -118,7 +120,7 @@ async def test_a_founder_that_has_gone_again_is_waited_for_a_moment_only() -> No
     assert LoopClock().now() - began < 2
 
 
-async def test_a_client_with_a_token_retries_until_the_bootstrap_is_applied(
+async def test_authenticated_hello_gets_busy_until_bootstrap_is_applied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def authenticate(authenticator: Any, connection: Any, options: Any) -> bool:
@@ -132,7 +134,7 @@ async def test_a_client_with_a_token_retries_until_the_bootstrap_is_applied(
             assert (await client.hello("session", session_options(b"n" * 16)))[2] == Code.BUSY
 
 
-async def test_the_version_rises_once_all_releases_know_it(tmp_path: Path) -> None:
+async def test_upgrade_raises_cluster_version_when_all_replicas_support_it(tmp_path: Path) -> None:
     async with serving_three(tmp_path) as servers:
         await write(leader_of(servers))
     async with serving_three(tmp_path, [NEXT] * 3) as servers:
@@ -159,7 +161,7 @@ async def test_the_version_rises_once_all_releases_know_it(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("request_", [("upgrade", True), ("verify",)])
-async def test_who_loses_the_lead_while_it_waits_for_reports_blames_nobody(
+async def test_leadership_loss_during_upgrade_or_verify_returns_not_leader(
     tmp_path: Path, request_: tuple[Any, ...]
 ) -> None:
     """Replicas do not report to a former leader."""
@@ -174,7 +176,7 @@ async def test_who_loses_the_lead_while_it_waits_for_reports_blames_nobody(
             assert (await asked)[0] == Code.NOT_LEADER
 
 
-async def test_an_old_release_holds_the_version_back(tmp_path: Path) -> None:
+async def test_upgrade_is_rejected_while_replica_runs_older_release(tmp_path: Path) -> None:
     async with serving_three(tmp_path, [NEXT, THIS_RELEASE, NEXT]) as servers:
         for check in (True, False):
             code, text = await ask(leader_of(servers), "upgrade", check)
@@ -186,7 +188,7 @@ async def test_an_old_release_holds_the_version_back(tmp_path: Path) -> None:
         await until(lambda: {server._machine.version for server in servers} == {THIS})
 
 
-async def test_a_replica_that_is_down_holds_the_version_back(tmp_path: Path) -> None:
+async def test_upgrade_is_rejected_while_replica_is_down(tmp_path: Path) -> None:
     async with serving_three(tmp_path, [NEXT] * 3) as servers:
         down = next(server for server in servers if not server.gateway.is_serving)
         await down.stop()
@@ -198,7 +200,7 @@ async def test_a_replica_that_is_down_holds_the_version_back(tmp_path: Path) -> 
 # Corruption check.
 
 
-async def test_equal_replicas_find_that_they_are(servers: list[ReplicaServer]) -> None:
+async def test_verify_reports_identical_replicas(servers: list[ReplicaServer]) -> None:
     leader = leader_of(servers)
     await write(leader)
     follower = next(server for server in servers if server is not leader)
@@ -213,7 +215,7 @@ async def test_equal_replicas_find_that_they_are(servers: list[ReplicaServer]) -
     await until(lambda: follower.metrics.comparisons["same"] == 2)
 
 
-async def test_a_replica_that_is_just_connecting_is_compared_too(servers: list[ReplicaServer]) -> None:
+async def test_verify_includes_replica_that_is_still_connecting(servers: list[ReplicaServer]) -> None:
     leader = leader_of(servers)
     late = next(server for server in servers if server is not leader)
     await late.stop()
@@ -227,7 +229,7 @@ async def test_a_replica_that_is_just_connecting_is_compared_too(servers: list[R
 
 
 @pytest.mark.parametrize("leads", [False, True])
-async def test_a_replica_that_differs_stops_until_it_is_replaced(
+async def test_verify_stops_diverged_replica_until_replaced(
     servers: list[ReplicaServer], leads: bool
 ) -> None:
     leader = leader_of(servers)
@@ -255,7 +257,7 @@ async def test_a_replica_that_differs_stops_until_it_is_replaced(
     assert (found["majority"], found["absent"], found["skipped"]) == (True, [name], [])
 
 
-async def test_without_a_majority_nothing_stops(servers: list[ReplicaServer]) -> None:
+async def test_verify_without_hash_majority_stops_no_replica(servers: list[ReplicaServer]) -> None:
     leader = leader_of(servers)
     await write(leader)
     await until(lambda: all(server._machine.counts()["variables"] for server in servers))
@@ -270,7 +272,7 @@ async def test_without_a_majority_nothing_stops(servers: list[ReplicaServer]) ->
 
 
 @pytest.mark.usefixtures("virtual_wall_clock")
-async def test_replicas_compare_by_themselves_when_something_was_logged(tmp_path: Path) -> None:
+async def test_periodic_hash_check_runs_only_after_new_log_entries(tmp_path: Path) -> None:
     async with serving_three(tmp_path, verify_every_s=5) as servers:
         leader = leader_of(servers)
         for count in (1, 2):
@@ -285,7 +287,7 @@ async def test_replicas_compare_by_themselves_when_something_was_logged(tmp_path
         assert leader._machine.comparisons == compared
 
 
-async def test_a_cluster_of_one_has_nothing_to_compare(tmp_path: Path) -> None:
+async def test_periodic_hash_check_is_skipped_in_single_replica_cluster(tmp_path: Path) -> None:
     async with serving(tmp_path, verify_every_s=1) as server:
         await write(server)
         await let_pass(5)
@@ -293,7 +295,7 @@ async def test_a_cluster_of_one_has_nothing_to_compare(tmp_path: Path) -> None:
         assert (await ask(server, "verify"))[1]["same"] == ["r1"]
 
 
-async def test_a_leader_that_began_alone_compares_once_others_have_joined(tmp_path: Path) -> None:
+async def test_periodic_hash_check_starts_after_members_join(tmp_path: Path) -> None:
     async with serving(tmp_path, verify_every_s=1) as server:
         await write(server)
         status = server._engine.status
@@ -303,7 +305,7 @@ async def test_a_leader_that_began_alone_compares_once_others_have_joined(tmp_pa
         assert server.metrics.comparisons["too_few"]  # the fake peers never report
 
 
-async def test_a_replica_that_stops_gives_up_what_it_compares(server: ReplicaServer) -> None:
+async def test_shutdown_aborts_running_hash_check(server: ReplicaServer) -> None:
     given_up = []
 
     def slices() -> Generator[bytes]:
@@ -322,7 +324,7 @@ async def test_a_replica_that_stops_gives_up_what_it_compares(server: ReplicaSer
     assert given_up
 
 
-async def test_a_replica_that_writes_a_snapshot_skips_the_comparison(servers: list[ReplicaServer]) -> None:
+async def test_replica_writing_snapshot_skips_hash_check(servers: list[ReplicaServer]) -> None:
     leader = leader_of(servers)
     await write(leader)
     busy = next(server for server in servers if server is not leader)
@@ -334,7 +336,7 @@ async def test_a_replica_that_writes_a_snapshot_skips_the_comparison(servers: li
     assert not (await ask(leader, "verify"))[1]["skipped"]
 
 
-def test_a_replica_that_differs_says_so_in_its_folder_also_if_the_disk_is_full(tmp_path: Path) -> None:
+def test_divergence_marker_is_written_on_full_disk(tmp_path: Path) -> None:
     disk, path = FaultyDisk(), str(tmp_path)
     disk.make_directory(path)
     Reserve(disk, f"{path}/journal.reserve").allocate(2**20)
@@ -344,7 +346,7 @@ def test_a_replica_that_differs_says_so_in_its_folder_also_if_the_disk_is_full(t
         check_not_diverged(disk, path, "r3", "h3:1")
 
 
-def test_a_replica_that_differs_stops_also_if_it_can_write_nothing(tmp_path: Path) -> None:
+def test_unwritable_divergence_marker_warns_against_restart(tmp_path: Path) -> None:
     disk = FaultyDisk()
     disk.make_directory(str(tmp_path))
     disk.fail_with(5, after=0)

@@ -19,7 +19,7 @@ from raftcoord.protocol.errors import CallTimeout, Code
 EVERYTHING = List(None, "", None, "", 1000)
 
 
-async def test_every_replica_shows_its_state_and_says_how_old_it_is(tmp_path: Path) -> None:
+async def test_stale_read_works_on_every_replica_and_reports_age(tmp_path: Path) -> None:
     async with serving_three(tmp_path) as servers:
         leader, followers = await leader_and_followers(servers)
         client = await RawClient.with_session(leader)
@@ -42,7 +42,7 @@ async def test_every_replica_shows_its_state_and_says_how_old_it_is(tmp_path: Pa
         assert 60_000 <= age_ms < 70_000
 
 
-async def test_every_replica_knows_for_how_long_nothing_has_changed(tmp_path: Path) -> None:
+async def test_stale_read_reports_time_since_change_on_idle_cluster(tmp_path: Path) -> None:
     async with serving_three(tmp_path) as servers:
         leader, followers = await leader_and_followers(servers)
         client = await RawClient.with_session(leader)
@@ -54,7 +54,7 @@ async def test_every_replica_knows_for_how_long_nothing_has_changed(tmp_path: Pa
             assert 55_000 <= Entry(*entry).changed_ms_ago < 70_000  # type: ignore[operator]
 
 
-async def test_a_look_never_waits_and_changes_nothing(tmp_path: Path) -> None:
+async def test_stale_read_never_blocks_and_rejects_writes(tmp_path: Path) -> None:
     async with serving(tmp_path) as server:
         observer = await RawClient.observer(server)
         assert await observer.ask([-1, "look", variable.Get(NAME)]) == [-1, Code.EMPTY, None]
@@ -63,7 +63,7 @@ async def test_a_look_never_waits_and_changes_nothing(tmp_path: Path) -> None:
         assert await observer.ask([-4, "rights"]) == [-4, Code.OK, [[], ["*"], True]]
 
 
-async def test_a_list_says_who_holds_and_who_waits(tmp_path: Path) -> None:
+async def test_stale_listing_reports_holders_and_waiters(tmp_path: Path) -> None:
     async with serving(tmp_path) as server:
         address = server.config.listen
         async with (
@@ -92,7 +92,7 @@ async def test_a_list_says_who_holds_and_who_waits(tmp_path: Path) -> None:
             waiting.cancel()
 
 
-async def test_a_look_ends_in_time_if_no_replica_answers(nobody: str) -> None:
+async def test_stale_listing_times_out_without_reachable_replica(nobody: str) -> None:
     client = aio.Client(nobody, set_as_default=False)
     with pytest.raises(CallTimeout):
         await NameListing(client, timeout=2, allow_stale=True).next_page()

@@ -22,17 +22,17 @@ CPU = "33 32 0:30 / /sys/fs/cgroup/cpu rw - cgroup cgroup rw,cpu"
 SERVICE = "system.slice/raftcoord.service"
 
 
-def machine(folder: Path, groups: str, mounts: list[str], limits: dict[str, Any]) -> Path:
+def machine(directory: Path, groups: str, mounts: list[str], limits: dict[str, Any]) -> Path:
     """Create a fake root with a kernel's cgroup files. The paths in `limits` are relative to
     /sys/fs/cgroup.
     """
     contents = {f"sys/fs/cgroup/{name}": str(limit) for name, limit in limits.items()}
     contents |= {"proc/self/cgroup": groups, "proc/self/mountinfo": "\n".join(mounts) + "\n"}
     for name, text in contents.items():
-        path = folder / name
+        path = directory / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text + "\n")
-    return folder
+    return directory
 
 
 MACHINES: dict[str, tuple[str, list[str], dict[str, Any], int | None]] = {
@@ -81,7 +81,7 @@ MACHINES: dict[str, tuple[str, list[str], dict[str, Any], int | None]] = {
 
 
 @pytest.mark.parametrize("name", MACHINES)
-def test_the_smallest_limit_of_all_groups_is_found(tmp_path: Path, name: str) -> None:
+def test_memory_detection_finds_smallest_cgroup_limit(tmp_path: Path, name: str) -> None:
     *seen, smallest = MACHINES[name]
     root = machine(tmp_path, *seen)
     assert min(cgroup_limits(root), default=None) == smallest
@@ -89,16 +89,14 @@ def test_the_smallest_limit_of_all_groups_is_found(tmp_path: Path, name: str) ->
         assert memory_bytes(root) == smallest
 
 
-def test_a_limit_of_the_process_counts_as_well(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_memory_detection_respects_process_rlimit(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     without = memory_bytes(tmp_path)
     limits = {resource.RLIMIT_AS: (5000, -1), resource.RLIMIT_DATA: (resource.RLIM_INFINITY, -1)}
     monkeypatch.setattr(resource, "getrlimit", limits.__getitem__)
     assert (without > 2**20, memory_bytes(tmp_path)) == (True, 5000)
 
 
-def test_a_python_that_does_not_know_the_memory_asks_the_system(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_memory_detection_falls_back_to_sysctl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     sysconf = os.sysconf
 
     def without_pages(name: str) -> int:
@@ -113,7 +111,7 @@ def test_a_python_that_does_not_know_the_memory_asks_the_system(
     assert machine_memory_bytes() == 2**33
 
 
-def test_a_quarter_of_what_there_is_fits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detected_store_limit_is_quarter_of_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_limit, "memory_bytes", lambda: 400 * 2**20)
     small, large = detect_store_limits(str(tmp_path / "not" / "there"))
     assert small == 100 * 2**20 < large < 2**50
@@ -138,7 +136,7 @@ def fits(*sizes: int) -> Report:
         ({"a": Report(), "b": Report()}, True, 0, ()),
     ],
 )
-def test_whose_limit_counts(
+def test_effective_store_limit_picks_limit_and_owning_voters(
     voters: dict[str, Report], is_detected_in_force: bool, bytes_max: int, owners: tuple[str, ...]
 ) -> None:
     found = effective_store_limit(voters, enforce_detected=is_detected_in_force)
