@@ -218,7 +218,7 @@ def bell(tmp_path: Path) -> Path:
     return folder
 
 
-def test_a_handle_is_all_that_a_new_kind_needs(bell: Path) -> None:
+def test_sync_generator_derives_class_and_exports_from_asyncio_handle(bell: Path) -> None:
     package = bell.parents[1]
     files = generate_sync.generate(package.parent)
     assert files.keys() == {bell / "sync.py", package / "__init__.py", package / "aio.py"}
@@ -235,7 +235,7 @@ def test_a_handle_is_all_that_a_new_kind_needs(bell: Path) -> None:
         assert public.endswith(generate_sync.END + "\nlast = 1\n")
 
 
-def test_a_method_can_be_written_by_hand_and_must_be_where_asyncio_has_types_of_its_own(bell: Path) -> None:
+def test_sync_generator_requires_handwritten_method_for_asyncio_only_types(bell: Path) -> None:
     (bell / "handle.py").write_text(
         HANDLE.replace("    def _count(", WATCH.lstrip("\n") + "\n    def _count(")
     )
@@ -250,7 +250,7 @@ def test_a_method_can_be_written_by_hand_and_must_be_where_asyncio_has_types_of_
     assert WATCHED in text
 
 
-def test_a_file_that_is_out_of_date_is_noticed(bell: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_sync_generator_check_detects_stale_file(bell: Path, capsys: pytest.CaptureFixture[str]) -> None:
     root = bell.parents[2]
     with pytest.raises(SystemExit, match=r"bell/sync.py is out of date: run `make generate`"):
         generate_sync.main(["--check"], root)

@@ -19,7 +19,7 @@ import raftcoord
 
 
 @pytest.mark.parametrize("name", raftcoord.__all__)
-def test_every_public_name_can_be_had(name: str) -> None:
+def test_every_exported_name_is_importable_and_listed(name: str) -> None:
     assert getattr(raftcoord, name) is not None
     assert name in dir(raftcoord)
 
@@ -33,14 +33,14 @@ def classes_of(module: str) -> list[type]:
 
 
 @pytest.mark.parametrize("module", PUBLIC_MODULES)
-def test_public_classes_are_pickled_by_a_public_path(module: str) -> None:
+def test_public_classes_pickle_by_public_module_path(module: str) -> None:
     for cls in classes_of(module):
         assert cls.__module__ in (module, "raftcoord"), cls
         assert pickle.loads(pickle.dumps(cls)) is cls  # noqa: S301
 
 
 @pytest.mark.parametrize("module", PUBLIC_MODULES)
-def test_the_annotations_of_public_records_resolve(module: str) -> None:
+def test_annotations_of_public_named_tuples_resolve(module: str) -> None:
     for cls in classes_of(module):
         if issubclass(cls, tuple):
             assert typing.get_type_hints(cls).keys() == cls.__annotations__.keys()
@@ -65,19 +65,19 @@ def errors_in(text: str) -> set[str]:
 
 
 @pytest.mark.parametrize("module", PUBLIC_MODULES)
-def test_every_error_that_a_docstring_names_can_be_caught(module: str) -> None:
+def test_every_exception_named_in_docstring_is_importable(module: str) -> None:
     named = {error for _, text in docstrings_of(module) for error in errors_in(text)}
     assert "TimeoutError" in named
     others = (builtins, threading, raftcoord, importlib.import_module(module))
     assert not [error for error in named if not any(hasattr(other, error) for other in others)]
 
 
-def test_another_name_is_an_attribute_error() -> None:
+def test_unknown_package_attribute_raises_attribute_error() -> None:
     with pytest.raises(AttributeError, match="Semaphor"):
         raftcoord.Semaphor  # noqa: B018
 
 
-def test_importing_the_package_or_its_pytest_plugin_brings_in_no_client() -> None:
+def test_importing_package_or_pytest_plugin_loads_no_heavy_dependency() -> None:
     program = (
         "import sys, raftcoord, raftcoord.testing.pytest_plugin; "
         "print([name for name in ('uvloop', 'msgpack', 'msgspec', 'pysyncobj') if name in sys.modules])"
@@ -87,11 +87,11 @@ def test_importing_the_package_or_its_pytest_plugin_brings_in_no_client() -> Non
 
 
 @pytest.mark.parametrize("module", PUBLIC_MODULES)
-def test_every_public_error_is_a_raftcoord_error(module: str) -> None:
+def test_every_public_exception_derives_from_raftcoord_error(module: str) -> None:
     errors = [cls for cls in classes_of(module) if issubclass(cls, BaseException)]
     assert [error for error in errors if not issubclass(error, raftcoord.RaftcoordError)] == []
 
 
-def test_errors_keep_their_standard_bases() -> None:
+def test_public_exceptions_keep_builtin_base_classes() -> None:
     assert issubclass(raftcoord.ObserveError, OSError)
     assert issubclass(raftcoord.LocalClusterError, RuntimeError)

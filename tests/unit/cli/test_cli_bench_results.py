@@ -16,13 +16,13 @@ def status(syncs: int, sync_s: float, uptime_s: float = 60) -> dict[str, Any]:
     return {"name": "r1", "role": "leader", "uptime_s": uptime_s, "counters": counters}
 
 
-def test_percentiles_weigh_each_latency_by_its_count() -> None:
+def test_bench_percentiles_weight_latencies_by_count() -> None:
     found = percentiles(Counter({9.0: 1, 1.0: 50, 3.0: 9, 2.0: 40}))
     assert found == {"p50_ms": 1, "p90_ms": 2, "p99_ms": 3, "max_ms": 9}
     assert set(percentiles(Counter({4.0: 1})).values()) == {4}
 
 
-def test_fsync_latency_covers_only_the_run() -> None:
+def test_bench_fsync_latency_covers_only_measured_run() -> None:
     [row] = fsync_latencies({"a:1": status(100, 9)}, {"a:1": status(600, 10, 65)})
     assert row == {"address": "a:1", "name": "r1", "role": "leader", "fsyncs": 500, "fsync_mean_ms": 2}
 
@@ -37,12 +37,12 @@ def test_fsync_latency_covers_only_the_run() -> None:
     ],
     ids=["stopped", "started", "idle", "restarted"],
 )
-def test_fsync_latency_is_unknown_without_comparable_counters(first: object, last: object) -> None:
+def test_bench_fsync_latency_is_unknown_without_comparable_counters(first: object, last: object) -> None:
     [row] = fsync_latencies({"a:1": first}, {"a:1": last})
     assert (row["fsyncs"], row["fsync_mean_ms"]) == (None, None)
 
 
-def test_the_report_names_unreachable_replicas_and_a_client_bottleneck(
+def test_bench_report_names_unreachable_replicas_and_client_cpu_bottleneck(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     phase = {"per_second": 1200, "p50_ms": 1, "p90_ms": 2, "p99_ms": 3, "max_ms": 9, "client_cpu": 0.5}

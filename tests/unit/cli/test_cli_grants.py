@@ -18,7 +18,7 @@ from raftcoord.protocol.errors import Code, LockLost
 from raftcoord.sync.loop_thread import call
 
 
-def test_a_command_whose_lock_cannot_be_released_now_keeps_its_status() -> None:
+def test_cli_lock_ignores_release_timeout_after_command_ends() -> None:
     peer = Peer(answers=scripted({locks.Release: nothing}))
     call(peer.__aenter__())
     with raftcoord.Client(peer.address, set_as_default=False, timeout="20ms") as client:
@@ -29,7 +29,7 @@ def test_a_command_whose_lock_cannot_be_released_now_keeps_its_status() -> None:
     call(peer.__aexit__(None, None, None))
 
 
-def test_a_command_whose_semaphore_was_closed_has_lost_its_lease() -> None:
+def test_cli_semaphore_run_reports_lost_lease_if_semaphore_was_closed() -> None:
     peer = Peer(answers=scripted({semaphores.Release: lambda request: answer(request, Code.NOT_HOLDER)}))
     call(peer.__aenter__())
     with raftcoord.Client(peer.address, set_as_default=False) as client:
@@ -62,7 +62,7 @@ def run_at(peer: Peer, acquire: Acquire, *command: str) -> int:
         )
 
 
-def test_a_loss_that_shows_only_at_the_release_is_told() -> None:
+def test_cli_lock_reports_lock_loss_detected_at_release() -> None:
     def give_back(status: int) -> None:
         raise LockLost("the session has ended")
 
@@ -74,7 +74,7 @@ def test_a_loss_that_shows_only_at_the_release_is_told() -> None:
     call(peer.__aexit__(None, None, None))
 
 
-def test_a_command_waits_for_its_lock_through_an_outage() -> None:
+def test_cli_lock_keeps_waiting_across_session_loss() -> None:
     def hello(number: int, options: dict[str, Any]) -> list[Any]:
         return refusal(Code.SESSION_LOST) if options["session"] == 7 else welcome(session=6 + number)
 

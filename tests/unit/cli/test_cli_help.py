@@ -42,7 +42,7 @@ def command_lists(capsys: pytest.CaptureFixture[str], *path: str) -> dict[str, l
     return {heading: body.splitlines() for heading, body in sections}
 
 
-def test_help_lists_every_command_once_under_its_heading(capsys: pytest.CaptureFixture[str]) -> None:
+def test_cli_help_lists_every_command_once_under_its_heading(capsys: pytest.CaptureFixture[str]) -> None:
     listed = [
         (heading, [line.split()[0] for line in lines]) for heading, lines in command_lists(capsys).items()
     ]
@@ -51,7 +51,7 @@ def test_help_lists_every_command_once_under_its_heading(capsys: pytest.CaptureF
 
 
 @pytest.mark.parametrize("group", ["", *GROUPS])
-def test_every_summary_is_a_whole_sentence_within_80_columns(
+def test_cli_help_summaries_are_full_sentences_within_80_columns(
     group: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     lines = [line for lines in command_lists(capsys, *group.split()).values() for line in lines]
@@ -61,7 +61,7 @@ def test_every_summary_is_a_whole_sentence_within_80_columns(
         assert len(line) <= 80, line
 
 
-def test_a_narrow_terminal_wraps_summaries_without_losing_words(
+def test_cli_help_wraps_summaries_in_narrow_terminal(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wide = command_lists(capsys)["Cluster commands"]
@@ -71,7 +71,7 @@ def test_a_narrow_terminal_wraps_summaries_without_losing_words(
     assert " ".join(narrow).split() == " ".join(wide).split()
 
 
-def test_a_command_does_not_import_the_other_commands() -> None:
+def test_cli_imports_only_invoked_command_module() -> None:
     process = subprocess.run(
         [sys.executable, "-c", LOADED_COMMAND_MODULES], capture_output=True, text=True, check=True
     )
@@ -80,7 +80,7 @@ def test_a_command_does_not_import_the_other_commands() -> None:
 
 @pytest.mark.parametrize("synonyms", [("ls", "list"), ("rm", "remove", "delete")])
 @pytest.mark.parametrize("name", ["", *GROUPS])
-def test_every_synonym_finds_the_one_documented_command(name: str, synonyms: tuple[str, ...]) -> None:
+def test_cli_command_aliases_resolve_to_documented_command(name: str, synonyms: tuple[str, ...]) -> None:
     group = cli.commands[name] if name else cli
     assert isinstance(group, click.Group)
     documented = [group.commands[each] for each in synonyms if each in group.commands] or [None]
@@ -102,7 +102,7 @@ def test_every_synonym_finds_the_one_documented_command(name: str, synonyms: tup
         ("topic subscribe", "from-followers read-from-followers read_from_followers"),
     ],
 )
-def test_an_option_accepts_its_python_spelling(
+def test_cli_options_accept_python_parameter_spelling(
     command: str, spellings: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     group, name, *arguments = command.split()

@@ -64,7 +64,9 @@ def values_of(encoding: str | None = None, *, raw: bool = False) -> list[Any]:
     ],
     ids=lambda value: repr(value)[:30],
 )
-def test_lines_of_any_system(feed: Feed, content: bytes, encoding: str | None, values: list[Any]) -> None:
+def test_stdin_lines_decode_any_encoding_and_line_ending(
+    feed: Feed, content: bytes, encoding: str | None, values: list[Any]
+) -> None:
     feed(content)
     assert values_of(encoding) == values
 
@@ -97,7 +99,9 @@ def test_lines_of_any_system(feed: Feed, content: bytes, encoding: str | None, v
     ],
     ids=lambda value: repr(value)[:30],
 )
-def test_what_cannot_be_read_is_named(feed: Feed, content: bytes, encoding: str | None, text: str) -> None:
+def test_unreadable_stdin_raises_usage_error_and_writes_nothing(
+    feed: Feed, content: bytes, encoding: str | None, text: str
+) -> None:
     feed(content)
     put: list[Any] = []
     with pytest.raises(click.UsageError, match=text):
@@ -105,19 +109,19 @@ def test_what_cannot_be_read_is_named(feed: Feed, content: bytes, encoding: str 
     assert put == []
 
 
-def test_text_that_looks_like_json_stays_text_if_it_is_raw(feed: Feed) -> None:
+def test_raw_stdin_lines_are_not_parsed_as_json(feed: Feed) -> None:
     feed(b"1\r\n[2]\r\n\r\n[INFO] up\r")
     assert values_of(raw=True) == ["1", "[2]", "", "[INFO] up"]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le"])
-def test_a_line_ending_may_span_bursts(monkeypatch: pytest.MonkeyPatch, encoding: str) -> None:
+def test_stdin_line_ending_can_span_two_reads(monkeypatch: pytest.MonkeyPatch, encoding: str) -> None:
     bursts = [(bytes([byte]), False) for byte in "a\r\n\nb\rc\r\n".encode(encoding)]
     monkeypatch.setattr(stdin_lines, "_read_bursts", lambda: iter([*bursts, (b"", True)]))
     assert values_of(encoding, raw=True) == ["a", "", "b", "c"]
 
 
-def test_an_error_tells_what_was_put_before(feed: Feed) -> None:
+def test_stdin_put_error_reports_number_of_lines_already_written(feed: Feed) -> None:
     put: list[Any] = []
 
     def put_some(values: list[Any]) -> None:
@@ -132,7 +136,7 @@ def test_an_error_tells_what_was_put_before(feed: Feed) -> None:
 
 
 @pytest.mark.parametrize("may_split", [True, False])
-def test_lines_that_never_fit_together_are_put_apart(feed: Feed, may_split: bool) -> None:
+def test_oversized_stdin_batch_is_split_only_if_allowed(feed: Feed, may_split: bool) -> None:
     put: list[Any] = []
 
     def put_few(values: list[Any]) -> None:
@@ -160,18 +164,18 @@ def test_lines_that_never_fit_together_are_put_apart(feed: Feed, may_split: bool
         (b"\n\n", "\n"),
     ],
 )
-def test_one_value_is_all_of_the_text(feed: Feed, content: bytes, text: str) -> None:
+def test_single_value_from_stdin_includes_all_lines(feed: Feed, content: bytes, text: str) -> None:
     feed(content)
     assert read_text(None) == text
 
 
-def test_a_value_that_never_ends_is_refused(feed: Feed) -> None:
+def test_stdin_value_over_size_limit_is_rejected(feed: Feed) -> None:
     feed(b"x" * 3_200_000)
     with pytest.raises(click.UsageError, match="exceeds the limit of 3,145,728 bytes"):
         read_text(None)
 
 
-def test_text_that_merely_starts_with_a_bracket_or_quote_stays_text(feed: Feed) -> None:
+def test_stdin_line_merely_starting_with_bracket_or_quote_stays_text(feed: Feed) -> None:
     lines = ["[INFO] up", "[2026-01-01 10:00] up", "[1] done", '"a","b"', "{name} left", "{'a': 1}"]
     lines += ['["draft"] a.txt', "['x'] y", "[[wiki]] page", "[1, 2) is a range", "[" * 100_000]
     feed("\n".join(lines).encode())
@@ -182,7 +186,9 @@ DOCUMENTS = [{"id": 1, "text": 'a "}" \\'}, [{"a": []}, "]"], [[1], [2]], {}, "t
 
 
 @pytest.mark.parametrize("burst_bytes", [1, 7, 1000])
-def test_indented_documents_are_values(monkeypatch: pytest.MonkeyPatch, burst_bytes: int) -> None:
+def test_multiline_json_on_stdin_is_parsed_as_one_value(
+    monkeypatch: pytest.MonkeyPatch, burst_bytes: int
+) -> None:
     text = "".join(json.dumps(each, indent=2) + "\r\n" for each in DOCUMENTS) + '{"a": 1,\n\n "b": 2}\nup\n}'
     data = text.encode()
     bursts = [(data[at : at + burst_bytes], False) for at in range(0, len(data), burst_bytes)]
@@ -191,7 +197,7 @@ def test_indented_documents_are_values(monkeypatch: pytest.MonkeyPatch, burst_by
     assert values_of(raw=True) == text.splitlines()
 
 
-def test_a_truncated_line_is_refused_before_the_stream_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_truncated_json_on_stdin_is_rejected_without_waiting_for_eof(monkeypatch: pytest.MonkeyPatch) -> None:
     def bursts() -> Iterator[tuple[bytes, bool]]:
         yield b'{\n"id": 1\n}\n{"id": 2\n', False
         yield b'{"id": 3}\n', False
@@ -203,7 +209,7 @@ def test_a_truncated_line_is_refused_before_the_stream_ends(monkeypatch: pytest.
     assert raised.value.__notes__ == ["The first 3 lines were written"]
 
 
-def test_a_document_that_never_ends_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unterminated_json_on_stdin_is_rejected_at_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     element = b'"' + b"x" * 1_000_000 + b'",\n'
     monkeypatch.setattr(stdin_lines, "_read_bursts", lambda: iter([(b"[\n", False), *[(element, False)] * 4]))
     with pytest.raises(click.UsageError, match=r"document on line 1 .* exceeds the limit"):

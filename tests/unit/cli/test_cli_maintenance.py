@@ -18,7 +18,7 @@ from raftcoord.cli.exits import CommandError
 from raftcoord.protocol.errors import Code
 
 
-def test_equal_replicas_are_named() -> None:
+def test_cli_verify_names_matching_and_uncompared_replicas() -> None:
     assert format_verdict(Comparison(True, ("r1",), (), ())) == "r1 has the same state."
     assert (
         format_verdict(Comparison(True, ("r1", "r2"), (), ("r3",)))
@@ -41,7 +41,7 @@ def test_equal_replicas_are_named() -> None:
         ),
     ],
 )
-def test_whatever_needs_an_operator_is_an_error(found: Comparison, text: str) -> None:
+def test_cli_verify_fails_on_result_that_needs_operator(found: Comparison, text: str) -> None:
     with pytest.raises(CommandError, match=text):
         format_verdict(found)
 
@@ -61,7 +61,7 @@ def status(name: str, knows: int, version: int = 1) -> dict[str, Any]:
         ([status("r1", 2), status("r2", 2)], "`raftcoord upgrade` raises it to 2"),
     ],
 )
-def test_status_says_what_holds_the_version_back(
+def test_cli_status_explains_what_blocks_cluster_upgrade(
     answers: list[dict[str, Any] | ObserveError], text: str | None
 ) -> None:
     assert upgrade_hint({str(number): answer for number, answer in enumerate(answers)}) == text
@@ -75,7 +75,7 @@ def test_status_says_what_holds_the_version_back(
         (RequestRefused(Code.DENIED, "it needs a token " * 20), "access denied"),
     ],
 )
-def test_a_program_reads_each_line_of_status_whole(
+def test_cli_status_does_not_wrap_or_truncate_piped_lines(
     error: ObserveError, what: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     _print_summary(summarize({"127.0.0.1:7400": error}))
@@ -85,7 +85,7 @@ def test_a_program_reads_each_line_of_status_whole(
     assert any(str(error) in line for line in problems)
 
 
-async def test_status_names_a_leader_that_was_not_asked(tmp_path: Path) -> None:
+async def test_cli_status_derives_leader_from_follower_responses(tmp_path: Path) -> None:
     async with serving_three(tmp_path) as servers:
         [leader] = [server for server in servers if server.gateway.is_serving]
         followers = [server for server in servers if server is not leader]

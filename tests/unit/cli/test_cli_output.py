@@ -83,7 +83,7 @@ def take_backups(
     return slept
 
 
-def test_backups_are_taken_and_removed_whether_or_not_somebody_reads_about_them(
+def test_periodic_backup_continues_when_output_is_unwritable(
     unwritable: TextIO, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(sys, "stdout", unwritable)
@@ -92,12 +92,14 @@ def test_backups_are_taken_and_removed_whether_or_not_somebody_reads_about_them(
     assert len(list(tmp_path.iterdir())) == 2
 
 
-def test_a_backup_that_fails_is_soon_tried_again(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_failed_periodic_backup_is_retried_after_one_minute(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     errors = OSError(28, "No space left on device"), NotConnected("no replica answers")
     assert take_backups(monkeypatch, tmp_path, 3, *errors) == [60.0, 60.0, 3600.0]
 
 
-def test_a_backup_counts_if_older_ones_cannot_be_removed(
+def test_periodic_backup_succeeds_even_if_pruning_fails(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def refuse(*_: object) -> None:
@@ -110,7 +112,9 @@ def test_a_backup_counts_if_older_ones_cannot_be_removed(
     assert err == "raftcoord: cannot remove older backups: [Errno 13] Permission denied\n"
 
 
-def test_a_cluster_outlives_its_reader(unwritable: TextIO, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cli_up_keeps_supervising_when_stdout_is_unwritable(
+    unwritable: TextIO, monkeypatch: pytest.MonkeyPatch
+) -> None:
     looks = itertools.count()
 
     class Cluster:
@@ -137,7 +141,7 @@ def test_a_cluster_outlives_its_reader(unwritable: TextIO, monkeypatch: pytest.M
 @pytest.mark.parametrize(
     "address", ["[fe80::1]:7400", "[fe80:a:b:1]:7400", "[2001:db8:85a3:8d3:1319:8a2e:370:7348]:7400"]
 )
-def test_tables_show_addresses_whole_also_in_a_narrow_terminal(
+def test_cli_tables_do_not_truncate_addresses_in_narrow_terminal(
     address: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("FORCE_COLOR", "1")
@@ -150,7 +154,7 @@ def test_tables_show_addresses_whole_also_in_a_narrow_terminal(
     assert capsys.readouterr().out.count(address) == 2
 
 
-def test_a_terminal_without_a_character_gets_its_json_escape(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cli_escapes_characters_that_terminal_cannot_encode(monkeypatch: pytest.MonkeyPatch) -> None:
     content = io.BytesIO()
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(content, "latin-1"))
     assert run(["--version"]) == 0
@@ -163,7 +167,9 @@ def test_a_terminal_without_a_character_gets_its_json_escape(monkeypatch: pytest
 
 
 @pytest.mark.parametrize("count", [("--all",), ("--count", "3")])
-def test_unreadable_items_are_printed(capfd: pytest.CaptureFixture[str], count: tuple[str, ...]) -> None:
+def test_cli_queue_get_prints_undecodable_item_as_base64(
+    capfd: pytest.CaptureFixture[str], count: tuple[str, ...]
+) -> None:
     of_a_newer_release = bytes((VERSION_MARKER, 9)) + b"\xd4\x63\x00"
     items = [pack_value("a"), of_a_newer_release, pack_value("b")]
 
@@ -184,7 +190,9 @@ def test_unreadable_items_are_printed(capfd: pytest.CaptureFixture[str], count: 
 
 
 @pytest.mark.parametrize("is_read", [True, False])
-def test_ctrl_c_takes_back_only_what_was_not_read(is_read: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cli_queue_get_acks_item_on_ctrl_c_only_if_it_was_read(
+    is_read: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The reader may consume the item just before the command checks the pipe."""
     reading, writing = os.pipe()
     kept = []
@@ -207,7 +215,9 @@ def test_ctrl_c_takes_back_only_what_was_not_read(is_read: bool, monkeypatch: py
     assert kept == [True] * is_read
 
 
-def test_a_queue_is_empty_only_if_the_cluster_says_so(capfd: pytest.CaptureFixture[str]) -> None:
+def test_cli_queue_get_reports_denied_size_check_instead_of_empty_queue(
+    capfd: pytest.CaptureFixture[str],
+) -> None:
     sizes = iter([lambda request: ok(request, 3)])
 
     def size(request: Any) -> list[Any]:
@@ -222,7 +232,7 @@ def test_a_queue_is_empty_only_if_the_cluster_says_so(capfd: pytest.CaptureFixtu
     assert "the token is gone" in capfd.readouterr().err
 
 
-def test_a_replica_that_ends_now_and_then_is_always_started_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cli_up_always_restarts_replica_that_crashes_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
     hours, restarts = itertools.count(), itertools.count(1)
 
     def restart(index: int, *, wait: bool) -> None:

@@ -40,9 +40,7 @@ def pipe() -> Iterator[Pipe]:
         yield pipe
 
 
-def test_who_has_read_before_may_take_any_time_for_the_next_line(
-    pipe: Pipe, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_pipe_wait_has_no_deadline_once_reader_has_read(pipe: Pipe, monkeypatch: pytest.MonkeyPatch) -> None:
     pipe.print_line()
     pipe.read_line()
     pipe.reader.wait_until_read()
@@ -55,9 +53,7 @@ def test_who_has_read_before_may_take_any_time_for_the_next_line(
     program.join()
 
 
-def test_who_reads_nothing_may_wait_for_the_end_of_this_process(
-    pipe: Pipe, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_pipe_wait_gives_up_on_reader_that_never_reads(pipe: Pipe, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pipe_reader, "_LAZY_READER_S", 0)
     pipe.print_line()
     pipe.reader.wait_until_read()

@@ -37,7 +37,7 @@ from raftcoord.local.toml_text import toml_text
         ("[" * 100_000, "[" * 100_000),
     ],
 )
-def test_a_value_is_json_or_else_text(text: str, value: Any) -> None:
+def test_cli_value_is_parsed_as_json_or_else_text(text: str, value: Any) -> None:
     parsed = parse_value(text, raw=False)
     assert parsed == value
     assert type(parsed) is type(value)
@@ -55,7 +55,7 @@ def test_a_value_is_json_or_else_text(text: str, value: Any) -> None:
         ("[{'a': 1}]", "line 1, column 3"),
     ],
 )
-def test_broken_json_is_refused_with_its_position(text: str, place: str) -> None:
+def test_cli_rejects_malformed_json_value_with_position(text: str, place: str) -> None:
     with pytest.raises(BrokenJson, match=f"the value is not valid JSON at {place} .* --raw"):
         parse_value(text, raw=False)
     assert parse_value(text, raw=True) == text
@@ -78,12 +78,12 @@ def test_broken_json_is_refused_with_its_position(text: str, place: str) -> None
         ),
     ],
 )
-def test_what_json_lacks_is_shown_as_its_nearest_relative(value: Any, shown: Any) -> None:
+def test_cli_prints_non_json_types_as_closest_json_equivalent(value: Any, shown: Any) -> None:
     assert jsonable(value) == shown
     json.dumps(jsonable(value), allow_nan=False)
 
 
-def test_settings_come_back_from_toml() -> None:
+def test_toml_writer_round_trips_settings() -> None:
     settings = {
         "text": 'quote " backslash \\ newline \n tab \t del \x7f snow ☃ 😀',
         "number": 7,

@@ -31,7 +31,7 @@ HOSTILE = ["\x1b[2J", "\x9b31m", "a\nb", "\x7f", "rtl\u202egpj.exe", "\u2066x", 
 
 
 @pytest.mark.parametrize("text", HOSTILE)
-def test_a_terminal_obeys_no_text_of_users(text: str) -> None:
+def test_console_escapes_terminal_control_characters_in_user_data(text: str) -> None:
     for shown in (escape_controls(text), name_text(text), json_text({text: [text]})):
         assert shown.isprintable()
     assert json.loads(json_text({text: [text]})) == {text: [text]}
@@ -39,7 +39,7 @@ def test_a_terminal_obeys_no_text_of_users(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["workers/1", "é 日本\u3000語 👩‍💻", "<b>[bold]x[/]</b>"])
-def test_other_text_is_shown_as_it_is(text: str) -> None:
+def test_console_leaves_printable_text_unescaped(text: str) -> None:
     assert escape_controls(text) == name_text(text) == text
     assert name_text(("shop", 1)) == '["shop", 1]'
 
@@ -68,7 +68,7 @@ def test_other_text_is_shown_as_it_is(text: str) -> None:
         (["jobs/"], "shop", "", [], []),
     ],
 )
-def test_a_token_decides_where_to_look(
+def test_console_scope_is_limited_to_token_permissions(
     grants: list[str], namespace: str | None, begin: str, areas: list[NameScope], names: list[str]
 ) -> None:
     assert permitted_scope(Permissions(reads=tuple(grants)), namespace, begin) == Scope(areas, names)
@@ -166,7 +166,9 @@ WELL: dict[str, Any] = {
         ({"problem": "two clusters", "clusters": [{**WELL, "leader": None}]}, "two clusters", ""),
     ],
 )
-def test_each_fault_names_what_helps(changes: dict[str, Any], text: str, command: str) -> None:
+def test_health_check_suggests_command_for_each_problem(
+    changes: dict[str, Any], text: str, command: str
+) -> None:
     assert find_problems(WELL, DEFAULT_FORMATTER) == []
     found = find_problems({**WELL, **changes}, DEFAULT_FORMATTER)
     assert text in found[0].text
@@ -174,12 +176,12 @@ def test_each_fault_names_what_helps(changes: dict[str, Any], text: str, command
 
 
 @pytest.mark.parametrize("other", [SILENT, replica(cluster_version_max=1)])
-def test_an_upgrade_is_not_suggested_while_a_replica_blocks_it(other: dict[str, Any]) -> None:
+def test_health_check_does_not_suggest_upgrade_blocked_by_replica(other: dict[str, Any]) -> None:
     seen = {**WELL, "upgrade": "`blocked`", "replicas": [other, replica(cluster_version_max=2)]}
     assert "raftcoord upgrade" not in [each.command for each in find_problems(seen, DEFAULT_FORMATTER)]
 
 
-def test_of_a_replica_that_does_not_run_it_is_known_how_to_replace_it() -> None:
+def test_health_check_suggests_replacing_down_replica_only_with_leader() -> None:
     seen = {**WELL, "replicas": [SILENT, replica()]}
     assert [
         each.command
@@ -193,7 +195,7 @@ def test_of_a_replica_that_does_not_run_it_is_known_how_to_replace_it() -> None:
 
 
 @pytest.mark.parametrize("changes", [{"reached_by": ["r2"]}, {}])
-def test_nobody_is_told_to_start_or_replace_a_replica_that_runs(changes: dict[str, Any]) -> None:
+def test_health_check_does_not_suggest_restarting_running_replica(changes: dict[str, Any]) -> None:
     silent = {**SILENT, "runs": True, **changes, "error": "h:1: no answer within 1 s"}
     for leader in ("r2", None):
         found = find_problems({**WELL, "leader": leader, "replicas": [silent, replica()]}, DEFAULT_FORMATTER)
@@ -203,7 +205,7 @@ def test_nobody_is_told_to_start_or_replace_a_replica_that_runs(changes: dict[st
         ]
 
 
-def test_nobody_is_told_to_start_a_service_of_a_cluster_that_a_program_runs() -> None:
+def test_health_check_does_not_suggest_systemctl_for_local_cluster() -> None:
     local = {"ends_with_owner": True, "peers": [voter(1)]}
     ended = {**SILENT, "address": "127.0.0.1:1"}
     broken = replica(**local, problem="its disk is broken")
@@ -217,7 +219,7 @@ def test_nobody_is_told_to_start_a_service_of_a_cluster_that_a_program_runs() ->
         assert {problem.command for problem in found} <= {"", "raftcoord status"}, found
 
 
-def test_a_command_names_a_cluster_that_another_shell_would_not_find() -> None:
+def test_suggested_command_includes_explicit_cluster_address() -> None:
     assert CommandFormatter()("status") == "raftcoord status"
     assert CommandFormatter("127.0.0.1:1,127.0.0.1:2")("status") == (
         "raftcoord --address 127.0.0.1:1,127.0.0.1:2 status"
@@ -227,7 +229,7 @@ def test_a_command_names_a_cluster_that_another_shell_would_not_find() -> None:
 @pytest.mark.parametrize(
     "word", ["x; echo a >b #", "$(id)", "`id`", "a'b", "a b", "", "a\\", "é 日本", "&", "*"]
 )
-def test_a_shell_takes_names_of_others_as_single_words(word: str) -> None:
+def test_suggested_command_shell_quotes_untrusted_names(word: str) -> None:
     words = ["token", "grant", "guest", "--read", word]
     assert shlex.split(CommandFormatter(word)(*words))[-5:] == words
     said = subprocess.run(
@@ -239,7 +241,7 @@ def test_a_shell_takes_names_of_others_as_single_words(word: str) -> None:
 
 
 @pytest.mark.parametrize("text", HOSTILE)
-def test_what_a_terminal_would_obey_is_in_no_command(text: str) -> None:
+def test_no_command_is_suggested_for_name_with_control_characters(text: str) -> None:
     assert CommandFormatter()("token", "grant", "guest", "--read", text) == ""
 
 
@@ -255,7 +257,7 @@ class FakeAdmin(Admin):
         return [LastRefusal(1.0, token, "", "connect", missing, 1) for token, missing in self.refused]
 
 
-async def test_only_a_grant_of_a_known_token_is_offered() -> None:
+async def test_web_ui_suggests_grant_only_for_known_token_and_valid_permission() -> None:
     refusals = {
         ("guest", "--read jobs/"): "raftcoord token grant guest --read jobs/",
         ("guest", "--write '$(id)'"): "raftcoord token grant guest --write '$(id)'",
@@ -274,7 +276,9 @@ async def test_only_a_grant_of_a_known_token_is_offered() -> None:
 
 
 @pytest.mark.parametrize(("empty", "is_lost"), [((), False), ((1,), False), ((1, 2), True)])
-def test_nobody_gives_places_back_if_most_folders_are_empty(empty: tuple[int, ...], is_lost: bool) -> None:
+def test_health_check_suggests_recover_only_if_most_replicas_lost_data(
+    empty: tuple[int, ...], is_lost: bool
+) -> None:
     others = [replica(name=f"r{number}", formed=number not in empty, standing=None) for number in (1, 2)]
     summary = {**WELL, "leader": None, "replicas": [replica(name="r0", peers=[voter(1), voter(2)]), *others]}
     assert (
@@ -283,7 +287,7 @@ def test_nobody_gives_places_back_if_most_folders_are_empty(empty: tuple[int, ..
     )
 
 
-def test_what_is_waited_for_longest_comes_first() -> None:
+def test_console_sorts_most_contended_objects_first() -> None:
     def held(name: str, fence: int, *, waiting: int = 0, by: int = 1) -> ObjectInfo:
         holders = tuple(ClientInfo(number, "") for number in range(by))
         return ObjectInfo(name, "lock", 1, holders, waiting, fence)
@@ -298,7 +302,7 @@ def test_what_is_waited_for_longest_comes_first() -> None:
 # Against an in-process replica.
 
 
-async def test_what_is_waited_for_and_dead_letters_are_found_among_many_names(tmp_path: Path) -> None:
+async def test_web_ui_finds_contended_locks_and_dead_letters_beyond_row_limit(tmp_path: Path) -> None:
     async with serving(tmp_path) as server:
         address = server.config.listen
         async with (
@@ -322,7 +326,7 @@ async def test_what_is_waited_for_and_dead_letters_are_found_among_many_names(tm
             waiting.cancel()
 
 
-async def test_a_client_holds_its_ephemeral_variables(tmp_path: Path) -> None:
+async def test_web_ui_lists_ephemeral_variables_as_held_by_client(tmp_path: Path) -> None:
     async with (
         serving(tmp_path) as server,
         aio.Client(server.config.listen, name="worker", set_as_default=False) as client,
@@ -341,7 +345,7 @@ async def test_a_client_holds_its_ephemeral_variables(tmp_path: Path) -> None:
     assert (clients["is_whole"], seen["held"]["count"]) == (True, NAMES_MAX + 1)
 
 
-async def test_the_clients_table_includes_idle_sessions(tmp_path: Path) -> None:
+async def test_web_ui_clients_table_includes_idle_sessions(tmp_path: Path) -> None:
     async with (
         serving(tmp_path) as server,
         aio.Client(server.config.listen, name="idle", set_as_default=False) as idle,
@@ -357,7 +361,7 @@ async def test_the_clients_table_includes_idle_sessions(tmp_path: Path) -> None:
     ("late_s", "verdict"),
     [(59, "HEALTHY"), (130, "DEGRADED: 2 schedules cannot enqueue, and the oldest run is 2 min overdue")],
 )
-def test_status_shows_blocked_schedules(late_s: int, verdict: str) -> None:
+def test_cli_status_verdict_reflects_blocked_schedules(late_s: int, verdict: str) -> None:
     summary = {**WELL, "reachable": 1, "replicas": [replica(schedules_blocked=2, schedules_late_s=late_s)]}
     assert verdict_line(summary, find_problems(summary, DEFAULT_FORMATTER)).startswith(verdict)
 
@@ -371,14 +375,16 @@ class SlowVariables(Viewer):
         return await super().objects(begin, kind=kind, **more)
 
 
-async def test_whether_the_cluster_is_well_does_not_wait_for_many_variables(tmp_path: Path) -> None:
+async def test_web_ui_overview_does_not_wait_for_slow_variable_scan(tmp_path: Path) -> None:
     async with serving(tmp_path) as server, aio.Client(server.config.listen, set_as_default=False) as client:
         api = Api(SlowVariables(client, Admin(server.config.listen)))
         seen = await asyncio.wait_for(api.read_handlers["overview"](), 60)
         assert seen["problems"] == []
 
 
-async def test_a_refusal_is_asked_for_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_web_ui_caches_denied_token_list_request(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.INFO, "raftcoord.audit")
     async with serving(tmp_path, secret="a secret of replicas") as server:
         async with aio.Client(server.config.listen, set_as_default=False) as client:
@@ -389,7 +395,7 @@ async def test_a_refusal_is_asked_for_once(tmp_path: Path, caplog: pytest.LogCap
     assert caplog.text.count("token_list") == 1
 
 
-def test_a_cluster_that_never_formed_has_not_lost_data() -> None:
+def test_health_check_does_not_suggest_recovery_before_bootstrap() -> None:
     rows = [
         replica(name=f"r{own}", formed=False, peers=[voter(other) for other in range(3) if other != own])
         for own in range(3)
@@ -416,7 +422,9 @@ STALE = {**SILENT, "name": None, "peer_address": None}
         ([voter(2)], [], "HEALTHY", "two voters"),
     ],
 )
-def test_membership_is_diagnosed(peers: list[Any], others: list[Any], verdict: str, advice: str) -> None:
+def test_health_check_reports_membership_problems(
+    peers: list[Any], others: list[Any], verdict: str, advice: str
+) -> None:
     summary = {**WELL, "reachable": 1, "replicas": [replica(role="leader", peers=peers), *others]}
     [problem] = find_problems(summary, DEFAULT_FORMATTER)
     assert advice in problem.text
@@ -432,7 +440,7 @@ def test_membership_is_diagnosed(peers: list[Any], others: list[Any], verdict: s
         ({"sessions": 2, "waiters": 1, "store_bytes": 10}, "   sessions: 2   waiters: 1   store: 10 % full"),
     ],
 )
-def test_the_headline_omits_zero_counts(counts: dict[str, int], shown: str) -> None:
+def test_console_headline_omits_zero_counts(counts: dict[str, int], shown: str) -> None:
     idle = {"sessions": 0, "waiters": 0, "store_bytes": 0, "store_bytes_max": 100}
     cluster = {"leader": "r1", "reachable": 1, "replicas": [{}], "is_applied": True}
     overview = Overview(cluster | idle | counts, [], [], 0.0, True, "", [], 0)

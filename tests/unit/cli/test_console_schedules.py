@@ -27,7 +27,7 @@ async def connected(folder: Path) -> AsyncIterator[tuple[Any, aio.Client]]:
         yield server, client
 
 
-async def test_a_schedule_is_seen_and_stopped_by_its_name(tmp_path: Path) -> None:
+async def test_schedule_can_be_inspected_and_stopped_by_name_alone(tmp_path: Path) -> None:
     async with connected(tmp_path) as (server, client):
         await aio.Schedule("report", "jobs", every="90m", client=client).start()
         by_name = aio.Schedule("report", client=client)
@@ -45,7 +45,7 @@ async def planned(server: Any) -> None:
     await until(lambda: all(one.next_ms for one in server._machine.schedules.table.values()))
 
 
-async def test_what_is_prevented_or_due_soon_comes_first(tmp_path: Path) -> None:
+async def test_console_sorts_blocked_and_soonest_schedules_first(tmp_path: Path) -> None:
     async with connected(tmp_path) as (server, client):
         await aio.Queue("full", client=client, maxsize=1).put(1)
         into = aio.Queue("full", client=client, maxsize=1)
@@ -67,7 +67,7 @@ async def test_what_is_prevented_or_due_soon_comes_first(tmp_path: Path) -> None
         assert opened["schedule"]["into"]["name"] == "full"
 
 
-def test_who_looks_learns_that_schedules_are_late() -> None:
+def test_health_check_reports_blocked_overdue_schedules() -> None:
     def seen(name: str, minutes: int, obstacle: str | None = "its queue is full") -> ScheduleView:
         due = datetime.now(UTC) - timedelta(minutes=minutes)
         return ScheduleView(name, ScheduleStatus("jobs", "every 1s", True, 0, None, due, 0, obstacle))
@@ -78,7 +78,7 @@ def test_who_looks_learns_that_schedules_are_late() -> None:
     assert problem.command == "raftcoord schedule ls"
 
 
-async def test_a_look_at_many_schedules_is_bounded(tmp_path: Path) -> None:
+async def test_console_limits_number_of_listed_schedules(tmp_path: Path) -> None:
     async with connected(tmp_path) as (server, client):
         many = SCHEDULES_MAX + 20
         made = (aio.Schedule(number, "jobs", every="1d", client=client) for number in range(many))
@@ -87,7 +87,7 @@ async def test_a_look_at_many_schedules_is_bounded(tmp_path: Path) -> None:
         assert (len(seen.schedules), seen.schedule_count) == (SCHEDULES_MAX, many)
 
 
-async def test_who_runs_a_schedule_holds_it_and_does_not_wait(tmp_path: Path) -> None:
+async def test_schedule_runner_is_listed_as_holder_not_waiter(tmp_path: Path) -> None:
     async with connected(tmp_path) as (server, client):
         running = asyncio.ensure_future(aio.Schedule("s", "jobs", every="1d", client=client).run())
         await until(lambda: len(server._machine.schedules.table) == 1)
@@ -96,7 +96,7 @@ async def test_who_runs_a_schedule_holds_it_and_does_not_wait(tmp_path: Path) ->
         running.cancel()
 
 
-async def test_the_line_of_a_rate_limit_is_shown(tmp_path: Path) -> None:
+async def test_web_ui_shows_rate_limit_waiters(tmp_path: Path) -> None:
     async with connected(tmp_path) as (server, client):
         for name in ("api", "idle"):
             await aio.RateLimit(name, 1, "1h", client=client).acquire()
@@ -120,5 +120,5 @@ async def test_the_line_of_a_rate_limit_is_shown(tmp_path: Path) -> None:
         (5, None, ""),
     ],
 )
-def test_the_command_that_removes_a_schedule(name: Any, namespace: str | None, command: str) -> None:
+def test_console_builds_removal_command_for_schedule(name: Any, namespace: str | None, command: str) -> None:
     assert removal_command(name, namespace, DEFAULT_FORMATTER) == command

@@ -37,7 +37,9 @@ async def serving_api(
 
 
 @pytest.mark.parametrize(("ready", "delayed"), [(0, 0), (3, 2), (MANY, 2), (3, MANY), (MANY, MANY)])
-async def test_items_are_counted_by_state(tmp_path: Path, ready: int, delayed: int) -> None:
+async def test_web_ui_counts_ready_delayed_and_in_flight_items(
+    tmp_path: Path, ready: int, delayed: int
+) -> None:
     async with serving_api(tmp_path) as (client, api):
         jobs = aio.Queue[int]("jobs", client=client)
         await jobs.put_many(range(ready + 1))
@@ -49,7 +51,7 @@ async def test_items_are_counted_by_state(tmp_path: Path, ready: int, delayed: i
     assert (row["ready"], row["delayed"], row["in_flight"], row["is_exact"]) == (*expected, 1, is_exact)
 
 
-async def test_the_deepest_queue_is_first_and_the_filter_reaches_all_queues(tmp_path: Path) -> None:
+async def test_web_ui_sorts_deepest_queue_first_and_filters_across_all_queues(tmp_path: Path) -> None:
     async with serving_api(tmp_path) as (client, api):
         await asyncio.gather(
             *(aio.Queue(f"q{number:04}", client=client).put(1) for number in range(ROWS_MAX))
@@ -71,7 +73,7 @@ class ReadMostly(Viewer):
         return Permissions(reads=("*",), writes=("jobs",))
 
 
-async def test_actions_follow_the_permissions_of_the_token(tmp_path: Path) -> None:
+async def test_web_ui_actions_follow_token_permissions(tmp_path: Path) -> None:
     async with serving_api(tmp_path, viewer=ReadMostly) as (client, api):
         await aio.Queue("jobs", client=client, deliveries_max=1, dead_letter="failed").put(1)
         await aio.Variable("limit", client=client).set(1)
@@ -83,7 +85,9 @@ async def test_actions_follow_the_permissions_of_the_token(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("namespace", [None, "shop"])
-async def test_variables_are_browsed_one_level_at_a_time(tmp_path: Path, namespace: str | None) -> None:
+async def test_web_ui_browses_variables_one_prefix_level_at_a_time(
+    tmp_path: Path, namespace: str | None
+) -> None:
     async with serving_api(tmp_path, namespace) as (client, api):
         leaves = [f"c{number:02}" for number in range(SEARCH_ROWS_MAX)]
         names = [*(f"a/{number}" for number in range(ROWS_MAX)), "b/x/1", *leaves]
@@ -99,7 +103,7 @@ async def test_variables_are_browsed_one_level_at_a_time(tmp_path: Path, namespa
         assert 0 < variable["ttl_s"] <= 3600
 
 
-def test_celery_and_dramatiq_messages_are_recognized() -> None:
+def test_web_ui_recognizes_celery_and_dramatiq_messages() -> None:
     headers = {"task": "shop.send", "id": "7", "argsrepr": "(1,)", "kwargsrepr": "{}"}
     celery_task = find_task(encode_message({"headers": headers, "properties": {}, "body": b"\x80"}))
     assert celery_task is not None
@@ -117,5 +121,5 @@ def test_celery_and_dramatiq_messages_are_recognized() -> None:
     [None, "ab", b"\xff", b"[]", ["{", 1], ["[" * 99_999, 1], [json.dumps({"headers": {"task": 1}}), 1]],
     ids=lambda item: repr(item)[:20],
 )
-def test_other_items_are_not_tasks(item: Any) -> None:
+def test_web_ui_does_not_mistake_plain_items_for_tasks(item: Any) -> None:
     assert find_task(item) is None

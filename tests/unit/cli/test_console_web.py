@@ -76,7 +76,9 @@ def headers_of_the_page(server: WebServer, **changes: str) -> dict[str, str]:
 CHANGE = json.dumps({"key": "a", "revision": 3, "text": "1"})
 
 
-def test_a_browser_that_goes_away_is_no_error(server: WebServer, capsys: pytest.CaptureFixture[str]) -> None:
+def test_web_ui_server_does_not_log_browser_disconnect(
+    server: WebServer, capsys: pytest.CaptureFixture[str]
+) -> None:
     for error in (BrokenPipeError(), ConnectionResetError()):
         try:
             raise error
@@ -90,7 +92,7 @@ def test_a_browser_that_goes_away_is_no_error(server: WebServer, capsys: pytest.
     assert "a mistake" in capsys.readouterr().err
 
 
-def test_the_page_gets_its_files_and_answers(server: WebServer) -> None:
+def test_web_ui_server_serves_files_and_api_with_security_headers(server: WebServer) -> None:
     assert server.server_address[0] == "127.0.0.1"
     status, content, headers = answer(server, "")
     assert (status, b"<!doctype html>" in content) == (200, True)
@@ -110,7 +112,7 @@ def test_the_page_gets_its_files_and_answers(server: WebServer) -> None:
     ("path", "body", "closes"), [("", None, False), ("nothing", None, True), ("", "unread", True)]
 )
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
-def test_a_connection_is_reusable_or_says_that_it_closes(
+def test_web_ui_server_keeps_connection_alive_or_sends_close_header(
     server: WebServer, method: str, path: str, body: str | None, closes: bool
 ) -> None:
     with contextlib.closing(
@@ -124,7 +126,7 @@ def test_a_connection_is_reusable_or_says_that_it_closes(
         assert connection.getresponse().read() == answer(server, "")[1]
 
 
-def test_head_has_the_headers_of_get_and_no_body(server: WebServer) -> None:
+def test_web_ui_server_head_returns_get_headers_without_body(server: WebServer) -> None:
     host = f"localhost:{server.server_port}"
     request = f"HEAD /{server.secret}/ HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"
     with (
@@ -137,7 +139,7 @@ def test_head_has_the_headers_of_get_and_no_body(server: WebServer) -> None:
     assert b"Content-Length: %d" % len(answer(server, "")[1]) in head
 
 
-def test_nobody_without_the_secret_learns_anything(server: WebServer) -> None:
+def test_web_ui_server_returns_404_without_secret_url(server: WebServer) -> None:
     for path in ("/", "/api/find?begin=&place=", "/app.js", f"/{server.secret[:-1]}/", "//", "/%C3%A9/"):
         status, content, _ = answer(server, path)
         assert (status, content) == (404, {"error": "open the URL that `raftcoord ui` printed"})
@@ -146,7 +148,7 @@ def test_nobody_without_the_secret_learns_anything(server: WebServer) -> None:
 
 
 @pytest.mark.parametrize("host", ["evil.example", "evil.example:{port}", "127.0.0.1", "127.0.0.1:1", ""])
-def test_a_name_that_others_point_at_loopback_does_not_count(server: WebServer, host: str) -> None:
+def test_web_ui_server_rejects_dns_rebinding_host_header(server: WebServer, host: str) -> None:
     headers = {"Host": host.format(port=server.server_port)}
     assert answer(server, "api/find?begin=&place=", headers)[0] == 421
     assert answer(server, "api/set", headers_of_the_page(server, **headers), body=CHANGE)[0] == 421
@@ -166,12 +168,14 @@ def test_a_name_that_others_point_at_loopback_does_not_count(server: WebServer, 
         ({"Content_Length": "-1"}, 413),
     ],
 )
-def test_only_the_page_itself_changes_data(server: WebServer, changes: dict[str, str], status: int) -> None:
+def test_web_ui_server_rejects_cross_origin_writes(
+    server: WebServer, changes: dict[str, str], status: int
+) -> None:
     assert answer(server, "api/set", headers_of_the_page(server, **changes), body=CHANGE)[0] == status
     assert asked_of(server) == []
 
 
-def test_a_change_is_never_a_question(server: WebServer) -> None:
+def test_web_ui_server_rejects_write_via_get_and_read_via_post(server: WebServer) -> None:
     assert answer(server, "api/set?key=a&revision=3&text=1")[0] == 404
     assert (
         answer(server, "api/find", headers_of_the_page(server), body='{"begin": "", "place": ""}')[0] == 404
@@ -191,7 +195,7 @@ def test_a_change_is_never_a_question(server: WebServer) -> None:
         "[" * 99_999,
     ],
 )
-def test_bad_input_gets_an_error_and_changes_nothing(server: WebServer, body: str) -> None:
+def test_web_ui_server_returns_400_for_invalid_write(server: WebServer, body: str) -> None:
     status, content, _ = answer(server, "api/set", headers_of_the_page(server), body=body)
     assert (status, list(content)) == (400, ["error"])
     assert asked_of(server) == []
@@ -200,5 +204,5 @@ def test_bad_input_gets_an_error_and_changes_nothing(server: WebServer, body: st
 @pytest.mark.parametrize(
     "path", ["../api.py", "..%2fapi.py", "x/../app.js", "api/", "api/nothing", "page", "/etc"]
 )
-def test_there_are_no_other_files(server: WebServer, path: str) -> None:
+def test_web_ui_server_returns_404_for_unknown_files(server: WebServer, path: str) -> None:
     assert answer(server, path)[0] == 404

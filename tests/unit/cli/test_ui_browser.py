@@ -24,9 +24,7 @@ def opened(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[str]:
     return asked
 
 
-def test_the_page_lies_where_browsers_look_and_only_its_user_reads_it(
-    opened: list[str], tmp_path: Path
-) -> None:
+def test_cli_ui_writes_private_redirect_page_in_home_directory(opened: list[str], tmp_path: Path) -> None:
     with ui_command._open_in_browser(URL, no_browser=False):
         page = Path(url2pathname(urlsplit(opened[0]).path))
         assert page.parents[1] == tmp_path
@@ -36,7 +34,7 @@ def test_the_page_lies_where_browsers_look_and_only_its_user_reads_it(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_user_without_a_home_folder_sees_the_page(
+def test_cli_ui_opens_page_without_home_directory(
     opened: list[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path / "nowhere"))
@@ -44,7 +42,9 @@ def test_a_user_without_a_home_folder_sees_the_page(
         assert URL in Path(url2pathname(urlsplit(opened[0]).path)).read_text("utf-8")
 
 
-def test_browsers_of_windows_get_the_address(opened: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cli_ui_passes_url_directly_to_browser_on_wsl(
+    opened: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("WSL_DISTRO_NAME", "Ubuntu")
     with ui_command._open_in_browser(URL, no_browser=False):
         assert opened == [URL]

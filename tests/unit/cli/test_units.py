@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftcoord.console.texts import count_text, size_text, uptime_text
 
 
-def test_sizes_use_binary_units() -> None:
+def test_size_text_uses_binary_units() -> None:
     assert [size_text(size) for size in (0, 1023, 1024, 6335076761)] == [
         "0 B",
         "1023 B",
@@ -14,7 +14,7 @@ def test_sizes_use_binary_units() -> None:
     ]
 
 
-def test_uptimes_use_the_two_largest_units() -> None:
+def test_uptime_text_uses_two_largest_units() -> None:
     assert [uptime_text(seconds) for seconds in (59.9, 61, 3600, 94_000)] == [
         "59s",
         "1m 1s",
@@ -23,6 +23,6 @@ def test_uptimes_use_the_two_largest_units() -> None:
     ]
 
 
-def test_counts_have_correct_plurals() -> None:
+def test_count_text_pluralizes_correctly() -> None:
     found = [count_text(1, "lock"), count_text(2000, "lock"), count_text(2, "latch")]
     assert found == ["1 lock", "2,000 locks", "2 latches"]

@@ -21,7 +21,7 @@ def jobs(monkeypatch):
     return background.JobQueue("test")
 
 
-def test_an_action_waits_for_all_jobs_of_its_task_and_for_no_others(jobs):
+def test_celery_task_settles_after_only_its_own_background_jobs(jobs):
     done, gates, is_settled = [], [threading.Event(), threading.Event()], threading.Event()
     jobs.run(lambda: gates[0].wait(WAIT_S), "a")
     jobs.after("a", lambda: (done.append("settled a"), is_settled.set()))
@@ -34,7 +34,7 @@ def test_an_action_waits_for_all_jobs_of_its_task_and_for_no_others(jobs):
     assert not jobs._last_by_task
 
 
-def test_a_failed_job_does_not_stop_the_next(jobs, caplog):
+def test_failed_celery_background_job_does_not_stop_next_job(jobs, caplog):
     done = []
     jobs.run(lambda: 1 / 0)
     jobs.run(lambda: jobs.run(lambda: done.append("nested")))
@@ -43,7 +43,7 @@ def test_a_failed_job_does_not_stop_the_next(jobs, caplog):
     assert "ZeroDivisionError" in caplog.text
 
 
-def test_a_job_that_the_exit_interrupts_settles_no_task(jobs, monkeypatch):
+def test_celery_background_job_interrupted_by_exit_settles_no_task(jobs, monkeypatch):
     settled, gate = [], threading.Event()
     monkeypatch.setattr(background, "is_exiting", gate.is_set)
     jobs.run(lambda: gate.wait(WAIT_S) and sys.exit(), "a")
@@ -53,7 +53,7 @@ def test_a_job_that_the_exit_interrupts_settles_no_task(jobs, monkeypatch):
     assert settled == []
 
 
-def test_a_full_queue_holds_its_caller_until_shutdown(jobs, monkeypatch):
+def test_full_celery_background_queue_blocks_caller_until_shutdown(jobs, monkeypatch):
     monkeypatch.setattr(background, "JOBS_MAX", 1)
     has_started, gate, answers = threading.Event(), threading.Event(), [True, False, False]
     monkeypatch.setattr(background.quota, "is_stopping", answers.pop)
@@ -66,7 +66,7 @@ def test_a_full_queue_holds_its_caller_until_shutdown(jobs, monkeypatch):
 
 
 @pytest.mark.parametrize("caller", ["job", "task", "other"])
-def test_who_waits_for_an_outage_and_for_an_operator(monkeypatch, caller):
+def test_celery_state_write_retries_depend_on_calling_context(monkeypatch, caller):
     monkeypatch.setattr("raftcoord.brokers.outages.RETRY_S", 0)
     causes = [ValueTooLarge("final"), AccessDenied("token"), NoAnswer("outage")]
 
@@ -87,7 +87,7 @@ def test_who_waits_for_an_outage_and_for_an_operator(monkeypatch, caller):
 
 
 @pytest.mark.parametrize("error", [KeyError(), ValueTooLarge("final"), ClientClosed("closed")])
-def test_an_error_is_no_outage_because_its_caller_handles_a_timeout(error):
+def test_outage_retry_ignores_timeout_in_implicit_exception_context(error):
     errors = [pytest.fail.Exception("retried"), error]
 
     def fail():

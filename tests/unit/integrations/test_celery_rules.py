@@ -31,12 +31,12 @@ from raftcoord.protocol.cron import Cron
         ("raftcoord://secret@a", BrokerConfig("a:7400", "celery", "secret")),
     ],
 )
-def test_a_url_names_hosts_namespace_and_token(url, place):
+def test_broker_url_parses_hosts_namespace_and_redacted_token(url, place):
     assert parse_url(url, "celery") == place == connection_config(Connection(url))
     assert "secret" not in redact_url(url) + repr(place) + Connection(url).as_uri() + repr(Connection(url))
 
 
-def test_one_of_several_urls_means_the_same():
+def test_kombu_alternate_url_keeps_namespace_token_and_options():
     connection = Connection(
         "raftcoord://a:1/shop;raftcoord://:secret@b:2/shop", transport_options={"timeout": 3}
     )
@@ -47,7 +47,7 @@ def test_one_of_several_urls_means_the_same():
 
 @pytest.mark.parametrize("setting", ["broker_url", "broker_write_url", "broker_read_url"])
 @pytest.mark.parametrize("urls", [["raftcoord://a/x", "raftcoord://b/x"], "raftcoord://a/x;raftcoord://b/x"])
-def test_several_urls_share_one_client_with_the_backend(setting, urls):
+def test_multiple_broker_urls_give_broker_and_backend_same_config(setting, urls):
     app, expected = Celery(set_as_current=False), BrokerConfig("a:7400,b:7400", "x")
     app.conf[setting] = urls
     connection = Connection(urls)
@@ -60,7 +60,7 @@ def test_several_urls_share_one_client_with_the_backend(setting, urls):
     "url",
     ["raftcoord://s3cr3t@a", "raftcoord://:s3cr3t@a:1,b:2", "raftcoord://:s3cr3t@a;raftcoord://:s3cr3t@b"],
 )
-def test_reports_mask_the_token(url):
+def test_celery_reports_redact_token(url):
     app = Celery(broker=url, backend=url, set_as_current=False)
     assert "s3cr3t" not in app.bugreport() + repr(app.conf.table()) + app.backend.as_uri()
 
@@ -69,7 +69,7 @@ def test_reports_mask_the_token(url):
     ("settings", "replacement"),
     [({"transport_options": {"global_keyprefix": "a:"}}, "namespace"), ({"ssl": True}, "RAFTCOORD_TOKEN")],
 )
-def test_an_option_that_is_unsafe_to_ignore_is_logged_once(caplog, settings, replacement):
+def test_kombu_warns_once_about_option_that_is_unsafe_to_ignore(caplog, settings, replacement):
     warn_once.cache_clear()
     for _ in range(2):
         warn_about_ignored(Connection("raftcoord://", **settings))
@@ -77,14 +77,14 @@ def test_an_option_that_is_unsafe_to_ignore_is_logged_once(caplog, settings, rep
     assert replacement in warning
 
 
-def test_an_unknown_option_is_logged_once(caplog):
+def test_kombu_warns_once_about_unknown_option(caplog):
     for _ in range(2):
         warn_about_ignored(Connection("raftcoord://", transport_options={"sesion_ttl": 1, "max_retries": 1}))
     (warning,) = caplog.messages
     assert "sesion_ttl" in warning
 
 
-def test_adjacent_event_lists_are_merged_in_order(monkeypatch):
+def test_adjacent_celery_event_batches_are_merged_in_order(monkeypatch):
     def event(key, body):
         payload = message(delivery_info={"routing_key": key})
         return {**payload, "body": json.dumps(body), "content-type": "application/json"}
@@ -97,7 +97,7 @@ def test_adjacent_event_lists_are_merged_in_order(monkeypatch):
 
 
 @pytest.mark.parametrize("url", ["redis://:secret@a", "raftcoord://a:secret", "raftcoord://a?token=secret"])
-def test_a_wrong_url_is_told_without_its_token(url):
+def test_invalid_broker_url_error_omits_token(url):
     with pytest.raises(ValueError, match="raftcoord://host:7400") as raised:
         parse_url(url, "celery")
     assert "secret" not in str(raised.value)
@@ -113,7 +113,7 @@ def _matches(pattern, words):
 
 @settings(max_examples=300)
 @given(st.lists(st.sampled_from("ab*#"), min_size=1, max_size=5), st.lists(st.sampled_from("ab"), min_size=1))
-def test_topics_match_as_in_amqp(pattern, words):
+def test_kombu_topic_bindings_match_like_amqp(pattern, words):
     binding = Binding("events", "topic", ".".join(pattern), Target("q"))
     assert binding.matches(".".join(words)) == _matches(pattern, words)
 
@@ -122,18 +122,18 @@ def message(headers=None, **properties):
     return {"body": b"\xff", "headers": headers or {}, "properties": {"delivery_info": {}, **properties}}
 
 
-def test_a_message_is_stored_whole():
+def test_kombu_message_encoding_round_trips():
     sent = message({"when": datetime(2030, 1, 2, tzinfo=UTC), "ü": [1]}, priority=3)
     assert decode_message(encode_message(sent)) == sent
 
 
 @pytest.mark.parametrize("item", [None, "ab", [1, 2], ["{", b""], ["[]", b""], ['{"headers": 1}', b""]])
-def test_what_is_no_message_is_refused(item):
+def test_kombu_decoder_rejects_non_message_item(item):
     with pytest.raises(ValueError, match="not a kombu message"):
         decode_message(item)
 
 
-def test_how_a_message_is_put():
+def test_kombu_priority_expiration_and_eta_map_to_put_options():
     task = {"task": "t", "id": "1"}
     assert put_options(message(priority=200, expiration="1500"), 9000) == {"priority": 9, "ttl": 1.5}
     assert put_options(message(expiration="0"), None)["ttl"] == 0.001
@@ -145,7 +145,7 @@ def test_how_a_message_is_put():
         assert 3000 < put_options(message({**task, "eta": eta.isoformat()}), None)["delay"] <= 3600
 
 
-def test_each_turn_has_an_id_of_its_own():
+def test_each_scheduled_celery_run_gets_unique_stable_task_id():
     def turn(schedule, due, deliveries=1):
         item = encode_message(message({"task": "t", "id": "same"}, expiration="60000"))
         claim = SimpleNamespace(value=item, deliveries=deliveries, headers={"schedule": schedule, "due": due})
@@ -170,7 +170,7 @@ def some_of(values):
 @given(
     some_of(range(60)), some_of(range(24)), some_of(range(1, 29)), some_of(range(1, 13)), some_of(range(7))
 )
-def test_the_cluster_is_due_when_a_crontab_is(app, minute, hour, day, month, weekday):
+def test_converted_cron_schedule_fires_when_celery_crontab_does(app, minute, hour, day, month, weekday):
     for days in ({"day_of_month": day}, {"day_of_week": weekday}):
         crontab = schedules.crontab(minute, hour, month_of_year=month, app=app, **days)
         times = schedule_arguments(crontab, app)
@@ -182,7 +182,7 @@ def test_the_cluster_is_due_when_a_crontab_is(app, minute, hour, day, month, wee
             last = began + delta
 
 
-def test_times_are_written_as_people_do():
+def test_celery_schedules_convert_to_compact_cron_or_interval():
     zurich = Celery(set_as_current=False)
     zurich.conf.timezone = "Europe/Zurich"
     crontab = schedules.crontab("*/15", "6,8-11", "mon-fri", app=zurich)
@@ -204,7 +204,7 @@ class Own(schedules.schedule):
         (schedules.crontab(day_of_week="fri", day_of_month=13), "cron would match either"),
     ],
 )
-def test_what_stays_with_beat(app, when, reason):
+def test_unsupported_celery_schedule_raises_not_schedulable(app, when, reason):
     with pytest.raises(NotSchedulable, match=reason):
         schedule_arguments(when, app)
 
@@ -227,5 +227,5 @@ GOOD = [TaskRun("1", "7", "-", 0.0), TaskRun("o", "often", "-", 0.0), tick(1), t
         ([GOOD[0], *GOOD[2:]], "never ran"),
     ],
 )
-def test_the_judge_of_crashes_notices(notes, fault):
+def test_celery_crash_test_checker_detects_anomalies(notes, fault):
     assert re.search(fault, "\n".join(find_anomalies(notes, {"1": "7"})))

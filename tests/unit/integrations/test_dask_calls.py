@@ -33,7 +33,9 @@ __all__ = ["pytestmark"]
 
 @pytest.mark.parametrize("kind", ["Lock.acquire", "Queue.get", "a block"])
 @threaded(answers=scripted(ITEMS))
-def test_an_interrupted_call_holds_nothing(client: raftcoord.Client, peer: Peer, kind: str) -> None:
+def test_keyboard_interrupt_in_dask_call_leaks_no_grant(
+    client: raftcoord.Client, peer: Peer, kind: str
+) -> None:
     queue, lock = dask.Queue("n", address=peer.address), dask.Lock("n", address=peer.address)
     queue.qsize()  # connect first, which is slow
     lock.locked()
@@ -55,7 +57,7 @@ def messages(request: Request) -> Any:
 
 
 @threaded(answers=scripted({**ITEMS, topics.Read: messages}))
-def test_an_interrupted_subscriber_gets_the_same_message_again(peer: Peer) -> None:
+def test_interrupted_dask_sub_get_redelivers_same_message(peer: Peer) -> None:
     subs = [dask.Sub("n", from_offset=1, address=peer.address)]
     for where in everywhere(lambda: subs[-1].get()):
         if where:
@@ -80,7 +82,7 @@ def address(nobody: str) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("kind", CALLS)
-def test_a_call_that_waits_for_ever_does_not_return_as_if_it_had_timed_out(kind: str, address: str) -> None:
+def test_dask_wait_without_timeout_raises_when_cluster_is_unreachable(kind: str, address: str) -> None:
     call = CALLS[kind](address)
 
     async def awaited() -> None:
@@ -93,7 +95,7 @@ def test_a_call_that_waits_for_ever_does_not_return_as_if_it_had_timed_out(kind:
 
 
 @connected()
-async def test_a_future_set_during_a_delete_is_released_as_well(peer: Peer, client: aio.Client) -> None:
+async def test_dask_variable_delete_releases_future_set_concurrently(peer: Peer, client: aio.Client) -> None:
     first, second = Record("sum", "holder-1"), Record("sum", "holder-2")
 
     def delete(request: Request) -> Answers:
@@ -130,7 +132,7 @@ async def test_a_future_set_during_a_delete_is_released_as_well(peer: Peer, clie
         (Fraction(5), 5.0),
     ],
 )
-def test_what_dask_takes(timeout: Any, expected: float | None) -> None:
+def test_dask_timeout_formats_convert_to_seconds(timeout: Any, expected: float | None) -> None:
     for _ in range(2):
         assert seconds(timeout) == expected
 
@@ -138,13 +140,13 @@ def test_what_dask_takes(timeout: Any, expected: float | None) -> None:
 @pytest.mark.parametrize(
     "bad", [-1, -0.5, math.nan, True, "soon", "5 parsecs", "-1s", "", " ", timedelta(-1), [], b"1s"]
 )
-def test_what_is_refused_every_time(bad: Any) -> None:
+def test_invalid_dask_timeout_is_rejected_on_every_call(bad: Any) -> None:
     for _ in range(2):
         with pytest.raises((TypeError, ValueError, KeyError)):
             seconds(bad)
 
 
-def test_shorter() -> None:
+def test_min_timeout_returns_shorter_and_treats_none_as_unlimited() -> None:
     assert min_timeout(None, None) is None
     assert (
         min_timeout(1.0, None)
@@ -156,14 +158,14 @@ def test_shorter() -> None:
 
 
 @threaded()
-def test_items_that_have_left_the_queue_are_not_lost_with_the_next_ones(peer: Peer) -> None:
+def test_dask_batch_get_keeps_first_page_if_next_request_is_denied(peer: Peer) -> None:
     item = [encode(1)]
     parts = iter([(Code.OK, item * BATCH_ITEMS_MAX), (Code.DENIED, "")])
     peer.answers = scripted({queues.Get: lambda request: answer(request, *next(parts))})
     assert dask.Queue("n", address=peer.address).get(batch=True) == [1] * BATCH_ITEMS_MAX
 
 
-async def test_messages_wait_for_as_long_as_nothing_can_be_published() -> None:
+async def test_dask_pub_outbox_retries_until_publish_succeeds() -> None:
     failures: list[Exception] = [NotConnected("no leader"), CallTimeout("no leader"), Overloaded("busy")]
     failures += [StoreFull("no room"), AccessDenied("not for you")]
     published: list[bytes] = []
@@ -181,7 +183,7 @@ async def test_messages_wait_for_as_long_as_nothing_can_be_published() -> None:
 
 
 @threaded(answers=scripted({variables.Get: lambda request: ok(request, [b"\x01", 7])}))
-def test_a_handle_whose_client_was_closed_finds_another_one(client: raftcoord.Client, peer: Peer) -> None:
+def test_dask_handle_gets_new_client_after_shared_one_closes(client: raftcoord.Client, peer: Peer) -> None:
     """The last Dask worker in a process closes the client, but another worker may start later."""
     variable = dask.Variable("n", address=peer.address)
     for _ in range(2):

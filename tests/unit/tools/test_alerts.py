@@ -160,7 +160,7 @@ def check(tests: list[dict[str, Any]], folder: Path, every: str = "15m") -> None
 
 @needs_promtool
 @pytest.mark.parametrize("site", SITES)
-def test_each_alert_fires_with_its_fault_alone_and_for_each_cluster(site: str, tmp_path: Path) -> None:
+def test_each_prometheus_alert_fires_only_for_its_fault_per_cluster(site: str, tmp_path: Path) -> None:
     one, another = SITES[site]
     tests = [case(cluster(one, {}) | cluster(another, {}), {})]
     for alert, fault in [*FAULTS.items(), *MORE_FAULTS]:
@@ -172,13 +172,13 @@ def test_each_alert_fires_with_its_fault_alone_and_for_each_cluster(site: str, t
 
 
 @needs_promtool
-def test_without_any_cluster_there_is_no_leader(tmp_path: Path) -> None:
+def test_no_leader_alert_fires_when_all_metrics_are_absent(tmp_path: Path) -> None:
     silent = cluster(SITES["a job for each"][0], {**dict.fromkeys(HEALTHY, GONE), "up{@}": "1x10 0"})
     check([case({}, {"RaftcoordNoLeader": 1}), case(silent, {"RaftcoordNoLeader": 1})], tmp_path)
 
 
 @needs_promtool
-def test_some_alerts_take_days(tmp_path: Path) -> None:
+def test_backup_and_upgrade_alerts_fire_only_after_long_delay(tmp_path: Path) -> None:
     """A cluster without backups may be new, and an operator may still be evaluating a release."""
     one, another = SITES["two namespaces"]
     tests = []
@@ -210,18 +210,18 @@ def restarts(rounds: int, replicas: int) -> dict[str, str]:
 
 @needs_promtool
 @pytest.mark.parametrize(("rounds", "replicas"), [(1, 3), (2, 3), (1, 5), (2, 5)])
-def test_restarts_on_purpose_fire_no_alert(rounds: int, replicas: int, tmp_path: Path) -> None:
+def test_rolling_restarts_fire_no_prometheus_alert(rounds: int, replicas: int, tmp_path: Path) -> None:
     """A rolling upgrade takes one round of restarts, and rotating the secret takes two."""
     minutes = [f"{minute}m" for minute in range(60, 121)]
     check([case(restarts(rounds, replicas), {}, *minutes, every="1m", length=120)], tmp_path, "1m")
 
 
-def test_each_alert_has_a_fault_and_says_what_to_do() -> None:
+def test_each_prometheus_alert_has_test_fault_summary_and_description() -> None:
     assert [rule["alert"] for rule in RULES] == list(FAULTS)
     assert all(rule["annotations"].keys() == {"summary", "description"} for rule in RULES)
 
 
-def test_alerts_and_panels_ask_for_metrics_that_exist(tmp_path: Path) -> None:
+def test_alerts_and_dashboards_query_only_existing_metrics(tmp_path: Path) -> None:
     async def scenario() -> str:
         async with serving(tmp_path) as server:
             return generate_latest(make_registry(server.observe, str(tmp_path))).decode()

@@ -25,13 +25,13 @@ def figure(*values: float, etcd: tuple[float, ...] = (), statistic: str = "media
     return Figure(name="sets", unit="/s", section="sets", values=values, others=others, statistic=statistic)
 
 
-def test_percentiles_are_values_that_were_seen() -> None:
+def test_benchmark_percentile_returns_observed_sample() -> None:
     hundred = [float(number) for number in range(100)]
     assert [percentile(hundred, share) for share in (0.0, 0.5, 0.99, 1.0)] == [0.0, 50.0, 99.0, 99.0]
     assert percentile([7.0], 0.99) == 7.0
 
 
-def test_ratios_are_taken_round_by_round() -> None:
+def test_benchmark_ratios_are_computed_per_round() -> None:
     # The machine slowed down after the first round; the ratio of the two medians would be 2.
     found = figure(400, 100, 90, etcd=(100, 50, 10))
     assert list(found.ratios("etcd")) == [4, 2, 9]
@@ -39,11 +39,11 @@ def test_ratios_are_taken_round_by_round() -> None:
     assert (found.value, found.others["etcd"].value) == (100, 50)
 
 
-def test_the_worst_is_the_longest() -> None:
+def test_benchmark_worst_statistic_is_maximum() -> None:
     assert figure(1, 9, 3, statistic="worst").value == 9
 
 
-def test_generators_side_by_side_add_up() -> None:
+def test_parallel_load_generator_results_are_summed() -> None:
     parts = [
         Load(operations=100, seconds=2, median_ms=1, p99_ms=5, generator_cpu=0.5),
         Load(operations=300, seconds=2, median_ms=2, p99_ms=4, generator_cpu=0.25),
@@ -55,7 +55,9 @@ def test_generators_side_by_side_add_up() -> None:
     assert joined.per_second == 200
 
 
-async def test_each_answer_in_the_window_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_load_generator_counts_responses_inside_measurement_window(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     now = 0.0
 
     async def step() -> None:
@@ -90,7 +92,7 @@ class _Radio:
         raise ValueError("silence")
 
 
-async def test_news_take_until_all_have_heard_them() -> None:
+async def test_notification_benchmark_waits_for_all_listeners() -> None:
     radio: Any = _Radio()
     audience = NotificationProbe(radio, [radio, radio], "publish", "news", 4)
     await asyncio.sleep(0)  # let the listeners subscribe before the first notification
@@ -122,7 +124,7 @@ async def test_news_take_until_all_have_heard_them() -> None:
         (0.2, 0.2, 0.9, 0.4, "disk and messages"),
     ],
 )
-def test_a_load_tells_what_bounds_it(
+def test_benchmark_identifies_client_or_server_cpu_bottleneck(
     client: float, client_max: float, server: float, server_max: float, bound: str
 ) -> None:
     load = Load(
@@ -138,19 +140,19 @@ def test_a_load_tells_what_bounds_it(
     assert load.bound_by(cores=2) == bound
 
 
-def test_the_longest_pause_counts_from_the_last_answer_before_the_signal() -> None:
+def test_benchmark_outage_starts_at_last_response_before_fault() -> None:
     answers = [0.0, 5.0, 5.1, 9.9, 12.0, 12.1]
     assert longest_pause_s(answers, since=10.0) == pytest.approx(2.1)
     assert longest_pause_s(answers, since=0.0) == pytest.approx(5.0)
     assert longest_pause_s(answers, since=13.0) == 0.0
 
 
-def test_the_longest_step_is_taken_from_its_phase() -> None:
+def test_benchmark_longest_step_is_taken_only_from_its_phase() -> None:
     lines = ["1.0 90", "2.5 7", "2.1 30", "3.5 80"]
     assert [longest_step_ms(lines, *span) for span in ((1, 3), (4, 5))] == [30, 0]
 
 
-def test_h2load_counts_only_a_run_whose_responses_have_bodies() -> None:
+def test_h2load_parser_rejects_failed_requests_and_empty_bodies() -> None:
     def parsed(log: str, data_bytes: int) -> Load:
         summary = f"traffic: 1KB (999) total, 9B (9) headers (space savings 9%), 60B ({data_bytes}) data"
         return parse_load(summary, log, seconds=0.5, response_bytes=30, cpu=0.1)
@@ -165,13 +167,13 @@ def test_h2load_counts_only_a_run_whose_responses_have_bodies() -> None:
             parsed(failed, 900)
 
 
-def test_messages_are_encoded_as_protobuf() -> None:
+def test_benchmark_protobuf_encoder_matches_wire_format() -> None:
     assert encode({1: b"key", 2: b"v"}) == b"\x0a\x03key\x12\x01v"
     assert encode({1: 30, 2: 300}) == b"\x08\x1e\x10\xac\x02"
     assert encode({1: b"x" * 200})[:3] == b"\x0a\xc8\x01"
 
 
-def test_messages_are_decoded_whatever_fields_they_have() -> None:
+def test_benchmark_protobuf_decoder_handles_each_supported_wire_type() -> None:
     message: dict[int, int | bytes] = {1: b"header", 2: 2**63, 16: b"", 3: 0}
     assert decode(encode(message)) == message
     assert decode(b"\x09" + b"12345678" + b"\x15" + b"1234" + b"\x18\x05") == {
@@ -183,7 +185,7 @@ def test_messages_are_decoded_whatever_fields_they_have() -> None:
         decode(b"\x0b")
 
 
-def test_the_report_shows_each_figure_and_saves_all_rounds(tmp_path: Path) -> None:
+def test_benchmark_report_prints_figures_and_saves_all_rounds(tmp_path: Path) -> None:
     figures = [figure(31_000, 29_000, etcd=(6_000, 5_000)), figure(1.234)]
     assert "\n  etcd           5,500/s   5.48" in report.text(figures, "Here.")
     report.save(figures, {"cores": 2}, tmp_path / "deep" / "out.json")

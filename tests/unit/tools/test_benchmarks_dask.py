@@ -17,7 +17,7 @@ def compared(values: tuple[float, ...], dask_values: tuple[float, ...], **wish: 
     return Comparison(name="set", unit="ms", values=values, dask_values=dask_values, **wish)
 
 
-def test_ratios_are_taken_round_by_round() -> None:
+def test_dask_benchmark_ratios_are_computed_per_round() -> None:
     # The machine slowed down after the first round; the ratio of the two medians would be 2.
     found = compared((400, 100, 90), (100, 50, 10))
     assert list(found.ratios) == [4, 2, 9]
@@ -25,7 +25,7 @@ def test_ratios_are_taken_round_by_round() -> None:
     assert (found.value, found.dask_value) == (100, 50)
 
 
-def test_without_a_wish_there_is_no_verdict() -> None:
+def test_dask_benchmark_has_no_verdict_without_target() -> None:
     assert compared((1.0,), (2.0,)).is_met is None
     assert compared((1.0,), (2.0,)).row() == ("set", "1 ms", "2 ms", "0.50", "")
 
@@ -41,33 +41,33 @@ def test_without_a_wish_there_is_no_verdict() -> None:
         ("value_max", 0.9, False),
     ],
 )
-def test_a_wish_is_met_or_not(wish: str, limit: float, is_met: bool) -> None:
+def test_dask_benchmark_reports_whether_target_is_met(wish: str, limit: float, is_met: bool) -> None:
     found = compared((1.0,), (2.0,), **{wish: limit})
     assert found.is_met is is_met
     assert found.row()[-1].endswith("yes" if is_met else "NO")
 
 
-def test_nothing_is_divided_by_zero() -> None:
+def test_dask_benchmark_omits_ratio_for_zero_baseline() -> None:
     found = compared((0.0,), (0.0,), value_max=0)
     assert (found.ratios, found.ratio, found.is_met) == ((), None, True)
     assert found.row() == ("set", "0 ms", "0 ms", "–", "≤ 0: yes")
 
 
-def test_a_turn_becomes_its_median() -> None:
+def test_dask_benchmark_reduces_each_round_to_median() -> None:
     own = [{"Variable.set, client": [1.0, 9.0, 2.0]}]
     other = [{"Variable.set, client": [4.0]}]
     (found,) = SECTIONS["calls"].compared(own, other)
     assert (found.values, found.dask_values, found.wanted) == ((2.0,), (4.0,), "ratio ≤ 1")
 
 
-def test_handles_have_units_and_wishes_of_their_own() -> None:
+def test_dask_handle_benchmark_has_own_units_and_targets() -> None:
     turn = {"handles, extra threads": [0.0], "handles, memory per handle": [1.5]}
     threads, memory = SECTIONS["handles"].compared([turn], [turn])
     assert (threads.unit, threads.wanted, threads.is_met) == ("", "≤ 0", True)
     assert (memory.unit, memory.wanted, memory.is_met) == ("KiB", "", None)
 
 
-def test_connections_to_the_servers_are_counted() -> None:
+def test_dask_benchmark_counts_only_connections_to_servers() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_server(("127.0.0.1", 0)) as other:
         port = server.getsockname()[1]
         assert handles.connections({port}) == 0
@@ -80,7 +80,7 @@ def test_connections_to_the_servers_are_counted() -> None:
         assert handles.connections({port}) == 0
 
 
-def test_the_report_is_a_table_and_a_file(tmp_path: Path) -> None:
+def test_dask_benchmark_report_writes_markdown_table_and_json(tmp_path: Path) -> None:
     figures = [compared((1.0, 2.0, 3.0), (2.0, 2.0, 2.0), ratio_max=1.0)]
     text = comparison.markdown(figures, "Here.")
     assert "| set | 2 ms | 2 ms | 1.00 | ratio ≤ 1: yes |" in text

@@ -49,7 +49,7 @@ def text_of(pages: Sequence[Path]) -> str:
     return "".join(each.read_text("utf-8") for each in pages)
 
 
-def test_each_table_has_exactly_one_marker_once_it_is_measured(tmp_path: Path, copies: list[Path]) -> None:
+def test_benchmarks_page_has_one_marker_per_table_after_rewrite(tmp_path: Path, copies: list[Path]) -> None:
     sections = ("outages", "large", "fanout", "idle", "watchers", "growth", "installs", "amplification")
     figures = [
         Figure(name=f"new {each}", unit="ms", section=each, values=(1,), others={"etcd": Series(values=(4,))})
@@ -65,7 +65,9 @@ def test_each_table_has_exactly_one_marker_once_it_is_measured(tmp_path: Path, c
 
 @pytest.mark.parametrize(("value", "verdict"), [(600, "met"), (1501, "MISSED"), (math.inf, "MISSED")])
 @pytest.mark.parametrize("role", outages.ROLES)
-def test_only_a_frozen_leader_has_failover_targets(role: str, value: float, verdict: str) -> None:
+def test_benchmark_failover_targets_apply_only_to_frozen_leader(
+    role: str, value: float, verdict: str
+) -> None:
     etcd = {"etcd": Series(values=(1000,))}
     figures = [
         Figure(name=f"leader {fault}: {role}", unit="ms", section="outages", values=(value,), others=etcd)
@@ -74,18 +76,18 @@ def test_only_a_frozen_leader_has_failover_targets(role: str, value: float, verd
     assert [line.split()[:3] for line in targets.verdicts(figures)] == [[verdict, "leader", "frozen:"]]
 
 
-def test_the_plot_link_resolves() -> None:
+def test_benchmarks_page_plot_link_resolves() -> None:
     assert f"]({page.PLOT})" in page.PAGE.read_text("utf-8")
     assert (page.PAGE.parent / page.PLOT).is_file()
 
 
-def test_a_table_on_the_second_page_is_updated(tmp_path: Path, copies: list[Path]) -> None:
+def test_benchmark_results_update_table_on_secondary_page(tmp_path: Path, copies: list[Path]) -> None:
     step = Figure(name="a step", unit="ms", section="steps", values=(3,))
     page.write([saved(tmp_path / "a", 1, step)], copies)
     assert ["| a step | 3 ms |" in each.read_text("utf-8") for each in copies] == [False, True, False, False]
 
 
-def test_the_newest_figures_are_written_and_all_else_stays(tmp_path: Path, copies: list[Path]) -> None:
+def test_benchmarks_page_gets_newest_figures_and_keeps_other_text(tmp_path: Path, copies: list[Path]) -> None:
     def restart(seconds: float) -> Figure:
         return Figure(name="a restart", unit="s", section="restart", values=(seconds,))
 
@@ -102,7 +104,7 @@ def test_the_newest_figures_are_written_and_all_else_stays(tmp_path: Path, copie
     assert [one["name"] for one, two in changed if one[0] != two[0]] == ["restart"]
 
 
-def test_zones_have_a_column_for_each_distance(
+def test_benchmarks_zone_table_has_column_per_round_trip_time(
     tmp_path: Path, copies: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     drawn = []
@@ -120,11 +122,13 @@ def test_zones_have_a_column_for_each_distance(
 @pytest.mark.parametrize(
     ("times_etcd", "median_ms", "missed"), [(6, 7, 0), (5, 7, 1), (6, 7.1, 1), (1, 9, 6)]
 )
-def test_aims_are_met_or_missed(times_etcd: float, median_ms: float, missed: int) -> None:
+def test_benchmark_targets_are_reported_as_met_or_missed(
+    times_etcd: float, median_ms: float, missed: int
+) -> None:
     lines = targets.verdicts(zones(times_etcd=times_etcd, median_ms=median_ms))
     assert (len(lines), sum(line.startswith("MISSED") for line in lines)) == (6, missed)
 
 
-def test_a_failover_is_the_last_load_on_its_cluster() -> None:
+def test_zone_benchmark_runs_failover_last_on_each_cluster() -> None:
     for distance in ROUND_TRIPS_MS:
         assert [case.measure for case in CASES if case.round_trip_ms == distance][-1] == "failover"

@@ -61,7 +61,7 @@ def container(objects: dict[str, Any]) -> Any:
     return container
 
 
-def test_pods_form_a_cluster(
+def test_kubernetes_manifest_gives_pods_valid_cluster_settings(
     objects: dict[str, Any], container: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     service = objects["StatefulSet"]["serviceName"]
@@ -75,13 +75,13 @@ def test_pods_form_a_cluster(
     assert mounts == {"data": image_environment()["RAFTCOORD_DATA_DIR"], "tmp": "/tmp"}
 
 
-def test_pods_find_each_other_before_they_are_ready(objects: dict[str, Any]) -> None:
+def test_kubernetes_service_publishes_pod_addresses_before_readiness(objects: dict[str, Any]) -> None:
     assert objects["StatefulSet"]["podManagementPolicy"] == "Parallel"
     assert objects["Service"]["publishNotReadyAddresses"] is True
     assert objects["Service"]["clusterIP"] == "None"
 
 
-def test_one_pod_at_a_time_is_away(objects: dict[str, Any]) -> None:
+def test_kubernetes_disruption_budget_allows_one_unavailable_pod(objects: dict[str, Any]) -> None:
     assert objects["PodDisruptionBudget"]["maxUnavailable"] == 1
     labels = objects["StatefulSet"]["template"]["metadata"]["labels"]
     assert (
@@ -92,12 +92,12 @@ def test_one_pod_at_a_time_is_away(objects: dict[str, Any]) -> None:
     assert objects["Service"]["selector"] == labels
 
 
-def test_a_pod_that_ends_stays_a_member(container: dict[str, Any]) -> None:
+def test_kubernetes_pod_has_no_lifecycle_hook_that_removes_member(container: dict[str, Any]) -> None:
     # Removing the member in `preStop` would lose the quorum during a rolling update.
     assert "lifecycle" not in container
 
 
-def test_probes_reach_the_port_and_wait_for_a_long_recovery(container: dict[str, Any]) -> None:
+def test_kubernetes_probes_use_ops_port_and_allow_long_startup(container: dict[str, Any]) -> None:
     assert {each["name"]: each["containerPort"] for each in container["ports"]} == PORTS
     paths = {"startupProbe": "/healthz", "livenessProbe": "/healthz", "readinessProbe": "/readyz"}
     for probe, path in paths.items():
@@ -105,12 +105,12 @@ def test_probes_reach_the_port_and_wait_for_a_long_recovery(container: dict[str,
     assert container["startupProbe"]["periodSeconds"] * container["startupProbe"]["failureThreshold"] >= 1800
 
 
-def test_variables_of_services_are_not_taken_for_settings(objects: dict[str, Any]) -> None:
+def test_kubernetes_manifest_disables_service_link_variables(objects: dict[str, Any]) -> None:
     # Kubernetes would set RAFTCOORD_PORT and others, for a service of this name.
     assert objects["StatefulSet"]["template"]["spec"]["enableServiceLinks"] is False
 
 
-def test_only_replicas_reach_the_port_for_replicas(objects: dict[str, Any]) -> None:
+def test_kubernetes_network_policy_restricts_peer_port_to_replicas(objects: dict[str, Any]) -> None:
     policy = objects["NetworkPolicy"]
     labels = {"matchLabels": objects["StatefulSet"]["template"]["metadata"]["labels"]}
     assert (policy["podSelector"], policy["policyTypes"]) == (labels, ["Ingress"])
@@ -118,13 +118,13 @@ def test_only_replicas_reach_the_port_for_replicas(objects: dict[str, Any]) -> N
     assert senders == {7400: None, 7401: [{"podSelector": labels}], 7402: None}
 
 
-def test_nothing_writes_the_memory_of_a_replica_to_a_file() -> None:
+def test_systemd_and_compose_files_disable_core_dumps() -> None:
     # A core dump would contain the secret and all values.
     assert "LimitCORE=0" in (CLUSTER / "raftcoord.service").read_text("utf-8").splitlines()
     assert {service["ulimits"]["core"] for _, service in replicas_of_compose()} == {0}
 
 
-def test_strangers_only_look_at_grafana() -> None:
+def test_compose_grafana_is_anonymous_read_only_without_login() -> None:
     services = yaml.safe_load((CLUSTER / "compose.yaml").read_text("utf-8"))["services"]
     settings = services["grafana"]["environment"]
     assert settings["GF_AUTH_ANONYMOUS_ORG_ROLE"] == "Viewer"
@@ -132,7 +132,7 @@ def test_strangers_only_look_at_grafana() -> None:
     assert (settings["GF_AUTH_DISABLE_LOGIN_FORM"], settings["GF_AUTH_BASIC_ENABLED"]) == ("true", "false")
 
 
-def test_the_chart_is_of_this_release_and_has_a_schema_for_each_value(container: dict[str, Any]) -> None:
+def test_helm_chart_matches_release_version_and_schema_covers_values(container: dict[str, Any]) -> None:
     chart, values = (
         yaml.safe_load((CLUSTER / "chart" / name).read_text("utf-8"))
         for name in ("Chart.yaml", "values.yaml")
@@ -151,7 +151,7 @@ def replicas_of_compose() -> Iterator[tuple[str, dict[str, Any]]]:
     return ((name, each) for name, each in found["services"].items() if name.startswith("raftcoord-"))
 
 
-def test_containers_form_a_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compose_file_gives_containers_valid_cluster_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     configs = []
     for name, service in replicas_of_compose():
         assert service["hostname"] == name
@@ -162,7 +162,7 @@ def test_containers_form_a_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     check(configs, NAMES)
 
 
-def test_one_service_builds_the_image_for_all() -> None:
+def test_compose_builds_image_once_for_all_replicas() -> None:
     # Concurrent builds of the same image fail with "already exists".
     builds = {name for name, service in replicas_of_compose() if "build" in service}
     others = {name: service["pull_policy"] for name, service in replicas_of_compose() if name not in builds}
@@ -170,13 +170,13 @@ def test_one_service_builds_the_image_for_all() -> None:
     assert set(others.values()) == {"never"}
 
 
-def test_the_image_checks_the_port_for_http() -> None:
+def test_dockerfile_health_check_uses_ops_port() -> None:
     port = parse_address(image_environment()["RAFTCOORD_OPS_LISTEN"])[1]
     text = (CLUSTER / "Dockerfile").read_text("utf-8")
     assert f"build_opener(ProxyHandler({{}})).open('http://127.0.0.1:{port}/healthz'" in text
 
 
-def test_prometheus_asks_all_replicas() -> None:
+def test_prometheus_config_scrapes_all_replicas_and_gateway() -> None:
     found = yaml.safe_load((CLUSTER / "prometheus.yml").read_text("utf-8"))
     job, gateways = found["scrape_configs"]
     assert gateways["static_configs"] == [{"targets": ["http:7403"]}]
@@ -184,7 +184,7 @@ def test_prometheus_asks_all_replicas() -> None:
     assert group["targets"] == [f"{name}:{PORTS['http']}" for name, _ in replicas_of_compose()]
 
 
-def test_nobody_begins_with_the_secret_of_the_example(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_example_config_cannot_bootstrap_without_real_secret(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("socket.gethostname", lambda: "host2")
     parser = argparse.ArgumentParser()
     add_arguments(parser)

@@ -133,7 +133,7 @@ def recorded(name: str) -> list[list[Operation]]:
 
 @needs_histories
 @pytest.mark.parametrize("name", VERDICTS)
-def test_recorded_histories_have_their_known_verdict(name: str) -> None:
+def test_linearizability_checker_matches_known_verdicts_of_recorded_histories(name: str) -> None:
     model = EtcdModel() if name.startswith("etcd") else KvModel()
     results = [check(model, operations, steps_max=20_000) for operations in recorded(name)]
     assert all(result.verdict is not Verdict.UNDECIDED for result in results)
@@ -142,7 +142,7 @@ def test_recorded_histories_have_their_known_verdict(name: str) -> None:
 
 
 @needs_histories
-def test_all_recorded_histories_are_there() -> None:
+def test_every_recorded_porcupine_history_has_expected_verdict() -> None:
     files = {str(file.relative_to(HISTORIES)) for file in HISTORIES.glob("*/*")}
     assert files == set(VERDICTS)
     assert sorted(set(VERDICTS.values())) == ["invalid", "valid"]
@@ -151,7 +151,7 @@ def test_all_recorded_histories_are_there() -> None:
 # The checker.
 
 
-def test_an_operation_of_unknown_outcome_takes_effect_at_any_time_after_its_call_or_never() -> None:
+def test_indeterminate_operation_linearizes_any_time_after_call_or_never() -> None:
     model = RegisterModel()
     first, unknown = done(0, 1, Set(1), None), lost(2, Set(2))
     assert is_linearizable(model, [unknown])
@@ -162,7 +162,7 @@ def test_an_operation_of_unknown_outcome_takes_effect_at_any_time_after_its_call
     assert not is_linearizable(model, [first, unknown, done(3, 4, Get(), 2), done(5, 6, Get(), 1)])
 
 
-def test_overlapping_operations_take_effect_in_any_order_that_explains_them() -> None:
+def test_overlapping_operations_linearize_in_any_single_order() -> None:
     model = RegisterModel()
     sets = [done(0, 10, Set(1), None, 1), done(0, 10, Set(2), None, 2)]
     for seen in (1, 2):
@@ -174,14 +174,14 @@ def test_overlapping_operations_take_effect_in_any_order_that_explains_them() ->
     )
 
 
-def test_a_call_and_a_return_at_the_same_time_overlap() -> None:
+def test_linearizability_checker_treats_equal_timestamps_as_overlap() -> None:
     model = RegisterModel()
     assert is_linearizable(model, [done(0, 1, Get(), 1), done(1, 2, Set(1), None)])
     assert is_linearizable(model, [done(1, 1, Get(), 1), done(1, 1, Set(1), None)])
     assert not is_linearizable(model, [done(0, 1, Get(), 1), done(1.001, 2, Set(1), None)])
 
 
-def test_an_answered_operation_without_a_return_must_still_take_effect() -> None:
+def test_operation_with_result_but_no_return_time_must_linearize() -> None:
     model = RegisterModel()
     assert is_linearizable(model, [done(0, inf, Get(), 1), done(5, 6, Set(1), None)])
     assert not is_linearizable(model, [done(0, inf, Get(), 2), done(5, 6, Set(1), None)])
@@ -199,7 +199,7 @@ class CoinModel:
         return (state,) if output in (state, UNKNOWN) else ()
 
 
-def test_a_model_may_allow_several_states() -> None:
+def test_linearizability_checker_supports_nondeterministic_models() -> None:
     model, flip = CoinModel(), ("flip", None)
     assert not is_linearizable(model, in_turn(("look", "tails")))
     for side in ("heads", "tails"):
@@ -216,7 +216,7 @@ def crowd(count: int, seen: int) -> list[Operation]:
     return [*sets, done(101, 102, Get(), seen)]
 
 
-def test_the_search_ends_at_its_bound() -> None:
+def test_linearizability_search_is_undecided_at_step_limit() -> None:
     good, bad = crowd(8, 0), crowd(8, -1)
     steps = check(RegisterModel(), bad).steps
     assert check(RegisterModel(), bad, steps_max=steps + 1).verdict is Verdict.NOT_LINEARIZABLE
@@ -241,7 +241,7 @@ def test_the_search_ends_at_its_bound() -> None:
     ],
     ids=["different sets", "same sets", "adds", "sets and adds"],
 )
-def test_operations_of_unknown_outcome_are_not_tried_in_all_subsets(made: list[Any]) -> None:
+def test_linearizability_search_prunes_subsets_of_indeterminate_operations(made: list[Any]) -> None:
     history = [lost(number, operation_input) for number, operation_input in enumerate(made)]
     history += [done(100 + 2 * turn, 101 + 2 * turn, Get(), seen) for turn, seen in enumerate((1, 2, 3))]
     model = RegisterModel()
@@ -250,14 +250,14 @@ def test_operations_of_unknown_outcome_are_not_tried_in_all_subsets(made: list[A
     assert check(model, [*history, never_set], steps_max=20_000).verdict is Verdict.NOT_LINEARIZABLE
 
 
-def test_the_longest_order_ends_with_an_answered_operation() -> None:
+def test_longest_linearization_ends_with_completed_operation() -> None:
     history = [done(0, 1, Set(1), None), lost(2, Set(2)), done(3, 4, Get(), 3)]
     result = check(RegisterModel(), history)
     assert result.longest == (history[0],)
     assert result.states == (RegisterState(1, 1, False),)
 
 
-def test_a_result_explains_itself() -> None:
+def test_linearizability_failure_lists_longest_order_and_blocked_operations() -> None:
     history = [
         done(0, 1, Set(1), None, 1),
         lost(2, Set(2), 2),
@@ -283,7 +283,7 @@ def test_a_result_explains_itself() -> None:
     ]
 
 
-def test_an_explanation_is_bounded() -> None:
+def test_linearizability_explanation_is_truncated() -> None:
     puts = in_turn(*((Put(number), None) for number in range(100)))
     takes = [done(300 + number, 400, Take(), 99, number) for number in range(30)]
     lines = check(QueueModel(), [*puts, *takes]).explain().splitlines()
@@ -291,7 +291,7 @@ def test_an_explanation_is_bounded() -> None:
     assert lines[-2:] == ["  - [319, 400] client 19: Take(loan=None) -> 99", "  ... 10 more"]
 
 
-def test_a_good_history_is_explained_without_what_was_not_needed() -> None:
+def test_linearization_omits_unneeded_indeterminate_operations() -> None:
     result = check(RegisterModel(), [lost(0, Set(5)), *in_turn((Set(1), None), (Get(), 1))])
     assert (len(result.longest), result.blocked) == (2, ())
     assert result.explain().startswith("linearizable: 2 of 3 operations linearized")
@@ -299,7 +299,7 @@ def test_a_good_history_is_explained_without_what_was_not_needed() -> None:
     assert (empty.verdict, empty.longest, empty.steps) == (Verdict.LINEARIZABLE, (), 0)
 
 
-def test_inputs_need_not_be_hashable() -> None:
+def test_linearizability_checker_accepts_unhashable_inputs() -> None:
     class Stack(RegisterModel):
         def step(self, state: Any, operation_input: Any, output: Any) -> Iterable[Any]:
             return super().step(state, operation_input[0], output)
@@ -307,7 +307,7 @@ def test_inputs_need_not_be_hashable() -> None:
     assert is_linearizable(Stack(), [lost(0, [Set(1)]), lost(0, [Set(1)]), done(0, 1, [Get()], 1)])
 
 
-def test_impossible_times_are_refused() -> None:
+def test_history_operation_rejects_impossible_timestamps() -> None:
     with pytest.raises(ValueError, match=r"return_at \(1\) must not be earlier"):
         done(2, 1, Get(), 1)
     with pytest.raises(ValueError, match=r"return_at \(nan\) must not be earlier"):
@@ -316,7 +316,7 @@ def test_impossible_times_are_refused() -> None:
         done(1, 2, Get(), UNKNOWN)
 
 
-def test_partition_keeps_the_order() -> None:
+def test_history_partition_by_key_keeps_operation_order() -> None:
     history = in_turn(("b", 1), ("a", 2), ("b", 3))
     groups = partition(history, key=lambda operation: operation.input)
     assert list(groups.items()) == [("b", [history[0], history[2]]), ("a", [history[1]])]
@@ -527,7 +527,9 @@ CASES: list[tuple[str, Callable[[list[Operation]], Model], Table]] = [
         for name, (good, steps) in table.items()
     ],
 )
-def test_what_objects_may_answer(make: Callable[[list[Operation]], Model], good: bool, steps: Steps) -> None:
+def test_linearizability_models_accept_only_legal_histories(
+    make: Callable[[list[Operation]], Model], good: bool, steps: Steps
+) -> None:
     history = in_turn(*steps)
     result = check(make(history), history)
     assert result.verdict is (Verdict.LINEARIZABLE if good else Verdict.NOT_LINEARIZABLE), result.explain()
@@ -535,19 +537,19 @@ def test_what_objects_may_answer(make: Callable[[list[Operation]], Model], good:
 
 
 @pytest.mark.parametrize("name", QUEUE)
-def test_what_is_settled_beforehand_does_not_change_the_verdict(name: str) -> None:
+def test_queue_history_preprocessing_does_not_change_verdict(name: str) -> None:
     good, steps = QUEUE[name]
     assert (check_queue(in_turn(*steps)).verdict is Verdict.LINEARIZABLE) == good
 
 
-def test_every_operation_is_answered_and_of_unknown_outcome_somewhere() -> None:
+def test_model_test_cases_cover_each_operation_completed_and_indeterminate() -> None:
     steps = [step for _, _, table in CASES for _, case in table.values() for step in case]
     answered = {type(step[0]) for step in steps if type(step) is tuple}
     unknown = {type(step) for step in steps if type(step) is not tuple}
     assert answered ^ unknown == {Return}  # no client observes a `Return`
 
 
-def test_puts_of_unknown_outcome_are_settled_by_what_others_took() -> None:
+def test_queue_checker_resolves_indeterminate_puts_from_later_takes() -> None:
     put, many = lost(0, Put(1)), lost(1, PutMany((2, 3)))
     takes = [done(2, 9, Take(), 1), done(4, 8, Take(), 2)]
     assert resolve_unknown_puts([put, many, *takes]) == [
@@ -571,7 +573,7 @@ def test_puts_of_unknown_outcome_are_settled_by_what_others_took() -> None:
     assert resolve_unknown_puts([too_late, *takes]) == [too_late, *takes]
 
 
-def test_the_order_of_overlapping_puts_is_open_until_it_shows() -> None:
+def test_queue_model_defers_ordering_of_overlapping_puts() -> None:
     puts = [done(2 * number, 2 * number + 3, Put(number), None) for number in range(30)]
 
     def with_takes(*values: int) -> list[Operation]:
@@ -588,7 +590,7 @@ def test_the_order_of_overlapping_puts_is_open_until_it_shows() -> None:
     assert check(QueueModel(), bad, steps_max=20_000).verdict is Verdict.UNDECIDED
 
 
-def test_a_take_of_unknown_outcome_takes_nothing_that_others_got() -> None:
+def test_queue_model_keeps_indeterminate_takes_from_items_seen_elsewhere() -> None:
     history = in_turn(*((Put(number), None) for number in range(40)))
     history += [lost(100 + number, Take()) for number in range(20)]
     for turn, value in enumerate((*range(20), 25, 24)):
@@ -597,7 +599,7 @@ def test_a_take_of_unknown_outcome_takes_nothing_that_others_got() -> None:
     assert check_queue(history, steps_max=500).verdict is Verdict.NOT_LINEARIZABLE
 
 
-def test_a_size_closes_the_order() -> None:
+def test_queue_model_uses_size_read_to_order_overlapping_puts() -> None:
     one, two = done(0, 9, Put(1), None), done(0, 9, Put(2), None)
     size = done(3, 4, Size(), 1)
     swapped = [done(5, 6, Take(), 1), done(10, 11, Take(), 2)]
@@ -615,7 +617,7 @@ def test_a_size_closes_the_order() -> None:
     assert check_queue([done(1, 2, Size(), 1), *open_put]).verdict is Verdict.NOT_LINEARIZABLE
 
 
-def test_a_state_is_readable() -> None:
+def test_queue_model_state_prints_items_and_loans() -> None:
     history = [lost(0, Take("a")), lost(0, Return("a")), *in_turn((PutMany((1, 2)), None), (Put(3), None))]
     model = QueueModel(history)
     (put,) = model.step(model.initial(), PutMany((1, 2)), None)

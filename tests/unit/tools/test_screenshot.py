@@ -8,7 +8,9 @@ import pytest
 import screenshot
 
 
-def test_a_picture_of_another_page_is_old(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_web_ui_screenshot_is_stale_after_page_files_change(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(screenshot, "PAGE", tmp_path)
     (tmp_path / "app.js").write_text("1")
     png = screenshot.png_of(2, 1, [[0, 0, 0, 255], [9, 9, 9, 0]], b"\0\1")
@@ -20,7 +22,7 @@ def test_a_picture_of_another_page_is_old(tmp_path: Path, monkeypatch: pytest.Mo
     assert screenshot.digest_in(png) != screenshot.digest()
 
 
-def test_the_picture_is_small_and_a_picture_without_a_digest_is_old() -> None:
+def test_web_ui_screenshot_is_small_and_stale_without_digest() -> None:
     png = screenshot.PICTURE.read_bytes()
     assert len(png) < 150_000
     assert screenshot.digest_in(png.replace(screenshot.KEY, bytes(len(screenshot.KEY)))) is None
