@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from raftcoord.simulator.records import Outcome, Record
 from raftcoord.testing.linearizability import UNKNOWN, Operation
-from raftcoord.testing.simulation.records import Outcome, Record
 
 HISTORY: Final = "history.jsonl"
 NEMESIS: Final = "nemesis"

@@ -31,7 +31,7 @@ SECOND_HALF: Final = "test_first_release.py"
 # Directories and files that get the `slow` mark: `make test` leaves them out, and `make test-all` adds them.
 SLOW: Final = frozenset(
     {
-        "accidents",
+        "chaos",
         "conformance",
         "dask",
         "disk_faults",
@@ -83,7 +83,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     """Set how many random examples Hypothesis tries by default."""
-    if all(Path(__file__).with_name("accidents") in Path(one).resolve().parents for one in config.args):
+    if all(Path(__file__).with_name("chaos") in Path(one).resolve().parents for one in config.args):
         return  # these tests start pytest in subprocesses, and none needs Hypothesis
     from hypothesis import settings
 

@@ -23,7 +23,7 @@ import pytest
 
 from mutation.functions import Function, Mutant
 from mutation.subprocesses import CONTEXT, record_subprocesses, recorded
-from raftcoord.testing.simulation.simulation import simulate
+from raftcoord.simulator.simulation import simulate
 
 SEEDS: Final = "seeds"  # the pseudo test file that holds the seeds
 SEED: Final = "seed "
@@ -189,7 +189,7 @@ class CheckSuite:
         return self._folder / f"{file.replace('/', '.')}.json"
 
     def _digest(self, file: str) -> str:
-        simulation = self.root / "raftcoord/testing/simulation"
+        simulation = self.root / "raftcoord/simulator"
         if file == SEEDS:
             paths = sorted(simulation.rglob("*.py"))
         else:

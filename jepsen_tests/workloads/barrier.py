@@ -8,9 +8,9 @@ from typing import Any, Final
 from jepsen_tests.clients.worker import Refused, Worker
 from jepsen_tests.history import Call
 from jepsen_tests.workloads.workload import Finding, LinearizabilityCheck, group_by_key, run_check
+from raftcoord.simulator.kinds import barrier as checks
 from raftcoord.testing import models
 from raftcoord.testing.linearizability import Operation
-from raftcoord.testing.simulation.kinds import barrier as checks
 
 PARTIES: Final = 2
 BARRIER: Final = f"p{PARTIES}"  # the checker parses the number of parties from the name

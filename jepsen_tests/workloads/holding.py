@@ -18,8 +18,8 @@ from jepsen_tests.clients.worker import Outcome, Refused, Worker
 from jepsen_tests.history import Call
 from jepsen_tests.workloads.workload import Finding, Problem, run_check
 from raftcoord.protocol.errors import OutcomeUnknown
-from raftcoord.testing.simulation.checks.mutual_exclusion import Grant, check_holds
-from raftcoord.testing.simulation.records import Record
+from raftcoord.simulator.checks.mutual_exclusion import Grant, check_holds
+from raftcoord.simulator.records import Record
 
 WAIT_S: Final = 2.0
 _NOT_HELD: Final = ("NotHolder", "NotAcquired")

@@ -8,7 +8,7 @@ from typing import Any, Final
 from jepsen_tests.clients.worker import Worker
 from jepsen_tests.history import Call
 from jepsen_tests.workloads.workload import Finding, Problem, group_by_key, run_check
-from raftcoord.testing.simulation.kinds import topic as checks
+from raftcoord.simulator.kinds import topic as checks
 
 WAIT_S: Final = 0.5
 FINAL_READ: Final = "read_all_finally"

@@ -8,8 +8,8 @@ from typing import Any, Protocol, TypeAlias
 
 from jepsen_tests.clients.worker import Worker
 from jepsen_tests.history import Call
+from raftcoord.simulator.records import History
 from raftcoord.testing.linearizability import Model, Operation, Verdict, check
-from raftcoord.testing.simulation.records import History
 from raftcoord.testing.world.violation import Violation
 
 STEPS_MAX = 1_000_000

@@ -1,1 +1,1 @@
-"""pytest fixtures, a linearizability checker and deterministic simulation; not imported in production."""
+"""What users' tests need: pytest fixtures, fault injection and checkers. Not imported in production."""

@@ -18,11 +18,11 @@ import pytest
 if TYPE_CHECKING:
     from raftcoord import Client
     from raftcoord.local.local_cluster import LocalCluster
-    from raftcoord.testing.accidents.run import Chaos
+    from raftcoord.testing.chaos.run import Chaos
 
 _CHAOS: Final = "raftcoord_chaos"
 _MARK: Final = "raftcoord_seeds"
-_ONE_RUN: Final = "raftcoord.testing.accidents.one_run"  # imported only in test interpreters
+_ONE_RUN: Final = "raftcoord.testing.chaos.one_run"  # imported only in test interpreters
 
 
 class ChaosWarning(UserWarning):
@@ -78,7 +78,7 @@ def raftcoord_env(raftcoord_client: Client, monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.fixture
 def raftcoord_chaos() -> Chaos:
     """Runs application code on simulated replicas with injected faults. The test runs many times."""
-    from raftcoord.testing.accidents.one_run import current_chaos
+    from raftcoord.testing.chaos.one_run import current_chaos
 
     return current_chaos()
 
@@ -138,8 +138,8 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     """Run a simulated test in test interpreters, once per systematic fault and seed."""
     if not _needs_seed_runs(pyfuncitem):
         return None
-    from raftcoord.testing.accidents.interpreter import Task
-    from raftcoord.testing.accidents.seeds import SEEDS_DEFAULT, default_tasks, run_tasks
+    from raftcoord.testing.chaos.interpreter import Task
+    from raftcoord.testing.chaos.seeds import SEEDS_DEFAULT, default_tasks, run_tasks
 
     config, mark = pyfuncitem.config, pyfuncitem.get_closest_marker(_MARK)
     count = config.getoption("--raftcoord-seeds") or (mark.args[0] if mark is not None else SEEDS_DEFAULT)

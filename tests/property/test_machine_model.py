@@ -52,10 +52,10 @@ from raftcoord.protocol.quota import QuotaState, SetFullness
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import ClientNames, ExpireSessions, OpenSession
 from raftcoord.protocol.versions import THIS_RELEASE
+from raftcoord.simulator.kinds import MODELS
+from raftcoord.simulator.kinds.queue_model import Queues
+from raftcoord.simulator.model.store import Model, OperationResult, Session, Wait, compare
 from raftcoord.testing.raft_checks.probe import size_of_store
-from raftcoord.testing.simulation.kinds import MODELS
-from raftcoord.testing.simulation.kinds.queue_model import Queues
-from raftcoord.testing.simulation.model.store import Model, OperationResult, Session, Wait, compare
 
 QUEUE_NAMES = [b"a", b"b"]
 READ_EVERY = 4  # reads dominate the run time, so only a quarter of them run after each step

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 
 from broken import VARIANTS, Variant
 
-from raftcoord.testing.simulation.scenarios.generate import PROFILES, generate
-from raftcoord.testing.simulation.scenarios.scenario import Scenario
-from raftcoord.testing.simulation.simulation import simulate
+from raftcoord.simulator.scenarios.generate import PROFILES, generate
+from raftcoord.simulator.scenarios.scenario import Scenario
+from raftcoord.simulator.simulation import simulate
 
 LIVENESS = frozenset({"liveness", "progress"})
 

@@ -7,9 +7,9 @@ from typing import TypeVar
 
 from little_world import finish, new_process, pass_time
 
+from raftcoord.simulator.faults.bit_rot import JOURNAL, SNAPSHOTS
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.snapshot.store import SnapshotMeta, SnapshotStore
-from raftcoord.testing.simulation.faults.bit_rot import JOURNAL, SNAPSHOTS
 from raftcoord.testing.world.disk import HostDisk, ProcessDisk
 from raftcoord.testing.world.scheduler import Scheduler, seeded_rng
 

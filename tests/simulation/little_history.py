@@ -8,12 +8,12 @@ import pytest
 
 from raftcoord.objects.topic.operations import Publish
 from raftcoord.protocol.values import pack_name, pack_value
-from raftcoord.testing.simulation.checks.history import check_histories
-from raftcoord.testing.simulation.kinds import MODELS
-from raftcoord.testing.simulation.kinds.queue_model import Item, Queue, Queues
-from raftcoord.testing.simulation.kinds.topic import Topic, Topics
-from raftcoord.testing.simulation.model.store import Model
-from raftcoord.testing.simulation.records import Outcome, Record
+from raftcoord.simulator.checks.history import check_histories
+from raftcoord.simulator.kinds import MODELS
+from raftcoord.simulator.kinds.queue_model import Item, Queue, Queues
+from raftcoord.simulator.kinds.topic import Topic, Topics
+from raftcoord.simulator.model.store import Model
+from raftcoord.simulator.records import Outcome, Record
 from raftcoord.testing.world.violation import Violation
 
 OPEN = float("inf")

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from raftcoord.machine import Machine
-from raftcoord.testing.simulation import batch
-from raftcoord.testing.simulation.batch import load_patch, run_batch
-from raftcoord.testing.simulation.simulation import Result
+from raftcoord.simulator import batch
+from raftcoord.simulator.batch import load_patch, run_batch
+from raftcoord.simulator.simulation import Result
 from raftcoord.testing.world.violation import Violation
 
 PATCH = """

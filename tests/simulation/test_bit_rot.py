@@ -7,16 +7,16 @@ import random
 import pytest
 from little_disk import Host, fill
 
-from raftcoord.storage.journal.journal import JournalDamaged
-from raftcoord.storage.snapshot.store import SnapshotDamaged
-from raftcoord.testing.simulation.faults.bit_rot import (
+from raftcoord.simulator.faults.bit_rot import (
     JOURNAL,
     SNAPSHOTS,
     BitFlip,
     find_bit_flip,
     stored_batches,
 )
-from raftcoord.testing.simulation.faults.damage import SHAPES, choose_damage, hides_recent_writes
+from raftcoord.simulator.faults.damage import SHAPES, choose_damage, hides_recent_writes
+from raftcoord.storage.journal.journal import JournalDamaged
+from raftcoord.storage.snapshot.store import SnapshotDamaged
 
 SEEDS = range(60)
 

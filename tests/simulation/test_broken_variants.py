@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 from broken import VARIANTS
 
-from raftcoord.testing.simulation.scenarios.generate import PROFILES
-from raftcoord.testing.simulation.simulation import simulate
+from raftcoord.simulator.scenarios.generate import PROFILES
+from raftcoord.simulator.simulation import simulate
 
 SEEDS_MAX = 201
 SOON = {  # by profile: the first seed that catches each variant

@@ -15,12 +15,12 @@ from raftcoord.machine import Machine
 from raftcoord.objects.semaphore.operations import Status
 from raftcoord.protocol.errors import NotHolder, OutcomeUnknown
 from raftcoord.protocol.operation import Operation
-from raftcoord.testing.simulation.checked_world import CheckedWorld
-from raftcoord.testing.simulation.client_objects import BelievedGrant, ClientObjects
-from raftcoord.testing.simulation.clients import ClientHost
-from raftcoord.testing.simulation.records import Outcome
-from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Step
-from raftcoord.testing.simulation.simulation import simulate
+from raftcoord.simulator.checked_world import CheckedWorld
+from raftcoord.simulator.client_objects import BelievedGrant, ClientObjects
+from raftcoord.simulator.clients import ClientHost
+from raftcoord.simulator.records import Outcome
+from raftcoord.simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Step
+from raftcoord.simulator.simulation import simulate
 
 SLOW: dict[str, int] = {"election_timeout_ms": 3000, "heartbeat_ms": 500}  # makes waiting cheap
 

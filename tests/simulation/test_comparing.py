@@ -7,8 +7,8 @@ import pytest
 from broken import VARIANTS
 from little_scenarios import calling
 
-from raftcoord.testing.simulation.checks.state_machine import StateChecks
-from raftcoord.testing.simulation.simulation import simulate
+from raftcoord.simulator.checks.state_machine import StateChecks
+from raftcoord.simulator.simulation import simulate
 
 
 def test_a_replica_whose_state_drifts_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,9 +6,9 @@ from itertools import count
 
 import pytest
 
+from raftcoord.simulator.scenarios import rare_cases
+from raftcoord.simulator.simulation import simulate
 from raftcoord.testing.raft_checks import coverage_marks
-from raftcoord.testing.simulation.scenarios import rare_cases
-from raftcoord.testing.simulation.simulation import simulate
 from raftcoord.testing.world.scheduler import seeded_rng
 
 REACHED_BY = {

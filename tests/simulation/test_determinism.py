@@ -9,8 +9,8 @@ import sys
 SEEDS = (87, 107)  # two of the fastest
 RECOVERY_SEED = 1
 PROGRAM = f"""
-from raftcoord.testing.simulation.scenarios.generate import generate_recovery
-from raftcoord.testing.simulation.simulation import simulate
+from raftcoord.simulator.scenarios.generate import generate_recovery
+from raftcoord.simulator.simulation import simulate
 
 print(hash("salted"))
 for scenario in (*{SEEDS}, generate_recovery({RECOVERY_SEED})):

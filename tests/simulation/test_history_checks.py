@@ -9,8 +9,8 @@ from little_history import History
 
 from raftcoord.objects.topic.handle import TopicDeleted
 from raftcoord.protocol.errors import LimitReached, NotHolder, WrongType
-from raftcoord.testing.simulation.kinds.limit import check_rates
-from raftcoord.testing.simulation.records import Outcome
+from raftcoord.simulator.kinds.limit import check_rates
+from raftcoord.simulator.records import Outcome
 from raftcoord.testing.world.violation import Violation
 
 

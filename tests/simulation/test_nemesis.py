@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 from little_scenarios import a_world, fault, scenario
 
-from raftcoord.testing.simulation.checked_world import CheckedWorld
+from raftcoord.simulator.checked_world import CheckedWorld
 
 
 @pytest.fixture

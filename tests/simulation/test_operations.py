@@ -1,6 +1,6 @@
 """Simulated clients send every operation that a real client can send.
 
-If this test fails, add the missing call to `raftcoord/testing/simulation/kinds/`.
+If this test fails, add the missing call to `raftcoord/simulator/kinds/`.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from raftcoord.objects.store.operations import CommitWithAppend, TimeOfDay
 from raftcoord.objects.topic.operations import Append
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.sessions import ClientNames
-from raftcoord.testing.simulation.checks.oracle import Oracle
-from raftcoord.testing.simulation.kind import Call, Theme
-from raftcoord.testing.simulation.kinds import THEMES
-from raftcoord.testing.simulation.scenarios.generate import PROFILES
-from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Step
-from raftcoord.testing.simulation.simulation import simulate
+from raftcoord.simulator.checks.oracle import Oracle
+from raftcoord.simulator.kind import Call, Theme
+from raftcoord.simulator.kinds import THEMES
+from raftcoord.simulator.scenarios.generate import PROFILES
+from raftcoord.simulator.scenarios.scenario import ClientPlan, Step
+from raftcoord.simulator.simulation import simulate
 
 NOT_HERE = {
     Claim,  # sent only to clusters of version 1

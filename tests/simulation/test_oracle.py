@@ -20,8 +20,8 @@ from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.requests import Command
-from raftcoord.testing.simulation.checks.oracle import Oracle
-from raftcoord.testing.simulation.checks.state_machine import DIGEST_EVERY, StateChecks
+from raftcoord.simulator.checks.oracle import Oracle
+from raftcoord.simulator.checks.state_machine import DIGEST_EVERY, StateChecks
 from raftcoord.testing.world.violation import Violation
 
 
@@ -59,7 +59,7 @@ class TestResults:
 def test_what_is_over_a_bound_shows(
     constant: str, operations: list[Operation[Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(f"raftcoord.testing.simulation.model.limits.{constant}", 1)
+    monkeypatch.setattr(f"raftcoord.simulator.model.limits.{constant}", 1)
     log = Log(1)
     log.do(0, operations[0])
     rejects("bounds", log.do, 0, operations[1])

@@ -8,12 +8,12 @@ import threading
 import pytest
 
 from raftcoord.admin.observer import LEADER_RECHECK_S
+from raftcoord.simulator.records import Record
+from raftcoord.simulator.scenarios.directed import DIRECTED
+from raftcoord.simulator.scenarios.directed_clients import QUICK
+from raftcoord.simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Step
+from raftcoord.simulator.simulation import simulate
 from raftcoord.sync import loop_thread
-from raftcoord.testing.simulation.records import Record
-from raftcoord.testing.simulation.scenarios.directed import DIRECTED
-from raftcoord.testing.simulation.scenarios.directed_clients import QUICK
-from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Step
-from raftcoord.testing.simulation.simulation import simulate
 
 EXPIRED_S = 10  # time for the sessions of commands to expire
 

@@ -6,10 +6,10 @@ import ast
 from collections.abc import Iterator
 from pathlib import Path
 
-import raftcoord.testing.simulation
-from raftcoord.testing.simulation.checks.invariants import INVARIANTS
+import raftcoord.simulator
+from raftcoord.simulator.checks.invariants import INVARIANTS
 
-SIMULATION = Path(raftcoord.testing.simulation.__file__).parent
+SIMULATION = Path(raftcoord.simulator.__file__).parent
 SOURCES = SIMULATION, SIMULATION.parent / "world", SIMULATION.parent / "raft_checks"
 
 FAILURES = ("Violation", "caller.fail", "self.fail")

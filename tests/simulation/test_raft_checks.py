@@ -9,7 +9,7 @@ import pytest
 from little_replicas import Cluster, View, rejects
 
 from raftcoord.peers import messages as m
-from raftcoord.testing.simulation.checks.disk import check_no_torn_tail
+from raftcoord.simulator.checks.disk import check_no_torn_tail
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 

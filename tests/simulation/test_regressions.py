@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord.testing.simulation.scenarios.scenario import decode
-from raftcoord.testing.simulation.simulation import simulate
+from raftcoord.simulator.scenarios.scenario import decode
+from raftcoord.simulator.simulation import simulate
 
 SCENARIOS = sorted((Path(__file__).parent / "regressions").glob("*.json"))
 

@@ -30,7 +30,7 @@ def _compare(checkout: Path, revision: str = "HEAD") -> tuple[int, str]:
     command = [
         sys.executable,
         "-m",
-        "raftcoord.testing.simulation",
+        "raftcoord.simulator",
         "--seeds",
         "1",
         "--first-seed",

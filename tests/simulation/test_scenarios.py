@@ -10,17 +10,17 @@ import pytest
 from little_scenarios import fault, scenario
 
 from raftcoord.peers import messages as m
-from raftcoord.testing.simulation.checked_host import config_of, replica_names
-from raftcoord.testing.simulation.faults.mixed_versions import RELEASE_FAULTS
-from raftcoord.testing.simulation.faults.nemesis import ALL_MOMENTS, FAULTS, MESSAGE_MOMENTS
-from raftcoord.testing.simulation.kinds import CALLS, EXTRA_CALL_MODULES, THEMES
-from raftcoord.testing.simulation.kinds.variable import COUNTERS
-from raftcoord.testing.simulation.scenarios import generate as tables
-from raftcoord.testing.simulation.scenarios import rare_cases
-from raftcoord.testing.simulation.scenarios.directed import DIRECTED, directed
-from raftcoord.testing.simulation.scenarios.directed_clients import with_one_theme
-from raftcoord.testing.simulation.scenarios.generate import generate, generate_mixed
-from raftcoord.testing.simulation.scenarios.scenario import (
+from raftcoord.simulator.checked_host import config_of, replica_names
+from raftcoord.simulator.faults.mixed_versions import RELEASE_FAULTS
+from raftcoord.simulator.faults.nemesis import ALL_MOMENTS, FAULTS, MESSAGE_MOMENTS
+from raftcoord.simulator.kinds import CALLS, EXTRA_CALL_MODULES, THEMES
+from raftcoord.simulator.kinds.variable import COUNTERS
+from raftcoord.simulator.scenarios import generate as tables
+from raftcoord.simulator.scenarios import rare_cases
+from raftcoord.simulator.scenarios.directed import DIRECTED, directed
+from raftcoord.simulator.scenarios.directed_clients import with_one_theme
+from raftcoord.simulator.scenarios.generate import generate, generate_mixed
+from raftcoord.simulator.scenarios.scenario import (
     ClientPlan,
     Fault,
     Scenario,
@@ -28,7 +28,7 @@ from raftcoord.testing.simulation.scenarios.scenario import (
     decode,
     encode,
 )
-from raftcoord.testing.simulation.simulation import validate_scenario
+from raftcoord.simulator.simulation import validate_scenario
 from raftcoord.testing.world.disk import FAILPOINTS
 
 SEEDS = 400

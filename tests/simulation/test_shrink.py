@@ -10,11 +10,11 @@ import pytest
 from little_scenarios import fault, scenario, steps
 
 from raftcoord.objects.variable.state import Variables
-from raftcoord.testing.simulation import shrink
-from raftcoord.testing.simulation.scenarios.generate import generate
-from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Scenario
-from raftcoord.testing.simulation.shrink import Shrinker
-from raftcoord.testing.simulation.simulation import Result, simulate
+from raftcoord.simulator import shrink
+from raftcoord.simulator.scenarios.generate import generate
+from raftcoord.simulator.scenarios.scenario import ClientPlan, Scenario
+from raftcoord.simulator.shrink import Shrinker
+from raftcoord.simulator.simulation import Result, simulate
 from raftcoord.testing.world.violation import Violation
 
 Fails = Callable[[Scenario], bool]

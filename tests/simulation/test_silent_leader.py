@@ -9,8 +9,8 @@ from little_scenarios import after_run, fault
 
 from raftcoord.client.core import Core
 from raftcoord.client.net.standby import StandbyConnections
-from raftcoord.testing.simulation.records import Record, succeeded
-from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, Step
+from raftcoord.simulator.records import Record, succeeded
+from raftcoord.simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, Step
 
 FAULT_MS = 2500
 OUTAGE_MS = 6000

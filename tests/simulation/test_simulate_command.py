@@ -9,9 +9,9 @@ import pytest
 from little_scenarios import fault, scenario
 
 from raftcoord.cli.exits import Exit
-from raftcoord.testing.simulation.command import run
-from raftcoord.testing.simulation.scenarios.scenario import Scenario, decode, encode
-from raftcoord.testing.simulation.simulation import simulate
+from raftcoord.simulator.command import run
+from raftcoord.simulator.scenarios.scenario import Scenario, decode, encode
+from raftcoord.simulator.simulation import simulate
 from raftcoord.testing.world.scheduler import Scheduler
 
 SEED = 87  # one of the fastest

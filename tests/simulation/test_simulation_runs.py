@@ -12,14 +12,14 @@ import pytest
 from broken import VARIANTS
 from little_scenarios import after_run, fault, scenario
 
-from raftcoord.testing.simulation.checked_world import CheckedWorld
-from raftcoord.testing.simulation.faults.nemesis import FAULTS, MESSAGE_MOMENTS
-from raftcoord.testing.simulation.kinds import CALLS
-from raftcoord.testing.simulation.records import Outcome
-from raftcoord.testing.simulation.scenarios.generate import generate
-from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, Step
-from raftcoord.testing.simulation.simulation import Result, simulate
-from raftcoord.testing.simulation.trace import KEPT_LINES, Trace
+from raftcoord.simulator.checked_world import CheckedWorld
+from raftcoord.simulator.faults.nemesis import FAULTS, MESSAGE_MOMENTS
+from raftcoord.simulator.kinds import CALLS
+from raftcoord.simulator.records import Outcome
+from raftcoord.simulator.scenarios.generate import generate
+from raftcoord.simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, Step
+from raftcoord.simulator.simulation import Result, simulate
+from raftcoord.simulator.trace import KEPT_LINES, Trace
 from raftcoord.testing.world.disk import FAILPOINTS
 
 COMPACTING: dict[str, Any] = {

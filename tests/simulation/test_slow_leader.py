@@ -6,7 +6,7 @@ import pytest
 from little_scenarios import after_run, fault, steps
 
 from raftcoord.server.leader import slow_disk_transfer
-from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Settings
+from raftcoord.simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Settings
 
 RUN_MS = 50_000
 FACTOR = 500  # an fsync takes about 150 ms

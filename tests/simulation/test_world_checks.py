@@ -21,6 +21,15 @@ from raftcoord.server.api.control import Control
 from raftcoord.server.leader.session_expiry import SessionEntry
 from raftcoord.server.net.connection import Connection
 from raftcoord.server.replica import ReplicaServer
+from raftcoord.simulator import checked_world
+from raftcoord.simulator.checked_host import CheckedHost
+from raftcoord.simulator.checked_world import CheckedWorld
+from raftcoord.simulator.client_objects import BelievedGrant
+from raftcoord.simulator.clients import ClientHost
+from raftcoord.simulator.faults import corruption, damage
+from raftcoord.simulator.faults.bit_rot import BitFlip, Corruption
+from raftcoord.simulator.scenarios.scenario import Scenario
+from raftcoord.simulator.simulation import simulate
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.segment import HEADER_BYTES
@@ -29,15 +38,6 @@ from raftcoord.testing.raft_checks.read_index import (
     QuorumConfirmations,
     WatchedConnection,
 )
-from raftcoord.testing.simulation import checked_world
-from raftcoord.testing.simulation.checked_host import CheckedHost
-from raftcoord.testing.simulation.checked_world import CheckedWorld
-from raftcoord.testing.simulation.client_objects import BelievedGrant
-from raftcoord.testing.simulation.clients import ClientHost
-from raftcoord.testing.simulation.faults import corruption, damage
-from raftcoord.testing.simulation.faults.bit_rot import BitFlip, Corruption
-from raftcoord.testing.simulation.scenarios.scenario import Scenario
-from raftcoord.testing.simulation.simulation import simulate
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 from raftcoord.testing.world.violation import Violation
 

@@ -5,7 +5,8 @@ rule rejects code that breaks it.
 
 Rules:
   1. Packages import only what `MAY_IMPORT` lists. Clients and the top level may import `local` only inside a
-     function, because it starts servers. Production code never imports `testing`.
+     function, because it starts servers. Production code never imports `testing`, and no other package
+     imports `simulator`.
   2. `machine`, `protocol`, and the operations and states in `objects` are pure: they import only allowlisted
      standard modules, and make no call that does I/O or depends on the process (`open`, `hash`,
      `datetime.now`, …).
@@ -57,7 +58,7 @@ SOURCE_DIRECTORIES = (PACKAGE, ".ci", "benchmarks", "docs", "examples", "jepsen_
 PACKAGES = frozenset(
     {"admin", "backup", "protocol", "machine", "runtime", "storage", "members", "peers", "raft", "server"}
     | {"client", "sync", "local", "testing", "cli", "console", "demo", "dask", "objects"}
-    | {"brokers", "celery", "dramatiq", "http_api"}
+    | {"brokers", "celery", "dramatiq", "http_api", "simulator"}
 )
 # Each package in `objects` holds one kind of object. Its import rules depend on the file name.
 OPERATIONS, STATE, KINDS = "objects: operations", "objects: state", "objects: kinds"
@@ -91,7 +92,8 @@ MAY_IMPORT: dict[str, frozenset[str]] = {
     | {"demo", "http_api", HANDLE, OPERATIONS, TOP},
     "http_api": frozenset({"console", "client", HANDLE, OPERATIONS, "protocol", "runtime"}),
     "demo": frozenset({"client", "local", "protocol", TOP}),
-    "testing": EVERYTHING,
+    "testing": EVERYTHING - {"simulator"},
+    "simulator": EVERYTHING,
     TOP: frozenset({"admin", "backup", "client", "sync", HANDLE, SYNC_HANDLE, "protocol"}),
 }
 MAY_IMPORT_LAZILY: dict[str, frozenset[str]] = {
@@ -146,8 +148,8 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "space_reserve metadata_file bad_sectors errors",
     ),
     "testing": (
-        "__init__ pytest_plugin simulation",
-        "accidents",
+        "__init__ pytest_plugin",
+        "chaos",
         "raft_checks",
         "linearizability models queue_model",
         "world",
@@ -183,8 +185,8 @@ HOME_OF_LIBRARY = {
     "celery": frozenset({"celery"}),
     "kombu": frozenset({"celery"}),
     "dramatiq": frozenset({"dramatiq"}),
-    "click": frozenset({"cli", "testing"}),
-    "rich": frozenset({"cli", "demo", "testing"}),
+    "click": frozenset({"cli", "simulator"}),
+    "rich": frozenset({"cli", "demo", "simulator"}),
     "prometheus_client": frozenset({"server", "http_api"}),
     "aiohttp": frozenset({"http_api"}),
     "pytest": frozenset({"testing"}),
@@ -216,6 +218,7 @@ PATCHABLE_ALLOWED = {
     "sync/exits.py": {"threading.Thread", "threading.current_thread"},  # never runs on the loop thread
     "sync/loop_thread.py": {"threading.get_ident"},  # identifies the greenlet that forked
 }
+TEST_PACKAGES = ("testing", "simulator")
 WORLD = f"{PACKAGE}.testing.world"
 CITED_FILE = re.compile(r"`([\w./-]*\w\.(?:py|md|toml|txt|json|js|ya?ml))`")
 OUTPUT_FILES = frozenset({"matrix.md", "results.json"})  # written at run time, so not in the repository
@@ -505,7 +508,7 @@ def test_packages_import_only_what_lies_below_them() -> None:
 
 @pytest.mark.parametrize("is_testing", [False, True])
 def test_imports_have_no_cycle(is_testing: bool) -> None:
-    files = [file for file in sources(PACKAGE) if (package_of(file) == "testing") == is_testing]
+    files = [file for file in sources(PACKAGE) if (package_of(file) in TEST_PACKAGES) == is_testing]
     texts = {".".join(file.with_suffix("").parts): text_of(file) for file in files if file.stem != "__init__"}
     assert not modules_in_cycles(texts, by_type=not is_testing)
 
@@ -600,6 +603,7 @@ def test_documents_are_free_of_machine_paths_and_dead_links() -> None:
         ("machine/x.py", "def f():\n    import os.path", "machine is pure and must not import os"),
         ("protocol/x.py", "from random import random", "protocol is pure and must not import random"),
         ("machine/x.py", "import pysyncobj", "pysyncobj does not belong in machine"),
+        ("testing/x.py", "import raftcoord.simulator.batch", "testing must not import simulator"),
         ("testing/x.py", "import pysyncobj.journal", "pysyncobj does not belong in testing"),
         ("client/x.py", "from raftcoord.server import config", "client must not import server"),
         ("client/x.py", "from raftcoord.local import cluster", "client must not import local"),
@@ -672,10 +676,10 @@ def test_the_call_checker_complains(file: str, source: str, name: str) -> None:
 
 
 def test_the_world_checker_complains() -> None:
-    source = "from raftcoord.testing.world.x import y\nfrom raftcoord.testing.simulation.checks import oracle"
+    source = "from raftcoord.testing.world.x import y\nfrom raftcoord.testing.raft_checks import safety"
     found = list(world_complaints(Path("raftcoord/testing/world/x.py"), source))
     assert found == [
-        "raftcoord/testing/world/x.py:2: the world must not import raftcoord.testing.simulation.checks.oracle"
+        "raftcoord/testing/world/x.py:2: the world must not import raftcoord.testing.raft_checks.safety"
     ]
 
 
@@ -686,7 +690,7 @@ def test_the_world_checker_complains() -> None:
         ("server/logs.py", "from raftcoord.server import gateway", "logs must not import gateway"),
         ("client/net/x.py", "def f():\n    import raftcoord.client.core", "net must not import core"),
         ("storage/errors.py", "import raftcoord.storage.journal.x", "errors must not import journal"),
-        ("testing/raft_checks/x.py", "import raftcoord.testing.simulation", "must not import simulation"),
+        ("testing/raft_checks/x.py", "import raftcoord.testing.chaos", "must not import chaos"),
         ("storage/x.py", "", "x is missing from LAYERS"),
     ],
 )

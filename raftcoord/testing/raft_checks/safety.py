@@ -3,7 +3,7 @@
 The checker has a global view: every log entry ever written, the durable state of every disk, and every
 message sent. `probe.py` feeds it.
 
-Checked invariants (`testing/simulation/checks/invariants.py` lists the names that violations use):
+Checked invariants (`simulator/checks/invariants.py` lists the names that violations use):
   1. election safety: there is at most one leader per term.
   2. log matching: entries with the same index and term are identical, and so are all preceding entries.
   3. leader completeness: a new leader's log contains every committed entry.

@@ -1,7 +1,7 @@
 """The deterministic simulation runtime: hosts, networks and disks in one process, driven by a seed.
 
 The simulated hosts run production code. This package does not depend on its two users, the fault injection
-fixture (`raftcoord/testing/accidents`) and raftcoord's own simulation (`raftcoord/testing/simulation`).
+fixture (`raftcoord/testing/chaos`) and raftcoord's own simulation (`raftcoord/simulator`).
 
     scheduler, process          virtual time; processes with their own event loop and clock
     threads, loops, programs    threads, their event loops, and synchronous clients
@@ -9,5 +9,5 @@ fixture (`raftcoord/testing/accidents`) and raftcoord's own simulation (`raftcoo
     network, connection         TCP between hosts
     link_rules, interception    latency, partitions and man-in-the-middle attacks
     faulty_disk, disk           a file system that loses unsynced writes; latency and failpoints
-    hosts, world, accidents     replica hosts, the assembled world, and temporary faults
+    hosts, world, active_faults replica hosts, the assembled world, and temporary faults
 """

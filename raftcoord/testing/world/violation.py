@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class Violation(Exception):
-    """An invariant was violated. `invariant` is its name in `testing/simulation/checks/invariants.py`."""
+    """An invariant was violated. `invariant` is its name in `simulator/checks/invariants.py`."""
 
     def __init__(self, invariant: str, text: str) -> None:
         super().__init__(f"{invariant}: {text}")

@@ -13,8 +13,8 @@ from raftcoord.machine.snapshot import SnapshotSuperseded
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.versions import Release
 from raftcoord.server.admin import upgrade
+from raftcoord.simulator.faults.mixed_versions import Mark
 from raftcoord.storage.journal import journal
-from raftcoord.testing.simulation.faults.mixed_versions import Mark
 
 
 @variant

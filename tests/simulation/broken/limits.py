@@ -9,7 +9,7 @@ from broken.registry import patched, variant
 from raftcoord.machine.object_kind import ObjectKind
 from raftcoord.machine.outcome import DONE
 from raftcoord.objects.limit.state import RateLimit, RateLimits
-from raftcoord.testing.simulation.kinds.limit import Limit
+from raftcoord.simulator.kinds.limit import Limit
 
 
 @variant

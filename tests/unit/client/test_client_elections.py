@@ -22,7 +22,7 @@ from raftcoord.protocol.errors import Code, LockLost, SessionLost, StoreFull
 from raftcoord.runtime import Runtime
 from raftcoord.server import gateway
 from raftcoord.server.replica import ReplicaServer
-from raftcoord.testing.simulation.kinds.election import LegacyElection
+from raftcoord.simulator.kinds.election import LegacyElection
 
 BEGIN_S = 1_790_000_000
 GRANT = scripted({locks.Acquire: lambda request: ok(request, [17, [b"\xa1n"]]), Commit: nothing})

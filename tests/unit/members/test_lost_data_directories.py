@@ -21,10 +21,10 @@ from raftcoord.members.membership import Contact, Membership, initial_membership
 from raftcoord.members.membership import Member as MemberOf
 from raftcoord.protocol.errors import RequestImpossible
 from raftcoord.raft.member_changes import REJOINS_PER_DAY_MAX, MemberChanges
+from raftcoord.simulator.faults.bit_rot import _journal_ranges
 from raftcoord.storage.data_directory import DataDirectory, DataDirectoryError
 from raftcoord.storage.errors import DataDirectoryDamaged
 from raftcoord.storage.rejoin import archive_for_rejoin, clear_rejoin_marker, mark_for_rejoin
-from raftcoord.testing.simulation.faults.bit_rot import _journal_ranges
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 

@@ -37,7 +37,7 @@ from raftcoord.protocol.requests import (
     version_needed,
 )
 from raftcoord.protocol.values import NAME_BYTES_MAX, VALUE_BYTES_MAX, VERSION_MARKER
-from raftcoord.testing.simulation.faults.mixed_versions import Mark
+from raftcoord.simulator.faults.mixed_versions import Mark
 
 # Released operations. Existing logs and older clients rely on these tags and field positions, so the entries
 # never change and a retired tag is never reused. A release may add an operation, or append a field with a

@@ -9,9 +9,9 @@ from hypothesis_profiles import examples
 from little_scenarios import a_world, after_run, fault, scenario
 
 from raftcoord.server.leader.object_expiry import STAMP_EVERY_S
-from raftcoord.testing.simulation.checked_host import CheckedHost
-from raftcoord.testing.simulation.checked_world import CheckedWorld
-from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Scenario, Settings, Step
+from raftcoord.simulator.checked_host import CheckedHost
+from raftcoord.simulator.checked_world import CheckedWorld
+from raftcoord.simulator.scenarios.scenario import ClientPlan, Scenario, Settings, Step
 
 TIMEOUT_S = 3.0
 DEFAULT_TIMEOUTS: dict[str, Any] = {"election_timeout_ms": 400, "heartbeat_ms": 75}

@@ -17,12 +17,12 @@ from raftcoord.backup.offline_reader import read_data_directory
 from raftcoord.members import eligibility_actions
 from raftcoord.members.membership import add_member, remove_member
 from raftcoord.peers import messages as m
+from raftcoord.simulator.faults.bit_rot import JOURNAL, _journal_ranges, find_bit_flip
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import JournalDamaged
 from raftcoord.storage.journal.segment import HEADER_BYTES
 from raftcoord.storage.snapshot.store import SnapshotDamaged
 from raftcoord.storage.space_reserve import is_out_of_space
-from raftcoord.testing.simulation.faults.bit_rot import JOURNAL, _journal_ranges, find_bit_flip
 
 PROMISE = "/data/promise"
 

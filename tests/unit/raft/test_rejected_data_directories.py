@@ -8,8 +8,8 @@ import pytest
 from autojump_loop import until
 from engine_cluster import Member, SlowValues, cluster
 
+from raftcoord.simulator.faults.bit_rot import JOURNAL
 from raftcoord.storage.errors import FatalError
-from raftcoord.testing.simulation.faults.bit_rot import JOURNAL
 
 SNAPSHOTS = "/data/snapshots"
 

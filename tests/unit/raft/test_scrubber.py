@@ -18,10 +18,10 @@ from raftcoord.peers.messages import SNAPSHOT_REFUSED
 from raftcoord.raft import scrubber
 from raftcoord.raft.scrubber import REWRITE_RETRY_S
 from raftcoord.runtime import RealDisk
+from raftcoord.simulator.faults.bit_rot import BitFlip, find_bit_flip
 from raftcoord.storage.errors import DurableMark
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.segment import CHECKED_BYTES, check_segment, segment_name
-from raftcoord.testing.simulation.faults.bit_rot import BitFlip, find_bit_flip
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 EVERY_S = 1.0

@@ -1,0 +1,560 @@
+"""Workload and history check for queues. The model is in `queue_model.py`.
+
+Names encode options: "bounded3" holds three items, and "work2" delivers an item at most twice before it moves
+the item to the queue "dead". The timing of redeliveries and delayed items is checked by the model.
+
+Checked invariants:
+  1. Items are conserved: an item whose put was acknowledged was taken by one caller, is still in its queue,
+     or was dropped. A second caller may receive it only if the first caller's session ended in between.
+  2. A claimed item is never seen again once it is acknowledged, and remains otherwise. Dead letters count as
+     part of their queue.
+  3. An item's delivery count increases with each claim, and never exceeds the queue's limit. An
+     unprocessed item of a batch is requeued when the batch's block ends, and its delivery does not count.
+  4. A queue's history is linearizable if no client crashed, gave up, claimed, delayed or used keys.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Set
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import msgspec
+
+from raftcoord import aio
+from raftcoord.objects.queue.batch_handle import ClaimBatch
+from raftcoord.objects.queue.operations import Unclaim
+from raftcoord.objects.queue.options_handle import InconsistentOptions
+from raftcoord.protocol.errors import QueueClosed, Rejected, ValueTooLarge
+from raftcoord.protocol.values import pack_name, unpack_value
+from raftcoord.simulator.caller import Caller, step_timeout_s
+from raftcoord.simulator.client_objects import numeric_suffix
+from raftcoord.simulator.kind import HOLDS_MS, Call, Kind, Theme
+from raftcoord.simulator.kinds.queue_model import Queues
+from raftcoord.simulator.model import limits
+from raftcoord.simulator.model.store import Model
+from raftcoord.simulator.records import History, Outcome, Record, operation_of, succeeded
+from raftcoord.simulator.scenarios.scenario import Step
+from raftcoord.testing import linearizability as search
+from raftcoord.testing.queue_model import Drain, Put, PutMany, QueueModel, Size, Take, TakeBatch
+from raftcoord.testing.world.violation import Violation
+
+DEAD_LETTERS: Final = "dead"
+_REPLIES: Final = "replies"  # a queue that expires when it is unused
+_UNUSED_S: Final = 0.15
+_GROUP: Final = ("ranked", "work3")
+_REASON_CHARS: Final = 500  # compared; the product cuts a longer reason to about 1 KiB
+_ITEM_HEADER: Final = "item"  # a header that repeats the item's value
+_DELAYS_MS: Final = (0, 1, 20, 150, 900)
+
+# Workload.
+
+
+def _handle(caller: Caller, name: str) -> aio.Queue:
+    deliveries_max = numeric_suffix(name, "work")
+    return caller.objects.get_or_create(
+        ("queue", name),
+        lambda: caller.objects.new(
+            aio.Queue,
+            name,
+            maxsize=numeric_suffix(name, "bounded") or None,
+            retry_delay=0.05 if deliveries_max else None,
+            deliveries_max=deliveries_max or None,
+            dead_letter=DEAD_LETTERS if deliveries_max else None,
+            unused_ttl=_UNUSED_S if name == _REPLIES else None,
+        ),
+    )
+
+
+async def _put(caller: Caller, step: Step, value: str) -> None:
+    await caller.call(step, "put", [value], _handle(caller, step.name).put(value, step_timeout_s(step)))
+
+
+async def _put_many(caller: Caller, step: Step, value: str) -> None:
+    values = [f"{value}.{number}" for number in range(step.count)]
+    work = _handle(caller, step.name).put_many(values, step_timeout_s(step))
+    await caller.call(step, "put", values, work)
+
+
+async def _put_delayed(caller: Caller, step: Step, value: str) -> None:
+    work = _handle(caller, step.name).put(value, step_timeout_s(step), delay=step.hold_ms / 1000)
+    await caller.call(step, "put_later", [value], work)
+
+
+async def _put_with_key(caller: Caller, step: Step, value: str) -> None:
+    """Put an item with a deduplication key, and sometimes with a delay."""
+    work = _handle(caller, step.name).put(
+        value, step_timeout_s(step), delay=step.hold_ms / 1000, key=f"key{step.count}"
+    )
+    await caller.call(step, "put_once", [value], work)
+
+
+async def _put_with_priority(caller: Caller, step: Step, value: str) -> None:
+    """Put an item with a priority, and with a header that identifies the item."""
+    work = _handle(caller, step.name).put(
+        value,
+        step_timeout_s(step),
+        priority=step.count,
+        headers={_ITEM_HEADER: value},
+        delay=step.hold_ms / 1000,
+    )
+    await caller.call(step, "put_ranked", [value], work)
+
+
+async def _put_with_dedup_window(caller: Caller, step: Step, value: str) -> None:
+    """Put an item with a deduplication key and a deduplication window."""
+    work = _handle(caller, step.name).put(
+        value, step_timeout_s(step), key=f"key{step.count}", once_for=(step.hold_ms + 1) / 1000
+    )
+    await caller.call(step, "put_for_once", [value], work)
+
+
+async def _put_with_ttl(caller: Caller, step: Step, value: str) -> None:
+    """Put items with a TTL, and sometimes with a delay."""
+    values, delay_s = [f"{value}.{number}" for number in range(step.count)], 0.02 * (step.count == 2)
+    work = _handle(caller, step.name).put_many(
+        values, step_timeout_s(step), delay=delay_s, ttl=step.hold_ms / 1000
+    )
+    await caller.call(step, "put_brief", values, work)
+
+
+async def _put_reply(caller: Caller, step: Step, value: str) -> None:
+    step = msgspec.structs.replace(step, name=_REPLIES, timeout_ms=0)  # the queue could expire during a wait
+    await caller.call(step, "put_brief", [value], _handle(caller, _REPLIES).put(value, 0))
+
+
+async def _take_reply(caller: Caller, step: Step, value: str) -> None:
+    """Use the reply queue in one of the ways that reset its idle timer."""
+    step = msgspec.structs.replace(step, name=_REPLIES)
+    if step.count == 1:
+        await caller.call(
+            step,
+            "configure",
+            None,
+            _handle(caller, _REPLIES).configure(unused_ttl=_UNUSED_S, timeout=step_timeout_s(step)),
+        )
+    await (_claim_ack if step.count == 2 else _take)(caller, step, value)
+
+
+async def _clear(caller: Caller, step: Step, value: str) -> None:
+    await caller.call(step, "clear", None, _handle(caller, step.name).clear())
+
+
+async def _configure(caller: Caller, step: Step, value: str) -> None:
+    """Change the queue's options, so that later calls with conflicting options are rejected."""
+    maxsize = 4 if step.count == 3 else None
+    work = _handle(caller, step.name).configure(maxsize, retry_delay=step.hold_ms / 1000)
+    await caller.call(step, "configure", None, work)
+
+
+async def _take(caller: Caller, step: Step, value: str) -> None:
+    await caller.call(step, "take", 1, _handle(caller, step.name).get(step_timeout_s(step)))
+
+
+async def _take_batch(caller: Caller, step: Step, value: str) -> None:
+    work = _handle(caller, step.name).get(step_timeout_s(step), batch=step.count)
+    await caller.call(step, "take_batch", step.count, work)
+
+
+async def _drain(caller: Caller, step: Step, value: str) -> None:
+    await caller.call(step, "drain", None, _handle(caller, step.name).get(batch=True))
+
+
+async def _join(caller: Caller, step: Step, value: str) -> None:
+    await caller.call(step, "join", None, _handle(caller, step.name).join(0.1))
+
+
+async def _qsize(caller: Caller, step: Step, value: str) -> None:
+    await caller.call(step, "qsize", None, _handle(caller, step.name).qsize())
+
+
+async def _close_queue(caller: Caller, step: Step, value: str) -> None:
+    await caller.call(step, "close_queue", None, _handle(caller, step.name).close())
+
+
+async def _claim(caller: Caller, step: Step) -> aio.Claim | None:
+    """Claim an item and hold it for `step.hold_ms`. Return the claim, or None if the call failed."""
+    queue = _handle(caller, step.name)
+    claim = caller.objects.checkout_handle(lambda on_lost: queue.claim(step_timeout_s(step), on_lost=on_lost))
+    record = await caller.call(step, "claim", None, _value_of(claim))
+    if not succeeded(record):
+        caller.objects.return_handle(claim)
+        return None
+    if claim.headers.get(_ITEM_HEADER, claim.value) != claim.value:
+        caller.fail("items keep their headers", f"{record} has the headers of {claim.headers[_ITEM_HEADER]}")
+    failure = claim.last_failure
+    if failure is not None and failure.message[:_REASON_CHARS] not in ("", claim.value[:_REASON_CHARS]):
+        caller.fail("items keep their failures", f"{record} has the reason {failure}")
+    await asyncio.sleep(step.hold_ms / 1000)
+    return claim
+
+
+async def _value_of(claim: aio.Claim) -> tuple[str, int]:
+    await claim
+    return claim.value, claim.deliveries
+
+
+async def _settle(caller: Caller, step: Step, kind: str) -> None:
+    claim = await _claim(caller, step)
+    if claim is not None:
+        await _end_claim(caller, step, claim, kind, None if step.count == 1 else step.hold_ms / 1000)
+
+
+async def _end_claim(caller: Caller, step: Step, claim: aio.Claim, kind: str, delay: float | None) -> None:
+    work = claim.ack() if kind == "ack" else claim.nack(delay, reason=claim.value if step.count > 1 else None)
+    record = await caller.call(step, kind, claim.value, work)
+    if succeeded(record) and caller.objects.was_notified_of_loss(claim):
+        caller.fail("one holder", f"{record} succeeded after the claim was lost")
+    caller.objects.return_handle(claim)
+
+
+async def _claim_ack(caller: Caller, step: Step, value: str) -> None:
+    await _settle(caller, step, "ack")
+
+
+async def _claim_nack(caller: Caller, step: Step, value: str) -> None:
+    await _settle(caller, step, "nack")
+
+
+async def _claim_many(caller: Caller, step: Step, value: str) -> None:
+    """Claim items from two queues, preferring the step's queue. Ack at most one, and nack the rest.
+
+    For some steps, end only the first half of the claims, and leave the others to the batch's block.
+    """
+    names = sorted(_GROUP, key=lambda name: name != step.name)
+    group: aio.QueueGroup = aio.QueueGroup([_handle(caller, name) for name in names], caller.objects.client)
+    batch: ClaimBatch[aio.Claim] = ClaimBatch((), ())
+    loss_callbacks: list[Callable[[], object]] = []
+
+    def keep(claim: aio.Claim, on_lost: Callable[[], object]) -> aio.Claim:
+        loss_callbacks.append(on_lost)
+        return claim
+
+    async def work() -> list[str]:
+        nonlocal batch
+        batch = await group.claim_many(
+            step.count, step_timeout_s(step), on_lost=lambda: [callback() for callback in loss_callbacks]
+        )
+        return [caller.objects.checkout_handle(functools.partial(keep, claim)).value for claim in batch]
+
+    await caller.call(step, "claim_many", names, work())
+    await asyncio.sleep(step.hold_ms / 1000)
+    ended = len(batch) if step.hold_ms % 100 else len(batch) // 2
+    async with batch:
+        for position, claim in enumerate(batch[:ended]):
+            own = msgspec.structs.replace(step, name=str(claim.name))
+            await _end_claim(caller, own, claim, "ack" if position == step.hold_ms % 3 else "nack", 0)
+        fences = [hold.fence for claim in batch[ended:] for hold in claim._holdings]
+        if fences and not caller.objects.client._is_unsupported(Unclaim):
+            await caller.call_inline(step, "leave_unprocessed", fences, asyncio.sleep(0))
+    for claim in batch[ended:]:
+        if any(hold.is_alive() for hold in claim._holdings) and not caller.objects.client.closed:
+            caller.fail("unprocessed items are requeued", f"{claim!r} is still held after its batch's block")
+        caller.objects.return_handle(claim)
+
+
+async def _claim_abandon(caller: Caller, step: Step, value: str) -> None:
+    """Claim an item and never ack or nack it. Sometimes crash the process."""
+    if await _claim(caller, step) is not None and step.count == 1:
+        caller.host.kill()
+        await asyncio.sleep(0)  # a killed process never resumes from here
+
+
+async def _take_dead(caller: Caller, step: Step, value: str) -> None:
+    name = DEAD_LETTERS
+    await caller.call(Step(kind=step.kind, name=name), "drain", None, _handle(caller, name).get(batch=True))
+
+
+async def _wait_for_dead(caller: Caller, step: Step, value: str) -> None:
+    """Wait for an item in the dead-letter queue."""
+    step = msgspec.structs.replace(step, name=DEAD_LETTERS)
+    await caller.call(step, "drain", None, _handle(caller, step.name).get(step_timeout_s(step), batch=1))
+
+
+async def _requeue_dead(caller: Caller, step: Step, value: str) -> None:
+    work = _handle(caller, step.name).requeue_dead_letters(0, limit=step.count)
+    await caller.call(step, "requeue_dead", None, work)
+
+
+CALLS: Final = (Call("requeue_dead", 1, _requeue_dead),)  # only in the scenario `dead_letters`
+
+_THEMES: Final = (
+    Theme(
+        "queue",
+        ("q1", "bounded3"),
+        (
+            Call("put", 6, _put, waits=True),
+            Call("put_many", 2, _put_many, waits=True),
+            Call("take", 7, _take, waits=True),
+            Call("take_batch", 2, _take_batch, waits=True),
+            Call("drain", 1, _drain, cancelled=True),
+            Call("qsize", 1, _qsize),
+            Call("join", 1, _join),
+            Call("close_queue", 1, _close_queue),
+        ),
+        changes=("put", "take"),
+        reads=("qsize",),
+        is_basic=True,
+    ),
+    Theme(  # claims, retries and dead letters
+        "work",
+        ("work2", "jobs"),
+        (
+            Call("put_work", 4, _put, waits=True),
+            Call("put_much_work", 3, _put_many, waits=True),
+            Call("take_work", 1, _take, waits=True),
+            Call("claim_ack", 6, _claim_ack, waits=True, hold_ms=HOLDS_MS),
+            Call("claim_nack", 4, _claim_nack, waits=True, hold_ms=HOLDS_MS),
+            Call("claim_abandon", 2, _claim_abandon, waits=True, hold_ms=HOLDS_MS),
+            Call("take_dead", 1, _take_dead),
+            Call("wait_for_dead", 1, _wait_for_dead, waits=True),
+            Call("close_work", 1, _close_queue, closes=True),
+        ),
+        changes=("put_work", "claim_ack", "claim_nack"),
+        reads=("take_dead",),
+    ),
+    Theme(  # delayed items and deduplication keys
+        "schedule",
+        ("later", "bounded2"),
+        (
+            Call("put_later", 4, _put_delayed, waits=True, hold_ms=_DELAYS_MS),
+            Call("put_once", 5, _put_with_key, waits=True, hold_ms=_DELAYS_MS),
+            Call("put_now", 2, _put, waits=True),
+            Call("take_due", 4, _take, waits=True),
+            Call("take_some_due", 1, _take_batch, waits=True),
+            Call("take_all_due", 1, _drain, cancelled=True),
+            Call("retry_due", 4, _claim_nack, waits=True, hold_ms=_DELAYS_MS),
+            Call("finish_due", 2, _claim_ack, waits=True, hold_ms=_DELAYS_MS),
+            Call("count_scheduled", 1, _qsize),
+            Call("configure_queue", 1, _configure, hold_ms=_DELAYS_MS, closes=True),
+            Call("close_schedule", 1, _close_queue, closes=True),
+        ),
+        changes=("put_once", "retry_due"),
+        reads=("count_scheduled",),
+    ),
+    Theme(  # priorities, headers, deduplication windows, TTLs and multi-queue claims
+        "labels",
+        _GROUP,
+        (
+            Call("put_ranked", 5, _put_with_priority, waits=True, hold_ms=(0, 0, 0, 20)),
+            Call("put_for_once", 5, _put_with_dedup_window, waits=True, hold_ms=_DELAYS_MS),
+            Call("put_unranked", 2, _put, waits=True),
+            Call("take_ranked", 3, _take, waits=True),
+            Call("take_some_ranked", 1, _take_batch, waits=True),
+            Call("finish_ranked", 5, _claim_ack, waits=True, hold_ms=_DELAYS_MS),
+            Call("retry_ranked", 3, _claim_nack, waits=True, hold_ms=_DELAYS_MS),
+            Call("put_brief", 5, _put_with_ttl, waits=True, hold_ms=_DELAYS_MS[1:]),
+            Call("claim_many", 8, _claim_many, waits=True, hold_ms=_DELAYS_MS),
+            Call("put_reply", 2, _put_reply),
+            Call("take_reply", 1, _take_reply, waits=True, hold_ms=_DELAYS_MS),
+            Call("clear_ranked", 1, _clear),
+            Call("close_ranked", 1, _close_queue, closes=True),
+        ),
+        changes=("put_ranked", "put_for_once", "finish_ranked"),
+        reads=("take_ranked",),
+    ),
+)
+
+# History check.
+
+_SPECIAL_PUTS: Final = frozenset({"put_later", "put_once", "put_ranked", "put_for_once", "put_brief"})
+_PUTS: Final = frozenset({"put"}) | _SPECIAL_PUTS
+_TAKES: Final = frozenset({"take", "take_batch", "drain"})
+_CLAIMS: Final = frozenset({"claim", "claim_many", "ack", "nack"})
+_QUEUE_KINDS: Final = frozenset({"qsize", "clear", "close_queue"}) | _PUTS | _TAKES | _CLAIMS
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KnownQueues:
+    """Facts about the queues that the call records do not show.
+
+    Attributes:
+        left: the items that remain at the end, by queue name.
+        given_back: how often each item was requeued when a session ended whose client may have received it.
+        expired: the sessions that expired.
+        dropped: the items that expired, were cleared, or were deleted with an unused queue.
+        unrecorded: how many items killed clients may have taken without recording it, by queue name.
+    """
+
+    left: Mapping[str, Counter[Any]]
+    given_back: Counter[Any]
+    expired: Set[int]
+    dropped: Set[Any] = frozenset()
+    unrecorded: Mapping[str, int] = field(default_factory=dict)
+
+
+def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterator[History]:
+    queues = model.of(Queues)
+    for record in records:
+        if record.kind == "leave_unprocessed" and queues.nacked.intersection(record.argument):
+            raise Violation("unprocessed items are requeued", f"{record} counted a delivery")
+    names = {record.name for record in records} | {DEAD_LETTERS}
+    left = {name: _remaining_items(queues, name) for name in names}
+    dropped = set(map(unpack_value, queues.dropped))
+    return check_queues(
+        records,
+        KnownQueues(left=left, given_back=_requeued_items(queues), expired=model.expired, dropped=dropped),
+    )
+
+
+def check_queues(records: list[Record], known: KnownQueues) -> Iterator[History]:
+    """Check invariants 1 to 3, and yield the histories that qualify for the linearizability check.
+
+    Raises:
+        Violation: an item was lost, duplicated or miscounted.
+    """
+    lingering_waiters = _clients_that_lost_sessions(records, known.expired)
+    restarts_deliveries = any(record.kind == "requeue_dead" for record in records)
+    records = [record for record in records if record.kind in _QUEUE_KINDS]
+    used = sorted({record.name for record in records} - {DEAD_LETTERS})
+    grouped = _GROUP if any(record.kind == "claim_many" for record in records) else ()
+    # These queues share one dead-letter queue, so they are checked together.
+    with_dead_letters = [*(name for name in used if numeric_suffix(name, "work")), DEAD_LETTERS]
+    for name in used:
+        own = [record for record in records if record.name == name]
+        if not restarts_deliveries:
+            _check_deliveries(name, own)
+        names = with_dead_letters if name in with_dead_letters else [name]
+        family = [record for record in records if record.name in names]
+        left = sum((known.left.get(one, Counter()) for one in names), Counter[Any]())
+        is_certain = _check_items(name, family, left, known) and name not in grouped
+        failed_takes = (r for r in own if r.kind in _TAKES and r.outcome is Outcome.FAILED)
+        if is_certain and not any((r.client, r.incarnation) in lingering_waiters for r in failed_takes):
+            operations = [operation for record in own for operation in _operations(record)]
+            has_batches = any(record.kind == "take_batch" for record in own)
+            yield f"queue {name}", QueueModel(operations, has_batches=has_batches), operations
+
+
+def _clients_that_lost_sessions(records: list[Record], expired: Set[int]) -> set[tuple[str, int]]:
+    """Return (client, incarnation) for each client whose waits may have outlived their calls.
+
+    A lost session's waits stay in the wait queue, blocking later waiters, until the cluster expires it.
+    """
+    sessions: dict[tuple[str, int], set[int | None]] = {}
+    for record in records:
+        sessions.setdefault((record.client, record.incarnation), set()).add(record.session)
+    return {who for who, own in sessions.items() if len(own - {None}) > 1 or own & expired}
+
+
+def _remaining_items(queues: Queues, name: str) -> Counter[Any]:
+    queue = queues.table.get(pack_name(name))
+    return Counter() if queue is None else Counter(map(unpack_value, queue.values))
+
+
+def _requeued_items(queues: Queues) -> Counter[Any]:
+    """Count the items that were requeued when a session ended, and that its client may have received."""
+    given_back = Counter(map(unpack_value, queues.given_back))
+    given_back.subtract(map(unpack_value, queues.returned))
+    return given_back
+
+
+def _consumed_items(record: Record) -> list[Any]:
+    """Return the items that a call removed from the queue permanently."""
+    if not succeeded(record):
+        return []
+    if record.kind == "ack":
+        return [record.argument]
+    if record.kind not in _TAKES:
+        return []
+    return [record.result] if record.kind == "take" else list(record.result)
+
+
+def _check_items(name: str, records: list[Record], left: Counter[Any], known: KnownQueues) -> bool:
+    """Check that items are conserved. Return whether the history qualifies for a linearizability check."""
+    # A result of False means that the put was deduplicated.
+    puts = [record for record in records if record.kind in _PUTS and record.result is not False]
+    possible = {value for put in puts if put.outcome is not Outcome.FAILED for value in put.argument}
+    taken = Counter(value for record in records for value in _consumed_items(record))
+    for value in taken | left:
+        count = taken[value]
+        if value not in possible:
+            raise Violation("items are conserved", f"queue {name}: {value!r} was taken but never put")
+        if count + left[value] > 1 + known.given_back[value]:
+            raise Violation("items are conserved", f"queue {name}: {value!r} was taken {count} times")
+    _check_acknowledged(name, records, left)
+    if any(record.kind == "close_queue" for record in records):
+        return False
+    maybe_consumed = {r.argument for r in records if r.kind == "ack" and r.outcome is Outcome.UNKNOWN}
+    maybe_consumed |= known.dropped
+    acknowledged = [value for put in puts if succeeded(put) for value in put.argument]
+    lost = [value for value in acknowledged if not (taken[value] or left[value] or value in maybe_consumed)]
+    if len(lost) > known.unrecorded.get(name, 0):
+        raise Violation("items are conserved", f"queue {name}: {lost} were put but are lost")
+    unknown_takes = any(r.kind in _TAKES and r.outcome is Outcome.UNKNOWN for r in records)
+    others = any(record.kind in _SPECIAL_PUTS | _CLAIMS | {"clear"} for record in records)
+    return not (unknown_takes or others or known.given_back or "bounded" in name)
+
+
+def _check_acknowledged(name: str, records: list[Record], left: Counter[Any]) -> None:
+    done: dict[Any, Record] = {}
+    for record in records:
+        if record.kind == "ack" and succeeded(record):
+            if record.argument in done:
+                raise Violation(
+                    "items are conserved",
+                    f"queue {name}: both {done[record.argument]} and {record} succeeded",
+                )
+            done[record.argument] = record
+    for record in records:
+        seen = _consumed_items(record)
+        if record.kind in ("claim", "claim_many") and succeeded(record):
+            seen = record.result if record.kind == "claim_many" else record.result[:1]
+        for value in seen:
+            if value in done and record.call_at > done[value].return_at:
+                raise Violation("items are conserved", f"queue {name}: {record} came after {done[value]}")
+    for value in done:
+        if left[value]:
+            raise Violation("items are conserved", f"queue {name}: {value!r} remains after {done[value]}")
+
+
+def _check_deliveries(name: str, records: list[Record]) -> None:
+    deliveries_max = numeric_suffix(name, "work")
+    claims: dict[Any, list[Record]] = {}
+    for record in records:
+        if record.kind == "claim" and succeeded(record):
+            value, deliveries = record.result
+            if 0 < deliveries_max < deliveries and not limits.may_lack_dead_letters():
+                raise Violation("deliveries are counted", f"queue {name}: {record} exceeds deliveries_max")
+            for other in claims.setdefault(value, []):
+                before, after = sorted((other, record), key=lambda claim: claim.call_at)
+                is_ordered = before.return_at < after.call_at
+                if deliveries == other.result[1] or (is_ordered and before.result[1] > after.result[1]):
+                    raise Violation(
+                        "deliveries are counted",
+                        f"queue {name}: the delivery count did not increase from {before} to {after}",
+                    )
+            claims[value].append(record)
+
+
+def _operations(record: Record) -> Iterator[search.Operation]:
+    if record.outcome is Outcome.FAILED or isinstance(record.result, Rejected):
+        return
+    if record.kind == "put":
+        values = tuple(record.argument)
+        yield operation_of(record, Put(values[0]) if len(values) == 1 else PutMany(values), None)
+    elif record.kind == "take":
+        yield operation_of(record, Take(), record.result)
+    elif record.kind == "take_batch":
+        yield operation_of(record, TakeBatch(record.argument), tuple(record.result))
+    elif record.kind == "drain":
+        # A drain that reached the batch limit may have left items behind.
+        is_whole = len(record.result) < limits.BATCH_ITEMS_MAX
+        made = Drain() if is_whole else TakeBatch(len(record.result))
+        yield operation_of(record, made, tuple(record.result))
+    elif record.outcome is Outcome.OK:
+        yield operation_of(record, Size(), record.result)
+
+
+KIND: Final = Kind(
+    models=(Queues,),
+    themes=_THEMES,
+    check=_check,
+    refusals={
+        QueueClosed: "close_queue",
+        ValueTooLarge: "take_batch",  # the batch does not fit into one response
+        InconsistentOptions: "configure",
+    },
+)

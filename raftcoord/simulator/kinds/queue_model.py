@@ -1,0 +1,674 @@
+"""Reference model of queues: items, loans (until confirmed) and claims (until acknowledged).
+
+Delayed items are kept in a list in insertion order, and options in a dict of the values that are set. All
+loans and claims are kept in one list, in delivery order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from raftcoord.objects.queue import operations as ops
+from raftcoord.protocol.cluster import SetEpoch, SetEpochRange
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.operation import RESULT_BYTES_MAX, Operation
+from raftcoord.protocol.quota import QuotaState
+from raftcoord.protocol.versions import (
+    DEAD_LETTER_CHECK_SINCE,
+    FIRST_DELIVERY_BATCHED_SINCE,
+    ITEM_FAILURES_SINCE,
+    LAST_DELIVERY_ALONE_SINCE,
+    STABLE_ITEM_ORDER_SINCE,
+)
+from raftcoord.simulator.model import limits
+from raftcoord.simulator.model.store import (
+    ANYTHING,
+    CANCELLED,
+    NOT_HOLDER,
+    Hold,
+    Model,
+    Number,
+    ObjectKind,
+    OperationResult,
+    Wait,
+    compare,
+)
+
+TOO_MANY_CLAIMS: Final[OperationResult] = (Code.LIMIT, "too many claims on this queue")
+TOO_MANY_KEYS: Final[OperationResult] = (Code.LIMIT, "too many keys that this queue takes once")
+TOO_LARGE: Final[OperationResult] = (Code.TOO_LARGE, "these items do not fit into one answer; ask for fewer")
+OVER_MAXSIZE: Final[OperationResult] = (Code.TOO_LARGE, "more items than the queue's maxsize")
+TOO_MANY_OBJECTS: Final[OperationResult] = (Code.LIMIT, "too many objects of this kind")
+OPTIONS: Final = ("maxsize", "retry_delay_ms", "deliveries_max", "dead_letters", "unused_ttl_ms")
+TOO_MANY_PLACES: Final[OperationResult] = (Code.LIMIT, "too many calls wait for several queues")
+_LONG_AGO: Final = -(2**60)
+
+
+@dataclass(eq=False)
+class Item:
+    """A queue item."""
+
+    value: bytes
+    key: bytes | None = None
+    priority: int = 0
+    headers: bytes | None = None
+    once_for_ms: int = 0
+    deliveries: int = 0  # counts only claims
+    due_ms: int = 0
+    is_retry: bool = False
+    expires_ms: int | None = None
+    order: int = 0  # its position among items of the same priority
+    failure: list[Any] | None = None  # its time includes the outages before it
+
+    def for_other_queue(self) -> Item:
+        """Return the item as it enters a dead-letter queue, or returns from one."""
+        return Item(self.value, priority=self.priority, headers=self.headers, failure=self.failure)
+
+
+@dataclass(eq=False)
+class Queue:
+    """A queue, from its creation until it is closed or pruned."""
+
+    options: dict[str, Any] = field(default_factory=dict)
+    items: list[Item] = field(default_factory=list)
+    delayed: list[Item] = field(default_factory=list)
+    # key -> end of its window; None until consumed
+    once: dict[bytes, int | None] = field(default_factory=dict)
+    idle_since_ms: int | None = None
+
+    @property
+    def waiting(self) -> list[Item]:
+        """The ready and delayed items, without loans and claims."""
+        return self.items + self.delayed
+
+    def insert(self, item: Item) -> None:
+        """Insert a ready item by priority and order."""
+        self.items = sorted([*self.items, item], key=lambda one: (-one.priority, one.order))
+
+    @property
+    def expires_ms(self) -> int | None:
+        """When the idle queue will be closed, or None if its idle timer is not running."""
+        return None if self.idle_since_ms is None else self.idle_since_ms + self.options["unused_ttl_ms"]
+
+    @property
+    def values(self) -> list[bytes]:
+        return [item.value for item in self.waiting]
+
+    def is_last_delivery(self, item: Item) -> bool:
+        """Whether the item has reached `deliveries_max`."""
+        deliveries_max: int = self.options.get("deliveries_max", 0)
+        return 0 < deliveries_max <= item.deliveries
+
+
+@dataclass(eq=False)
+class Delivery:
+    """Items delivered to a session: a loan, or a claim on one item if `fence` is set."""
+
+    session: int
+    sequence: int
+    queue: Queue
+    items: list[Item]
+    fence: Number | None = None
+    worker: str = ""
+
+
+class _ContiguousSliceOf:
+    """A matcher that equals any contiguous slice of `items`."""
+
+    def __init__(self, items: list[Any]) -> None:
+        self._items = items
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, list | tuple):
+            return NotImplemented
+        runs = (self._items[start : start + len(other)] for start in range(len(self._items) + 1))
+        return any(compare(run, other, lambda number: None) for run in runs)
+
+    __hash__ = None  # type: ignore[assignment]
+
+
+class Queues(ObjectKind):
+    """Model of queues."""
+
+    prefix = "queue"
+    tag = "queues"
+
+    def __init__(self, store: Model) -> None:
+        super().__init__(store)
+        self.table: dict[bytes, Queue] = {}
+        self.deliveries: list[Delivery] = []
+        self.given_back: list[bytes] = []  # every item that was requeued from a loan
+        self.returned: list[bytes] = []  # the subset that never reached a caller
+        self.dropped: list[bytes] = []  # expired, cleared, or deleted with an unused queue
+        self.nacked: set[int] = set()  # the fencing tokens of nacked claims
+        self._order = 0
+        self._epoch_ms: int | None = None
+        self._outages_ms = 0
+
+    def names(self) -> Iterable[bytes]:
+        return self.table
+
+    def state(self, name: bytes) -> list[Any] | None:
+        if name not in self.table:
+            return None
+        queue = self.table[name]
+        return [
+            [one.value, one.priority, one.headers, one.key, one.deliveries, due, one.expires_ms and ANYTHING]
+            + ([] if one.failure is None else [[one.failure[0], ANYTHING, *one.failure[2:]]])
+            for due, items in ((None, queue.items), (ANYTHING, sorted(queue.delayed, key=lambda x: x.due_ms)))
+            for one in items
+        ]
+
+    def final_reads(self, name: bytes) -> Iterable[Operation[Any]]:
+        listings = [kind for kind in (ops.ItemsExplained, ops.Items) if kind.since <= self.store.version]
+        return [ops.Size(name), *(kind(name, ops.PAGE_ITEMS_MAX) for kind in listings[:1])]
+
+    def held(self) -> Iterable[Hold]:
+        return [Hold(taken.session, taken.fence) for taken in self.deliveries if taken.fence is not None]
+
+    def held_by(self, session_id: int) -> Iterable[bytes]:
+        names = {id(queue): name for name, queue in self.table.items()}
+        loans = [
+            delivery
+            for delivery in self.deliveries
+            if delivery.fence is None and delivery.session == session_id
+        ]
+        return [names[id(loan.queue)] for loan in loans if id(loan.queue) in names]
+
+    def prune(self) -> None:
+        for name, queue in list(self.table.items()):
+            is_taken_from = any(taken.queue is queue for taken in self.deliveries)
+            if not (queue.waiting or queue.options or queue.once or is_taken_from or self.wait_queue(name)):
+                del self.table[name]
+            is_claimed = any(taken.queue is queue and taken.fence is not None for taken in self.deliveries)
+            is_used = is_claimed or not all(map(self.wait_priority, self.wait_queue(name)))
+            if queue.options.get("unused_ttl_ms") and queue.idle_since_ms is None and not is_used:
+                queue.idle_since_ms = self.store.now_ms
+
+    def count(self) -> int:
+        return len(self.table)
+
+    # Getters and putters have separate wait queues.
+
+    def wait_priority(self, wait: Wait) -> int:
+        return int(isinstance(wait.operation, ops.Put))  # serve getters before putters
+
+    def rank(self, wait: Wait) -> tuple[int, bytes]:
+        return self.wait_priority(wait), wait.name if self.wait_priority(wait) else b""
+
+    def wait_queue(self, name: bytes) -> list[Wait]:
+        return [wait for wait in self.waits() if name in limits.names_in(wait.operation)]
+
+    def _is_next(self, session_id: int, sequence: int, operation: ops.Put | ops.Get | ops.Claim) -> bool:
+        """Whether no waiter is ahead of this command in its wait queue."""
+        is_put = isinstance(operation, ops.Put)
+        return not any(
+            operation.name in limits.names_in(wait.operation)
+            and isinstance(wait.operation, ops.Put) == is_put
+            for wait in self.waits_before(session_id, sequence)
+        )
+
+    # Options.
+
+    @staticmethod
+    def _explicit_options(options: ops.Options | None) -> dict[str, Any]:
+        """Return the options that an operation sets."""
+        named = {name: getattr(options, name, None) for name in OPTIONS}
+        return {name: value for name, value in named.items() if value is not None}
+
+    def _admit(
+        self, session_id: int, sequence: int, operation: ops.Put | ops.Get | ops.Claim, count: int
+    ) -> OperationResult | None:
+        """Return the rejection of an operation on `count` items, or adopt its options and return None."""
+        queue = self.table.get(operation.name) or Queue()
+        if self.store.wait_of(session_id, sequence) is not None:  # already admitted
+            is_too_much = 0 < queue.options.get("maxsize", 0) < count
+            return OVER_MAXSIZE if is_too_much and self._is_next(session_id, sequence, operation) else None
+        rejection = self._rejection(operation.name, operation.options, count)
+        if rejection is None:
+            self._open(operation.name, operation.options, is_use=not isinstance(operation, ops.Put))
+        return rejection
+
+    def _rejection(self, queue_name: bytes, given: ops.Options | None, count: int) -> OperationResult | None:
+        options, named = (self.table.get(queue_name) or Queue()).options, self._explicit_options(given)
+        if given is not None and not given.yields:
+            for name, value in named.items():
+                if options.get(name, value) != value:
+                    return Code.CONFLICT, [name, options[name]]
+            is_endless = not named.get("deliveries_max", options.get("deliveries_max"))
+            if self.store.version >= DEAD_LETTER_CHECK_SINCE and "dead_letters" in named and is_endless:
+                return Code.CONFLICT, ["deliveries_max", 0]
+        return OVER_MAXSIZE if 0 < (named | options).get("maxsize", 0) < count else None
+
+    def _open(self, name: bytes, given: ops.Options | None, *, is_use: bool) -> None:
+        queue = self.table.setdefault(name, Queue())
+        if self.store.fullness == QuotaState.HAS_ROOM:
+            queue.options = self._explicit_options(given) | queue.options
+        if is_use:
+            queue.idle_since_ms = None
+
+    def do_configure(self, session_id: int, sequence: int, operation: ops.Configure) -> OperationResult:
+        self._open(operation.name, None, is_use=True)
+        self.table[operation.name].options |= self._explicit_options(operation.options)
+        return Code.OK, None
+
+    do_configure_timed = do_configure
+
+    # Items.
+
+    def do_put(
+        self, session_id: int, sequence: int, operation: ops.Put, headers: Sequence[bytes | None] = ()
+    ) -> OperationResult | None:
+        rejection = self._admit(session_id, sequence, operation, len(operation.values))
+        if rejection is not None:
+            return rejection
+        queue = self.table[operation.name]
+        is_next = self._is_next(session_id, sequence, operation)
+        is_looked_at = is_next or self.store.wait_of(session_id, sequence) is None
+        labels = self._labels(operation)
+        dedup_result = self._dedup_result(queue, operation.key, labels.get("once_for_ms", 0))
+        if dedup_result is not None:
+            if is_looked_at:
+                return dedup_result
+        elif is_next and self._has_room(operation.name, len(operation.values)):
+            for position, value in enumerate(operation.values):
+                item = Item(value, operation.key, **labels)
+                item.headers = headers[position] if headers else item.headers
+                if isinstance(operation, ops.PutTimed) and operation.ttl_ms:
+                    item.expires_ms = self.store.now_ms + operation.delay_ms + operation.ttl_ms
+                self._add(queue, item, operation.delay_ms)
+            if labels.get("once_for_ms") and operation.key is not None:
+                queue.once[operation.key] = None
+            return Code.OK, len(queue.waiting)
+        return None if operation.wait else (Code.FULL, None)
+
+    do_put_labelled = do_put_timed = do_put
+
+    @staticmethod
+    def _labels(operation: ops.Put) -> dict[str, Any]:
+        if not isinstance(operation, ops.PutLabelled):
+            return {}
+        return {name: getattr(operation, name) for name in ("priority", "headers", "once_for_ms")}
+
+    @staticmethod
+    def _dedup_result(queue: Queue, key: bytes | None, once_for_ms: int) -> OperationResult | None:
+        """Return the result of a put whose key is a duplicate or exceeds the key limit; otherwise None."""
+        if key is None:
+            return None
+        if any(item.key == key for item in queue.waiting) or (once_for_ms and key in queue.once):
+            return Code.OK, 0
+        return TOO_MANY_KEYS if once_for_ms and len(queue.once) >= limits.ONCE_KEYS_MAX else None
+
+    def _start_dedup_window(self, queue: Queue, item: Item) -> None:
+        if item.once_for_ms and item.key is not None:
+            queue.once[item.key] = self.store.now_ms + item.once_for_ms
+
+    def _has_room(self, name: bytes, count: int) -> bool:
+        """Whether `count` more items fit. Items that a waiting batch get is collecting do not count."""
+        queue = self.table[name]
+        waiting = len(queue.waiting)
+        getters = [
+            wait.operation for wait in self.wait_queue(name) if not isinstance(wait.operation, ops.Put)
+        ]
+        if getters and isinstance(getters[0], ops.Get) and len(queue.items) < getters[0].count:
+            waiting -= len(queue.items)
+        maxsize = queue.options.get("maxsize") or limits.QUEUE_ITEMS_MAX
+        return waiting + count <= min(maxsize, limits.QUEUE_ITEMS_MAX)
+
+    def _add(self, queue: Queue, item: Item, delay_ms: int, *, is_retry: bool = False) -> None:
+        item.due_ms, item.is_retry = self.store.now_ms + delay_ms, is_retry
+        self._order += 1
+        if is_retry and item.expires_ms is not None and item.expires_ms <= item.due_ms:
+            self._drop(queue, item)
+        elif delay_ms:
+            self._on_dequeued(item)
+            queue.delayed.append(item)
+        else:
+            if not is_retry or self.store.version < STABLE_ITEM_ORDER_SINCE:
+                item.order = -self._order if is_retry else self._order
+            queue.insert(item)
+
+    def _on_dequeued(self, item: Item) -> None:
+        """Before version 3, mark a dequeued item so that it goes first if it is requeued after an upgrade."""
+        if self.store.version < STABLE_ITEM_ORDER_SINCE:
+            self._order += 1
+            item.order = _LONG_AGO + self._order
+
+    def _drop(self, queue: Queue, item: Item) -> None:
+        self.dropped.append(item.value)
+        if item.once_for_ms and item.key is not None:
+            del queue.once[item.key]
+
+    @staticmethod
+    def _events(queue: Queue) -> list[tuple[int, str, Any]]:
+        """Return a queue's pending timed events as (time, action, subject), in order."""
+        events: list[tuple[int | None, str, Any]] = [
+            *((until_ms, "forget", key) for key, until_ms in sorted(queue.once.items())),
+            *((item.due_ms, "due", item) for item in queue.delayed),
+            *((item.expires_ms, "drop", item) for item in sorted(queue.items, key=lambda one: one.priority)),
+            (queue.expires_ms, "close", None),
+        ]
+        timed = [(time_ms, what, part) for time_ms, what, part in events if time_ms is not None]
+        return sorted(timed, key=lambda event: event[0])
+
+    def deadlines(self) -> Iterable[tuple[int, int, bytes]]:
+        return [
+            (event[0], 0, name) for name, queue in self.table.items() for event in self._events(queue)[:1]
+        ]
+
+    def expire(self, name: bytes) -> None:
+        queue = self.table[name]
+        _, what, part = self._events(queue)[0]
+        if what == "forget":
+            del queue.once[part]
+        elif what == "due":
+            queue.delayed.remove(part)
+            self._add(queue, part, 0, is_retry=part.is_retry)
+        elif what == "drop":
+            queue.items.remove(part)
+            self._drop(queue, part)
+        else:
+            self.dropped += queue.values
+            self.do_close(0, 0, ops.Close(name))
+
+    def set_epoch(self, operation: SetEpoch) -> None:
+        """Shorten every delay by the length of an outage."""
+        if operation.after_outage and self._epoch_ms is not None:
+            self._outages_ms += max(0, operation.epoch_ms - self._epoch_ms)
+            for queue in self.table.values():
+                for item in queue.delayed:
+                    item.due_ms -= max(0, operation.epoch_ms - self._epoch_ms)
+        self._epoch_ms = (
+            operation.epoch_ms_max if isinstance(operation, SetEpochRange) else operation.epoch_ms
+        )
+
+    def do_clear(self, session_id: int, sequence: int, operation: ops.Clear) -> OperationResult:
+        queue = self.table.get(operation.name) or Queue()
+        items = [*queue.items, *sorted(queue.delayed, key=lambda item: item.due_ms)][: operation.count_max]
+        for item in items:
+            (queue.items if item in queue.items else queue.delayed).remove(item)
+            self._drop(queue, item)
+        return Code.OK, len(items)
+
+    def do_move(self, session_id: int, sequence: int, operation: ops.Move) -> OperationResult:
+        source = self.table.get(operation.name) or Queue()
+        if not source.items:
+            return Code.OK, 0
+        if operation.target not in self.table and len(self.table) >= limits.OBJECTS_PER_KIND_MAX:
+            return TOO_MANY_OBJECTS
+        target = self.table.setdefault(operation.target, Queue())
+        items = source.items[: operation.count_max]
+        while items and not self._has_room(operation.target, len(items)):
+            items.pop()
+        if not items or any(map(self.wait_priority, self.wait_queue(operation.target))):
+            return Code.FULL, None
+        for item in items:
+            source.items.remove(item)
+            if item.once_for_ms and item.key is not None:
+                del source.once[item.key]
+            self._add(target, item.for_other_queue(), 0)
+        return Code.OK, len(items)
+
+    def do_get(self, session_id: int, sequence: int, operation: ops.Get) -> OperationResult | None:
+        rejection = self._admit(session_id, sequence, operation, operation.count)
+        if rejection is not None:
+            return rejection
+        queue = self.table[operation.name]
+        is_next = self._is_next(session_id, sequence, operation)
+        count = operation.count
+        if count == ops.ALL:
+            count = min(len(queue.items), limits.BATCH_ITEMS_MAX) if is_next else 0
+            if count == 0:
+                return Code.OK, []
+        if is_next and len(queue.items) >= count:
+            if sum(len(item.value) for item in queue.items[:count]) > limits.GET_BYTES_MAX:
+                return TOO_LARGE
+            items, queue.items[:count] = queue.items[:count], []
+            for item in items:
+                self._on_dequeued(item)
+            self.deliveries.append(Delivery(session_id, sequence, queue, items))
+            return Code.OK, [item.value for item in items]
+        return None if operation.wait else (Code.EMPTY, None)
+
+    do_get_timed = do_get
+
+    def _has_room_for_claim(self, queue: Queue) -> bool:
+        return (
+            sum(delivery.queue is queue and delivery.fence is not None for delivery in self.deliveries)
+            < limits.HOLDERS_MAX
+        )
+
+    def _claim_first(self, session_id: int, sequence: int, queue: Queue, operation: Any) -> list[Any]:
+        """Claim the first item and return [fencing token, value, deliveries, headers], and any failure."""
+        item = queue.items.pop(0)
+        item.deliveries += 1
+        self._on_dequeued(item)
+        worker = (self.store.sessions.get(session_id) or self.store.ending[session_id]).name
+        self.deliveries.append(Delivery(session_id, sequence, queue, [item], Number(), worker))
+        result: list[Any] = [self.deliveries[-1].fence, item.value, item.deliveries, item.headers]
+        if item.failure is not None and isinstance(operation, ops.ClaimExplained | ops.ClaimManyExplained):
+            cause, time_ms, *others = item.failure
+            result.append([cause, self.store.now_ms + self._outages_ms - time_ms, *others])
+        return result
+
+    def do_claim(self, session_id: int, sequence: int, operation: ops.Claim) -> OperationResult | None:
+        rejection = self._admit(session_id, sequence, operation, 1)
+        if rejection is not None:
+            return rejection
+        queue = self.table[operation.name]
+        if not self._has_room_for_claim(queue):
+            return None if self.store.wait_of(session_id, sequence) else TOO_MANY_CLAIMS
+        if self._is_next(session_id, sequence, operation) and queue.items:
+            result = self._claim_first(session_id, sequence, queue, operation)
+            return Code.OK, result if isinstance(operation, ops.ClaimLabelled) else result[:-1]
+        return None if operation.wait else (Code.EMPTY, None)
+
+    do_claim_labelled = do_claim
+
+    def do_claim_many(
+        self, session_id: int, sequence: int, operation: ops.ClaimMany
+    ) -> OperationResult | None:
+        def ready() -> list[tuple[int, Queue]]:
+            """Return (position, queue) for each queue with a claimable item, highest priority first."""
+            found = [
+                (position, queue)
+                for position, name in enumerate(operation.names)
+                if (queue := self.table.get(name)) and queue.items and self._has_room_for_claim(queue)
+                if self._is_next(session_id, sequence, ops.Claim(name))
+            ]
+            return sorted(found, key=lambda one: -one[1].items[0].priority)
+
+        if self.store.wait_of(session_id, sequence) is None:
+            rejection = self._admit_all(operation, waits=operation.wait and not ready())
+            if rejection is not None:
+                return rejection
+        count = operation.count if limits.may_hold(self.store, session_id, ops.CLAIMED_MAX) else 1
+        claims: list[list[Any]] = []
+        while len(claims) < count and ready():
+            position, queue = ready()[0]
+            is_last = 0 < queue.options.get("deliveries_max", 0) <= queue.items[0].deliveries + 1
+            is_exempt = not queue.items[0].deliveries and self.store.version >= FIRST_DELIVERY_BATCHED_SINCE
+            if is_last and not is_exempt and self.store.version >= LAST_DELIVERY_ALONE_SINCE:
+                return Code.OK, claims or [
+                    [position, *self._claim_first(session_id, sequence, queue, operation)]
+                ]
+            claims.append([position, *self._claim_first(session_id, sequence, queue, operation)])
+            if sum(len(claim[2]) + len(claim[4] or b"") for claim in claims) > RESULT_BYTES_MAX:
+                break
+        return (Code.OK, claims) if claims else None if operation.wait else (Code.EMPTY, None)
+
+    def _admit_all(self, operation: ops.ClaimMany, *, waits: bool) -> OperationResult | None:
+        options = dict(zip(operation.names, operation.options, strict=False))
+        for position, name in enumerate(operation.names):
+            if (rejection := self._rejection(name, options.get(name), 1)) is not None:
+                return rejection[0], [*rejection[1], position]
+        operations = [operation, *(wait.operation for wait in self.waits())]
+        if (
+            waits
+            and sum(len(names) + 4 for names in map(limits.names_in, operations) if len(names) > 1)
+            > limits.PLACES_MAX
+        ):
+            return TOO_MANY_PLACES
+        for name in operation.names:
+            self._open(name, options.get(name), is_use=True)
+        return None
+
+    def do_close(self, session_id: int, sequence: int, operation: ops.Close) -> OperationResult:
+        queue = self.table.pop(operation.name, None)
+        for wait in sorted(self.wait_queue(operation.name), key=self.wait_priority):
+            self.store.finish(wait, (Code.CLOSED, None))
+        closed = [
+            delivery for delivery in self.deliveries if delivery.fence is not None and delivery.queue is queue
+        ]
+        self.deliveries = [delivery for delivery in self.deliveries if delivery not in closed]
+        self.store.voided_fences += [delivery.fence for delivery in closed if delivery.fence is not None]
+        return Code.OK, queue is not None
+
+    def read_size(self, state: list[Any] | None, operation: ops.Size) -> OperationResult:
+        return Code.OK, len(state or ())
+
+    def read_items(self, state: list[Any] | None, operation: ops.Items) -> OperationResult:
+        length = None if isinstance(operation, ops.ItemsExplained) else len(ops.ListedItem._fields)
+        items = [item[:length] for item in state or [] if item[5] is not None or not operation.delayed]
+        if operation.after is not None:  # the workload checks that pages are consecutive
+            return Code.OK, [ANYTHING, _ContiguousSliceOf(items)]
+        page = items[: operation.count_max]
+        return Code.OK, [None if len(page) == len(items) else ANYTHING, page]
+
+    def read_unfinished(self, state: list[Any] | None, operation: ops.Unfinished) -> OperationResult:
+        return Code.OK, ANYTHING  # the readable state has no loans or claims
+
+    # Loans and claims.
+
+    def on_confirmed(self, session_id: int, sequence: int) -> None:
+        for delivery in self.deliveries:
+            if delivery.fence is None and (delivery.session, delivery.sequence) == (session_id, sequence):
+                for item in delivery.items:
+                    self._start_dedup_window(delivery.queue, item)
+        self.deliveries = [
+            delivery
+            for delivery in self.deliveries
+            if delivery.fence is not None or (delivery.session, delivery.sequence) != (session_id, sequence)
+        ]
+
+    def _requeue(self, taken: Delivery) -> None:
+        self.deliveries.remove(taken)
+        for item in reversed(taken.items):
+            self._add(taken.queue, item, 0, is_retry=True)
+        if taken.fence is None:
+            self.given_back += [item.value for item in taken.items]
+
+    def _can_dead_letter(self, claim: Delivery) -> bool:
+        name = claim.queue.options.get("dead_letters")
+        return name is None or name in self.table or len(self.table) < limits.OBJECTS_PER_KIND_MAX
+
+    def _dead_letter(self, claim: Delivery) -> None:
+        self.deliveries.remove(claim)
+        name, (item,) = claim.queue.options.get("dead_letters"), claim.items
+        if item.once_for_ms and item.key is not None:
+            del claim.queue.once[item.key]
+        if name is not None:
+            self._add(self.table.setdefault(name, Queue()), item.for_other_queue(), 0)
+
+    def _fail(self, claim: Delivery, cause: str, worker: str, reason: ops.Reason = ops.NO_REASON) -> None:
+        """Record a claim's failure in its item."""
+        (item,) = claim.items
+        item.failure = None
+        if self.store.version >= ITEM_FAILURES_SINCE and self.store.fullness == QuotaState.HAS_ROOM:
+            texts = worker.encode(), reason.error_type, reason.message, reason.details
+            item.failure = [cause, self.store.now_ms + self._outages_ms, claim.session, *texts]
+
+    def _is_dead(self, taken: Delivery) -> bool:
+        is_over = taken.fence is not None and taken.queue.is_last_delivery(taken.items[0])
+        return is_over and self._can_dead_letter(taken)
+
+    def _drop_orphaned(self, returning: list[Delivery]) -> list[Delivery]:
+        """Drop the items of deliveries whose queue no longer exists, and return the other deliveries."""
+        surviving = [delivery for delivery in returning if delivery.queue in self.table.values()]
+        self.dropped += [
+            item.value for delivery in returning if delivery not in surviving for item in delivery.items
+        ]
+        return surviving
+
+    def end(self, ended: list[int], fences: set[Number]) -> None:
+        expired = [
+            delivery
+            for delivery in self.deliveries
+            if (delivery.session in ended if delivery.fence is None else delivery.fence in fences)
+        ]
+        taken = self._drop_orphaned(expired)
+        for delivery in taken:
+            if (
+                delivery.fence is not None and delivery.session not in ended
+            ):  # left over from an earlier batch
+                self._fail(delivery, "session_ended", "")
+            elif delivery.fence is not None:
+                has_expired = delivery.session in self.store.recorded_expiries
+                self._fail(delivery, "session_expired" if has_expired else "session_ended", delivery.worker)
+            if self._is_dead(delivery):
+                self._dead_letter(delivery)
+        for delivery in reversed(taken):
+            if delivery in self.deliveries:
+                self._requeue(delivery)
+        self.deliveries = [delivery for delivery in self.deliveries if delivery not in expired]
+
+    def _find_claim(self, session_id: int, name: bytes, fence: int) -> Delivery | None:
+        for delivery in self.deliveries:
+            if delivery.fence is not None and (delivery.session, delivery.fence.value) == (session_id, fence):
+                return delivery if delivery.queue is self.table.get(name) else None
+        return None
+
+    def do_ack(self, session_id: int, sequence: int, operation: ops.Ack) -> OperationResult:
+        claim = self._find_claim(session_id, operation.name, operation.fence)
+        if claim is None:
+            return NOT_HOLDER
+        self.deliveries.remove(claim)
+        self._start_dedup_window(claim.queue, claim.items[0])
+        return Code.OK, None
+
+    def do_nack(self, session_id: int, sequence: int, operation: ops.Nack) -> OperationResult:
+        claim = self._find_claim(session_id, operation.name, operation.fence)
+        if claim is None:
+            return NOT_HOLDER
+        self.nacked.add(operation.fence)
+        self._fail(claim, "nack", claim.worker, getattr(operation, "reason", None) or ops.NO_REASON)
+        if self._is_dead(claim):
+            self._dead_letter(claim)
+        else:
+            self.deliveries.remove(claim)
+            delay_ms = operation.delay_ms
+            if delay_ms is None:
+                first_ms = claim.queue.options.get("retry_delay_ms", 1000)
+                doubled_ms = first_ms * 2 ** (claim.items[0].deliveries - 1)
+                delay_ms = min(doubled_ms, max(first_ms, limits.RETRY_DELAY_MS_MAX))
+            self._add(claim.queue, claim.items[0], delay_ms, is_retry=True)
+        return Code.OK, None
+
+    def do_unclaim(self, session_id: int, sequence: int, operation: ops.Unclaim) -> OperationResult:
+        claim = self._find_claim(session_id, operation.name, operation.fence)
+        if claim is None:
+            return NOT_HOLDER
+        claim.items[0].deliveries -= 1
+        self._requeue(claim)
+        return Code.OK, None
+
+    def undo(self, session_id: int, target: int) -> OperationResult | None:
+        answers = self.store.sessions[session_id].results
+        own = [
+            delivery
+            for delivery in self.deliveries
+            if (delivery.session, delivery.sequence) == (session_id, target)
+        ]
+        own = self._drop_orphaned(own)
+        if not own or target not in answers:
+            return None
+        for delivery in own:
+            if delivery.fence is not None:
+                delivery.items[0].deliveries -= 1
+            else:
+                self.returned += [item.value for item in delivery.items]
+            self._requeue(delivery)
+        answers[target] = CANCELLED
+        return Code.OK, sum(len(delivery.items) for delivery in own)

@@ -1,0 +1,164 @@
+"""Model and workload for semaphores. The first acquire fixes the number of leases until it is closed.
+
+A name encodes the number of leases. "anonymous2" stands for a generated name: such a semaphore is deleted
+when it has no holders or waiters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from raftcoord import aio
+from raftcoord.objects.semaphore import operations as ops
+from raftcoord.objects.semaphore.handle import SemaphoreClosed
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.operation import Operation
+from raftcoord.simulator.caller import Caller, step_timeout_s
+from raftcoord.simulator.checks.mutual_exclusion import Grant, Share, hold_and_release, query_handle
+from raftcoord.simulator.client_objects import numeric_suffix
+from raftcoord.simulator.kind import HOLDS_MS, Call, Kind, Theme
+from raftcoord.simulator.model.store import (
+    NOT_HOLDER,
+    Hold,
+    Model,
+    Number,
+    ObjectKind,
+    OperationResult,
+)
+from raftcoord.simulator.scenarios.scenario import Step
+
+# Model.
+
+
+@dataclass
+class Semaphore:
+    """A semaphore. If `stays`, it exists even without holders or waiters."""
+
+    max_leases: int
+    stays: bool
+    leases: list[Hold] = field(default_factory=list)
+
+
+class Semaphores(ObjectKind):
+    """Model of semaphores."""
+
+    prefix = "semaphore"
+    tag = "semaphores"
+
+    def __init__(self, store: Model) -> None:
+        super().__init__(store)
+        self.table: dict[bytes, Semaphore] = {}
+
+    def names(self) -> Iterable[bytes]:
+        return self.table
+
+    def state(self, name: bytes) -> tuple[int, int, int] | None:
+        semaphore = self.table.get(name)
+        if semaphore is None:
+            return None
+        return semaphore.max_leases, len(semaphore.leases), len(self.wait_queue(name))
+
+    def final_reads(self, name: bytes) -> Iterable[Operation[Any]]:
+        return [ops.Status(name)]
+
+    def prune(self) -> None:
+        for name, semaphore in list(self.table.items()):
+            if not (semaphore.stays or semaphore.leases or self.wait_queue(name)):
+                del self.table[name]
+
+    def held(self) -> Iterable[Hold]:
+        return [lease for semaphore in self.table.values() for lease in semaphore.leases]
+
+    def end(self, ended: list[int], fences: set[Number]) -> None:
+        for semaphore in self.table.values():
+            semaphore.leases = [lease for lease in semaphore.leases if lease.fence not in fences]
+
+    def do_acquire(self, session_id: int, sequence: int, operation: ops.Acquire) -> OperationResult | None:
+        name, max_leases = operation.name, operation.max_leases
+        semaphore = self.table.setdefault(name, Semaphore(max_leases, operation.stays))
+        if semaphore.max_leases != max_leases:
+            return Code.CONFLICT, [semaphore.max_leases]
+        is_next = all(wait.name != name for wait in self.waits_before(session_id, sequence))
+        if is_next and len(semaphore.leases) < max_leases:
+            semaphore.leases.append(Hold(session_id, Number()))
+            return Code.OK, semaphore.leases[-1].fence
+        return None if operation.wait else (Code.HELD, None)
+
+    def do_release(self, session_id: int, sequence: int, operation: ops.Release) -> OperationResult:
+        for semaphore in [self.table[operation.name]] if operation.name in self.table else []:
+            for lease in semaphore.leases:
+                if (lease.session, lease.fence.value) == (session_id, operation.fence):
+                    semaphore.leases.remove(lease)
+                    return Code.OK, None
+        return NOT_HOLDER
+
+    def do_close(self, session_id: int, sequence: int, operation: ops.Close) -> OperationResult:
+        semaphore = self.table.pop(operation.name, None)
+        for wait in self.wait_queue(operation.name):
+            self.store.finish(wait, (Code.CLOSED, None))
+        if semaphore is not None:
+            self.store.voided_fences += [lease.fence for lease in semaphore.leases]
+        return Code.OK, semaphore is not None
+
+    def read_status(self, state: tuple[int, int, int] | None, operation: ops.Status) -> OperationResult:
+        return Code.OK, state
+
+
+# Workload.
+
+
+def _leases_of(name: str) -> int:
+    return numeric_suffix(name, "s") or numeric_suffix(name, "anonymous")
+
+
+def _handle(caller: Caller, name: str) -> aio.Semaphore:
+    leases, objects = _leases_of(name), caller.objects
+    if name.startswith("anonymous"):
+        # like the generated name of a handle that is pickled for other clients
+        name = f"semaphore-{leases:032x}"
+    return objects.checkout_handle(
+        lambda on_lost: objects.new(aio.Semaphore, leases, name, on_lost=on_lost), (aio.Semaphore, name)
+    )
+
+
+async def _acquire(caller: Caller, step: Step, value: str) -> None:
+    semaphore = _handle(caller, step.name)
+    granted = await caller.call(step, "acquire_lease", None, semaphore.acquire(step_timeout_s(step)))
+    await hold_and_release(caller, step, granted, semaphore, "release_lease")
+
+
+async def _value(caller: Caller, step: Step, value: str) -> None:
+    semaphore = _handle(caller, step.name)
+    await query_handle(caller, step, "semaphore_value", semaphore, semaphore.get_value())
+
+
+async def _close(caller: Caller, step: Step, value: str) -> None:
+    semaphore = _handle(caller, step.name)
+    await query_handle(caller, step, "close_semaphore", semaphore, semaphore.close())
+
+
+_THEME: Final = Theme(
+    "semaphore",
+    ("s2", "anonymous1", "s1", "anonymous2", "s3"),
+    (
+        Call("semaphore", 9, _acquire, waits=True, hold_ms=HOLDS_MS),
+        Call("semaphore_value", 2, _value),
+        Call("close_semaphore", 1, _close, closes=True),
+    ),
+    changes=("semaphore",),
+    reads=("semaphore_value",),
+)
+
+
+def _lease(record: Any) -> list[Share]:
+    return [Share(f"semaphore {record.name}", 1, _leases_of(record.name))]
+
+
+KIND: Final = Kind(
+    models=(Semaphores,),
+    themes=(_THEME,),
+    grants={"acquire_lease": Grant("release_lease", _lease)},
+    refusals={SemaphoreClosed: "close_semaphore"},
+)

@@ -1,0 +1,155 @@
+"""Runs a test with one seed: builds the simulated world, and runs the test and its fixtures inside it."""
+
+from __future__ import annotations
+
+import gc
+import sys
+import traceback
+import warnings
+from typing import Any, Final
+
+import msgspec
+import pytest
+from _pytest.runner import runtestprotocol
+
+from raftcoord.testing.chaos.calls import watch_calls
+from raftcoord.testing.chaos.checked_replica import CheckedReplica
+from raftcoord.testing.chaos.interpreter import REPLICAS, Outcome, Task, uses_former_name
+from raftcoord.testing.chaos.points import watch_application
+from raftcoord.testing.chaos.program import ProgramHost
+from raftcoord.testing.chaos.report import Timeline
+from raftcoord.testing.chaos.run import Chaos
+from raftcoord.testing.chaos.shared_clients import share_clients
+from raftcoord.testing.raft_checks.safety import RaftChecks
+from raftcoord.testing.world import stdlib_patches, threads
+from raftcoord.testing.world.hosts import ReplicaHost, server_config
+from raftcoord.testing.world.programs import patch_for_programs
+from raftcoord.testing.world.violation import Violation
+from raftcoord.testing.world.world import World
+
+IDLE_TIMEOUT_S: Final = 300.0  # simulated time after which an idle test counts as hung
+# hidden in stack traces
+_HIDDEN_FRAME_PATHS: Final = ("/raftcoord/", "/_pytest/", "/pluggy/", "/threading.py")
+SEGMENT_BYTES: Final = 64 * 1024  # small, because each journal segment is preallocated
+
+_current: list[Chaos] = []
+
+
+def current_chaos() -> Chaos:
+    """Return the fixture object of the current run."""
+    return _current[0]
+
+
+def new_world(seed: int) -> World[ReplicaHost]:
+    """Return a world with checked replicas that have not been started."""
+    world: World[ReplicaHost] = World(seed)
+    checks = RaftChecks(len(REPLICAS), founders=REPLICAS)
+    for number, name in enumerate(REPLICAS, start=1):
+        world.replicas[name] = replica = CheckedReplica(
+            name,
+            server_config(name, REPLICAS, ops_listen="", segment_bytes=SEGMENT_BYTES),
+            number=number,
+            seed=seed,
+            scheduler=world.scheduler,
+            network=world.network,
+        )
+        replica.checks = checks
+    return world
+
+
+def warm_up() -> None:
+    """Run replicas briefly, so that every forked run inherits their once-per-process initialization."""
+    world = new_world(0)
+    for host in world.replicas.values():
+        host.start()
+    world.scheduler.run(1.0)
+    world.close()
+
+
+def run_item(item: Any, task: Task) -> Outcome:
+    """Run a test with one seed. This patches the process permanently, so it should exit afterwards."""
+    gc.disable()  # finalizers must run at deterministic points
+    stdlib_patches.entropy.reseed(task.seed)
+    world, timeline = new_world(task.seed), Timeline()
+    chaos = Chaos(world, timeline, task, waits_for_recovery=not uses_former_name(item))
+    _current[:] = [chaos]
+    watch_calls(chaos.on_point, chaos.on_response)
+    watch_application(chaos.on_point, chaos.log_event)
+    stdlib_patches.on_refusal[:] = [chaos.on_refusal]
+    threads.on_uncaught[:] = [chaos.on_uncaught]
+    share_clients()
+    return msgspec.structs.replace(
+        _run_test(item, world, chaos, timeline),
+        injected=chaos.injected,
+        fault_count=chaos.fault_count,
+        systematic_fault=chaos.systematic_fault,
+        responses=chaos.responses,
+        seen=list(chaos.points.seen),
+        reached=chaos.points.reached,
+        candidates=chaos.points.candidates,
+        warnings=chaos.audit.warnings,
+        doubts=chaos.doubts(),
+    )
+
+
+def _run_test(item: Any, world: World[ReplicaHost], chaos: Chaos, timeline: Timeline) -> Outcome:
+    reports: list[pytest.TestReport] = []
+    test = ProgramHost(
+        world,
+        "the test",
+        lambda: reports.extend(runtestprotocol(item, log=False, nextitem=None)),
+        number=0,
+        log_event=chaos.log_event,
+        on_end=lambda: None,
+    )
+    with patch_for_programs(), warnings.catch_warnings():
+        for host in world.replicas.values():
+            host.start()
+        test.start()
+        try:
+            while not test.is_done:
+                world.scheduler.run(world.scheduler.now + IDLE_TIMEOUT_S, lambda: test.is_done)
+                if not test.is_done and chaos.idle_s > IDLE_TIMEOUT_S:
+                    return _hang_outcome(test, timeline)
+        except Violation as violation:
+            return Outcome(failure=str(violation), kind="raftcoord", lines=timeline.as_data())
+    if test.error is not None:
+        raise test.error
+    outcome, refusal = _outcome_from_reports(reports, timeline), chaos.audit.refusal
+    if refusal is None or outcome.failure:
+        return outcome
+    failure = f"{''.join(traceback.format_exception(refusal))}\nThe error was caught, but the call never ran."
+    return Outcome(failure=failure, kind=type(refusal).__name__, lines=timeline.as_data())
+
+
+def _hang_outcome(test: ProgramHost, timeline: Timeline) -> Outcome:
+    """Return the failure for a hung test, with the stack at which it is blocked."""
+    assert test.process is not None
+    frame = sys._current_frames()[test.process.loop.program.main_thread.ident]
+    lines = traceback.format_stack(frame)
+    place = "".join(line for line in lines if not any(directory in line for directory in _HIDDEN_FRAME_PATHS))
+    return Outcome(
+        failure=f"{place}\nThe test is blocked here: nothing has happened for {IDLE_TIMEOUT_S:g} simulated "
+        "seconds.",
+        kind="waits",
+        lines=timeline.as_data(),
+    )
+
+
+def _outcome_from_reports(reports: list[pytest.TestReport], timeline: Timeline) -> Outcome:
+    for report in reports:
+        if report.skipped:
+            reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else report.longreprtext
+            return Outcome(failure=reason.removeprefix("Skipped: "), kind="skipped")
+        if report.failed:
+            crash = getattr(report.longrepr, "reprcrash", None)
+            message = getattr(crash, "message", report.longreprtext)
+            if message.startswith("assert "):  # the values in the message change during shrinking
+                message = "AssertionError"
+            return Outcome(
+                failure=report.longreprtext,
+                kind=message.partition(":")[0].partition("\n")[0],
+                lines=timeline.as_data(),
+                output=report.capstdout + report.capstderr,
+            )
+    return Outcome()

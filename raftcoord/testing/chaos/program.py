@@ -1,0 +1,192 @@
+"""A worker under test: a supervised process on its own simulated host.
+
+Invariants:
+  1. A worker that is killed or raises a raftcoord error is restarted, as a production supervisor would do,
+     because faults cause both. So is a worker that finds SQLite locked after a fault. Any other exception is
+     a bug and ends the run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from raftcoord.protocol.errors import RaftcoordError
+from raftcoord.runtime import Runtime
+from raftcoord.sync.loop_thread import call
+from raftcoord.testing.chaos.shared_clients import open_clients
+from raftcoord.testing.world.hosts import CLIENT_PORT, ReplicaHost, SimRng
+from raftcoord.testing.world.loops import ProgramNetwork
+from raftcoord.testing.world.process import Process, SimClock
+from raftcoord.testing.world.programs import ProgramLoop
+from raftcoord.testing.world.scheduler import seeded_rng
+from raftcoord.testing.world.threads import SimThread, run_as
+from raftcoord.testing.world.world import World
+
+RESTART_S: Final = (0.1, 1.0)
+SESSION_TTL_S: Final = 10.0  # the default, assumed until the worker receives a response
+
+EventLogger = Callable[[str, str, bool], None]
+
+
+class UserLoop(ProgramLoop):
+    """Executes the synchronous calls that the threads of one simulated process make.
+
+    Attributes:
+        main_thread: the thread on which the worker started.
+        session_ttl_s: the TTL of the session that received the latest response.
+    """
+
+    def __init__(self, process: Process, runtime: Runtime, main_thread: threading.Thread) -> None:
+        super().__init__(process, runtime, threading.Thread(name="raftcoord-loop"))
+        self.main_thread, self.session_ttl_s = main_thread, SESSION_TTL_S
+        self._callbacks: deque[Callable[[], object]] = deque()
+        self._is_calling_back = False
+
+    def run_callback(self, function: Callable[[], object]) -> None:
+        """Queue a user callback. Callbacks run in order on a separate thread, so they may block."""
+        self._callbacks.append(function)
+        if not self._is_calling_back:
+            self._is_calling_back = True
+            threading.Thread(target=self._run_callbacks, name="raftcoord-callbacks", daemon=True).start()
+
+    def _run_callbacks(self) -> None:
+        while self._callbacks:
+            result = self._callbacks.popleft()()
+            if inspect.iscoroutine(result):
+                asyncio.run(result)
+        self._is_calling_back = False
+
+
+class ProgramHost:
+    """A simulated host that runs and supervises one worker.
+
+    Args:
+        log_event: records `(actor, text, is_fault)` in the trace.
+        on_end: called when the worker has ended and will not be restarted.
+        has_faults: returns whether any fault has been injected.
+
+    Attributes:
+        response_count: the number of responses that the worker has received, across restarts.
+        error: the unexpected exception that ended the worker, or None.
+        crash: the first exception that caused a restart before any fault, or None.
+    """
+
+    def __init__(
+        self,
+        world: World[ReplicaHost],
+        name: str,
+        function: Callable[[], object],
+        *,
+        number: int,
+        log_event: EventLogger,
+        on_end: Callable[[], None],
+        has_faults: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self.name, self.number = name, number
+        self.process: Process | None = None
+        self.response_count = 0
+        self.is_done = False
+        self.error: BaseException | None = None
+        self.crash: BaseException | None = None
+        self._has_faults = has_faults
+        self.function, self._world, self._log_event, self._on_end = function, world, log_event, on_end
+        self._rng = seeded_rng(world.seed, name)
+        self._starts = 0
+        self.clock = SimClock(world.scheduler, start_s=5000.0 + number, rate=1.0)
+
+    def __repr__(self) -> str:
+        return f"<ProgramHost {self.name}#{self._starts} {self.process!r}>"
+
+    def start(self) -> None:
+        """Start the worker in a new process, unless it is running or done."""
+        if self.is_done or self.process is not None:
+            return
+        self._starts += 1
+        if self._starts > 1:
+            self._log_event(self.name, "is restarted", False)
+        world = self._world
+        self.process = process = Process(
+            world.scheduler, name=self.name, number=100 + self.number, clock=self.clock, rng=self._rng
+        )
+        process.on_death.append(self._died)
+        runtime = Runtime(
+            clock=self.clock,
+            rng=SimRng(seeded_rng(world.seed, self.name, self._starts)),
+            network=ProgramNetwork(
+                world.network, process, self.name, [(name, CLIENT_PORT) for name in world.replicas]
+            ),
+        )
+        main = threading.Thread(name="MainThread", target=self._main)
+        UserLoop(process, runtime, main)
+        SimThread(process, lambda: run_as(main)).start()
+
+    def _main(self) -> None:
+        process = self.process
+        assert process is not None
+        try:
+            result = self.function()
+            if inspect.iscoroutine(result):
+                asyncio.run(result)
+            self._shut_down(process.loop.program)
+        except RaftcoordError as error:
+            self._log_event(self.name, f"raises {type(error).__name__}: {error}", True)
+            self._note_crash(error)
+        except SystemExit as system_exit:
+            self.is_done = system_exit.code in (None, 0)
+            if not self.is_done:
+                self._log_event(self.name, f"exits with {system_exit.code!r}", True)
+                self._note_crash(system_exit)
+        except BaseException as error:
+            if self._has_faults() and getattr(error, "sqlite_errorname", "").startswith("SQLITE_BUSY"):
+                # Not logged as a fault, which would extend the run for as long as the lock is held.
+                self._log_event(self.name, f"raises {type(error).__name__}: {error}", False)
+            else:
+                self.is_done, self.error = True, self.error or error
+        else:
+            self.is_done = True
+        process.kill()
+
+    def _note_crash(self, error: BaseException) -> None:
+        if self.crash is None and not self._has_faults():
+            self.crash = error
+
+    def _shut_down(self, program: UserLoop) -> None:
+        """Imitate interpreter shutdown: join the non-daemon threads, then close the clients."""
+        for thread in threading.enumerate():
+            if not thread.daemon and thread is not program.main_thread and _belongs_to(thread, program):
+                thread.join()
+        for client in open_clients(program):
+            call(client.close())
+
+    def _died(self) -> None:
+        self.process = None
+        self._world.network.process_died(self.name)
+        if self.is_done:
+            self._on_end()
+        else:
+            low_s, high_s = RESTART_S
+            self._world.scheduler.after(low_s + (high_s - low_s) * self._rng.random(), self.start)
+
+    def end(self) -> None:
+        """Kill the worker without restarting it."""
+        self.is_done = True
+        if self.process is not None:
+            self.process.kill()
+        else:
+            self._on_end()
+
+    @property
+    def session_ttl_s(self) -> float:
+        """The TTL of the worker's session."""
+        program: UserLoop | None = None if self.process is None else self.process.loop.program
+        return SESSION_TTL_S if program is None else program.session_ttl_s
+
+
+def _belongs_to(thread: threading.Thread, program: UserLoop) -> bool:
+    simulated: SimThread | None = vars(thread).get("_simulated")
+    return simulated is not None and simulated.process is program.process

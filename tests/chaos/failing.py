@@ -1,0 +1,65 @@
+"""Tests, most of them deliberately failing, that are run by `test_failures.py`."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from typing import Any
+
+import pytest
+
+from raftcoord import Client, Queue, Variable
+
+if "raftcoord.testing.chaos.one_test" in sys.modules:
+    from raftcoord.testing.chaos import one_run
+
+    one_run.IDLE_TIMEOUT_S = 30.0  # affects only this subprocess; simulated minutes cost real seconds
+
+
+def worker() -> None:
+    with Client(session_ttl="2s"):
+        while True:
+            order = Queue("orders").get()
+            time.sleep(0.2)
+            Variable(("done", order)).set(True)
+
+
+def test_an_order_is_lost(raftcoord_chaos: Any) -> None:
+    Queue("orders").put(7)
+    raftcoord_chaos.run(worker, until=lambda: Variable(("done", 7)).get(default=False), timeout="5s")
+
+
+def test_an_order_is_lost_in_a_deployment(raftcoord_chaos: Any) -> None:
+    Queue("orders").put(7)
+    is_done = Variable(("done", 7))
+    raftcoord_chaos.run(worker, until=lambda: is_done.get(default=False), kinds=["kill_all"], timeout="1s")
+
+
+@pytest.mark.raftcoord_seeds(1)
+def test_passes(raftcoord_chaos: Any) -> None:
+    raftcoord_chaos.run(lambda: Variable("n").set(1), kinds=["kill"])
+
+
+def test_records_its_seed(raftcoord_accidents: Any) -> None:
+    with open(os.environ["SEEDS"], "a") as file:
+        print(raftcoord_accidents.seed, file=file)
+
+
+@pytest.mark.raftcoord_seeds(1)
+def test_something_real_decides(raftcoord_chaos: Any) -> None:
+    with open("/proc/self/stat" if os.path.exists("/proc/self/stat") else __file__) as file:
+        raftcoord_chaos.run(lambda: Variable("pid").set(int(file.read().split()[0])), kinds=())
+    pytest.fail("as it must")
+
+
+@pytest.mark.raftcoord_seeds(1)
+def test_nobody_puts_an_order(raftcoord_chaos: Any) -> None:
+    Queue("orders").get()
+
+
+@pytest.mark.raftcoord_seeds(1)
+def test_a_replica_stops(raftcoord_chaos: Any) -> None:
+    replica = raftcoord_chaos._world.replicas["r2"]
+    replica.server._on_engine_failure(RuntimeError("as if it were broken"))
+    time.sleep(1)

@@ -1,0 +1,204 @@
+"""Standard library calls are simulated, and those that cannot be simulated are rejected."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import datetime
+import os
+import pickle
+import queue
+import random
+import secrets
+import socket
+import subprocess
+import threading
+import time
+import uuid
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from raftcoord import Client, Queue, Variable, aio
+from raftcoord.simulator.faults.tokens import token_of
+
+pytestmark = pytest.mark.raftcoord_seeds(2)
+LONG_S = 50
+
+
+def test_clocks_dates_and_chance(raftcoord_chaos: Any) -> None:
+    drawn = []
+
+    def program() -> None:
+        clocks = (time.time, time.monotonic, time.perf_counter, lambda: time.time_ns() / 1e9)
+        before = [clock() for clock in clocks]
+        time.sleep(LONG_S)
+        assert [clock() - then for clock, then in zip(clocks, before, strict=True)] == pytest.approx(
+            [LONG_S] * len(clocks), abs=0.1
+        )
+        now = datetime.datetime.now(datetime.UTC)
+        assert now.timestamp() == pytest.approx(time.time(), abs=0.001)
+        assert now.date() == datetime.date.today() == datetime.date(2026, 1, 1)
+        assert time.strftime("%Y") == "2026"
+        assert isinstance(now, datetime.datetime)
+        assert isinstance(now, datetime.date)
+        assert pickle.loads(pickle.dumps(now)) == now  # noqa: S301
+        Variable("now").set(now)
+        assert Variable("now").get() == now
+        drawn.extend([random.random(), random.Random().random(), uuid.uuid4(), uuid.uuid1()])
+        drawn.extend([secrets.token_hex(), os.urandom(8)])
+
+    raftcoord_chaos.run(program, kinds=())
+    assert len(set(drawn)) == 6
+
+
+def test_threads_locks_and_pools(raftcoord_chaos: Any) -> None:
+    number = Variable("n")
+    lock_of_module = threading.Lock()
+
+    def program() -> None:
+        results: queue.Queue[int] = queue.Queue()
+
+        def count(by: int) -> None:
+            with lock_of_module:
+                before = number.get(default=0)
+                time.sleep(0.01)
+                number.set(before + by)
+            results.put(by)
+
+        threads = [threading.Thread(target=count, args=(by,)) for by in (1, 10, 100)]
+        for thread in threads:
+            thread.start()
+        assert all(thread.is_alive() for thread in threads)
+        for thread in threads:
+            thread.join()
+        assert sum(results.get() for _ in threads) == number.get() == 111
+        with concurrent.futures.ThreadPoolExecutor(4) as pool:
+            assert sorted(pool.map(number.add, [1] * 8)) == list(range(112, 120))
+        event = threading.Event()
+        threading.Timer(5, event.set).start()
+        assert not event.wait(1)
+        assert event.wait()
+        with pytest.raises(queue.Empty):
+            results.get(timeout=1)
+
+    raftcoord_chaos.run(program, kinds=())
+
+
+def test_asyncio(raftcoord_chaos: Any) -> None:
+    async def count() -> int:
+        await asyncio.sleep(random.random())
+        return await aio.Variable("n").add(1)
+
+    async def program() -> None:
+        async with aio.Client():
+            async with asyncio.TaskGroup() as group:
+                tasks = [group.create_task(count()) for _ in range(5)]
+            assert sorted(task.result() for task in tasks) == [1, 2, 3, 4, 5]
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(1):
+                    await asyncio.sleep(LONG_S)
+            assert await asyncio.to_thread(Variable("n").add, 1) == 6
+            time.sleep(0.1)  # noqa: ASYNC251  # as some applications do
+
+    raftcoord_chaos.run(program, lambda: asyncio.run(asyncio.sleep(1)), kinds=())
+
+
+def test_an_event_loop_for_each_request(raftcoord_chaos: Any) -> None:
+    lock = aio.Lock("stock")  # its client is shared by the simulated processes
+
+    async def view() -> None:
+        async with lock:
+            await aio.Variable("orders").add()
+
+    def server() -> None:
+        asyncio.run(view())
+        asyncio.run(view())
+        request = threading.Thread(target=asyncio.run, args=(view(),))
+        request.start()
+        request.join()
+
+    raftcoord_chaos.run(server, server, kinds=())
+    assert Variable("orders").get() == 6
+
+
+@pytest.mark.parametrize(
+    ("refused", "instead"),
+    [
+        (lambda: socket.create_connection(("127.0.0.1", 9)), "table"),
+        (lambda: subprocess.run(["true"], check=True), "stub it in the test"),
+        (lambda: os.fork(), "pass the function to `run`"),
+    ],
+)
+def test_what_is_refused(raftcoord_chaos: Any, refused: Callable[[], object], instead: str) -> None:
+    with pytest.raises(RuntimeError, match=f"not simulated: .*{instead}"):
+        raftcoord_chaos.run(refused, kinds=())
+
+
+@pytest.mark.filterwarnings("ignore:`until=` was already true")
+def test_a_program_that_does_not_end(raftcoord_chaos: Any) -> None:
+    with pytest.raises(AssertionError, match="sleeper did not finish within 5 s of the last fault"):
+        raftcoord_chaos.run(sleeper, kinds=(), timeout=5)
+    raftcoord_chaos.run(sleeper, until=lambda: True)
+
+
+def sleeper() -> None:
+    with Client():
+        time.sleep(LONG_S)
+
+
+def test_addresses_and_tokens_of_production(raftcoord_chaos: Any) -> None:
+    def program() -> None:
+        with Client("db1.example:7400,db2.example:7400", token=token_of("web").text) as client:
+            Variable("n", client=client).add(1)
+
+    raftcoord_chaos.run(program, kinds=())
+    assert Variable("n").get() == 1
+
+
+def test_accidents_that_a_test_causes(raftcoord_chaos: Any) -> None:
+    starts = []
+
+    def program() -> None:
+        starts.append(time.time())
+        with Client(session_ttl="1s"):
+            Variable("n").add(1)
+            time.sleep(2)
+
+    raftcoord_chaos.cause("kill", after="variable 'n': add")
+    raftcoord_chaos.cause("kill", at="1s")
+    raftcoord_chaos.run(program, kinds=())
+    assert len(starts) == 3
+    assert Variable("n").get() == 3
+    with pytest.raises(ValueError, match="unknown fault kind 'flood': choose from 'kill', "):
+        raftcoord_chaos.cause("flood")
+
+
+def test_cause_ignores_responses_before_at(raftcoord_chaos: Any) -> None:
+    seen = []
+
+    def worker() -> None:
+        while len(seen) < 3:
+            seen.append(Variable("n").add(1))
+            time.sleep(2)
+
+    Variable("n").set(0)
+    raftcoord_chaos.cause("kill", at="1s", after="add")
+    raftcoord_chaos.run(worker, kinds=())
+    assert seen == [1, 3, 4]
+
+
+@pytest.mark.filterwarnings("ignore:the test never calls `run`")
+def test_cause_refuses_an_unknown_target(raftcoord_chaos: Any) -> None:
+    raftcoord_chaos.cause("kill", program=sleeper)
+    with pytest.raises(ValueError, match="sleeper, is not a worker"):
+        raftcoord_chaos.run(lambda: None)
+
+
+def test_former_names_and_public_operation_names(raftcoord_accidents: Any) -> None:
+    Queue("orders").put(7)
+    raftcoord_accidents.cause("stand still", after="queue 'orders': claim → 7", lasts="3s")
+    start_s = time.monotonic()
+    raftcoord_accidents.run(lambda: Queue("orders").claim().ack(), kinds=())
+    assert time.monotonic() - start_s > 3
