@@ -73,7 +73,7 @@ model-check: $(VENV)/.created ## Model-check the recovery design at larger bound
 	$(BIN)/python tests/model/searches.py --deep
 
 mutate: $(VENV)/.installed ## Mutation testing (MUTATE_ARGS="--changed main" covers only your change)
-	PYTHONPATH=.ci $(BIN)/python -m mutation $(MUTATE_ARGS)
+	PYTHONPATH=tools $(BIN)/python -m mutation $(MUTATE_ARGS)
 
 coverage: $(VENV)/.installed ## Coverage of consensus and the state machine under simulation (SEEDS=300)
 	$(BIN)/coverage run --branch --include='raftcoord/storage/*,raftcoord/members/*,raftcoord/peers/*,raftcoord/raft/*,raftcoord/machine/*' \
@@ -84,14 +84,14 @@ docs: $(VENV)/.installed-docs ## Build the manual into build/site
 	$(BIN)/python -m sphinx --quiet --fail-on-warning --keep-going --jobs auto docs build/site
 
 generate: $(VENV)/.installed ## Regenerate synchronous classes, exports and reference pages (CHECK=1 only checks)
-	$(BIN)/python .ci/generate_sync.py $(if $(CHECK),--check)
+	$(BIN)/python tools/generate_sync.py $(if $(CHECK),--check)
 
 screenshot: $(VENV)/.installed ## Retake the screenshot of `raftcoord ui`; needs Chromium
-	$(BIN)/python .ci/screenshot.py
+	$(BIN)/python tools/screenshot.py
 
 lint: $(VENV)/.installed ## Check formatting, lint rules, types, architecture rules and generated files
-	$(BIN)/python .ci/generate_sync.py --check
-	$(BIN)/python .ci/screenshot.py --check
+	$(BIN)/python tools/generate_sync.py --check
+	$(BIN)/python tools/screenshot.py --check
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	.ci/types $(BIN)/mypy
@@ -109,7 +109,7 @@ bench-dask: $(VENV)/.installed-bench ## Benchmark raftcoord.dask against Dask's 
 
 celery-suites: $(VENV)/.installed-bench ## Run Celery's and kombu's test suites on Redis and on raftcoord (CELERY=CLONE KOMBU=CLONE)
 	$(PIP) install pydantic pytest-rerunfailures
-	$(BIN)/python .ci/celery_suites.py $(if $(CELERY),--celery $(CELERY)) $(if $(KOMBU),--kombu $(KOMBU))
+	$(BIN)/python tools/celery_suites.py $(if $(CELERY),--celery $(CELERY)) $(if $(KOMBU),--kombu $(KOMBU))
 
 clean: ## Remove build output and caches
 	rm -rf build clients/typescript/build clients/typescript/node_modules .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -14,24 +14,22 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from benchmarks import (
+from benchmarks import page
+from benchmarks.harness import plot, report, targets
+from benchmarks.harness.cases import CASES, client_cases
+from benchmarks.harness.figures import OWN, Figure
+from benchmarks.harness.host import describe_host
+from benchmarks.scenarios import (
     big_state,
     failover,
     http_api,
     outages,
-    page,
     pauses,
-    plot,
-    report,
     round_trips,
     scale,
     side_by_side,
     sizing,
-    targets,
 )
-from benchmarks.cases import CASES, client_cases
-from benchmarks.figures import OWN, Figure
-from benchmarks.host import describe_host
 from benchmarks.systems.all_systems import SYSTEMS
 from benchmarks.systems.system import System
 

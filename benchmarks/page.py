@@ -20,11 +20,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
-from benchmarks import plot, round_trips
-from benchmarks.cases import REAL_ROUND_TRIP, ROUND_TRIPS_MS, SYNC, distance_title
-from benchmarks.figures import OWN, Figure, Series
-from benchmarks.report import number
-from benchmarks.sizing import QUOTA
+from benchmarks.harness import plot
+from benchmarks.harness.cases import REAL_ROUND_TRIP, ROUND_TRIPS_MS, SYNC, distance_title
+from benchmarks.harness.figures import OWN, Figure, Series
+from benchmarks.harness.report import number
+from benchmarks.scenarios import round_trips
+from benchmarks.scenarios.sizing import QUOTA
 
 DOCS: Final = Path(__file__).resolve().parents[1] / "docs"
 PAGE: Final = DOCS / "reference" / "benchmarks.md"

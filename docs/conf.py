@@ -2,8 +2,8 @@
 
 Pages are plain Markdown and readable without Sphinx. `read` preprocesses each page:
   1. `<!-- the site has here: file CHANGELOG.md -->`, and everything above it, is replaced by the result of
-     `for_site.file`.
-  2. Links to files outside `docs/` point to the pages that include them; see `for_site.with_links`.
+     `site_pages.file`.
+  2. Links to files outside `docs/` point to the pages that include them; see `site_pages.with_links`.
   3. `<!-- toctree … -->` becomes a toctree directive.
   4. A code block's title becomes its caption: ```` ```python title="worker.py" ````.
   5. SVG images are inlined, so that they follow the light or dark theme.
@@ -16,9 +16,9 @@ import sys
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).parent))
+sys.path.insert(0, str(Path(__file__).parents[1] / "tools"))
 
-import for_site
+import site_pages
 
 from raftcoord.version import __version__
 
@@ -71,10 +71,10 @@ def read(app: Any, name: str, source: list[str]) -> None:
     """Preprocess a page's source before Sphinx parses it."""
     whole = FILE.search(source[0])
     if whole is None:
-        text = for_site.with_links(source[0], (Path(app.srcdir) / name).parent)
+        text = site_pages.with_links(source[0], (Path(app.srcdir) / name).parent)
     else:
-        text = getattr(for_site, whole[1])(whole[2]) + "\n" + source[0][whole.end() :]
-        app.env.note_dependency(str(for_site.ROOT / whole[2]))
+        text = getattr(site_pages, whole[1])(whole[2]) + "\n" + source[0][whole.end() :]
+        app.env.note_dependency(str(site_pages.ROOT / whole[2]))
     text = TOCTREE.sub(r"```{toctree}\n:hidden:\n\n\1```", text)
     text = TITLED_BLOCK.sub(r"```{code-block} \1\n:caption: \2\n", text)
     text = PICTURE.sub(r"```{raw} html\n:file: \1\n```", text)

@@ -14,7 +14,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final, TypeAlias
 
-from benchmarks.host import describe_host
+from benchmarks.harness.host import describe_host
 from jepsen_tests.report.page import write_index
 from jepsen_tests.run import RESULTS
 from jepsen_tests.settings import Settings

@@ -27,13 +27,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from benchmarks.clusters import raftcoord_cluster
 from benchmarks.dask import comparison
 from benchmarks.dask.comparison import Comparison
 from benchmarks.dask.processes import DaskProcesses
 from benchmarks.dask.sections import SECTIONS, Samples, Section
-from benchmarks.host import busy_s, describe_host
-from benchmarks.side_by_side import OTHERS_CPU_MAX
+from benchmarks.harness.clusters import raftcoord_cluster
+from benchmarks.harness.host import busy_s, describe_host
+from benchmarks.scenarios.side_by_side import OTHERS_CPU_MAX
 from raftcoord.version import __version__
 
 ROOT: Final = Path(__file__).resolve().parents[2]

@@ -1,7 +1,7 @@
 """Compares the results of raftcoord and Dask, and formats them as a table or JSON.
 
 Invariants:
-  1. Ratios are computed per round, before taking the median (see `benchmarks.figures`).
+  1. Ratios are computed per round, before taking the median (see `benchmarks.harness.figures`).
   2. A figure that has a target reports whether the target was met.
 """
 

@@ -23,7 +23,7 @@ from raftcoord.protocol.addresses import parse_address
 
 ZONES: Final = 3
 PINGS: Final = 41
-DISTANCE: Final = Path(__file__).parents[1] / "distance.py"
+DISTANCE: Final = Path(__file__).parents[1] / "harness" / "distance.py"
 
 Addresses: TypeAlias = Sequence[str]
 

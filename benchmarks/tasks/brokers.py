@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from benchmarks.clusters import RaftcoordCluster, raftcoord_cluster
+from benchmarks.harness.clusters import RaftcoordCluster, raftcoord_cluster
 from benchmarks.systems.redis_server import run_redis
 
 ROOT: Final = Path(__file__).resolve().parents[2]

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import for_site
-import generated
+import generate_reference
 import msgspec
 import pytest
+import site_pages
 from autojump_loop import run
 from class_reference import asyncio_classes, classes, markdown
 from server_harness import serving
@@ -25,10 +25,10 @@ PACKAGE = Path(raftcoord.__file__).parent
 
 
 def test_error_reference_gives_cause_and_fix_for_every_error() -> None:
-    errors = [error for _, members in generated.error_classes() for error in members.values()]
+    errors = [error for _, members in generate_reference.error_classes() for error in members.values()]
     assert LimitReached in errors
     for error in errors:
-        assert all(generated.cause_and_cure(error))
+        assert all(generate_reference.cause_and_cure(error))
 
 
 def test_error_reference_rejects_docstring_without_cause_and_fix() -> None:
@@ -36,21 +36,21 @@ def test_error_reference_rejects_docstring_without_cause_and_fix() -> None:
         """Something happened."""
 
     with pytest.raises(ValueError, match="Silent needs paragraphs"):
-        generated.cause_and_cure(Silent)
+        generate_reference.cause_and_cure(Silent)
 
 
 def test_settings_reference_lists_every_setting_with_default() -> None:
     for table, settings in (("", ServerConfig), ("limits", Limits)):
-        names = re.findall(r"^\| `(\w+)` \|", generated.settings(table), re.MULTILINE)
+        names = re.findall(r"^\| `(\w+)` \|", generate_reference.settings(table), re.MULTILINE)
         assert names == [field.name for field in msgspec.structs.fields(settings) if field.name != "limits"]
     assert (
         "| `segment_bytes` | 16 MiB | size of a log segment file (64 KiB to 1024 MiB) |"
-        in generated.settings()
+        in generate_reference.settings()
     )
 
 
 def test_cli_reference_lists_commands_with_options() -> None:
-    text = generated.commands()
+    text = generate_reference.commands()
     assert "## raftcoord queue put\n" in text
     assert "## raftcoord backup\n" in text
     assert "--dead-letters QUEUE" in text
@@ -58,8 +58,8 @@ def test_cli_reference_lists_commands_with_options() -> None:
 
 def cited_in_internals(pattern: str) -> set[Any]:
     """Return the matches of `pattern` in the hand-written parts of the pages in `docs/internals`."""
-    pages = [page.read_text("utf-8") for page in (generated.HERE / "internals").glob("*.md")]
-    return {match for text in pages for match in re.findall(pattern, generated.PART.sub("", text))}
+    pages = [page.read_text("utf-8") for page in (generate_reference.DOCS / "internals").glob("*.md")]
+    return {match for text in pages for match in re.findall(pattern, generate_reference.PART.sub("", text))}
 
 
 def test_methods_cited_in_internals_docs_exist() -> None:
@@ -75,7 +75,7 @@ def test_modules_and_functions_cited_in_internals_docs_exist() -> None:
     paths = cited_in_internals(r"`([a-z_.]+/(?:[a-z_]+/)*(?:\w+\.py)?)`")
     assert len(paths) > 15
     assert [
-        path for path in paths if not any((root / path).exists() for root in (PACKAGE, for_site.ROOT))
+        path for path in paths if not any((root / path).exists() for root in (PACKAGE, site_pages.ROOT))
     ] == []
     functions = cited_in_internals(r"`(\w+)` in `([\w/]+\.py)`")
     assert functions
@@ -86,7 +86,7 @@ def test_modules_and_functions_cited_in_internals_docs_exist() -> None:
 
 def test_docs_build_rewrites_repository_links_to_site_paths() -> None:
     text = "[a](docs/concepts/clients.md#queue) [b](pyproject.toml) [c](https://x.org/y) [d](CONTRIBUTING.md)"
-    assert for_site.with_links(text, for_site.ROOT) == (
+    assert site_pages.with_links(text, site_pages.ROOT) == (
         "[a](/concepts/clients.md#queue) b [c](https://x.org/y) [d](/internals/contributing.md)"
     )
 
@@ -98,16 +98,16 @@ def problems_in(page: Path, text: str) -> Iterator[str]:
         yield "the page is blank"
     if re.search(r"^[`:]{3,}\{", text, re.MULTILINE):
         yield "it has a directive, which only the site understands"
-    for part in generated.PART.finditer(text):
+    for part in generate_reference.PART.finditer(text):
         if not COMMENT.sub("", part[0]).strip():
             yield f"{part['name']} is empty"
     for file in re.findall(r"^<!-- the site has here: \w+ (\S+) -->$", text, re.MULTILINE):
-        links = [(page.parent / link).resolve() for _, link, _ in for_site.LINK.findall(seen)]
-        if for_site.ROOT / file not in links:
+        links = [(page.parent / link).resolve() for _, link, _ in site_pages.LINK.findall(seen)]
+        if site_pages.ROOT / file not in links:
             yield f"nothing leads to {file}"
 
 
-@pytest.mark.parametrize("page", sorted(generated.HERE.rglob("*.md")), ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", sorted(generate_reference.DOCS.rglob("*.md")), ids=lambda page: page.stem)
 def test_docs_pages_are_readable_as_plain_markdown(page: Path) -> None:
     assert list(problems_in(page, page.read_text("utf-8"))) == []
 
@@ -125,7 +125,7 @@ def test_docs_pages_are_readable_as_plain_markdown(page: Path) -> None:
     ],
 )
 def test_docs_check_detects_page_unreadable_as_plain_markdown(text: str, fault: str) -> None:
-    assert any(found.startswith(fault) for found in problems_in(generated.HERE / "page.md", text))
+    assert any(found.startswith(fault) for found in problems_in(generate_reference.DOCS / "page.md", text))
 
 
 def test_docs_generator_detects_and_rewrites_stale_page(
@@ -137,13 +137,13 @@ def test_docs_generator_detects_and_rewrites_stale_page(
         "# Promises\n\n<!-- `make generate` writes this: promises -->\nold\n<!-- until here -->\nend\n"
     )
     with pytest.raises(SystemExit, match=r"docs/page.md is out of date: run `make generate`"):
-        generated.main(["--check"], page.parent)
-    generated.main([], page.parent)
+        generate_reference.main(["--check"], page.parent)
+    generate_reference.main([], page.parent)
     assert capsys.readouterr().out == "wrote docs/page.md\n"
     text = page.read_text()
     assert "\nold\n" not in text
     assert text.endswith("<!-- until here -->\nend\n")
-    generated.main(["--check"], page.parent)
+    generate_reference.main(["--check"], page.parent)
 
 
 def test_api_reference_covers_public_classes_and_methods() -> None:
@@ -178,10 +178,10 @@ def test_api_reference_converts_docstring_to_markdown() -> None:
 def test_reference_lists_replica_metrics_and_request_types(tmp_path: Path) -> None:
     async def look() -> None:
         async with serving(tmp_path) as server:
-            listed = re.findall(r"^\| `(\w+)`", generated.metrics(), re.MULTILINE)
+            listed = re.findall(r"^\| `(\w+)`", generate_reference.metrics(), re.MULTILINE)
             families = list(ReplicaCollector(server.observe, str(tmp_path)).collect())
             assert {family.name for family in families} <= {name.removesuffix("_total") for name in listed}
 
     run(look())
-    requests = re.findall(r"^\| `(\w+)\(", generated.requests(), re.MULTILINE)
+    requests = re.findall(r"^\| `(\w+)\(", generate_reference.requests(), re.MULTILINE)
     assert {"keep_alive", "look", "member_add", "session_end", "token_rotate", "refusals"} <= set(requests)

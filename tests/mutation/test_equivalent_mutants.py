@@ -1,4 +1,4 @@
-"""Keeps `.ci/mutation/equivalent.toml` in step with the code that it quotes."""
+"""Keeps `tools/mutation/equivalent.toml` in step with the code that it quotes."""
 
 from __future__ import annotations
 

@@ -71,7 +71,7 @@ reason = "its change cannot be made any more"
 
 def mutate(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-c", COMMAND, str(folder), "--jobs", "2", *arguments]
-    path = f"{Path(__file__).parents[2]}/.ci:{folder}"
+    path = f"{Path(__file__).parents[2]}/tools:{folder}"
     return subprocess.run(
         command, capture_output=True, text=True, timeout=120, env={"PYTHONPATH": path, "TMPDIR": str(folder)}
     )

@@ -53,7 +53,7 @@ TOP = "top level"
 FILE_LINES_MAX = 800
 FUNCTION_LINES_MAX = 60
 PACKAGE_MODULES_MAX = 30
-SOURCE_DIRECTORIES = (PACKAGE, ".ci", "benchmarks", "docs", "examples", "jepsen_tests", "tests")
+SOURCE_DIRECTORIES = (PACKAGE, "tools", "benchmarks", "docs", "examples", "jepsen_tests", "tests")
 
 PACKAGES = frozenset(
     {"admin", "backup", "protocol", "machine", "runtime", "storage", "members", "peers", "raft", "server"}
@@ -565,7 +565,7 @@ def test_version_gates_have_names() -> None:
 
 
 def test_files_and_functions_are_small() -> None:
-    files = sources(PACKAGE, ".ci", "benchmarks", "examples", "jepsen_tests", "tests")
+    files = sources(PACKAGE, "tools", "benchmarks", "examples", "jepsen_tests", "tests")
     assert not [line for file in files for line in size_complaints(file, text_of(file))]
 
 

@@ -11,12 +11,13 @@ from typing import Any
 
 import pytest
 
-from benchmarks import generator, path_of_a_set, report
-from benchmarks.failover import longest_pause_s
-from benchmarks.figures import Figure, Load, Series, percentile
-from benchmarks.h2load import parse_load
-from benchmarks.notification_latency import NotificationProbe
-from benchmarks.scale import longest_step_ms
+from benchmarks.harness import generator, report
+from benchmarks.harness.figures import Figure, Load, Series, percentile
+from benchmarks.harness.h2load import parse_load
+from benchmarks.harness.notification_latency import NotificationProbe
+from benchmarks.scenarios import path_of_a_set
+from benchmarks.scenarios.failover import longest_pause_s
+from benchmarks.scenarios.scale import longest_step_ms
 from benchmarks.systems.protobuf import decode, encode
 
 

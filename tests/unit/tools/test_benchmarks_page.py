@@ -8,9 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import outages, page, plot, report, targets
-from benchmarks.cases import CASES, REAL_ROUND_TRIP, ROUND_TRIPS_MS, SYNC, distance_title
-from benchmarks.figures import Figure, Series
+from benchmarks import page
+from benchmarks.harness import plot, report, targets
+from benchmarks.harness.cases import CASES, REAL_ROUND_TRIP, ROUND_TRIPS_MS, SYNC, distance_title
+from benchmarks.harness.figures import Figure, Series
+from benchmarks.scenarios import outages
 
 
 def zones(*, times_etcd: float, median_ms: float) -> list[Figure]:

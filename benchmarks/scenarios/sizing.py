@@ -18,11 +18,11 @@ from typing import Final, TypeAlias
 
 import uvloop
 
-from benchmarks.admin_actions import TIMEOUT_S
-from benchmarks.clusters import raftcoord_cluster
-from benchmarks.figures import Figure, Series, run_sections
-from benchmarks.host import resident_bytes
-from benchmarks.scale import SMALL, take_snapshot
+from benchmarks.harness.admin_actions import TIMEOUT_S
+from benchmarks.harness.clusters import raftcoord_cluster
+from benchmarks.harness.figures import Figure, Series, run_sections
+from benchmarks.harness.host import resident_bytes
+from benchmarks.scenarios.scale import SMALL, take_snapshot
 from raftcoord import Client, LocalCluster, Variable, aio
 
 QUOTA: Final = "counted by the quota"

@@ -27,10 +27,10 @@ from typing import Any, Final, TypeAlias
 import aiohttp
 import uvloop
 
-from benchmarks import h2load
-from benchmarks.clusters import raftcoord_cluster
-from benchmarks.figures import OWN, Figure, Load, Series, run_sections
-from benchmarks.host import cpu_s
+from benchmarks.harness import h2load
+from benchmarks.harness.clusters import raftcoord_cluster
+from benchmarks.harness.figures import OWN, Figure, Load, Series, run_sections
+from benchmarks.harness.host import cpu_s
 from benchmarks.systems.servers import HOST, Servers, free_ports, is_listening
 from benchmarks.systems.system import System
 from raftcoord import Admin, Client, Queue

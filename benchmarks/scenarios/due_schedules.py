@@ -1,7 +1,7 @@
 """Measures many schedules firing at once while another client reads.
 
-`python -m benchmarks.due_schedules` prints the time until all items are enqueued, and the longest read in
-that period. The clients and three replicas share this machine.
+`python -m benchmarks.scenarios.due_schedules` prints the time until all items are enqueued, and the longest
+read in that period. The clients and three replicas share this machine.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from typing import Final
 
 import uvloop
 
-from benchmarks import report
-from benchmarks.clusters import raftcoord_cluster
-from benchmarks.figures import Figure
+from benchmarks.harness import report
+from benchmarks.harness.clusters import raftcoord_cluster
+from benchmarks.harness.figures import Figure
 from raftcoord import aio
 
 AT_ONCE: Final = 500  # how many schedules are created concurrently

@@ -22,7 +22,7 @@ from typing import Any, Final, TypeAlias
 
 import uvloop
 
-from benchmarks.figures import Figure
+from benchmarks.harness.figures import Figure
 from benchmarks.systems.raftcoord_replicas import MEMBERS
 from benchmarks.systems.servers import Servers
 from benchmarks.systems.zones import addresses, in_zones, run_relay

@@ -128,7 +128,7 @@ def run(suite: str, clone: Path, report: Path, environment: dict[str, str], sele
         command += ["-p", "celery.contrib.pytest"]
         command += [f"--junitxml={report}", *(tests if suite == "celery" else ["test_kombu.py"]), *selection]
         paths = {
-            "PYTHONPATH": os.pathsep.join((name, str(ROOT / ".ci"))),
+            "PYTHONPATH": os.pathsep.join((name, str(ROOT / "tools"))),
             "PATH": os.pathsep.join((str(Path(sys.executable).parent), os.environ["PATH"])),  # for `celery`
         }
         subprocess.run(command, cwd=folder, env={**os.environ, **environment, **paths}, check=False)

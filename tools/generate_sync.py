@@ -1,6 +1,6 @@
 """Generates `objects/KIND/sync.py` and the public exports from the asyncio `objects/KIND/*handle.py` classes.
 
-It then runs `docs/generated.py`, which updates the generated parts of the manual.
+It then runs `tools/generate_reference.py`, which updates the generated parts of the manual.
 
 Each asyncio class gets a synchronous *twin* with the same name, public members, signatures and docstrings.
   1. Coroutine methods run on the loop thread. Plain methods and properties run in the calling thread, on its
@@ -374,5 +374,5 @@ def main(options: list[str], root: Path = ROOT) -> None:
 if __name__ == "__main__":
     main(sys.argv[1:])
     # Use a new process, so that it imports the files that were just written.
-    manual = [sys.executable, str(ROOT / "docs" / "generated.py"), *sys.argv[1:]]
+    manual = [sys.executable, str(ROOT / "tools" / "generate_reference.py"), *sys.argv[1:]]
     sys.exit(subprocess.run(manual, check=False).returncode)

@@ -16,9 +16,9 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from benchmarks.figures import Load, percentile
-from benchmarks.generator import PROCESS_TIMEOUT_S, Job
-from benchmarks.host import reaped_cpu_s
+from benchmarks.harness.figures import Load, percentile
+from benchmarks.harness.generator import PROCESS_TIMEOUT_S, Job
+from benchmarks.harness.host import reaped_cpu_s
 from benchmarks.systems.protobuf import encode
 
 METHODS: Final = {"set": "Put", "get": "Range"}

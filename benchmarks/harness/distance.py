@@ -1,4 +1,4 @@
-"""A TCP proxy that adds a one-way delay: `python benchmarks/distance.py MS LISTEN=TARGET…`.
+"""A TCP proxy that adds a one-way delay: `python benchmarks/harness/distance.py MS LISTEN=TARGET…`.
 
 A server that its peers reach only through this proxy appears to be in another zone. The proxy shares the CPU
 with the servers, so it is a single loop over raw system calls. (The timers of asyncio and uvloop also have

@@ -19,10 +19,10 @@ from typing import Final
 
 import uvloop
 
-from benchmarks.admin_actions import Operator
-from benchmarks.clusters import fill, raftcoord_cluster
-from benchmarks.failover import SETTLE_S, Writer, longest_pause_s
-from benchmarks.figures import Figure
+from benchmarks.harness.admin_actions import Operator
+from benchmarks.harness.clusters import fill, raftcoord_cluster
+from benchmarks.harness.figures import Figure
+from benchmarks.scenarios.failover import SETTLE_S, Writer, longest_pause_s
 from raftcoord import aio
 
 REPETITIONS: Final = 10

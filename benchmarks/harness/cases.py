@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeAlias
 
-from benchmarks.figures import Load
+from benchmarks.harness.figures import Load
 
 Reading: TypeAlias = tuple[str, str, Callable[[Load], float]]  # name suffix, unit, getter
 

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from benchmarks.cases import ROUND_TRIPS_MS, ZONES_CONNECTIONS, distance_title, sets_from
-from benchmarks.figures import OWN, Figure
+from benchmarks.harness.cases import ROUND_TRIPS_MS, ZONES_CONNECTIONS, distance_title, sets_from
+from benchmarks.harness.figures import OWN, Figure
 
 ROWS: Final = {"": "writes/s", ", median": "median latency (ms)"}
 # Markers and line styles differ too, for color-blind readers.

@@ -48,7 +48,8 @@ from raftcoord.server.ops.prometheus import ReplicaCollector
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.simulator.checks.invariants import INVARIANTS
 
-HERE = Path(__file__).resolve().parent
+ROOT = Path(__file__).resolve().parents[1]
+DOCS = ROOT / "docs"
 PART = re.compile(
     r"(?P<begin><!-- `make generate` writes this: (?P<name>\w+)(?: (?P<about>\S+))? -->\n)"
     r".*?(?P<end><!-- until here -->)",
@@ -192,7 +193,7 @@ def promises() -> str:
 
 def alerts() -> str:
     """Return the table of alerts in `cluster/alerts.yml`."""
-    (group,) = yaml.safe_load((HERE.parent / "cluster" / "alerts.yml").read_text("utf-8"))["groups"]
+    (group,) = yaml.safe_load((ROOT / "cluster" / "alerts.yml").read_text("utf-8"))["groups"]
     rows = ["| Alert | Meaning | What to do |", "|---|---|---|"]
     for rule in group["rules"]:
         summary = re.sub(r"(queue|gateway|task) \{\{ \S+ }}", r"\1", rule["annotations"]["summary"])
@@ -229,7 +230,7 @@ def metrics() -> str:
         seen.engine, disk_checked_ago_s=0.0, counters=dict.fromkeys(ENGINE_COUNTERS, 0.0)
     )
     seen = msgspec.structs.replace(seen, engine=engine)
-    return _metrics_table(ReplicaCollector(lambda: seen, str(HERE)).collect())
+    return _metrics_table(ReplicaCollector(lambda: seen, str(DOCS)).collect())
 
 
 def http_metrics() -> str:
@@ -260,7 +261,7 @@ def http_errors() -> str:
 def excerpt(source: str) -> str:
     """Return part of an example: the functions in `FILE.go:NAME,…`, or `FILE.mts` from its first import."""
     file, _, names = source.partition(":")
-    text = (HERE.parent / "examples" / file).read_text("utf-8")
+    text = (ROOT / "examples" / file).read_text("utf-8")
     if file.endswith(".mts"):
         return "```typescript\n" + text[text.index("\nimport ") + 1 :] + "```"
     functions = {
@@ -310,7 +311,7 @@ def written(page: str) -> str:
     return PART.sub(part, page)
 
 
-def main(options: list[str], folder: Path = HERE) -> None:
+def main(options: list[str], folder: Path = DOCS) -> None:
     parser = argparse.ArgumentParser(description="Update the generated parts of the manual.")
     parser.add_argument("--check", action="store_true", help="do not write; fail if a page is out of date")
     is_check = parser.parse_args(options).check

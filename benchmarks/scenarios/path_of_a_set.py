@@ -1,4 +1,4 @@
-"""Traces the functions that one `Variable.set` runs through: `python -m benchmarks.path_of_a_set`.
+"""Traces the functions that one `Variable.set` runs through: `python -m benchmarks.scenarios.path_of_a_set`.
 
 Three replicas and a client run on one event loop in this process, with real sockets and files. Several writes
 are recorded, each until the cluster is quiescent again. The path consists of the functions that every
@@ -174,7 +174,7 @@ def _is_called_by_name(file: str, function: str) -> bool:
 
 def main() -> int:
     parser = argparse.ArgumentParser(
-        prog="python -m benchmarks.path_of_a_set",
+        prog="python -m benchmarks.scenarios.path_of_a_set",
         description="Trace one Variable.set, and count its cross-file calls (marked with >).",
     )
     parser.add_argument("--quiet", action="store_true", help="print only the counts")

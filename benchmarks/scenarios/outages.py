@@ -27,8 +27,8 @@ from typing import Final, NamedTuple
 
 import uvloop
 
-from benchmarks.failover import SETTLE_S, longest_pause_s
-from benchmarks.figures import OWN, Figure, Series
+from benchmarks.harness.figures import OWN, Figure, Series
+from benchmarks.scenarios.failover import SETTLE_S, longest_pause_s
 from benchmarks.systems.etcd import EtcdDriver
 from benchmarks.systems.system import Step, System
 from benchmarks.systems.zones import Zones, in_zones

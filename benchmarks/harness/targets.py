@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from benchmarks.cases import REAL_ROUND_TRIP, SYNC, distance_title, sets_from
-from benchmarks.figures import Figure
-from benchmarks.report import number
+from benchmarks.harness.cases import REAL_ROUND_TRIP, SYNC, distance_title, sets_from
+from benchmarks.harness.figures import Figure
+from benchmarks.harness.report import number
 
 # (round-trip time in ms, connections) -> minimum throughput, as a multiple of etcd's.
 TIMES_ETCD: Final = {(0, 100): 5, (1, 10): 2, (1, 30): 3, (1, 100): 6, (5, 100): 3}

@@ -14,9 +14,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from benchmarks.clusters import RaftcoordCluster, fill, raftcoord_cluster
-from benchmarks.figures import Figure
-from benchmarks.host import resident_bytes
+from benchmarks.harness.clusters import RaftcoordCluster, fill, raftcoord_cluster
+from benchmarks.harness.figures import Figure
+from benchmarks.harness.host import resident_bytes
 from raftcoord import Client, Variable
 from raftcoord.admin.observer import ObserveError, ReplicaConnection
 

@@ -11,8 +11,8 @@ import re
 from pathlib import Path
 from typing import Any
 
-HERE = Path(__file__).resolve().parent
-ROOT = HERE.parent
+ROOT = Path(__file__).resolve().parents[1]
+DOCS = ROOT / "docs"
 PLACES = {  # repository file -> the site page that includes it
     "README.md": "index.md",
     "CHANGELOG.md": "reference/changelog.md",
@@ -38,16 +38,16 @@ def with_links(text: str, folder: Path) -> str:
         label, target, part = found.groups()
         file = (folder / target).resolve()
         page = PLACES.get(str(file.relative_to(ROOT)))
-        if page is None and not file.is_relative_to(HERE):
+        if page is None and not file.is_relative_to(DOCS):
             return str(label)
-        return f"[{label}](/{page or file.relative_to(HERE)}{part or ''})"
+        return f"[{label}](/{page or file.relative_to(DOCS)}{part or ''})"
 
     return LINK.sub(link, text)
 
 
 def file(path: str) -> str:
     """Return a repository file as a site page."""
-    source, page = ROOT / path, HERE / PLACES[path]
+    source, page = ROOT / path, DOCS / PLACES[path]
 
     def picture(found: re.Match[str]) -> str:
         target = os.path.relpath(source.parent / found[2], page.parent)
@@ -59,7 +59,7 @@ def file(path: str) -> str:
 def notebook(path: str) -> str:
     """Return a notebook as Markdown, including its outputs."""
     cells = json.loads((ROOT / path).read_text("utf-8"))["cells"]
-    return with_links("\n\n".join(map(_cell, cells)), HERE)
+    return with_links("\n\n".join(map(_cell, cells)), DOCS)
 
 
 def _cell(cell: dict[str, Any]) -> str:

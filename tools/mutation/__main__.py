@@ -72,7 +72,7 @@ RAFTCOORD: Final = Project(
     ),
     tests=("tests/unit", "tests/transcripts", "tests/property", "tests/simulation"),
     seeds=range(1, 17),
-    marks=Path(".ci/mutation/equivalent.toml"),
+    marks=Path("tools/mutation/equivalent.toml"),
     with_processes=tuple(
         f"tests/integration/test_{name}.py"
         for name in ("server_process", "faults", "client_processes", "client_interrupts", "backup")

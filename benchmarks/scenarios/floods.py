@@ -1,7 +1,7 @@
 """Measures write latency while unauthenticated clients flood one of the leader's ports.
 
-A flood uses CPU on this machine whatever its target. So `python -m benchmarks.floods` alternates between the
-leader and a baseline listener that discards everything, and computes ratios within each round.
+A flood uses CPU on this machine whatever its target. So `python -m benchmarks.scenarios.floods` alternates
+between the leader and a baseline listener that discards everything, and computes ratios within each round.
 
 Floods go only to listeners that this program has started on loopback. Each flood has a fixed number of
 connections, and stops when its measurement ends.
@@ -27,9 +27,9 @@ from typing import Final, TypeAlias
 
 import uvloop
 
-from benchmarks import report
-from benchmarks.clusters import RaftcoordCluster, raftcoord_cluster
-from benchmarks.figures import Figure, Series, percentile
+from benchmarks.harness import report
+from benchmarks.harness.clusters import RaftcoordCluster, raftcoord_cluster
+from benchmarks.harness.figures import Figure, Series, percentile
 from raftcoord import Admin, aio
 from raftcoord.local.ports import reserve
 from raftcoord.protocol.addresses import parse_address

@@ -1,4 +1,4 @@
-"""Measures the overhead of tokens and TLS: `python -m benchmarks.encryption`.
+"""Measures the overhead of tokens and TLS: `python -m benchmarks.scenarios.encryption`.
 
 Two clusters alternate: one uses plaintext, and the other encrypts all traffic, including peer traffic. Ratios
 are computed within each round. The cost of a new connection is the replica's CPU time for the handshake and
@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import Final
 from unittest import mock
 
-from benchmarks.clusters import RaftcoordCluster, raftcoord_cluster
-from benchmarks.generator import Generator, Job
-from benchmarks.host import cpu_s
+from benchmarks.harness.clusters import RaftcoordCluster, raftcoord_cluster
+from benchmarks.harness.generator import Generator, Job
+from benchmarks.harness.host import cpu_s
 from raftcoord import Admin
 from raftcoord.admin.observer import ReplicaConnection
 from raftcoord.client.token_source import TOKEN_ENVIRONMENT, TokenSource

@@ -22,20 +22,20 @@ from typing import Any, Final, TypeAlias
 
 import uvloop
 
-from benchmarks.admin_actions import TIMEOUT_S, Operator
-from benchmarks.big_state import poll, replica_status
-from benchmarks.clusters import RaftcoordCluster, fill, raftcoord_cluster
-from benchmarks.failover import Writer
-from benchmarks.figures import OWN, Figure, run_sections
-from benchmarks.generator import CONNECT_AT_A_TIME
-from benchmarks.host import cpu_s, resident_bytes, written_bytes
+from benchmarks.harness.admin_actions import TIMEOUT_S, Operator
+from benchmarks.harness.clusters import RaftcoordCluster, fill, raftcoord_cluster
+from benchmarks.harness.figures import OWN, Figure, run_sections
+from benchmarks.harness.generator import CONNECT_AT_A_TIME
+from benchmarks.harness.host import cpu_s, resident_bytes, written_bytes
+from benchmarks.scenarios.big_state import poll, replica_status
+from benchmarks.scenarios.failover import Writer
 from benchmarks.systems.raftcoord_replicas import MEMBERS, run_replicas
 from benchmarks.systems.servers import Servers
 from benchmarks.systems.zones import Addresses, Zones, in_zones
 from raftcoord import Admin, Client, LocalCluster, Variable, aio
 from raftcoord.admin.observer import ReplicaConnection
 
-TIMED_REPLICA: Final = Path(__file__).with_name("timed_replica.py")
+TIMED_REPLICA: Final = Path(__file__).parents[1] / "harness" / "timed_replica.py"
 SMALL: Final = b"x" * 100
 LARGE: Final = b"x" * 100_000
 WRITES_IN_FLIGHT: Final = 200

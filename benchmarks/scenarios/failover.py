@@ -21,8 +21,8 @@ from typing import Final
 
 import uvloop
 
-from benchmarks.clusters import RaftcoordCluster, raftcoord_cluster
-from benchmarks.figures import Figure
+from benchmarks.harness.clusters import RaftcoordCluster, raftcoord_cluster
+from benchmarks.harness.figures import Figure
 from raftcoord import aio
 from raftcoord.local.local_cluster import LocalCluster
 

@@ -3,8 +3,8 @@
 A replica serves no other request during a step, so the longest step is the latency that such work can add to
 a call. Steps are measured in CPU time, which other processes do not affect.
 
-`python -m benchmarks.longest_step variable store` measures only the requests for those kinds of object.
-Measuring all requests takes minutes; `python -m benchmarks.longest_step work` skips them.
+`python -m benchmarks.scenarios.longest_step variable store` measures only the requests for those kinds of
+object. Measuring all requests takes minutes; `python -m benchmarks.scenarios.longest_step work` skips them.
 
 Invariants:
   1. The log is not empty when the work starts, because log compaction is part of every snapshot.
@@ -23,11 +23,11 @@ from pathlib import Path
 from typing import Any, Final
 from unittest import mock
 
-from benchmarks import report
-from benchmarks.admin_actions import TIMEOUT_S, Operator
-from benchmarks.big_state import VARIABLES
-from benchmarks.figures import Figure
-from benchmarks.requests import worst
+from benchmarks.harness import report
+from benchmarks.harness.admin_actions import TIMEOUT_S, Operator
+from benchmarks.harness.figures import Figure
+from benchmarks.scenarios.big_state import VARIABLES
+from benchmarks.scenarios.requests import worst
 from raftcoord import aio
 from raftcoord.backup.restore import bootstrap_from_state
 from raftcoord.local.ports import reserve

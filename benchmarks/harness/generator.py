@@ -1,8 +1,8 @@
 """A closed-loop load generator that runs in its own process.
 
-`python -m benchmarks.generator` reads a `Job` as JSON from stdin, connects, prints `ready`, waits for a line,
-runs the load, and prints a `Load` as JSON. A separate process lets two generators run in parallel, and makes
-their CPU use measurable: a CPU-bound generator measures itself rather than the server.
+`python -m benchmarks.harness.generator` reads a `Job` as JSON from stdin, connects, prints `ready`, waits for
+a line, runs the load, and prints a `Load` as JSON. A separate process lets two generators run in parallel,
+and makes their CPU use measurable: a CPU-bound generator measures itself rather than the server.
 
 Invariants:
   1. The same loop drives every system: each connection sends its next request when the previous response
@@ -28,8 +28,8 @@ from typing import Any, cast
 
 import uvloop
 
-from benchmarks.figures import Load, percentile
-from benchmarks.notification_latency import NotificationProbe
+from benchmarks.harness.figures import Load, percentile
+from benchmarks.harness.notification_latency import NotificationProbe
 from benchmarks.systems.all_systems import SYSTEMS
 from benchmarks.systems.system import Driver, NotifyingDriver, Step
 
@@ -147,7 +147,7 @@ class Generator:
 
     def __init__(self, job: Job) -> None:
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "benchmarks.generator"],
+            [sys.executable, "-m", "benchmarks.harness.generator"],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

@@ -1,9 +1,9 @@
 """Measures how long many clients take to reconnect after a failover.
 
-In `python -m benchmarks.return_of_clients`, each client uses TLS and holds a lock. When the leader is killed,
-all clients move to the new leader at once. A client counts as reconnected when it has released its lock,
-which fails if its session expired. During the first 30 s, some clients have no standby connection yet (see
-`raftcoord/client/net/standby.py`).
+In `python -m benchmarks.scenarios.return_of_clients`, each client uses TLS and holds a lock. When the leader
+is killed, all clients move to the new leader at once. A client counts as reconnected when it has released its
+lock, which fails if its session expired. During the first 30 s, some clients have no standby connection yet
+(see `raftcoord/client/net/standby.py`).
 
 All clients share one process, and a handshake costs them as much CPU time as it costs the replica, so run
 this on an idle machine.
@@ -21,8 +21,8 @@ from typing import Final
 
 import uvloop
 
-from benchmarks.clusters import RaftcoordCluster, raftcoord_cluster
-from benchmarks.host import cpu_s
+from benchmarks.harness.clusters import RaftcoordCluster, raftcoord_cluster
+from benchmarks.harness.host import cpu_s
 from raftcoord import Admin, aio
 from raftcoord.protocol.errors import RaftcoordError
 

@@ -9,11 +9,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from benchmarks.figures import OWN, Figure
-from benchmarks.host import describe_host
+from benchmarks.harness.figures import OWN, Figure
+from benchmarks.harness.host import describe_host
 from raftcoord.version import __version__
 
-RESULTS: Final = Path(__file__).resolve().parent / "results"
+RESULTS: Final = Path(__file__).resolve().parents[1] / "results"
 
 
 def number(value: float, unit: str) -> str:

@@ -23,11 +23,11 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from benchmarks.cases import REAL_ROUND_TRIP, SYNC, Case, distance_title
-from benchmarks.figures import OWN, Figure, Load, Series
-from benchmarks.generator import Generator, Job
-from benchmarks.h2load import METHODS, H2load
-from benchmarks.host import busy_s, cpu_s, sync_ms
+from benchmarks.harness.cases import REAL_ROUND_TRIP, SYNC, Case, distance_title
+from benchmarks.harness.figures import OWN, Figure, Load, Series
+from benchmarks.harness.generator import Generator, Job
+from benchmarks.harness.h2load import METHODS, H2load
+from benchmarks.harness.host import busy_s, cpu_s, sync_ms
 from benchmarks.systems.all_systems import SYSTEMS
 from benchmarks.systems.system import RunningCluster, Setup, System
 from benchmarks.systems.zones import Zones, in_zones
