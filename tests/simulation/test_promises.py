@@ -6,11 +6,11 @@ import ast
 from collections.abc import Iterator
 from pathlib import Path
 
-import raftcoord.simulator
+import raftcoord
 from raftcoord.simulator.checks.invariants import INVARIANTS
 
-SIMULATION = Path(raftcoord.simulator.__file__).parent
-SOURCES = SIMULATION, SIMULATION.parent / "world", SIMULATION.parent / "raft_checks"
+PACKAGE = Path(raftcoord.__file__).parent
+SOURCES = PACKAGE / "simulator", PACKAGE / "testing" / "world", PACKAGE / "testing" / "raft_checks"
 
 FAILURES = ("Violation", "caller.fail", "self.fail")
 
