@@ -36,7 +36,7 @@ def require(release: str) -> None:
 
 
 @pytest.mark.parametrize("group", GROUPS)
-def test_a_sample_of_faults_loses_nothing_and_heals(group: str) -> None:
+def test_sampled_disk_faults_heal_without_data_loss(group: str) -> None:
     family = group.partition("/")[0]
     if family in old_releases.RELEASES:
         require(family)
@@ -59,14 +59,14 @@ def test_a_sample_of_faults_loses_nothing_and_heals(group: str) -> None:
         ("crash_and_fault/grown_rejoin", "then identity: reverted"),  # the new log under the old identity
     ],
 )
-def test_a_rare_second_fault_is_survived_at_every_step(group: str, fault: str) -> None:
+def test_second_disk_fault_during_recovery_is_survived_at_every_step(group: str, fault: str) -> None:
     verdicts = dict(run_group(group, only=fault))
     assert verdicts
     assert not {trial: verdict for trial, verdict in verdicts.items() if verdict.outcome.is_failure}
 
 
 @pytest.mark.parametrize("term", [2, 3])
-def test_a_log_without_the_repairs_hard_state_cannot_vote_in_the_floors_term(term: int) -> None:
+def test_vote_floor_prevents_voting_in_its_term_after_hard_state_loss(term: int) -> None:
     disk = FaultyDisk()
     disk.make_directory("/data")
     floor = VoteFloor(disk, "/data")
@@ -82,7 +82,7 @@ def test_a_log_without_the_repairs_hard_state_cannot_vote_in_the_floors_term(ter
 
 
 @pytest.mark.parametrize("name", ["young", "several_segments", "after_vote"])
-def test_the_wal_reader_agrees_with_the_memory_of_the_replica(name: str) -> None:
+def test_disk_sweep_wal_reader_matches_replica_memory(name: str) -> None:
     state = STATES[name]()
     read, observed = promises_by_batch(state.files), state.promises[identity_of(state.files)]
     assert [read[each.batch] for each in observed] == [each.promise for each in observed]
@@ -93,7 +93,7 @@ def test_the_wal_reader_agrees_with_the_memory_of_the_replica(name: str) -> None
     [(lambda files: NO_FAULT, True), (corrupt_log, False), (corrupt_snapshot, True), (lost_tail, True)],
     ids=["used", "catching_up", "repaired", "rejoined"],
 )
-def test_the_previous_release_opens_what_this_release_leaves(
+def test_downgrade_to_previous_release_opens_healed_data_directory(
     damage: Callable[[Files], Fault], has_caught_up: bool
 ) -> None:
     require(PREVIOUS_RELEASE)

@@ -124,7 +124,7 @@ VARIANTS = (
 
 
 @pytest.mark.parametrize("variant", VARIANTS, ids=lambda each: f"{each.break_product.__name__}-{each.group}")
-def test_the_judge_rejects_a_broken_variant(variant: Variant, monkeypatch: Patch) -> None:
+def test_disk_sweep_judge_rejects_broken_recovery_variant(variant: Variant, monkeypatch: Patch) -> None:
     for name in ("young", "after_vote", "grown_first", "five_voters", "catching_up"):
         STATES[name]()  # written by the intact product
     variant.break_product(monkeypatch)
@@ -142,7 +142,7 @@ def lost_from(files: Files, number: int) -> Fault:
     return Fault("last segment", "tail zeroed", "", {batch.file: data[: batch.start].ljust(len(data), b"\0")})
 
 
-def test_only_a_recent_unmarked_tail_is_excused(monkeypatch: Patch) -> None:
+def test_disk_sweep_judge_excuses_only_recent_unmarked_log_tail(monkeypatch: Patch) -> None:
     state, judge = STATES["busy"](), Judge()
     marked, last = synced_batch(state.files), list(batches(state.files))[-1]
     assert judge.verdict(state, lost_from(state.files, marked + 1)).outcome is Outcome.EXCLUDED

@@ -12,7 +12,7 @@ needs_spin = pytest.mark.skipif(bool(missing_tools()), reason=f"not installed: {
 
 @needs_spin
 @pytest.mark.parametrize("name", QUICK)
-def test_a_search_has_the_expected_outcome(name: str) -> None:
+def test_model_checker_search_has_expected_outcome(name: str) -> None:
     result = run_search(QUICK[name])
     assert result.outcome in QUICK[name].expected, (
         f"{result.details}\nreplay: python tests/model/searches.py -v {name}"
@@ -20,10 +20,10 @@ def test_a_search_has_the_expected_outcome(name: str) -> None:
 
 
 @needs_spin
-def test_a_search_that_stops_early_does_not_hold() -> None:
+def test_depth_limited_model_check_is_reported_incomplete() -> None:
     assert run_search(QUICK["rollback"], depth_max=5).outcome == INCOMPLETE
 
 
-def test_each_guard_is_removed_in_some_search() -> None:
+def test_every_recovery_model_guard_is_disabled_in_some_search() -> None:
     guards = set(re.findall(r"(?:#ifn?def |defined\()(NO_\w+)", MODEL.read_text(encoding="utf-8")))
     assert guards == {word for each in QUICK.values() for word in re.findall(r"NO_\w+", each.switches)}

@@ -80,19 +80,19 @@ def check(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
         pass
 
 
-same_folder = settings(
+shared_tmp_path = settings(
     max_examples=examples(100), deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
 
 
-@same_folder
+@shared_tmp_path
 @given(
     edits=st.lists(
         st.tuples(st.integers(0, 80) | st.integers(0, len(SNAPSHOT) - 1), st.integers(0, 255)), max_size=3
     )
 )
 @example(edits=[(len(SNAPSHOT) - len(REST), 0x81), (len(SNAPSHOT) - len(REST) + 1, 0x90)])  # {[]: …}
-def test_bytes_that_changed_before_they_were_summed(
+def test_fuzzed_backup_body_is_read_or_rejected_cleanly(
     edits: list[tuple[int, int]], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     body = bytearray(SNAPSHOT)
@@ -102,10 +102,10 @@ def test_bytes_that_changed_before_they_were_summed(
     check(tmp_path / "store.backup", capsys)
 
 
-@same_folder
+@shared_tmp_path
 @given(place=st.integers(0, 6), junk=JUNK)
 @example(place=6, junk=[["variables", []]])
-def test_a_description_that_makes_no_sense(
+def test_fuzzed_backup_snapshot_header_is_read_or_rejected_cleanly(
     place: int, junk: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     header = [*HEADER[:place], junk, *HEADER[place + 1 :]]
@@ -113,10 +113,10 @@ def test_a_description_that_makes_no_sense(
     check(tmp_path / "store.backup", capsys)
 
 
-@same_folder
+@shared_tmp_path
 @given(key=st.sampled_from([*INFO, "founders", "size_bytes"]), junk=SCALARS | st.lists(SCALARS, max_size=2))
 @example(key="taken_at_ms", junk=2**62)
-def test_a_first_line_that_makes_no_sense(
+def test_fuzzed_backup_metadata_is_read_or_rejected_cleanly(
     key: str, junk: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     write(tmp_path / "store.backup", SNAPSHOT, {key: junk})

@@ -29,15 +29,15 @@ def compare(left: bytes, right: bytes) -> bool:
     return answers.pop()
 
 
-def alike(value: Any, data: st.DataObject) -> Any:
+def similar(value: Any, data: st.DataObject) -> Any:
     """Return a similar value that may be packed differently."""
     if not data.draw(st.booleans()):
         return value
     if isinstance(value, dict):
         items = data.draw(st.permutations(list(value.items())))
-        return {key: alike(item, data) for key, item in items}
+        return {key: similar(item, data) for key, item in items}
     if isinstance(value, list | tuple):
-        return type(value)(alike(item, data) for item in value)
+        return type(value)(similar(item, data) for item in value)
     if isinstance(value, datetime.datetime) and value.tzinfo is not None and 1 < value.year < 9999:
         return value.astimezone(HOUR)
     if type(value) in (int, bool, float) and abs(value) < 2**53:
@@ -49,8 +49,8 @@ def alike(value: Any, data: st.DataObject) -> Any:
 
 @unhurried
 @given(VALUES, st.data())
-def test_values_that_are_about_the_same(value: Any, data: st.DataObject) -> None:
-    other = alike(value, data)
+def test_fast_and_slow_comparators_agree_on_similar_values(value: Any, data: st.DataObject) -> None:
+    other = similar(value, data)
     try:
         packed = pack_value([value]), pack_value([other])
     except ValueError:
@@ -60,14 +60,14 @@ def test_values_that_are_about_the_same(value: Any, data: st.DataObject) -> None
 
 @unhurried
 @given(VALUES, VALUES)
-def test_values_that_differ(left: Any, right: Any) -> None:
+def test_fast_and_slow_comparators_agree_on_unrelated_values(left: Any, right: Any) -> None:
     compare(pack_value(left), pack_value(right))
 
 
 @unhurried
 @given(BLOBS, BLOBS, st.binary(max_size=3))
 @example(b"\x91\xd4\x01\x90", b"\x91\xd4\x01\x90", b"")  # a truncated tuple
-def test_bytes_that_no_client_packs(left: bytes, right: bytes, end: bytes) -> None:
+def test_fast_and_slow_comparators_agree_on_malformed_blobs(left: bytes, right: bytes, end: bytes) -> None:
     """Two values that are malformed in the same way but differ elsewhere are not equal."""
     for one, other in (
         (left, right),
@@ -88,7 +88,7 @@ def nested(depth: int, number: float, *, in_tuples: bool) -> bytes:
     return packed
 
 
-def test_nesting_counts_in_lists_and_tuples() -> None:
+def test_value_comparison_applies_depth_limit_to_lists_and_tuples() -> None:
     for in_tuples in (False, True):
         answers = [
             compare(nested(depth, 1, in_tuples=in_tuples), nested(depth, 1.0, in_tuples=in_tuples))
@@ -97,7 +97,7 @@ def test_nesting_counts_in_lists_and_tuples() -> None:
         assert answers == [True, True, True, False, False, False, False, False]
 
 
-def test_keys_that_cannot_be_stored_equal_nothing() -> None:
+def test_dicts_with_unsupported_keys_compare_unequal() -> None:
     for key in (
         *([], [1], {}, msgpack.ExtType(1, b"\x90"), msgpack.ExtType(4, b"\x90")),
         *(
@@ -111,7 +111,7 @@ def test_keys_that_cannot_be_stored_equal_nothing() -> None:
         assert not compare(b"\x81" + packed + b"\x01", b"\x81\x01\x01")
 
 
-def test_numbers_of_all_types_and_sizes() -> None:
+def test_packed_number_comparison_matches_python_across_types() -> None:
     numbers = [0, 1, True, 2**63, 2**64 - 1, -(2**63), 2**53 + 1, 0.0, -0.0, 1.0, float(2**53), float(2**63)]
     numbers += [float("inf"), float("nan"), 0.1]
     decimals = [Decimal(text) for text in ("0", "-0", "1", "1.00", "0.1", "NaN", "Infinity", "1E+3", "1000")]

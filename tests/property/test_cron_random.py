@@ -72,7 +72,7 @@ def times_of(cron: Cron, after: datetime) -> Iterator[datetime]:
 
 @given(st.tuples(*FIELDS).map(" ".join), MOMENTS)
 @example("0 0 29 2 */7", datetime(2088, 3, 1))
-def test_in_utc_they_are_those_of_cronsim(text: str, after: datetime) -> None:
+def test_cron_run_times_in_utc_match_cronsim(text: str, after: datetime) -> None:
     after = after.replace(tzinfo=UTC)
     expected = list(islice(CronSim(text, after), 3))
     if expected:
@@ -88,7 +88,7 @@ def test_in_utc_they_are_those_of_cronsim(text: str, after: datetime) -> None:
     items(0, 23),
     st.integers(0, 5 * 24 * 60),
 )
-def test_when_clocks_change_the_rules_of_the_manual_count(
+def test_cron_run_times_across_dst_changes_follow_documented_rules(
     change: tuple[str, datetime], minute: str, hour: str, minutes: int
 ) -> None:
     zone, day = ZoneInfo(change[0]), change[1]

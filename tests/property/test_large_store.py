@@ -44,7 +44,7 @@ def without_collector() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_sharded_dict_behaves_like_a_dict(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sharded_dict_matches_dict_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     use_tiny_parts(monkeypatch, 4)
     rng = random.Random(seed)
     sharded: ShardedDict[int] = ShardedDict()
@@ -74,7 +74,7 @@ def test_a_sharded_dict_behaves_like_a_dict(seed: int, monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_chunked_deque_behaves_like_a_deque(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_chunked_deque_matches_deque_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     use_tiny_parts(monkeypatch, 3)
     rng, numbers = random.Random(seed), itertools.count()
     chunked: ChunkedDeque[int] = ChunkedDeque()
@@ -99,7 +99,7 @@ def test_a_chunked_deque_behaves_like_a_deque(seed: int, monkeypatch: pytest.Mon
         assert list(view) == expected
 
 
-def test_no_dict_holds_a_large_share_of_the_keys() -> None:
+def test_large_sharded_dict_keeps_every_shard_small() -> None:
     count = sharded_dict.UNSHARDED_KEYS_MAX + 5000
     sharded: ShardedDict[None] = ShardedDict()
     deadlines, kind = Deadlines(), Harness().machine._context.kinds["variables"]
@@ -112,7 +112,7 @@ def test_no_dict_holds_a_large_share_of_the_keys() -> None:
     assert not any(map(gc.is_tracked, sharded._shards))
 
 
-def test_no_dict_holds_a_large_share_of_the_deduplication_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deduplication_keys_are_stored_in_bounded_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     use_tiny_parts(monkeypatch, 10)
     keys = [b"%d" % number for number in range(1000)]
     dedup = DedupKeys(keys, [])
@@ -124,7 +124,7 @@ def test_no_dict_holds_a_large_share_of_the_deduplication_keys(monkeypatch: pyte
     assert (list(before[0]), list(dedup.fields()[0])) == (keys, keys[500:])
 
 
-def test_a_chunk_with_few_survivors_releases_its_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sparse_dict_chunk_releases_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     use_tiny_parts(monkeypatch, 500)
     sharded: ShardedDict[None] = ShardedDict()
     for number in range(1000):
@@ -135,7 +135,7 @@ def test_a_chunk_with_few_survivors_releases_its_memory(monkeypatch: pytest.Monk
     assert [sys.getsizeof(chunk) < 500 for chunk in sharded._chunks.values()] == [True, True]
 
 
-def test_freezing_a_table_does_not_copy_its_values(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_freezing_sharded_dict_does_not_copy_values(monkeypatch: pytest.MonkeyPatch) -> None:
     use_tiny_parts(monkeypatch, 10)
     sharded: ShardedDict[object] = ShardedDict()
     value = object()
@@ -149,7 +149,7 @@ def test_freezing_a_table_does_not_copy_its_values(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize(("ttl_ms", "delay_ms"), [(0, 0), (5000, 0), (0, 5000)])
-def test_a_snapshot_does_not_copy_a_queue(
+def test_snapshot_does_not_copy_queue_items(
     ttl_ms: int, delay_ms: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     use_tiny_parts(monkeypatch, 10)
@@ -169,7 +169,7 @@ def test_a_snapshot_does_not_copy_a_queue(
 
 
 @pytest.mark.parametrize("ttl_ms", [0, 5000])
-def test_an_item_returns_to_its_position_in_another_form(ttl_ms: int) -> None:
+def test_nacked_item_returns_to_original_queue_position(ttl_ms: int) -> None:
     """A nack adds a delivery count, and the old and new forms of the item cannot be compared."""
     harness = Harness()
     harness.apply(by_leader(RaiseVersion(3, "0.3.0")))
@@ -184,7 +184,7 @@ def test_an_item_returns_to_its_position_in_another_form(ttl_ms: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_snapshot_bytes_do_not_depend_on_the_parts(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_bytes_are_independent_of_chunk_sizes(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     log = list(itertools.islice(steps_of_seed(seed), 300))
 
     def snapshots() -> list[bytes]:
@@ -205,7 +205,7 @@ def test_snapshot_bytes_do_not_depend_on_the_parts(seed: int, monkeypatch: pytes
 
 @pytest.mark.usefixtures("without_collector")
 @pytest.mark.parametrize("seed", range(20))
-def test_a_restore_frees_the_old_state_without_the_collector(
+def test_snapshot_restore_frees_old_state_without_garbage_collector(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     use_tiny_parts(monkeypatch, 1)
@@ -219,7 +219,7 @@ def test_a_restore_frees_the_old_state_without_the_collector(
 
 
 @pytest.mark.parametrize("seed", range(24))
-def test_the_quota_counts_the_same_after_a_restore(seed: int) -> None:
+def test_quota_usage_is_unchanged_by_snapshot_restore(seed: int) -> None:
     machine, player = played([])
     machine.apply(0, [by_leader(RaiseVersion(4, "0.4.0"))])
     for number, step in enumerate(itertools.islice(steps_of_seed(seed), 300)):

@@ -51,7 +51,7 @@ from raftcoord.testing.queue_model import (
 WAITS: Final = object()
 
 
-class Thing(Protocol):
+class ReferenceObject(Protocol):
     """A trivially correct object that can also generate plausible operations."""
 
     def choose(self, rng: random.Random, number: int) -> Any: ...
@@ -176,7 +176,7 @@ class PlainQueueModel(QueueModel):
 class Kind:
     """A history generator, its checker, and the model for the brute-force search."""
 
-    thing: Callable[[], Thing]
+    thing: Callable[[], ReferenceObject]
     judge: Callable[[list[Operation]], Result]
     plain: Callable[[list[Operation]], Model]
     is_exact: bool = True
@@ -198,7 +198,7 @@ KINDS = {
 }
 
 
-def random_history(rng: random.Random, thing: Thing, count: int, overlap: int) -> list[Operation]:
+def random_history(rng: random.Random, thing: ReferenceObject, count: int, overlap: int) -> list[Operation]:
     """Run operations at times 0, 2, 4 ... Some lose their response, and some are lost before they run."""
     history: list[Operation] = []
     for number in range(1, count + 1):
@@ -251,7 +251,9 @@ def agree(kind: Kind, history: list[Operation]) -> bool:
 @pytest.mark.parametrize("name", KINDS)
 @settings(max_examples=examples(60), deadline=None)
 @given(rng=st.randoms(use_true_random=False), count=st.integers(0, 30), overlap=st.integers(0, 9))
-def test_what_really_happened_is_accepted(name: str, rng: random.Random, count: int, overlap: int) -> None:
+def test_linearizability_checker_accepts_valid_random_histories(
+    name: str, rng: random.Random, count: int, overlap: int
+) -> None:
     history = random_history(rng, KINDS[name].thing(), count, overlap)
     result = KINDS[name].judge(history)
     assert result.verdict is Verdict.LINEARIZABLE, result.explain()
@@ -260,7 +262,7 @@ def test_what_really_happened_is_accepted(name: str, rng: random.Random, count: 
 @pytest.mark.parametrize("name", KINDS)
 @settings(max_examples=examples(150), deadline=None)
 @given(rng=st.randoms(use_true_random=False), count=st.integers(1, 6), overlap=st.integers(0, 9))
-def test_the_checker_agrees_with_a_naive_search(
+def test_linearizability_checker_agrees_with_brute_force_search(
     name: str, rng: random.Random, count: int, overlap: int
 ) -> None:
     history = random_history(rng, KINDS[name].thing(), count, overlap)
@@ -269,7 +271,7 @@ def test_the_checker_agrees_with_a_naive_search(
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_a_good_part_of_what_is_corrupted_is_rejected(name: str) -> None:
+def test_linearizability_checker_rejects_many_corrupted_histories(name: str) -> None:
     kind, rng = KINDS[name], random.Random(name)
     accepted_count = 0
     for _ in range(300):

@@ -178,11 +178,11 @@ def play(choose: Choose, steps: int) -> None:
 
 @settings(max_examples=examples(100), deadline=None, print_blob=True)
 @given(data=st.data(), steps=st.integers(1, 40))
-def test_locks_are_granted_as_the_model_grants_them(data: st.DataObject, steps: int) -> None:
+def test_lock_grants_match_reference_model(data: st.DataObject, steps: int) -> None:
     """Hypothesis generates short runs and shrinks failures."""
     play(lambda options: data.draw(st.sampled_from(options)), steps)
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_locks_are_granted_as_the_model_grants_them_in_long_runs(seed: int) -> None:
+def test_lock_grants_match_reference_model_in_long_runs(seed: int) -> None:
     play(random.Random(seed).choice, 300)

@@ -38,7 +38,7 @@ JUNK = st.recursive(
 
 @settings(max_examples=examples(300), deadline=None, print_blob=True)
 @given(log=steps, path=st.lists(st.integers(0, 9), min_size=1, max_size=6), junk=JUNK, remove=st.booleans())
-def test_an_entry_with_junk_anywhere_is_applied_or_changes_nothing(
+def test_fuzzed_log_entry_is_applied_or_rejected_atomically(
     log: list[Step], path: list[int], junk: Any, remove: bool
 ) -> None:
     machine, player = played(log[:-4])
@@ -63,7 +63,7 @@ def test_an_entry_with_junk_anywhere_is_applied_or_changes_nothing(
 
 @settings(max_examples=examples(300), deadline=None, print_blob=True)
 @given(payload=st.binary(max_size=200) | JUNK.map(msgpack.packb))
-def test_an_entry_of_any_bytes_is_a_batch_or_a_machine_error(payload: bytes) -> None:
+def test_arbitrary_entry_bytes_apply_or_raise_machine_error(payload: bytes) -> None:
     machine, _ = played([])
     before = snapshot(machine)
     try:
@@ -73,7 +73,7 @@ def test_an_entry_of_any_bytes_is_a_batch_or_a_machine_error(payload: bytes) -> 
 
 
 @pytest.mark.parametrize("place", range(len(FOCUSES)), ids=["-".join(focus) for focus in FOCUSES])
-def test_random_steps_get_everywhere(place: int) -> None:
+def test_state_machine_fuzzer_reaches_success_for_every_operation(place: int) -> None:
     """Guards against a fuzzer that only triggers rejections, and so silently tests nothing."""
     answered: dict[type[Operation[Any]], Counter[Code]] = {operation: Counter() for operation in LOGGED}
     for seed in range(place, 6 * len(FOCUSES), len(FOCUSES)):
@@ -91,7 +91,7 @@ def test_random_steps_get_everywhere(place: int) -> None:
             assert all(codes[code] >= 3 for code in wanted), f"{name_of(operation)}: {codes}"
 
 
-def test_the_machine_has_a_method_for_all_that_operations_say_of_themselves() -> None:
+def test_state_machine_handlers_match_declared_operation_traits() -> None:
     assert Machine(KINDS).requests == LOGGED | READS
     assert {operation for operation in LOGGED | READS if operation.is_read} == READS
     waits = {operation for operation in LOGGED if issubclass(operation, WaitOperation)}

@@ -205,7 +205,7 @@ def against_model(focus: Focus) -> type[RuleBasedStateMachine]:
 
 
 @pytest.mark.parametrize("focus", FOCUSES, ids="-".join)
-def test_machine_against_model(focus: Focus) -> None:
+def test_state_machine_matches_reference_model(focus: Focus) -> None:
     run_state_machine_as_test(
         against_model(focus),
         settings=settings(
@@ -219,7 +219,7 @@ def test_machine_against_model(focus: Focus) -> None:
 
 
 @pytest.mark.parametrize("seed", range(examples(10) * len(FOCUSES)))
-def test_long_random_runs(seed: int) -> None:
+def test_state_machine_matches_reference_model_in_long_runs(seed: int) -> None:
     """Hypothesis favors short, simple runs. This finds bugs that need many sessions and a long history."""
     rng = random.Random(seed)
     both = Comparison()
@@ -231,7 +231,7 @@ def test_long_random_runs(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(examples(10) * len(FOCUSES)))
-def test_what_a_full_store_accepts_leaves_nothing_behind(seed: int) -> None:
+def test_full_store_never_grows_from_accepted_operations(seed: int) -> None:
     """Once all sessions have ended, the store has not grown by any value, item or message."""
     both = Comparison()
     is_over = (seed + seed // len(FOCUSES)) % 2  # alternates for each focus
@@ -259,7 +259,7 @@ def test_what_a_full_store_accepts_leaves_nothing_behind(seed: int) -> None:
         data_bytes = left_bytes
 
 
-def test_a_change_of_fullness_is_a_batch_that_reaches_deadlines() -> None:
+def test_quota_state_change_fires_due_deadlines_like_model() -> None:
     both = Comparison()
     fields = (("name", b"a"), ("limit", 1), ("per_ms", 2), ("cost", 2), ("wait_ms_max", 200))
     both.step(Act(0, 0, Acked(1, ()), Template(Reserve, fields), 0))  # due at once, but queued

@@ -47,7 +47,7 @@ def tiny_slices() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("seed", range(70))
-def test_commands_between_the_slices_of_many_snapshots_do_not_show(seed: int) -> None:
+def test_incremental_snapshot_is_isolated_from_concurrent_commands(seed: int) -> None:
     rng = random.Random(seed)
     log = steps_of_seed(seed)
     machine, player = played([])
@@ -68,7 +68,7 @@ def test_commands_between_the_slices_of_many_snapshots_do_not_show(seed: int) ->
 
 
 @pytest.mark.parametrize("seed", range(2 * len(FOCUSES)))
-def test_each_step_keeps_what_it_changes_for_the_snapshot_that_began_before_it(seed: int) -> None:
+def test_every_command_copies_on_write_during_snapshot(seed: int) -> None:
     """Checks single steps: in a longer run, one step's copy-on-write could hide another step's missing
     copy.
     """
@@ -82,16 +82,16 @@ def test_each_step_keeps_what_it_changes_for_the_snapshot_that_began_before_it(s
 
 @settings(max_examples=examples(60), deadline=None, print_blob=True)
 @given(before=steps, between=steps, after=steps, slices_written=st.integers(0, 20))
-def test_a_snapshot_that_was_given_up_leaves_no_trace(
+def test_aborted_snapshot_does_not_affect_next_snapshot(
     before: list[Step], between: list[Step], after: list[Step], slices_written: int
 ) -> None:
     machine, player = played(before)
-    given_up = machine.begin_snapshot()
-    for _ in zip(range(slices_written), given_up, strict=False):
+    aborted = machine.begin_snapshot()
+    for _ in zip(range(slices_written), aborted, strict=False):
         pass
     for step in between:
         player.play(machine, step)
-    given_up.close()
+    aborted.close()
     expected = whole(machine)
     slices = machine.begin_snapshot()
     for step in after:
@@ -100,7 +100,7 @@ def test_a_snapshot_that_was_given_up_leaves_no_trace(
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_slice_is_cut_as_soon_as_it_is_long_enough(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_slices_are_cut_at_part_and_byte_limits(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     machine, player = played([])
     for step in itertools.islice(steps_of_seed(seed), 300):
         player.play(machine, step)
@@ -116,7 +116,7 @@ def test_a_slice_is_cut_as_soon_as_it_is_long_enough(seed: int, monkeypatch: pyt
     assert sum(slices) + last == sum(parts)
 
 
-def test_old_states_are_kept_only_while_a_snapshot_is_under_way() -> None:
+def test_copy_on_write_state_is_freed_when_snapshot_ends() -> None:
     machine, player = played([])
     for slices_written in range(3):
         slices = machine.begin_snapshot()
@@ -128,7 +128,7 @@ def test_old_states_are_kept_only_while_a_snapshot_is_under_way() -> None:
         player.play(machine, Open(10 + slices_written))
 
 
-def test_a_second_snapshot_ends_the_first() -> None:
+def test_second_snapshot_aborts_first_snapshot() -> None:
     machine, player = played([])
     first = machine.begin_snapshot()
     next(first)
@@ -143,7 +143,7 @@ def test_a_second_snapshot_ends_the_first() -> None:
     assert whole(machine) != expected
 
 
-def test_a_snapshot_goes_on_when_the_machine_is_restored() -> None:
+def test_in_progress_snapshot_is_unaffected_by_restore() -> None:
     machine, _ = played([])
     expected, other = whole(machine), whole(played([Open(5)])[0])
     slices = machine.begin_snapshot()
@@ -159,7 +159,7 @@ def test_a_snapshot_goes_on_when_the_machine_is_restored() -> None:
     restores=st.lists(st.booleans(), max_size=60),
     chunk_bytes=st.integers(1, 100),
 )
-def test_a_replica_that_is_restored_at_random_points_stays_identical(
+def test_replica_restored_at_random_points_stays_identical(
     log: list[Step], restores: list[bool], chunk_bytes: int
 ) -> None:
     steady, restless, player = Machine(KINDS), Machine(KINDS), Player()
@@ -192,7 +192,7 @@ def test_a_replica_that_is_restored_at_random_points_stays_identical(
     nonsense=st.sampled_from([None, True, -1, 0, 2**64 - 1, 1.5, b"", "", [], [1], {}, {1: []}, [[]] * 5]),
     remove=st.booleans(),
 )
-def test_nonsense_with_a_good_checksum_never_raises_anything_but_value_error(
+def test_fuzzed_snapshot_with_valid_checksum_raises_only_value_error(
     log: list[Step], path: list[int], nonsense: Any, remove: bool
 ) -> None:
     values = list(snapshot.read_values([whole(played(log)[0])]))

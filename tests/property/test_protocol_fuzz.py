@@ -57,7 +57,7 @@ def described(value: Any) -> Any:
 
 @unhurried
 @given(VALUES)
-def test_values_come_back_equal_and_of_the_same_types_and_have_one_blob(value: Any) -> None:
+def test_random_values_round_trip_with_canonical_encoding(value: Any) -> None:
     blob = pack_value(value)
     assert described(unpack_value(blob)) == described(value)
     assert pack_value(unpack_value(blob)) == blob
@@ -78,14 +78,14 @@ def as_subclass(value: Any) -> Any:
 @given(SCALARS)
 @example(datetime.datetime(2024, 10, 27, 2, 30, fold=1))
 @example(datetime.time(2, 30, fold=1))
-def test_a_value_of_a_subclass_comes_back_with_all_that_it_had(value: Any) -> None:
+def test_random_subclass_values_round_trip_as_base_type(value: Any) -> None:
     assert described(unpack_value(pack_value(as_subclass(value)))) == described(value)
 
 
 @unhurried
 @given(BLOBS)
 @example(b"\xd6\xff\x00\x00\x00\x00")
-def test_a_blob_unpacks_to_what_can_be_packed_or_is_a_bad_request(blob: bytes) -> None:
+def test_arbitrary_blob_unpacks_to_packable_value_or_is_rejected(blob: bytes) -> None:
     try:
         value = unpack_value(blob)
     except (BadRequest, UnsupportedVersion):
@@ -95,19 +95,19 @@ def test_a_blob_unpacks_to_what_can_be_packed_or_is_a_bad_request(blob: bytes) -
 
 @unhurried
 @given(VALUES, st.data())
-def test_a_cut_or_changed_blob_never_raises_anything_else(value: Any, data: st.DataObject) -> None:
+def test_corrupt_value_blob_raises_only_protocol_errors(value: Any, data: st.DataObject) -> None:
     blob = bytearray(pack_value(value))
     blob[data.draw(st.integers(0, len(blob) - 1))] = data.draw(st.integers(0, 255))
-    for damaged in (bytes(blob), bytes(blob[: data.draw(st.integers(0, len(blob)))])):
+    for corrupt in (bytes(blob), bytes(blob[: data.draw(st.integers(0, len(blob)))])):
         try:
-            unpack_value(damaged)
+            unpack_value(corrupt)
         except (BadRequest, UnsupportedVersion):
             continue
 
 
 @unhurried
 @given(NAMES, NAMES)
-def test_names_come_back_and_keys_are_equal_only_for_equal_names(left: Any, right: Any) -> None:
+def test_random_names_round_trip_with_distinct_keys(left: Any, right: Any) -> None:
     left_key, right_key = pack_name(left), pack_name(right)
     assert described(unpack_value(left_key)) == described(left)
     assert (left_key == right_key) == (described(left) == described(right))
@@ -115,7 +115,7 @@ def test_names_come_back_and_keys_are_equal_only_for_equal_names(left: Any, righ
 
 @unhurried
 @given(st.lists(PLAIN, max_size=6), st.data())
-def test_a_stream_in_any_pieces_gives_its_messages(messages: list[Any], data: st.DataObject) -> None:
+def test_frame_decoder_reassembles_randomly_split_stream(messages: list[Any], data: st.DataObject) -> None:
     stream = b"".join(map(encode_frame, messages))
     decoder = FrameDecoder()
     found: list[Any] = []
@@ -129,7 +129,7 @@ def test_a_stream_in_any_pieces_gives_its_messages(messages: list[Any], data: st
 
 @unhurried
 @given(st.lists(st.binary(max_size=60), max_size=6))
-def test_any_bytes_are_messages_or_a_frame_error(pieces: list[bytes]) -> None:
+def test_frame_decoder_raises_only_frame_error_on_arbitrary_bytes(pieces: list[bytes]) -> None:
     decoder = FrameDecoder(frame_bytes_max=64)
     try:
         for piece in pieces:
@@ -141,7 +141,7 @@ def test_any_bytes_are_messages_or_a_frame_error(pieces: list[bytes]) -> None:
 
 @unhurried
 @given(st.binary(max_size=200))
-def test_any_payload_decodes_to_plain_values_or_is_a_frame_error(payload: bytes) -> None:
+def test_arbitrary_payload_decodes_to_plain_values_or_raises_frame_error(payload: bytes) -> None:
     try:
         message = decode_payload(payload)
     except FrameError:
@@ -151,7 +151,7 @@ def test_any_payload_decodes_to_plain_values_or_is_a_frame_error(payload: bytes)
 
 @unhurried
 @given(PLAIN | st.lists(PLAIN, max_size=4).flatmap(lambda rest: TAGS.map(lambda tag: [tag, *rest])))
-def test_an_operation_is_taken_or_refused_in_a_short_line(plain: Any) -> None:
+def test_arbitrary_operation_is_accepted_or_rejected_with_short_reason(plain: Any) -> None:
     refusal = validate_operation(plain, REQUESTS)
     if refusal is None:
         assert type(operation_converter(REQUESTS)(plain)) in REQUESTS
@@ -163,7 +163,9 @@ def test_an_operation_is_taken_or_refused_in_a_short_line(plain: Any) -> None:
 
 @unhurried
 @given(INTS | PLAIN, INTS | PLAIN, st.sampled_from([[20, b"n"], [49, 1]]) | PLAIN)
-def test_any_payload_is_a_request_or_plain_values(sequence: Any, acked: Any, operation: Any) -> None:
+def test_request_decoder_preserves_sequence_and_acked_of_arbitrary_payload(
+    sequence: Any, acked: Any, operation: Any
+) -> None:
     payload = msgpack.packb([sequence, acked, operation])
     try:
         request = request_decoder(REQUESTS)(payload)

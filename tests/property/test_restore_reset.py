@@ -60,11 +60,11 @@ def check(log: list[Step]) -> None:
 
 @settings(max_examples=examples(60), deadline=None, print_blob=True)
 @given(log=steps)
-def test_any_state_begins_anew(log: list[Step]) -> None:
+def test_restore_reset_ends_sessions_and_keeps_data_for_random_state(log: list[Step]) -> None:
     check(log)
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_states_after_many_steps_begin_anew(seed: int) -> None:
+def test_restore_reset_ends_sessions_and_keeps_data_after_long_run(seed: int) -> None:
     source = steps_of_seed(seed)
     check([next(source) for _ in range(60 + 5 * seed)])

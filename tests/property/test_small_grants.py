@@ -37,7 +37,7 @@ MARK = b"hidden"
 HIDDEN = [pack_name(name) for name in ("hidden/1", ("hidden", "jobs/1"), ("jobs\0", "hidden"))]
 SHOWN = [pack_name(name) for name in ("config/1", "config/2")]
 OWN = [pack_name(name) for name in ("jobs/1", "jobs/2", ("jobs", "1"))]
-SMALL = Permissions(reads=("config/",), writes=("jobs/",))
+NARROW = Permissions(reads=("config/",), writes=("jobs/",))
 VALUE = pack_value("hidden value")
 PREFIXES = ["", "jobs/", "config/", "hidden/", "h", "jobs/1", "\0", "../hidden/"]
 
@@ -115,7 +115,7 @@ def find_violation(seed: int, steps: int = 200, unchecked: type[Operation[Any]] 
             operation = chosen(choose, known)
         except ValueError:
             continue  # invalid combination of fields
-        is_permitted = type(operation) is unchecked or SMALL.missing_permission(operation) is None
+        is_permitted = type(operation) is unchecked or NARROW.missing_permission(operation) is None
         if not is_permitted or type(operation) is CloseSession:
             continue
         answer = harness.ask(operation) if operation.is_read else None
@@ -127,12 +127,12 @@ def find_violation(seed: int, steps: int = 200, unchecked: type[Operation[Any]] 
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_small_grant_tells_nothing_of_others_and_changes_nothing(seed: int) -> None:
+def test_narrow_permissions_cannot_read_or_change_other_objects(seed: int) -> None:
     assert find_violation(seed) is None
 
 
 @pytest.mark.parametrize("unchecked", [Commit, variable.CompareAndSet, queue.Get, List, Changes, Find])
-def test_an_operation_that_is_not_judged_is_noticed(unchecked: type[Operation[Any]]) -> None:
+def test_permission_fuzzer_detects_unchecked_operation(unchecked: type[Operation[Any]]) -> None:
     assert any(find_violation(seed, unchecked=unchecked) for seed in range(100))
 
 
@@ -152,7 +152,7 @@ NAMES: st.SearchStrategy[Any] = st.recursive(
     after=st.none() | NAMES.map(pack_name),
 )
 @example(["\0a/b"], pack_name(0), "a/", None)  # a string that looks like a key prefix in that namespace
-def test_a_list_and_a_watch_tell_only_what_their_grant_covers(
+def test_listing_and_watch_return_only_permitted_names(
     names: list[Any], namespace: bytes | None, prefix: str, after: bytes | None
 ) -> None:
     harness = Harness()

@@ -12,8 +12,8 @@ from notation import Player
 
 from raftcoord.objects.kinds import KINDS
 
-_FOLDER = Path(__file__).parent
-_TRANSCRIPTS = sorted(_FOLDER.glob("*.txt"))
+_DIRECTORY = Path(__file__).parent
+_TRANSCRIPTS = sorted(_DIRECTORY.glob("*.txt"))
 
 
 def _difference(written: str, happened: str) -> str:
@@ -21,13 +21,13 @@ def _difference(written: str, happened: str) -> str:
     return "\n".join(lines)
 
 
-def test_there_is_a_transcript_for_every_object() -> None:
+def test_every_object_kind_has_transcript() -> None:
     kinds = {kind.__module__.split(".")[-2] for kind in KINDS}
     assert {path.stem for path in _TRANSCRIPTS} >= kinds | {"session"}
 
 
 @pytest.mark.parametrize("path", _TRANSCRIPTS, ids=lambda path: path.stem)
-def test_transcript(path: Path, rewrite: bool) -> None:
+def test_state_machine_replay_matches_transcript(path: Path, rewrite: bool) -> None:
     written = path.read_text()
     happened = Player(restore_always=False).play(written)
     if rewrite:
@@ -37,13 +37,13 @@ def test_transcript(path: Path, rewrite: bool) -> None:
 
 
 @pytest.mark.parametrize("path", _TRANSCRIPTS, ids=lambda path: path.stem)
-def test_snapshots_do_not_show(path: Path) -> None:
+def test_transcript_is_unchanged_by_snapshot_restore_before_each_command(path: Path) -> None:
     written = path.read_text()
     happened = Player(restore_always=True).play(written)
     assert happened == Player(restore_always=False).play(written), _difference(written, happened)
 
 
-def test_a_wrong_answer_is_noticed() -> None:
+def test_transcript_diff_detects_wrong_response() -> None:
     written = "s1 open\n    OK\ns1#1 variable set x 1\n    UNSET\n"
     happened = Player(restore_always=False).play(written)
     assert "-    UNSET" in _difference(written, happened)
