@@ -6,7 +6,7 @@
 | Previous values leak to writers (GHSA-x35m-3gp4-4fh5) | Write permission includes read permission |
 | An open-ended watch leaks keys (GHSA-xg4h-6gfc-h4m8) | A prefix needs permission for all of it |
 | Unauthenticated member, alarm and lease APIs (GHSA-q8m4-xhhv-38mg) | Every hello needs a token |
-| A lease reveals unreadable key names (GHSA-3p4g-rcw5-8298) | See `test_small_grants.py` |
+| A lease reveals unreadable key names (GHSA-3p4g-rcw5-8298) | See `test_narrow_permissions.py` |
 | Callers get a gateway's certificate name (CVE-2018-16886) | Only a token or `secret` identifies a caller |
 | A proxy shares one client's response with others | Each recipient is authorized separately |
 | A permission is revoked between check and use | The session ends in the log; reads are rechecked |
