@@ -37,7 +37,7 @@ def patch_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.fixture
-def stand_in(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, object]]:
+def stub(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, object]]:
     """Replace `simulate` with a stub that fails for seeds above 5."""
     ran: list[tuple[int, object]] = []
 
@@ -50,21 +50,23 @@ def stand_in(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, object]]:
     return ran
 
 
-def test_one_process_runs_seeds_in_order_until_it_is_stopped(stand_in: list[tuple[int, object]]) -> None:
+def test_single_job_seed_batch_runs_in_order_until_closed(stub: list[tuple[int, object]]) -> None:
     with contextlib.closing(run_batch(range(3, 100), jobs=1)) as results:
         for result in results:
             if result.violation is not None:
                 break
-    assert stand_in == [(3, None), (4, None), (5, None), (6, None)]
+    assert stub == [(3, None), (4, None), (5, None), (6, None)]
 
 
-def test_a_patch_is_on_during_a_run_only(stand_in: list[tuple[int, object]], patch_file: Path) -> None:
+def test_seed_batch_applies_patch_only_during_each_run(
+    stub: list[tuple[int, object]], patch_file: Path
+) -> None:
     for _ in run_batch([1, 2], jobs=1, patch=f"{patch_file}:broken"):
         assert not hasattr(Machine, "sign")
-    assert stand_in == [(1, "patched"), (2, "patched")]
+    assert stub == [(1, "patched"), (2, "patched")]
 
 
 @pytest.mark.parametrize("text", ["", "broken", ":broken", "none.py:broken", "{file}", "{file}:none"])
-def test_a_patch_that_is_not_there(text: str, patch_file: Path) -> None:
+def test_load_patch_rejects_missing_file_or_function(text: str, patch_file: Path) -> None:
     with pytest.raises(ValueError):
         load_patch(text.format(file=patch_file))

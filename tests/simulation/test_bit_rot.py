@@ -31,14 +31,14 @@ def _host() -> Host:
     return host
 
 
-def _rot(host: Host, what: str, seed: int) -> BitFlip:
+def _bit_flip(host: Host, what: str, seed: int) -> BitFlip:
     rot = find_bit_flip(host.store, what, random.Random(seed))
     assert rot is not None
     return rot
 
 
 @pytest.mark.parametrize("what", ["journal", "snapshot"])
-def test_there_is_no_place_where_nothing_is_promised(what: str) -> None:
+def test_bit_flip_injector_skips_unfinished_and_last_writes(what: str) -> None:
     host = Host()
     assert find_bit_flip(host.store, what, random.Random(1)) is None
     fill(host.open_journal(), 1, 1)
@@ -46,12 +46,12 @@ def test_there_is_no_place_where_nothing_is_promised(what: str) -> None:
     assert find_bit_flip(host.store, what, random.Random(1)) is None
 
 
-def test_one_bit_flips_and_flips_back() -> None:
+def test_bit_flip_injector_changes_one_bit_reversibly() -> None:
     host = _host()
     before = host.store.contents()
     for what in ("journal", "snapshot"):
         for seed in SEEDS:
-            rot = _rot(host, what, seed)
+            rot = _bit_flip(host, what, seed)
             assert bin(rot.good ^ rot.bad).count("1") == 1
             assert not rot.is_present(host.store)
             rot.inject(host.store)
@@ -63,20 +63,20 @@ def test_one_bit_flips_and_flips_back() -> None:
             assert host.store.contents() == before
 
 
-def test_all_of_journal_and_newest_snapshot_are_hit() -> None:
+def test_bit_flip_injector_covers_all_segments_and_newest_snapshot() -> None:
     host = _host()
-    journal = {_rot(host, "journal", seed).path for seed in SEEDS}
+    journal = {_bit_flip(host, "journal", seed).path for seed in SEEDS}
     assert {path.rpartition("/")[0] for path in journal} == {JOURNAL}
     assert len(journal) >= 3
-    snapshots = {_rot(host, "snapshot", seed).path for seed in SEEDS}
+    snapshots = {_bit_flip(host, "snapshot", seed).path for seed in SEEDS}
     assert len(snapshots) == 1
     assert "0009-" in snapshots.pop()
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_the_journal_refuses_it_and_forgives_when_it_is_repaired(seed: int) -> None:
+def test_journal_rejects_injected_bit_flip_until_repaired(seed: int) -> None:
     host = _host()
-    rot = _rot(host, "journal", seed)
+    rot = _bit_flip(host, "journal", seed)
     rot.inject(host.store)
     with pytest.raises(JournalDamaged):
         host.open_journal()
@@ -86,9 +86,9 @@ def test_the_journal_refuses_it_and_forgives_when_it_is_repaired(seed: int) -> N
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_the_snapshot_store_refuses_it_and_forgives_when_it_is_repaired(seed: int) -> None:
+def test_snapshot_store_rejects_injected_bit_flip_until_repaired(seed: int) -> None:
     host = _host()
-    rot = _rot(host, "snapshot", seed)
+    rot = _bit_flip(host, "snapshot", seed)
     rot.inject(host.store)
     with pytest.raises(SnapshotDamaged):
         host.open_snapshots()
@@ -99,7 +99,7 @@ def test_the_snapshot_store_refuses_it_and_forgives_when_it_is_repaired(seed: in
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_every_shape_changes_the_disk_durably_and_can_be_undone(shape: str) -> None:
+def test_every_injected_corruption_shape_is_durable_and_reversible(shape: str) -> None:
     host = _host()
     journal, earlier = host.open_journal(), []
     for index in range(26, 40):
@@ -119,7 +119,7 @@ def test_every_shape_changes_the_disk_durably_and_can_be_undone(shape: str) -> N
     assert not any(inode.lost for inode in host.store.files.values())
 
 
-def test_only_a_tail_after_the_mark_is_excluded() -> None:
+def test_corruption_injector_excludes_only_tail_loss_after_sync_mark() -> None:
     host = _host()
     journal = host.open_journal()
     journal.set_cluster_version(2)
@@ -141,26 +141,26 @@ def test_only_a_tail_after_the_mark_is_excluded() -> None:
     assert verdicts == {True, False}
 
 
-def test_small_files_are_hit_and_only_those_with_a_checksum() -> None:
+def test_bit_flip_injector_targets_only_checksummed_metadata_files() -> None:
     host = _host()
     assert find_bit_flip(host.store, "small", random.Random(1)) is None
     host.store.put({"/data/identity": b"abc", "/data/lock": b"", "/data/journal.reserve": b"xyz"})
-    assert _rot(host, "small", 1).path == "/data/identity"
+    assert _bit_flip(host, "small", 1).path == "/data/identity"
 
 
-def test_it_outlives_a_loss_of_power() -> None:
+def test_injected_bit_flip_survives_power_loss() -> None:
     host = _host()
-    rot = _rot(host, "journal", 1)
+    rot = _bit_flip(host, "journal", 1)
     rot.inject(host.store)
     host.restart(power=True)
     assert rot.is_present(host.store)
 
 
 @pytest.mark.parametrize("what", ["journal", "snapshot"])
-def test_what_is_written_in_its_place_has_no_rot(what: str) -> None:
+def test_injected_bit_flip_counts_as_gone_after_file_rewrite(what: str) -> None:
     """This holds even if the new byte equals the corrupt one: a replica may rewrite or zero a file."""
     host = _host()
-    rot = _rot(host, what, 1)
+    rot = _bit_flip(host, what, 1)
     rot.inject(host.store)
     assert rot.is_present(host.store)
     other = bytearray(host.store.files[rot.path].current)
@@ -170,9 +170,9 @@ def test_what_is_written_in_its_place_has_no_rot(what: str) -> None:
     assert not rot.is_present(host.store)
 
 
-def test_a_file_that_is_gone_has_no_rot() -> None:
+def test_injected_bit_flip_counts_as_gone_after_file_deletion() -> None:
     host = _host()
-    rot = _rot(host, "snapshot", 1)
+    rot = _bit_flip(host, "snapshot", 1)
     rot.inject(host.store)
     del host.store.files[rot.path]
     assert not rot.is_present(host.store)

@@ -248,7 +248,9 @@ def is_good(seed: int, profile: str) -> bool:
 
 
 @pytest.mark.parametrize(("name", "first_seed", "profile"), CASES, ids=[name for name, _, _ in CASES])
-def test_a_broken_variant_is_caught(name: str, first_seed: int, profile: str, rewrite: bool) -> None:
+def test_simulation_catches_each_broken_variant(
+    name: str, first_seed: int, profile: str, rewrite: bool
+) -> None:
     for seed in (*range(first_seed, SEEDS_MAX), *range(1, first_seed)):
         with VARIANTS[name].apply():
             violation = simulate(PROFILES[profile](seed)).violation
@@ -261,13 +263,13 @@ def test_a_broken_variant_is_caught(name: str, first_seed: int, profile: str, re
     pytest.fail(f"{name} is not caught by any seed below {SEEDS_MAX}")
 
 
-def test_there_are_many_and_each_says_what_it_breaks() -> None:
+def test_broken_variant_registry_is_large_and_documented() -> None:
     assert len(VARIANTS) >= 25
     assert PROVES.keys() <= {name for name, _, _ in CASES}
     assert all(variant.what for variant in VARIANTS.values())
 
 
 @pytest.mark.parametrize("name", VARIANTS)
-def test_what_a_variant_changes_still_exists(name: str) -> None:
+def test_every_broken_variant_patch_still_applies(name: str) -> None:
     with VARIANTS[name].apply():
         pass

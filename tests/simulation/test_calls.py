@@ -42,7 +42,7 @@ def _broken(one: Scenario, invariant: str) -> str:
     return violation.text
 
 
-def test_all_kinds_of_calls_work() -> None:
+def test_simulated_clients_succeed_with_every_call_kind() -> None:
     def look(world: CheckedWorld) -> None:
         succeeded = {
             record.kind for record in world.records if record.outcome is Outcome.OK and record.result
@@ -68,7 +68,7 @@ def test_all_kinds_of_calls_work() -> None:
 
 
 @pytest.mark.parametrize(("kind", "name", "what"), HELD)
-def test_what_a_client_believes_to_hold(
+def test_simulated_client_reports_each_grant_it_holds(
     kind: str, name: str, what: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     believed = ClientHost.believed_grants
@@ -92,7 +92,7 @@ def test_what_a_client_believes_to_hold(
     ("fault", "variant"),
     [("cut_client", "session_believed_beyond_ttl"), ("pause_client", "session_believed_until_told")],
 )
-def test_who_believes_too_long_is_seen(
+def test_checker_detects_client_using_grant_after_session_expiry(
     kind: str, name: str, what: str, fault: str, variant: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     holds = Step(kind=kind, name=name, hold_ms=4000)
@@ -113,7 +113,9 @@ def test_who_believes_too_long_is_seen(
 
 
 @pytest.mark.parametrize("kind", ["lock", "semaphore", "multilock", "read_lock", "write_lock", "claim_ack"])
-def test_who_was_told_of_a_loss_cannot_give_back(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_detects_successful_release_after_loss_notification(
+    kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     name = {"semaphore": "s2", "claim_ack": "q1"}.get(kind, "x")
     one = calling(("put", "q1"), (kind, name), **SLOW)
     assert simulate(one).violation is None
@@ -130,7 +132,7 @@ def test_who_was_told_of_a_loss_cannot_give_back(kind: str, monkeypatch: pytest.
         ("rlock", aio.RLock),
     ],
 )
-def test_what_is_held_can_be_given_back(
+def test_checker_detects_failed_release_of_held_grant(
     kind: str, handle: type[aio.Lock], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def release(held: Any) -> None:
@@ -140,14 +142,14 @@ def test_what_is_held_can_be_given_back(
     _broken(calling((kind, "s2"), **SLOW), "locks")
 
 
-def test_inner_levels_have_the_fence_of_the_outermost(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_detects_changing_fencing_token_in_reentrant_lock(monkeypatch: pytest.MonkeyPatch) -> None:
     numbers = iter(range(100))
     assert simulate(calling(("rlock", "l1"), **SLOW)).violation is None
     monkeypatch.setattr(aio.RLock, "fence", property(lambda lock: next(numbers)))
     _broken(calling(("rlock", "l1"), **SLOW), "locks")
 
 
-def test_a_subscription_stands_still_without_a_message(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_detects_subscription_advancing_without_message(monkeypatch: pytest.MonkeyPatch) -> None:
     async def get(subscription: Any, timeout: float | None) -> None:
         subscription._missed += 1
         raise OutcomeUnknown("nothing")
@@ -157,7 +159,7 @@ def test_a_subscription_stands_still_without_a_message(monkeypatch: pytest.Monke
     assert "moved the subscription" in _broken(calling(("read_topic", "t1"), **SLOW), "topics")
 
 
-def test_who_reads_a_topic_goes_on_after_a_restart() -> None:
+def test_simulated_subscriber_resumes_at_offset_after_restart() -> None:
     calls = [("publish_many", "t1"), ("read_topic", "t1"), ("put", "q1"), ("claim_abandon", "q1")]
     one = calling(*calls * 2, **SLOW)
     step = one.clients[0].threads[0][3]
@@ -180,7 +182,7 @@ def test_who_reads_a_topic_goes_on_after_a_restart() -> None:
     after_run(msgspec.structs.replace(one, clients=(plan,)), look)
 
 
-def test_replicas_end_as_the_model_does(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_detects_final_state_differing_from_model(monkeypatch: pytest.MonkeyPatch) -> None:
     query = Machine.query
 
     def broken(machine: Machine, operation: Operation[Any]) -> Any:

@@ -11,7 +11,7 @@ from raftcoord.simulator.checks.state_machine import StateChecks
 from raftcoord.simulator.simulation import simulate
 
 
-def test_a_replica_whose_state_drifts_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hash_check_stops_diverged_replica_in_simulation(monkeypatch: pytest.MonkeyPatch) -> None:
     # Keep the simulation's own state check from noticing first.
     monkeypatch.setattr(StateChecks, "_compare_state", lambda *_: None)
     one = calling(*[("set", "v1")] * 10, clients=2, verify_every_ms=100)
@@ -25,7 +25,7 @@ def test_a_replica_whose_state_drifts_is_stopped(monkeypatch: pytest.MonkeyPatch
     assert stopped == {"replicas run on"}
 
 
-def test_replicas_that_are_equal_agree_again_and_again() -> None:
+def test_hash_check_passes_repeatedly_for_identical_replicas() -> None:
     result = simulate(calling(*[("set", "v1"), ("add", "n1")] * 10, clients=2, verify_every_ms=100))
     assert result.violation is None
     assert result.event_counts["agreed"] >= 3

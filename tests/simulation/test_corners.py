@@ -26,12 +26,12 @@ FIRST_SEEDS = {  # starting points that keep the search short
 SEEDS_MAX = 12  # counts only seeds that have the extra
 
 
-def test_every_corner_has_seeds_that_are_made_for_it() -> None:
+def test_every_coverage_mark_has_scenario_generator() -> None:
     assert set(REACHED_BY) == set(coverage_marks.COVERAGE_MARKS)
 
 
 @pytest.mark.parametrize("corner", coverage_marks.COVERAGE_MARKS)
-def test_some_seeds_reach_it(corner: str) -> None:
+def test_each_coverage_mark_is_reached_by_some_seed(corner: str) -> None:
     what, share = REACHED_BY[corner]
     having = (seed for seed in count(FIRST_SEEDS[corner]) if seeded_rng(seed, what).random() < share)
     for _ in range(SEEDS_MAX):

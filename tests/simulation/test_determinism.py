@@ -27,7 +27,7 @@ def _run(hash_seed: int) -> tuple[str, list[str]]:
     return salted, lines
 
 
-def test_two_interpreters_agree() -> None:
+def test_simulation_is_deterministic_across_python_hash_seeds() -> None:
     (salted, lines), (other_salted, other_lines) = _run(1), _run(2)
     assert salted != other_salted
     assert lines == other_lines

@@ -21,10 +21,10 @@ PATH = "/data/file"
 SEEDS = range(40)
 
 
-class TestTime:
+class TestLatency:
     """Disk operations take time and block the calling process."""
 
-    def test_a_sync_blocks_its_process(self) -> None:
+    def test_simulated_fsync_blocks_process_for_configured_latency(self) -> None:
         host = Host(sync_s=0.01)
         file = host.disk.open(PATH, create=True)
         write_s = host.took(lambda: file.pwrite(b"data", 0))
@@ -34,7 +34,7 @@ class TestTime:
         assert max(times) > 0.1  # occasional latency spikes
         assert 0.006 <= host.took(lambda: host.disk.sync_directory("/data")) <= 0.28
 
-    def test_a_slow_disk_is_slow(self) -> None:
+    def test_slow_disk_factor_multiplies_fsync_latency(self) -> None:
         host = Host(sync_s=0.01)
         file = host.disk.open(PATH, create=True)
         host.host_disk.slow_factor = 100
@@ -42,7 +42,7 @@ class TestTime:
         host.host_disk.disarm()
         assert host.took(file.sync) <= 0.28
 
-    def test_blocking_work_stops_the_event_loop_and_work_in_a_thread_does_not(self) -> None:
+    def test_simulated_disk_io_blocks_event_loop_unless_run_in_thread(self) -> None:
         host = Host(sync_s=0.1)
         file = host.disk.open(PATH, create=True)
         ticks = 0
@@ -69,7 +69,7 @@ class TestTime:
         assert took_s >= 0.06 + THREAD_START_S
         assert host.process.clock.elapsed_s == 0
 
-    def test_work_in_the_thread_keeps_its_order_and_its_results(self) -> None:
+    def test_simulated_disk_thread_preserves_order_and_results(self) -> None:
         host = Host(sync_s=0.1)
         file = host.disk.open(PATH, create=True)
         seen: list[str] = []
@@ -92,14 +92,14 @@ class TestTime:
         assert seen == ["a begins", "a ends", "b begins", "b ends"]
         assert isinstance(results[1], FileNotFoundError)
 
-    def test_nothing_is_counted_where_no_process_runs(self) -> None:
+    def test_simulated_disk_counts_no_operations_without_process(self) -> None:
         host = Host()
         host.host_disk.process = None
         host.store.open(PATH, create=True).sync()
         assert host.host_disk.operations == 0
 
 
-def _open_folder(host: Host) -> None:
+def _open_data_directory(host: Host) -> None:
     DataDirectory.open(disk=host.disk, rng=SimRng(seeded_rng(1, "rng")), path="/data", name="r1")
 
 
@@ -130,7 +130,7 @@ def _install_snapshot(host: Host) -> None:
 
 
 WORK: dict[str, tuple[Callable[[Host], None], set[str]]] = {
-    "folder": (_open_folder, {"identity_rename"}),
+    "folder": (_open_data_directory, {"identity_rename"}),
     "journal": (
         _use_journal,
         {"journal_write", "journal_sync", "segment_create", "segment_rename", "segment_name_sync"}
@@ -147,11 +147,11 @@ WORK: dict[str, tuple[Callable[[Host], None], set[str]]] = {
 }
 
 
-class TestMoments:
+class TestFailpoints:
     """The crash points at which the nemesis injects faults must exist."""
 
     @pytest.mark.parametrize("what", WORK)
-    def test_the_moments_of_real_work_occur_and_no_others(self, what: str) -> None:
+    def test_storage_workload_hits_exactly_expected_failpoints(self, what: str) -> None:
         work, expected = WORK[what]
         host = Host(sync_s=0)
         seen: set[str] = set()
@@ -161,7 +161,7 @@ class TestMoments:
         assert seen == expected
 
     @pytest.mark.parametrize("what", WORK)
-    def test_what_is_to_happen_after_an_operation_finds_its_effect(self, what: str) -> None:
+    def test_failpoint_armed_after_operation_sees_its_effect(self, what: str) -> None:
         work, expected = WORK[what]
         for moment in sorted(expected):
             host = Host(sync_s=0)
@@ -177,10 +177,10 @@ class TestMoments:
             work(host)
             assert [kind for kind, _ in operations] == [FAILPOINTS[moment][0]]
 
-    def test_every_moment_occurs_in_some_work(self) -> None:
-        assert set().union(*(moments for _, moments in WORK.values())) == set(FAILPOINTS)
+    def test_every_failpoint_is_covered_by_some_workload(self) -> None:
+        assert set().union(*(failpoints for _, failpoints in WORK.values())) == set(FAILPOINTS)
 
-    def test_it_is_the_nth_time_and_only_that(self) -> None:
+    def test_failpoint_fires_only_on_nth_hit(self) -> None:
         host = Host()
         seen: list[int] = []
         journal = host.open_journal()
@@ -188,14 +188,14 @@ class TestMoments:
         fill(journal, 1, 8)
         assert seen == [3]
 
-    def test_what_was_armed_can_be_forgotten(self) -> None:
+    def test_disarming_disk_clears_failpoints_and_capacity_limit(self) -> None:
         host = Host()
         host.host_disk.arm("journal_write", 1, lambda: pytest.fail("armed"))
         host.store.capacity_bytes = 0
         host.host_disk.disarm()
         fill(host.open_journal(), 1, 3)
 
-    def test_an_error_at_a_moment_is_the_operations_error(self) -> None:
+    def test_failpoint_exception_fails_disk_operation(self) -> None:
         host = Host()
         store = host.open_snapshots()
 
@@ -226,11 +226,11 @@ FILE_OPERATIONS: dict[str, Callable[[Any], object]] = {
 }
 
 
-class TestDeath:
+class TestKilledProcess:
     """A dead process changes nothing, and its earlier writes stay as they were."""
 
     @pytest.mark.parametrize("name", [*DISK_OPERATIONS, *FILE_OPERATIONS])
-    def test_the_dead_are_refused_and_change_nothing(self, name: str) -> None:
+    def test_disk_operations_of_killed_process_fail_without_effect(self, name: str) -> None:
         host = Host()
         file = host.disk.open(PATH, create=True)
         file.pwrite(b"before", 0)
@@ -242,7 +242,7 @@ class TestDeath:
         assert (host.store.contents(), host.store.directories, host.store.locks) == before
 
     @pytest.mark.parametrize("name", ["pwrite", "sync"])
-    def test_nor_do_they_change_what_can_become_durable(self, name: str) -> None:
+    def test_killed_process_cannot_change_durable_file_contents(self, name: str) -> None:
         host = Host()
         file = host.disk.open(PATH, create=True)
         file.pwrite(b"before", 0)
@@ -255,7 +255,7 @@ class TestDeath:
         host.restart(power=True)
         assert host.store.contents() == {PATH: b"before"}
 
-    def test_files_of_an_earlier_process_are_closed(self) -> None:
+    def test_simulated_restart_invalidates_open_files(self) -> None:
         host = Host()
         file = host.disk.open(PATH, create=True)
         host.restart()
@@ -264,7 +264,7 @@ class TestDeath:
                 operation(file)
         assert host.disk.open(PATH).size() == 0
 
-    def test_killed_in_a_write_it_was_written(self) -> None:
+    def test_simulated_process_kill_keeps_unsynced_write(self) -> None:
         host = Host()
         journal = host.open_journal()
         fill(journal, 1, 3)
@@ -273,7 +273,7 @@ class TestDeath:
         assert host.open_journal().last_index == 4
 
     @pytest.mark.parametrize("moment", ["journal_write", "journal_sync"])
-    def test_without_power_it_may_be_lost_but_what_was_synced_is_not(self, moment: str) -> None:
+    def test_simulated_power_loss_may_drop_only_unsynced_entries(self, moment: str) -> None:
         lasts = set()
         for seed in SEEDS:
             host = Host(seed)
@@ -285,7 +285,7 @@ class TestDeath:
         assert lasts == {3, 4}
 
     @pytest.mark.parametrize(("offset", "size"), [(0, 500), (200, 8), (700, 2)])
-    def test_a_write_may_be_torn_by_a_loss_of_power(self, offset: int, size: int) -> None:
+    def test_simulated_power_loss_may_tear_write(self, offset: int, size: int) -> None:
         parts = set()
         for seed in SEEDS:
             host = Host(seed)
@@ -301,7 +301,7 @@ class TestDeath:
             parts.add((written > 0) + (written == size))
         assert parts == {0, 1, 2}  # nothing, part of the write, all of it
 
-    def test_names_are_durable_when_their_folder_was_synced(self) -> None:
+    def test_file_creation_survives_power_loss_after_directory_fsync(self) -> None:
         found = set()
         for seed in SEEDS:
             host = Host(seed)
@@ -312,7 +312,7 @@ class TestDeath:
             found.add(tuple(sorted(host.store.contents())))
         assert found == {("/data/not", "/data/synced"), ("/data/synced",)}
 
-    def test_what_a_dead_process_had_in_its_thread_is_not_done(self) -> None:
+    def test_queued_disk_thread_work_is_dropped_when_process_is_killed(self) -> None:
         host = Host(sync_s=0.1)
         file = host.disk.open(PATH, create=True)
         done: list[int] = []

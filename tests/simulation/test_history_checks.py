@@ -15,51 +15,51 @@ from raftcoord.testing.world.violation import Violation
 
 
 class TestVariables:
-    def test_an_update_that_is_lost(self) -> None:
+    def test_history_checker_rejects_lost_update(self) -> None:
         History().add("add", 1, 1).add("add", 1, 1).rejected("linearizable", "variable x")
 
 
 class TestLocks:
-    def test_a_fence_that_does_not_grow(self) -> None:
+    def test_history_checker_rejects_non_increasing_fencing_token(self) -> None:
         history = History().add("acquire", True, 5).add("release", 5).add("acquire", True, 5)
         history.rejected("fences grow", "fencing token 5")
 
-    def test_a_free_lock_that_is_refused(self) -> None:
+    def test_history_checker_rejects_refused_acquire_of_free_lock(self) -> None:
         history = History().add("acquire", False, False)
         history.rejected("linearizable", "lock x")
 
 
 class TestQueues:
-    def test_an_empty_queue_that_is_not_empty(self) -> None:
+    def test_history_checker_rejects_empty_drain_of_nonempty_queue(self) -> None:
         history = History().add("put", ["a"]).add("drain", None, []).left("a")
         history.rejected("linearizable", "queue x")
 
-    def test_an_item_that_nobody_put(self) -> None:
+    def test_history_checker_rejects_dequeue_of_item_never_enqueued(self) -> None:
         history = History().add("put", ["a"]).add("take", 1, "b").left("a")
         history.rejected("items are conserved", "'b' was taken but never put")
 
-    def test_a_take_of_unknown_outcome_leaves_the_order_open(self) -> None:
+    def test_history_checker_allows_reordering_but_not_loss_after_indeterminate_get(self) -> None:
         history = History().add("put", ["a"]).add("put", ["b"]).add("take", 1, outcome=Outcome.UNKNOWN)
         history.add("take", 1, "b").left("a").check()
         history.left().rejected("items are conserved", "'a'")
 
 
-class TestMortalVariables:
+class TestExpiringVariables:
     """Variables with a TTL, and ephemeral variables."""
 
-    def test_an_update_adds(self) -> None:
+    def test_history_checker_verifies_results_of_variable_update(self) -> None:
         History().add("update", 2, 2).add("update", 1, 3).add("get", None, (3, 9)).check()
         History().add("update", 2, 2).add("update", 1, 2).rejected("linearizable", "variable x")
 
 
 class TestEvents:
-    def test_a_wait_that_ends_without_reason(self) -> None:
+    def test_history_checker_rejects_event_wait_returning_without_set(self) -> None:
         History().add("event_wait", True, True).rejected("linearizable", "event x")
 
 
 class TestRefusals:
     @pytest.mark.parametrize("error", [WrongType("x"), LimitReached("x"), NotHolder("x")], ids=repr)
-    def test_other_refusals_have_no_reason(self, error: Exception) -> None:
+    def test_history_checker_rejects_unexplained_error(self, error: Exception) -> None:
         history = History().add("set", "a", error)
         history.rejected("no call is refused without reason", "set")
 
@@ -87,7 +87,7 @@ class TestHolds:
             ("s2", ["acquire_lease", "acquire_lease", "acquire_lease"]),
         ],
     )
-    def test_what_may_not(self, name: str, kinds: list[str]) -> None:
+    def test_history_checker_rejects_overlapping_conflicting_holds(self, name: str, kinds: list[str]) -> None:
         history, later = History(), History()
         for number, kind in enumerate(kinds):
             _held(history, kind, 7 + number, name=name, begin=1 + number / 10, end=5)
@@ -97,29 +97,29 @@ class TestHolds:
 
 
 class TestClaims:
-    def test_an_item_that_is_acknowledged_twice(self) -> None:
+    def test_history_checker_rejects_item_acknowledged_twice(self) -> None:
         history = History().add("put", ["a"]).add("ack", "a", None).add("ack", "a", None)
         history.rejected("items are conserved")
         history.given_back("a").rejected("items are conserved", "both .* succeeded")
 
-    def test_an_item_that_is_seen_after_it_was_acknowledged(self) -> None:
+    def test_history_checker_rejects_redelivery_after_ack(self) -> None:
         for kind, result in (("claim", ("a", 2)), ("take", "a")):
             history = History().add("put", ["a"]).add("claim", None, ("a", 1)).add("ack", "a", None)
             history.add(kind, None, result).given_back("a").rejected("items are conserved", "came after")
 
-    def test_an_item_that_is_left_after_it_was_acknowledged(self) -> None:
+    def test_history_checker_rejects_item_remaining_after_ack(self) -> None:
         history = History().add("put", ["a"]).add("claim", None, ("a", 1)).add("ack", "a", None).left("a")
         history.rejected("items are conserved")
         history.given_back("a").rejected("items are conserved", "remains after")
 
     @pytest.mark.parametrize("numbers", [(1, 1), (2, 1)])
-    def test_deliveries_that_do_not_grow(self, numbers: tuple[int, int]) -> None:
+    def test_history_checker_rejects_non_increasing_delivery_count(self, numbers: tuple[int, int]) -> None:
         history = History().add("put", ["a"]).left("a")
         for number in numbers:
             history.add("claim", None, ("a", number))
         history.rejected("deliveries are counted", "'a'")
 
-    def test_deliveries_over_the_bound(self) -> None:
+    def test_history_checker_rejects_deliveries_beyond_deliveries_max(self) -> None:
         history = History().add("put", ["a"], name="work2").left("a", name="work2")
         history.add("claim", None, ("a", 3), name="work2").rejected(
             "deliveries are counted", "exceeds deliveries_max"
@@ -138,11 +138,13 @@ class TestTopics:
         ],
         ids=["order", "offset", "nowhere", "failed", "twice"],
     )
-    def test_what_is_in_the_log_otherwise(self, values: list[str], outcome: Outcome, result: Any) -> None:
+    def test_history_checker_rejects_publish_result_contradicting_log(
+        self, values: list[str], outcome: Outcome, result: Any
+    ) -> None:
         history = History().published("x", "a", "b", "b", start=5)
         history.add("publish", values, result, outcome=outcome).rejected("topics", "the log has")
 
-    def test_what_is_no_message_of_the_log(self) -> None:
+    def test_history_checker_rejects_topic_read_of_unpublished_message(self) -> None:
         for result in ((5, 0, "b"), (9, 0, "a")):
             history = History().published("x", "a", "b", start=5).add("read_topic", None, result)
             history.rejected("topics", "the log has")
@@ -150,23 +152,23 @@ class TestTopics:
     @pytest.mark.parametrize(
         "second", [(5, 0, "a"), (7, 0, "c"), (8, 1, "d")], ids=["again", "gap", "miscounted"]
     )
-    def test_a_reader_that_does_not_go_on(self, second: tuple[int, int, str]) -> None:
+    def test_history_checker_rejects_subscriber_duplicate_or_gap(self, second: tuple[int, int, str]) -> None:
         history = History().published("x", "a", "b", "c", "d", start=5, gone=4)
         history.add("read_topic", None, (5, 0, "a")).add("read_topic", 6, second)
         history.rejected("topics", "should have resumed at 6")
 
-    def test_what_is_kept_is_not_missed(self) -> None:
+    def test_history_checker_rejects_retained_message_reported_as_missed(self) -> None:
         history = History().published("x", "a", "b", "c", start=5, gone=1)
         history.add("read_topic", None, (5, 0, "a")).add("read_topic", 6, (7, 1, "c"))
         history.rejected("topics", "missed messages that are still retained")
 
-    def test_what_was_never_deleted_is_not_said_to_be(self) -> None:
+    def test_history_checker_rejects_false_topic_deletion_error(self) -> None:
         history = History().published("x", "a", start=5).published("x", "b", start=9)
         history.add("delete_topic", None, True).add("read_topic", None, (9, 0, "b"))
         history.add("read_topic", 10, TopicDeleted("x"))
         history.rejected("topics", "a deletion that never happened")
 
-    def test_what_is_kept_for_a_time_is_not_missed_before(self) -> None:
+    def test_history_checker_rejects_message_missed_within_retention_period(self) -> None:
         def missed_at(until: float) -> History:
             history = History().published("aged400", "a", "b", "c", start=5, gone=2)
             history.add("publish", ["a"], range(5, 6), at=(0, 1), name="aged400")
@@ -189,7 +191,7 @@ class TestRateLimits:
         ("within_s", "clock_rate", "clock_jumps"),
         [(0.2, 1.0, []), (0.15, 1.4, []), (0.1, 1.0, [(1.05, 0.1)])],
     )
-    def test_drift_and_jumps_explain_permits(
+    def test_rate_limit_checker_tolerates_clock_drift_and_jumps(
         self, within_s: float, clock_rate: float, clock_jumps: Any
     ) -> None:
         history = self.bursts("turns", 3, within_s)
@@ -199,12 +201,12 @@ class TestRateLimits:
         ("clock_rate", "clock_jumps"),
         [(1.0, []), (1.4, []), (1.0, [(1.05, 0.05)]), (1.0, [(0.9, 60), (1.2, 60)])],
     )
-    def test_too_many_permits_for_any_clock(self, clock_rate: float, clock_jumps: Any) -> None:
+    def test_rate_limit_checker_rejects_excess_permits(self, clock_rate: float, clock_jumps: Any) -> None:
         history = self.bursts("turns", 3, 0.1)
         with pytest.raises(Violation, match=r"6 permits in 0\.100 s"):
             check_rates(history.records, history.model, clock_rate, clock_jumps)
 
-    def test_two_limits_allow_no_more_than_the_larger(self) -> None:
+    def test_rate_limit_checker_caps_mixed_limits_at_larger_limit(self) -> None:
         history = self.bursts("t2", 3, 0.1)
         check_rates(history.records, history.model, 1.0, [])
         history.add("take_turn", 1, True, at=(1.1, 1.2), name="t2")

@@ -42,7 +42,7 @@ def _pass(world: CheckedWorld, for_s: float) -> None:
     world.scheduler.run(world.scheduler.now + for_s)
 
 
-def test_targets(world: CheckedWorld) -> None:
+def test_nemesis_resolves_leader_follower_and_named_targets(world: CheckedWorld) -> None:
     leader = _leader(world)
     world.nemesis.inject(fault("crash", "leader"))
     assert not world.replicas[leader].is_up
@@ -52,7 +52,9 @@ def test_targets(world: CheckedWorld) -> None:
 
 
 @pytest.mark.parametrize(("target", "up"), [("minority", 3), ("majority", 2), ("all", 0)])
-def test_crashes_of_many(world: CheckedWorld, target: str, up: int) -> None:
+def test_nemesis_crashes_and_restarts_minority_majority_or_all(
+    world: CheckedWorld, target: str, up: int
+) -> None:
     world.nemesis.inject(fault("crash_many", target, last_ms=1000))
     assert sum(host.is_up for host in world.replicas.values()) == up
     _pass(world, 2)
@@ -60,7 +62,7 @@ def test_crashes_of_many(world: CheckedWorld, target: str, up: int) -> None:
 
 
 @pytest.mark.parametrize("power", [False, True])
-def test_a_crash_at_a_moment_hits_one(world: CheckedWorld, power: bool) -> None:
+def test_nemesis_failpoint_crash_hits_only_one_replica(world: CheckedWorld, power: bool) -> None:
     world.nemesis.inject(fault("crash_at", "anyone", moment="send:append_entries", power=power, last_ms=5000))
     leader = _leader(world)
     _pass(world, 1)
@@ -69,14 +71,14 @@ def test_a_crash_at_a_moment_hits_one(world: CheckedWorld, power: bool) -> None:
     assert (leader in world.network.down_hosts) == power
 
 
-def test_a_crash_at_a_moment_may_come_twice(world: CheckedWorld) -> None:
+def test_nemesis_failpoint_crash_can_repeat_after_restart(world: CheckedWorld) -> None:
     leader = world.replicas[_leader(world)]
     world.nemesis.inject(fault("crash_at", leader.name, moment="journal_sync", twice=True, last_ms=50))
     _pass(world, 1)
     assert leader.incarnation == 3
 
 
-def test_the_nth_message(world: CheckedWorld) -> None:
+def test_nemesis_crashes_replica_at_nth_sent_message(world: CheckedWorld) -> None:
     name = "r1" if _leader(world) != "r1" else "r2"
     world.nemesis.inject(fault("crash_at", name, moment="send:next_node_idx", nth=5, last_ms=5000))
     sent = 0
@@ -97,7 +99,7 @@ def test_the_nth_message(world: CheckedWorld) -> None:
     ("shape", "blocked"),
     [("isolate", 8), ("halves", 12), ("bridge", 8), ("ring", 10), ("deaf", 4), ("mute", 4)],
 )
-def test_shapes_of_partitions(idle: CheckedWorld, shape: str, blocked: int) -> None:
+def test_nemesis_partition_shapes_block_expected_links(idle: CheckedWorld, shape: str, blocked: int) -> None:
     idle.nemesis.inject(fault("partition", "r3", shape=shape, last_ms=300))
     cut = idle.network.rules.blocked()
     assert len(cut) == blocked
@@ -115,13 +117,13 @@ def test_shapes_of_partitions(idle: CheckedWorld, shape: str, blocked: int) -> N
     assert idle.network.rules.blocked() == []
 
 
-def test_clients_can_be_cut_off_with_a_replica(idle: CheckedWorld) -> None:
+def test_nemesis_partition_can_cut_all_clients_from_replica(idle: CheckedWorld) -> None:
     idle.nemesis.inject(fault("partition", "r3", shape="isolate", clients="all"))
     assert {("c1", "r3"), ("r3", "c2")} <= set(idle.network.rules.blocked())
     assert ("c1", "r2") not in idle.network.rules.blocked()
 
 
-def test_some_clients_may_be_cut_off(idle: CheckedWorld) -> None:
+def test_nemesis_partition_can_cut_random_subset_of_clients(idle: CheckedWorld) -> None:
     sides: set[int] = set()
     for _ in range(20):
         idle.nemesis.inject(fault("partition", "r3", shape="mute", clients="some", last_ms=50))
@@ -130,7 +132,7 @@ def test_some_clients_may_be_cut_off(idle: CheckedWorld) -> None:
     assert sides == {0, 1, 2}
 
 
-def test_blocks_of_overlapping_faults_add_up(idle: CheckedWorld) -> None:
+def test_nemesis_overlapping_partitions_last_until_both_end(idle: CheckedWorld) -> None:
     idle.nemesis.inject(fault("partition", "r3", shape="isolate", last_ms=500))
     idle.nemesis.inject(fault("partition", "r3", shape="isolate", last_ms=200))
     _pass(idle, 0.3)
@@ -139,7 +141,7 @@ def test_blocks_of_overlapping_faults_add_up(idle: CheckedWorld) -> None:
     assert idle.network.rules.blocked() == []
 
 
-def test_a_replica_that_lures_clients_has_them_alone_and_then_loses_them(idle: CheckedWorld) -> None:
+def test_nemesis_lure_pins_clients_to_one_replica_then_cuts_them_off(idle: CheckedWorld) -> None:
     idle.nemesis.inject(fault("lure", "r3", last_ms=500, cut_ms=400, after_ms=100))
     seen = []
     for _ in range(4):
@@ -149,7 +151,7 @@ def test_a_replica_that_lures_clients_has_them_alone_and_then_loses_them(idle: C
     assert seen == [[True, False], [True, False], [True, True], [False, False]]
 
 
-def test_a_stalled_link_may_end_with_a_reset(world: CheckedWorld) -> None:
+def test_nemesis_link_stall_can_end_with_connection_reset(world: CheckedWorld) -> None:
     leader = _leader(world)
     links = world.replicas[leader].server._engine._transport._links  # type: ignore[union-attr]
     world.scheduler.run(5, lambda: len(links) == 4)  # the man in the middle can delay a connection
@@ -159,7 +161,7 @@ def test_a_stalled_link_may_end_with_a_reset(world: CheckedWorld) -> None:
     assert sum(link is not before.get(peer) for peer, link in links.items()) == 1
 
 
-def test_a_client_fades_and_then_is_cut_off(idle: CheckedWorld) -> None:
+def test_nemesis_client_fade_slows_links_then_partitions_client(idle: CheckedWorld) -> None:
     idle.nemesis.inject(fault("fade_client", "c1", factor=50, last_ms=400))
     assert set(idle.network.rules._slow) == {(name, "c1") for name in idle.replicas}
     assert idle.network.rules.blocked() == []
@@ -169,14 +171,14 @@ def test_a_client_fades_and_then_is_cut_off(idle: CheckedWorld) -> None:
     assert (idle.network.rules.blocked(), idle.network.rules._slow) == ([], {})
 
 
-def test_a_failing_disk_may_take_its_host_down(world: CheckedWorld) -> None:
+def test_nemesis_disk_failure_can_be_followed_by_power_loss(world: CheckedWorld) -> None:
     world.nemesis.inject(fault("fail_disk", "leader", moment="journal_sync", then_power_ms=1, last_ms=900))
     _pass(world, 0.3)
     (down,) = [host for host in world.replicas.values() if not host.is_up]
     assert world.network.down_hosts.keys() == {down.name}
 
 
-def test_a_client_is_killed_and_started_again(world: CheckedWorld) -> None:
+def test_nemesis_kills_and_restarts_client(world: CheckedWorld) -> None:
     processes = [world.clients["c1"].process]
     world.nemesis.inject(fault("kill_client", "c1"))
     processes.append(world.clients["c1"].process)
@@ -186,7 +188,7 @@ def test_a_client_is_killed_and_started_again(world: CheckedWorld) -> None:
     assert world.clients["c1"].incarnation == 2
 
 
-def test_nothing_is_wrong_any_more_when_all_is_healed(world: CheckedWorld) -> None:
+def test_nemesis_heal_undoes_every_fault(world: CheckedWorld) -> None:
     for each in (
         fault("partition", "r1", shape="halves"),
         fault("cut_client", "c1"),

@@ -19,7 +19,7 @@ SEEDS = range(20)
 class TestConnecting:
     """Connection setup."""
 
-    def test_both_sides_are_told_and_can_talk(self) -> None:
+    def test_simulated_connection_delivers_data_in_both_directions(self) -> None:
         pair = Pair(greeting=(b"hello",))
         near, far = pair.connected()
         pair.do("a", near.transport.write, b"ping")
@@ -30,14 +30,14 @@ class TestConnecting:
         assert far.transport.get_extra_info("peername")[0] == "a"
         assert near.transport.get_extra_info("socket", "none") == "none"
 
-    def test_nobody_listens(self) -> None:
+    def test_simulated_connect_without_listener_is_refused(self) -> None:
         pair = Pair(listens=False)
         task = pair.dial()
         pair.pass_time(0.1)
         assert isinstance(task.exception(), ConnectionRefusedError)
 
     @pytest.mark.parametrize("why", ["listener closed", "process killed"])
-    def test_nobody_listens_any_more(self, why: str) -> None:
+    def test_simulated_connect_is_refused_after_listener_closes_or_dies(self, why: str) -> None:
         pair = Pair(listens=False)
         listener = pair.listen()
         near, far = pair.connected()
@@ -50,7 +50,7 @@ class TestConnecting:
         assert isinstance(task.exception(), ConnectionRefusedError)
         assert near.is_lost == far.transport.is_closing() == (why == "process killed")
 
-    def test_a_port_has_one_listener(self) -> None:
+    def test_simulated_port_rejects_second_listener_until_process_ends(self) -> None:
         pair = Pair()
         with pytest.raises(OSError) as caught:
             pair.listen()
@@ -61,7 +61,7 @@ class TestConnecting:
         assert pair.connected()[1].process is pair.processes["b"]
 
     @pytest.mark.parametrize("blocked", [[FORTH], [BACK], [FORTH, BACK]])
-    def test_a_blocked_link_lets_it_wait(self, blocked: list[tuple[str, str]]) -> None:
+    def test_simulated_connect_waits_while_link_is_blocked(self, blocked: list[tuple[str, str]]) -> None:
         pair = Pair()
         pair.rules.block(blocked)
         task = pair.dial()
@@ -72,7 +72,7 @@ class TestConnecting:
         assert task.result().events == ["made"]
         assert [far.events for far in pair.accepted] == [["made"]]
 
-    def test_a_host_without_power_lets_it_wait(self) -> None:
+    def test_simulated_connect_waits_while_host_is_powered_off(self) -> None:
         pair = Pair()
         pair.lose_power("b")
         task = pair.dial()
@@ -83,7 +83,7 @@ class TestConnecting:
         pair.pass_time(1)
         assert task.result().events == ["made"]
 
-    def test_a_paused_process_accepts_and_answers_later(self) -> None:
+    def test_paused_process_accepts_connection_and_responds_after_resume(self) -> None:
         pair = Pair(greeting=(b"hello",))
         pair.processes["b"].pause()
         task = pair.dial()
@@ -97,7 +97,7 @@ class TestConnecting:
         pair.pass_time(1)
         assert (near.data, pair.accepted[0].data) == (b"hello", b"ping")
 
-    def test_both_protocols_are_made_inside_their_processes(self) -> None:
+    def test_simulated_accept_creates_protocol_on_listening_process_loop(self) -> None:
         pair = Pair(listens=False)
         loops: list[Any] = []
 
@@ -112,7 +112,7 @@ class TestConnecting:
         assert loops == [pair.processes["b"].loop]
 
     @pytest.mark.parametrize("seed", range(4))
-    def test_all_that_came_before_the_answer_is_delivered(self, seed: int) -> None:
+    def test_data_sent_before_simulated_connect_completes_is_delivered(self, seed: int) -> None:
         pair = Pair(seed, greeting=(b"one", b"two", b"three"))
         pair.rules.block([BACK])
         task = pair.dial()
@@ -122,7 +122,7 @@ class TestConnecting:
         assert task.result().data == b"onetwothree"
 
     @pytest.mark.parametrize("end", ["reset", "killed", "power"])
-    def test_what_ends_before_the_answer_is_noticed(self, end: str) -> None:
+    def test_simulated_connect_notices_peer_failure_during_handshake(self, end: str) -> None:
         pair = Pair()
         pair.rules.block([BACK])
         task = pair.dial()
@@ -141,11 +141,11 @@ class TestConnecting:
         assert isinstance(error, ConnectionError) if error else task.result().is_lost
 
 
-class TestGivingUp:
+class TestCancellation:
     """Cancelled connection attempts."""
 
     @pytest.mark.parametrize("after", [number / 4 for number in range(16)])
-    def test_it_leaves_nothing_open(self, after: float) -> None:
+    def test_cancelled_simulated_connect_leaks_no_connection(self, after: float) -> None:
         pair = Pair()
         task = pair.dial()
         pair.pass_time(after * LATENCY_S)
@@ -158,7 +158,7 @@ class TestGivingUp:
         else:
             assert task.result().events == ["made"]
 
-    def test_it_leaves_nothing_open_behind_a_block(self) -> None:
+    def test_timed_out_connect_on_blocked_link_leaks_no_connection(self) -> None:
         pair = Pair()
         pair.rules.block([BACK])
         network = HostNetwork(pair.network, pair.processes["a"], "a")
@@ -175,7 +175,7 @@ class TestGivingUp:
         pair.pass_time(2)
         assert [far.events for far in pair.accepted] == [["made", "end", "lost"]]
 
-    def test_a_killed_caller_leaves_nothing_open(self) -> None:
+    def test_killing_connecting_process_closes_accepted_connection(self) -> None:
         pair = Pair()
         pair.rules.block([BACK])
         pair.dial()
@@ -190,7 +190,7 @@ class TestOrder:
     """Each direction of a connection is a FIFO byte stream."""
 
     @pytest.mark.parametrize("seed", SEEDS)
-    def test_bytes_arrive_in_order_and_all_of_them(self, seed: int) -> None:
+    def test_simulated_connection_delivers_all_bytes_in_order(self, seed: int) -> None:
         pair = Pair(seed)
         near, far = pair.connected()
         sent = [bytes([number]) * (number * 37 % 300 + 1) for number in range(100)]
@@ -201,7 +201,7 @@ class TestOrder:
         assert far.data == near.data == b"".join(sent)
 
     @pytest.mark.parametrize(("probability", "parts"), [(0, 1), (1, 2)])
-    def test_what_was_written_at_once_may_arrive_in_two_parts(
+    def test_simulated_write_may_arrive_in_two_fragments(
         self, probability: float, parts: int, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr("raftcoord.testing.world.connection.SPLIT_PROBABILITY", probability)
@@ -214,7 +214,7 @@ class TestOrder:
         assert len(far.parts) == parts + 1
         assert far.data == b"written at once!"
 
-    def test_what_is_sent_leaves_when_the_process_has_got_so_far(self) -> None:
+    def test_simulated_send_time_includes_blocking_work_of_sender(self) -> None:
         pair = Pair()
         near, far = pair.connected()
         began = pair.scheduler.now
@@ -228,7 +228,7 @@ class TestOrder:
         pair.pass_time(5)
         assert [at - began for at in far.times] == pytest.approx([LATENCY_S, 2 + LATENCY_S], abs=LATENCY_S)
 
-    def test_a_slow_link_is_slow(self) -> None:
+    def test_simulated_link_slowdown_affects_one_direction(self) -> None:
         pair = Pair()
         near, far = pair.connected()
         pair.rules.slow_down([FORTH], 1000)
@@ -245,7 +245,7 @@ class TestBlocks:
     """Links that are blocked in one direction."""
 
     @pytest.mark.parametrize("seed", SEEDS)
-    def test_it_delays_and_loses_nothing(self, seed: int) -> None:
+    def test_blocked_link_delays_data_without_loss(self, seed: int) -> None:
         pair = Pair(seed)
         near, far = pair.connected()
         pair.do("a", near.transport.write, b"on its way,")
@@ -262,7 +262,7 @@ class TestBlocks:
         pair.pass_time(1)
         assert far.data == b"on its way," + b"".join(b"%d," % number for number in range(50)) + b"last"
 
-    def test_blocks_add_up(self) -> None:
+    def test_link_blocks_are_reference_counted(self) -> None:
         rules = LinkRules(seeded_rng(1, "x"), lambda source, target: LinkSpeed(1))
         opened: list[tuple[str, str]] = []
         rules.on_open = opened.append
@@ -274,7 +274,7 @@ class TestBlocks:
         rules.unblock([FORTH])
         assert (rules.blocked(), opened) == ([], [BACK, FORTH])
 
-    def test_a_second_block_begins_while_the_first_ends(self) -> None:
+    def test_immediately_reblocked_link_keeps_holding_data(self) -> None:
         pair = Pair()
         near, far = pair.connected()
         pair.rules.block([FORTH])
@@ -289,7 +289,7 @@ class TestBlocks:
         assert far.data == b"held"
 
 
-def test_latency_varies_a_little_and_rarely_much() -> None:
+def test_simulated_latency_has_jitter_and_rare_spikes() -> None:
     rules = LinkRules(seeded_rng(1, "x"), lambda source, target: LinkSpeed(0.001, bytes_per_s=1000))
     delays = [rules.delay_s("a", "b") for _ in range(5000)]
     assert 0.001 <= min(delays) < sorted(delays)[4500] <= 0.002
@@ -301,7 +301,7 @@ def test_latency_varies_a_little_and_rarely_much() -> None:
     assert min(rules.delay_s("a", "b") for _ in range(100)) >= 0.01
 
 
-def test_what_is_sent_at_once_shares_the_bandwidth() -> None:
+def test_simultaneous_simulated_writes_share_bandwidth() -> None:
     pair = Pair(bytes_per_s=1000)
     near, far = pair.connected()
     began = pair.scheduler.now

@@ -15,7 +15,7 @@ class TestClose:
     """One side closes the connection."""
 
     @pytest.mark.parametrize("how", ["close", "abort"])
-    def test_what_was_sent_before_is_delivered(self, how: str) -> None:
+    def test_simulated_close_delivers_earlier_writes(self, how: str) -> None:
         pair = Pair()
         near, far = pair.connected()
 
@@ -34,7 +34,7 @@ class TestClose:
         assert [transports for transports in pair.network._transports.values() if transports] == []
 
     @pytest.mark.parametrize("after", [number / 4 for number in range(9)])
-    def test_nothing_is_delivered_to_the_one_who_closed(self, after: float) -> None:
+    def test_closed_simulated_transport_receives_no_more_data(self, after: float) -> None:
         pair = Pair()
         near, far = pair.connected()
         for _ in range(5):
@@ -46,7 +46,7 @@ class TestClose:
         assert near.events[-1] == "lost"  # the recorder checks that nothing follows
         assert far.is_lost
 
-    def test_what_is_waiting_to_be_read_is_not_read_after_close(self) -> None:
+    def test_simulated_close_discards_unread_data(self) -> None:
         pair = Pair()
         near, far = pair.connected()
         pair.processes["a"].pause()
@@ -58,7 +58,7 @@ class TestClose:
         pair.pass_time(1)
         assert near.events == ["made", "lost"]
 
-    def test_both_may_close_at_once(self) -> None:
+    def test_simultaneous_close_of_both_ends_is_clean(self) -> None:
         pair = Pair()
         ends = pair.connected()
         pair.do("a", ends[0].transport.close)
@@ -66,7 +66,7 @@ class TestClose:
         pair.pass_time(1)
         assert [(end.events, end.error) for end in ends] == [(["made", "lost"], None)] * 2
 
-    def test_an_older_connection_does_not_hold_up_a_newer_one(self) -> None:
+    def test_slow_old_connection_does_not_delay_new_connection(self) -> None:
         pair = Pair()
         old, old_far = pair.connected()
         pair.rules.slow_down([FORTH], 1000)
@@ -86,7 +86,7 @@ class TestProcessEnds:
     """The OS closes the sockets of a process that has exited."""
 
     @pytest.mark.parametrize("seed", SEEDS)
-    def test_the_other_side_gets_what_was_sent_and_then_the_end(self, seed: int) -> None:
+    def test_peer_of_killed_process_gets_sent_data_then_eof(self, seed: int) -> None:
         pair = Pair(seed)
         near, far = pair.connected()
         for number in range(10):
@@ -99,7 +99,7 @@ class TestProcessEnds:
         assert (near.events[-2:], near.error) == (["end", "lost"], None)
         assert far.events == ["made"]
 
-    def test_the_dead_are_told_nothing(self) -> None:
+    def test_killed_process_gets_no_network_callbacks(self) -> None:
         pair = Pair()
         near, far = pair.connected()
         pair.do("a", near.transport.write, b"on its way")
@@ -109,7 +109,7 @@ class TestProcessEnds:
         assert far.events == ["made"]
         assert near.is_lost
 
-    def test_the_end_waits_for_a_blocked_link(self) -> None:
+    def test_eof_from_killed_process_waits_for_blocked_link(self) -> None:
         pair = Pair()
         near, far = pair.connected()
         pair.rules.block([BACK])
@@ -122,7 +122,7 @@ class TestProcessEnds:
         pair.pass_time(1)
         assert (near.data, near.is_lost) == (b"last words", True)
 
-    def test_a_new_process_has_nothing_to_do_with_old_connections(self) -> None:
+    def test_restarted_process_does_not_inherit_old_connections(self) -> None:
         pair = Pair()
         pair.rules.block([BACK])
         task = pair.dial()
@@ -144,7 +144,7 @@ class TestPowerLoss:
     """A host disappears without notifying its peers."""
 
     @pytest.mark.parametrize("seed", SEEDS)
-    def test_silence_until_it_is_back_and_then_a_reset(self, seed: int) -> None:
+    def test_simulated_power_loss_is_silent_until_restart_resets_connection(self, seed: int) -> None:
         pair = Pair(seed)
         near, far = pair.connected()
         pair.do("b", far.transport.write, b"received")
@@ -161,7 +161,7 @@ class TestPowerLoss:
         assert near.times[-1] - began <= RESET_S + 0.05
         assert far.events == ["made"]
 
-    def test_what_was_on_its_way_arrives_in_some_runs(self) -> None:
+    def test_in_flight_data_may_or_may_not_survive_sender_power_loss(self) -> None:
         received = set()
         for seed in SEEDS:
             pair = Pair(seed)
@@ -174,7 +174,7 @@ class TestPowerLoss:
             assert not near.is_lost
         assert received == {b"", b"last words"}
 
-    def test_the_reset_waits_for_a_blocked_link(self) -> None:
+    def test_connection_reset_after_reboot_waits_for_blocked_link(self) -> None:
         pair = Pair()
         near, _ = pair.connected()
         pair.lose_power("b")
@@ -186,7 +186,7 @@ class TestPowerLoss:
         pair.pass_time(1)
         assert near.is_lost
 
-    def test_new_connections_outlive_the_reset_of_old_ones(self) -> None:
+    def test_reset_after_reboot_spares_new_connections(self) -> None:
         pair = Pair()
         old, _ = pair.connected()
         pair.lose_power("b")
@@ -200,7 +200,7 @@ class TestPowerLoss:
 class TestReset:
     """Connection resets."""
 
-    def test_both_ends_learn_of_it_and_all_of_them_break(self) -> None:
+    def test_simulated_reset_breaks_all_connections_between_two_hosts(self) -> None:
         pair = Pair()
         connections = [pair.connected() for _ in range(3)]
         pair.do("a", connections[0][0].transport.write, b"lost")
@@ -212,7 +212,7 @@ class TestReset:
             assert end.events == ["made", "lost"]
             assert isinstance(end.error, ConnectionResetError)
 
-    def test_other_hosts_keep_theirs(self) -> None:
+    def test_simulated_reset_spares_connections_of_other_hosts(self) -> None:
         pair = Pair()
         near, far = pair.connected()
         pair.network.reset("a", "c")
@@ -221,7 +221,7 @@ class TestReset:
         assert not near.is_lost
         assert not far.is_lost
 
-    def test_a_paused_process_learns_of_it_when_it_goes_on(self) -> None:
+    def test_paused_process_sees_connection_reset_after_resume(self) -> None:
         pair = Pair()
         _, far = pair.connected()
         pair.processes["b"].pause()
@@ -246,7 +246,7 @@ class TestBackPressure:
         return count * len(CHUNK)
 
     @pytest.mark.parametrize("obstacle", ["reader pauses", "process is paused", "link is blocked"])
-    def test_the_writer_pauses_and_goes_on(self, obstacle: str) -> None:
+    def test_simulated_backpressure_pauses_and_resumes_writer(self, obstacle: str) -> None:
         pair = Pair()
         near, far = pair.connected()
         if obstacle == "reader pauses":
@@ -272,7 +272,7 @@ class TestBackPressure:
         assert len(far.data) == written
         assert near.transport.get_write_buffer_size() == 0
 
-    def test_the_mark_can_be_moved(self) -> None:
+    def test_simulated_transport_honors_write_buffer_limit(self) -> None:
         pair = Pair()
         near, far = pair.connected()
         near.transport.set_write_buffer_limits(high=0)
@@ -282,7 +282,7 @@ class TestBackPressure:
         pair.pass_time(1)
         assert near.events == ["made", "pause", "resume"]
 
-    def test_one_who_closed_is_not_told_to_go_on(self) -> None:
+    def test_closed_simulated_transport_gets_no_resume_writing(self) -> None:
         pair = Pair()
         near, far = pair.connected()
         pair.do("b", far.transport.pause_reading)
@@ -293,7 +293,7 @@ class TestBackPressure:
         assert near.events == ["made", "pause", "lost"]
         assert len(far.data) == written
 
-    def test_reading_stops_at_once_and_loses_nothing(self) -> None:
+    def test_simulated_pause_reading_stops_delivery_without_loss(self) -> None:
         pair = Pair()
         near, far = pair.connected()
 
@@ -317,7 +317,7 @@ class TestBackPressure:
         assert far.data == b"012345"
         assert far.transport.is_reading()
 
-    def test_pausing_and_resuming_at_once_changes_nothing(self) -> None:
+    def test_rapid_pause_and_resume_reading_loses_no_data(self) -> None:
         pair = Pair()
         near, far = pair.connected()
 

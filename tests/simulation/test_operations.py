@@ -58,7 +58,7 @@ def _plan(theme: Theme) -> ClientPlan:
     )
 
 
-def test_every_operation_is_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulated_clients_send_every_operation(monkeypatch: pytest.MonkeyPatch) -> None:
     sent: set[type[Operation[Any]]] = set()
     check_answer = Oracle.check_response
 

@@ -41,7 +41,7 @@ def _rejected(log: Log, invariant: str, session: int, operation: Operation[Any],
 class TestResults:
     """Every result matches the model."""
 
-    def test_a_result_too_few(self) -> None:
+    def test_oracle_rejects_batch_with_missing_result(self) -> None:
         log = Log()
         commands = [log.command(0, variable.Set(V, ONE)), log.command(1, variable.Set(V, TWO))]
         with pytest.raises(Violation, match="machine: 1 results for 2 commands"):
@@ -56,7 +56,7 @@ class TestResults:
         ("HOLDS_PER_SESSION_MAX", [lock.Acquire([b"l"]), lock.Acquire([b"other"])]),
     ],
 )
-def test_what_is_over_a_bound_shows(
+def test_oracle_rejects_state_exceeding_limits(
     constant: str, operations: list[Operation[Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(f"raftcoord.simulator.model.limits.{constant}", 1)
@@ -68,7 +68,7 @@ def test_what_is_over_a_bound_shows(
 class TestSessions:
     """A session is opened once and ends once."""
 
-    def test_an_opening_that_is_repeated_is_the_same_session(self) -> None:
+    def test_oracle_requires_same_session_for_retried_open(self) -> None:
         log = Log()
         assert log.add(opening(0)).results == [(OK, log.sessions[0])]
         with pytest.raises(Violation, match="opened again"):
@@ -106,7 +106,7 @@ class TestEffects:
         ],
         ids=["none", "too few", "too many", "order", "payload", "code", "another wait"],
     )
-    def test_other_effects(self, falsify: Falsify, invariant: str) -> None:
+    def test_oracle_rejects_wrong_waiter_completions(self, falsify: Falsify, invariant: str) -> None:
         put = queue.Put(Q, [ONE, TWO])
         _rejected(self._waiting(), invariant, 0, put, falsify=falsify)
 
@@ -114,7 +114,7 @@ class TestEffects:
 class TestFences:
     """Revisions, fencing tokens and session ids only increase."""
 
-    def test_a_session_whose_number_does_not_grow(self) -> None:
+    def test_oracle_rejects_non_increasing_session_id(self) -> None:
         log = Log()
         with pytest.raises(Violation, match="fences grow"):
             log.add(opening(7), falsify=_result(OK, log.sessions[1]))
@@ -134,12 +134,12 @@ def _accepts(log: Log, operation: Operation[Any], code: int, payload: Any, sent:
 class TestWrites:
     """A response matches the result in the log."""
 
-    def test_an_answer_that_is_not_in_the_log(self) -> None:
+    def test_oracle_rejects_acknowledged_write_missing_from_log(self) -> None:
         log = Log()
         log.sequence += 1
         _rejects(log, "acknowledged, so committed", variable.Set(V, ONE), OK, 7, 0)
 
-    def test_another_answer_than_the_logs(self) -> None:
+    def test_oracle_rejects_response_differing_from_logged_result(self) -> None:
         log = Log()
         _, revision = log.do(0, variable.Set(V, ONE))
         _rejects(log, "once", variable.Set(V, ONE), OK, revision + 1, 0)
@@ -149,7 +149,7 @@ class TestWrites:
 class TestRealTime:
     """A request sent after another one's response is ordered after it."""
 
-    def test_it_took_effect_before_it_was_sent(self) -> None:
+    def test_oracle_rejects_write_taking_effect_before_it_was_sent(self) -> None:
         log = Log()
         _, revision = log.do(0, variable.Set(V, ONE))
         made = variable.Set(V, ONE)
@@ -223,7 +223,7 @@ def _change(machine: Machine) -> None:
 class TestOrder:
     """Every entry is applied once and in order."""
 
-    def test_whoever_is_first_is_believed_only_if_it_goes_on(self) -> None:
+    def test_state_checker_rejects_repeated_or_decreasing_apply_index(self) -> None:
         for index in (_index(4), _index(2)):
             replicas = Replicas()
             replicas.apply_all("a", 0, 5)
@@ -232,7 +232,7 @@ class TestOrder:
                 lambda replicas=replicas, index=index: replicas.apply("a", 5, index=index),  # type: ignore[misc]
             )
 
-    def test_a_restart_that_does_not(self) -> None:
+    def test_state_checker_rejects_restart_that_skips_entries(self) -> None:
         replicas = Replicas()
         replicas.apply_all("a")
         replicas.start("a")
@@ -242,13 +242,13 @@ class TestOrder:
 class TestState:
     """The state after a given entry is the same, however it was reached."""
 
-    def test_a_snapshot_of_another_state(self) -> None:
+    def test_state_checker_rejects_snapshot_of_diverged_state(self) -> None:
         replicas = Replicas()
         replicas.apply_all("a")
         number = 2 * DIGEST_EVERY
         rejects("same log, same state", lambda: replicas.restore("b", number, change=_change))
 
-    def test_snapshots_at_the_end_are_compared_byte_for_byte(self) -> None:
+    def test_state_checker_compares_final_snapshots_bytewise(self) -> None:
         replicas = Replicas()
         for name in "ab":
             replicas.apply_all(name)
@@ -287,13 +287,15 @@ class TestModel:
             replicas.apply("a", number, payload=entry(Command(1, number, number - 1, operation)))
         return replicas
 
-    def test_what_was_made_is_there(self) -> None:
+    def test_state_checker_rejects_replica_missing_objects_of_model(self) -> None:
         replicas = self._replicas()
         replicas.checks.compare_with_model({"a": replicas.machines["a"]})
         rejects("machine", lambda: replicas.checks.compare_with_model({"b": replicas.machines["b"]}))
 
     @pytest.mark.parametrize("operation", CHANGES)
-    def test_what_is_otherwise_is_seen(self, operation: Operation[Any]) -> None:
+    def test_state_checker_rejects_replica_with_change_unknown_to_model(
+        self, operation: Operation[Any]
+    ) -> None:
         replicas, number = self._replicas(), len(self.MADE)
         replicas.machines["a"].apply_entry(entry(Command(1, number + 1, number, operation)))
         rejects("machine", lambda: replicas.checks.compare_with_model({"a": replicas.machines["a"]}))

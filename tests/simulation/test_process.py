@@ -18,7 +18,7 @@ from raftcoord.testing.world.violation import Violation
 class TestIterations:
     """When callbacks run, and in which order."""
 
-    def test_what_is_ready_runs_in_order_and_what_it_adds_in_the_next_iteration(self) -> None:
+    def test_simulated_loop_runs_new_callbacks_in_next_iteration(self) -> None:
         scheduler = Scheduler()
         seen: list[str] = []
         process = new_process(scheduler, after_iteration=lambda: seen.append("|"))
@@ -33,7 +33,7 @@ class TestIterations:
         pass_time(scheduler, 1)
         assert "".join(seen) == "abc|d|"
 
-    def test_iterations_take_time(self) -> None:
+    def test_simulated_loop_iterations_consume_time(self) -> None:
         scheduler = Scheduler()
         process = new_process(scheduler)
         times: list[float] = []
@@ -49,7 +49,7 @@ class TestIterations:
         assert len(gaps) == 49
         assert ITERATION_S[0] <= min(gaps) < max(gaps) <= ITERATION_S[1]
 
-    def test_timers_run_by_time_then_by_plan_behind_what_is_ready(self) -> None:
+    def test_simulated_timers_run_in_deadline_order_after_ready_callbacks(self) -> None:
         scheduler = Scheduler()
         process = new_process(scheduler)
         seen: list[str] = []
@@ -65,7 +65,7 @@ class TestIterations:
         pass_time(scheduler, 1)
         assert seen == ["ready", "a", "b", "c"]
 
-    def test_timers_are_never_early(self) -> None:
+    def test_simulated_timers_never_fire_early(self) -> None:
         scheduler = Scheduler()
         process = new_process(scheduler, rate=0.777)
         early: list[float] = []
@@ -81,7 +81,7 @@ class TestIterations:
         assert early == []
         assert scheduler.steps <= 200  # no spurious wakeups
 
-    def test_an_earlier_wake_replaces_a_later_one(self) -> None:
+    def test_earlier_simulated_timer_preempts_later_wakeup(self) -> None:
         scheduler = Scheduler()
         process = new_process(scheduler)
         seen: list[float] = []
@@ -96,7 +96,7 @@ class TestIterations:
         pass_time(scheduler, 5)
         assert seen == pytest.approx([1, 2.5, 3], abs=1e-4)
 
-    def test_processes_take_turns_and_each_sees_its_own_loop(self) -> None:
+    def test_interleaved_simulated_processes_each_see_own_loop(self) -> None:
         scheduler = Scheduler()
         loops: list[tuple[str, Any]] = []
         processes = {name: new_process(scheduler, name) for name in "abc"}
@@ -116,7 +116,7 @@ class TestIterations:
         with pytest.raises(RuntimeError):
             asyncio.get_running_loop()
 
-    def test_blocking_work_delays_the_next_iteration(self) -> None:
+    def test_blocking_work_delays_next_simulated_iteration(self) -> None:
         scheduler = Scheduler()
         process = new_process(scheduler, rate=0.5)
         seen: list[tuple[float, float]] = []
@@ -140,7 +140,7 @@ class TestIterations:
 class TestClock:
     """A host's clock relative to simulated time."""
 
-    def test_a_clock_has_a_rate(self) -> None:
+    def test_simulated_clock_runs_at_configured_rate(self) -> None:
         scheduler = Scheduler()
         scheduler.run(7)
         clock = SimClock(scheduler, start_s=50, rate=1.25)
@@ -148,7 +148,7 @@ class TestClock:
         assert clock.now() == 55
         assert clock.world_time(60) == 15
 
-    def test_a_jump_skips_time_once(self) -> None:
+    def test_simulated_clock_jump_is_applied_once(self) -> None:
         scheduler = Scheduler()
         clock = SimClock(scheduler, start_s=0, rate=2)
         scheduler.run(1)
@@ -158,12 +158,12 @@ class TestClock:
         scheduler.run(2)
         assert (clock.now(), clock.world_time(15)) == (14, 2.5)
 
-    def test_sleep_follows_the_process_clock(self) -> None:
+    def test_simulated_sleep_follows_process_clock_rate(self) -> None:
         scheduler = Scheduler()
         finish(new_process(scheduler, rate=4), asyncio.sleep(2))
         assert scheduler.now == pytest.approx(0.5, abs=1e-3)
 
-    def test_timers_follow_a_jump(self) -> None:
+    def test_simulated_timers_follow_clock_jump(self) -> None:
         scheduler = Scheduler()
         process = new_process(scheduler)
         seen: list[float] = []
@@ -276,7 +276,7 @@ ASYNCIO: dict[str, tuple[Callable[[], Awaitable[Any]], Any]] = {
 
 
 @pytest.mark.parametrize(("work", "result"), ASYNCIO.values(), ids=ASYNCIO)
-def test_asyncio_works_on_simulated_time(work: Callable[[], Any], result: Any) -> None:
+def test_asyncio_primitives_work_on_simulated_loop(work: Callable[[], Any], result: Any) -> None:
     process = new_process(Scheduler())
     assert finish(process, work()) == result
     pass_time(process.scheduler, 1)
@@ -286,7 +286,7 @@ def test_asyncio_works_on_simulated_time(work: Callable[[], Any], result: Any) -
 class TestPause:
     """Pausing behaves like SIGSTOP and SIGCONT."""
 
-    def test_a_paused_process_runs_nothing_until_it_is_resumed(self) -> None:
+    def test_paused_simulated_process_runs_nothing_until_resumed(self) -> None:
         scheduler = Scheduler()
         process = new_process(scheduler)
         seen: list[tuple[str, float]] = []
@@ -307,7 +307,7 @@ class TestPause:
         assert seen == [("ready", 5), ("due in the pause", 5), ("due later", 8)]
         assert process.loop.time() == START_S + 10
 
-    def test_a_process_may_pause_itself_to_the_end_of_its_iteration(self) -> None:
+    def test_self_pause_suspends_process_before_next_iteration(self) -> None:
         scheduler = Scheduler()
         process = new_process(scheduler)
         seen: list[str] = []
@@ -323,7 +323,7 @@ class TestPause:
 class TestKill:
     """Killing behaves like SIGKILL: none of the process's code runs afterwards."""
 
-    def test_nothing_runs_any_more_not_even_what_cleans_up(self) -> None:
+    def test_killed_simulated_process_runs_no_callbacks_or_cleanup(self) -> None:
         scheduler = Scheduler()
         process = new_process(scheduler)
         seen: list[str] = []
@@ -348,7 +348,7 @@ class TestKill:
         assert seen == ["died"]
         assert "ended" in repr(process)
 
-    def test_killed_from_its_own_code_it_ends_with_that_code(self) -> None:
+    def test_self_kill_takes_effect_after_current_callback(self) -> None:
         scheduler = Scheduler()
         iterations: list[str] = []
         process = new_process(scheduler, after_iteration=lambda: iterations.append("iteration"))
@@ -371,7 +371,7 @@ class TestKill:
         assert seen == ["rest of the callback", "died"]
         assert iterations == []
 
-    def test_an_exception_that_leaves_the_code_of_the_dead_is_of_no_interest(self) -> None:
+    def test_exception_from_killed_simulated_process_is_ignored(self) -> None:
         scheduler = Scheduler()
         process = new_process(scheduler)
         deaths: list[int] = []
@@ -386,7 +386,7 @@ class TestKill:
         pass_time(scheduler, 1)
         assert deaths == [1]
 
-    def test_the_others_live_on(self) -> None:
+    def test_killing_simulated_process_does_not_affect_others(self) -> None:
         scheduler = Scheduler()
         one, other = new_process(scheduler, "one"), new_process(scheduler, "other")
         one.spawn(asyncio.sleep(5))
@@ -397,7 +397,7 @@ class TestKill:
 class TestUnhandled:
     """An unhandled exception is a bug in the simulated code."""
 
-    def test_in_a_callback(self) -> None:
+    def test_unhandled_callback_exception_fails_simulation(self) -> None:
         scheduler = Scheduler()
         process = new_process(scheduler, "r7")
         process.loop.call_soon(int, "no number")
@@ -406,7 +406,7 @@ class TestUnhandled:
         assert caught.value.invariant == "no unhandled exception"
         assert isinstance(caught.value.__cause__, ValueError)
 
-    def test_in_a_task_that_nobody_waits_for(self) -> None:
+    def test_exception_in_unawaited_task_fails_simulation(self) -> None:
         scheduler = Scheduler()
         process = new_process(scheduler)
 
@@ -419,7 +419,7 @@ class TestUnhandled:
             pass_time(scheduler, 5)
         assert caught.value.invariant == "no unhandled exception"
 
-    def test_in_a_task_that_is_kept_and_never_looked_at(self) -> None:
+    def test_exception_in_referenced_but_unawaited_task_fails_simulation(self) -> None:
         scheduler = Scheduler()
         process = new_process(scheduler)
         kept = []
@@ -436,7 +436,7 @@ class TestUnhandled:
         assert caught.value.invariant == "no unhandled exception"
         assert kept
 
-    def test_what_somebody_waits_for_is_handled(self) -> None:
+    def test_exception_in_awaited_task_does_not_fail_simulation(self) -> None:
         async def work() -> None:
             raise KeyError("seen")
 

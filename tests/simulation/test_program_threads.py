@@ -19,21 +19,21 @@ EXPIRED_S = 10  # time for the sessions of commands to expire
 
 
 @pytest.mark.parametrize("line", ["top", "ls", "variable set v1 1"])
-def test_a_command_that_ends_at_once_leaves_no_session(line: str) -> None:
+def test_short_cli_command_leaves_no_session_in_simulation(line: str) -> None:
     steps = (Step(kind="command", name=line, think_ms=50),) * 3
     result = simulate(Scenario(seed=1, settings=QUICK, clients=(ClientPlan(threads=(steps,)),), heal_ms=500))
     assert result.violation is None
     assert result.simulated_s < EXPIRED_S
 
 
-def test_threads_end_with_their_programs() -> None:
+def test_simulation_leaks_no_client_threads() -> None:
     before, threads = threading.active_count(), loop_thread._process_state.threads
     assert simulate(DIRECTED["interrupted_threads"](1)).violation is None
     assert threading.active_count() == before
     assert loop_thread._process_state.threads is threads
 
 
-def test_an_operator_who_is_refused_hears_that_at_once_also_if_the_leader_changes() -> None:
+def test_denied_admin_command_fails_promptly_during_leader_change() -> None:
     steps = (Step(kind="command", name="token list", think_ms=1),) * 150
     cuts = [
         Fault(at_ms=at_ms, kind="partition", target="leader", last_ms=300, options={"shape": "isolate"})
@@ -50,7 +50,7 @@ def test_an_operator_who_is_refused_hears_that_at_once_also_if_the_leader_change
     assert max(call.return_at - call.call_at for call in calls) < LEADER_RECHECK_S
 
 
-def test_an_old_token_counts_for_as_long_as_an_administrator_says() -> None:
+def test_token_rotate_with_keep_old_retains_previous_secret() -> None:
     lines = ("token add worker --write *", "token rotate worker --keep-old 24h", "token list --json")
     steps = tuple(Step(kind="command", name=line, think_ms=50) for line in lines)
     told: list[object] = []

@@ -24,12 +24,12 @@ def named(source: str) -> Iterator[str]:
                     yield name
 
 
-def test_checks_and_explanations_match() -> None:
-    files = [file for folder in SOURCES for file in folder.rglob("*.py")]
+def test_checked_invariants_match_documented_invariants() -> None:
+    files = [file for directory in SOURCES for file in directory.rglob("*.py")]
     found = {name for file in files for name in named(file.read_text("utf-8"))}
     assert found == set(INVARIANTS)
 
 
-def test_a_name_is_found_where_it_is_used() -> None:
+def test_invariant_scanner_finds_names_in_violation_calls() -> None:
     source = 'raise Violation("a", text)\ncaller.fail("b", text)\nhost.fail(Violation(name, "c"))'
     assert list(named(source)) == ["a", "b"]

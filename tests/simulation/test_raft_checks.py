@@ -14,12 +14,12 @@ from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 
 class TestLeaders:
-    def test_one_term_has_one_leader(self) -> None:
+    def test_raft_checker_rejects_two_leaders_in_one_term(self) -> None:
         cluster = Cluster()
         cluster.lead("a", 1)
         rejects("election safety", cluster.lead, "b", 1)
 
-    def test_a_leaders_log_is_no_other_one(self) -> None:
+    def test_raft_checker_rejects_leader_missing_committed_entries(self) -> None:
         cluster = Cluster()
         cluster.lead("a", 1)
         cluster.write("ab", (2, 1), (3, 1))
@@ -29,14 +29,14 @@ class TestLeaders:
 
 
 class TestLogMatching:
-    def test_a_disk_may_not_bring_back_another_entry(self) -> None:
+    def test_raft_checker_rejects_entry_changed_across_restart(self) -> None:
         cluster = Cluster()
         cluster.write("ab", (2, 1))
         rejects("log matching", cluster.restart, "b", [(b"", 1, 0), (b"changed", 2, 1)])
 
 
-class TestCommittedIsForEver:
-    def test_no_index_is_left_out(self) -> None:
+class TestCommitIsPermanent:
+    def test_raft_checker_rejects_commit_with_gap_in_log(self) -> None:
         cluster = Cluster()
         cluster.write("abc", (2, 1))
         cluster.observe("a", commit_index=2)
@@ -46,36 +46,36 @@ class TestCommittedIsForEver:
 
 
 class TestDurableMajority:
-    def test_what_is_not_synced_does_not_count(self) -> None:
+    def test_raft_checker_rejects_commit_without_synced_quorum(self) -> None:
         cluster = Cluster()
         cluster.write("a", (2, 1))
         cluster.write("bc", (2, 1), sync=False)
         rejects("durable majority", cluster.observe, "a", commit_index=2)
 
-    def test_nothing_is_committed_that_is_not_in_the_log(self) -> None:
+    def test_raft_checker_rejects_commit_index_beyond_log(self) -> None:
         cluster = Cluster()
         cluster.write("abc", (2, 1))
         rejects("durable majority", cluster.observe, "a", commit_index=3)
 
 
-class TestNothingIsSaidThatIsNotDurable:
+class TestSyncBeforeSend:
     NAME = "nothing is said that is not durable"
 
     @pytest.mark.parametrize(("kind", "peer"), [(m.VOTE_REPLY, "b"), (m.VOTE_REQUEST, "c")])
-    def test_a_vote(self, kind: str, peer: str) -> None:
+    def test_raft_checker_rejects_vote_sent_before_fsync(self, kind: str, peer: str) -> None:
         cluster = Cluster()
         cluster.vote("a", 2, None)
         cluster.vote("a", 2, "b" if kind == m.VOTE_REPLY else "a", sync=False)
         rejects(self.NAME, cluster.send, "a", kind, peer, term=2)
 
-    def test_an_entry_that_is_not_there(self) -> None:
+    def test_raft_checker_rejects_acknowledgment_of_missing_entry(self) -> None:
         cluster = Cluster()
         cluster.vote("a", 1, None)
         body = {"next_node_idx": 3, "success": True, "reset": False}
         rejects(self.NAME, cluster.send, "a", m.APPEND_REPLY, **body)
 
 
-class TestNobodyDisturbsALeader:
+class TestPreVote:
     NAME = "nobody disturbs a leader"
 
     def _agree(self, cluster: Cluster, name: str, *, term: int = 2, granted: bool = True) -> None:
@@ -87,29 +87,29 @@ class TestNobodyDisturbsALeader:
         cluster.send("a", m.VOTE_REQUEST, term=2, transfer=transfer)
 
     @pytest.mark.parametrize("answer", [{"term": 1}, {"term": 3}, {"granted": False}], ids=str)
-    def test_an_election_without_agreement(self, answer: dict[str, Any]) -> None:
+    def test_raft_checker_rejects_election_without_pre_vote_quorum(self, answer: dict[str, Any]) -> None:
         cluster = Cluster()
         self._agree(cluster, "c", **answer)
         rejects(self.NAME, self._begin, cluster)
 
 
-class TestNothingGoesBack:
+class TestMonotonicity:
     NAME = "nothing goes back"
 
     @pytest.mark.parametrize("what", [{"commit_index": 1}, {"term": 1}])
-    def test_of_a_running_replica(self, what: dict[str, int]) -> None:
+    def test_raft_checker_rejects_decreasing_term_or_commit_index(self, what: dict[str, int]) -> None:
         cluster = Cluster()
         cluster.write("abc", (2, 1))
         cluster.observe("a", commit_index=2, term=2)
         rejects(self.NAME, cluster.observe, "a", **what)
 
-    def test_of_a_vote(self) -> None:
+    def test_raft_checker_rejects_vote_lost_across_restart(self) -> None:
         cluster = Cluster()
         cluster.vote("a", 2, "b")
         view = View("a", 2, term=2, vote=None, entries=[(b"", 1, 0)])
         rejects(self.NAME, cluster.checks.on_recovered, view, 2, "b")
 
-    def test_a_snapshot(self) -> None:
+    def test_raft_checker_rejects_older_snapshot_after_restart(self) -> None:
         cluster = Cluster()
         cluster.write("abc", (2, 1), (3, 1))
         cluster.observe("a", snapshot_index=2, commit_index=2)
@@ -125,8 +125,8 @@ class TestNothingGoesBack:
         )
 
 
-class TestCountedSoDurable:
-    def test_another_entry_at_that_index_may_not_be_counted(self) -> None:
+class TestMatchIndexIsDurable:
+    def test_raft_checker_rejects_match_index_on_conflicting_entry(self) -> None:
         cluster = Cluster()
         cluster.write("a", (2, 2))
         cluster.write("b", (2, 1))
@@ -145,7 +145,7 @@ def _disk(contents: bytes) -> FaultyDisk:
 
 
 @pytest.mark.parametrize("at", [5, 6, 50, 99])
-def test_a_byte_behind_the_end_is_seen(at: int) -> None:
+def test_torn_tail_checker_rejects_bytes_after_log_end(at: int) -> None:
     contents = bytearray(b"batch" + bytes(95))
     contents[at] = 1
     rejects("a torn tail is cut", check_no_torn_tail, "r1", _disk(bytes(contents)), {PATH: 5})
@@ -168,7 +168,9 @@ class TestRepairedReplica:
         return cluster
 
     @pytest.mark.parametrize(("term", "vote"), [(2, "b"), (2, ""), (3, None)])
-    def test_may_stay_bound(self, term: int, vote: str | None, cluster: Cluster) -> None:
+    def test_raft_checker_accepts_repaired_replica_with_full_vote_floor(
+        self, term: int, vote: str | None, cluster: Cluster
+    ) -> None:
         self.restart((2, 3), term, vote, cluster)
 
     @pytest.mark.parametrize(
@@ -182,13 +184,13 @@ class TestRepairedReplica:
             ((2, 3), 2, "c"),
         ],
     )
-    def test_may_not_claim_less(
+    def test_raft_checker_rejects_repaired_replica_with_weaker_floor_or_vote(
         self, floor: tuple[int, int] | None, term: int, vote: str | None, cluster: Cluster
     ) -> None:
         rejects("nothing goes back", self.restart, floor, term, vote, cluster)
 
     @pytest.mark.parametrize("floor", [(2, 2), None])
-    def test_may_not_lower_its_floor_at_a_later_start(
+    def test_raft_checker_rejects_vote_floor_lowered_at_later_restart(
         self, floor: tuple[int, int] | None, cluster: Cluster
     ) -> None:
         self.restart((2, 3), 2, "", cluster)

@@ -17,10 +17,10 @@ SCENARIOS = sorted((Path(__file__).parent / "regressions").glob("*.json"))
 
 
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
-def test_a_scenario_that_failed_once_passes(path: Path) -> None:
+def test_regression_scenario_has_no_violation(path: Path) -> None:
     result = simulate(decode(path.read_bytes()))
     assert result.violation is None, f"raftcoord-sim --scenario {path} --trace: {result.violation}"
 
 
-def test_there_are_some() -> None:
+def test_regression_scenario_directory_is_not_empty() -> None:
     assert SCENARIOS

@@ -54,7 +54,7 @@ def _replace(checkout: Path, old: str, new: str) -> None:
     file.write_text(file.read_text().replace(old, new))
 
 
-def test_texts_of_logs_do_not_count_and_a_changed_byte_is_seen(checkout: Path) -> None:
+def test_same_as_ignores_log_text_but_detects_disk_format_change(checkout: Path) -> None:
     _replace(checkout, "leader_ready term=", "ready_to_lead term=")
     status, text = _compare(checkout)
     assert "every run is the same as at " in text
@@ -66,7 +66,7 @@ def test_texts_of_logs_do_not_count_and_a_changed_byte_is_seen(checkout: Path) -
     assert status == 1
 
 
-def test_an_unknown_revision(checkout: Path) -> None:
+def test_same_as_rejects_unknown_git_revision(checkout: Path) -> None:
     status, text = _compare(checkout, "nonsense")
     assert "'nonsense' is not a revision of " in text
     assert status == 2

@@ -47,7 +47,7 @@ def scenarios() -> list[Scenario]:
     return [generate_mixed(seed) for seed in range(SEEDS)]
 
 
-def test_json_and_back(scenarios: list[Scenario]) -> None:
+def test_scenario_json_round_trips(scenarios: list[Scenario]) -> None:
     for one in (*scenarios[:50], scenario(fault("crash_at", moment="journal_sync", nth=2, power=True))):
         text = encode(one)
         assert decode(text) == decode(text.decode()) == one
@@ -67,26 +67,26 @@ def test_json_and_back(scenarios: list[Scenario]) -> None:
         b'{"seed": 1, "settings": {"replicas": "three"}, "clients": []}',
     ],
 )
-def test_nonsense_is_refused(text: bytes | str) -> None:
+def test_scenario_decoder_rejects_invalid_input(text: bytes | str) -> None:
     with pytest.raises(ValueError):
         decode(text)
 
 
-def test_a_seed_is_one_scenario(scenarios: list[Scenario]) -> None:
+def test_scenario_generation_is_deterministic_and_unique_per_seed(scenarios: list[Scenario]) -> None:
     assert scenarios[:100] == [generate_mixed(seed) for seed in range(100)]
     assert all(one.seed == seed for seed, one in enumerate(scenarios))
     bodies = {encode(one).partition(b",")[2] for one in scenarios}
     assert len(bodies) == SEEDS
 
 
-def test_the_summary_counts(scenarios: list[Scenario]) -> None:
+def test_scenario_summary_counts_replicas_clients_calls_and_faults(scenarios: list[Scenario]) -> None:
     assert scenario(fault("crash")).summary() == "seed 1: 3 replicas, 2 clients, 40 calls, 1 fault in 1.0 s"
     alone = Scenario(seed=1, settings=Settings(replicas=1), clients=())
     assert alone.summary() == "seed 1: 1 replica, 0 clients, 0 calls, 0 faults in 5.0 s"
     assert all("\n" not in one.summary() for one in scenarios)
 
 
-def test_settings_are_in_range(scenarios: list[Scenario]) -> None:
+def test_generated_scenario_settings_are_valid(scenarios: list[Scenario]) -> None:
     for one in scenarios:
         settings = one.settings
         assert settings.replicas in (1, 3, 5)
@@ -97,7 +97,7 @@ def test_settings_are_in_range(scenarios: list[Scenario]) -> None:
             config_of(name, settings).engine_config()  # raises on invalid settings
 
 
-def test_fair_clocks_are_fair(scenarios: list[Scenario]) -> None:
+def test_fair_clock_scenarios_have_no_fast_or_jumping_replica_clock(scenarios: list[Scenario]) -> None:
     fair = [one for one in scenarios if one.settings.fair_clocks]
     assert 0.5 * SEEDS < len(fair) < SEEDS
     for one in fair:
@@ -105,7 +105,7 @@ def test_fair_clocks_are_fair(scenarios: list[Scenario]) -> None:
         assert not any(f.kind == "jump_clock" and f.target.startswith("r") for f in one.faults)
 
 
-def test_clients_are_in_range(scenarios: list[Scenario]) -> None:
+def test_generated_client_plans_are_valid(scenarios: list[Scenario]) -> None:
     names = {call.name: theme.names for theme in THEMES for call in theme.calls}
     for one in scenarios:
         assert 1 <= len(one.clients) <= 5
@@ -134,7 +134,7 @@ def _targets(one: Scenario, each: Fault) -> set[str]:
     )
 
 
-def test_faults_are_in_range(scenarios: list[Scenario]) -> None:
+def test_generated_faults_are_sorted_and_valid(scenarios: list[Scenario]) -> None:
     for one in scenarios:
         assert [each.at_ms for each in one.faults] == sorted(each.at_ms for each in one.faults)
         for each in one.faults:
@@ -145,7 +145,7 @@ def test_faults_are_in_range(scenarios: list[Scenario]) -> None:
             assert each.kind != "fail_disk" or each.options["moment"] in FAILPOINTS
 
 
-def test_every_kind_of_step_and_fault_comes_up(scenarios: list[Scenario]) -> None:
+def test_scenario_generator_covers_every_call_and_fault_kind(scenarios: list[Scenario]) -> None:
     faults = [each for one in scenarios for each in one.faults]
     calls = Counter(
         step.kind for one in scenarios for plan in one.clients for step in itertools.chain(*plan.threads)
@@ -158,12 +158,12 @@ def test_every_kind_of_step_and_fault_comes_up(scenarios: list[Scenario]) -> Non
     assert any(not one.faults for one in scenarios)
 
 
-def test_some_seeds_leave_much_out(scenarios: list[Scenario]) -> None:
+def test_scenario_generator_varies_number_of_fault_kinds(scenarios: list[Scenario]) -> None:
     kinds = [len({each.kind for each in one.faults}) for one in scenarios if len(one.faults) >= 25]
     assert min(kinds) <= 5 < 10 <= max(kinds)
 
 
-def test_each_seed_has_some_kinds_of_objects_and_the_oldest_make_many_of_the_calls(
+def test_scenario_generator_balances_basic_and_optional_object_kinds(
     scenarios: list[Scenario],
 ) -> None:
     calls = Counter(
@@ -184,7 +184,7 @@ def _waits_for_deletions(plan: ClientPlan) -> bool:
     return kinds == {"set", "delete", "get", "watch"}
 
 
-def test_some_seeds_have_a_client_more_that_waits_for_what_it_deletes(
+def test_some_seeds_add_deletion_watcher_client(
     monkeypatch: pytest.MonkeyPatch, scenarios: list[Scenario]
 ) -> None:
     having = [one for one in scenarios if _waits_for_deletions(one.clients[-1])]
@@ -195,9 +195,7 @@ def test_some_seeds_have_a_client_more_that_waits_for_what_it_deletes(
         assert alone == msgspec.structs.replace(one, clients=one.clients[:-1])
 
 
-def test_some_seeds_have_faults_more_that_tear_writes(
-    monkeypatch: pytest.MonkeyPatch, scenarios: list[Scenario]
-) -> None:
+def test_some_seeds_add_torn_write_faults(monkeypatch: pytest.MonkeyPatch, scenarios: list[Scenario]) -> None:
     monkeypatch.setattr(rare_cases, "TORN_WRITES_SHARE", 0)
     having = 0
     for one in scenarios:
@@ -209,7 +207,7 @@ def test_some_seeds_have_faults_more_that_tear_writes(
     assert SEEDS / 20 < having < SEEDS / 5
 
 
-def test_some_seeds_have_a_small_scenario_with_one_kind_of_accident() -> None:
+def test_some_seeds_generate_valid_directed_scenarios() -> None:
     small = [seed for seed in range(SEEDS) if directed(seed) or with_one_theme(seed)]
     assert SEEDS / 4 < len(small) < SEEDS / 2
     assert generate(small[0]) != generate_mixed(small[0])
@@ -219,7 +217,7 @@ def test_some_seeds_have_a_small_scenario_with_one_kind_of_accident() -> None:
         assert [each.at_ms for each in make(1).faults] == sorted(each.at_ms for each in make(1).faults)
 
 
-def test_the_tables_know_the_same_kinds() -> None:
+def test_call_fault_and_failpoint_tables_are_consistent() -> None:
     assert len(CALLS) == sum(len(each.calls) for each in THEMES) + sum(
         len(kind.CALLS) for kind in EXTRA_CALL_MODULES
     )
@@ -244,7 +242,7 @@ def test_the_tables_know_the_same_kinds() -> None:
     assert not tables._RARE_MOMENTS & tables._COMMON_MOMENTS
 
 
-def test_the_moments_of_messages_are_messages() -> None:
+def test_message_failpoints_cover_all_common_peer_messages() -> None:
     kinds = {moment.removeprefix("send:") for moment in MESSAGE_MOMENTS}
     rare = {m.PING, m.STALE_TERM, m.REPORT, m.BOOTSTRAPPED, m.ADDRESSES, m.REMOVED, m.ROLLED_BACK}
     rare |= {

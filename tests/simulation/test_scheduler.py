@@ -10,7 +10,7 @@ from raftcoord.testing.world.scheduler import Scheduler, seeded_rng
 from raftcoord.testing.world.violation import Violation
 
 
-def test_events_run_by_time_and_then_by_plan() -> None:
+def test_simulation_scheduler_runs_events_by_time_then_insertion_order() -> None:
     scheduler = Scheduler()
     seen: list[tuple[str, float]] = []
 
@@ -29,7 +29,7 @@ def test_events_run_by_time_and_then_by_plan() -> None:
     assert seen[3:] == [("past", 2.5), ("late", 3)]
 
 
-def test_what_is_cancelled_does_not_happen() -> None:
+def test_simulation_scheduler_skips_cancelled_events() -> None:
     scheduler = Scheduler()
     seen: list[int] = []
     scheduler.at(1, seen.append, 1).cancel()
@@ -39,7 +39,7 @@ def test_what_is_cancelled_does_not_happen() -> None:
     assert seen == []
 
 
-def test_a_run_ends_as_soon_as_it_is_done() -> None:
+def test_simulation_scheduler_stops_when_condition_holds() -> None:
     scheduler = Scheduler()
     seen: list[int] = []
     for number in range(5):
@@ -49,7 +49,7 @@ def test_a_run_ends_as_soon_as_it_is_done() -> None:
     assert scheduler.now == 2
 
 
-def test_the_first_failure_ends_the_run() -> None:
+def test_simulation_scheduler_stops_at_first_violation() -> None:
     scheduler = Scheduler()
     seen: list[int] = []
 
@@ -69,7 +69,7 @@ def test_the_first_failure_ends_the_run() -> None:
     assert scheduler.now == 1
 
 
-def test_only_violations_are_held_back_by_a_check() -> None:
+def test_scheduler_check_propagates_non_violation_exceptions() -> None:
     def broken() -> None:
         raise KeyError("bug")
 
@@ -77,7 +77,7 @@ def test_only_violations_are_held_back_by_a_check() -> None:
         Scheduler().check(broken)
 
 
-def test_going_round_in_circles_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_scheduler_reports_livelock_at_step_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcoord.testing.world.scheduler.STEPS_MAX", 50)
     scheduler = Scheduler()
 
@@ -90,7 +90,7 @@ def test_going_round_in_circles_is_noticed(monkeypatch: pytest.MonkeyPatch) -> N
     assert caught.value.invariant == "progress"
 
 
-def test_the_hash_tells_numbers_and_times_apart() -> None:
+def test_run_hash_depends_on_event_values_order_and_time() -> None:
     def hash_of(at_s: float, *numbers: float) -> int:
         scheduler = Scheduler()
         scheduler.at(at_s, scheduler.mix, *numbers)
@@ -101,12 +101,12 @@ def test_the_hash_tells_numbers_and_times_apart() -> None:
     assert len({hash_of(1, 2, 3), hash_of(1, 3, 2), hash_of(2, 2, 3), hash_of(1, 2, 3, 0)}) == 4
 
 
-def test_streams_depend_on_seed_and_names_alone() -> None:
+def test_seeded_rng_depends_only_on_seed_and_names() -> None:
     assert seeded_rng(1, "a", 2).random() == seeded_rng(1, "a", 2).random()
     others = {seeded_rng(1, "a", 2).random(), seeded_rng(1, "a", 3).random(), seeded_rng(2, "a", 2).random()}
     assert len(others) == 3
 
 
-def test_a_violation_survives_the_way_from_a_worker() -> None:
+def test_violation_survives_pickling() -> None:
     violation = pickle.loads(pickle.dumps(Violation("name", "text")))  # noqa: S301
     assert (violation.invariant, violation.text, str(violation)) == ("name", "text", "name: text")

@@ -43,7 +43,7 @@ class SimulateStub:
         return Result(one.seed, violation, 0, 0, 1.0, 1.0, 1.0, 0, 0, 0)
 
 
-def test_what_is_not_needed_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shrinker_drops_unneeded_faults_and_calls(monkeypatch: pytest.MonkeyPatch) -> None:
     needed = {"crash", "rot", "add", "lock"}
     SimulateStub(monkeypatch, lambda one: needed <= set(_kinds(one)))
     faults = [fault(kind) for kind in ("crash", "stop", "pause", "rot", "reset", "stall", "crash")]
@@ -53,69 +53,69 @@ def test_what_is_not_needed_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     assert smallest.settings == scenario().settings
 
 
-def test_nothing_at_all_may_be_enough(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shrinker_can_reduce_scenario_to_empty(monkeypatch: pytest.MonkeyPatch) -> None:
     SimulateStub(monkeypatch, lambda one: True)
     smallest = Shrinker(generate(3)).run()
     assert (smallest.faults, smallest.clients) == ((), ())
 
 
-def test_the_result_cannot_be_cut_down_further(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shrinker_result_is_locally_minimal(monkeypatch: pytest.MonkeyPatch) -> None:
     def fails(one: Scenario) -> bool:
         kinds = _kinds(one)
         return kinds.count("set") >= 3 or (kinds.count("put") >= 2 and "take" in kinds)
 
-    stand_in = SimulateStub(monkeypatch, fails)
+    stub = SimulateStub(monkeypatch, fails)
     smallest = Shrinker(scenario(fault("crash"), clients=3, rounds=2), runs_max=5000).run()
     assert sorted(_kinds(smallest)) in (["set"] * 3, ["put", "put", "take"])
-    stand_in.tried.clear()
+    stub.tried.clear()
     assert Shrinker(smallest).run() == smallest
-    assert all(not fails(one) and _size(one) < _size(smallest) for one in stand_in.tried)
+    assert all(not fails(one) and _size(one) < _size(smallest) for one in stub.tried)
 
 
-def test_every_smaller_one_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    stand_in = SimulateStub(monkeypatch, lambda one: "add" in _kinds(one))
-    told: list[Scenario] = []
+def test_shrinker_reports_each_smaller_scenario(monkeypatch: pytest.MonkeyPatch) -> None:
+    stub = SimulateStub(monkeypatch, lambda one: "add" in _kinds(one))
+    reported: list[Scenario] = []
     first = scenario(fault("crash"), rounds=2)
-    shrinker = Shrinker(first, on_shrunk=lambda one, result: told.append(one))
+    shrinker = Shrinker(first, on_shrunk=lambda one, result: reported.append(one))
     smallest = shrinker.run()
-    sizes = [_size(one) for one in (first, *told)]
+    sizes = [_size(one) for one in (first, *reported)]
     assert sizes == sorted(sizes, reverse=True)
     assert len(set(sizes)) == len(sizes)
-    assert all("add" in _kinds(one) for one in told)
-    assert told[-1] == smallest == shrinker.scenario
-    assert shrinker.runs == len(stand_in.tried)
+    assert all("add" in _kinds(one) for one in reported)
+    assert reported[-1] == smallest == shrinker.scenario
+    assert shrinker.runs == len(stub.tried)
 
 
 @pytest.mark.parametrize("runs_max", [0, 1, 7, 50])
-def test_runs_are_bounded(runs_max: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    stand_in = SimulateStub(monkeypatch, lambda one: _kinds(one).count("add") >= 4)
+def test_shrinker_respects_run_limit(runs_max: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    stub = SimulateStub(monkeypatch, lambda one: _kinds(one).count("add") >= 4)
     smallest = Shrinker(scenario(clients=3, rounds=5), runs_max=runs_max).run()
-    assert len(stand_in.tried) == runs_max
+    assert len(stub.tried) == runs_max
     assert _kinds(smallest).count("add") >= 4
 
 
-def test_a_scenario_that_does_not_fail_stays_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
-    stand_in = SimulateStub(monkeypatch, lambda one: False)
+def test_shrinker_leaves_passing_scenario_unchanged(monkeypatch: pytest.MonkeyPatch) -> None:
+    stub = SimulateStub(monkeypatch, lambda one: False)
     one = scenario(fault("crash"))
     assert Shrinker(one).run() == one
-    assert stand_in.tried
+    assert stub.tried
 
 
 @pytest.mark.parametrize(
     "kind",
     ["kill_client", "pause_client", "cut_client", "fade_client", "break_call", "cancel_tasks", "jump_clock"],
 )
-def test_a_fault_may_outlive_its_client(kind: str) -> None:
+def test_simulation_tolerates_fault_targeting_removed_client(kind: str) -> None:
     one = scenario(fault(kind, "c2", at_ms=50, last_ms=50), clients=1, heal_ms=300)
     assert simulate(one).violation is None
 
 
-def test_a_client_without_calls_comes_to_its_end() -> None:
+def test_simulation_finishes_with_clients_without_calls() -> None:
     one = msgspec.structs.replace(scenario(), clients=(ClientPlan(), ClientPlan(threads=((), ()))))
     assert simulate(one).violation is None
 
 
-def test_a_real_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shrinker_minimizes_real_state_machine_bug(monkeypatch: pytest.MonkeyPatch) -> None:
     delete = Variables._delete
     monkeypatch.setattr(Variables, "_delete", lambda *arguments: (delete(*arguments)[0], False))
     calls = (("set", "v1"), ("get", "v1"), ("delete", "v1"), ("set", "v2"), ("delete", "v2"))

@@ -48,11 +48,13 @@ def longest_write_s(outage: Fault, **options: Any) -> float:
 
 @pytest.mark.parametrize("outage", OUTAGES)
 @pytest.mark.parametrize(("seed", "replicas"), [(1, 3), (2, 3), (3, 5)])
-def test_a_writer_waits_only_for_the_election(outage: str, seed: int, replicas: int) -> None:
+def test_write_to_silent_leader_completes_within_failover_time(outage: str, seed: int, replicas: int) -> None:
     assert 0.3 < longest_write_s(OUTAGES[outage], seed=seed, replicas=replicas) < FAILOVER_S
 
 
-def test_without_notifications_it_waits_for_the_old_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_write_waits_for_frozen_leader_without_leader_change_notification(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(StandbyConnections, "_follow_new_leader", lambda self: None)
     assert longest_write_s(OUTAGES["frozen"]) > OUTAGE_MS / 1000 - 1
 
@@ -68,7 +70,9 @@ def test_without_notifications_it_waits_for_the_old_leader(monkeypatch: pytest.M
         ("read_topic", "publish", "last4"),
     ],
 )
-def test_a_blocked_call_moves_to_the_new_leader(outage: str, blocked: str, wakes: str, name: str) -> None:
+def test_blocked_call_moves_from_silent_leader_to_new_leader(
+    outage: str, blocked: str, wakes: str, name: str
+) -> None:
     waiter = (Step(kind=blocked, name=name, timeout_ms=20_000),)
     waker = (Step(kind="add", name="n1"), Step(kind=wakes, name=name, think_ms=FAULT_MS))
     waits, _ = run(OUTAGES[outage], waiter, waker)
@@ -77,7 +81,7 @@ def test_a_blocked_call_moves_to_the_new_leader(outage: str, blocked: str, wakes
     assert wait.return_at < FAULT_MS / 1000 + 1.5 * FAILOVER_S
 
 
-def test_a_slow_leader_keeps_its_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clients_stay_attached_to_briefly_paused_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     attach, attached = Core._attach, []
     monkeypatch.setattr(Core, "_attach", lambda *arguments: attached.append(attach(*arguments)))
     writes = tuple(Step(kind="add", name="n1", think_ms=300) for _ in range(30))

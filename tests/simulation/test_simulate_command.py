@@ -87,7 +87,9 @@ class TestUsage:
             (["1"], "1"),
         ],
     )
-    def test_in_one_line(self, arguments: list[str], text: str, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_sim_command_reports_usage_error_in_one_line(
+        self, arguments: list[str], text: str, capsys: pytest.CaptureFixture[str]
+    ) -> None:
         assert run(arguments) == Exit.USAGE
         output = capsys.readouterr()
         assert output.out == ""
@@ -95,7 +97,7 @@ class TestUsage:
         assert text in output.err
 
     @pytest.mark.parametrize("what", ["fault", "call", "moment"])
-    def test_a_scenario_of_what_there_is_not(
+    def test_sim_command_rejects_scenario_with_unknown_fault_or_call(
         self, what: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
     ) -> None:
         one = scenario(fault("crash_at", "anyone", moment="journal_sync"))
@@ -107,7 +109,7 @@ class TestUsage:
         assert "nonsense" in error
         assert error.count("\n") == 1
 
-    def test_help(self, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_sim_command_help_lists_options_and_exit_codes(self, capsys: pytest.CaptureFixture[str]) -> None:
         assert run(["--help"]) == Exit.OK
         text = capsys.readouterr().out
         for option in ("--seeds", "--first-seed", "--also", "--jobs", "--seed", "--scenario", "--trace"):
@@ -115,10 +117,12 @@ class TestUsage:
         assert "Exit codes" in text
 
 
-class TestPromisesHeld:
+class TestWithoutViolation:
     """Runs without a violation."""
 
-    def test_one_seed(self, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_sim_command_prints_summary_and_hash_for_passing_seed(
+        self, capsys: pytest.CaptureFixture[str]
+    ) -> None:
         assert run(["--seed", str(SEED)]) == Exit.OK
         lines = capsys.readouterr().out.splitlines()
         assert lines[0].startswith(f"seed {SEED}: ")
@@ -126,12 +130,16 @@ class TestPromisesHeld:
         assert lines[1].startswith(f"hash {simulate(SEED).hash}, ")
         assert lines[-1] == "no violations"
 
-    def test_a_scenario(self, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_sim_command_reports_violation_and_replay_command_for_scenario(
+        self, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    ) -> None:
         one = scenario(fault("crash"), clients=1)
         assert run(["--scenario", _stored(tmp_path, one)]) == Exit.OK
         assert str(simulate(one).hash) in capsys.readouterr().out
 
-    def test_every_event(self, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_sim_command_trace_prints_events_in_time_order(
+        self, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    ) -> None:
         one = scenario(fault("crash"), clients=1)
         assert run(["--scenario", _stored(tmp_path, one), "--trace"]) == Exit.OK
         lines = capsys.readouterr().out.splitlines()
@@ -143,13 +151,15 @@ class TestPromisesHeld:
         assert any("append_entries" in line for line in events)
         assert str(simulate(one).hash) in lines[-2]
 
-    def test_seeds(self, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_sim_command_reports_failing_seed_in_range(self, capsys: pytest.CaptureFixture[str]) -> None:
         assert run(["--seeds", "2", "--first-seed", str(SEEDS[0]), "--jobs", "1"]) == Exit.OK
         text = _words(capsys.readouterr().out)
         assert f"seeds {SEEDS[0]} … {SEEDS[1]}" in text
         assert "2 seeds, no violations: " in text
 
-    def test_further_seeds(self, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_sim_command_runs_extra_seeds_from_file(
+        self, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    ) -> None:
         file = tmp_path / "seeds.txt"
         file.write_text(f"# found before\n\n{SEED}  a comment\n  # none\n")
         arguments = ["--seeds", "1", "--first-seed", str(SEED), "--also", str(file), "--jobs", "1"]
@@ -157,7 +167,7 @@ class TestPromisesHeld:
         assert "2 seeds, no violations" in _words(capsys.readouterr().out)
 
 
-class TestPromisesBroken:
+class TestWithViolation:
     """Runs of code with a planted bug."""
 
     def _check_report(self, text: str, option: str, patch: str) -> None:
@@ -167,7 +177,9 @@ class TestPromisesBroken:
         assert replay is not None
         assert replay[1] == f"{option} --patch {patch} --trace"
 
-    def test_a_scenario(self, patches: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_sim_command_reports_violation_and_replay_command_for_scenario(
+        self, patches: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    ) -> None:
         file, patch = _stored(tmp_path, scenario(fault("crash"))), f"{patches}:put_twice"
         assert run(["--scenario", file, "--patch", patch]) == Exit.NO
         text = capsys.readouterr().out
@@ -175,7 +187,9 @@ class TestPromisesBroken:
         assert len(re.findall(r"^ +\d+\.\d{6}  ", text, re.MULTILINE)) > 20  # the end of the trace
         assert run(["--scenario", file]) == Exit.OK
 
-    def test_a_seed(self, patches: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_sim_command_replays_failing_seed_at_same_step(
+        self, patches: Path, capsys: pytest.CaptureFixture[str]
+    ) -> None:
         patch = f"{patches}:close_with_a_word"
         assert run(["--seed", str(SEED), "--patch", patch]) == Exit.NO
         text = capsys.readouterr().out
@@ -185,13 +199,15 @@ class TestPromisesBroken:
         assert run(["--seed", str(SEED), "--patch", patch, "--trace"]) == Exit.NO
         assert f"at step {step[1]}," in capsys.readouterr().out
 
-    def test_seeds(self, patches: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_sim_command_reports_failing_seed_in_range(
+        self, patches: Path, capsys: pytest.CaptureFixture[str]
+    ) -> None:
         patch = f"{patches}:close_with_a_word"
         arguments = ["--seeds", "2", "--first-seed", str(SEED), "--jobs", "1", "--patch", patch]
         assert run(arguments) == Exit.NO
         self._check_report(capsys.readouterr().out, f"--seed {SEED}", patch)
 
-    def test_the_smallest_scenario_still_fails(
+    def test_sim_command_shrink_outputs_minimal_failing_scenario(
         self, patches: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
     ) -> None:
         one = scenario(fault("crash"), fault("pause"), heal_ms=400)
@@ -213,7 +229,7 @@ class TestPromisesBroken:
 
 
 @pytest.mark.parametrize("is_repeatable", [True, False])
-def test_twice_reports_a_seed_that_does_not_replay(
+def test_sim_command_twice_option_detects_nondeterministic_seed(
     is_repeatable: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     if not is_repeatable:

@@ -38,11 +38,11 @@ def _held(one: Scenario) -> Result:
     return result
 
 
-class TestQuiet:
+class TestWithoutFaults:
     """Runs without faults."""
 
     @pytest.mark.parametrize("replicas", [1, 2, 3, 5])
-    def test_all_replicas_end_at_one_point(self, replicas: int) -> None:
+    def test_fault_free_simulation_converges_on_all_replicas(self, replicas: int) -> None:
         def look(world: CheckedWorld) -> None:
             views = [host.view for host in world.replicas.values() if host.view is not None]
             assert len(views) == replicas
@@ -59,11 +59,11 @@ class TestQuiet:
 
         after_run(scenario(replicas=replicas, heal_ms=2000), look)  # five may need several elections
 
-    def test_nothing_happens_without_clients(self) -> None:
+    def test_simulation_without_clients_records_no_calls(self) -> None:
         result = _held(scenario(clients=0))
         assert (result.calls, result.terms) == (0, 2)  # all replicas are restarted at the end
 
-    def test_results_carry_counts(self) -> None:
+    def test_simulation_result_counts_calls_entries_terms_and_faults(self) -> None:
         result = _held(scenario(fault("crash"), fault("crash", at_ms=900), seed=7))
         assert (result.seed, result.event_counts) == (7, {"crash": 2})
         assert result.calls >= 40
@@ -74,29 +74,29 @@ class TestQuiet:
         assert result.real_s > 0
         assert result.speed > 0
 
-    def test_every_kind_of_call_is_made(self) -> None:
+    def test_basic_scenario_records_expected_call_kinds(self) -> None:
         kinds = after_run(scenario(), lambda world: {record.kind for record in world.records})
         assert kinds >= {"set", "add", "put", "acquire", "release", "get", "take", "drain", "locked"}
         assert kinds <= (set(CALLS) - {"lock", "put_many"}) | {"acquire", "release"}
 
 
-class TestRepetition:
+class TestDeterminism:
     """A scenario fully determines its run."""
 
     FAULTS = (fault("crash", power=True), fault("partition", at_ms=700, shape="isolate"))
 
-    def test_the_same_again_is_the_same(self) -> None:
+    def test_same_scenario_gives_identical_run(self) -> None:
         first, second = (simulate(scenario(*self.FAULTS)) for _ in range(2))
         assert (first.hash, first.steps, first.simulated_s) == (second.hash, second.steps, second.simulated_s)
 
-    def test_another_seed_is_another_run(self) -> None:
+    def test_different_seeds_give_different_run_hashes(self) -> None:
         hashes = {simulate(scenario(*self.FAULTS, seed=seed, clients=1)).hash for seed in range(3)}
         assert len(hashes) == 3
 
-    def test_a_number_is_the_scenario_of_that_seed(self) -> None:
+    def test_simulating_seed_equals_simulating_its_generated_scenario(self) -> None:
         assert simulate(87).hash == simulate(generate(87)).hash
 
-    def test_a_reader_changes_nothing(self) -> None:
+    def test_tracing_does_not_change_simulation_hash(self) -> None:
         lines: list[str] = []
         trace = Trace()
         one = scenario(*self.FAULTS, rounds=4)
@@ -120,7 +120,7 @@ class TestRepetition:
         ):
             assert what in text, what
 
-    def test_a_run_leaves_everything_as_it_was(self) -> None:
+    def test_simulation_restores_process_global_state(self) -> None:
         hook, level = sys.unraisablehook, logging.root.manager.disable
         simulate(scenario(*self.FAULTS))
         assert sys.unraisablehook is hook
@@ -174,23 +174,23 @@ ALONE = {"begin_again", "twin"}
 class TestFaults:
     """No single fault violates an invariant."""
 
-    def test_all_kinds_are_tried(self) -> None:
+    def test_single_fault_table_covers_every_fault_kind(self) -> None:
         assert set(ONE_FAULT) == set(FAULTS)
 
     @pytest.mark.parametrize("kind", FAULTS)
-    def test_one_kind_alone(self, kind: str) -> None:
+    def test_each_single_fault_violates_no_invariant(self, kind: str) -> None:
         result = _held(scenario(ONE_FAULT[kind], spares=1))
         assert result.event_counts[kind] == 1
 
     @pytest.mark.parametrize("shape", ["isolate", "halves", "bridge", "ring", "deaf", "mute"])
-    def test_every_shape_of_partition(self, shape: str) -> None:
+    def test_each_partition_shape_violates_no_invariant(self, shape: str) -> None:
         one = fault("partition", shape=shape, clients="all", last_ms=600)
         _held(scenario(one, replicas=5, clients=1))
 
-    def test_a_replica_whose_only_disk_fails_is_back_in_the_end(self) -> None:
+    def test_single_replica_recovers_from_disk_failure_and_bit_rot(self) -> None:
         _held(scenario(fault("fail_disk", moment="journal_sync"), fault("rot", at_ms=900), replicas=1))
 
-    def test_faults_that_last_end_when_all_is_healed(self) -> None:
+    def test_final_heal_ends_long_lasting_faults(self) -> None:
         faults = [
             fault(kind, each.target, at_ms=1400, last_ms=100_000, **each.options)
             for kind, each in ONE_FAULT.items()
@@ -200,14 +200,14 @@ class TestFaults:
         assert set(ONE_FAULT) - ALONE <= set(result.event_counts)
         assert result.simulated_s < 30
 
-    def test_a_power_failure_of_all_while_all_work(self) -> None:
+    def test_cluster_wide_power_loss_violates_no_invariant(self) -> None:
         result = _held(
             scenario(fault("crash_many", "all", power=True), fault("crash_many", "all", at_ms=1000))
         )
         assert result.terms >= 2
 
 
-def test_all_moments_to_die_at_occur_in_a_run_with_snapshots() -> None:
+def test_simulation_with_snapshots_reaches_every_failpoint() -> None:
     faults = [
         fault("crash", "follower", at_ms=200, last_ms=900),
         fault("transfer", at_ms=1300),
@@ -232,7 +232,7 @@ def test_all_moments_to_die_at_occur_in_a_run_with_snapshots() -> None:
     assert set(MESSAGE_MOMENTS) - sent == set()
 
 
-def test_a_deposed_leader_that_clients_still_reach_answers_no_stale_read() -> None:
+def test_partitioned_old_leader_serves_no_stale_read() -> None:
     reads = [Step(kind="get", name="v1", think_ms=20, timeout_ms=0)] * 150
     writes = [Step(kind="set", name="v1", think_ms=30)] * 80
     one = Scenario(

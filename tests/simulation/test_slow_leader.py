@@ -43,30 +43,30 @@ def usual() -> str:
     return name
 
 
-def test_a_leader_with_a_slow_disk_hands_over_once(usual: str) -> None:
+def test_slow_disk_leader_transfers_leadership_once(usual: str) -> None:
     first, second = leaders(slow(usual))
     assert first == usual != second
 
 
-def test_it_never_hands_over_to_another_slow_disk(usual: str) -> None:
+def test_slow_disk_transfer_never_targets_another_slow_disk(usual: str) -> None:
     one, another = sorted(NAMES - {usual})
     assert leaders(slow(usual), slow(one)) == [usual, another]
     assert leaders(slow(usual), slow(another)) == [usual, one]
     assert leaders(*map(slow, sorted(NAMES))) == [usual]
 
 
-def test_a_slow_follower_or_a_short_pause_changes_nothing(usual: str) -> None:
+def test_slow_follower_or_brief_slowdown_triggers_no_leadership_transfer(usual: str) -> None:
     follower = min(NAMES - {usual})
     assert leaders(slow(follower), slow(usual, 20, 24)) == [usual]
 
 
-def test_it_hands_over_only_to_a_replica_that_is_there(usual: str) -> None:
+def test_slow_disk_transfer_skips_crashed_replica(usual: str) -> None:
     one, another = sorted(NAMES - {usual})
     away = fault("crash", one, at_ms=2000, last_ms=46_000)
     assert leaders(slow(usual), away) == [usual, another]
 
 
-def test_no_leader_hands_over_before_it_has_led_for_a_while(
+def test_slow_disk_transfer_waits_for_minimum_leadership_time(
     usual: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(slow_disk_transfer, "LEADERSHIP_MIN_S", 3600.0)

@@ -182,7 +182,7 @@ def _defined() -> dict[str, ModuleType]:
     return found
 
 
-def test_every_bound_is_drawn_or_has_a_reason_why_not() -> None:
+def test_every_limit_constant_is_randomized_or_exempted() -> None:
     drawn = {f"{module.__name__}.{constant}" for module, constant in TUNABLE.values()}
     copies = {
         f"{copy.__name__}.{bound.constant}"
@@ -197,7 +197,7 @@ def test_every_bound_is_drawn_or_has_a_reason_why_not() -> None:
     )
 
 
-def test_all_that_can_be_drawn_is_drawn_by_some_seed() -> None:
+def test_every_tunable_is_randomized_by_some_seed() -> None:
     drawn = {name for seed in range(300) for name in generate(seed).settings.tuning}
     of_backups = {"backup_piece_bytes"}
     drawn -= set(knobs.PIPELINE_BOUNDS)  # only a directed scenario draws these, and few seeds select it
@@ -205,7 +205,7 @@ def test_all_that_can_be_drawn_is_drawn_by_some_seed() -> None:
 
 
 @pytest.mark.parametrize("name", TUNABLE)
-def test_constants_are_what_they_were_after_a_run(name: str) -> None:
+def test_tuned_constants_are_restored_after_run(name: str) -> None:
     module, constant = TUNABLE[name]
     before = getattr(module, constant)
     with tuned({name: 7}):
@@ -213,6 +213,6 @@ def test_constants_are_what_they_were_after_a_run(name: str) -> None:
     assert getattr(module, constant) == before
 
 
-def test_a_limit_of_the_configuration_is_no_constant() -> None:
+def test_tuning_maps_only_replica_limits_to_config() -> None:
     values = {"replica_requests_in_flight": 3, "append_window": 1}
     assert knobs.replica_limits(values) == Limits(in_flight_max=3)

@@ -51,7 +51,7 @@ def _broken(one: Scenario, invariant: str) -> str:
     return violation.text
 
 
-def test_replicas_run_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_detects_unexpected_replica_stop(monkeypatch: pytest.MonkeyPatch) -> None:
     async def start(server: ReplicaServer) -> None:
         raise FatalError("cannot go on")
 
@@ -60,7 +60,7 @@ def test_replicas_run_on(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_a_run_keeps_nothing_of_its_world_alive(fails: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_leaks_no_world_objects(fails: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     async def start(server: ReplicaServer) -> None:
         raise FatalError("cannot go on")
 
@@ -73,12 +73,12 @@ def test_a_run_keeps_nothing_of_its_world_alive(fails: bool, monkeypatch: pytest
     assert [each for each in left if id(each) not in before] == []
 
 
-def test_replicas_may_stop_when_their_disk_fails() -> None:
+def test_checker_allows_replica_stop_after_injected_disk_failure() -> None:
     one = scenario(fault("fail_disk", moment="journal_sync"))
     assert after_run(one, lambda world: sum(host.self_stop_count for host in world.replicas.values())) == 1
 
 
-def test_damage_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_detects_replica_serving_with_unnoticed_corruption(monkeypatch: pytest.MonkeyPatch) -> None:
     unnoticed = BitFlip("/data/unnoticed", 0, 0, 1, 0, b"\0")
 
     def draw_damage(disk: FaultyDisk, *_: Any, **__: Any) -> list[BitFlip]:
@@ -91,7 +91,7 @@ def test_damage_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("place", ["the batches of a full segment", "the header of the spare"])
-def test_the_scrubber_heals_zeroed_blocks(place: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scrubber_heals_zeroed_blocks_in_simulation(place: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def draw_damage(disk: FaultyDisk, *_: Any, **__: Any) -> list[Corruption]:
         first, *_others, last = sorted(path for path in disk.files if path.endswith(".log"))
         path, start = (last, 0) if "spare" in place else (first, HEADER_BYTES)
@@ -105,13 +105,13 @@ def test_the_scrubber_heals_zeroed_blocks(place: str, monkeypatch: pytest.Monkey
     assert (result.violation, result.event_counts["healed: same id"]) == (None, 1)
 
 
-def test_a_disk_fault_excuses_only_its_own_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_injected_disk_fault_does_not_excuse_unrelated_error(monkeypatch: pytest.MonkeyPatch) -> None:
     fail = Journal._fail
     monkeypatch.setattr(Journal, "_fail", lambda journal, *what: fail(journal, *what[:2], OSError("other")))
     assert "other" in _broken(scenario(fault("fail_disk", moment="journal_sync")), "replicas run on")
 
 
-def test_a_cluster_with_too_few_voters_for_its_bad_disk_ends_the_run() -> None:
+def test_simulation_ends_cleanly_when_corruption_leaves_too_few_voters() -> None:
     """One disk is damaged unnoticed, another voter is removed, and the damaged replica restarts."""
     rot = fault("rot", "r1", what="header", how="zeros", live=True)
     remove = fault("members", "r3", at_ms=400, action="remove")
@@ -119,7 +119,7 @@ def test_a_cluster_with_too_few_voters_for_its_bad_disk_ends_the_run() -> None:
     assert (result.violation, result.event_counts["quorum lost: too few voters"]) == (None, 1)
 
 
-def test_damage_in_a_file_that_is_not_needed_any_more_is_none() -> None:
+def test_checker_accepts_corruption_in_superseded_segment() -> None:
     """A running replica rewrites its log, and crashes before it deletes the corrupt segment."""
     rot = fault("rot", "r2", at_ms=100, last_ms=3000, live=True, what="journal")
     crash = fault("crash_at", "r2", at_ms=150, last_ms=50, moment="segment_remove")
@@ -128,20 +128,20 @@ def test_damage_in_a_file_that_is_not_needed_any_more_is_none() -> None:
     assert result.event_counts["crash_at segment_remove"] == result.event_counts["healed: same id"] == 1
 
 
-def test_one_holder(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_detects_client_wrongly_believing_it_holds_lock(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ClientHost, "believed_grants", lambda client: [BelievedGrant("lock 'l1'", 1)])
     assert "believes it holds lock 'l1' with fence=1" in _broken(scenario(), "one holder")
     assert simulate(scenario(fair_clocks=False)).violation is None
 
 
-def test_a_keep_alive_waits_for_a_majority(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_detects_keepalive_acknowledged_without_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
     one = scenario(fault("partition", shape="isolate"), rounds=3, heal_ms=3000)
     assert simulate(one).violation is None
     monkeypatch.setattr(Control, "_handle_keep_alive", Control._finish_keep_alive)
     assert "responds to request -" in _broken(one, "confirmed since it was asked")
 
 
-def test_what_is_held_of_an_incomplete_frame_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_detects_unaccounted_partial_frame_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     receive = WatchedConnection.data_received
 
     def in_two_parts(connection: WatchedConnection, data: bytes) -> None:
@@ -154,7 +154,7 @@ def test_what_is_held_of_an_incomplete_frame_is_counted(monkeypatch: pytest.Monk
     _broken(scenario(), "memory is counted")
 
 
-def test_a_session_has_its_time() -> None:
+def test_checker_detects_session_expired_before_ttl() -> None:
     confirmations = QuorumConfirmations("r1", 3)
     confirmations.is_watching, confirmations.last_heard_at[7] = True, 0.0
     entries = {7: SessionEntry(SessionView(7, 2000, "client", b"nonce"), 0.0)}
@@ -166,7 +166,7 @@ def test_a_session_has_its_time() -> None:
         expiry.submit(print, Command(0, 0, 0, ExpireSessions([7])))
 
 
-def test_a_lock_that_is_held_can_be_released(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_detects_failed_release_of_held_lock(monkeypatch: pytest.MonkeyPatch) -> None:
     async def release(lock: aio.Lock) -> None:
         raise NotHolder("no")
 
@@ -174,7 +174,7 @@ def test_a_lock_that_is_held_can_be_released(monkeypatch: pytest.MonkeyPatch) ->
     _broken(scenario(**SLOW), "locks")
 
 
-def test_no_call_is_refused_without_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_detects_unexplained_call_error(monkeypatch: pytest.MonkeyPatch) -> None:
     async def add(variable: aio.Variable, number: int) -> int:
         raise NotHolder("no")
 
@@ -182,12 +182,12 @@ def test_no_call_is_refused_without_reason(monkeypatch: pytest.MonkeyPatch) -> N
     _broken(scenario(), "no call is refused without reason")
 
 
-def test_clients_come_to_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_liveness_checker_detects_unfinished_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ClientHost, "start", lambda client: None)
     assert "are not done" in _broken(scenario(**SLOW), "liveness")
 
 
-def test_replicas_settle(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_liveness_checker_detects_replica_that_never_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
     start = CheckedHost.start
 
     def start_once(host: CheckedHost) -> None:
@@ -200,7 +200,9 @@ def test_replicas_settle(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "<CheckedHost r1#1 None> None" not in text
 
 
-def test_a_snapshot_may_take_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_liveness_deadline_extends_while_snapshot_transfer_progresses(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def views(one: CheckedWorld) -> dict[str, Any]:
         return {"r3": SimpleNamespace(received=(7, min(int(100 * one.scheduler.now), 300)))}
 
@@ -211,7 +213,7 @@ def test_a_snapshot_may_take_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
             one._wait_until(lambda: False, 1.0, lambda: "no more came")
 
 
-def test_replicas_start_again_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_liveness_checker_detects_failed_final_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     start = CheckedHost.start
 
     def start_once(host: CheckedHost) -> None:
@@ -222,13 +224,13 @@ def test_replicas_start_again_in_the_end(monkeypatch: pytest.MonkeyPatch) -> Non
     assert "<CheckedHost r1#1 None> None" in _broken(scenario(**SLOW), "liveness")
 
 
-def test_the_dead_hold_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_detects_waiters_left_by_ended_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     counts = Machine.counts
     monkeypatch.setattr(Machine, "counts", lambda machine: {**counts(machine), "waiters": 1})
     assert "r1 still has {'waiters': 1}" in _broken(scenario(), "nothing is left of ended clients")
 
 
-def test_state_is_the_same_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_detects_different_final_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
     numbers = iter(range(100))
 
     def begin_snapshot(machine: Machine) -> Iterator[bytes]:
@@ -238,7 +240,7 @@ def test_state_is_the_same_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
     _broken(scenario(), "same log, same state")
 
 
-def test_what_nobody_handles(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_detects_unhandled_client_exception(monkeypatch: pytest.MonkeyPatch) -> None:
     async def get(variable: aio.Variable, timeout: float | None) -> None:
         raise KeyError("bug")
 
@@ -246,17 +248,19 @@ def test_what_nobody_handles(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "KeyError('bug')" in _broken(scenario(**SLOW), "no unhandled exception")
 
 
-def test_a_run_that_goes_round_in_circles(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_exceeding_step_limit_reports_progress_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcoord.testing.world.scheduler.STEPS_MAX", 500)
     _broken(scenario(), "progress")
 
 
-def test_a_crash_that_does_nothing_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_detects_ineffective_crash_fault(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(CheckedHost, "crash", lambda host, *, power, down_s: None)
     _broken(scenario(fault("rot")), "simulation")
 
 
-def test_only_the_bound_of_the_client_itself_must_suffice(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_liveness_checker_flags_only_timeouts_of_client_default_deadline(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(checked_world, "RESPONSE_DEADLINE_S", -100.0)
     far = {"latency_ms": 70, "election_timeout_ms": 1500, "heartbeat_ms": 300}
     calls = [(kind, name) for kind, name in (("update", "n1"), ("set", "v1")) for _ in range(8)]
