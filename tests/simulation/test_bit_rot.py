@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from little_disk import Host, fill
+from simulated_host import Host, fill
 
 from raftcoord.simulator.faults.bit_rot import (
     JOURNAL,

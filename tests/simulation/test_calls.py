@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 from broken import VARIANTS
-from little_scenarios import OTHER_CALLS, after_run, calling, steps
+from small_scenarios import OTHER_CALLS, after_run, calling, steps
 
 from raftcoord import aio
 from raftcoord.machine import Machine

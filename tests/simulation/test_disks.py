@@ -8,8 +8,8 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from little_disk import Host, fill
-from little_world import finish, pass_time
+from process_helpers import finish, pass_time
+from simulated_host import Host, fill
 
 from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.testing.world.disk import FAILPOINTS, OPERATION_S, THREAD_START_S

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from little_scenarios import a_world, fault, scenario
+from small_scenarios import a_world, fault, scenario
 
 from raftcoord.simulator.checked_world import CheckedWorld
 

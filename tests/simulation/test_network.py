@@ -7,7 +7,7 @@ import errno
 from typing import Any
 
 import pytest
-from little_network import BACK, FORTH, LATENCY_S, PORT, Pair, Recorder
+from host_pair import BACK, FORTH, LATENCY_S, PORT, Pair, Recorder
 
 from raftcoord.testing.world.link_rules import LinkRules, LinkSpeed
 from raftcoord.testing.world.network import HostNetwork

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from little_scenarios import calling
+from small_scenarios import calling
 
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS

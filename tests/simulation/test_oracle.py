@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from little_log import OK, ONE, TWO, WAITING, Falsify, Log, Q, V, entry, opening
-from little_replicas import rejects
+from fake_raft_cluster import rejects
+from log_builder import OK, ONE, TWO, WAITING, Falsify, Log, Q, V, entry, opening
 
 from raftcoord.machine import Applied, Machine
 from raftcoord.objects.event import operations as event

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
-from little_world import START_S, finish, new_process, pass_time
+from process_helpers import START_S, finish, new_process, pass_time
 
 from raftcoord.testing.world.process import ITERATION_S, SimClock
 from raftcoord.testing.world.scheduler import Scheduler

@@ -6,7 +6,7 @@ from pathlib import PurePosixPath
 from typing import Any
 
 import pytest
-from little_replicas import Cluster, View, rejects
+from fake_raft_cluster import Cluster, View, rejects
 
 from raftcoord.peers import messages as m
 from raftcoord.simulator.checks.disk import check_no_torn_tail

@@ -7,7 +7,7 @@ from collections import Counter
 
 import msgspec
 import pytest
-from little_scenarios import fault, scenario
+from small_scenarios import fault, scenario
 
 from raftcoord.peers import messages as m
 from raftcoord.simulator.checked_host import config_of, replica_names

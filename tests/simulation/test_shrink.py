@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import msgspec
 import pytest
-from little_scenarios import fault, scenario, steps
+from small_scenarios import fault, scenario, steps
 
 from raftcoord.objects.variable.state import Variables
 from raftcoord.simulator import shrink

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from little_scenarios import after_run, fault
+from small_scenarios import after_run, fault
 
 from raftcoord.client.core import Core
 from raftcoord.client.net.standby import StandbyConnections

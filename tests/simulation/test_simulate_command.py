@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
-from little_scenarios import fault, scenario
+from small_scenarios import fault, scenario
 
 from raftcoord.cli.exits import Exit
 from raftcoord.simulator.command import run

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from broken import VARIANTS
-from little_scenarios import after_run, fault, scenario
+from small_scenarios import after_run, fault, scenario
 
 from raftcoord.simulator.checked_world import CheckedWorld
 from raftcoord.simulator.faults.nemesis import FAULTS, MESSAGE_MOMENTS

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from little_scenarios import after_run, fault, steps
+from small_scenarios import after_run, fault, steps
 
 from raftcoord.server.leader import slow_disk_transfer
 from raftcoord.simulator.scenarios.scenario import ClientPlan, Fault, Scenario, Settings

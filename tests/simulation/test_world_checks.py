@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from little_scenarios import a_world, after_run, calling, fault, scenario
 from msgspec.structs import replace
+from small_scenarios import a_world, after_run, calling, fault, scenario
 
 from raftcoord import aio
 from raftcoord.machine import Machine, SessionView

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from hypothesis_profiles import examples
-from little_scenarios import a_world, after_run, fault, scenario
+from small_scenarios import a_world, after_run, fault, scenario
 
 from raftcoord.server.leader.object_expiry import STAMP_EVERY_S
 from raftcoord.simulator.checked_host import CheckedHost

@@ -7,7 +7,7 @@ import random
 from collections.abc import Callable
 from typing import Any
 
-from little_world import new_process, pass_time
+from process_helpers import new_process, pass_time
 
 from raftcoord.testing.world.link_rules import LinkRules, LinkSpeed
 from raftcoord.testing.world.network import HostNetwork, SimListener, SimNetwork

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
-from little_world import finish, new_process, pass_time
+from process_helpers import finish, new_process, pass_time
 
 from raftcoord.simulator.faults.bit_rot import JOURNAL, SNAPSHOTS
 from raftcoord.storage.journal.journal import Journal

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 from broken import VARIANTS
-from little_scenarios import calling
+from small_scenarios import calling
 
 from raftcoord.simulator.checks.state_machine import StateChecks
 from raftcoord.simulator.simulation import simulate

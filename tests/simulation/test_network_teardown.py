@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from little_network import BACK, FORTH, LATENCY_S, Pair, Recorder
+from host_pair import BACK, FORTH, LATENCY_S, Pair, Recorder
 
 from raftcoord.testing.world.network import RESET_S
 
