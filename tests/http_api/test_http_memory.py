@@ -149,15 +149,15 @@ def memory_bytes(process, field):
 
 
 @contextlib.contextmanager
-def capped_gateway(cluster, folder):
+def capped_gateway(cluster, directory):
     """Yield an HTTPS gateway that can allocate only its share of the chart's memory limit."""
     chart_bytes = int(yaml.safe_load(CHART_VALUES.read_text())["http"]["memory"].removesuffix("Gi")) << 30
     for file, content in zip(("cert", "key"), _generate_self_signed(), strict=True):
-        (folder / file).write_bytes(content)
-    flags = "--tls-cert", folder / "cert", "--tls-key", folder / "key", "--connections-max", CONNECTIONS
+        (directory / file).write_bytes(content)
+    flags = "--tls-cert", directory / "cert", "--tls-key", directory / "key", "--connections-max", CONNECTIONS
     constants = {**LIMITS, **NO_SHEDDING, "METRICS_CACHE_S": 0}
     with GatewayProcess(cluster.address, *flags, constants=constants) as gateway:
-        gateway.tls = ssl.create_default_context(cafile=folder / "cert")
+        gateway.tls = ssl.create_default_context(cafile=directory / "cert")
         gateway.tls.check_hostname, gateway.tls.verify_flags = False, ssl.VERIFY_X509_PARTIAL_CHAIN
         idle_bytes = memory_bytes(gateway.process, "VmRSS")
         cap_bytes = idle_bytes + (chart_bytes - idle_bytes) // DIVISOR

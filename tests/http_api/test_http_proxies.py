@@ -58,19 +58,21 @@ def proxy(request, site, tmp_path_factory):
     program = shutil.which(request.param) or shutil.which(request.param, path="/usr/sbin")
     if program is None:
         pytest.skip(f"{request.param} is missing (Debian: {request.param})")
-    folder, (address,) = tmp_path_factory.mktemp("proxy"), free_addresses(1)
-    (folder / "proxy.pem").write_bytes(b"".join(_generate_self_signed()))
-    config = CONFIGS[request.param].replace("10.0.0.100:443", address).replace("/etc/raftcoord", str(folder))
+    directory, (address,) = tmp_path_factory.mktemp("proxy"), free_addresses(1)
+    (directory / "proxy.pem").write_bytes(b"".join(_generate_self_signed()))
+    config = (
+        CONFIGS[request.param].replace("10.0.0.100:443", address).replace("/etc/raftcoord", str(directory))
+    )
     for number, gateway in enumerate(site[1:], 1):
         config = config.replace(f"10.0.0.{number}:7403", f"{gateway.host}:{gateway.port}")
     assert "10.0.0." not in config
-    (folder / "config").write_text(config.replace("http {", "http { " + NGINX_PATHS))
+    (directory / "config").write_text(config.replace("http {", "http { " + NGINX_PATHS))
     caller = copy.copy(site[1])
     caller.port = int(address.rpartition(":")[2])
-    caller.tls = ssl.create_default_context(cafile=folder / "proxy.pem")
+    caller.tls = ssl.create_default_context(cafile=directory / "proxy.pem")
     caller.tls.check_hostname, caller.tls.verify_flags = False, ssl.VERIFY_X509_PARTIAL_CHAIN
     flags = NGINX_FLAGS if request.param == "nginx" else ("-db", "-f")
-    with subprocess.Popen([program, *flags, folder / "config"], cwd=folder) as process:
+    with subprocess.Popen([program, *flags, directory / "config"], cwd=directory) as process:
         try:
             assert eventually(lambda: accepts_connections(caller.host, caller.port))
             yield caller

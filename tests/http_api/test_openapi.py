@@ -1,7 +1,7 @@
 """The OpenAPI document is complete, and stays compatible with the clients generated from earlier ones.
 
-`openapi_baseline.jsonl` has the promises made so far, one per line. Before a release, add the new routes and
-fields with `pytest tests/http_api/test_openapi.py --rewrite`, which refuses to drop a promise.
+`openapi_baseline.jsonl` has the API contract, one entry per line. Before a release, add the new routes and
+fields with `pytest tests/http_api/test_openapi.py --rewrite`, which refuses to drop an entry.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ UPPER_BOUNDS = ("maximum", "maxLength", "maxItems")
 ANY_TYPE = ["array", "boolean", "integer", "null", "number", "object", "string"]
 
 
-def promises(spec):
+def contract_of(spec):
     """Flatten a document to {place: properties}, with a place for each route, parameter and field."""
     found = {}
 
@@ -103,7 +103,7 @@ def incompatibilities(old, new):
 
 
 def test_openapi_document_is_backward_compatible_with_baseline(rewrite):
-    current = promises(document())
+    current = contract_of(document())
     current |= {f"error:{code}": {"name": status} for code, (status, _) in ERROR_CODES.items()}
     baseline = dict(map(json.loads, BASELINE.read_text().splitlines()))
     assert not list(incompatibilities(baseline, current))
@@ -128,7 +128,7 @@ def changed(path, value):
 
 
 @pytest.mark.parametrize(
-    ("path", "value", "complaint"),
+    ("path", "value", "message"),
     [
         ("paths /v1/queue/size", ..., "removed: post /v1/queue/size"),
         ("paths /v1/queue/size post operationId", "size", "other name"),
@@ -153,16 +153,16 @@ def changed(path, value):
         ("Error properties applied enum", ["no", "unknown", "yes"], "returns more"),
     ],
 )
-def test_openapi_compatibility_check_detects_each_breaking_change(path, value, complaint):
-    found = list(incompatibilities(promises(document()), promises(changed(path, value))))
-    assert any(each.startswith(complaint) for each in found), found
+def test_openapi_compatibility_check_detects_each_breaking_change(path, value, message):
+    found = list(incompatibilities(contract_of(document()), contract_of(changed(path, value))))
+    assert any(each.startswith(message) for each in found), found
 
 
 def test_openapi_compatibility_check_detects_new_required_field():
     spec = changed("QueueSize properties shard", {"type": "integer"})
-    assert not list(incompatibilities(promises(document()), promises(spec)))
+    assert not list(incompatibilities(contract_of(document()), contract_of(spec)))
     spec["components"]["schemas"]["QueueSize"]["required"].append("shard")
-    found = list(incompatibilities(promises(document()), promises(spec)))
+    found = list(incompatibilities(contract_of(document()), contract_of(spec)))
     assert found == ["newly required: post /v1/queue/size request.shard"]
 
 
@@ -176,7 +176,7 @@ def test_openapi_compatibility_check_detects_new_required_field():
     ],
 )
 def test_openapi_compatibility_check_allows_compatible_changes(path, value):
-    assert not list(incompatibilities(promises(document()), promises(changed(path, value))))
+    assert not list(incompatibilities(contract_of(document()), contract_of(changed(path, value))))
 
 
 def test_committed_openapi_document_is_up_to_date():

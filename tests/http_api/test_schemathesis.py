@@ -38,12 +38,12 @@ def gateway():
         yield gateway
 
 
-def fuzz(gateway, schema, folder, *flags):
+def fuzz(gateway, schema, directory, *flags):
     options = [*OPTIONS.split(), "--url", gateway.url, "-H", f"Authorization: Bearer {gateway.token}", *flags]
     variables = {"SCHEMATHESIS_HOOKS": HOOKS, "GATEWAY_URL": gateway.url, "RAFTCOORD_TOKEN": gateway.token}
     return subprocess.run(
         [PROGRAM, "run", schema, *options],
-        cwd=folder,
+        cwd=directory,
         env={**os.environ, **variables, "NO_PROXY": "*"},
         capture_output=True,
         text=True,

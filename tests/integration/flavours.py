@@ -13,8 +13,8 @@ import raftcoord
 from raftcoord import aio
 from raftcoord.local.local_cluster import LocalCluster
 
-Flavour: TypeAlias = Any  # `raftcoord` or `raftcoord.aio`, which export the same names
-both_flavours = pytest.mark.parametrize("flavour", [raftcoord, aio], ids=["threads", "asyncio"])
+Api: TypeAlias = Any  # `raftcoord` or `raftcoord.aio`, which export the same names
+both_apis = pytest.mark.parametrize("api", [raftcoord, aio], ids=["threads", "asyncio"])
 
 
 async def done(answer: Any) -> Any:
@@ -22,11 +22,11 @@ async def done(answer: Any) -> Any:
     return await answer if inspect.isawaitable(answer) else answer
 
 
-def play(cluster: LocalCluster, flavour: Flavour, scenario: Callable[[Any], Awaitable[None]]) -> None:
-    """Run a scenario with a new client of the given flavour."""
+def play(cluster: LocalCluster, api: Api, scenario: Callable[[Any], Awaitable[None]]) -> None:
+    """Run a scenario with a new client of the given API."""
 
     async def run() -> None:
-        client = flavour.Client(cluster.address, set_as_default=False)
+        client = api.Client(cluster.address, set_as_default=False)
         try:
             await scenario(client)
         finally:

@@ -56,12 +56,12 @@ class Replicas:
     """A cluster on 127.0.0.1, with ops ports.
 
     Args:
-        folder: an empty directory for all files.
+        directory: an empty directory for all files.
         settings: configuration that applies to every replica.
     """
 
-    def __init__(self, folder: Path, **settings: Any) -> None:
-        self._folder, self._settings = folder, settings
+    def __init__(self, directory: Path, **settings: Any) -> None:
+        self._folder, self._settings = directory, settings
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._reserved = reserve([0] * 9)
         ports = [port.address for port in self._reserved]
@@ -160,9 +160,9 @@ class Monitored(Replicas):
 
     def until_firing(self, *alerts: str, within_s: float = 120.0) -> float:
         """Wait until exactly these alerts are firing, and return the elapsed seconds."""
-        began = time.monotonic()
+        started_at = time.monotonic()
         self._until(lambda: self.firing() == set(alerts), within_s)
-        return time.monotonic() - began
+        return time.monotonic() - started_at
 
     def _until(self, attempt: Callable[[], Any], within_s: float) -> Any:
         deadline = time.monotonic() + within_s

@@ -59,7 +59,7 @@ exec env -i container=test PATH="$PATH" chroot . "$5" --unit=test.service --show
 """
 
 
-def run_on_machine(script: str, folder: Path) -> str:
+def run_on_machine(script: str, directory: Path) -> str:
     """Run a bash script as root in a new sandbox, and return its output.
 
     The project is mounted at /opt/source, and `raftcoord` is installed where the manual puts it.
@@ -67,13 +67,13 @@ def run_on_machine(script: str, folder: Path) -> str:
     tools = ("unshare", "ip", "systemctl")
     if os.geteuid() or not all(map(shutil.which, tools)) or not os.access(GROUPS, os.W_OK):
         pytest.skip("needs root, unshare, ip, and systemd with its control groups")
-    (folder / "test.sh").write_text(script, "utf-8")
+    (directory / "test.sh").write_text(script, "utf-8")
     group = GROUPS / f"raftcoord-{os.getpid()}"
     group.mkdir()
     enter = f'echo $$ > {group}/cgroup.procs; exec unshare --kill-child --fork "$@"'
     spaces = [f"--{each}" for each in ("pid", "mount", "uts", "ipc", "net", "cgroup")]
     packages, python = sysconfig.get_path("purelib"), os.path.realpath(sys.executable)
-    boot = ["bash", "-c", BOOT, "boot", str(folder), str(ROOT), packages, python, SYSTEMD]
+    boot = ["bash", "-c", BOOT, "boot", str(directory), str(ROOT), packages, python, SYSTEMD]
     try:
         done = subprocess.run(
             ["setpriv", "--pdeathsig", "KILL", "bash", "-c", enter, "enter", *spaces, *boot],
@@ -83,7 +83,7 @@ def run_on_machine(script: str, folder: Path) -> str:
         )
     finally:
         _remove(group)
-    output = folder / "output"
+    output = directory / "output"
     assert output.exists(), done.stderr
     return output.read_text("utf-8")
 

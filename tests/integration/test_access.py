@@ -114,15 +114,15 @@ def test_cluster_secret_shows_full_status_without_quorum(
         cluster.restart(0, wait=False)
         monkeypatch.setenv("RAFTCOORD_TOKEN", token)
 
-        def says(text: str, *arguments: str) -> bool:
+        def prints(text: str, *arguments: str) -> bool:
             run(["--address", cluster.address, *arguments])
             return text in capsys.readouterr().out
 
         assert eventually(
-            lambda: says("this replica is waiting for a leader and does not know the token", "status")
+            lambda: prints("this replica is waiting for a leader and does not know the token", "status")
         )
         config = str(next(tmp_path.rglob("replica-0/config.toml")))
-        assert eventually(lambda: says("replica-0 is waiting for ", "status", "--config", config))
-        assert says("replica-0 is waiting for ", "top", "--config", config)
+        assert eventually(lambda: prints("replica-0 is waiting for ", "status", "--config", config))
+        assert prints("replica-0 is waiting for ", "top", "--config", config)
         cluster.restart(1, wait=False)
-        assert eventually(lambda: says("leader: replica-", "status"))
+        assert eventually(lambda: prints("leader: replica-", "status"))

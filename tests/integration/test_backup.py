@@ -68,19 +68,19 @@ class Writer:
 
 
 @contextlib.contextmanager
-def new_cluster(folder: Path) -> Iterator[Client]:
-    """Start a single replica from the data in `folder`, and yield a client."""
-    with LocalCluster(1, folder) as cluster, Client(cluster.address) as client:
+def new_cluster(directory: Path) -> Iterator[Client]:
+    """Start a single replica from the data in `directory`, and yield a client."""
+    with LocalCluster(1, directory) as cluster, Client(cluster.address) as client:
         yield client
 
 
-def data_of(folder: Path, index: int = 0) -> str:
+def data_of(directory: Path, index: int = 0) -> str:
     """Return a replica's data directory inside the directory of a `LocalCluster`."""
-    return str(folder / f"replica-{index}" / "data")
+    return str(directory / f"replica-{index}" / "data")
 
 
-def files_in(folder: Path) -> dict[Path, bytes]:
-    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+def files_in(directory: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
 def numbers_in(client: Client) -> list[Any]:
@@ -158,11 +158,11 @@ def test_restored_cluster_invalidates_fencing_tokens_and_offsets_of_original(tmp
         publisher.put("lost")
         lost = publisher.put("lost, too") + 1
     for number in range(2):
-        folder = tmp_path / f"new-{number}"
-        info, made = restore(str(path), data_of(folder), NAME)
+        directory = tmp_path / f"new-{number}"
+        info, made = restore(str(path), data_of(directory), NAME)
         assert made.ended_sessions == 1
         identities |= {made.identity, info.identity}
-        with new_cluster(folder) as client:
+        with new_cluster(directory) as client:
             again = Lock("l", client=client)
             assert again.acquire(timeout=0)
             assert again.fence is not None
@@ -206,8 +206,8 @@ def test_recovery_after_quorum_loss_keeps_acknowledged_writes(tmp_path: Path) ->
         last = comparison.most_up_to_date.last[1]
         assert f"Any writes after entry {last} are lost." in comparison.verdict
         recover(comparison.most_up_to_date, data_of(tmp_path / "one"), NAME)
-    for folder in ("one", "two"):  # the old leader's directory alone is also complete
-        with new_cluster(tmp_path / folder) as client:
+    for directory in ("one", "two"):  # the old leader's directory alone is also complete
+        with new_cluster(tmp_path / directory) as client:
             numbers = numbers_in(client)
             assert numbers == list(range(len(numbers)))
             assert acknowledged <= len(numbers) <= acknowledged + 1
@@ -219,10 +219,10 @@ def test_restore_reports_schedules_or_omits_them_on_request(tmp_path: Path, raft
     with LocalCluster(1, tmp_path / "old") as cluster, Client(cluster.address) as client:
         Schedule("report", "jobs", every="1s", client=client).start()
         assert raftcoord("--address", cluster.address, "backup", path).code == 0
-    for folder, options in (("copy", ()), ("quiet", ("--without-schedules",))):
-        arguments = ("restore", path, "--data-dir", data_of(tmp_path / folder), "--name", NAME, *options)
+    for directory, options in (("copy", ()), ("quiet", ("--without-schedules",))):
+        arguments = ("restore", path, "--data-dir", data_of(tmp_path / directory), "--name", NAME, *options)
         is_reported = "restored schedules: report. They run in the new cluster; " in raftcoord(*arguments).out
-        with new_cluster(tmp_path / folder) as client:
+        with new_cluster(tmp_path / directory) as client:
             status = Schedule("report", client=client).status()
         assert is_reported == (status is not None) == (not options)
 
@@ -260,15 +260,15 @@ def test_cli_backup_inspect_restore_and_recover_preserve_data(tmp_path: Path, ra
 def test_backup_restore_and_recover_as_root_keep_service_user_ownership(
     tmp_path: Path, raftcoord: Run
 ) -> None:
-    def owners(folder: Path) -> set[tuple[int, int]]:
-        return {(path.stat().st_uid, path.stat().st_gid) for path in (folder, *folder.rglob("*"))}
+    def owners(directory: Path) -> set[tuple[int, int]]:
+        return {(path.stat().st_uid, path.stat().st_gid) for path in (directory, *directory.rglob("*"))}
 
     backups, old, restored, recovered = (
         tmp_path / name for name in ("backups", "old", "restored", "recovered")
     )
-    for folder in (backups, restored, data := Path(data_of(old))):
-        folder.mkdir(parents=True)
-        os.chown(folder, 4321, 1234)
+    for directory in (backups, restored, data := Path(data_of(old))):
+        directory.mkdir(parents=True)
+        os.chown(directory, 4321, 1234)
     with LocalCluster(1, old, segment_bytes=100_000) as cluster:
         with Client(cluster.address) as client:
             for _ in range(20):  # fills several journal segments

@@ -30,10 +30,10 @@ WAIT_S = 60
 @pytest.fixture(scope="module")
 def served(cluster, tmp_path_factory, no_client_is_left):
     """An app with one prefork worker."""
-    folder = tmp_path_factory.mktemp("celery")
+    directory = tmp_path_factory.mktemp("celery")
     with app_at(cluster.address, make_app) as app:
         broker, options = Broker(app.conf.broker_url, cluster.address), ("-c2", "-nw@test", "--task-events")
-        program = Program(broker, folder / "log", "worker", *options, NOTES=str(folder / "notes"))
+        program = Program(broker, directory / "log", "worker", *options, NOTES=str(directory / "notes"))
         with contextlib.closing(program):
             assert app.tasks["add"].delay(1, 2).get(WAIT_S) == 3
             yield app
@@ -228,12 +228,14 @@ def test_celery_beat_local_entry_is_sent_once_across_beat_instances(app):
         assert len(tasks_in(app)) == 4
 
 
-def notes_of(app, cluster, folder):
+def notes_of(app, cluster, directory):
     """Run a worker with one process. Return it, and a function that lists what its tasks have noted."""
-    (folder / "notes").touch()
+    (directory / "notes").touch()
     broker, options = Broker(app.conf.broker_url, cluster.address), ("-c1", "--without-mingle")
-    program = Program(broker, folder / "log", "worker", *options, NOTES=str(folder / "notes"))
-    return contextlib.closing(program), lambda: [run.what for run in crashes.read_task_runs(folder / "notes")]
+    program = Program(broker, directory / "log", "worker", *options, NOTES=str(directory / "notes"))
+    return contextlib.closing(program), lambda: [
+        run.what for run in crashes.read_task_runs(directory / "notes")
+    ]
 
 
 def test_celery_countdown_keeps_running_during_outage(tmp_path):

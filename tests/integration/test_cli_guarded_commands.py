@@ -57,10 +57,10 @@ def test_cli_claim_acks_item_when_command_succeeds(cli: Run, client: Client) -> 
     jobs = Queue("acknowledged", client=client)
     jobs.put_many([{"id": 7}, "next"])
     code, out, err = cli("queue", "claim", "acknowledged", "--", *REPORT)
-    read, told = json.loads(out)
+    read, reported = json.loads(out)
     assert (code, err, read) == (0, "", '{"id": 7}\n')
-    assert int(told.pop("fence")) > 0
-    assert told == {"name": "acknowledged", "deliveries": "1", "headers": "{}", "item": '{"id": 7}'}
+    assert int(reported.pop("fence")) > 0
+    assert reported == {"name": "acknowledged", "deliveries": "1", "headers": "{}", "item": '{"id": 7}'}
     assert jobs.get(timeout=0, batch=True) == ["next"]
 
 
@@ -135,9 +135,9 @@ def test_cli_claim_passes_item_on_stdin_and_in_environment(
     monkeypatch.setenv("RAFTCOORD_QUEUE_ITEM", "of an outer claim")
     code, out, err = cli("queue", "claim", *flags, "handed", "--", *REPORT)
     assert (code, err) == (0, "")
-    seen, told = json.loads(out)
+    seen, reported = json.loads(out)
     assert seen == read
-    assert told.get("item") == item
+    assert reported.get("item") == item
 
 
 def test_cli_claim_requeues_item_when_signal_ends_command(cluster: LocalCluster, client: Client) -> None:

@@ -286,17 +286,17 @@ def test_cli_up_restarts_killed_replica_until_restart_limit(tmp_path: Path) -> N
         up.communicate()
 
 
-def process_with(folder: str) -> int:
-    """Return the pid of the replica whose configuration file is in `folder`."""
+def process_with(directory: str) -> int:
+    """Return the pid of the replica whose configuration file is in `directory`."""
     deadline = time.monotonic() + 60
     while time.monotonic() < deadline:
         for path in Path("/proc").glob("[0-9]*/cmdline"):
             with contextlib.suppress(OSError):
                 words = path.read_bytes().decode().split("\0")
-                if "raftcoord.server" in words and any(word.startswith(folder) for word in words):
+                if "raftcoord.server" in words and any(word.startswith(directory) for word in words):
                     return int(path.parent.name)
         time.sleep(0.05)
-    raise AssertionError(f"no replica runs with {folder}")
+    raise AssertionError(f"no replica runs with {directory}")
 
 
 def test_cli_serve_reports_invalid_setting_in_one_line(raftcoord: Run, tmp_path: Path) -> None:

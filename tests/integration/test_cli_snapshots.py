@@ -73,9 +73,9 @@ def wait_for(find: Callable[[], T | None]) -> T:
 class Scene:
     """The cluster, its clients, and the events that the script can name."""
 
-    def __init__(self, stack: ExitStack, folder: Path, run: Run, patch: pytest.MonkeyPatch) -> None:
-        self.stack, self.folder, self.run, self.patch = stack, folder, run, patch
-        self.cluster = stack.enter_context(LocalCluster(3, folder / "cluster", **SETTINGS))
+    def __init__(self, stack: ExitStack, directory: Path, run: Run, patch: pytest.MonkeyPatch) -> None:
+        self.stack, self.directory, self.run, self.patch = stack, directory, run, patch
+        self.cluster = stack.enter_context(LocalCluster(3, directory / "cluster", **SETTINGS))
         self.address = self.cluster.address
         self.clients = stack.enter_context(ExitStack())
         self.leader: str | None = "replica-0"
@@ -126,7 +126,7 @@ class Scene:
 
     def recovered_replica_starts(self) -> None:
         self.patch.delenv("RAFTCOORD_TOKEN")  # the script recovers without tokens
-        self.cluster = self.stack.enter_context(LocalCluster(1, self.folder / "new", **SETTINGS))
+        self.cluster = self.stack.enter_context(LocalCluster(1, self.directory / "new", **SETTINGS))
         self.address = ",".join([self.cluster.address, *self.address.split(",")[1:]])
         self.variables["$ADDRESS"] = self.address
         self.leader, self.running = "replica-0", 1
@@ -169,7 +169,7 @@ class Scene:
         self.last_output = result.out
         lines = [*result.out.splitlines(), *(f"2> {each}" for each in result.err.splitlines())]
         lines += [f"[exit {result.code}]"] if result.code else []
-        text = "".join(f"{mask(each.replace(str(self.folder), '.'))}\n" for each in lines)
+        text = "".join(f"{mask(each.replace(str(self.directory), '.'))}\n" for each in lines)
         # Masked values decide the width of a table's columns.
         return re.sub("  +", "  ", text) if is_one_of(command, (*OBSERVERS, "schedule ls")) else text
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from flavours import Flavour, both_flavours, done, play
+from flavours import Api, both_apis, done, play
 
 import raftcoord
 from raftcoord import UNSET, aio
@@ -16,12 +16,12 @@ from raftcoord.local.local_cluster import LocalCluster
 pytest_plugins = ["cluster_fixtures"]
 
 
-@both_flavours
+@both_apis
 def test_variable_update_rejects_accidental_none_and_deletes_on_unset(
-    cluster: LocalCluster, flavour: Flavour
+    cluster: LocalCluster, api: Api
 ) -> None:
     async def scenario(client: Any) -> None:
-        names = flavour.Variable(("names", flavour.__name__), client)
+        names = api.Variable(("names", api.__name__), client)
         with pytest.raises(TypeError, match="returned None, so nothing was changed"):
             await done(names.update(lambda present: present.append("a"), default=[]))
         assert await done(names.get("50ms", default="nothing")) == "nothing"
@@ -30,14 +30,14 @@ def test_variable_update_rejects_accidental_none_and_deletes_on_unset(
         assert await done(names.update(lambda present: UNSET)) is UNSET
         assert not await done(names.delete())
 
-    play(cluster, flavour, scenario)
+    play(cluster, api, scenario)
 
 
-HOLDERS: dict[str, Callable[[Flavour, Any], Any]] = {
-    "Lock": lambda flavour, client: flavour.Lock("held", client),
-    "RLock": lambda flavour, client: flavour.RLock("held", client),
-    "MultiLock": lambda flavour, client: flavour.MultiLock(["held", "too"], client),
-    "Semaphore": lambda flavour, client: flavour.Semaphore(1, "held", client),
+HOLDERS: dict[str, Callable[[Api, Any], Any]] = {
+    "Lock": lambda api, client: api.Lock("held", client),
+    "RLock": lambda api, client: api.RLock("held", client),
+    "MultiLock": lambda api, client: api.MultiLock(["held", "too"], client),
+    "Semaphore": lambda api, client: api.Semaphore(1, "held", client),
 }
 
 

@@ -38,7 +38,7 @@ if __name__ == "__main__":
     with multiprocessing.get_context("spawn").Pool(1) as pool:
         print(pool.map(work, range(2)))
 """
-BOTH_FLAVOURS = """
+BOTH_APIS = """
 import asyncio, raftcoord
 from raftcoord import aio
 
@@ -74,10 +74,10 @@ def run(tmp_path: Path) -> Run:
     return run_program
 
 
-def isolated_environment(folder: Path) -> dict[str, str]:
+def isolated_environment(directory: Path) -> dict[str, str]:
     """Return an environment that hides the user's other local clusters."""
     environment = {name: value for name, value in os.environ.items() if name != "RAFTCOORD_ADDRESS"}
-    return {**environment, "TMPDIR": str(folder)}
+    return {**environment, "TMPDIR": str(directory)}
 
 
 def test_child_processes_discover_private_cluster_of_parent(run: Run) -> None:
@@ -97,7 +97,7 @@ def test_child_process_without_cluster_gets_setup_hint(run: Run) -> None:
 
 
 def test_sync_and_asyncio_clients_share_one_private_cluster(run: Run) -> None:
-    ended = run(BOTH_FLAVOURS)
+    ended = run(BOTH_APIS)
     value, address = ended.stdout.rsplit(maxsplit=1)
     assert value == "by threads"
     assert f"RAFTCOORD_ADDRESS={address}" in ended.stderr
@@ -110,7 +110,7 @@ def test_clients_discover_raftcoord_up_cluster_until_it_stops(run: Run, tmp_path
         assert up.stdout.readline() == "3 replicas are up. Ctrl-C stops them.\n"
         address = up.stdout.readline().strip().removeprefix("export RAFTCOORD_ADDRESS=")
         assert eventually((tmp_path / f"raftcoord-user-{os.getuid()}" / shared_cluster.UP).exists)
-        ended = run(BOTH_FLAVOURS)
+        ended = run(BOTH_APIS)
         assert (ended.stdout, ended.stderr) == (f"by threads {address}\n", "")
         command = [*CLI, "variable", "get", "shared"]
         shown = subprocess.run(
@@ -132,12 +132,12 @@ def test_clients_discover_raftcoord_up_cluster_until_it_stops(run: Run, tmp_path
 
 
 @pytest.fixture
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     return tmp_path / f"raftcoord-user-{os.getuid()}"
 
 
-def test_local_cluster_registration_is_exclusive_until_owner_exits(folder: Path) -> None:
+def test_local_cluster_registration_is_exclusive_until_owner_exits(directory: Path) -> None:
     script = """
 import sys
 from raftcoord.local.shared_cluster import register_cluster
@@ -147,7 +147,7 @@ sys.stdin.read()
 
     def named(address: str) -> subprocess.Popen[str]:
         command = [sys.executable, "-c", script, address]
-        pipe, environment = subprocess.PIPE, isolated_environment(folder.parent)
+        pipe, environment = subprocess.PIPE, isolated_environment(directory.parent)
         return subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=environment)
 
     with named("first:1") as first, named("second:1") as second:
@@ -166,23 +166,23 @@ sys.stdin.read()
         fourth.communicate()
 
 
-@pytest.mark.parametrize("harm", ["unlocked", "folder that others write", "link to another folder"])
+@pytest.mark.parametrize("flaw", ["unlocked", "folder that others write", "link to another folder"])
 def test_local_cluster_discovery_ignores_untrusted_registration_file(
-    folder: Path, tmp_path: Path, harm: str
+    directory: Path, tmp_path: Path, flaw: str
 ) -> None:
-    real = tmp_path / "elsewhere" if harm.startswith("link") else folder
+    real = tmp_path / "elsewhere" if flaw.startswith("link") else directory
     real.mkdir(mode=0o700)
-    if real is not folder:
-        folder.symlink_to(real)
+    if real is not directory:
+        directory.symlink_to(real)
     with open(real / shared_cluster.UP, "w+") as file:
         file.write("evil:1")
         file.flush()
-        if harm != "unlocked":
+        if flaw != "unlocked":
             fcntl.flock(file, fcntl.LOCK_EX)
-        if harm.startswith("folder"):
+        if flaw.startswith("folder"):
             real.chmod(0o777)
         assert shared_cluster.find_cluster() is None
         real.chmod(0o700)
-        assert (shared_cluster.find_cluster() == "evil:1") is harm.startswith(
+        assert (shared_cluster.find_cluster() == "evil:1") is flaw.startswith(
             "folder"
         )  # trusted again once the permissions are restored

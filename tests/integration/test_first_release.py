@@ -40,8 +40,8 @@ with Client(sys.argv[1], name="shop", session_ttl="1m") as client:
 class Deployment:
     """Three replicas with configuration files as in the manual, each on release 0.1.0 or the current one."""
 
-    def __init__(self, folder: Path, first: Path) -> None:
-        self._folder, self._first = folder, first
+    def __init__(self, directory: Path, first: Path) -> None:
+        self._folder, self._first = directory, first
         addresses = free_addresses(6)
         self._listen = dict(zip(("r1", "r2", "r3"), addresses[:3], strict=True))
         self._peers = dict(zip(self._listen, addresses[3:], strict=True))

@@ -29,9 +29,9 @@ pytestmark = pytest.mark.skipif(HAPROXY is None, reason="haproxy is missing (Deb
 class Balanced(Replicas):
     """Three replicas that advertise the address of an HAProxy."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         (self.balancer,) = free_addresses(1)
-        super().__init__(folder, advertise=self.balancer)
+        super().__init__(directory, advertise=self.balancer)
         self.admin = Admin(self.balancer, secret=SECRET)
 
     def start_haproxy(self) -> None:

@@ -68,14 +68,14 @@ def ports_of(cluster: LocalCluster) -> list[int]:
 def test_local_cluster_close_frees_processes_ports_and_files() -> None:
     with LocalCluster(2) as cluster:
         pids = [cluster.pid(index) for index in range(2)]
-        folder = Path(os.readlink(f"/proc/{pids[0]}/cwd")).parent
+        directory = Path(os.readlink(f"/proc/{pids[0]}/cwd")).parent
         statuses = cluster.statuses()
         leader = cluster.leader()
         assert cluster.replicas == 2
         assert cluster.address.count(":") == 2
         assert {status["leader"] for status in statuses.values()} == {statuses[leader]["name"]}
     assert not [pid for pid in pids if pid is not None and is_alive(pid)]
-    assert not folder.exists()
+    assert not directory.exists()
     assert all(map(can_listen, ports_of(cluster)))
     cluster.close()
     with pytest.raises(LocalClusterError, match="closed"):
@@ -102,9 +102,9 @@ def test_interrupted_local_cluster_close_still_frees_resources(
         cluster.close()
     assert not is_alive(pid)
     assert all(map(can_listen, ports))
-    folder = ClusterDirectory(tmp_path)
-    folder.claim()
-    folder.close()
+    directory = ClusterDirectory(tmp_path)
+    directory.claim()
+    directory.close()
 
 
 @pytest.mark.parametrize("kept", [False, True])
@@ -114,24 +114,24 @@ def test_local_cluster_is_cleaned_up_when_owner_is_killed(kept: bool, tmp_path: 
         [sys.executable, "-c", OWNER, *arguments], stdout=subprocess.PIPE, text=True, start_new_session=True
     )
     assert owner.stdout is not None
-    told = {}
+    reported = {}
     with owner, contextlib.ExitStack() as undo:
         undo.callback(owner.kill)
         for line in owner.stdout:
             key, *words = line.split()
-            told[key] = words
+            reported[key] = words
             if key == "child":
                 undo.callback(os.kill, int(words[0]), signal.SIGKILL)
             if key == "ready":
                 break
-        assert "ready" in told
+        assert "ready" in reported
         owner.kill()
-        pids = list(map(int, told["replicas"]))
+        pids = list(map(int, reported["replicas"]))
         # The forked child stays alive throughout, and must not hold on to any of the cluster's resources.
         assert eventually(lambda: not any(map(is_alive, pids)))
-        assert eventually(lambda: kept or not Path(told["folder"][0]).parent.exists())
-        assert eventually(lambda: all(can_listen(int(port)) for port in told["ports"]))
-        assert is_alive(int(told["child"][0]))
+        assert eventually(lambda: kept or not Path(reported["folder"][0]).parent.exists())
+        assert eventually(lambda: all(can_listen(int(port)) for port in reported["ports"]))
+        assert is_alive(int(reported["child"][0]))
     if kept:
         with LocalCluster(2, tmp_path / "data") as cluster:
             assert cluster.leader() in range(2)

@@ -77,16 +77,16 @@ def address() -> Iterator[str]:
         yield cluster.address
 
 
-def command(system: str, program: str, folder: Path, *arguments: str) -> list[str]:
-    path = folder / "program.py"
+def command(system: str, program: str, directory: Path, *arguments: str) -> list[str]:
+    path = directory / "program.py"
     path.write_text(program, "utf-8")
     return [sys.executable, str(OTHER_SYSTEMS), system, str(path), *arguments]
 
 
-def own_environment(folder: Path, **others: str) -> dict[str, str]:
+def own_environment(directory: Path, **others: str) -> dict[str, str]:
     """Return an environment that hides other local clusters from a client without an address."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("RAFTCOORD_")}
-    return {**inherited, "TMPDIR": str(folder), **others}
+    return {**inherited, "TMPDIR": str(directory), **others}
 
 
 def test_windows_client_works_and_ctrl_c_interrupts_wait(address: str, tmp_path: Path) -> None:
@@ -115,9 +115,11 @@ def test_windows_client_without_address_gets_setup_hint(tmp_path: Path) -> None:
     assert done.stdout.startswith("LocalClusterError replicas run only on Linux and macOS: start them there")
 
 
-def run_command(system: str, folder: Path, address: str, *arguments: str, text: str = "") -> tuple[int, str]:
+def run_command(
+    system: str, directory: Path, address: str, *arguments: str, text: str = ""
+) -> tuple[int, str]:
     """Run `raftcoord` on a simulated platform, and return its exit code and output."""
-    line = command(system, RAFTCOORD, folder, "--address", address, *arguments)
+    line = command(system, RAFTCOORD, directory, "--address", address, *arguments)
     done = subprocess.run(line, capture_output=True, text=True, cwd=ROOT, input=text)
     return done.returncode, done.stdout + done.stderr
 
@@ -177,13 +179,13 @@ def test_macos_cli_queue_get_keeps_unread_items_on_broken_pipe(address: str, tmp
         assert jobs.get(batch=True) == list(range(2, 100))
 
 
-def start_on_macos(folder: Path, address: str, *arguments: str) -> subprocess.Popen[bytes]:
+def start_on_macos(directory: Path, address: str, *arguments: str) -> subprocess.Popen[bytes]:
     """Start a command on simulated macOS, including its helper processes."""
-    python = folder / "python"
+    python = directory / "python"
     python.write_text(f'#!/bin/sh\nshift 2  # -I -S\nexec {sys.executable} {OTHER_SYSTEMS} darwin "$@"\n')
     python.chmod(0o755)
     program = f"import sys; sys.executable = {str(python)!r}\n{RAFTCOORD}"
-    line = command("darwin", program, folder, "--address", address, *arguments)
+    line = command("darwin", program, directory, "--address", address, *arguments)
     return subprocess.Popen(line, cwd=ROOT, start_new_session=True)
 
 

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from flavours import both_flavours, done, play
+from flavours import both_apis, done, play
 
 import raftcoord
 import raftcoord.aio
@@ -39,10 +39,10 @@ def test_election_can_resign_inside_with_block(cluster: LocalCluster, client: Cl
     asyncio.run(of_asyncio())
 
 
-@both_flavours
-def test_queue_join_returns_only_after_all_claims_are_acked(cluster: LocalCluster, flavour: Any) -> None:
+@both_apis
+def test_queue_join_returns_only_after_all_claims_are_acked(cluster: LocalCluster, api: Any) -> None:
     async def scenario(client: Any) -> None:
-        jobs = flavour.Queue(f"joined {flavour.__name__}", client=client)
+        jobs = api.Queue(f"joined {api.__name__}", client=client)
         with pytest.raises(queue.Empty):
             await done(jobs.get_nowait())
         await done(jobs.join())
@@ -58,7 +58,7 @@ def test_queue_join_returns_only_after_all_claims_are_acked(cluster: LocalCluste
         await done(jobs.put(2))
         assert await done(jobs.get_nowait()) == 2
 
-    play(cluster, flavour, scenario)
+    play(cluster, api, scenario)
 
 
 def test_legacy_schedule_runner_with_skewed_clock_enqueues_nothing(

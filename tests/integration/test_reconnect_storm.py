@@ -107,7 +107,7 @@ def test_unauthenticated_connection_flood_does_not_cost_client_its_lock() -> Non
         admin = Admin(cluster.address, secret=cluster.secret)
         token, place = admin.add_token("owner", write=["owner/"]), parse_address(cluster.addresses[leader])
 
-        def shake_hands() -> None:
+        def flood_with_handshakes() -> None:
             """Cost the leader TLS handshakes, and disconnect before the hello."""
             for _ in range(HANDSHAKES):
                 with contextlib.suppress(OSError), socket.create_connection(place, 30) as connection:
@@ -124,7 +124,7 @@ def test_unauthenticated_connection_flood_does_not_cost_client_its_lock() -> Non
                 idle = stack.enter_context(socket.create_connection(place, 30))
                 if number % 2:
                     idle.sendall(encode_frame([])[:3])
-            busy = threading.Thread(target=shake_hands)
+            busy = threading.Thread(target=flood_with_handshakes)
             busy.start()
             number = 0
             while busy.is_alive():

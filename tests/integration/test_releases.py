@@ -195,8 +195,8 @@ def test_new_value_type_is_rejected_until_cluster_version_is_raised(
 
 def _smuggle(site: Deployment) -> None:
     """Store a new value type without declaring it. Old and new replicas must treat it identically."""
-    damaged = msgpack.ExtType(FRACTIONS.code, msgpack.packb([1, 0]))
-    one, equal, name = msgpack.packb([1, damaged]), msgpack.packb([1.0, damaged]), pack_name("smuggled")
+    corrupt = msgpack.ExtType(FRACTIONS.code, msgpack.packb([1, 0]))
+    one, equal, name = msgpack.packb([1, corrupt]), msgpack.packb([1.0, corrupt]), pack_name("smuggled")
     with RawSession(site.cluster.addresses[site.cluster.leader()]) as session:
         for sequence, operation in enumerate((Set(name, one), CompareAndSet(name, equal, b"\x07")), 1):
             session.send(sequence, operation)

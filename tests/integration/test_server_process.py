@@ -30,7 +30,7 @@ NAME, VALUE = pack_name("name"), pack_value("value")
 class Process:
     """A single-replica cluster in its own process."""
 
-    def __init__(self, folder: Path, *flags: str, pass_fds: Sequence[int] = (), listen: str = "") -> None:
+    def __init__(self, directory: Path, *flags: str, pass_fds: Sequence[int] = (), listen: str = "") -> None:
         self._ports = reserve([0, 0])  # keeps other processes from taking them
         own, peer = (port.address for port in self._ports)
         self.address = listen or own
@@ -43,7 +43,7 @@ class Process:
                     "--name",
                     "r1",
                     "--data-dir",
-                    str(folder / "data"),
+                    str(directory / "data"),
                 ),
                 *(
                     "--listen",
@@ -108,8 +108,8 @@ class Connection:
 
 
 @contextlib.contextmanager
-def replica(folder: Path, *flags: str, **options: Any) -> Iterator[Process]:
-    running = Process(folder, *flags, **options)
+def replica(directory: Path, *flags: str, **options: Any) -> Iterator[Process]:
+    running = Process(directory, *flags, **options)
     try:
         running.ready_line()
         _wait_for_leader(running)
@@ -130,8 +130,8 @@ def _wait_for_leader(running: Process) -> None:
             time.sleep(0.02)
 
 
-def failing(folder: Path, *flags: str, **options: Any) -> tuple[int, str]:
-    return Process(folder, *flags, **options).finish()
+def failing(directory: Path, *flags: str, **options: Any) -> tuple[int, str]:
+    return Process(directory, *flags, **options).finish()
 
 
 def test_replica_stops_gracefully_on_signal_and_loses_no_data(tmp_path: Path) -> None:

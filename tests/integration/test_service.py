@@ -79,5 +79,5 @@ def test_systemd_service_recovers_from_lost_or_moved_data_directory(tmp_path: Pa
         order = "raftcoord member replace r1 --peer 127.0.0.1:7401" if name in NEED_REPLACE else ""
         script += f'systemctl stop raftcoord\n{fault}\nsystemctl start raftcoord\n{order}\nback "{name}"\n'
     output = run_on_machine(script + END, tmp_path)
-    told = [line for line in output.splitlines() if ": " in line and line.partition(": ")[0] in EXPECTED]
-    assert told == [f"{name}: active, kept" for name in EXPECTED], output
+    reported = [line for line in output.splitlines() if ": " in line and line.partition(": ")[0] in EXPECTED]
+    assert reported == [f"{name}: active, kept" for name in EXPECTED], output

@@ -35,8 +35,8 @@ class History:
         self._now = max(self._now, end)
         who = {"process": process, "f": f, "key": key, "client": client or f"{process}:aio"}
         self.events.append({**who, "type": "invoke", "value": value, "time": begin})
-        told = {"session": 10 + process, "retried": retried} | ({"error": error} if error else {})
-        self.events.append({**who, "type": kind, "value": answer, "time": end, **told})
+        reported = {"session": 10 + process, "retried": retried} | ({"error": error} if error else {})
+        self.events.append({**who, "type": kind, "value": answer, "time": end, **reported})
         return self
 
     def judged(self, workload: str, **more: Any) -> str:

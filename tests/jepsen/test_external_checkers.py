@@ -90,7 +90,7 @@ def test_elle_export_writes_transactions_as_edn_maps() -> None:
 
 
 @pytest.mark.parametrize(
-    ("script", "said", "verdict"),
+    ("script", "output", "verdict"),
     [
         ('echo "$5 \t true"', external_checkers.HOLDS, VALID),
         ('echo "$5 \t false"; exit 1', "false", INVALID),
@@ -100,7 +100,7 @@ def test_elle_export_writes_transactions_as_edn_maps() -> None:
     ],
 )
 def test_elle_result_affects_jepsen_verdict(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str | None, said: str, verdict: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str | None, output: str, verdict: str
 ) -> None:
     history = lists(1, 2)
     write_checker_inputs(tmp_path, history.events, [])
@@ -109,10 +109,10 @@ def test_elle_result_affects_jepsen_verdict(
         program = tmp_path / external_checkers.ELLE
         program.write_text(f"#!/bin/sh\n{script}\n")
         program.chmod(0o755)
-    told = run_external_checkers(tmp_path)
-    assert told.keys() == {external_checkers.ELLE}
-    assert said in told[external_checkers.ELLE]
-    assert history.judged("lists", external_verdicts=told) == verdict
+    reported = run_external_checkers(tmp_path)
+    assert reported.keys() == {external_checkers.ELLE}
+    assert output in reported[external_checkers.ELLE]
+    assert history.judged("lists", external_verdicts=reported) == verdict
 
 
 @pytest.mark.skipif(not shutil.which(external_checkers.PORCUPINE), reason="needs Porcupine")

@@ -45,28 +45,28 @@ class TestVolatileDisk:
         assert 0 < sum(sizes) < 40
 
     def test_volatile_disk_reverts_renames_without_directory_sync(self, tmp_path: Path) -> None:
-        disk, folder = VolatileDisk(), str(tmp_path)
-        write(disk, f"{folder}/a", b"1", sync=True)
-        write(disk, f"{folder}/b", b"2", sync=True)
-        disk.sync_directory(folder)
-        write(disk, f"{folder}/new", b"3", sync=True)
-        disk.rename(f"{folder}/new", f"{folder}/a")
-        disk.remove(f"{folder}/b")
-        assert disk.list_directory(folder) == ["a"]
-        assert disk.open(f"{folder}/a").pread(9, 0) == b"3"
+        disk, directory = VolatileDisk(), str(tmp_path)
+        write(disk, f"{directory}/a", b"1", sync=True)
+        write(disk, f"{directory}/b", b"2", sync=True)
+        disk.sync_directory(directory)
+        write(disk, f"{directory}/new", b"3", sync=True)
+        disk.rename(f"{directory}/new", f"{directory}/a")
+        disk.remove(f"{directory}/b")
+        assert disk.list_directory(directory) == ["a"]
+        assert disk.open(f"{directory}/a").pread(9, 0) == b"3"
         after = VolatileDisk()
-        assert after.list_directory(folder) == ["a", "b"]
-        assert after.open(f"{folder}/a").pread(9, 0) == b"1"
+        assert after.list_directory(directory) == ["a", "b"]
+        assert after.open(f"{directory}/a").pread(9, 0) == b"1"
 
     def test_volatile_disk_keeps_renames_after_directory_sync(self, tmp_path: Path) -> None:
-        disk, folder = VolatileDisk(), str(tmp_path)
+        disk, directory = VolatileDisk(), str(tmp_path)
         for name in ("a", "b"):
-            write(disk, f"{folder}/{name}", name.encode(), sync=True)
-        disk.rename(f"{folder}/b", f"{folder}/a")
-        write(disk, f"{folder}/b", b"c", sync=True)
-        disk.sync_directory(folder)
+            write(disk, f"{directory}/{name}", name.encode(), sync=True)
+        disk.rename(f"{directory}/b", f"{directory}/a")
+        write(disk, f"{directory}/b", b"c", sync=True)
+        disk.sync_directory(directory)
         after = VolatileDisk()
-        assert [after.open(f"{folder}/{name}").pread(9, 0) for name in ("a", "b")] == [b"b", b"c"]
+        assert [after.open(f"{directory}/{name}").pread(9, 0) for name in ("a", "b")] == [b"b", b"c"]
 
     @pytest.mark.parametrize(
         ("synced", "left"), [((), ("a", "")), (("to",), ("a", "a")), (("to", "from"), ("", "a"))]
@@ -74,40 +74,40 @@ class TestVolatileDisk:
     def test_volatile_disk_never_loses_file_moved_between_directories(
         self, tmp_path: Path, synced: tuple[str, ...], left: tuple[str, str]
     ) -> None:
-        disk, folders = VolatileDisk(), [f"{tmp_path}/from", f"{tmp_path}/to"]
-        for folder in folders:
-            disk.make_directory(folder)
-        write(disk, f"{folders[0]}/a", b"1", sync=True)
-        disk.sync_directory(folders[0])
-        disk.rename(f"{folders[0]}/a", f"{folders[1]}/a")
-        assert [disk.list_directory(folder) for folder in folders] == [[], ["a"]]
+        disk, directories = VolatileDisk(), [f"{tmp_path}/from", f"{tmp_path}/to"]
+        for directory in directories:
+            disk.make_directory(directory)
+        write(disk, f"{directories[0]}/a", b"1", sync=True)
+        disk.sync_directory(directories[0])
+        disk.rename(f"{directories[0]}/a", f"{directories[1]}/a")
+        assert [disk.list_directory(directory) for directory in directories] == [[], ["a"]]
         for name in synced:
             disk.sync_directory(f"{tmp_path}/{name}")
         after = VolatileDisk()
-        assert tuple("".join(after.list_directory(folder)) for folder in folders) == left
-        for folder, name in zip(folders, left, strict=True):
-            assert not name or after.open(f"{folder}/a").pread(9, 0) == b"1"
+        assert tuple("".join(after.list_directory(directory)) for directory in directories) == left
+        for directory, name in zip(directories, left, strict=True):
+            assert not name or after.open(f"{directory}/a").pread(9, 0) == b"1"
 
 
 def test_faulty_disk_injects_enospc_and_eio_on_demand(tmp_path: Path) -> None:
-    told = tmp_path / "told"
-    disk = FaultyDisk(RealDisk(), told)
+    reported = tmp_path / "told"
+    disk = FaultyDisk(RealDisk(), reported)
     file = disk.open(f"{tmp_path}/a", create=True)
     file.pwrite(b"x", 0)
     file.sync()
     for kind, reason in (("full", "No space left"), ("error", "Input/output error")):
-        told.write_text(kind)
+        reported.write_text(kind)
         with pytest.raises(OSError, match=reason):
             file.sync()
         with pytest.raises(OSError, match=reason):
             disk.open(f"{tmp_path}/b", create=True)
-    told.write_text("full")
+    reported.write_text("full")
     with pytest.raises(OSError, match="No space left"):
         file.pwrite(b"y", 1)
     with pytest.raises(OSError, match="No space left"):
         file.resize(2)
     file.resize(0)
-    told.unlink()
+    reported.unlink()
     file.sync()
 
 

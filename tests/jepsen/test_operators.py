@@ -29,13 +29,13 @@ FIRST = next(iter(PUBLISHED))
 
 
 async def carry_out(
-    folder: Path, *faults: tuple[str, str], variant: str = "", code: Path = ROOT
+    directory: Path, *faults: tuple[str, str], variant: str = "", code: Path = ROOT
 ) -> list[str]:
     """Start a cluster, inject `faults` without client load, and compare the replicas' states."""
     lifeline = Lifeline(None)
     options = ["--variant", variant] if variant else []
-    cluster = Cluster(3, None, folder, folder, lifeline, options=options, code=code)
-    crowd = ClientPool(Settings(workload="register"), None, cluster, folder, folder, lifeline)
+    cluster = Cluster(3, None, directory, directory, lifeline, options=options, code=code)
+    crowd = ClientPool(Settings(workload="register"), None, cluster, directory, directory, lifeline)
     scene = FaultContext(cluster, crowd, Random(1), duration_s=0)
     try:
         await cluster.heal()
@@ -58,9 +58,9 @@ async def carry_out(
 def test_cluster_survives_upgrade_through_all_releases_and_disk_rollback(tmp_path: Path) -> None:
     # The first fault also replaces members.
     faults = ("releases", "one after the other"), ("folders", "older copy")
-    versions, folder = asyncio.run(carry_out(tmp_path, *faults, code=unpack(FIRST, tmp_path)))
+    versions, directory = asyncio.run(carry_out(tmp_path, *faults, code=unpack(FIRST, tmp_path)))
     assert versions.count("The cluster is now at version") == len(PUBLISHED) + 1
-    assert "was rolled back, and rejoined" in folder
+    assert "was rolled back, and rejoined" in directory
 
 
 def test_replica_rejoins_after_log_segment_is_zeroed(tmp_path: Path) -> None:

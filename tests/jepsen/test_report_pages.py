@@ -20,7 +20,7 @@ BROWSER = shutil.which("chromium") or shutil.which("google-chrome")
 MEASURE = "<script>document.title = document.documentElement.scrollWidth</script>"
 
 
-def page_of(folder: Path, *, read: int) -> Path:
+def page_of(directory: Path, *, read: int) -> Path:
     """Write the report of a run that sets a register to 1, then to 2, and then reads `read`."""
     calls = [("write", 1, 1), ("cas", [1, 2], [1, 2]), ("add", 1, 1), ("read", None, read)]
     events = []
@@ -28,12 +28,12 @@ def page_of(folder: Path, *, read: int) -> Path:
         who = {"process": 1, "f": f, "key": "n" if f == "add" else "x", "client": "1:aio", "session": 1}
         events.append({**who, "type": "invoke", "value": value, "time": number * S})
         events.append({**who, "type": "ok", "value": answer, "time": number * S + S // 2})
-    (folder / HISTORY).write_text("".join(json.dumps(event) + "\n" for event in events))
+    (directory / HISTORY).write_text("".join(json.dumps(event) + "\n" for event in events))
     notes: dict[str, object] = {"findings": [], "doubts": [], "left_out": {}}
     settings = asdict(Settings(workload="register", time_limit_s=4))
-    (folder / RESULTS).write_text(json.dumps({"settings": settings, "notes": notes}))
-    analyze(folder)
-    return folder / "report.html"
+    (directory / RESULTS).write_text(json.dumps({"settings": settings, "notes": notes}))
+    analyze(directory)
+    return directory / "report.html"
 
 
 def test_jepsen_report_loads_no_external_resources(tmp_path: Path) -> None:

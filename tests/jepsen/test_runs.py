@@ -44,13 +44,13 @@ HTTP_RUNS: Final = {
 class Run:
     """A run in a subprocess, which must leave nothing behind but its results."""
 
-    def __init__(self, folder: Path, arguments: str) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, arguments: str) -> None:
+        self.directory = directory
         path = os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))
-        options = ["--folder", str(folder / "run"), "--clients=3", *arguments.split()]
+        options = ["--folder", str(directory / "run"), "--clients=3", *arguments.split()]
         self.process = subprocess.Popen(
             [sys.executable, "-m", "jepsen_tests", "run", *options],
-            env={**os.environ, "PYTHONPATH": path, "TMPDIR": str(folder)},
+            env={**os.environ, "PYTHONPATH": path, "TMPDIR": str(directory)},
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
@@ -59,8 +59,8 @@ class Run:
     def results(self) -> dict[str, Any]:
         """Wait for the run to finish, and return its `results.json`."""
         output, _ = self.process.communicate(timeout=RUN_WAIT_S)
-        assert [path.name for path in self.folder.iterdir()] == ["index.html", "run"], output
-        found: dict[str, Any] = json.loads((self.folder / "run" / "results.json").read_text())
+        assert [path.name for path in self.directory.iterdir()] == ["index.html", "run"], output
+        found: dict[str, Any] = json.loads((self.directory / "run" / "results.json").read_text())
         assert self.process.returncode == (found["verdict"] != "VALID"), output
         assert found["verdict"] in output
         return found
@@ -101,12 +101,12 @@ def test_interrupted_jepsen_run_leaves_no_processes_or_scratch_files(runs: dict[
     for number, one in zip((signal.SIGINT, signal.SIGKILL), stopped, strict=True):
         assert one.process.stdout is not None
         one.process.stdout.readline()  # wait until the clients have started
-        assert left_of(one.folder)
+        assert left_of(one.directory)
         one.process.send_signal(number)
     deadline = time.monotonic() + 120
-    while time.monotonic() < deadline and any(left_of(one.folder) for one in stopped):
+    while time.monotonic() < deadline and any(left_of(one.directory) for one in stopped):
         time.sleep(0.1)
-    assert not any(left_of(one.folder) for one in stopped)
+    assert not any(left_of(one.directory) for one in stopped)
 
 
 def test_jepsen_run_under_mixed_faults_is_valid(runs: dict[str, Run]) -> None:
@@ -115,7 +115,7 @@ def test_jepsen_run_under_mixed_faults_is_valid(runs: dict[str, Run]) -> None:
     assert found["operations"] > 50
     assert {fault["name"].partition(":")[0] for fault in found["faults"]} == {*FAULTS, "clients"}
     assert not any(fault["error"] for fault in found["faults"])
-    assert '<h1 class="VALID">' in (runs["disturbed"].folder / "run" / "report.html").read_text()
+    assert '<h1 class="VALID">' in (runs["disturbed"].directory / "run" / "report.html").read_text()
 
 
 def test_jepsen_detects_planted_bug_and_reports_skipped_faults(runs: dict[str, Run]) -> None:
@@ -144,14 +144,14 @@ def test_jepsen_run_with_http_and_python_clients_is_valid(http_runs: dict[str, R
     assert "gateways: kill one" in {fault["name"] for fault in found["faults"]}
 
 
-def left_of(folder: Path) -> list[str]:
-    """Return the scratch directories under `folder`, and the command lines of processes that mention it."""
-    commands = [str(path) for path in folder.rglob("jepsen-tests-*")]
+def left_of(directory: Path) -> list[str]:
+    """Return the scratch directories in `directory`, and the command lines of processes that mention it."""
+    commands = [str(path) for path in directory.rglob("jepsen-tests-*")]
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         try:
             command = path.read_bytes().replace(b"\0", b" ").decode()
         except OSError:
             continue
-        if str(folder) in command:
+        if str(directory) in command:
             commands.append(command)
     return commands

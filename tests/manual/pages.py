@@ -89,13 +89,15 @@ class Reader:
     """Runs a page's code blocks as a reader would.
 
     Args:
-        folder: an empty working directory.
+        directory: an empty working directory.
         environment: the environment variables of the terminals.
         replacements: maps text on the page, such as replica addresses, to its value in this test.
     """
 
-    def __init__(self, folder: Path, environment: Mapping[str, str], replacements: Mapping[str, str]) -> None:
-        self._folder = folder
+    def __init__(
+        self, directory: Path, environment: Mapping[str, str], replacements: Mapping[str, str]
+    ) -> None:
+        self._folder = directory
         self._environment = environment
         self._replacements = replacements
         self._terminals: dict[str | None, Terminal] = {}

@@ -21,7 +21,7 @@ from urllib.request import ProxyHandler, build_opener
 
 import yaml
 
-FOLDER: Final = Path("/cluster")  # manifest, pods, secrets, and volumes by claim
+CLUSTER_DIR: Final = Path("/cluster")  # manifest, pods, secrets, and volumes by claim
 SOURCE: Final = Path("/opt/source/cluster")
 NETWORK: Final = "10.9.0"
 FIRST_ADDRESSES: Final = {"raftcoord": 10, "raftcoord-http": 50}  # by Service
@@ -55,7 +55,7 @@ def until(condition: Callable[[], Any], what: str) -> None:
 
 def desired_pods() -> dict[str, Any]:
     """Return the specifications of the pods that should run, by name."""
-    manifest = FOLDER / "manifest.yaml"
+    manifest = CLUSTER_DIR / "manifest.yaml"
     found = {}
     for each in yaml.safe_load_all(manifest.read_text("utf-8")) if manifest.exists() else ():
         name, spec = each["metadata"]["name"], each["spec"]
@@ -77,18 +77,18 @@ def desired_pods() -> dict[str, Any]:
 def volume_path(volume: dict[str, Any], pod: str) -> Path:
     """Return a volume's directory, creating it if needed."""
     if "secret" in volume:
-        folder = FOLDER / "secrets" / str(volume["secret"]["secretName"])
-        for file in folder.iterdir():
+        directory = CLUSTER_DIR / "secrets" / str(volume["secret"]["secretName"])
+        for file in directory.iterdir():
             file.chmod(volume["secret"].get("defaultMode", 0o644))
             shutil.chown(file, 0, USER)
-        return folder
+        return directory
     claim = volume.get("persistentVolumeClaim", {"claimName": f"{pod}-{volume['name']}"})
-    folder = FOLDER / "volumes" / str(claim["claimName"])
-    if not folder.exists():
-        folder.mkdir(parents=True)
-        folder.chmod(0o2770)
-        shutil.chown(folder, 0, USER)
-    return folder
+    directory = CLUSTER_DIR / "volumes" / str(claim["claimName"])
+    if not directory.exists():
+        directory.mkdir(parents=True)
+        directory.chmod(0o2770)
+        shutil.chown(directory, 0, USER)
+    return directory
 
 
 def environment(container: dict[str, Any]) -> dict[str, str]:
@@ -103,7 +103,7 @@ def environment(container: dict[str, Any]) -> dict[str, str]:
             variables[each["name"]] = each["value"]
         else:
             key = each["valueFrom"]["secretKeyRef"]
-            variables[each["name"]] = (FOLDER / "secrets" / key["name"] / key["key"]).read_text("utf-8")
+            variables[each["name"]] = (CLUSTER_DIR / "secrets" / key["name"] / key["key"]).read_text("utf-8")
     return variables
 
 
@@ -116,18 +116,18 @@ def start(pod: str, spec: dict[str, Any]) -> subprocess.Popen[bytes]:
         Path(each["mountPath"]).mkdir(parents=True, exist_ok=True)
         mounts += [str(volume_path(volumes[each["name"]], pod)), each["mountPath"]]
     variables = environment(container)
-    (FOLDER / "pods" / f"{pod}.env").write_text(json.dumps(variables), "utf-8")
+    (CLUSTER_DIR / "pods" / f"{pod}.env").write_text(json.dumps(variables), "utf-8")
     command = container.get("command", ["raftcoord", *container.get("args", ["serve"])])
     settings = [f"{name}={value}" for name, value in variables.items()]
     user = str(spec["securityContext"]["runAsUser"])
-    with (FOLDER / "pods" / f"{pod}.log").open("ab") as log:
+    with (CLUSTER_DIR / "pods" / f"{pod}.log").open("ab") as log:
         enter = f"ip netns exec {pod} unshare --mount --uts bash -c".split()
         process = subprocess.Popen(
             [*enter, START, "start", pod, user, *mounts, "--", "env", "-i", *settings, *command],
             stdout=log,
             stderr=log,
         )
-    (FOLDER / "pods" / f"{pod}.pid").write_text(str(process.pid), "utf-8")
+    (CLUSTER_DIR / "pods" / f"{pod}.pid").write_text(str(process.pid), "utf-8")
     return process
 
 
@@ -151,7 +151,7 @@ def is_ready(pod: str, spec: dict[str, Any]) -> bool:
     (container,) = spec["containers"]
     probe = container.get("readinessProbe")
     if probe is None:
-        return (FOLDER / "pods" / f"{pod}.pid").exists()
+        return (CLUSTER_DIR / "pods" / f"{pod}.pid").exists()
     port = {each["name"]: each["containerPort"] for each in container["ports"]}[probe["httpGet"]["port"]]
     try:
         with build_opener(ProxyHandler({})).open(
@@ -170,13 +170,13 @@ def stop(pod: str, process: subprocess.Popen[bytes]) -> None:
         process.kill()
         process.wait()
     for ending in ("pid", "spec"):
-        (FOLDER / "pods" / f"{pod}.{ending}").unlink(missing_ok=True)
+        (CLUSTER_DIR / "pods" / f"{pod}.{ending}").unlink(missing_ok=True)
 
 
 def run_node() -> None:
     """Reconcile the running pods with the manifest, forever."""
     for each in ("pods", "volumes", "secrets", "doomed"):
-        (FOLDER / each).mkdir(parents=True, exist_ok=True)
+        (CLUSTER_DIR / each).mkdir(parents=True, exist_ok=True)
     subprocess.run(["ip", "link", "add", "pods", "type", "bridge"], check=True)
     subprocess.run(["ip", "address", "add", f"{NETWORK}.1/24", "dev", "pods"], check=True)
     subprocess.run(["ip", "link", "set", "pods", "up"], check=True)
@@ -188,18 +188,18 @@ def run_node() -> None:
 
 def reconcile(running: dict[str, tuple[subprocess.Popen[bytes], Any]], specs: dict[str, Any]) -> None:
     """Reconcile once. Like a StatefulSet, update one pod at a time, highest ordinal first."""
-    for pod in [pod for pod in running if pod not in specs or (FOLDER / "doomed" / pod).exists()]:
+    for pod in [pod for pod in running if pod not in specs or (CLUSTER_DIR / "doomed" / pod).exists()]:
         stop(pod, running.pop(pod)[0])
-        (FOLDER / "doomed" / pod).unlink(missing_ok=True)
-    for claim in (FOLDER / "doomed").glob("data-*"):
+        (CLUSTER_DIR / "doomed" / pod).unlink(missing_ok=True)
+    for claim in (CLUSTER_DIR / "doomed").glob("data-*"):
         if claim.name.removeprefix("data-") not in running:
-            shutil.rmtree(FOLDER / "volumes" / claim.name, ignore_errors=True)
+            shutil.rmtree(CLUSTER_DIR / "volumes" / claim.name, ignore_errors=True)
             claim.unlink()
     for pod, spec in specs.items():
         if pod not in running or running[pod][0].poll() is not None:
             create_network(pod)
             running[pod] = start(pod, spec), spec
-            (FOLDER / "pods" / f"{pod}.spec").write_text(json.dumps(spec), "utf-8")
+            (CLUSTER_DIR / "pods" / f"{pod}.spec").write_text(json.dumps(spec), "utf-8")
     publish_dns([pod for pod in running if pod[-1].isdigit()])
     for pod in sorted(specs, reverse=True):
         if running[pod][1] != specs[pod]:
@@ -225,7 +225,7 @@ def publish_dns(pods: list[str]) -> None:
 
 
 def is_up_to_date(pod: str, spec: dict[str, Any]) -> bool:
-    path = FOLDER / "pods" / f"{pod}.spec"
+    path = CLUSTER_DIR / "pods" / f"{pod}.spec"
     return path.exists() and json.loads(path.read_text("utf-8")) == spec and is_ready(pod, spec)
 
 
@@ -237,14 +237,14 @@ def kubectl(arguments: list[str]) -> int:
     words = [each for each in arguments if not each.startswith("--")]
     match words:
         case ["create", "secret", kind, name]:
-            folder = FOLDER / "secrets" / name
-            folder.mkdir(parents=True)
+            directory = CLUSTER_DIR / "secrets" / name
+            directory.mkdir(parents=True)
             if kind == "tls":
-                shutil.copy(options["cert"], folder / "tls.crt")
-                shutil.copy(options["key"], folder / "tls.key")
+                shutil.copy(options["cert"], directory / "tls.crt")
+                shutil.copy(options["key"], directory / "tls.key")
             else:
                 key, value = options["from-literal"].split("=", 1)
-                (folder / key).write_text(value, "utf-8")
+                (directory / key).write_text(value, "utf-8")
         case ["rollout", "status", _]:
             until(
                 lambda: all(is_up_to_date(*each) for each in desired_pods().items()), "the pods to be ready"
@@ -254,12 +254,15 @@ def kubectl(arguments: list[str]) -> int:
             until(lambda: pod in desired_pods() and is_up_to_date(pod, desired_pods()[pod]), words[1])
         case ["delete", kind, *names]:
             for name in names:
-                (FOLDER / "doomed" / name).touch()
+                (CLUSTER_DIR / "doomed" / name).touch()
             if options.get("wait") != "false":
-                until(lambda: not any((FOLDER / "doomed" / name).exists() for name in names), f"{kind} to go")
+                until(
+                    lambda: not any((CLUSTER_DIR / "doomed" / name).exists() for name in names),
+                    f"{kind} to go",
+                )
         case ["exec", pod, *_]:
-            pid = (FOLDER / "pods" / f"{pod}.pid").read_text("utf-8")
-            variables = json.loads((FOLDER / "pods" / f"{pod}.env").read_text("utf-8"))
+            pid = (CLUSTER_DIR / "pods" / f"{pod}.pid").read_text("utf-8")
+            variables = json.loads((CLUSTER_DIR / "pods" / f"{pod}.env").read_text("utf-8"))
             enter = f"nsenter -t {pid} --root --wd --mount --uts --net setpriv --reuid {USER} --regid {USER}"
             settings = [f"{name}={value}" for name, value in variables.items()]
             command = arguments[arguments.index("--") + 1 :]
@@ -275,7 +278,7 @@ def helm(arguments: list[str]) -> int:
     """Install or upgrade a release."""
     import helm_python  # type: ignore[import-not-found, unused-ignore]
 
-    values, stored = dict[str, Any](), FOLDER / "values.json"
+    values, stored = dict[str, Any](), CLUSTER_DIR / "values.json"
     if "--reuse-values" in arguments:
         values = json.loads(stored.read_text("utf-8"))
     for option, expression in pairwise(arguments):
@@ -291,9 +294,9 @@ def helm(arguments: list[str]) -> int:
     except helm_python.HelmError as error:
         sys.exit(f"Error: {error}")
     stored.write_text(json.dumps(values), "utf-8")
-    new = FOLDER / "manifest.new"
+    new = CLUSTER_DIR / "manifest.new"
     new.write_text("---\n".join(text.strip("\n") + "\n" for text in files.values() if text.strip()), "utf-8")
-    new.rename(FOLDER / "manifest.yaml")
+    new.rename(CLUSTER_DIR / "manifest.yaml")
     return 0
 
 

@@ -60,13 +60,13 @@ class Host:
         has_next_release: whether the next release is installed.
     """
 
-    def __init__(self, name: str, network: str, folder: Path, lifeline: Lifeline) -> None:
+    def __init__(self, name: str, network: str, directory: Path, lifeline: Lifeline) -> None:
         number = name.removeprefix("host")
-        self.name, self.address, self.folder = name, f"{network}.{number}", folder
+        self.name, self.address, self.directory = name, f"{network}.{number}", directory
         self._network, self._lifeline = network, lifeline
         self._service: subprocess.Popen[bytes] | None = None
         self._program: list[str] = []
-        self._disk_faults = folder / "disk_faults"
+        self._disk_faults = directory / "disk_faults"
         self.has_next_release = False
         self.commands: dict[str, Callable[[], None]] = {
             "systemctl start raftcoord": self.start,
@@ -83,7 +83,7 @@ class Host:
 
     def path(self, path: str) -> Path:
         """Return the real location of a path on this host."""
-        return self.folder / Path(path).name
+        return self.directory / Path(path).name
 
     def localize(self, text: str) -> str:
         """Map the hostnames and paths in a text to the simulated ones."""
@@ -105,7 +105,7 @@ class Host:
         (command,) = re.findall(r"^ExecStart=(.+)$", unit, re.MULTILINE)
         program, serve, *arguments = self.localize(command).split()
         assert serve == "serve"
-        with (self.folder / "journal").open("ab") as log:
+        with (self.directory / "journal").open("ab") as log:
             self._service = self._lifeline.start(
                 [*(self._program or [program, serve]), *arguments],
                 stdout=log,
@@ -165,13 +165,13 @@ class Machines:
     """All machines.
 
     Args:
-        folder: an empty directory.
+        directory: an empty directory.
     """
 
-    def __init__(self, folder: Path, lifeline: Lifeline) -> None:
+    def __init__(self, directory: Path, lifeline: Lifeline) -> None:
         self.hosts: dict[str, Host] = {}
         self.address = ""
-        self._folder, self._lifeline = folder, lifeline
+        self._folder, self._lifeline = directory, lifeline
         self._clients: list[Client] = []
         self._moved: dict[str, str] = {}
 
@@ -204,9 +204,9 @@ class Machines:
     def _install(self) -> None:
         rng = Random()
         network = f"127.{rng.randrange(1, 255)}.{rng.randrange(1, 255)}"  # avoids other tests' hosts
-        folder = Path(tempfile.mkdtemp(dir=self._folder))
+        directory = Path(tempfile.mkdtemp(dir=self._folder))
         names = [f"host{number}" for number in range(1, HOSTS + 1)]
-        self.hosts = {name: Host(name, network, folder / name, self._lifeline) for name in names}
+        self.hosts = {name: Host(name, network, directory / name, self._lifeline) for name in names}
         self.address = ",".join(f"{host.address}:7400" for host in self.hosts.values())
         for name in names[:3]:
             self.hosts[name].start()
@@ -306,8 +306,8 @@ _EVENTS: Final[dict[str, Callable[..., None]]] = {
 class Administrator(Reader):
     """Follows a runbook page on the hosts that it names."""
 
-    def __init__(self, folder: Path, environment: Mapping[str, str], machines: Machines) -> None:
-        super().__init__(folder, environment, {})
+    def __init__(self, directory: Path, environment: Mapping[str, str], machines: Machines) -> None:
+        super().__init__(directory, environment, {})
         self._machines = machines
 
     def _host(self, title: str | None) -> Host:
@@ -329,7 +329,7 @@ class Administrator(Reader):
     def _make_terminal(self, title: str | None) -> Terminal:
         host = self._host(title)
         return Terminal(
-            host.folder,
+            host.directory,
             dict(self._environment),
             {host.localize(text): do for text, do in host.commands.items()},
         )

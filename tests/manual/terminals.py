@@ -23,15 +23,18 @@ class Terminal:
     """A terminal that runs one command at a time.
 
     Args:
-        folder: the working directory.
+        directory: the working directory.
         environment: the commands' environment variables; `export` updates them.
         own: maps command lines to functions that simulate them, instead of running them in a shell.
     """
 
     def __init__(
-        self, folder: Path, environment: dict[str, str], own: Mapping[str, Callable[[], None]] | None = None
+        self,
+        directory: Path,
+        environment: dict[str, str],
+        own: Mapping[str, Callable[[], None]] | None = None,
     ) -> None:
-        self._folder = folder
+        self._folder = directory
         self._own = {ACTIVATE: lambda: None, **(own or {})}
         self._environment = environment
         self._process: subprocess.Popen[str] | None = None

@@ -105,7 +105,7 @@ def test_docs_page_examples_print_documented_output(
 
 
 @pytest.mark.parametrize(
-    ("page", "complaint"),
+    ("page", "message"),
     [
         ("```python\nprint(1)\n```\n\n```text\n2\n```\n", "the program printed\n1"),
         ("```console\n$ echo one\ntwo\n```\n", "printed 'one', not 'two'"),
@@ -115,9 +115,9 @@ def test_docs_page_examples_print_documented_output(
     ],
 )
 def test_docs_runner_rejects_page_with_wrong_example(
-    page: str, complaint: str, environment: Mapping[str, str], tmp_path: Path
+    page: str, message: str, environment: Mapping[str, str], tmp_path: Path
 ) -> None:
-    with pytest.raises(AssertionError, match=complaint):
+    with pytest.raises(AssertionError, match=message):
         Reader(tmp_path, environment, {}).follow(page)
 
 

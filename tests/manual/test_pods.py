@@ -83,7 +83,7 @@ def script_of(block: Block) -> str:
     return script
 
 
-def follow(blocks: list[Block], folder: Path) -> dict[str, str]:
+def follow(blocks: list[Block], directory: Path) -> dict[str, str]:
     """Run the blocks; return the cluster's state after each, by heading."""
     script, voters = BEGIN.replace("$PYTHON", os.path.realpath(sys.executable)), "3"
     has_gateways = False
@@ -92,7 +92,7 @@ def follow(blocks: list[Block], folder: Path) -> dict[str, str]:
         has_gateways |= "http.replicas" in block.text
         script += script_of(block) + CHECK_HTTP * has_gateways
         script += CHECK.replace("{voters}", voters).replace("{name}", name_of(block))
-    output = run_on_machine(script, folder)
+    output = run_on_machine(script, directory)
     print(output)
     return dict(re.findall(r"^(.+): (\d voters, .*)$", output, re.MULTILINE))
 

@@ -24,7 +24,7 @@ FILES = sorted(
     key=lambda file: (ORDER.index(file.stem) if file.stem in ORDER else len(ORDER), file.name),
 )
 PAGES = {str(file.relative_to(ROOT)): file.read_text("utf-8") for file in FILES}
-EXCUSED = {  # prefixes of commands that are not run here, with the reason
+EXEMPT = {  # prefixes of commands that are not run here, with the reason
     "useradd ": "it would add a user to the test machine",
     "/usr/bin/python3 -m venv ": "the tests already have a virtual environment",
     "ln -s ": "the tests already have a virtual environment",
@@ -105,8 +105,8 @@ def commands_mentioned(text: str) -> Iterator[str]:
     yield from INLINE.findall(text)
 
 
-def forgotten(pages: Mapping[str, str]) -> Iterator[str]:
-    """Yield the documented commands that are neither run nor excused."""
+def untested_commands(pages: Mapping[str, str]) -> Iterator[str]:
+    """Yield the documented commands that are neither run nor exempt."""
     forms = [form_of(command) for command in commands_run(pages)]
     for name, text in pages.items():
         blocks = blocks_of(text)
@@ -116,17 +116,17 @@ def forgotten(pages: Mapping[str, str]) -> Iterator[str]:
         for command in commands_mentioned(text):
             path, options = form_of(command)
             is_run = any(path == other and options <= others for other, others in forms)
-            if not is_run and not command.startswith(tuple(EXCUSED)):
+            if not is_run and not command.startswith(tuple(EXEMPT)):
                 yield f"{name}: {command}"
 
 
 def test_every_runbook_command_is_tested_or_exempt() -> None:
-    assert list(forgotten(PAGES)) == []
+    assert list(untested_commands(PAGES)) == []
 
 
 def test_runbook_command_exemptions_have_no_stale_entry() -> None:
     mentioned = [command for text in PAGES.values() for command in commands_mentioned(text)]
-    assert [begin for begin in EXCUSED if not any(command.startswith(begin) for command in mentioned)] == []
+    assert [begin for begin in EXEMPT if not any(command.startswith(begin) for command in mentioned)] == []
 
 
 @pytest.mark.parametrize(
@@ -143,5 +143,5 @@ def test_runbook_command_exemptions_have_no_stale_entry() -> None:
 )
 def test_runbook_check_detects_untested_command(text: str) -> None:
     run = "```console\n$ raftcoord status --json\n```\nUse `raftcoord status`.\n"
-    assert not list(forgotten({"page": run}))
-    assert list(forgotten({"page": run + text}))
+    assert not list(untested_commands({"page": run}))
+    assert list(untested_commands({"page": run + text}))

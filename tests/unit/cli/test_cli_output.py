@@ -54,7 +54,7 @@ def unwritable(request: pytest.FixtureRequest) -> Iterator[TextIO]:
 
 
 def take_backups(
-    monkeypatch: pytest.MonkeyPatch, folder: Path, count: int, *errors: Exception
+    monkeypatch: pytest.MonkeyPatch, directory: Path, count: int, *errors: Exception
 ) -> list[float]:
     """Run `backup --every 1h --keep 2` without a cluster, and return the sleep after each backup.
 
@@ -79,7 +79,7 @@ def take_backups(
     monkeypatch.setattr(backup_commands, "_take_backup", take_one)
     monkeypatch.setattr(backup_commands, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=sleep))
     with pytest.raises(Stopped):
-        backup_commands._take_periodically(SimpleNamespace(), str(folder / "store.backup"), 3600.0, 2)  # type: ignore[arg-type]
+        backup_commands._take_periodically(SimpleNamespace(), str(directory / "store.backup"), 3600.0, 2)  # type: ignore[arg-type]
     return slept
 
 

@@ -111,7 +111,7 @@ SILENT: dict[str, Any] = {
     "runs": False,
     "reached_by": [],
 }
-WELL: dict[str, Any] = {
+HEALTHY: dict[str, Any] = {
     "problem": None,
     "clusters": [],
     "leader": "r1",
@@ -163,26 +163,26 @@ WELL: dict[str, Any] = {
             "new release",
             "raftcoord upgrade",
         ),
-        ({"problem": "two clusters", "clusters": [{**WELL, "leader": None}]}, "two clusters", ""),
+        ({"problem": "two clusters", "clusters": [{**HEALTHY, "leader": None}]}, "two clusters", ""),
     ],
 )
 def test_health_check_suggests_command_for_each_problem(
     changes: dict[str, Any], text: str, command: str
 ) -> None:
-    assert find_problems(WELL, DEFAULT_FORMATTER) == []
-    found = find_problems({**WELL, **changes}, DEFAULT_FORMATTER)
+    assert find_problems(HEALTHY, DEFAULT_FORMATTER) == []
+    found = find_problems({**HEALTHY, **changes}, DEFAULT_FORMATTER)
     assert text in found[0].text
     assert command in found[0].command
 
 
 @pytest.mark.parametrize("other", [SILENT, replica(cluster_version_max=1)])
 def test_health_check_does_not_suggest_upgrade_blocked_by_replica(other: dict[str, Any]) -> None:
-    seen = {**WELL, "upgrade": "`blocked`", "replicas": [other, replica(cluster_version_max=2)]}
+    seen = {**HEALTHY, "upgrade": "`blocked`", "replicas": [other, replica(cluster_version_max=2)]}
     assert "raftcoord upgrade" not in [each.command for each in find_problems(seen, DEFAULT_FORMATTER)]
 
 
 def test_health_check_suggests_replacing_down_replica_only_with_leader() -> None:
-    seen = {**WELL, "replicas": [SILENT, replica()]}
+    seen = {**HEALTHY, "replicas": [SILENT, replica()]}
     assert [
         each.command
         for each in find_problems(seen, DEFAULT_FORMATTER)
@@ -198,7 +198,9 @@ def test_health_check_suggests_replacing_down_replica_only_with_leader() -> None
 def test_health_check_does_not_suggest_restarting_running_replica(changes: dict[str, Any]) -> None:
     silent = {**SILENT, "runs": True, **changes, "error": "h:1: no answer within 1 s"}
     for leader in ("r2", None):
-        found = find_problems({**WELL, "leader": leader, "replicas": [silent, replica()]}, DEFAULT_FORMATTER)
+        found = find_problems(
+            {**HEALTHY, "leader": leader, "replicas": [silent, replica()]}, DEFAULT_FORMATTER
+        )
         assert any("no answer within 1 s" in problem.text for problem in found)
         assert not [
             problem for problem in found if "systemctl" in problem.command or "replace" in problem.command
@@ -214,7 +216,7 @@ def test_health_check_does_not_suggest_systemctl_for_local_cluster() -> None:
         {"replicas": [broken]},
         {"replicas": [ended, ended], "leader": None, "reachable": 0},
     ):
-        found = find_problems({**WELL, **changes}, DEFAULT_FORMATTER)
+        found = find_problems({**HEALTHY, **changes}, DEFAULT_FORMATTER)
         assert found
         assert {problem.command for problem in found} <= {"", "raftcoord status"}, found
 
@@ -232,12 +234,12 @@ def test_suggested_command_includes_explicit_cluster_address() -> None:
 def test_suggested_command_shell_quotes_untrusted_names(word: str) -> None:
     words = ["token", "grant", "guest", "--read", word]
     assert shlex.split(CommandFormatter(word)(*words))[-5:] == words
-    said = subprocess.run(
+    output = subprocess.run(
         ["bash", "-c", f"raftcoord() {{ printf '%s\\0' \"$@\"; }}; {CommandFormatter()(*words)}"],
         capture_output=True,
         check=True,
     )
-    assert said.stdout.decode().split("\0")[:-1] == words
+    assert output.stdout.decode().split("\0")[:-1] == words
 
 
 @pytest.mark.parametrize("text", HOSTILE)
@@ -280,7 +282,11 @@ def test_health_check_suggests_recover_only_if_most_replicas_lost_data(
     empty: tuple[int, ...], is_lost: bool
 ) -> None:
     others = [replica(name=f"r{number}", formed=number not in empty, standing=None) for number in (1, 2)]
-    summary = {**WELL, "leader": None, "replicas": [replica(name="r0", peers=[voter(1), voter(2)]), *others]}
+    summary = {
+        **HEALTHY,
+        "leader": None,
+        "replicas": [replica(name="r0", peers=[voter(1), voter(2)]), *others],
+    }
     assert (
         any("raftcoord recover" in each.command for each in find_problems(summary, DEFAULT_FORMATTER))
         == is_lost
@@ -362,7 +368,7 @@ async def test_web_ui_clients_table_includes_idle_sessions(tmp_path: Path) -> No
     [(59, "HEALTHY"), (130, "DEGRADED: 2 schedules cannot enqueue, and the oldest run is 2 min overdue")],
 )
 def test_cli_status_verdict_reflects_blocked_schedules(late_s: int, verdict: str) -> None:
-    summary = {**WELL, "reachable": 1, "replicas": [replica(schedules_blocked=2, schedules_late_s=late_s)]}
+    summary = {**HEALTHY, "reachable": 1, "replicas": [replica(schedules_blocked=2, schedules_late_s=late_s)]}
     assert verdict_line(summary, find_problems(summary, DEFAULT_FORMATTER)).startswith(verdict)
 
 
@@ -400,7 +406,7 @@ def test_health_check_does_not_suggest_recovery_before_bootstrap() -> None:
         replica(name=f"r{own}", formed=False, peers=[voter(other) for other in range(3) if other != own])
         for own in range(3)
     ]
-    found = find_problems({**WELL, "leader": None, "replicas": rows}, DEFAULT_FORMATTER)
+    found = find_problems({**HEALTHY, "leader": None, "replicas": rows}, DEFAULT_FORMATTER)
     assert [problem.command for problem in found] == [""]
 
 
@@ -425,7 +431,7 @@ STALE = {**SILENT, "name": None, "peer_address": None}
 def test_health_check_reports_membership_problems(
     peers: list[Any], others: list[Any], verdict: str, advice: str
 ) -> None:
-    summary = {**WELL, "reachable": 1, "replicas": [replica(role="leader", peers=peers), *others]}
+    summary = {**HEALTHY, "reachable": 1, "replicas": [replica(role="leader", peers=peers), *others]}
     [problem] = find_problems(summary, DEFAULT_FORMATTER)
     assert advice in problem.text
     assert verdict_line(summary, [problem]).startswith(verdict)

@@ -22,8 +22,8 @@ from raftcoord.console.viewer import SCHEDULES_MAX, Viewer
 
 
 @contextlib.asynccontextmanager
-async def connected(folder: Path) -> AsyncIterator[tuple[Any, aio.Client]]:
-    async with serving(folder) as server, aio.Client(server.config.listen, set_as_default=False) as client:
+async def connected(directory: Path) -> AsyncIterator[tuple[Any, aio.Client]]:
+    async with serving(directory) as server, aio.Client(server.config.listen, set_as_default=False) as client:
         yield server, client
 
 

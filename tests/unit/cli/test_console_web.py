@@ -50,11 +50,11 @@ def server() -> Iterator[WebServer]:
         thread.join()
 
 
-def asked_of(server: WebServer) -> list[Any]:
+def calls_to(server: WebServer) -> list[Any]:
     return cast(Recorder, server.api).asked
 
 
-def answer(
+def fetch(
     server: WebServer, path: str, headers: dict[str, str] | None = None, *, body: str | None = None
 ) -> tuple[int, Any, http.client.HTTPMessage]:
     """Return the status, body and headers. `path` is relative to the secret URL unless it starts with "/"."""
@@ -68,7 +68,7 @@ def answer(
     return response.status, json.loads(content) if is_json else content, response.headers
 
 
-def headers_of_the_page(server: WebServer, **changes: str) -> dict[str, str]:
+def same_origin_headers(server: WebServer, **changes: str) -> dict[str, str]:
     own = {"Origin": f"http://127.0.0.1:{server.server_port}", "Content-Type": "application/json"}
     return {**own, **{name.replace("_", "-"): value for name, value in changes.items()}}
 
@@ -94,18 +94,18 @@ def test_web_ui_server_does_not_log_browser_disconnect(
 
 def test_web_ui_server_serves_files_and_api_with_security_headers(server: WebServer) -> None:
     assert server.server_address[0] == "127.0.0.1"
-    status, content, headers = answer(server, "")
+    status, content, headers = fetch(server, "")
     assert (status, b"<!doctype html>" in content) == (200, True)
     assert "default-src 'none'" in headers["Content-Security-Policy"]
     assert headers["Referrer-Policy"] == "no-referrer"
     for file in (path.name for path in _PAGE.iterdir()):
-        assert answer(server, file)[0] == 200
-        assert b"//" not in answer(server, file)[1].replace(b"http://www.w3.org/2000/svg", b"").replace(
+        assert fetch(server, file)[0] == 200
+        assert b"//" not in fetch(server, file)[1].replace(b"http://www.w3.org/2000/svg", b"").replace(
             b"// ", b""
         )
-    assert answer(server, "api/find?begin=a%2F&place=")[:2] == (200, {"rows": []})
-    assert answer(server, "api/set", headers_of_the_page(server), body=CHANGE)[:2] == (200, {})
-    assert asked_of(server) == [("a/", ""), ("a", 3, "1")]
+    assert fetch(server, "api/find?begin=a%2F&place=")[:2] == (200, {"rows": []})
+    assert fetch(server, "api/set", same_origin_headers(server), body=CHANGE)[:2] == (200, {})
+    assert calls_to(server) == [("a/", ""), ("a", 3, "1")]
 
 
 @pytest.mark.parametrize(
@@ -123,7 +123,7 @@ def test_web_ui_server_keeps_connection_alive_or_sends_close_header(
         response.read()
         assert response.headers["Connection"] == ("close" if closes else None)
         connection.request("GET", f"/{server.secret}/")
-        assert connection.getresponse().read() == answer(server, "")[1]
+        assert connection.getresponse().read() == fetch(server, "")[1]
 
 
 def test_web_ui_server_head_returns_get_headers_without_body(server: WebServer) -> None:
@@ -136,23 +136,23 @@ def test_web_ui_server_head_returns_get_headers_without_body(server: WebServer) 
         connection.sendall(request.encode())
         head, _, body = file.read().partition(b"\r\n\r\n")
     assert (head.split()[1], body) == (b"200", b"")
-    assert b"Content-Length: %d" % len(answer(server, "")[1]) in head
+    assert b"Content-Length: %d" % len(fetch(server, "")[1]) in head
 
 
 def test_web_ui_server_returns_404_without_secret_url(server: WebServer) -> None:
     for path in ("/", "/api/find?begin=&place=", "/app.js", f"/{server.secret[:-1]}/", "//", "/%C3%A9/"):
-        status, content, _ = answer(server, path)
+        status, content, _ = fetch(server, path)
         assert (status, content) == (404, {"error": "open the URL that `raftcoord ui` printed"})
-    assert answer(server, "/api/set", headers_of_the_page(server), body=CHANGE)[0] == 404
-    assert asked_of(server) == []
+    assert fetch(server, "/api/set", same_origin_headers(server), body=CHANGE)[0] == 404
+    assert calls_to(server) == []
 
 
 @pytest.mark.parametrize("host", ["evil.example", "evil.example:{port}", "127.0.0.1", "127.0.0.1:1", ""])
 def test_web_ui_server_rejects_dns_rebinding_host_header(server: WebServer, host: str) -> None:
     headers = {"Host": host.format(port=server.server_port)}
-    assert answer(server, "api/find?begin=&place=", headers)[0] == 421
-    assert answer(server, "api/set", headers_of_the_page(server, **headers), body=CHANGE)[0] == 421
-    assert asked_of(server) == []
+    assert fetch(server, "api/find?begin=&place=", headers)[0] == 421
+    assert fetch(server, "api/set", same_origin_headers(server, **headers), body=CHANGE)[0] == 421
+    assert calls_to(server) == []
 
 
 @pytest.mark.parametrize(
@@ -171,16 +171,14 @@ def test_web_ui_server_rejects_dns_rebinding_host_header(server: WebServer, host
 def test_web_ui_server_rejects_cross_origin_writes(
     server: WebServer, changes: dict[str, str], status: int
 ) -> None:
-    assert answer(server, "api/set", headers_of_the_page(server, **changes), body=CHANGE)[0] == status
-    assert asked_of(server) == []
+    assert fetch(server, "api/set", same_origin_headers(server, **changes), body=CHANGE)[0] == status
+    assert calls_to(server) == []
 
 
 def test_web_ui_server_rejects_write_via_get_and_read_via_post(server: WebServer) -> None:
-    assert answer(server, "api/set?key=a&revision=3&text=1")[0] == 404
-    assert (
-        answer(server, "api/find", headers_of_the_page(server), body='{"begin": "", "place": ""}')[0] == 404
-    )
-    assert asked_of(server) == []
+    assert fetch(server, "api/set?key=a&revision=3&text=1")[0] == 404
+    assert fetch(server, "api/find", same_origin_headers(server), body='{"begin": "", "place": ""}')[0] == 404
+    assert calls_to(server) == []
 
 
 @pytest.mark.parametrize(
@@ -196,13 +194,13 @@ def test_web_ui_server_rejects_write_via_get_and_read_via_post(server: WebServer
     ],
 )
 def test_web_ui_server_returns_400_for_invalid_write(server: WebServer, body: str) -> None:
-    status, content, _ = answer(server, "api/set", headers_of_the_page(server), body=body)
+    status, content, _ = fetch(server, "api/set", same_origin_headers(server), body=body)
     assert (status, list(content)) == (400, ["error"])
-    assert asked_of(server) == []
+    assert calls_to(server) == []
 
 
 @pytest.mark.parametrize(
     "path", ["../api.py", "..%2fapi.py", "x/../app.js", "api/", "api/nothing", "page", "/etc"]
 )
 def test_web_ui_server_returns_404_for_unknown_files(server: WebServer, path: str) -> None:
-    assert answer(server, path)[0] == 404
+    assert fetch(server, path)[0] == 404

@@ -46,12 +46,12 @@ class Site:
 
 
 @asynccontextmanager
-async def balanced(folder: Path, *, is_advertised: bool = True) -> AsyncIterator[Site]:
+async def balanced(directory: Path, *, is_advertised: bool = True) -> AsyncIterator[Site]:
     """Yield a site whose load balancer chooses the leader last."""
     address = free_address()
     async with (
         serving_three(
-            folder, secret=SECRET, advertise=address if is_advertised else free_address()
+            directory, secret=SECRET, advertise=address if is_advertised else free_address()
         ) as servers,
         Balancer(str).listening(address) as balancer,
     ):

@@ -25,11 +25,11 @@ RELEASE_4 = Release("0.4.0", THIS_RELEASE.first_releases[:4])
 
 @contextlib.asynccontextmanager
 async def behind_firewall(
-    folder: Path, ttl: str, release: Release = THIS_RELEASE
+    directory: Path, ttl: str, release: Release = THIS_RELEASE
 ) -> AsyncIterator[tuple[Firewall, aio.Client, aio.Client]]:
     """Yield a firewall that balances over three replicas, a client behind it, and a direct client."""
     address = free_address()
-    async with serving_three(folder, [release] * 3, advertise=address) as servers:
+    async with serving_three(directory, [release] * 3, advertise=address) as servers:
         firewall = Firewall(itertools.cycle([server.config.listen for server in servers]).__next__)
         options = on_jumping_time({"timeout": 600, "set_as_default": False})
         async with (

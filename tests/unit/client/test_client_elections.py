@@ -118,9 +118,9 @@ async def test_election_winner_publishes_value_after_stalled_legacy_leader_clear
         await old.acquire()
         hold = old._holdings.remove(None)
         await anna.request(locks.Release(hold.fence), None)  # and stalls before removing its value
-        began = asyncio.get_running_loop().time()
+        started_at = asyncio.get_running_loop().time()
         async with new:
-            assert 0.9 < asyncio.get_running_loop().time() - began < 3
+            assert 0.9 < asyncio.get_running_loop().time() - started_at < 3
             assert await new.leader() is None
             assert await old.leader() == "old"
             await anna.request(variables.Delete(old._key, old._revisions.pop(hold)), None)

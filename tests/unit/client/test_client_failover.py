@@ -375,11 +375,11 @@ async def test_every_call_honors_timeout_when_cluster_is_unreachable(
 async def test_handshake_does_not_time_out_because_client_process_stalled(
     client: aio.Client, peer: Peer
 ) -> None:
-    def answer_late(number: int, options: dict[str, Any]) -> list[Any]:
+    def respond_late(number: int, options: dict[str, Any]) -> list[Any]:
         jumping_loop().stall(5)  # the process is busy with other work
         return welcome()
 
-    peer.hello = answer_late
+    peer.hello = respond_late
     await client.connect("60s")
     assert len(peer.connections) == 1
 
@@ -387,12 +387,12 @@ async def test_handshake_does_not_time_out_because_client_process_stalled(
 async def test_connect_error_reports_non_raftcoord_server_at_address(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    async def answer_in_http(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def respond_with_http(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
         await writer.drain()
         writer.close()
 
-    server = await asyncio.start_server(answer_in_http, "127.0.0.1")
+    server = await asyncio.start_server(respond_with_http, "127.0.0.1")
     port = server.sockets[0].getsockname()[1]
     async with server:
         client = aio.Client(f"127.0.0.1:{port}", set_as_default=False, timeout="300ms")
@@ -513,16 +513,16 @@ async def test_grant_received_after_session_expiry_is_requested_again(
 async def test_cross_loop_grant_check_fails_after_session_expiry(
     client: aio.Client, peer: Peer, clock: LoopClock
 ) -> None:
-    told: list[bool] = []
+    reported: list[bool] = []
 
     async def accept(payload: Any, is_there: GrantCheck) -> None:
-        told.append(is_there())
+        reported.append(is_there())
         clock.suspended_s = 3600
-        told.append(is_there())
+        reported.append(is_there())
 
     with accepted_by(accept), pytest.raises(SessionLost):
         await get(client)
-    assert told == [True, False]
+    assert reported == [True, False]
 
 
 @unconnected(answers=scripted({queues.Get: waiting}))

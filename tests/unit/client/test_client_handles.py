@@ -121,35 +121,35 @@ def test_unpickled_handles_share_client_for_their_address() -> None:
 
 
 HANDLES: dict[str, Callable[[Any, Any], Any]] = {
-    "Variable": lambda flavour, client: flavour.Variable("v", client),
-    "Queue": lambda flavour, client: flavour.Queue("q", 3, client, deliveries_max=2, dead_letter=("dead", 1)),
-    "RLock": lambda flavour, client: flavour.RLock("r", client),
-    "RWLock": lambda flavour, client: flavour.RWLock("rw", client),
-    "MultiLock": lambda flavour, client: flavour.MultiLock(["a", ("b", 1), "a"], client),
-    "Semaphore": lambda flavour, client: flavour.Semaphore(4, "s", client),
-    "Event": lambda flavour, client: flavour.Event("e", client),
-    "Pub": lambda flavour, client: flavour.Pub(
+    "Variable": lambda api, client: api.Variable("v", client),
+    "Queue": lambda api, client: api.Queue("q", 3, client, deliveries_max=2, dead_letter=("dead", 1)),
+    "RLock": lambda api, client: api.RLock("r", client),
+    "RWLock": lambda api, client: api.RWLock("rw", client),
+    "MultiLock": lambda api, client: api.MultiLock(["a", ("b", 1), "a"], client),
+    "Semaphore": lambda api, client: api.Semaphore(4, "s", client),
+    "Event": lambda api, client: api.Event("e", client),
+    "Pub": lambda api, client: api.Pub(
         "p", client, retention_count=7, retention_bytes=70, retention_age="7s"
     ),
-    "Sub": lambda flavour, client: flavour.Sub("p", 9, client, prefetch=5),
+    "Sub": lambda api, client: api.Sub("p", 9, client, prefetch=5),
 }
 
 
 @pytest.mark.parametrize("kind", HANDLES)
 def test_unpickled_handles_keep_their_options(kind: str) -> None:
-    for flavour in (raftcoord, aio):
-        client = flavour.Client("127.0.0.1:1", set_as_default=False)
-        original = HANDLES[kind](flavour, client)
+    for api in (raftcoord, aio):
+        client = api.Client("127.0.0.1:1", set_as_default=False)
+        original = HANDLES[kind](api, client)
         woken = pickle.loads(pickle.dumps(original))  # noqa: S301 - our own
-        assert type(woken) is type(original) is getattr(flavour, kind)
+        assert type(woken) is type(original) is getattr(api, kind)
         assert woken.name == original.name
         _, (_, options, address, _, _) = original.__reduce__()
         assert woken.__reduce__()[1] == (type(original), options, address, None, NOTHING_LEARNED)
         assert address == client.address
-        every_option = (original if flavour is aio else original._aio)._options()
-        assert (woken if flavour is aio else woken._aio)._options() == every_option
+        every_option = (original if api is aio else original._aio)._options()
+        assert (woken if api is aio else woken._aio)._options() == every_option
         assert len(every_option) == len(inspect.signature(type(original)).parameters) - NOT_PICKLED[kind]
-        if flavour is raftcoord:
+        if api is raftcoord:
             woken.client.close()
             client.close()
 

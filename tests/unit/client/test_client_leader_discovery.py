@@ -158,11 +158,11 @@ async def test_not_leader_notice_makes_client_try_other_replicas_first(
 async def test_slow_dns_delays_only_first_connection(peer: Peer) -> None:
     network = Network()
 
-    async def answer_late() -> list[str]:
+    async def respond_late() -> list[str]:
         await asyncio.sleep(1.5)
         return ["127.0.0.1"]
 
-    network.names["replica.example"] = lambda: asyncio.ensure_future(answer_late())
+    network.names["replica.example"] = lambda: asyncio.ensure_future(respond_late())
     address = peer.address.replace("127.0.0.1", "replica.example")
     took = elapsed()
     async with aio.Client(

@@ -293,11 +293,11 @@ async def test_closed_semaphore_rejects_acquire_and_sends_no_release(peer: Peer,
         await semaphore.acquire()
     assert not peer.of(semaphores.Release), "a lost lease must not be released"
     assert peer.asked(semaphores.Acquire) == [semaphores.Acquire(b"\xa1s", 2)]
-    told = aio.Semaphore(2, "s", client)
+    reported = aio.Semaphore(2, "s", client)
     peer.answers = scripted({semaphores.Acquire: lambda r: answer(r, Code.CLOSED)})
     for _ in range(2):
         with pytest.raises(SemaphoreClosed):
-            await told.acquire()
+            await reported.acquire()
     assert len(peer.of(semaphores.Acquire)) == 2
 
 

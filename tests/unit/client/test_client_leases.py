@@ -193,28 +193,28 @@ async def test_holder_from_lost_session_does_not_release_new_holders_lease(
 
 @connected()
 async def test_on_lost_callback_can_be_async(peer: Peer, client: aio.Client) -> None:
-    told = asyncio.Event()
+    reported = asyncio.Event()
 
     async def tell() -> None:
         await asyncio.sleep(0)
-        told.set()
+        reported.set()
 
     await aio.Lock("l", client, on_lost=tell).acquire()
     await lose_session(peer, client, session=8)
-    await told.wait()
+    await reported.wait()
 
 
 @connected()
 async def test_lost_semaphore_leases_call_on_lost_once_and_each_release_raises(
     peer: Peer, client: aio.Client
 ) -> None:
-    told: list[str] = []
-    semaphore = aio.Semaphore(3, "s", client, on_lost=lambda: told.append("lost"))
+    reported: list[str] = []
+    semaphore = aio.Semaphore(3, "s", client, on_lost=lambda: reported.append("lost"))
     for _ in range(3):
         await semaphore.acquire()
     await semaphore.release()
     await lose_session(peer, client, session=8)
-    assert told == ["lost"]
+    assert reported == ["lost"]
     with pytest.raises(LockLost, match=r"semaphore 's' \(fence 102\)"):
         _ = semaphore.fence
     assert await semaphore.acquire()
@@ -226,7 +226,7 @@ async def test_lost_semaphore_leases_call_on_lost_once_and_each_release_raises(
         await semaphore.release()
     await semaphore.acquire()
     await lose_session(peer, client, session=9)
-    assert told == ["lost"] * 2
+    assert reported == ["lost"] * 2
 
 
 @pytest.mark.parametrize("kind", ["lock", "rlock", "semaphore", "multilock", "rwlock", "claim"])
@@ -234,10 +234,10 @@ async def test_lost_semaphore_leases_call_on_lost_once_and_each_release_raises(
 async def test_lease_loss_calls_on_lost_and_raises_lock_lost(
     peer: Peer, client: aio.Client, kind: str
 ) -> None:
-    told: list[str] = []
+    reported: list[str] = []
 
     def on_lost() -> None:
-        told.append(kind)
+        reported.append(kind)
         raise ZeroDivisionError  # logged, and must not stop other notifications
 
     blocks: dict[str, Callable[[], Any]] = {
@@ -248,7 +248,7 @@ async def test_lease_loss_calls_on_lost_and_raises_lock_lost(
         "rwlock": lambda: aio.RWLock("n", client, on_lost=on_lost).write(),
         "claim": lambda: aio.Queue("n", client=client).claim(on_lost=on_lost),
     }
-    other = aio.Lock("other", client, on_lost=lambda: told.append("other"))
+    other = aio.Lock("other", client, on_lost=lambda: reported.append("other"))
     held = blocks[kind]()
 
     async def work(error: type[Exception] | None) -> None:
@@ -263,7 +263,7 @@ async def test_lease_loss_calls_on_lost_and_raises_lock_lost(
 
     with pytest.raises(LockLost):
         await work(None)
-    assert told == [kind, "other"]
+    assert reported == [kind, "other"]
     held = blocks[kind]()
     with pytest.raises(KeyError):  # not LockLost, which would mask it
         await work(KeyError)

@@ -85,14 +85,14 @@ async def test_blocking_wait_continues_across_session_loss(
 @connected(answers=STANDING)
 async def test_wait_timeout_is_not_reset_by_session_loss(peer: Peer, client: aio.Client, wait: Wait) -> None:
     loop = asyncio.get_running_loop()
-    began = loop.time()
+    started_at = loop.time()
     task = await peer.begun(wait(client, "5s"))
     await let_pass(3)
     await lose_session(peer, client, session=8)
     peer.answers = scripted({**dict.fromkeys(ASKS, waiting), store.Commit: nothing})
     with contextlib.suppress(CallTimeout):
         assert not await task
-    assert 4.9 < loop.time() - began < 6.5
+    assert 4.9 < loop.time() - started_at < 6.5
 
 
 async def inside(
@@ -212,7 +212,7 @@ async def test_client_close_between_sessions_ends_pending_wait(peer: Peer, clien
 @connected(answers=nothing, timeout="15s")
 async def test_read_is_retried_after_session_loss_within_its_timeout(peer: Peer, client: aio.Client) -> None:
     loop = asyncio.get_running_loop()
-    began, variable = loop.time(), aio.Variable("x", client)
+    started_at, variable = loop.time(), aio.Variable("x", client)
     reading, late = (
         await peer.begun(variable.get_versioned()),
         await peer.begun(aio.Lock("n", client).locked()),
@@ -223,4 +223,4 @@ async def test_read_is_retried_after_session_loss_within_its_timeout(peer: Peer,
     assert (await reading).revision == 5
     with pytest.raises(CallTimeout):
         await late
-    assert loop.time() - began < 16
+    assert loop.time() - started_at < 16

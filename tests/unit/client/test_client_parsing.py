@@ -192,10 +192,10 @@ def test_client_api_rejects_invalid_arguments_before_connecting(
 
 
 def test_client_rejects_invalid_namespace() -> None:
-    for flavour in (raftcoord, aio):
+    for api in (raftcoord, aio):
         for wrong, error in ((7, TypeError), ("", ValueError), ("x" * 600, ValueError)):
             with pytest.raises(error):
-                flavour.Client("127.0.0.1:1", namespace=wrong, set_as_default=False)
+                api.Client("127.0.0.1:1", namespace=wrong, set_as_default=False)
 
 
 def test_generated_object_names_are_unique() -> None:

@@ -34,9 +34,9 @@ def client_of(*servers: ReplicaServer) -> aio.Client:
 
 
 @contextlib.asynccontextmanager
-async def cluster_of(version: int, folder: Path) -> AsyncIterator[aio.Client]:
+async def cluster_of(version: int, directory: Path) -> AsyncIterator[aio.Client]:
     release = Release("any", THIS_RELEASE.first_releases[:version])
-    async with serving_three(folder, [release] * 3) as servers, client_of(*servers) as client:
+    async with serving_three(directory, [release] * 3) as servers, client_of(*servers) as client:
         await until(lambda: client.cluster_version == version)
         yield client
 

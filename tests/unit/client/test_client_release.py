@@ -253,11 +253,11 @@ async def test_child_task_can_release_lease_of_parent_task(peer: Peer, client: a
         with pytest.raises(NotHolder):
             _ = handle.fence
 
-    async def stranger() -> None:
+    async def unrelated_task() -> None:
         with pytest.raises(NotHolder):
             await release()
 
-    await Context().run(asyncio.ensure_future, stranger())
+    await Context().run(asyncio.ensure_future, unrelated_task())
     assert not released(peer)
     await in_another_task(clean_up())
     assert released(peer) == [101]

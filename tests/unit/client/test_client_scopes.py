@@ -136,15 +136,15 @@ def test_new_threads_inherit_scoped_client_of_starter() -> None:
 def test_callbacks_use_scoped_client_active_at_registration() -> None:
     def listen(wait: Callable[[], object]) -> list[str | None]:
         seen: list[str | None] = []
-        told = threading.Semaphore(0)
+        reported = threading.Semaphore(0)
 
         async def note_later() -> None:
             seen.append(current())
-            told.release()
+            reported.release()
 
         def note(*_: object) -> None:
             seen.append(current())
-            told.release()
+            reported.release()
 
         own = raftcoord.get_client()
         own.add_listener(note)
@@ -157,7 +157,7 @@ def test_callbacks_use_scoped_client_active_at_registration() -> None:
             on_lost()
 
         own.run(tell())
-        assert all(told.acquire(timeout=30) for _ in range(2))
+        assert all(reported.acquire(timeout=30) for _ in range(2))
         return seen
 
     assert two_requests(listen) == [["a"] * 2, ["b"] * 2]
@@ -170,11 +170,11 @@ def test_unpickled_handles_and_child_processes_use_scoped_client() -> None:
 
     assert two_requests(unpickle) == [True, True]
 
-    def told(wait: object) -> object:
+    def reported(wait: object) -> object:
         where = pickle.loads(pickle.dumps(_configuration()["raftcoord.sync"]))  # noqa: S301 - our own
         return where[1]
 
-    assert two_requests(told) == ["a", "b"]
+    assert two_requests(reported) == ["a", "b"]
 
 
 def test_concurrent_tasks_each_default_to_their_own_scoped_client() -> None:

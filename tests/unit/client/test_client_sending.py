@@ -203,16 +203,16 @@ async def test_in_flight_limit_applies_to_writes_but_not_parked_waits(peer: Peer
     await asyncio.gather(*waits, return_exceptions=True)
 
 
-@pytest.mark.parametrize("answers_take_s", [2.0, 3.0, 3.9])
+@pytest.mark.parametrize("response_delay_s", [2.0, 3.0, 3.9])
 @unconnected(session_ttl=10)
 async def test_client_keeps_session_and_progresses_with_slow_responses(
-    client: aio.Client, peer: Peer, answers_take_s: float, monkeypatch: pytest.MonkeyPatch
+    client: aio.Client, peer: Peer, response_delay_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     send = fake_replica._PeerConnection.send
 
     def send_later(self: Any, *messages: list[Any]) -> None:
         if messages:
-            asyncio.get_running_loop().call_later(answers_take_s, send, self, *messages)
+            asyncio.get_running_loop().call_later(response_delay_s, send, self, *messages)
 
     monkeypatch.setattr(fake_replica._PeerConnection, "send", send_later)
     await client.connect(60)

@@ -117,9 +117,9 @@ async def test_service_pick_uses_cached_address_during_outage(
     assert await web.pick() == "a"
     peer.hello = lambda number, options: None
     peer.connections[-1].transport.abort()
-    began = loop.time()
+    started_at = loop.time()
     assert [await web.pick() for _ in range(100)] == ["a"] * 100
-    assert loop.time() - began < 4
+    assert loop.time() - started_at < 4
     assert caplog.text.count("service_not_asked") == 1
     with pytest.raises(CallTimeout):
         await web.addresses("1s")

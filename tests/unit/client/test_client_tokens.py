@@ -83,11 +83,11 @@ async def test_client_detects_tls_man_in_the_middle(tmp_path: Path) -> None:
 
 
 async def test_client_with_token_never_falls_back_to_plaintext() -> None:
-    said: list[bytes] = []
+    output: list[bytes] = []
 
     async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Act like release 0.1.0, which reads a TLS handshake as an oversized frame."""
-        said.append(await reader.read(10_000))
+        output.append(await reader.read(10_000))
         writer.close()
 
     address = free_address()
@@ -97,8 +97,8 @@ async def test_client_with_token_never_falls_back_to_plaintext() -> None:
         with pytest.raises(NotConnected, match="does not support TLS"):
             await client.connect("5s")
         await client.close()
-    assert said
-    assert all(data[:1] == b"\x16" for data in said)
+    assert output
+    assert all(data[:1] == b"\x16" for data in output)
 
 
 def test_token_file_is_reread_on_each_lookup(tmp_path: Path) -> None:
@@ -195,7 +195,7 @@ async def test_invalid_token_setting_fails_fast_without_reachable_replica(
     """The error is raised even if no replica is reachable."""
     monkeypatch.setenv(variable, "/nonexistent")
     text = variable if variable == "RAFTCOORD_TOKEN" else "/nonexistent"
-    began = asyncio.get_running_loop().time()
+    started_at = asyncio.get_running_loop().time()
     client = client_of(free_address())
     with pytest.raises(AuthenticationFailed, match=text):
         await client.connect()
@@ -204,16 +204,16 @@ async def test_invalid_token_setting_fails_fast_without_reachable_replica(
     assert answer[0] == Code.UNAUTHENTICATED
     assert text in answer[1]
     await client.close()
-    assert asyncio.get_running_loop().time() - began < 1
+    assert asyncio.get_running_loop().time() - started_at < 1
 
 
 async def test_unknown_token_fails_fast_even_if_another_replica_is_down(tmp_path: Path) -> None:
     async with serving(tmp_path, secret=SECRET) as server:
         client = client_of(f"{free_address()},{server.config.listen}", token=TOKEN.text)
-        began = asyncio.get_running_loop().time()
+        started_at = asyncio.get_running_loop().time()
         with pytest.raises(AuthenticationFailed, match="the cluster has no token 'worker'"):
             await client.connect()
-        assert asyncio.get_running_loop().time() - began < 2
+        assert asyncio.get_running_loop().time() - started_at < 2
         await client.close()
 
 

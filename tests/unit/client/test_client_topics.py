@@ -154,10 +154,10 @@ async def test_subscription_counts_missed_messages_and_calls_on_missed(
     peer.answers = topic.script()
 
     def on_missed(count: int) -> None:
-        told.append(count)
+        reported.append(count)
         raise ZeroDivisionError
 
-    told: list[int] = []
+    reported: list[int] = []
     sub = aio.Sub("t", 5, client, prefetch=10, on_missed=on_missed)
     assert await sub.get() == 8
     assert (sub.missed, sub.offset) == (3, 9)
@@ -165,7 +165,7 @@ async def test_subscription_counts_missed_messages_and_calls_on_missed(
     assert [await sub.get() for _ in range(3)] == [9, 100, 101], "prefetched messages do not count as missed"
     topic.following = 120
     assert [await sub.get() for _ in range(18)] == list(range(102, 120))
-    assert (sub.missed, told) == (3 + 90, [3, 90])
+    assert (sub.missed, reported) == (3 + 90, [3, 90])
 
 
 @connected(

@@ -291,16 +291,16 @@ async def test_long_wait_for_unset_variable_logs_hint_once(
         await let_pass(HINT_AFTER_S)
         for wait in waits:
             wait.cancel()
-    told = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
-    assert [re.findall("name=(.*) hint=.* default= or timeout=", each) for each in told] == [
+    reported = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
+    assert [re.findall("name=(.*) hint=.* default= or timeout=", each) for each in reported] == [
         ["'a'"],
         ["('b', 1)"],
     ]
 
 
-@pytest.mark.parametrize("flavour", [rc, rc.aio])
-def test_dir_of_handle_omits_method_names_of_other_libraries(flavour: Any) -> None:
-    queue = flavour.Queue("q", client=flavour.Client("127.0.0.1:1", set_as_default=False))
+@pytest.mark.parametrize("api", [rc, rc.aio])
+def test_dir_of_handle_omits_method_names_of_other_libraries(api: Any) -> None:
+    queue = api.Queue("q", client=api.Client("127.0.0.1:1", set_as_default=False))
     assert {"put", "_client", "put_nowait"} - set(dir(queue)) == {"put_nowait"}
 
 

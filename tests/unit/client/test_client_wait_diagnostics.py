@@ -142,27 +142,27 @@ async def lose_leader(client: aio.Client, peer: Peer) -> None:
 
 
 # These calls return False on a timeout. Applications carry on after False, even during an outage.
-SAYS_IF = {
+RETURNS_BOOL = {
     *("Event.wait", "Lock.acquire", "MultiLock.acquire", "RLock.acquire"),
     *("RWLock.acquire_read", "Semaphore.acquire"),
 }
 
 
-@pytest.mark.parametrize("name", sorted(set(CALLS) - {"connect"} - SAYS_IF))
+@pytest.mark.parametrize("name", sorted(set(CALLS) - {"connect"} - RETURNS_BOOL))
 @connected()
 async def test_timeout_during_outage_raises_no_answer_not_negative_result(
     client: aio.Client, peer: Peer, name: str
 ) -> None:
     await lose_leader(client, peer)
-    began = asyncio.get_running_loop().time()
+    started_at = asyncio.get_running_loop().time()
     with pytest.raises(NoAnswer, match=r"no replica at .* accepted the session") as caught:
         await CALLS[name](client, "100ms")
     assert isinstance(caught.value, CallTimeout)  # for compatibility with older releases
     assert isinstance(caught.value, ConnectionError)
-    assert asyncio.get_running_loop().time() - began < 0.2 + CANCEL_GRACE_S
+    assert asyncio.get_running_loop().time() - started_at < 0.2 + CANCEL_GRACE_S
 
 
-@pytest.mark.parametrize("name", sorted(SAYS_IF))
+@pytest.mark.parametrize("name", sorted(RETURNS_BOOL))
 @connected()
 async def test_timed_waits_return_false_during_outage(client: aio.Client, peer: Peer, name: str) -> None:
     await lose_leader(client, peer)
@@ -237,7 +237,7 @@ async def test_rate_limit_acquire_during_outage_raises_within_grace_period(
 ) -> None:
     await lose_leader(client, peer)
     client.core.cluster_version = version
-    began = asyncio.get_running_loop().time()
+    started_at = asyncio.get_running_loop().time()
     with pytest.raises(NoAnswer):
         await aio.RateLimit("n", client=client).acquire(timeout="100ms")
-    assert asyncio.get_running_loop().time() - began < 0.15 + CANCEL_GRACE_S
+    assert asyncio.get_running_loop().time() - started_at < 0.15 + CANCEL_GRACE_S

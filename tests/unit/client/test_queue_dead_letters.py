@@ -24,11 +24,11 @@ SECRET = "hunter2"
 
 
 @contextlib.asynccontextmanager
-async def jobs_at(folder: Path, version: int = 5, **options: Any) -> AsyncIterator[aio.Queue[Any]]:
+async def jobs_at(directory: Path, version: int = 5, **options: Any) -> AsyncIterator[aio.Queue[Any]]:
     """Yield a queue whose first failure dead-letters an item, in a cluster at this version."""
     release = Release(THIS_RELEASE.name, THIS_RELEASE.first_releases[:version])
     async with (
-        serving(folder, release=release) as server,
+        serving(directory, release=release) as server,
         aio.Client(server.config.listen, name="w1", set_as_default=False, **options) as client,
     ):
         assert client.cluster_version == version

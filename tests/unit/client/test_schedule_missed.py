@@ -71,10 +71,10 @@ async def test_schedule_missed_all_catches_up_in_doubling_batches(peer: Peer, cl
 async def test_schedule_catch_up_falls_back_to_one_run_if_queue_is_full(
     peer: Peer, client: aio.Client
 ) -> None:
-    def has_room_for_one(request: Request) -> Answers:
+    def accept_only_one(request: Request) -> Answers:
         return answer(request, Code.OK if len(_put(request.operation)) == 1 else Code.FULL)
 
-    peer.answers = scripted(_script({Commit: has_room_for_one}))
+    peer.answers = scripted(_script({Commit: accept_only_one}))
     runner = _runner(client, "1m", "all")
     for _ in range(3):
         await runner.put_due()

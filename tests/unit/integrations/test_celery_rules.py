@@ -177,9 +177,9 @@ def test_converted_cron_schedule_fires_when_celery_crontab_does(app, minute, hou
         cron, last = Cron(times["cron"], times["tz"]), datetime(2030, 1, 31, 23, 58, tzinfo=UTC)
         for _ in range(5):
             crontab.nowfun = last.replace  # older Celery releases read the current date
-            began, delta, _ = crontab.remaining_delta(last)
-            assert cron.next_ms(int(last.timestamp() * 1000)) == (began + delta).timestamp() * 1000
-            last = began + delta
+            started_at, delta, _ = crontab.remaining_delta(last)
+            assert cron.next_ms(int(last.timestamp() * 1000)) == (started_at + delta).timestamp() * 1000
+            last = started_at + delta
 
 
 def test_celery_schedules_convert_to_compact_cron_or_interval():

@@ -149,10 +149,10 @@ def case(
     }
 
 
-def check(tests: list[dict[str, Any]], folder: Path, every: str = "15m") -> None:
+def check(tests: list[dict[str, Any]], directory: Path, every: str = "15m") -> None:
     """Test the rules with promtool, at this evaluation interval."""
     rules = {"rule_files": [str(CLUSTER / "alerts.yml")], "evaluation_interval": every}
-    path = folder / "tests.yml"
+    path = directory / "tests.yml"
     path.write_text(yaml.safe_dump({**rules, "tests": tests}), "utf-8")
     done = subprocess.run(["promtool", "test", "rules", str(path)], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -79,11 +79,11 @@ class _Radio:
 
     def __init__(self) -> None:
         self.listeners: list[Callable[[bytes], None]] = []
-        self.told: list[bytes] = []
+        self.reported: list[bytes] = []
         self.fails = asyncio.Event()
 
     async def notify(self, measure: str, key: str, value: bytes) -> None:
-        self.told.append(value)
+        self.reported.append(value)
         for heard in self.listeners:
             asyncio.get_running_loop().call_soon(heard, value)
 
@@ -98,7 +98,7 @@ async def test_notification_benchmark_waits_for_all_listeners() -> None:
     audience = NotificationProbe(radio, [radio, radio], "publish", "news", 4)
     await asyncio.sleep(0)  # let the listeners subscribe before the first notification
     await audience.begin()
-    assert radio.told == [b"0001"]
+    assert radio.reported == [b"0001"]
     assert len(radio.listeners) == 2
     first, second = radio.listeners
     radio.listeners = [first]
