@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 import pytest
-from monitored import PROMETHEUS, SCRAPE_S, SECRET, Monitored
+from monitored_cluster import PROMETHEUS, SCRAPE_S, SECRET, Monitored
 
 from raftcoord import Client, Queue
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 from loopback import free_addresses
-from monitored import NAMES, SECRET, Replicas
+from monitored_cluster import NAMES, SECRET, Replicas
 from waiting import eventually
 
 from raftcoord import Admin, Client, Queue, Variable

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from flavours import both_apis, done, play
+from both_apis import both_apis, done, play
 
 import raftcoord
 import raftcoord.aio

@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from recorded import History
+from history_builder import History
 
 from jepsen_tests import external_checkers
 from jepsen_tests.external_checkers import (

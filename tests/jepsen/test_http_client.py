@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 from aiohttp import web
-from recorded import History
+from history_builder import History
 
 from jepsen_tests import __main__ as command_line
 from jepsen_tests.clients import http

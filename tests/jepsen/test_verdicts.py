@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 import pytest
-from recorded import History, S
+from history_builder import History, S
 
 from jepsen_tests.backups import Backup
 from jepsen_tests.history import NEMESIS, calls_of, merge, read_events

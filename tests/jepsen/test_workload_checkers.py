@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from recorded import History, S
+from history_builder import History, S
 
 from jepsen_tests.backups import Backup, check_backup
 from jepsen_tests.history import Call, calls_of

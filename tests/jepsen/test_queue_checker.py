@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from recorded import History
+from history_builder import History
 
 from jepsen_tests.verdict import INVALID, VALID
 

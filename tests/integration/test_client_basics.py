@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from flavours import Api, both_apis, done, play
+from both_apis import Api, both_apis, done, play
 
 import raftcoord
 from raftcoord import UNSET, aio
