@@ -1,7 +1,7 @@
 """The pytest plugin, which provides raftcoord's fixtures.
 
-pytest loads this module in every run where raftcoord is installed, so it imports only pytest and does no work
-until a test uses a fixture.
+pytest loads this module in every run where raftcoord is installed, so it imports almost nothing and does no
+work until a test uses a fixture.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 import pytest
+
+from raftcoord.testing.chaos import FORMER_FIXTURE_NAME
 
 if TYPE_CHECKING:
     from raftcoord import Client
@@ -129,7 +131,7 @@ def pytest_runtest_setup(item: Any) -> None:
     """Skip fixture setup for a simulated test; the test interpreters set up its fixtures for each run."""
     if _needs_seed_runs(item):
         # Keep the former name, which selects the behavior of earlier releases.
-        item.fixturenames = [name for name in (_CHAOS, "raftcoord_accidents") if name in item.fixturenames]
+        item.fixturenames = [name for name in (_CHAOS, FORMER_FIXTURE_NAME) if name in item.fixturenames]
         item.funcargs.update(dict.fromkeys(item.fixturenames))
 
 
@@ -138,7 +140,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     """Run a simulated test in test interpreters, once per systematic fault and seed."""
     if not _needs_seed_runs(pyfuncitem):
         return None
-    from raftcoord.testing.chaos.interpreter import Task
+    from raftcoord.testing.chaos.messages import Task
     from raftcoord.testing.chaos.seeds import SEEDS_DEFAULT, default_tasks, run_tasks
 
     config, mark = pyfuncitem.config, pyfuncitem.get_closest_marker(_MARK)

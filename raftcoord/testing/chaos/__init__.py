@@ -4,6 +4,7 @@ A *worker* is one of the application's functions, running as a simulated process
 
     seeds                  in the user's pytest process: distributes runs, shrinks and reports a failure
     interpreter, one_test  a separate interpreter that collects one test, and forks for each run
+    messages               what those two processes exchange
     one_run                builds the simulated world for one run
     checked_replica        replicas with Raft safety checks
     run                    the fixture object: starts workers and waits for them
@@ -16,3 +17,7 @@ A *worker* is one of the application's functions, running as a simulated process
     audit                  warns about a test that passes without testing anything
     report                 the trace of a run
 """
+
+from typing import Final
+
+FORMER_FIXTURE_NAME: Final = "raftcoord_accidents"

@@ -14,7 +14,7 @@ from _pytest.runner import runtestprotocol
 
 from raftcoord.testing.chaos.calls import watch_calls
 from raftcoord.testing.chaos.checked_replica import CheckedReplica
-from raftcoord.testing.chaos.interpreter import REPLICAS, Outcome, Task, uses_former_name
+from raftcoord.testing.chaos.messages import REPLICAS, Outcome, Task, uses_former_name
 from raftcoord.testing.chaos.points import watch_application
 from raftcoord.testing.chaos.program import ProgramHost
 from raftcoord.testing.chaos.report import Timeline

@@ -83,7 +83,7 @@ def draw_plan(seed: int, run: int, responses: Sequence[int], kinds: Sequence[str
         run: which call of `Chaos.run` in the test this is, counting from 1.
         responses: how many responses each worker is expected to receive.
     """
-    rng = seeded_rng(seed, "accidents", run)
+    rng = seeded_rng(seed, "accidents", run)  # this string determines users' recorded seeds
     count = rng.randint(1, COUNT_MAX) if kinds else 0
     # Swarm testing: each seed enables a random subset of the kinds, so that seeds explore different states.
     chosen = [kind for kind in kinds if rng.random() < 0.5] or list(kinds)

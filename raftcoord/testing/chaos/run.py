@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from raftcoord.client.timeouts import Timeout, parse_duration, parse_timeout
 from raftcoord.testing.chaos.audit import Audit, is_import
 from raftcoord.testing.chaos.injector import FaultInjector
-from raftcoord.testing.chaos.interpreter import Task
+from raftcoord.testing.chaos.messages import Task
 from raftcoord.testing.chaos.plan import KIND_ALIASES, KINDS, RESPONSES_MAX, PlannedFault, draw_plan
 from raftcoord.testing.chaos.points import InjectionPoints, block_if_paused_or_killed, is_evaluating_until
 from raftcoord.testing.chaos.program import ProgramHost

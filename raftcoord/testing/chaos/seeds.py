@@ -22,7 +22,7 @@ from typing import Final
 import msgspec
 import pytest
 
-from raftcoord.testing.chaos.interpreter import (
+from raftcoord.testing.chaos.messages import (
     NO_RESPONSE,
     NOT_STARTED,
     InterpreterSpec,
