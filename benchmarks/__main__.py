@@ -23,7 +23,6 @@ from benchmarks.scenarios import (
     big_state,
     failover,
     http_api,
-    outages,
     pauses,
     round_trips,
     scale,
@@ -48,9 +47,7 @@ SECTIONS: Final = {
     "http-cpu": "CPU per call through the HTTP API, for idempotency keys, locks and claims",
     "zones": "writes, reads, locks and failover with a round-trip time of 0, 1 and 5 ms between servers",
     "trips": "round trips per call, to the leader and to the followers",
-    "failover": "write pause when the leader is killed",
-    "handover": "write pause when the leader shuts down gracefully",
-    "outages": "pause of a writer and of a blocked consumer when the leader is killed or frozen",
+    "failover": "pause of a writer and of a blocked consumer when the leader is shut down, killed or frozen",
     "restart": "restart time of three killed replicas with a 400 MB store",
     "memory": "memory use per small variable",
     "verify": "write pause during a corruption check of 200,000 variables",
@@ -81,7 +78,7 @@ def _add_sizes(parser: argparse.ArgumentParser) -> None:
             help=f"{size.metadata['help']} (default %(default)s)",
         )
     parser.add_argument(
-        "--session-ttls", default="10s,10m", help="comma-separated TTLs for outages (default %(default)s)"
+        "--session-ttls", default="10s,10m", help="comma-separated TTLs for failover (default %(default)s)"
     )
 
 
@@ -97,8 +94,8 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument(
         "--repetitions",
         type=int,
-        help=f"number of leader changes (default {failover.REPETITIONS}) or admin operations (default "
-        f"{pauses.REPETITIONS})",
+        default=pauses.REPETITIONS,
+        help="number of admin operations (default %(default)s)",
     )
     parser.add_argument(
         "--variables",
@@ -123,7 +120,7 @@ def _arguments() -> argparse.Namespace:
         parser.error(f"unknown section {', '.join(unknown)}; choose from {', '.join(SECTIONS)}")
     if unknown := sorted(set(options.against.split(",")) - set(SYSTEMS)):
         parser.error(f"unknown system {', '.join(unknown)}; choose from {', '.join(SYSTEMS)}")
-    if min(options.rounds, options.repetitions or 1, options.variables) < 1 or options.seconds <= 0:
+    if min(options.rounds, options.repetitions, options.variables) < 1 or options.seconds <= 0:
         parser.error("--rounds, --repetitions, --variables and --seconds must be positive")
     return options
 
@@ -154,9 +151,9 @@ def _measure(options: argparse.Namespace, systems: Collection[System], folder: P
     figures = side_by_side.measure(
         cases, systems=systems, rounds=options.rounds, seconds=options.seconds, folder=folder, say=say
     )
-    if outages.SECTION in sections:
+    if failover.SECTION in sections:
         ttls = options.session_ttls.split(",")
-        figures += outages.measure(
+        figures += failover.measure(
             systems, rounds=options.rounds, ttls=ttls, timeout_s=sizes.outage_s, folder=folder, say=say
         )
     figures += http_api.measure(
@@ -164,15 +161,12 @@ def _measure(options: argparse.Namespace, systems: Collection[System], folder: P
     )
     figures += scale.measure(sections, sizes, folder=folder, say=say)
     figures += sizing.measure(sections, count=options.variables, folder=folder, say=say)
-    figures += failover.measure(
-        sections, repetitions=options.repetitions or failover.REPETITIONS, folder=folder, say=say
-    )
     figures += round_trips.measure(sections, folder=folder, say=say)
     figures += big_state.measure(sections, folder=folder, say=say)
     return figures + pauses.measure(
         sections,
         variables=options.variables,
-        repetitions=options.repetitions or pauses.REPETITIONS,
+        repetitions=options.repetitions,
         folder=folder,
         say=say,
     )

@@ -1,12 +1,13 @@
 """`python -m benchmarks.page FILE…`: update the manual's benchmark tables and plot from result files.
 
-Each table sits between two marker comments in one of `PAGES`. Nothing is measured here.
+Each table sits between two marker comments in one of `PAGES`. Nothing is measured here. The manual shows a
+selection: `python -m benchmarks` prints every figure.
 
 Invariants:
   1. Each section comes from the newest file that contains it.
   2. A table is rewritten only if all of its sections are present.
-  3. Each table says when and where it was measured, except the round-trip counts.
-  4. A table without markers is appended to the first page when it is first measured. Move it from there.
+  3. Each table says when and where it was measured.
+  4. A ratio is the quotient of the two medians beside it, so that a row agrees with itself.
 """
 
 from __future__ import annotations
@@ -21,10 +22,8 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from benchmarks.harness import plot
-from benchmarks.harness.cases import REAL_ROUND_TRIP, ROUND_TRIPS_MS, SYNC, distance_title
 from benchmarks.harness.figures import OWN, Figure, Series
 from benchmarks.harness.report import number
-from benchmarks.scenarios import round_trips
 from benchmarks.scenarios.sizing import QUOTA
 
 DOCS: Final = Path(__file__).resolve().parents[1] / "docs"
@@ -41,21 +40,22 @@ PART: Final = re.compile(
     r".*?(?=<!-- until here -->)",
     re.DOTALL,
 )
-EMPTY_PART: Final = "\n<!-- `python -m benchmarks.page` writes this: {} -->\n<!-- until here -->\n"
 HEADINGS: Final = {
     "zookeeper": "ZooKeeper",
     "redis": "single Redis",
     "blocking": "raftcoord, blocking client",
 }
+# Figures that the manual leaves out.
+OMITTED: Final = re.compile(r"10 connections|1,000 connections, p99|two gateways|, task$")
 PLOT_TEXT: Final = "Write throughput and median latency of raftcoord and etcd, by connections and distance"
 
 About: TypeAlias = dict[str, Any]
 Figures: TypeAlias = Sequence[Figure]
 
 
-def _table(headings: Sequence[str], rows: Iterable[Sequence[str]], texts: int = 1) -> str:
-    """Return a Markdown table with `texts` left-aligned columns, followed by numeric columns."""
-    rule = "|" + "---|" * texts + "---:|" * (len(headings) - texts)
+def _table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Return a Markdown table with one left-aligned column, followed by numeric columns."""
+    rule = "|---|" + "---:|" * (len(headings) - 1)
     first, *lines = ("| " + " | ".join(row) + " |" for row in (headings, *rows))
     return "\n".join([first, rule, *lines])
 
@@ -65,11 +65,13 @@ def _cells(figure: Figure, systems: Iterable[str]) -> list[str]:
     return [number(found[name].value, figure.unit) if name in found else "" for name in systems]
 
 
-def _ratio(figure: Figure) -> list[str]:
-    """Return the ratio to the first comparison system, if there is one."""
-    return [f"{figure.ratio(name):.2f}" if all(figure.others[name].values) else "" for name in figure.others][
-        :1
-    ]
+def _ratio(figure: Figure) -> str:
+    """Return the ratio to the first comparison system, and its range over the rounds."""
+    name, other = next(iter(figure.others.items()))
+    if not all(other.values):
+        return ""
+    ratios = figure.ratios(name)
+    return f"{figure.value / other.value:.2f} ({min(ratios):.2f}–{max(ratios):.2f})"
 
 
 def _plain(heading: str, figures: Figures) -> str:
@@ -77,9 +79,9 @@ def _plain(heading: str, figures: Figures) -> str:
 
 
 def _pairs(heading: str, figures: Figures) -> str:
-    """Return a table of raftcoord beside one other system."""
-    rows = ((figure.name, *_cells(figure, figure.systems), *_ratio(figure)) for figure in figures)
-    return _table((heading, *figures[0].systems, "ratio"), rows)
+    """Return a table of raftcoord beside other systems, with the ratio to the first."""
+    rows = ((figure.name, *_cells(figure, figure.systems), _ratio(figure)) for figure in figures)
+    return _table((heading, *figures[0].systems, "ratio (range)"), rows)
 
 
 def _objects(figures: Figures) -> str:
@@ -89,76 +91,30 @@ def _objects(figures: Figures) -> str:
 
 def _side_by_side(figures: Figures) -> str:
     systems = list(dict.fromkeys(name for figure in figures for name in figure.systems))
-    rows = ((figure.name, f"`{figure.section}`", *_cells(figure, systems)) for figure in figures)
-    return _table(("figure", "section", *(HEADINGS.get(name, name) for name in systems)), rows, texts=2)
-
-
-def _pauses(figures: Figures) -> str:
-    rows = [
-        (name, f"`{median.section}`", *_cells(median, [OWN]), number(max(median.values), median.unit))
-        for median in figures
-        if (name := median.name.rpartition(", median of ")[0])
-    ]
-    return _table(("figure", "section", "median", f"worst of {len(figures[0].values)}"), rows, texts=2)
+    rows = ((figure.name, *_cells(figure, systems)) for figure in figures)
+    return _table(("figure", *(HEADINGS.get(name, name) for name in systems)), rows)
 
 
 def _zones(figures: Figures) -> str:
-    """Return the plot, and a table with a column for each distance."""
-    named, nearest = {figure.name: figure for figure in figures}, distance_title(ROUND_TRIPS_MS[0], "")
-    titles = [name.removeprefix(nearest) for name in named if name.startswith(nearest)]
-    rows = []
-    for title in (each for each in titles if not each.endswith(", p99")):
-        row = [named[distance_title(distance, title)] for distance in ROUND_TRIPS_MS]
-        for system in (each for each in row[0].systems if each in row[-1].systems):  # at every distance
-            cells = [_cells(figure, [system])[0] for figure in row]
-            if system != OWN and row[0].unit == "/s":
-                cells = [f"{cell} ({one.ratio(system):.1f})" for cell, one in zip(cells, row, strict=True)]
-            rows.append((title * (system == OWN), system * (title != REAL_ROUND_TRIP), *cells))
-    table = _table(("round trip", "", *(f"{distance} ms" for distance in ROUND_TRIPS_MS)), rows, texts=2)
-    sync = number(named[SYNC].value, "ms")
-    return (
-        f"![{PLOT_TEXT}]({PLOT})\n\nLines show medians, and bands span the worst to the best round."
-        f"\n\n{table}\n\nRatios of raftcoord to etcd are in parentheses. The disk took {sync} for {SYNC}."
-    )
-
-
-def _trips(figures: Figures) -> str:
-    counts = {figure.name: f"{figure.value:.0f}" for figure in figures}
-    rows = []
-    for call in dict.fromkeys(name.rsplit(": ", 2)[0] for name in counts):
-        rows.append([call])
-        for way in round_trips.WAYS:
-            first, later = (counts.get(f"{call}: {moment}: {way}") for moment in round_trips.MOMENTS)
-            rows[-1].append(f"{first}" if later in (None, first) else f"{first} at first, then {later}")
-    return _table(("call", *round_trips.WAYS), rows)
+    return f"![{PLOT_TEXT}]({PLOT})"
 
 
 # Marker name -> the sections that the table needs, and the function that renders it.
 PARTS: Final[dict[str, tuple[tuple[str, ...], Callable[[Figures], str]]]] = {
-    "side-by-side": (("latency", "sets", "connections", "reads", "locks"), _side_by_side),
+    "side-by-side": (("latency", "sets", "connections", "reads", "locks", "large", "fanout"), _side_by_side),
     "zones": (("zones",), _zones),
-    "trips": ((round_trips.SECTION,), _trips),
-    "failover": (("failover", "handover"), _pauses),
-    "outages": (("outages",), partial(_pairs, "median")),
-    "large-and-fanout": (("large", "fanout"), _side_by_side),
-    "idle": (("idle", "watchers"), partial(_plain, "figure")),
+    "failover": (("failover",), partial(_pairs, "median")),
     "growth": (("growth",), partial(_plain, "figure")),
-    "installs": (("installs",), partial(_plain, "figure")),
     "amplification": (("amplification",), partial(_plain, "figure")),
     "http": (("http",), partial(_pairs, "median")),
-    "http-cpu": (("http-cpu",), partial(_plain, "server CPU")),
     "objects": (("objects",), _objects),
     "gil": (("gil",), partial(_plain, "median latency")),
-    "operators": (("backup", "members"), _pauses),
-    "memory": (("memory",), partial(_plain, "200,000 variables")),
     "restart": (("restart",), partial(_plain, "figure")),
     "steps": (("steps",), partial(_plain, "longest step")),
     "requests": (("requests",), partial(_plain, "longest step, by request")),
     "floods": (("floods",), partial(_pairs, "p99 write latency")),
     "schedules": (("schedules",), partial(_plain, "figure")),
     "dask-calls": (("calls",), partial(_pairs, "median latency")),
-    "dask-topics": (("topics",), partial(_pairs, "throughput, 100 B messages")),
-    "dask-handles": (("handles",), partial(_pairs, "10,000 unpickled handles in a worker")),
 }
 
 
@@ -201,17 +157,10 @@ def write(paths: Iterable[Path], pages: Sequence[Path] = PAGES) -> list[str]:
             left.append(part["name"])
             return part[0]
         figures = [figure for section in needed for figure in sections[section][1]]
-        source = "" if table is _trips else _source(sections[needed[0]][0], figures) + "\n\n"
-        return f"{part['begin']}\n{table(figures)}\n\n{source}"
+        shown = [figure for figure in figures if not OMITTED.search(figure.name)]
+        return f"{part['begin']}\n{table(shown)}\n\n{_source(sections[needed[0]][0], figures)}\n\n"
 
-    texts = {page: page.read_text("utf-8") for page in pages}
-    placed = {part["name"] for text in texts.values() for part in PART.finditer(text)}
-    for name in (each for each in PARTS if each not in placed):
-        if all(section in sections for section in PARTS[name][0]):
-            texts[pages[0]] += EMPTY_PART.format(name)
-        else:
-            left.append(name)
-    texts = {page: PART.sub(written, text) for page, text in texts.items()}
+    texts = {page: PART.sub(written, page.read_text("utf-8")) for page in pages}
     if "zones" in sections:
         plot.draw(sections["zones"][1], pages[0].parent / PLOT)
     for page, text in texts.items():

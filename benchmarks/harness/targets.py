@@ -15,7 +15,7 @@ TIMES_ETCD: Final = {(0, 100): 5, (1, 10): 2, (1, 30): 3, (1, 100): 6, (5, 100):
 ROUND_TRIPS_MAX: Final = {(5, 10): 1.3}
 # (section, part of a figure's name) -> its maximum, in the figure's unit.
 VALUE_MAX: Final = {
-    ("outages", "frozen: blocked consumer"): 1500,
+    ("failover", "frozen: blocked consumer"): 1500,
     ("idle", "leader CPU"): 7.6,
     ("watchers", "elections"): 0,
     ("watchers", "relative"): 1.3,
@@ -27,9 +27,9 @@ VALUE_MAX: Final = {
 }
 # The same, as a multiple of etcd's figure.
 TIMES_ETCD_MAX: Final = {
-    ("outages", "frozen: writer"): 0.6,
+    ("failover", "frozen: writer"): 0.6,
     ("large", "median"): 1.3,
-    ("fanout", "median"): 1.5,
+    ("fanout", "median"): 1,
 }
 
 

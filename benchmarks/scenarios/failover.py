@@ -1,146 +1,165 @@
-"""Failover benchmark: measures the write pause when the leader is killed or shut down.
+"""Failover beside etcd, for a leader that is shut down (SIGTERM), killed (SIGKILL) or frozen (SIGSTOP).
 
-One client writes continuously. Each repetition stops the leader and records the longest gap between two
-responses around that moment. The replica is then restarted, so that every repetition starts with three.
+A frozen process closes no connection, so it stands in for a lost machine. Each fault gets a new cluster, and
+the systems alternate. A writer writes continuously. A consumer is already blocked when the fault occurs, and
+a producer sends it an item immediately afterward.
 
 Invariants:
-  1. The pause is measured from the last response before the signal, so no part of it is missed.
-  2. A repetition is valid only if the term increased, which shows that the stopped replica was the leader.
-  3. No acknowledged write may be lost: the last value written must be there at the end.
+  1. raftcoord has one group of these clients for each session TTL, and all groups see the same fault. The
+     slowest group counts.
+  2. etcd gets its best case. Its writers try the next member after 100 ms. It has no blocking dequeue, so its
+     consumer is a watch on a follower, which never has to reconnect.
+  3. A client that does not recover within the timeout counts as infinitely slow.
+  4. The benchmark fails if raftcoord has lost the last acknowledged write.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
+import math
+import os
+import signal
 import time
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import uvloop
 
-from benchmarks.harness.clusters import RaftcoordCluster, raftcoord_cluster
-from benchmarks.harness.figures import Figure
+from benchmarks.harness.figures import OWN, Figure, Series
+from benchmarks.harness.writer import SETTLE_S, Writer, longest_pause_s
+from benchmarks.systems.etcd import EtcdDriver
+from benchmarks.systems.system import Step, System
+from benchmarks.systems.zones import Zones, in_zones
 from raftcoord import aio
-from raftcoord.local.local_cluster import LocalCluster
 
-REPETITIONS: Final = 20
-WATCH_S: Final = 1.0  # how long to keep observing after the replica has exited
-SETTLE_S: Final = 0.5
-RECOVERY_TIMEOUT_S: Final = 30.0
-
-SIGNALS: Final[dict[str, tuple[str, Callable[[LocalCluster, int], None]]]] = {
-    "failover": ("longest write pause after SIGKILL of the leader", LocalCluster.kill),
-    "handover": ("longest write pause after SIGTERM of the leader", LocalCluster.stop),
-}
+SECTION: Final = "failover"
+FAULTS: Final = {"shut down": signal.SIGTERM, "killed": signal.SIGKILL, "frozen": signal.SIGSTOP}
+ROLES: Final = ("writer's pause", "blocked consumer's wait")
+VALUE: Final = b"x" * 256
 
 
-@dataclass(slots=True)
-class Writer:
-    """Writes increasing numbers to a variable, and records the time of each response."""
-
-    variable: aio.Variable
-    written: int = 0
-    answered_at: list[float] = field(default_factory=list)
-    answered: asyncio.Event = field(default_factory=asyncio.Event)
-
-    async def run(self) -> None:
-        while True:
-            await self.variable.set(self.written + 1)
-            self.written += 1
-            self.answered_at.append(time.perf_counter())
-            self.answered.set()
-
-    async def wait_answered_since(self, moment: float) -> None:
-        while not self.answered_at or self.answered_at[-1] < moment:
-            self.answered.clear()
-            await self.answered.wait()
-
-    async def check(self) -> None:
-        """Raise AssertionError if the last acknowledged write is missing.
-
-        The write that was in flight when `run` was cancelled may or may not have been applied.
-        """
-        found = await self.variable.get()
-        if found not in (self.written, self.written + 1):
-            raise AssertionError(f"acknowledged {self.written}, found {found!r}")
+class _Clients(NamedTuple):
+    write: Step
+    produce: Step
+    consume: Step
+    check: Step | None = None
 
 
-def longest_pause_s(answered_at: list[float], since: float) -> float:
-    """Return the longest gap between consecutive responses that ends after `since`."""
-    pairs = itertools.pairwise(answered_at)
-    return max((later - earlier for earlier, later in pairs if later > since), default=0.0)
+async def _raftcoord_clients(stack: contextlib.AsyncExitStack, address: str, ttl: str) -> _Clients:
+    client, producer, consumer = [
+        await stack.enter_async_context(aio.Client(address, session_ttl=ttl, set_as_default=False))
+        for _ in range(3)
+    ]
+    writer = Writer(aio.Variable(f"written-{ttl}", client=client))
+    return _Clients(
+        write=writer.write,
+        check=writer.check,
+        produce=partial(aio.Queue(f"items-{ttl}", client=producer).put, VALUE),
+        consume=aio.Queue(f"items-{ttl}", client=consumer).get,
+    )
 
 
-def _term(cluster: LocalCluster, index: int) -> int:
-    term = cluster.status(index)["term"]
-    assert isinstance(term, int)
-    return term
+async def _etcd_clients(stack: contextlib.AsyncExitStack, address: str) -> _Clients:
+    from benchmarks.systems.etcd_wire import EtcdConnection
+
+    writer, producer = EtcdDriver(address), EtcdDriver(address)
+    follower = EtcdConnection(address.rpartition(",")[2])
+    for client in writer, producer, follower:
+        stack.push_async_callback(client.close)
+        await client.connect()
+
+    async def consume() -> None:
+        await anext(follower.watch(b"items"))
+
+    write = await writer.prepare("failover", "written", VALUE)
+    return _Clients(write, await producer.prepare("failover", "items", VALUE), consume)
 
 
-async def _one_leader_change(
-    cluster: LocalCluster, writer: Writer, end_replica: Callable[[LocalCluster, int], None]
-) -> float:
-    writer.answered_at.clear()
-    await asyncio.sleep(SETTLE_S)
-    leader = await asyncio.to_thread(cluster.leader)
-    term = await asyncio.to_thread(_term, cluster, leader)
-    since = time.perf_counter()
-    await asyncio.to_thread(end_replica, cluster, leader)
-    ended = time.perf_counter()
-    await asyncio.sleep(WATCH_S)
-    async with asyncio.timeout(RECOVERY_TIMEOUT_S):
-        await writer.wait_answered_since(ended + WATCH_S)
-    pause_s = longest_pause_s(writer.answered_at, since)
-    successor = await asyncio.to_thread(cluster.leader)
-    if await asyncio.to_thread(_term, cluster, successor) <= term:
-        raise AssertionError(
-            f"invalid measurement: replica {leader} was no longer the leader when it was stopped"
-        )
-    await asyncio.to_thread(cluster.restart, leader)
-    await asyncio.to_thread(cluster.wait_ready)
-    return pause_s
+async def _write_through(write: Step, fault: asyncio.Future[float]) -> float:
+    """Return the longest pause until a write that began well after the fault is acknowledged."""
+    answered_at = [time.perf_counter()]
+    while not fault.done() or len(answered_at) < 2 or answered_at[-2] < fault.result() + SETTLE_S:
+        await write()
+        answered_at.append(time.perf_counter())
+    return longest_pause_s(answered_at, fault.result())
 
 
-async def _pauses_s(cluster: RaftcoordCluster, section: str, repetitions: int) -> list[float]:
-    _, end_replica = SIGNALS[section]
-    async with aio.Client(cluster.address) as client:
-        writer = Writer(aio.Variable("failover", client=client))
-        writing = asyncio.create_task(writer.run())
-        try:
-            pauses = [
-                await _one_leader_change(cluster.local, writer, end_replica) for _ in range(repetitions)
-            ]
-        finally:
-            writing.cancel()
-            await asyncio.wait([writing])
-            if not writing.cancelled() and (error := writing.exception()):
-                raise RuntimeError("the writer failed") from error
-        await writer.check()
-    return pauses
+async def _consume_through(clients: _Clients, fault: asyncio.Future[float]) -> float:
+    """Return the time from the fault until the consumer has the item."""
+
+    async def produce() -> None:
+        await fault
+        await clients.produce()
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(produce())
+        await clients.consume()
+        return time.perf_counter() - fault.result()
+
+
+async def _one_fault(
+    name: str, cluster: Zones, signum: int, ttls: Sequence[str], timeout_s: float
+) -> list[float]:
+    """Return the times in ms, for each role."""
+    fault = asyncio.Future[float]()
+    async with contextlib.AsyncExitStack() as stack:
+        if name == OWN:
+            groups = [await _raftcoord_clients(stack, cluster.address, ttl) for ttl in ttls]
+        else:
+            groups = [await _etcd_clients(stack, cluster.address)]
+        tasks = [
+            asyncio.create_task(role)
+            for clients in groups
+            for role in (_write_through(clients.write, fault), _consume_through(clients, fault))
+        ]
+        await asyncio.sleep(SETTLE_S)
+        leader = await asyncio.to_thread(cluster.leader_pid)
+        fault.set_result(time.perf_counter())
+        os.kill(leader, signum)
+        done, late = await asyncio.wait(tasks, timeout=timeout_s)
+        for task in late:
+            task.cancel()
+        await asyncio.wait(tasks)
+        if signum == signal.SIGSTOP:
+            os.kill(leader, signal.SIGKILL)  # so that closing a client does not wait for a frozen process
+        for clients in groups:
+            if clients.check and not late:
+                await clients.check()
+    times_ms = [1000 * task.result() if task in done else math.inf for task in tasks]
+    return [max(times_ms[role :: len(ROLES)]) for role in range(len(ROLES))]
 
 
 def measure(
-    sections: set[str], *, repetitions: int, folder: Path, say: Callable[[str], None]
+    systems: Iterable[System],
+    *,
+    rounds: int,
+    ttls: Sequence[str],
+    timeout_s: float,
+    folder: Path,
+    say: Callable[[str], None],
 ) -> list[Figure]:
-    """Run `failover` and `handover` if they are in `sections`, and return their figures."""
-    figures = []
-    for section in (name for name in SIGNALS if name in sections):
-        with raftcoord_cluster(folder) as cluster:
-            pauses = uvloop.run(_pauses_s(cluster, section, repetitions))
-        pauses_ms = tuple(1000 * pause for pause in pauses)
-        say(f"{section}: " + " ".join(f"{pause:.0f}" for pause in sorted(pauses_ms)) + " ms")
-        name = SIGNALS[section][0]
-        figures += [
-            Figure(
-                name=f"{name}, {statistic} of {repetitions}",
-                unit="ms",
-                section=section,
-                values=pauses_ms,
-                statistic=statistic,
-            )
-            for statistic in ("median", "worst")
-        ]
-    return figures
+    """Run each fault `rounds` times on raftcoord, and on etcd if it is in `systems`."""
+    found: dict[str, dict[str, list[float]]] = {}
+    compared = [system for system in systems if system.name in (OWN, "etcd")]
+    for number, fault, system in itertools.product(range(rounds), FAULTS, compared):
+        assert system.members is not None
+        with in_zones(system.name, system.members, folder) as cluster:
+            times_ms = uvloop.run(_one_fault(system.name, cluster, FAULTS[fault], ttls, timeout_s))
+        shown = " ".join(f"{each:.0f}" for each in times_ms)
+        say(f"round {number + 1}/{rounds} {system.name}, leader {fault}: {shown} ms")
+        for role, time_ms in zip(ROLES, times_ms, strict=True):
+            found.setdefault(f"leader {fault}: {role}", {}).setdefault(system.name, []).append(time_ms)
+    return [
+        Figure(
+            name=name,
+            unit="ms",
+            section=SECTION,
+            values=tuple(series[OWN]),
+            others={other: Series(values=tuple(series[other])) for other in series if other != OWN},
+        )
+        for name, series in found.items()
+    ]

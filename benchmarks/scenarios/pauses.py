@@ -22,7 +22,7 @@ import uvloop
 from benchmarks.harness.admin_actions import Operator
 from benchmarks.harness.clusters import fill, raftcoord_cluster
 from benchmarks.harness.figures import Figure
-from benchmarks.scenarios.failover import SETTLE_S, Writer, longest_pause_s
+from benchmarks.harness.writer import SETTLE_S, Writer, longest_pause_s
 from raftcoord import aio
 
 REPETITIONS: Final = 10

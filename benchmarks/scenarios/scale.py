@@ -27,8 +27,8 @@ from benchmarks.harness.clusters import RaftcoordCluster, fill, raftcoord_cluste
 from benchmarks.harness.figures import OWN, Figure, run_sections
 from benchmarks.harness.generator import CONNECT_AT_A_TIME
 from benchmarks.harness.host import cpu_s, resident_bytes, written_bytes
+from benchmarks.harness.writer import Writer
 from benchmarks.scenarios.big_state import poll, replica_status
-from benchmarks.scenarios.failover import Writer
 from benchmarks.systems.raftcoord_replicas import MEMBERS, run_replicas
 from benchmarks.systems.servers import Servers
 from benchmarks.systems.zones import Addresses, Zones, in_zones
@@ -56,7 +56,7 @@ class Sizes:
     window_s: float = _size(12.0, "measurement window in idle and watchers; watches renew every 5 s")
     write_rate: int = _size(5000, "unrelated writes per second in watchers")
     read_bytes: int = _size(1_000_000, "value size in large")
-    outage_s: float = _size(15.0, "how long outages waits for clients to recover")
+    outage_s: float = _size(15.0, "how long failover waits for clients to recover")
     keys: int = _size(3_000_000, "final number of keys in growth")
     installs: int = _size(5, "snapshots to install in installs")
     install_rounds: int = _size(5, "rounds of installs, whose result varies with heap fragmentation")

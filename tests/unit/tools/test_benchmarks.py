@@ -15,8 +15,8 @@ from benchmarks.harness import generator, report
 from benchmarks.harness.figures import Figure, Load, Series, percentile
 from benchmarks.harness.h2load import parse_load
 from benchmarks.harness.notification_latency import NotificationProbe
+from benchmarks.harness.writer import longest_pause_s
 from benchmarks.scenarios import path_of_a_set
-from benchmarks.scenarios.failover import longest_pause_s
 from benchmarks.scenarios.scale import longest_step_ms
 from benchmarks.systems.protobuf import decode, encode
 

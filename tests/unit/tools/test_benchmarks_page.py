@@ -12,7 +12,7 @@ from benchmarks import page
 from benchmarks.harness import plot, report, targets
 from benchmarks.harness.cases import CASES, REAL_ROUND_TRIP, ROUND_TRIPS_MS, SYNC, distance_title
 from benchmarks.harness.figures import Figure, Series
-from benchmarks.scenarios import outages
+from benchmarks.scenarios import failover
 
 
 def zones(*, times_etcd: float, median_ms: float) -> list[Figure]:
@@ -52,7 +52,7 @@ def text_of(pages: Sequence[Path]) -> str:
 
 
 def test_benchmarks_page_has_one_marker_per_table_after_rewrite(tmp_path: Path, copies: list[Path]) -> None:
-    sections = ("outages", "large", "fanout", "idle", "watchers", "growth", "installs", "amplification")
+    sections = ("failover", "http", "calls", "growth", "floods", "steps", "gil", "amplification")
     figures = [
         Figure(name=f"new {each}", unit="ms", section=each, values=(1,), others={"etcd": Series(values=(4,))})
         for each in sections
@@ -62,20 +62,27 @@ def test_benchmarks_page_has_one_marker_per_table_after_rewrite(tmp_path: Path, 
     text = text_of(copies)
     assert sorted(part["name"] for part in page.PART.finditer(text)) == sorted(page.PARTS)
     assert [text.count(f"| new {each} |") for each in sections] == [1] * len(sections)
-    assert "| new outages | 1 ms | 4 ms | 0.25 |" in text
+    assert "| new failover | 1 ms | 4 ms | 0.25 (0.25–0.25) |" in text
 
 
 @pytest.mark.parametrize(("value", "verdict"), [(600, "met"), (1501, "MISSED"), (math.inf, "MISSED")])
-@pytest.mark.parametrize("role", outages.ROLES)
+@pytest.mark.parametrize("role", failover.ROLES)
 def test_benchmark_failover_targets_apply_only_to_frozen_leader(
     role: str, value: float, verdict: str
 ) -> None:
     etcd = {"etcd": Series(values=(1000,))}
     figures = [
-        Figure(name=f"leader {fault}: {role}", unit="ms", section="outages", values=(value,), others=etcd)
-        for fault in outages.FAULTS
+        Figure(name=f"leader {fault}: {role}", unit="ms", section="failover", values=(value,), others=etcd)
+        for fault in failover.FAULTS
     ]
     assert [line.split()[:3] for line in targets.verdicts(figures)] == [[verdict, "leader", "frozen:"]]
+
+
+def test_benchmarks_page_ratio_is_quotient_of_shown_medians(tmp_path: Path, copies: list[Path]) -> None:
+    etcd = {"etcd": Series(values=(1, 8, 2))}
+    figure = Figure(name="a read", unit="ms", section="http", values=(1, 4, 6), others=etcd)
+    page.write([saved(tmp_path / "a", 1, figure)], copies)
+    assert "| a read | 4 ms | 2 ms | 2.00 (0.50–3.00) |" in text_of(copies)
 
 
 def test_benchmarks_page_plot_link_resolves() -> None:
@@ -93,7 +100,7 @@ def test_benchmarks_page_gets_newest_figures_and_keeps_other_text(tmp_path: Path
     def restart(seconds: float) -> Figure:
         return Figure(name="a restart", unit="s", section="restart", values=(seconds,))
 
-    half = Figure(name="a pause, median of 1", unit="ms", section="failover", values=(1,))
+    half = Figure(name="a write", unit="ms", section="latency", values=(1,))
     before = text_of(copies)
     left = page.write(
         [saved(tmp_path / "a", 2, restart(7.5)), saved(tmp_path / "b", 1, restart(9), half)], copies
@@ -106,7 +113,7 @@ def test_benchmarks_page_gets_newest_figures_and_keeps_other_text(tmp_path: Path
     assert [one["name"] for one, two in changed if one[0] != two[0]] == ["restart"]
 
 
-def test_benchmarks_zone_table_has_column_per_round_trip_time(
+def test_benchmarks_page_plot_is_redrawn_from_zone_figures(
     tmp_path: Path, copies: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     drawn = []
@@ -115,8 +122,6 @@ def test_benchmarks_zone_table_has_column_per_round_trip_time(
     figures = zones(times_etcd=4, median_ms=7)
     page.write([saved(tmp_path / "a", 1, *figures)], copies)
     text = text_of(copies)
-    assert "| raftcoord | 4,000/s | 4,000/s | 4,000/s |\n|  | etcd | 1,000/s (4.0) |" in text
-    assert f"| {REAL_ROUND_TRIP} |  | 0 ms | 1 ms | 5 ms |" in text
     assert "Python 3.11, etcd 3.5; medians" in text
     assert drawn == [(figures, tmp_path / page.PLOT)]
 
