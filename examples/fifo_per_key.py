@@ -1,7 +1,22 @@
 """FIFO per key (message groups): the items of one key stay in order, and different keys run in parallel.
 
-Only the oldest item of each key is in the queue. Later items wait in numbered variables, and the transaction
-that acknowledges an item enqueues its successor. Copy `Item` and `KeyedQueue` into your application.
+Copy `Item` and `KeyedQueue` into your application. Only the oldest item of each key is in the queue, `heads`.
+Later items wait in numbered variables, and the transaction that acknowledges an item enqueues its successor,
+so no crash or failover can reorder a key. A lock per key is not enough, because later items overtake a
+redelivered item. An idle key stores nothing.
+
+Limits:
+    - Delivery is at-least-once. An item can be redelivered, but never after its successor. Retrying `put`
+      after an `Indeterminate` error can add a duplicate.
+    - A paused worker can outlive its claim, and resume after other workers have moved on. Its acknowledgment
+      raises `LockLost`, but only a fencing token stops its external writes: check `item.fence` per key.
+    - Head-of-line blocking: a slow or failing item delays its whole key, and a crashed worker blocks the key
+      until its session expires. More workers do not speed up one key.
+    - A poison item is retried indefinitely. To skip it, check `item.deliveries` and leave the block without
+      raising. If you give `heads` a `deliveries_max`, also give it a `dead_letter` queue: the key stays
+      blocked until you requeue the dead letter.
+    - There is no backpressure: only the store quota limits the backlog. Over quota, acknowledging an item
+      that has a successor raises `StoreFull`, so workers stall until you free space or raise the quota.
 
 Prints:
     a worker crashed with order-1 created

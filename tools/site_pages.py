@@ -24,8 +24,8 @@ PLACES = {  # repository file -> the site page that includes it
 PICTURE = re.compile(r"(!\[[^]]*\])\(([^():\s]+)\)")
 LINK = re.compile(r"(?<!!)\[([^]]+)\]\(([^():\s#]+)(#[^)\s]+)?\)")
 TABLE_HEADER = re.compile(r"^\|.+\|\n\|[-:| ]+\|\n", re.MULTILINE)
-EXAMPLE_ROW = re.compile(r"^\| `?([\w/]+)\.(py|go|mjs|ts)`? \| (.+) \|$", re.MULTILINE)
-LEXERS = {"py": "python", "go": "go", "mjs": "javascript", "ts": "typescript"}
+EXAMPLE_ROW = re.compile(r"^\| `?([\w/]+)\.(py|go|mts)`? \| (.+) \|$", re.MULTILINE)
+LEXERS = {"py": "python", "go": "go", "mts": "typescript"}
 
 
 def with_links(text: str, folder: Path) -> str:

@@ -1,4 +1,4 @@
-"""Runs the tutorials and the fault-tolerant examples under fault injection."""
+"""Runs the tutorials, the examples and the guides' patterns under fault injection."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from raftcoord import Client, Queue, Variable
+from raftcoord import Client, Queue, Schedule, Variable
 
 ROOT = Path(__file__).resolve().parents[2]
 TTL = "2s"
@@ -60,7 +60,7 @@ def test_a_standby_always_takes_over(raftcoord_chaos: Any, tmp_path: Path) -> No
 
 
 def test_pass_it_on(raftcoord_chaos: Any) -> None:
-    pass_on = example("pass_it_on")["pass_on"]
+    pass_on = example("queue_transaction")["pass_on"]
     Queue("names").put_many(["cat", "dog", "eel"])
 
     def worker() -> None:
@@ -74,7 +74,7 @@ def test_pass_it_on(raftcoord_chaos: Any) -> None:
 
 
 def test_charge_once(raftcoord_chaos: Any) -> None:
-    shop = partial(example("charge_once")["order_payments"], crashes=False)
+    shop = partial(example("queue_deduplication")["order_payments"], crashes=False)
     raftcoord_chaos.run(shop, shop)
     assert sorted(Queue("payments").get(batch=True)) == [1, 2, 3]
 
@@ -88,14 +88,14 @@ def has_joined() -> bool:
 
 
 def test_wait_for_all(raftcoord_chaos: Any) -> None:
-    work = partial(example("wait_for_all")["work"], crashes=False)
+    work = partial(example("queue_join")["work"], crashes=False)
     Queue("jobs to wait for").put_many(["a", "b", "c"])
     raftcoord_chaos.run(work, work, until=has_joined)
     assert Variable("jobs done").get() >= 3
 
 
 def test_leader_with_standby(raftcoord_chaos: Any, capfd: pytest.CaptureFixture[str]) -> None:
-    program = example("leader_with_standby")["program"]
+    program = example("leader_election")["program"]
     raftcoord_chaos.run(*(partial(program, name, crashes=False) for name in ("anna", "ben")))
     output = capfd.readouterr().out
     assert "anna leads" in output
@@ -103,14 +103,18 @@ def test_leader_with_standby(raftcoord_chaos: Any, capfd: pytest.CaptureFixture[
 
 
 def test_every_second(raftcoord_chaos: Any) -> None:
-    work, jobs = example("every_second")["work"], Queue("every second")
+    jobs = Queue("every second")
+
+    def work() -> None:
+        Schedule("every second", into="every second", every="1s").run()
+
     raftcoord_chaos.run(work, work, work, until=lambda: jobs.qsize() >= 6)
     due = [item.value["due"] for item in jobs.items()]
     assert len(set(due)) == len(due)
 
 
 def test_compute_once(raftcoord_chaos: Any) -> None:
-    names = example("compute_once")
+    names = example("cache_stampede")
     answer, client = names["answer"], names["client"]
     Variable("answer").delete()
     raftcoord_chaos.run(answer, answer, answer)
@@ -119,11 +123,12 @@ def test_compute_once(raftcoord_chaos: Any) -> None:
 
 
 def test_word_count(raftcoord_chaos: Any) -> None:
-    add_words = example("word_count")["add_words"]
+    def add_words(words: dict[str, int]) -> dict[str, int]:
+        return {word: words.get(word, 0) + 1 for word in ("a", "rose")}
 
     def count() -> None:
         with Client(session_ttl=TTL):
-            Variable("words").update(partial(add_words, "a rose"), default={})
+            Variable("words").update(add_words, default={})
 
     raftcoord_chaos.run(
         count, count, kinds=("leader_crash", "leader_partition", "leader_power_loss", "slow_network")

@@ -12,7 +12,7 @@ import pytest
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 PROGRAMS = sorted(
-    file.name for file in EXAMPLES.glob("*.py") if "from both_clusters import" in file.read_text("utf-8")
+    file.name for file in EXAMPLES.glob("*.py") if "from dask_setup import" in file.read_text("utf-8")
 )
 
 
@@ -39,12 +39,12 @@ def test_dask_example_help_shows_docstring_and_options(
 def test_dask_example_refuses_to_kill_leader_of_external_cluster(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert run_here("lost_updates.py", monkeypatch, "--kill-leader", "--raftcoord", "127.0.0.1:1") == 2
+    assert run_here("dask_lock.py", monkeypatch, "--kill-leader", "--raftcoord", "127.0.0.1:1") == 2
     assert "only kills replicas that this example started" in capsys.readouterr().err
 
 
 def test_dask_example_runs_as_script_with_leader_killed() -> None:
-    command = [sys.executable, str(EXAMPLES / "lost_updates.py"), "--kill-leader", "--workers", "1"]
+    command = [sys.executable, str(EXAMPLES / "dask_lock.py"), "--kill-leader", "--workers", "1"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.returncode, "Traceback" in done.stderr) == (0, False), done.stderr
     assert "the leader)" in done.stdout

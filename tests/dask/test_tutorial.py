@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
-import drained_queue
-import error_messages
-import global_variable
-import lost_updates
-import publish_subscribe
+import dask_drain_queue
+import dask_error_queue
+import dask_future_variable
+import dask_lock
+import dask_pubsub
+import dask_variable
 import pytest
-import scattered_array
 from distributed import Client
 
 from raftcoord.dask import Event
@@ -54,15 +54,15 @@ def meet(number: int) -> None:
 
 
 def test_dask_tasks_read_shared_variable_across_failover(client: Client, killer: Killer) -> None:
-    assert global_variable.powers(client, killer) == POWERS_OF_FIVE
+    assert dask_variable.powers(client, killer) == POWERS_OF_FIVE
 
 
 def test_dask_tasks_read_scattered_array_via_variable_across_failover(client: Client, killer: Killer) -> None:
-    assert scattered_array.all_doubled(client, killer) == [*range(2, 21, 2)]
+    assert dask_future_variable.all_doubled(client, killer) == [*range(2, 21, 2)]
 
 
 def test_dask_tasks_report_errors_via_queue_across_failover(client: Client, killer: Killer) -> None:
-    results, messages = error_messages.failures(client, killer)
+    results, messages = dask_error_queue.failures(client, killer)
     assert results == [x**3 if x % 2 else None for x in range(1, 11)]
     assert messages == [
         f"{x} ** '3' failed: unsupported operand type(s) for ** or pow(): 'int' and 'str'"
@@ -71,27 +71,29 @@ def test_dask_tasks_report_errors_via_queue_across_failover(client: Client, kill
 
 
 def test_dask_tutorial_loses_updates_without_lock(client: Client, killer: Killer) -> None:
-    *values, last = lost_updates.values_without_lock(client, killer, meet)
+    *values, last = dask_lock.values_without_lock(client, killer, meet)
     assert len(values) == 10
     assert last in values
     assert last < 11
 
 
 def test_dask_tutorial_loses_no_update_under_lock(client: Client, killer: Killer) -> None:
-    *values, last = lost_updates.values_under_lock(client, killer, lambda _: None)
+    *values, last = dask_lock.values_under_lock(client, killer, lambda _: None)
     assert sorted(values) == [*range(2, 12)]
     assert last == 11
 
 
-@pytest.mark.parametrize("drained", [drained_queue.drained_without_lock, drained_queue.drained_under_lock])
+@pytest.mark.parametrize(
+    "drained", [dask_drain_queue.drained_without_lock, dask_drain_queue.drained_under_lock]
+)
 def test_dask_queue_delivers_each_item_once_across_failover(
     client: Client, killer: Killer, drained: Callable[[Client, Killer], list[list[int]]]
 ) -> None:
     shares = drained(client, killer)
-    assert sorted(item for share in shares for item in share) == [*range(drained_queue.ITEMS)]
+    assert sorted(item for share in shares for item in share) == [*range(dask_drain_queue.ITEMS)]
     assert all(share == sorted(share) for share in shares), "a consumer received items out of order"
 
 
 def test_dask_subscribers_get_all_messages_in_order_across_failover(client: Client, killer: Killer) -> None:
     messages = [f"message {number}" for number in range(10)]
-    assert publish_subscribe.received(client, killer) == [messages, messages]
+    assert dask_pubsub.received(client, killer) == [messages, messages]

@@ -1,6 +1,6 @@
 """Four tasks drain a queue of 100 numbers, first without a lock and then with one.
 
-    python examples/drained_queue.py --kill-leader
+    python examples/dask_drain_queue.py --kill-leader
 
 `get` is atomic, so tasks that read until a sentinel need no lock. Checking `qsize` before `get` does need a
 lock, because another task could take the last item between the two calls.
@@ -8,7 +8,7 @@ lock, because another task could take the last item between the two calls.
 
 from __future__ import annotations
 
-from both_clusters import Halfway, main, nothing
+from dask_setup import Halfway, main, nothing
 from distributed import Client
 
 from raftcoord.dask import Lock, Queue

@@ -1,6 +1,6 @@
 """Pub/sub: two subscriber tasks each receive all ten messages in order.
 
-    python examples/publish_subscribe.py --kill-leader
+    python examples/dask_pubsub.py --kill-leader
 
 Dask removed `Pub` and `Sub` in release 2025.4. raftcoord's topics are replicated, so a replica crash
 neither drops nor duplicates messages.
@@ -8,7 +8,7 @@ neither drops nor duplicates messages.
 
 from __future__ import annotations
 
-from both_clusters import Halfway, main, nothing
+from dask_setup import Halfway, main, nothing
 from distributed import Client
 
 from raftcoord.dask import Pub, Queue, Sub

@@ -1,13 +1,13 @@
 """A global variable: ten tasks raise their number to a shared exponent y.
 
-    python examples/global_variable.py --kill-leader
+    python examples/dask_variable.py --kill-leader
 
 The tasks start first and block until y is set. With --kill-leader, the leader dies while they wait.
 """
 
 from __future__ import annotations
 
-from both_clusters import Halfway, main, nothing
+from dask_setup import Halfway, main, nothing
 from distributed import Client
 
 from raftcoord.dask import Variable

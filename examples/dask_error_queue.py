@@ -1,13 +1,13 @@
 """Collect errors through a queue: tasks report failures instead of raising them.
 
-    python examples/error_messages.py --kill-leader
+    python examples/dask_error_queue.py --kill-leader
 
 Every other task gets a string instead of a number.
 """
 
 from __future__ import annotations
 
-from both_clusters import Halfway, main, nothing
+from dask_setup import Halfway, main, nothing
 from distributed import Client
 
 from raftcoord.dask import Queue

@@ -19,7 +19,7 @@ from celery import Celery, group
 
 import raftcoord.celery
 
-app = Celery("celery_crash", broker="raftcoord://", backend="raftcoord://")  # at RAFTCOORD_ADDRESS
+app = Celery("celery_failover", broker="raftcoord://", backend="raftcoord://")  # at RAFTCOORD_ADDRESS
 app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True)
 if __name__ != "__main__":  # in the workers: detect a crash in 3 s instead of the default 10 s
     app.conf.broker_transport_options = {"session_ttl": "3s"}
@@ -34,7 +34,7 @@ thumbnail = app.task(make_thumbnail, name="thumbnail")
 
 
 def start_worker(name: str) -> subprocess.Popen[bytes]:
-    command = [sys.executable, "-m", "celery", "-q", "-A", "celery_crash", "worker", "-P", "solo", "-n", name]
+    command = [sys.executable, "-m", "celery", "-q", "-A", app.main, "worker", "-P", "solo", "-n", name]
     return subprocess.Popen(command, cwd=Path(__file__).parent, stderr=subprocess.DEVNULL)
 
 

@@ -1,6 +1,6 @@
 """Lost updates: ten tasks increment a shared counter, first without a lock and then with one.
 
-    python examples/lost_updates.py --kill-leader
+    python examples/dask_lock.py --kill-leader
 
 A read-modify-write is not atomic, so without a lock concurrent tasks overwrite each other's updates. With the
 lock, the ten tasks write the values 2 to 11.
@@ -11,7 +11,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from both_clusters import Halfway, main, nothing
+from dask_setup import Halfway, main, nothing
 from distributed import Client
 
 from raftcoord.dask import Lock, Variable

@@ -1,6 +1,6 @@
 """Share a large array: the variable holds a Future, and the data stays on the Dask workers.
 
-    python examples/scattered_array.py --kill-leader
+    python examples/dask_future_variable.py --kill-leader
 
 Only the Future's key is stored in raftcoord. Dask keeps the array as long as the variable holds the Future,
 even after the client that scattered it has exited.
@@ -9,7 +9,7 @@ even after the client that scattered it has exited.
 from __future__ import annotations
 
 import numpy as np
-from both_clusters import Halfway, main, nothing
+from dask_setup import Halfway, main, nothing
 from distributed import Client
 
 from raftcoord.dask import Variable
