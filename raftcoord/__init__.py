@@ -49,11 +49,11 @@ if TYPE_CHECKING:
     from raftcoord.client.client_info import ClientInfo
     from raftcoord.client.states import ClientState
     from raftcoord.local.local_cluster import LocalCluster, LocalClusterError
-    from raftcoord.objects.store.names_handle import ObjectInfo
-    from raftcoord.objects.store.sync_client import Client, get_client
-    from raftcoord.objects.store.sync_pipeline import Pipeline
-    from raftcoord.objects.store.sync_transaction import Transaction
-    from raftcoord.objects.store.watch_handle import Change
+    from raftcoord.objects.client.names_handle import ObjectInfo
+    from raftcoord.objects.client.sync_client import Client, get_client
+    from raftcoord.objects.client.sync_pipeline import Pipeline
+    from raftcoord.objects.client.sync_transaction import Transaction
+    from raftcoord.objects.client.watch_handle import Change
     from raftcoord.objects.variable.handle import UNSET
 
 # `make generate` writes the lines from here on, from the classes in `objects` and the imports above.
@@ -165,9 +165,9 @@ _HOMES = {
     "Barrier": "raftcoord.objects.barrier.sync",
     "BarrierBroken": "raftcoord.objects.barrier.handle",
     "BarrierStatus": "raftcoord.objects.barrier.handle",
-    "Change": "raftcoord.objects.store.watch_handle",
+    "Change": "raftcoord.objects.client.watch_handle",
     "Claim": "raftcoord.objects.queue.sync",
-    "Client": "raftcoord.objects.store.sync_client",
+    "Client": "raftcoord.objects.client.sync_client",
     "ClientInfo": "raftcoord.client.client_info",
     "ClientState": "raftcoord.client.states",
     "DeliveryFailure": "raftcoord.objects.queue.failure_handle",
@@ -183,9 +183,9 @@ _HOMES = {
     "LocalClusterError": "raftcoord.local.local_cluster",
     "Lock": "raftcoord.objects.lock.sync",
     "MultiLock": "raftcoord.objects.lock.sync",
-    "ObjectInfo": "raftcoord.objects.store.names_handle",
+    "ObjectInfo": "raftcoord.objects.client.names_handle",
     "ObserveError": "raftcoord.admin.observer",
-    "Pipeline": "raftcoord.objects.store.sync_pipeline",
+    "Pipeline": "raftcoord.objects.client.sync_pipeline",
     "Pub": "raftcoord.objects.topic.sync",
     "Queue": "raftcoord.objects.queue.sync",
     "QueueGroup": "raftcoord.objects.queue.sync",
@@ -203,12 +203,12 @@ _HOMES = {
     "Sub": "raftcoord.objects.topic.sync",
     "TopicDeleted": "raftcoord.objects.topic.handle",
     "TopicStatus": "raftcoord.objects.topic.handle",
-    "Transaction": "raftcoord.objects.store.sync_transaction",
+    "Transaction": "raftcoord.objects.client.sync_transaction",
     "UNSET": "raftcoord.objects.variable.handle",
     "Unset": "raftcoord.objects.variable.handle",
     "Variable": "raftcoord.objects.variable.sync",
     "Versioned": "raftcoord.objects.variable.handle",
-    "get_client": "raftcoord.objects.store.sync_client",
+    "get_client": "raftcoord.objects.client.sync_client",
 }
 # The generated lines end here.
 

@@ -2,11 +2,11 @@
 
 from raftcoord.client.client_info import ClientInfo
 from raftcoord.client.states import ClientState
-from raftcoord.objects.store.client_handle import Client, get_client
-from raftcoord.objects.store.names_handle import ObjectInfo
-from raftcoord.objects.store.pipeline_handle import Pipeline
-from raftcoord.objects.store.transaction_handle import Transaction
-from raftcoord.objects.store.watch_handle import Change
+from raftcoord.objects.client.handle import Client, get_client
+from raftcoord.objects.client.names_handle import ObjectInfo
+from raftcoord.objects.client.pipeline_handle import Pipeline
+from raftcoord.objects.client.transaction_handle import Transaction
+from raftcoord.objects.client.watch_handle import Change
 from raftcoord.objects.variable.handle import UNSET
 
 # `make generate` writes the lines from here on, from the classes in `objects` and the imports above.

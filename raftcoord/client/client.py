@@ -432,7 +432,7 @@ def resolve_namespace(namespace: str | Literal[False] | None) -> str | None:
 def _new_client(addresses: Addresses, namespace: str | None) -> Client:
     """Create a shared client. Its factory is in a higher layer, so it is resolved by name."""
     create: Callable[..., Client] = pkgutil.resolve_name(
-        "raftcoord.objects.store.sync_shared_client:new_shared_client"
+        "raftcoord.objects.client.sync_shared_client:new_shared_client"
     )
     return create(addresses, namespace)
 

@@ -33,9 +33,9 @@ from raftcoord.console.texts import (
     parse_json,
 )
 from raftcoord.console.viewer import Cursor, Viewer
+from raftcoord.objects.client.names_handle import KINDS
 from raftcoord.objects.queue.operations import Clear
 from raftcoord.objects.queue.operations import Place as ItemPlace
-from raftcoord.objects.store.names_handle import KINDS
 from raftcoord.protocol.errors import AccessDenied, Conflict, RaftcoordError
 from raftcoord.protocol.sanitize import escape_controls, escape_lines
 from raftcoord.protocol.values import Name, pack_value, unpack_value

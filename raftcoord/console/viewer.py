@@ -23,12 +23,12 @@ from raftcoord.client.deadline import Deadline
 from raftcoord.client.stale_reads import request_any_replica, stale_read
 from raftcoord.console.commands import DEFAULT_FORMATTER, CommandFormatter
 from raftcoord.console.schedules import ScheduleView
+from raftcoord.objects.client.names_handle import NameListing, NameScope, strip_namespace, to_object_info
 from raftcoord.objects.queue.listed_handle import LISTING_UNSUPPORTED, ItemPage, decode_page
 from raftcoord.objects.queue.operations import PAGE_ITEMS_MAX, Items, ItemsExplained, Size, Unfinished
 from raftcoord.objects.queue.operations import Place as ItemPlace
 from raftcoord.objects.schedule.handle import decode_status
 from raftcoord.objects.schedule.operations import Look
-from raftcoord.objects.store.names_handle import NameListing, NameScope, strip_namespace, to_object_info
 from raftcoord.objects.store.operations import PAGE_NAMES_MAX, Entry, Find
 from raftcoord.objects.variable.operations import Ttl
 from raftcoord.protocol.errors import CallTimeout, Code, Indeterminate, NotConnected, exception_for

@@ -17,6 +17,7 @@ from raftcoord.http_api import responses
 from raftcoord.http_api.errors import ApiError, from_status, upgrade_needed
 from raftcoord.http_api.json_values import json_value
 from raftcoord.http_api.leases import Lease, LeaseKind
+from raftcoord.objects.client.names_handle import checked_prefix, strip_namespace
 from raftcoord.objects.limit.operations import Period, Permits, Take
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.lock.announcement_handle import leader_value
@@ -25,7 +26,6 @@ from raftcoord.objects.queue.failure_handle import decode_failure
 from raftcoord.objects.queue.options_handle import put_operation
 from raftcoord.objects.semaphore import operations as semaphore
 from raftcoord.objects.store import operations as store
-from raftcoord.objects.store.names_handle import checked_prefix, strip_namespace
 from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.topic.handle import RETENTION_BYTES, RETENTION_COUNT
 from raftcoord.objects.variable import operations as variable

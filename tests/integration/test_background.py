@@ -18,7 +18,7 @@ from waiting import eventually
 import raftcoord
 from raftcoord import CallTimeout, ClientClosed, ClientState, aio
 from raftcoord.local.local_cluster import LocalCluster
-from raftcoord.objects.store.watch_handle import Watch
+from raftcoord.objects.client.watch_handle import Watch
 
 pytest_plugins = ["cluster_fixtures"]
 

@@ -238,7 +238,7 @@ def test_celery_pipelines_and_groups_batch_tasks_into_few_log_entries(
 
     # Make pipelines send only when they end. Otherwise a replica that is faster than the publisher would
     # receive each task separately.
-    monkeypatch.setattr("raftcoord.objects.store.sync_pipeline._on_loop_thread", lambda function: None)
+    monkeypatch.setattr("raftcoord.objects.client.sync_pipeline._on_loop_thread", lambda function: None)
     with Celery(broker=url, set_as_current=False) as app:
         before = entries()
         with raftcoord.celery.pipeline():

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import pytest
 
 from raftcoord import Client, LocalCluster, OutcomeUnknown, Pub, Queue, Sub, Variable
-from raftcoord.objects.store import pipeline_sender_handle
+from raftcoord.objects.client import pipeline_sender_handle
 
 pytest_plugins = ["cluster_fixtures"]
 

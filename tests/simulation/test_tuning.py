@@ -28,7 +28,7 @@ NOT_DRAWN = {
     "raftcoord.client.session.state.SMALL_REQUEST_BYTES_MAX": (
         "no link is that slow: tests/unit/client/test_client_dropped_connections.py"
     ),
-    "raftcoord.objects.store.pipeline_handle._YIELDS_MAX": "simulated time does not pass during computation",
+    "raftcoord.objects.client.pipeline_handle._YIELDS_MAX": "simulated time does not pass during computation",
     "raftcoord.objects.queue.handle._JOIN_PAUSE_S_MAX": "the longest polling interval",
     "raftcoord.objects.schedule.fired.RANGES_MAX": "the model never forgets a gap: test_machine_schedules.py",
     "raftcoord.objects.schedule.operations.ITEMS_MAX": "no run misses that many items",

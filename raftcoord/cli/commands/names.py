@@ -21,7 +21,7 @@ from raftcoord.client.deadline import Deadline
 from raftcoord.console.rows import clients_text, object_row
 from raftcoord.console.texts import count_text, duration_text, json_text, name_text, size_text
 from raftcoord.console.viewer import Viewer
-from raftcoord.objects.store.names_handle import KINDS
+from raftcoord.objects.client.names_handle import KINDS
 
 _DELETE_BATCH_SIZE: Final = 200
 _CONTENTS: Final = {"queue": "item", "topic": "message"}

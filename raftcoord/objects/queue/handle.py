@@ -510,7 +510,7 @@ class Queue(TypedHandle[T]):
             CallTimeout: no replica responded in time.
             UnsupportedVersion: the replicas run an older release.
         """
-        from raftcoord.objects.store.names_handle import to_object_info
+        from raftcoord.objects.client.names_handle import to_object_info
         from raftcoord.objects.store.operations import Find, find_entry
 
         entry = find_entry("queues", await self._call(Find([self._key]), timeout))

@@ -14,6 +14,7 @@ from raftcoord.client.background import RETRYABLE_ERRORS, BackgroundRetry
 from raftcoord.client.client import Client
 from raftcoord.client.handle import Handle, reject_misplaced_client
 from raftcoord.client.timeouts import Timeout, parse_duration_ms
+from raftcoord.objects.client.names_handle import strip_namespace
 from raftcoord.objects.queue.handle import Queue
 from raftcoord.objects.queue.operations import PRIORITY_MAX, PutTimed, as_timed_options
 from raftcoord.objects.queue.options_handle import check_count
@@ -30,7 +31,6 @@ from raftcoord.objects.schedule.operations import (
     headers_of,
     item_of,
 )
-from raftcoord.objects.store.names_handle import strip_namespace
 from raftcoord.protocol import cron as due_times
 from raftcoord.protocol.errors import Code, Indeterminate, UnsupportedVersion
 from raftcoord.protocol.permissions import path_of

@@ -25,7 +25,7 @@ from raftcoord.client.session.grant_handoff import undo_unless_accepted
 from raftcoord.client.session.state import ClientSession
 from raftcoord.client.states import ClientState
 from raftcoord.client.timeouts import Timeout
-from raftcoord.objects.store.names_handle import NameListing, strip_namespace
+from raftcoord.objects.client.names_handle import NameListing, strip_namespace
 from raftcoord.objects.store.operations import Changes
 from raftcoord.objects.variable.handle import Variable
 from raftcoord.protocol.errors import Indeterminate, RaftcoordError

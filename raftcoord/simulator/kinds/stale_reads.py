@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftcoord import aio
-from raftcoord.objects.store.names_handle import NameListing
+from raftcoord.objects.client.names_handle import NameListing
 from raftcoord.simulator.caller import Caller
 from raftcoord.simulator.kind import Call
 from raftcoord.simulator.records import succeeded

@@ -10,9 +10,9 @@ from typing import Any, Final
 import msgspec
 
 from raftcoord import aio
+from raftcoord.objects.client.names_handle import NameListing
+from raftcoord.objects.client.watch_handle import Watch
 from raftcoord.objects.store import operations as ops
-from raftcoord.objects.store.names_handle import NameListing
-from raftcoord.objects.store.watch_handle import Watch
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.values import pack_name, unpack_value

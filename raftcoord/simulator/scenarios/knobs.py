@@ -34,11 +34,11 @@ from raftcoord.machine import (
     wait_queue,
 )
 from raftcoord.members import address_book
+from raftcoord.objects.client import pipeline_sender_handle
 from raftcoord.objects.lock import state as locks
 from raftcoord.objects.queue import chunked_deque, groups, options_handle, queue
 from raftcoord.objects.queue import operations as queue_operations
 from raftcoord.objects.queue import state as queues
-from raftcoord.objects.store import pipeline_sender_handle
 from raftcoord.objects.store import state as store
 from raftcoord.objects.topic import state as topics
 from raftcoord.peers import peer_link, transport

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from raftcoord import aio
 from raftcoord.client.token_source import TokenSource
-from raftcoord.objects.store.sync_shared_client import PooledLoops
+from raftcoord.objects.client.sync_shared_client import PooledLoops
 from raftcoord.testing.world.programs import current_program
 
 # The client attributes that hold per-process state, with factories for their initial values.

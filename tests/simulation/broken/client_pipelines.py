@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from broken.registry import patched, variant
-from raftcoord.objects.store import pipeline_sender_handle
-from raftcoord.objects.store.pipeline_sender_handle import Backlog
+from raftcoord.objects.client import pipeline_sender_handle
+from raftcoord.objects.client.pipeline_sender_handle import Backlog
 from raftcoord.protocol.errors import CallTimeout, OutcomeUnknown
 
 

@@ -7,8 +7,8 @@ from typing import Any
 
 from broken.registry import patched, variant
 from raftcoord.client.deadline import Deadline
+from raftcoord.objects.client.watch_handle import Watch
 from raftcoord.objects.lock.handle import RLock
-from raftcoord.objects.store.watch_handle import Watch
 from raftcoord.objects.topic.handle import Sub
 from raftcoord.objects.variable import handle as aio_variable
 from raftcoord.objects.variable.operations import Delete

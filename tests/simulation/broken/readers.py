@@ -8,9 +8,9 @@ from typing import Any
 from broken.registry import patched, variant
 from raftcoord.client.core import Core
 from raftcoord.client.stale_reads import StaleRead
-from raftcoord.objects.store import names_handle
-from raftcoord.objects.store.names_handle import NameListing
-from raftcoord.objects.store.watch_handle import Watch
+from raftcoord.objects.client import names_handle
+from raftcoord.objects.client.names_handle import NameListing
+from raftcoord.objects.client.watch_handle import Watch
 
 
 @variant

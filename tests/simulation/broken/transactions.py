@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from typing import Any
 
 from broken.registry import patched, variant
+from raftcoord.objects.client.transaction_handle import Transaction
 from raftcoord.objects.queue import admission
 from raftcoord.objects.queue.queue import Queue
 from raftcoord.objects.queue.ready_items import ReadyItems
 from raftcoord.objects.queue.state import Queues
-from raftcoord.objects.store.transaction_handle import Transaction
 from raftcoord.protocol.operation import SEQUENCE_MAX
 
 

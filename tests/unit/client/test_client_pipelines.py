@@ -15,9 +15,9 @@ from fake_replica import Answers, Peer, Request, answer, connected, lose_session
 from server_harness import serving_three
 
 from raftcoord import aio
+from raftcoord.objects.client import pipeline_sender_handle
 from raftcoord.objects.queue.operations import Put
 from raftcoord.objects.queue.options_handle import InconsistentOptions
-from raftcoord.objects.store import pipeline_sender_handle
 from raftcoord.protocol import errors
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.values import unpack_value

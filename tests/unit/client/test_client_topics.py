@@ -23,10 +23,10 @@ from fake_replica import (
 
 import raftcoord
 from raftcoord import aio
+from raftcoord.objects.client.watch_handle import Watch
 from raftcoord.objects.event import operations as events
 from raftcoord.objects.queue import operations as queues
 from raftcoord.objects.store.operations import Changes, List
-from raftcoord.objects.store.watch_handle import Watch
 from raftcoord.objects.topic import operations as topics
 from raftcoord.objects.topic.handle import TopicDeleted
 from raftcoord.objects.variable import operations as variables

@@ -13,8 +13,8 @@ from fake_replica import Peer, connected, ok, scripted
 import raftcoord
 from raftcoord import aio
 from raftcoord.client.deadline import Deadline
+from raftcoord.objects.client import sync_transaction
 from raftcoord.objects.queue.options_handle import ItemOptions
-from raftcoord.objects.store import sync_transaction
 from raftcoord.objects.store.operations import Commit
 from raftcoord.objects.variable import operations as variables
 from raftcoord.protocol.errors import CallTimeout

@@ -15,9 +15,9 @@ from machine_harness import Harness, by_leader
 
 import raftcoord
 from raftcoord import aio
+from raftcoord.objects.client.transaction_handle import ReadConflict
 from raftcoord.objects.queue import operations as queues
 from raftcoord.objects.store.operations import Commit, CommitInOrder, ReadTogether
-from raftcoord.objects.store.transaction_handle import ReadConflict
 from raftcoord.objects.topic.operations import Publish
 from raftcoord.objects.variable import operations as variables
 from raftcoord.protocol.cluster import RaiseVersion

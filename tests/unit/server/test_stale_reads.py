@@ -10,8 +10,8 @@ from autojump_loop import let_pass, until
 from server_harness import NAME, VALUE, RawClient, leader_and_followers, serving, serving_three
 
 from raftcoord import aio
+from raftcoord.objects.client.names_handle import NameListing
 from raftcoord.objects.lock import operations as lock
-from raftcoord.objects.store.names_handle import NameListing
 from raftcoord.objects.store.operations import Entry, Find, List
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import CallTimeout, Code

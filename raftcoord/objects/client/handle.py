@@ -1,31 +1,36 @@
-"""The public synchronous `Client`, the counterpart of the asyncio client in `client_handle.py`."""
+"""The public asyncio `Client`, which adds the methods that span several objects.
+
+These methods import their modules on first use to keep startup fast, since most applications need only a few
+kinds of objects.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
+from raftcoord.client import client as base
+from raftcoord.client.deadline import Deadline
 from raftcoord.client.timeouts import Timeout
-from raftcoord.objects.store import client_handle
 from raftcoord.protocol.public import public
-from raftcoord.sync import client as base
 
 if TYPE_CHECKING:
-    from raftcoord.objects.store.names_handle import ObjectInfo
-    from raftcoord.objects.store.sync_pipeline import Pipeline
-    from raftcoord.objects.store.sync_transaction import Transaction
-    from raftcoord.objects.store.watch_handle import Change
+    from raftcoord.objects.client.names_handle import ObjectInfo
+    from raftcoord.objects.client.pipeline_handle import Pipeline
+    from raftcoord.objects.client.transaction_handle import Transaction
+    from raftcoord.objects.client.watch_handle import Change
 
 _R = TypeVar("_R")
 
 
-@public("raftcoord")
+@public("raftcoord.aio")
 class Client(base.Client):
-    """A synchronous client, holding one session with a raftcoord cluster.
+    """An asyncio client, holding one session with a raftcoord cluster.
 
-    It connects on first use, or explicitly with `connect` or `with`. Any number of threads can share it. If
-    the leader fails, the client finds the new leader and retries its pending calls. Retries are safe: a call
-    takes effect at most once.
+    It connects on first use, or explicitly with `connect` or `async with`. Concurrent calls share one
+    connection. If the leader fails, the client finds the new leader and retries its pending calls. Retries
+    are safe: a call takes effect at most once.
 
     Args:
         address: "host:port,host:port,…", or an iterable of "host:port". None uses the first available of
@@ -42,21 +47,17 @@ class Client(base.Client):
             RAFTCOORD_TOKEN or the file named by RAFTCOORD_TOKEN_FILE; "" uses no token. It is never pickled.
         read_from_followers: send reads to a follower to reduce the leader's load. They remain linearizable,
             but take slightly longer. If no follower responds promptly, the leader serves the read.
+        record_failures: store the exception or `reason` of a failed claim with its queue item, where every
+            reader of the queue can see it. RAFTCOORD_RECORD_FAILURES=0 turns this off for every client.
         require_address: raise RuntimeError if no address is configured, instead of finding or starting a
             local cluster. RAFTCOORD_REQUIRE_ADDRESS=1 turns this on for every client.
         set_as_default: make this the client for objects created without `client=`. If it is opened in a
             `with` block in a task or a non-main thread, it is the default only inside that block.
     """
 
-    _AIO = client_handle.Client
-
-    @property
-    def aio(self) -> client_handle.Client:
-        return cast(client_handle.Client, self._aio)
-
     def names(
         self, prefix: str = "", *, kind: str | None = None, values: bool = False, timeout: Timeout = None
-    ) -> Iterator[ObjectInfo]:
+    ) -> AsyncIterator[ObjectInfo]:
         """Iterate over the objects in the store, ordered by name, with string names first.
 
         The listing is not a snapshot: an object that exists throughout appears exactly once, but an object
@@ -73,14 +74,13 @@ class Client(base.Client):
             CallTimeout: no replica responded in time.
             UnsupportedVersion: the replicas run an older release.
         """
-        from raftcoord.objects.store.names_handle import NameListing
+        from raftcoord.objects.client.names_handle import NameListing
 
-        names = NameListing(self._aio, prefix, kind=kind, values=values, timeout=timeout)
-        return (info for page in iter(lambda: self.run(names.next_page()), None) for info in page)
+        return NameListing(self, prefix, kind=kind, values=values, timeout=timeout).__aiter__()
 
     def watch(
         self, prefix: str, *, deleted: bool = True, type: Any = None, skip_invalid: bool = False
-    ) -> Iterator[Change]:
+    ) -> AsyncIterator[Change]:
         """Yield the current variables under a prefix, then their changes as they happen.
 
         Watches coalesce: rapid updates may be skipped, but a variable's latest value is always delivered. Use
@@ -97,15 +97,21 @@ class Client(base.Client):
                 The error is logged, and the same iterator continues with the next change.
             UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
-        from raftcoord.client.watches import SyncWatch
-        from raftcoord.objects.store.watch_handle import changes_under
+        from raftcoord.client.watches import AsyncWatch
+        from raftcoord.objects.client.watch_handle import changes_under
 
-        changes = changes_under(
-            self._aio, prefix, type, deleted=deleted, skip_invalid=skip_invalid, is_sync=True
-        )
-        return SyncWatch(changes, self.run)
+        changes = changes_under(self, prefix, type, deleted=deleted, skip_invalid=skip_invalid, is_sync=False)
+        return AsyncWatch(changes)
 
-    def transact(self, function: Callable[[Transaction], _R], timeout: Timeout = None) -> _R:
+    @overload
+    async def transact(
+        self, function: Callable[[Transaction], Coroutine[Any, Any, _R]], timeout: Timeout = None
+    ) -> _R: ...
+    @overload
+    async def transact(self, function: Callable[[Transaction], _R], timeout: Timeout = None) -> _R: ...
+    async def transact(
+        self, function: Callable[[Transaction], Awaitable[_R] | _R], timeout: Timeout = None
+    ) -> _R:
         """Call `function(transaction)`, then apply the writes that it buffered atomically.
 
         Reads with `transaction.get` see a consistent snapshot that is still current at the commit. If another
@@ -113,7 +119,7 @@ class Client(base.Client):
         attempt is discarded. Keep the function free of side effects.
 
         Args:
-            function: called with a `Transaction`.
+            function: called with a `Transaction`. It may be a coroutine function.
             timeout: time limit for all attempts together, including the time spent in the function.
 
         Returns:
@@ -127,25 +133,26 @@ class Client(base.Client):
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
             UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
-        from raftcoord.objects.store.sync_transaction import transact
+        from raftcoord.objects.client.transaction_handle import transact
 
-        return transact(self, function, timeout)
+        deadline = Deadline(timeout, asyncio.get_running_loop().time, "a transaction")
+        return await transact(self, function, deadline)
 
     def pipeline(self, timeout: Timeout = None) -> Pipeline:
         """Return a pipeline, which applies writes in order without waiting for each response.
 
-        Leaving its `with` block waits for all writes and raises the first error. Unlike a transaction, a
-        pipeline is not atomic.
+        Leaving its `async with` block waits for all writes and raises the first error. Unlike a transaction,
+        a pipeline is not atomic.
 
         Args:
             timeout: time limit for a write once the earlier writes are done. None uses the client's timeout,
                 but waits indefinitely for capacity in a queue. 0 does not wait for capacity.
         """
-        from raftcoord.objects.store.sync_pipeline import Pipeline
+        from raftcoord.objects.client.pipeline_handle import Pipeline
 
         return Pipeline(self, timeout)
 
 
 def get_client() -> Client:
-    """Return this process's current client. Raises RuntimeError if there is none."""
+    """Return the current asyncio client. Raises RuntimeError if there is none."""
     return cast(Client, base.get_client())

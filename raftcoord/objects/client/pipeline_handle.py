@@ -9,10 +9,10 @@ from typing import Any, Final, Self, Unpack, cast
 from raftcoord.client.client import Client
 from raftcoord.client.timeouts import Timeout, parse_timeout
 from raftcoord.client.typed_values import T
+from raftcoord.objects.client.pipeline_sender_handle import Backlog, Write
+from raftcoord.objects.client.transaction_handle import check_handle_type
 from raftcoord.objects.queue.handle import Queue
 from raftcoord.objects.queue.options_handle import ItemOptions, put_operation
-from raftcoord.objects.store.pipeline_sender_handle import Backlog, Write
-from raftcoord.objects.store.transaction_handle import check_handle_type
 from raftcoord.objects.topic.handle import Pub
 from raftcoord.objects.topic.operations import Publish
 from raftcoord.objects.variable.handle import Variable, checked_number, parse_ttl_ms, set_operation

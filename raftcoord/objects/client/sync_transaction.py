@@ -11,8 +11,8 @@ from raftcoord.client.deadline import Deadline
 from raftcoord.client.ownership import on_behalf_of_this_thread
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import D, T
+from raftcoord.objects.client import transaction_handle
 from raftcoord.objects.queue.options_handle import ItemOptions, ItemsOptions
-from raftcoord.objects.store import transaction_handle
 from raftcoord.objects.variable.handle import NOT_GIVEN, Unset, checked_number
 from raftcoord.protocol.public import public
 

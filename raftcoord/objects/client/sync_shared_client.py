@@ -19,8 +19,8 @@ from raftcoord.client.addresses import Addresses
 from raftcoord.client.callbacks import Callback
 from raftcoord.client.core import Core
 from raftcoord.client.states import ClientState
-from raftcoord.objects.store.client_handle import Client
-from raftcoord.objects.store.sync_client import Client as SyncClient
+from raftcoord.objects.client.handle import Client
+from raftcoord.objects.client.sync_client import Client as SyncClient
 from raftcoord.sync.relay_pool import RelayPool
 
 

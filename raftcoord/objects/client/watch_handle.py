@@ -24,7 +24,7 @@ from raftcoord.client.states import ClientState
 from raftcoord.client.timeouts import Timeout, parse_timeout
 from raftcoord.client.typed_values import converters
 from raftcoord.client.watches import ChangeBuffer, unpack_at
-from raftcoord.objects.store.names_handle import NameListing, checked_prefix, strip_namespace
+from raftcoord.objects.client.names_handle import NameListing, checked_prefix, strip_namespace
 from raftcoord.objects.store.operations import Changes
 from raftcoord.objects.variable.handle import UNSET
 from raftcoord.protocol.errors import (

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from raftcoord.client.timeouts import Timeout, parse_timeout
 from raftcoord.client.typed_values import T
+from raftcoord.objects.client.pipeline_handle import add_write, end_block, publish_write, put_write
+from raftcoord.objects.client.pipeline_sender_handle import Backlog, Write
+from raftcoord.objects.client.sync_transaction import aio_of
 from raftcoord.objects.queue.options_handle import ItemOptions
-from raftcoord.objects.store.pipeline_handle import add_write, end_block, publish_write, put_write
-from raftcoord.objects.store.pipeline_sender_handle import Backlog, Write
-from raftcoord.objects.store.sync_transaction import aio_of
 from raftcoord.objects.variable.handle import checked_number, set_operation
 from raftcoord.objects.variable.operations import Delete
 from raftcoord.protocol.public import public
