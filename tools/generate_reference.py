@@ -211,7 +211,7 @@ def _replica() -> ReplicaServer:
 
 def requests() -> str:
     """Return the table of control and admin requests, which are not state machine operations."""
-    control = _replica().gateway._control
+    control = _replica().frontend._control
     rows = ["| Request | Description |", "|---|---|"]
     functions: dict[str, Callable[..., Any]] = {name: row[0] for name, row in control._requests.items()}
     for name, function in {**functions, **control._admin.requests}.items():

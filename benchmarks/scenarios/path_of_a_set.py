@@ -131,7 +131,7 @@ async def record(folder: Path, sets: int = SETS) -> list[Step]:
         for server in servers:
             await _as(server.config.name, server.start())
         recorded = await _as(CLIENT, _record_sets([server.config.listen for server in servers], sets))
-        (leader,) = (server.config.name for server in servers if server.gateway.is_serving)
+        (leader,) = (server.config.name for server in servers if server.frontend.is_serving)
     finally:
         for server in servers:
             await server.stop(graceful=False)

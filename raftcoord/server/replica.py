@@ -1,4 +1,4 @@
-"""The life cycle of a replica: starts and stops its engine, state machine, gateway and HTTP server.
+"""The life cycle of a replica: starts and stops its engine, state machine, frontend and HTTP server.
 
 Invariants:
   1. The client port is bound before the data directory is read, so a port conflict is reported immediately.
@@ -32,7 +32,7 @@ from raftcoord.runtime.tls import Certificate, TlsFiles
 from raftcoord.server.api.handshake import Phase
 from raftcoord.server.auth.audit_file import audit_log_error
 from raftcoord.server.config.settings import ServerConfig
-from raftcoord.server.gateway import Gateway
+from raftcoord.server.frontend import Frontend
 from raftcoord.server.health.operator_warnings import QUARANTINE_DIRECTORIES, BackupHealth, OperatorWarnings
 from raftcoord.server.health.quarantine import check_not_diverged, record_divergence
 from raftcoord.server.health.reports import has_applied
@@ -106,7 +106,7 @@ class ReplicaServer:
         self._engine = RaftEngine(
             config.engine_config(), self._runtime, self._machine, has_applied=has_applied
         )
-        self.gateway = Gateway(
+        self.frontend = Frontend(
             engine=self._engine,
             machine=self._machine,
             runtime=self._runtime,
@@ -120,14 +120,14 @@ class ReplicaServer:
             on_divergence=self._on_divergence,
             is_embedded=ends_with_owner,
         )
-        record_backup = self.gateway.admin.record_backup
-        self._auto_backup = AutoBackup(config, self._engine, self.gateway.proposer, record_backup)
+        record_backup = self.frontend.admin.record_backup
+        self._auto_backup = AutoBackup(config, self._engine, self.frontend.proposer, record_backup)
 
     def _random(self, size_bytes: int) -> int:
         return int.from_bytes(self._runtime.rng.token(size_bytes), "big")
 
     def __repr__(self) -> str:
-        return f"<ReplicaServer name={self.config.name!r} fatal={self._fatal!r} {self.gateway!r}>"
+        return f"<ReplicaServer name={self.config.name!r} fatal={self._fatal!r} {self.frontend!r}>"
 
     async def start(self) -> None:
         """Listen, recover from disk and join the cluster. On failure, stop whatever was started.
@@ -150,7 +150,7 @@ class ReplicaServer:
 
     async def stop(self, *, graceful: bool = True) -> None:
         """Shut down within a bounded time, first transferring leadership if `graceful`. Idempotent."""
-        self.gateway.set_phase(Phase.STOPPING)
+        self.frontend.set_phase(Phase.STOPPING)
         if self._listener is not None:
             self._listener.close()
             self._listener = None
@@ -158,7 +158,7 @@ class ReplicaServer:
             await self._transfer_leadership()
         await self._auto_backup.stop()
         await self._stop_engine()
-        await self.gateway.stop()
+        await self.frontend.stop()
         if self._ops is not None:
             ops, self._ops = self._ops, None
             await ops.stop()
@@ -187,18 +187,18 @@ class ReplicaServer:
             cluster_version=self._machine.version,
             cluster_version_max=self._machine.release.max_version,
             counts=self.counts,
-            connections=len(self.gateway.connections),
+            connections=len(self.frontend.connections),
             uptime_s=self._runtime.clock.now() - self._started_at,
             metrics=self.metrics,
             failure=self._fatal,
-            quota_usage=self.gateway.quota.usage(),
+            quota_usage=self.frontend.quota.usage(),
             queues=self._watched_queues.collect,
-            backup_ago_s=self.gateway.backup_ago_s,
-            denials_total=self.gateway.denials_total,
+            backup_ago_s=self.frontend.backup_ago_s,
+            denials_total=self.frontend.denials_total,
             schedules_missed=self._machine.schedules.missed,
-            lateness=self.gateway.scheduler.lateness,
-            access=self.gateway.access,
-            observed_for_s=self.gateway.observed_for_s,
+            lateness=self.frontend.scheduler.lateness,
+            access=self.frontend.access,
+            observed_for_s=self.frontend.observed_for_s,
             secret_flaw=self.config.secret_flaw,
             ends_with_owner=self._ends_with_owner,
             operator_warnings=self.operator_warnings(),
@@ -211,11 +211,11 @@ class ReplicaServer:
             now_s=wall_clock_ms() / 1000,
             certificates=self._tls_files.expiries(),
             tls_problem=self._tls_files.problem,
-            sync_ms=self.gateway.reports.own.sync_ms,
+            sync_ms=self.frontend.reports.own.sync_ms,
             since_backup_s=self._since_backup_s(),
             has_backup=self._machine.backup_ms is not None,
             quarantined=tuple(name for name in QUARANTINE_DIRECTORIES if disk.exists(f"{data_dir}/{name}")),
-            backups=self._auto_backup.health if self.gateway.is_serving else BackupHealth(),
+            backups=self._auto_backup.health if self.frontend.is_serving else BackupHealth(),
             audit_error=audit_log_error(),
             unrepaired=status.unrepaired,
             has_lost_log_end=status.has_lost_log_end,
@@ -224,18 +224,18 @@ class ReplicaServer:
     def _since_backup_s(self) -> float | None:
         """Compute `OperatorWarnings.since_backup_s`. With no backup, count from cluster time 0."""
         machine = self._machine
-        if self._ends_with_owner or not self.gateway.is_serving or machine.version < NoteBackup.since:
+        if self._ends_with_owner or not self.frontend.is_serving or machine.version < NoteBackup.since:
             return None
         return (machine.clock() - (machine.backup_ms or 0)) / 1000
 
     def at_work(self) -> list[object]:
         """Return the components that are not quiescent."""
-        return [*busy_parts(self._machine), *self._engine.at_work(), *self.gateway.at_work()]
+        return [*busy_parts(self._machine), *self._engine.at_work(), *self.frontend.at_work()]
 
     def engine_status(self) -> EngineStatus:
         """Return the engine's status, in which a leader is `ready` only once it also serves clients."""
         status = self._engine.status()
-        return replace(status, ready=self.gateway.is_serving) if status.ready else status
+        return replace(status, ready=self.frontend.is_serving) if status.ready else status
 
     def counts(self) -> dict[str, int]:
         """Return the number of sessions, waiters and objects in the state machine."""
@@ -271,7 +271,10 @@ class ReplicaServer:
     async def _listen(self, setting: str, address: str) -> asyncio.AbstractServer:
         host, port = parse_address(address)
         try:
-            factory, bounds = self.gateway.new_connection, ListenerLimits(pending_max=self._fd_budget.waiting)
+            factory, bounds = (
+                self.frontend.new_connection,
+                ListenerLimits(pending_max=self._fd_budget.waiting),
+            )
             return await self._runtime.network.listen(factory, host, port, self._certificate, bounds)
         except OSError as error:
             raise _listen_error(setting, address, error) from None
@@ -280,7 +283,7 @@ class ReplicaServer:
         config = self.config
         check_not_diverged(self._runtime.disk, config.data_dir, config.name, config.members[config.name])
         try:
-            await self._engine.start(self.gateway.turns.request_turn)
+            await self._engine.start(self.frontend.turns.request_turn)
         except OSError as error:
             address = self.config.peer_listen or self.config.members[self.config.name]
             raise _listen_error("peer_listen", address, error) from None
@@ -288,7 +291,7 @@ class ReplicaServer:
             if not is_out_of_space(error):
                 raise
             self._on_engine_failure(error)
-        self.gateway.set_phase(Phase.RUNNING)
+        self.frontend.set_phase(Phase.RUNNING)
 
     async def _stop_engine(self) -> None:
         try:

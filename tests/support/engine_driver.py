@@ -1,4 +1,4 @@
-"""Drives an engine without a gateway: runs its turns and completes proposals and reads."""
+"""Drives an engine without a frontend: runs its turns and completes proposals and reads."""
 
 from __future__ import annotations
 

@@ -57,7 +57,7 @@ async def serving(
     server = ReplicaServer(config, Runtime(clock=LoopClock()), Machine(KINDS, release), count_from=count_from)
     await server.start()
     try:
-        await until(lambda: server.gateway.is_serving)
+        await until(lambda: server.frontend.is_serving)
         yield server
     finally:
         await server.stop()
@@ -77,7 +77,7 @@ async def serving_three(
     for server in servers:
         await server.start()
     try:
-        await until(lambda: any(server.gateway.is_serving for server in servers))
+        await until(lambda: any(server.frontend.is_serving for server in servers))
         yield servers
     finally:
         for server in servers:
@@ -85,7 +85,7 @@ async def serving_three(
 
 
 def leader_of(servers: Sequence[ReplicaServer]) -> ReplicaServer:
-    [leader] = [server for server in servers if server.gateway.is_serving]
+    [leader] = [server for server in servers if server.frontend.is_serving]
     return leader
 
 

@@ -13,7 +13,7 @@ from loopback import free_addresses
 from machine_harness import Client, Harness
 from server_harness import serving, serving_three
 
-from raftcoord.server import gateway
+from raftcoord.server import frontend
 from raftcoord.server.replica import ReplicaServer
 
 
@@ -51,8 +51,8 @@ def servers(tmp_path: Path) -> AbstractAsyncContextManager[list[ReplicaServer]]:
 @pytest.fixture
 def virtual_wall_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the replicas' wall clock advance with the loop's virtual time."""
-    clock, began_ms = LoopClock(), gateway.wall_clock_ms()
-    monkeypatch.setattr(gateway, "wall_clock_ms", lambda: began_ms + round(clock.now() * 1000))
+    clock, began_ms = LoopClock(), frontend.wall_clock_ms()
+    monkeypatch.setattr(frontend, "wall_clock_ms", lambda: began_ms + round(clock.now() * 1000))
 
 
 @pytest.fixture

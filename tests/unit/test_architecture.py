@@ -105,7 +105,7 @@ MAY_IMPORT_LAZILY: dict[str, frozenset[str]] = {
 # From the top layer to the bottom. Each string lists the modules and sub-packages of one layer.
 LAYERS: dict[str, tuple[str, ...]] = {
     "server": (
-        "__init__ __main__ startup_log runner replica gateway maintenance",
+        "__init__ __main__ startup_log runner replica frontend maintenance",
         "api",
         "ops",
         "leader",
@@ -687,7 +687,7 @@ def test_the_world_checker_complains() -> None:
     ("file", "source", "complaint"),
     [
         ("server/host/x.py", "from raftcoord.server.ops import http_server", "host must not import ops"),
-        ("server/logs.py", "from raftcoord.server import gateway", "logs must not import gateway"),
+        ("server/logs.py", "from raftcoord.server import frontend", "logs must not import frontend"),
         ("client/net/x.py", "def f():\n    import raftcoord.client.core", "net must not import core"),
         ("storage/errors.py", "import raftcoord.storage.journal.x", "errors must not import journal"),
         ("testing/raft_checks/x.py", "import raftcoord.testing.chaos", "must not import chaos"),

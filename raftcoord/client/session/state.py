@@ -45,7 +45,7 @@ CONFIRM_BACKLOG_MAX: Final = 100
 CONFIRM_BACKLOG_BYTES_MAX: Final = 256 * 1024
 SMALL_REQUEST_BYTES_MAX: Final = 4096  # arrives within seconds on any usable link
 
-# The gateway may return these codes without using the log, so piggybacked confirmations count as undelivered.
+# A replica may return these codes without using the log, so piggybacked confirmations count as undelivered.
 _INCONCLUSIVE: Final = frozenset(
     {Code.MALFORMED, Code.UNKNOWN_OPERATION, Code.TOO_LARGE, Code.LIMIT, Code.UNAUTHENTICATED}
     | {Code.UPGRADE_NEEDED}

@@ -10,7 +10,7 @@ from raftcoord.runtime.quiescence import Part
 class LeaderService(Part, Protocol):
     """A component with work or state that belongs to one term of leadership.
 
-    To add a service, list it in `Gateway._services_in_promotion_order`. It inherits `is_at_rest` from
+    To add a service, list it in `Frontend._services_in_promotion_order`. It inherits `is_at_rest` from
     `Part`.
     """
 

@@ -67,7 +67,7 @@ class ReplicaCollector(Collector):
         observation = self._observe()
         yield from _engine_families(observation.engine)
         yield from _machine_families(observation)
-        yield from _gateway_families(observation)
+        yield from _frontend_families(observation)
         yield from _disk_families(observation, self._data_dir)
         yield _certificate_family(observation)
         yield from _background_families(observation)
@@ -178,7 +178,7 @@ def _machine_families(observation: Observation) -> Iterator[Metric]:
     yield family
 
 
-def _gateway_families(observation: Observation) -> Iterator[Metric]:
+def _frontend_families(observation: Observation) -> Iterator[Metric]:
     metrics = observation.metrics
     yield _gauge("connections", "Open client connections.", observation.connections)
     operations = CounterMetricFamily(

@@ -6,7 +6,7 @@ exactly, and the engine builds an entry with a single join.
 
 Invariants:
   1. Every accepted command gets exactly one response, with the result from the log, unless leadership is lost
-     first. The gateway then redirects all clients.
+     first. The frontend then redirects all clients.
   2. Entries carry cluster time: the state machine's time when this replica became a ready leader, plus the
      monotonic time elapsed since. It never decreases.
   3. Only a ready leader proposes.

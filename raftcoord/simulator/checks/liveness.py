@@ -134,7 +134,7 @@ class LivenessChecker:
             yield from _uncounted_log(host)
             if is_quiet and host.view is not None and host.view.is_ready_leader:
                 yield from _unfinished_scrubs(host)
-                clock = host.server.gateway.object_expirer
+                clock = host.server.frontend.object_expirer
                 if not clock.is_at_rest:
                     yield Obligation("expiry", f"an expiry is due: {clock!r}", self._bound_s)
                 silent_ms = clock._batcher.now_ms() - clock._machine_now_ms()

@@ -66,7 +66,7 @@ class LockContenders:
     async def _contend(self, name: str, host: ReplicaHost, runtime: Runtime) -> None:
         while not self._is_stopping:
             await asyncio.sleep(POLL_S)
-            if host.server is None or not host.server.gateway.is_serving:
+            if host.server is None or not host.server.frontend.is_serving:
                 continue
             # A new client each time, because a client that has seen the new cluster avoids the old cluster.
             client = aio.Client(

@@ -32,7 +32,7 @@ def status_problems(name: str, server: ReplicaServer) -> Iterator[str]:
     indexes = [status[f"{what}_index"] for what in ("snapshot", "applied", "commit", "last")]
     if indexes != sorted(indexes):
         raise Violation("how a replica is", f"{name} reports indexes out of order: {indexes}")
-    if status["role"] == "leader" and status["ready"] != server.gateway.is_serving:
+    if status["role"] == "leader" and status["ready"] != server.frontend.is_serving:
         yield "reports ready but is not serving" if status["ready"] else "is serving but not ready"
     if status["ready"] and status["missing"]:
         yield f"reports ready but waits for {status['missing']}"

@@ -224,7 +224,7 @@ class RecoveryWorld(World[_Host]):
     def _serving(self) -> list[str]:
         """Return the names of the hosts whose replicas serve clients."""
         running = [host for host in self.replicas.values() if host.server is not None]
-        return [host.name for host in running if host.server and host.server.gateway.is_serving]
+        return [host.name for host in running if host.server and host.server.frontend.is_serving]
 
     def _wait_until(self, condition: Callable[[], bool], limit_s: float, what: str) -> None:
         self.scheduler.run(self.scheduler.now + limit_s, condition)

@@ -196,7 +196,7 @@ class ReleaseFaults:
         self._replica("leader").request(self._raise_version)
 
     async def _raise_version(self, server: ReplicaServer) -> None:
-        response = await server.gateway.admin.requests["upgrade"](False)
+        response = await server.frontend.admin.requests["upgrade"](False)
         if response["after"] > response["before"]:
             self.count(f"upgrade: from {response['before']} to {response['after']}")
 
@@ -204,4 +204,4 @@ class ReleaseFaults:
         """Have the leader propose a `Mark`, if it runs the next release."""
         host = self._replica("leader")
         if host.running_release is NEXT_RELEASE:
-            host.request(lambda server: server.gateway.proposer.apply(Mark()))
+            host.request(lambda server: server.frontend.proposer.apply(Mark()))

@@ -67,7 +67,7 @@ def _watch(nemesis: Nemesis, host: CheckedHost) -> None:
     """Fail the run if the second cluster serves at any time from now on."""
     if not host.must_stay_inactive:
         return
-    if host.server is not None and host.server.gateway.is_serving:
+    if host.server is not None and host.server.frontend.is_serving:
         text = f"{host.name} serves a second cluster although the original members could reach it"
         nemesis.world.scheduler.fail(Violation("never two clusters", text))
     nemesis.later(POLL_INTERVAL_S, partial(_watch, nemesis, host))

@@ -121,5 +121,5 @@ def _seals(client: str, name: str) -> list[bytes]:
 
 def _propose(world: CheckedWorld, operation: LeaderOperation[Any]) -> None:
     for host in world.replicas.values():
-        if host.server is not None and host.server.gateway.is_serving:
-            host.request(lambda server: server.gateway.proposer.apply(operation))
+        if host.server is not None and host.server.frontend.is_serving:
+            host.request(lambda server: server.frontend.proposer.apply(operation))

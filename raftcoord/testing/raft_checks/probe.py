@@ -216,18 +216,18 @@ def watch_clients(
     Args:
         check: `Scheduler.check`.
     """
-    gateway = server.gateway
+    frontend = server.frontend
 
     def new_connection() -> WatchedConnection:
-        return WatchedConnection(gateway.connections.shared, gateway._hello.handle, confirmations, check)
+        return WatchedConnection(frontend.connections.shared, frontend._hello.handle, confirmations, check)
 
-    sessions = gateway.session_expirer
+    sessions = frontend.session_expirer
     expiry = ExpiryCheckingBatcher(
         sessions._batcher, sessions.entries, sessions._clock.now, confirmations, check
     )
-    setattr(gateway, "new_connection", new_connection)  # noqa: B010
+    setattr(frontend, "new_connection", new_connection)  # noqa: B010
     setattr(sessions, "_batcher", expiry)  # noqa: B010
-    setattr(gateway._hello._requests, "_batcher", OrderCheckingBatcher(gateway.batcher, check))  # noqa: B010
+    setattr(frontend._hello._requests, "_batcher", OrderCheckingBatcher(frontend.batcher, check))  # noqa: B010
 
 
 def watch_engine(
@@ -474,7 +474,7 @@ def answerable_subscriptions(server: ReplicaServer) -> list[object]:
     """Return the subscriber requests that are still waiting although a response is available."""
     follow = server._machine.follower_query
     return [
-        wait for wait in server.gateway.subscribers._waits if follow(wait.operation) not in (None, BEHIND)
+        wait for wait in server.frontend.subscribers._waits if follow(wait.operation) not in (None, BEHIND)
     ]
 
 

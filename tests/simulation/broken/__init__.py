@@ -18,7 +18,7 @@ A variant is a small patch, applied as a context manager. Variants measure how e
     lock_variants       all lock classes
     queue_variants      claims, retries, delays, deduplication keys and options
     object_variants     the other object kinds, and expiry
-    gateway             the server side of reads, keep-alives and session expiry
+    frontend            the server side of reads, keep-alives and session expiry
     client              the client side of retries, grants and sessions
     client_pipelines    batching and error handling in `client.pipeline()`
     handles             subscriptions, reentrant locks and updates
@@ -50,7 +50,7 @@ from broken import (
     durability,
     elections,
     encryption,
-    gateway,
+    frontend,
     handles,
     healing,
     leaks,
@@ -87,7 +87,7 @@ __all__ = [
     "durability",
     "elections",
     "encryption",
-    "gateway",
+    "frontend",
     "handles",
     "healing",
     "leaks",

@@ -44,7 +44,7 @@ async def original_and_copy(directory: Path) -> AsyncIterator[tuple[list[Replica
         with mock.patch.object(Admission, "record_if_rival"):
             await copy.start()
         try:
-            await until(lambda: copy.gateway.is_serving and any(one.gateway.is_serving for one in servers))
+            await until(lambda: copy.frontend.is_serving and any(one.frontend.is_serving for one in servers))
             yield servers, copy
         finally:
             await copy.stop(graceful=False)
@@ -107,7 +107,7 @@ async def test_status_grouping_separates_clusters_without_reported_initial_membe
         ):
             found = [set(cluster.statuses) for cluster in group_by_cluster(statuses)]
             assert sorted(found, key=len) == [{copy.config.listen}, {one.config.listen for one in servers}]
-        followers = [one for one in servers if not one.gateway.is_serving]
+        followers = [one for one in servers if not one.frontend.is_serving]
         alone = {one.config.listen: silent[one.config.listen] for one in (copy, *followers)}
         assert len(group_by_cluster(alone)) == 2  # the copy is a leader that does not know this replica
 
@@ -122,7 +122,7 @@ async def test_status_grouping_keeps_one_cluster_across_releases_and_disconnects
         for address in statuses:
             statuses[address] = without_initial_members(statuses[address])
             assert len(group_by_cluster(statuses)) == 1
-        [leader] = [one for one in servers if one.gateway.is_serving]
+        [leader] = [one for one in servers if one.frontend.is_serving]
         [lost, other] = [one for one in servers if one is not leader]
         await lost.stop(graceful=False)
         await until(lambda: not all(peer["connected"] for peer in other.status()["peers"]))

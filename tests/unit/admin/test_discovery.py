@@ -96,7 +96,7 @@ async def behind_one_name(directory: Path, hosts: dict[str, list[str]]) -> Async
         for number, name in enumerate(NAMES, 1)
     ]
     async with running(configs) as servers:
-        await until(lambda: any(server.gateway.is_serving for server in servers))
+        await until(lambda: any(server.frontend.is_serving for server in servers))
         leader, followers = await leader_and_followers(servers)
         hosts["rc.test"] = [one.config.listen.rpartition(":")[0] for one in (*followers, leader)]
         yield [*followers, leader]
@@ -219,7 +219,7 @@ async def test_status_reports_replica_reachable_by_peers_as_running(tmp_path: Pa
         for name in NAMES
     ]
     async with running(configs) as servers:
-        await until(lambda: any(server.gateway.is_serving for server in servers))
+        await until(lambda: any(server.frontend.is_serving for server in servers))
         await until(lambda: all(len(server.status()["peers"]) == 2 for server in servers))
         await until(lambda: all(peer["connected"] for one in servers for peer in one.status()["peers"]))
         answers = await asyncio.to_thread(Admin(servers[1].config.listen).statuses)

@@ -87,7 +87,7 @@ def test_cli_status_does_not_wrap_or_truncate_piped_lines(
 
 async def test_cli_status_derives_leader_from_follower_responses(tmp_path: Path) -> None:
     async with serving_three(tmp_path) as servers:
-        [leader] = [server for server in servers if server.gateway.is_serving]
+        [leader] = [server for server in servers if server.frontend.is_serving]
         followers = [server for server in servers if server is not leader]
         await until(lambda: all(follower.status()["leader_address"] for follower in followers))
         answers: dict[str, dict[str, Any] | ObserveError] = {

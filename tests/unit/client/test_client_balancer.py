@@ -61,7 +61,7 @@ async def balanced(directory: Path, *, is_advertised: bool = True) -> AsyncItera
 
 
 def states(server: ReplicaServer) -> list[ConnectionState]:
-    return [connection.state for connection in server.gateway.connections]
+    return [connection.state for connection in server.frontend.connections]
 
 
 @with_and_without_token

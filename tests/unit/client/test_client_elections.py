@@ -20,7 +20,7 @@ from raftcoord.objects.store.operations import Commit
 from raftcoord.objects.variable import operations as variables
 from raftcoord.protocol.errors import Code, LockLost, SessionLost, StoreFull
 from raftcoord.runtime import Runtime
-from raftcoord.server import gateway
+from raftcoord.server import frontend
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.simulator.kinds.election import LegacyElection
 
@@ -147,7 +147,7 @@ async def test_election_in_full_store_publishes_value_once_space_is_free(tmp_pat
 @pytest.mark.parametrize("is_first", ["schedule", "election"])
 async def test_election_and_schedule_can_share_name(tmp_path: Path, is_first: str) -> None:
     now_ms = lambda: round((BEGIN_S + asyncio.get_running_loop().time()) * 1000)  # noqa: E731
-    with mock.patch.object(gateway, "wall_clock_ms", now_ms):
+    with mock.patch.object(frontend, "wall_clock_ms", now_ms):
         async with serving(tmp_path) as server, two(server) as (anna, ben):
             await _lead_beside_a_schedule(anna, ben, is_first == "schedule")
 

@@ -36,7 +36,7 @@ async def client_of(servers: list[ReplicaServer]) -> AsyncIterator[aio.Client]:
 
 def servers_with_subscribers(servers: list[ReplicaServer]) -> list[ReplicaServer]:
     """Return the replicas on which a subscriber is waiting."""
-    return [server for server in servers if server.gateway.subscribers._waits]
+    return [server for server in servers if server.frontend.subscribers._waits]
 
 
 async def test_follower_subscription_fails_over_to_another_follower(tmp_path: Path) -> None:
@@ -49,7 +49,7 @@ async def test_follower_subscription_fails_over_to_another_follower(tmp_path: Pa
             waiting = asyncio.create_task(sub.get())
             await until(lambda: len(servers_with_subscribers(servers)) == 1)
             [follower] = servers_with_subscribers(servers)
-            assert not follower.gateway.is_serving
+            assert not follower.frontend.is_serving
             if number == 2:
                 await follower.stop()
                 await until(lambda stopped=follower: servers_with_subscribers(servers) not in ([], [stopped]))  # type: ignore[misc]
@@ -89,10 +89,10 @@ async def test_follower_subscription_moves_when_its_replica_becomes_leader(
         reading = asyncio.create_task(_take(await aio.Sub("t", client=client, read_from_followers=True), 40))
         await until(lambda: len(servers_with_subscribers(servers)) == 1)
         [follower] = servers_with_subscribers(servers)
-        await next(s for s in servers if s.gateway.is_serving)._engine.transfer_leadership(
+        await next(s for s in servers if s.frontend.is_serving)._engine.transfer_leadership(
             follower.config.name
         )
-        await until(lambda: follower.gateway.is_serving)
+        await until(lambda: follower.frontend.is_serving)
         for number in range(40):
             await pub.put(number)
             await asyncio.sleep(0.1)

@@ -36,7 +36,7 @@ async def connected(servers: list[ReplicaServer], **options: Any) -> AsyncIterat
 
 
 def standby_count(server: ReplicaServer) -> int:
-    return sum(each.state is ConnectionState.STANDBY for each in server.gateway.connections)
+    return sum(each.state is ConnectionState.STANDBY for each in server.frontend.connections)
 
 
 async def test_standby_connection_lets_failover_skip_new_handshake(tmp_path: Path) -> None:
@@ -65,14 +65,14 @@ async def test_idle_standby_connections_stay_open_until_client_closes(tmp_path: 
             assert sum(map(standby_count, servers)) == 2
             assert [server.metrics.connections_accepted for server in servers] == accepted
             assert not any(server.metrics.rejected for server in servers)
-        await until(lambda: not any(len(server.gateway.connections) for server in servers))
+        await until(lambda: not any(len(server.frontend.connections) for server in servers))
 
 
 async def test_closed_standby_connection_is_reopened(tmp_path: Path) -> None:
     async with serving_three(tmp_path, secret=SECRET) as servers, connected(servers) as client:
         await let_pass(LEISURE_S)
-        follower = next(server for server in servers if not server.gateway.is_serving)
-        for connection in follower.gateway.connections:
+        follower = next(server for server in servers if not server.frontend.is_serving)
+        for connection in follower.frontend.connections:
             connection.close()
         await let_pass(RETRY_AFTER_S + LEISURE_S)
         assert standby_count(follower) == 1
@@ -102,7 +102,7 @@ async def test_standby_connection_is_evicted_at_connection_limit(
 
 async def test_standby_connection_stays_open_after_not_leader_response(tmp_path: Path) -> None:
     async with serving_three(tmp_path) as servers:
-        follower = next(server for server in servers if not server.gateway.is_serving)
+        follower = next(server for server in servers if not server.frontend.is_serving)
         client = await RawClient.connect(follower)
         assert (await client.hello("standby", {}))[2] == Code.OK
         for _ in range(2):
@@ -166,7 +166,7 @@ async def test_new_leader_notification_goes_only_to_opted_in_standby(tmp_path: P
         assert "term" not in (await old.hello("standby", {}))[3]
         await leader.stop(graceful=False)
         sequence, code, notice = await new.receive()
-        await until(lambda: any(server.gateway.is_serving for server in servers))
+        await until(lambda: any(server.frontend.is_serving for server in servers))
         assert (sequence, code, notice["leader"]) == (0, Code.OK, leader_of(servers).config.listen)
         assert notice["term"] > first["term"]
         assert (await old.hello("standby", {}))[0] == MAGIC

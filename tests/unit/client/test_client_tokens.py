@@ -37,7 +37,7 @@ async def test_client_authenticates_with_secret_and_reports_bad_credentials(tmp_
         address = server.config.listen
         async with client_of(address, SECRET) as client:
             await aio.Variable("x", client).set(1)
-            (connection,) = server.gateway.connections
+            (connection,) = server.frontend.connections
             assert connection.principal == SECRET_PRINCIPAL
             assert connection.certificate
         for client, text in (
@@ -226,7 +226,7 @@ async def test_reconnect_waits_while_token_file_is_being_rewritten(
         monkeypatch.setenv("RAFTCOORD_TOKEN_FILE", str(tmp_path / "token"))
         async with client_of(server.config.listen) as client:
             (tmp_path / "token").write_text("")
-            for connection in server.gateway.connections:
+            for connection in server.frontend.connections:
                 connection.close()
             setting = asyncio.ensure_future(aio.Variable("x", client).set(1))
             await asyncio.sleep(0.5)

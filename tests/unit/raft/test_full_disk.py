@@ -123,7 +123,7 @@ class Process:
 
     async def serves(self, count: int) -> ReplicaServer:
         """Wait until `count` replicas have started and the last is serving clients."""
-        await until(lambda: len(self.started) == count and self.started[-1].gateway.is_serving)
+        await until(lambda: len(self.started) == count and self.started[-1].frontend.is_serving)
         return self.started[-1]
 
     @property

@@ -100,7 +100,7 @@ async def test_local_cluster_admits_only_owning_user(
     server = ReplicaServer(make_config(tmp_path), Runtime(clock=LoopClock()), ends_with_owner=is_of_program)
     await server.start()
     try:
-        await until(lambda: server.gateway.is_serving)
+        await until(lambda: server.frontend.is_serving)
         for kind in ("observer", "session"):
             client = await RawClient.connect(server)
             answer = await client.hello(kind, {"session": 0, "nonce": bytes(16)})

@@ -175,7 +175,7 @@ def test_leadership_loss_cancels_wait_for_clock_reports() -> None:
     assert not leader.timekeeper.prepare()
     assert leader.timekeeper.is_waiting
     leader.timekeeper.demote()
-    assert not leader.timekeeper.is_waiting, "the gateway would start the leader's services on a follower"
+    assert not leader.timekeeper.is_waiting, "the frontend would start the leader's services on a follower"
 
 
 @pytest.mark.parametrize("peers_ms", [(HOUR_MS, 0, 0, 0), (HOUR_MS, 0)])

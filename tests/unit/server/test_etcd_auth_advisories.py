@@ -130,11 +130,11 @@ async def test_read_fails_when_permission_is_revoked_during_read_barrier(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with serving(tmp_path, secret=SECRET) as server:
-        admin, gateway = await administrator(server), server.gateway
+        admin, frontend = await administrator(server), server.frontend
         await asked(admin, "token_add", "worker", KEY, Permissions(("jobs/",)))
         await asked(admin, "token_add", "owner", KEY, Permissions((), ("jobs/",)))
         worker, owner = (await connected(server, "worker"))[0], (await connected(server, "owner"))[0]
-        add = gateway.barrier.add
+        add = frontend.barrier.add
 
         def add_and_revoke(*arguments: Any, **options: Any) -> bool:
             """Revoke the permission in the next entry, followed by a write that the worker must not see."""
@@ -144,10 +144,10 @@ async def test_read_fails_when_permission_is_revoked_during_read_barrier(
                 Command(owner.session, 1, 0, variable.Set(JOB, b"\x07")),
             )
             for command in later:
-                assert gateway.batcher.submit(lambda *answer: None, command)
+                assert frontend.batcher.submit(lambda *answer: None, command)
             return add(*arguments, **options)
 
-        monkeypatch.setattr(type(gateway.barrier), "add", lambda self, *a, **o: add_and_revoke(*a, **o))
+        monkeypatch.setattr(type(frontend.barrier), "add", lambda self, *a, **o: add_and_revoke(*a, **o))
         answer = await worker.ask([1, 0, variable.Get(JOB, wait=False)])
         assert answer[:2] == [0, Code.SESSION_LOST]
 

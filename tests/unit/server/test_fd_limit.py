@@ -47,7 +47,7 @@ async def test_connection_flood_on_all_ports_stays_within_fd_budget(tmp_path: Pa
     await server.start()
     flood = []
     try:
-        await until(lambda: server.gateway.is_serving)
+        await until(lambda: server.frontend.is_serving)
         before = files()
         for address in (config.listen, config.members[config.name], config.ops_listen):
             for _ in range(250):

@@ -23,7 +23,7 @@ async def test_hello_during_election_is_held_until_leader_is_known(servers: list
         await leader.stop(graceful=False)
         await until(lambda: all(server._engine.expects_leader for server in followers))
         asking = asyncio.gather(*(client.hello("session", session_options()) for client in clients))
-        await until(lambda: all(server.gateway._hello._held for server in followers))
+        await until(lambda: all(server.frontend._hello._held for server in followers))
     answers = await asking
     successor = leader_of(followers)
     for server, answer in zip(followers, answers, strict=True):

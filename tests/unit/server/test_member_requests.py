@@ -56,7 +56,7 @@ class Machines:
         peers = {name: free_address() for name in ("r1", "r2", "r3")}
         for name in peers:
             await self.start(name, peers=peers)
-        await until(lambda: any(server.gateway.is_serving for server in self.servers.values()))
+        await until(lambda: any(server.frontend.is_serving for server in self.servers.values()))
         return leader_of([*self.servers.values()]).config.name
 
     def peer(self, machine: str) -> str:

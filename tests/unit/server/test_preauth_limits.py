@@ -374,7 +374,7 @@ async def test_connections_without_hello_are_evicted_at_connection_limit(tmp_pat
         held = [await RawClient.connect(server) for _ in range(3)]
         for each in held:
             each.send_bytes(b"\0")
-        await until(lambda: len(server.gateway.connections) == 3)
+        await until(lambda: len(server.frontend.connections) == 3)
         await let_pass(connection_table.HELLO_GRACE_S)
         assert (await RawClient.with_session(server)).session > 0
         assert server.metrics.rejected == {"no_hello": 1}

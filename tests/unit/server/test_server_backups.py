@@ -167,7 +167,7 @@ async def test_backup_of_disconnected_client_is_preempted_after_reconnect_grace(
 async def test_backup_starts_only_on_leader_but_survives_leadership_transfer(
     servers: list[ReplicaServer],
 ) -> None:
-    leader = next(server for server in servers if server.gateway.is_serving)
+    leader = next(server for server in servers if server.frontend.is_serving)
     follower = next(server for server in servers if server is not leader)
     operator = await RawClient.observer(follower)
     _, code, hint = await operator.ask([-1, "backup_begin", KEY])

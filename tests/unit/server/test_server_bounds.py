@@ -47,13 +47,13 @@ async def test_partial_frame_buffer_is_freed_when_session_expires(server: Replic
     client.send_bytes(b"\x00\x00\x10\x00" + b"x" * 100)
     assert await client.rest() == [[0, Code.SESSION_LOST, "the session has expired"]]
     assert server.counts()["sessions"] == 0
-    assert server.gateway.connections.shared.buffered_bytes == 0
+    assert server.frontend.connections.shared.buffered_bytes == 0
 
 
 async def test_idle_connection_times_out_even_without_session_expiry(server: ReplicaServer) -> None:
     before = jumping_loop().time()
     client = await RawClient.with_session(server, ttl_ms=8000)
-    server.gateway.session_expirer.demote()
+    server.frontend.session_expirer.demote()
     assert await client.rest() == []
     assert jumping_loop().time() - before >= 9.0
     assert server.metrics.rejected == {"silence": 1}
@@ -87,7 +87,7 @@ async def test_connection_over_limit_is_rejected_without_affecting_others(tmp_pa
         assert await surplus.rest() == []
         assert (await client.ask([1, 0, variable.Set(NAME, VALUE)]))[1] == Code.OK
         await idle[0].close()
-        await until(lambda: len(server.gateway.connections) < 20)
+        await until(lambda: len(server.frontend.connections) < 20)
         assert (await RawClient.with_session(server, nonce=b"t" * 16)).session > 0
 
 
@@ -145,7 +145,7 @@ async def test_requests_over_in_flight_limit_get_busy_and_succeed_on_retry(tmp_p
         busy = [sequence for sequence, code in answers.items() if code == Code.BUSY]
         for sequence in busy:
             assert (await client.ask([sequence, 0, variable.Set(NAME, VALUE)]))[:2] == [sequence, Code.OK]
-        assert not server.gateway.batcher.pending_bytes
+        assert not server.frontend.batcher.pending_bytes
 
 
 @pytest.mark.parametrize(("of_a_client", "of_all"), [(2, 16), (16, 2)])
@@ -189,7 +189,7 @@ async def test_full_proposal_buffer_returns_busy(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = await RawClient.with_session(server)
-    monkeypatch.setattr(server.gateway.batcher, "_pending_bytes_max", 0)
+    monkeypatch.setattr(server.frontend.batcher, "_pending_bytes_max", 0)
     for operation in (variable.Set(NAME, VALUE), variable.Get(NAME)):  # the read queues behind the write
         assert (await client.ask([1, 0, operation]))[:2] == [1, Code.BUSY]
     other = await RawClient.connect(server)
@@ -201,7 +201,7 @@ async def test_full_proposal_buffer_returns_busy(
 async def test_batcher_accepts_commands_up_to_pending_byte_limit(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    batcher, command = server.gateway.batcher, Command(0, 0, 0, variable.Set(NAME, VALUE * 10))
+    batcher, command = server.frontend.batcher, Command(0, 0, 0, variable.Set(NAME, VALUE * 10))
     size_bytes = len(msgspec.msgpack.encode(command))
     monkeypatch.setattr(batcher, "_pending_bytes_max", 5 * size_bytes)
     taken = [batcher.submit(lambda *answer: None, command) for _ in range(9)]
@@ -229,7 +229,7 @@ async def test_non_reading_client_gets_busy_without_blocking_others(
         greedy.send([sequence, 0, variable.Get(NAME, wait=False)])
     for sequence in range(2, 30):
         assert (await good.ask([sequence, 1, variable.Set(OTHER, VALUE)]))[1] == Code.OK
-    [greedy_connection] = [c for c in server.gateway.connections if c.session == greedy.session]
+    [greedy_connection] = [c for c in server.frontend.connections if c.session == greedy.session]
     await until(lambda: greedy_connection.is_congested)
     greedy.writer.transport.resume_reading()
     codes = [(await greedy.receive())[1] for _ in range(100)]
@@ -280,13 +280,13 @@ async def test_large_read_responses_are_spread_across_turns(
     clients = [await RawClient.with_session(server, nonce=bytes([n]) * 16) for n in range(40)]
     await clients[0].ask([1, 0, variable.Set(NAME, LARGE)])
     in_turns: list[int] = []
-    shared, flush = server.gateway.connections.shared, server.gateway.connections.flush
+    shared, flush = server.frontend.connections.shared, server.frontend.connections.flush
 
     def counting_flush() -> None:
         in_turns.append(shared.turn_bytes)
         flush()
 
-    monkeypatch.setattr(server.gateway.connections, "flush", counting_flush)
+    monkeypatch.setattr(server.frontend.connections, "flush", counting_flush)
     for client in clients:
         client.send([2, 0, variable.Get(NAME, wait=False)])
     assert [(await client.receive())[1] for client in clients] == [Code.OK] * 40
@@ -307,13 +307,13 @@ async def test_slow_readers_do_not_block_small_responses(
         for sequence in range(1, 13):
             client.send([sequence, 0, variable.Get(NAME, wait=False)])
         assert (await good.ask([3, 2, variable.Get(OTHER, wait=False)]))[1] == Code.OK
-    assert server.gateway.connections.shared.unread_bytes < 40 * len(LARGE)
+    assert server.frontend.connections.shared.unread_bytes < 40 * len(LARGE)
     assert (await good.ask([4, 2, variable.Get(NAME, wait=False)]))[1] == Code.BUSY
     for client in slow:
         client.writer.transport.resume_reading()
         assert {(await client.receive())[1] for _ in range(12)} <= {Code.OK, Code.BUSY}
     assert (await good.ask([4, 2, variable.Get(NAME, wait=False)]))[1] == Code.OK
-    assert server.gateway.connections.shared.unread_bytes == 0
+    assert server.frontend.connections.shared.unread_bytes == 0
 
 
 async def test_connection_with_unknown_peer_address_is_rejected_cleanly(

@@ -58,7 +58,7 @@ async def test_session_and_waits_survive_leadership_transfer(servers: list[Repli
     observer = await RawClient.observer(leader)
     assert await observer.ask([-1, "transfer", None]) == [-1, Code.OK, True]
     assert (await client.rest())[-1][:2] == [0, Code.NOT_LEADER]
-    await until(lambda: any(server.gateway.is_serving for server in followers))
+    await until(lambda: any(server.frontend.is_serving for server in followers))
     successor = leader_of(followers)
     moved = await RawClient.with_session(successor, session=client.session)
     assert await moved.ask(request) == [1, Code.WAITING, None]
@@ -74,7 +74,7 @@ async def test_graceful_leader_shutdown_redirects_clients_to_successor(servers: 
     await leader.stop()
     messages = await client.rest()
     assert messages[-1][:2] == [0, Code.NOT_LEADER]
-    await until(lambda: any(server.gateway.is_serving for server in others))
+    await until(lambda: any(server.frontend.is_serving for server in others))
     successor = leader_of(others)
     assert messages[-1][2] in (successor.config.listen, None)
     moved = await RawClient.with_session(successor, session=client.session)
@@ -101,12 +101,12 @@ async def test_leader_without_quorum_acknowledges_no_request(servers: list[Repli
 async def test_malformed_log_entry_stops_replica_and_disconnects_clients(server: ReplicaServer) -> None:
     client = await RawClient.with_session(server)
     server._engine.propose([b"this is no batch"], None)
-    server.gateway.turns.request_turn()
+    server.frontend.turns.request_turn()
     error = await server.wait_fatal()
     assert isinstance(error.__cause__ or error, MachineError) or "apply" in str(error)
     assert await client.rest() == [[0, Code.NOT_LEADER, None]]
     await let_pass(1)
-    assert not server.gateway.is_serving
+    assert not server.frontend.is_serving
 
 
 async def test_failed_on_demand_snapshot_stops_replica(
@@ -167,7 +167,7 @@ async def test_leadership_transfer_skips_or_awaits_follower_still_applying_log(
         assert (await moving)[1:] == [Code.OK, True]
         successor = other if others_run else restarted
         await let_pass(0.3)
-        assert successor.gateway.is_serving
+        assert successor.frontend.is_serving
 
 
 async def test_leadership_transfer_gives_up_when_all_followers_stay_behind(tmp_path: Path) -> None:
@@ -175,15 +175,15 @@ async def test_leadership_transfer_gives_up_when_all_followers_stay_behind(tmp_p
         leader = leader_of(servers)
         others = [server for server in servers if server is not leader]
         for server in others:
-            server.gateway.reports.update(behind=True)
-            server.gateway.monitor.poll = lambda: False
+            server.frontend.reports.update(behind=True)
+            server.frontend.monitor.poll = lambda: False
         ids = {server.engine_status().id for server in others}
-        await until(lambda: all(leader.gateway.reports.all()[each].behind for each in ids))
+        await until(lambda: all(leader.frontend.reports.all()[each].behind for each in ids))
         began = asyncio.get_running_loop().time()
         operator = await RawClient.observer(leader)
         assert (await operator.ask([-1, "transfer", None]))[1:] == [Code.OK, False]
         assert TRANSFEREE_WAIT_S <= asyncio.get_running_loop().time() - began < TRANSFEREE_WAIT_S + 1
-        assert leader.gateway.is_serving
+        assert leader.frontend.is_serving
 
 
 async def test_member_status_attributes_failure_to_failed_replica(servers: list[ReplicaServer]) -> None:
@@ -191,7 +191,7 @@ async def test_member_status_attributes_failure_to_failed_replica(servers: list[
     name = leader.config.name
     leader._engine.fail(FatalError("its disk is broken"))
     others = [server for server in servers if server is not leader]
-    await until(lambda: any(server.gateway.is_serving for server in others))
+    await until(lambda: any(server.frontend.is_serving for server in others))
     for peer in leader.status()["peers"]:
         assert peer["problem"] == f"{name} has failed"
     alone = await asyncio.to_thread(Admin(leader.config.listen).members)

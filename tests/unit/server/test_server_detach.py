@@ -119,12 +119,12 @@ async def test_detached_connection_cannot_send_session_requests(server: ReplicaS
 
 async def test_request_during_closing_detach_closes_connection(server: ReplicaServer) -> None:
     client = await RawClient.with_session(server)
-    [connection] = server.gateway.connections
+    [connection] = server.frontend.connections
     connection.data_received(encode_frame([-9, "detach", 1]))
     connection.data_received(encode_frame([2, 0, variable.Set(NAME, VALUE)]))
     assert await client.rest() == []
-    await until(lambda: not server.gateway.session_expirer.entries)
-    assert not server.gateway.connections.shared.standby_handlers
+    await until(lambda: not server.frontend.session_expirer.entries)
+    assert not server.frontend.connections.shared.standby_handlers
 
 
 @pytest.mark.parametrize("close", [-1, 2**62 + 1, True, None, "1"])
@@ -148,7 +148,7 @@ async def test_detach_requires_session_but_no_permission(server: ReplicaServer) 
 async def test_detach_requires_cluster_version_4(tmp_path: Path) -> None:
     older = Release("0.3.0", THIS_RELEASE.first_releases[:3])
     async with serving_three(tmp_path, (older,) * 3) as servers:
-        [leader] = [server for server in servers if server.gateway.is_serving]
+        [leader] = [server for server in servers if server.frontend.is_serving]
         client = await RawClient.connect(leader)
         assert "crowded" not in (await attach(client, FIRST))[1]
         assert (await client.ask([-9, "detach", 0]))[1] == Code.UPGRADE_NEEDED

@@ -52,7 +52,7 @@ async def test_follower_read_sees_every_acknowledged_write(servers: list[Replica
             answer = await reader.ask([number, client.session, GET])
             assert answer[:2] == [number, Code.OK]
             assert answer[2][0] == value
-    assert all(server.gateway.reads.follower_barrier.is_at_rest for server in servers)
+    assert all(server.frontend.reads.follower_barrier.is_at_rest for server in servers)
 
 
 async def test_follower_reads_share_read_index_requests(
@@ -80,16 +80,16 @@ async def test_follower_read_does_not_use_earlier_read_index_request(
     reader.send([1, session, GET])
     await until(lambda: len(held) == 1)
     reader.send([2, session, GET])
-    await until(lambda: follower.gateway.reads.follower_barrier._pending == 2)
-    follower.gateway.turns.request_turn()
+    await until(lambda: follower.frontend.reads.follower_barrier._pending == 2)
+    follower.frontend.turns.request_turn()
     await until(lambda: follower._engine._follower_reads.queued)
     handle(*held[0])
-    leader.gateway.turns.request_turn()
+    leader.frontend.turns.request_turn()
     assert (await reader.receive())[:2] == [1, Code.UNSET]
     await until(lambda: len(held) == 2)
-    assert not follower.gateway.reads.follower_barrier.is_at_rest
+    assert not follower.frontend.reads.follower_barrier.is_at_rest
     handle(*held[1])
-    leader.gateway.turns.request_turn()
+    leader.frontend.turns.request_turn()
     assert (await reader.receive())[:2] == [2, Code.UNSET]
 
 
@@ -125,12 +125,12 @@ async def test_pending_follower_reads_fail_when_leader_is_lost(
     reader.send([1, client.session, GET])
     await until(lambda: follower._engine._follower_reads.in_flight)
     reader.send([2, client.session, GET])
-    await until(lambda: follower.gateway.reads.follower_barrier._pending == 2)
+    await until(lambda: follower.frontend.reads.follower_barrier._pending == 2)
     await leader.stop(graceful=False)
     await other.stop(graceful=False)
     assert [(await reader.receive())[:2] for _ in "12"] == [[1, Code.NOT_LEADER], [2, Code.NOT_LEADER]]
     assert (await reader.ask([3, client.session, GET]))[:2] == [3, Code.NOT_LEADER]
-    assert follower.gateway.reads.follower_barrier.is_at_rest
+    assert follower.frontend.reads.follower_barrier.is_at_rest
 
 
 async def test_follower_read_times_out_when_leader_ignores_read_index(
@@ -152,7 +152,7 @@ async def test_follower_read_times_out_when_leader_ignores_read_index(
         await until(lambda: len(late) == 2)
         handle(*late[0])  # the read behind this request has already timed out
         await let_pass(0.1)
-        assert not follower.gateway.reads.follower_barrier.is_at_rest
+        assert not follower.frontend.reads.follower_barrier.is_at_rest
         handle(*late[1])
         assert (await reader.receive())[:2] == [2, Code.UNSET]
 
@@ -211,16 +211,16 @@ async def test_read_index_requests_are_pipelined_on_high_latency_link(
     await until(lambda: held)
     await let_pass(takes_s)
     handle(*held.pop())
-    leader.gateway.turns.request_turn()
+    leader.frontend.turns.request_turn()
     await reader.receive()
     for sequence in range(2, 22):
         reader.send([sequence, session, GET])
         await let_pass(0.001)
     assert len(held) == at_once
     handle(*held[0])
-    leader.gateway.turns.request_turn()
+    leader.frontend.turns.request_turn()
     assert (await reader.receive())[0] == 2
-    assert follower.gateway.reads.follower_barrier._pending == 19, "the response must not cover later reads"
+    assert follower.frontend.reads.follower_barrier._pending == 19, "the response must not cover later reads"
 
 
 async def test_read_index_window_shrinks_while_rounds_are_slow(servers: list[ReplicaServer]) -> None:

@@ -69,7 +69,7 @@ def running_server(directory: Path) -> Iterator[tuple[asyncio.Runner, JumpingLoo
         async def start() -> tuple[ReplicaServer, RawClient]:
             server = ReplicaServer(make_config(directory), Runtime(clock=LoopClock()))
             await server.start()
-            await until(lambda: server.gateway.is_serving)
+            await until(lambda: server.frontend.is_serving)
             # Examples advance virtual time, so the witness session has the maximum TTL.
             return server, await RawClient.with_session(server, nonce=b"w" * 16, ttl_ms=3_600_000)
 

@@ -67,7 +67,7 @@ async def test_hello_with_other_cluster_id_is_rejected(
         assert own
         for cluster, code in ((own, Code.OK), ("", Code.OK), ("another", Code.OTHER_CLUSTER)):
             assert (await greeted(server, kind, cluster=cluster))[1][2] == code
-    server.gateway.serve(TurnEvents(leadership_lost=True))
+    server.frontend.serve(TurnEvents(leadership_lost=True))
     assert (await greeted(server, cluster="another"))[1][2] == Code.OTHER_CLUSTER
     told = [each for each in caplog.messages if each.startswith("client_of_another_cluster ")]
     assert len(told) == 1, "the warning must be logged only once"
@@ -145,7 +145,7 @@ async def test_request_before_hello_response_closes_connection(server: ReplicaSe
 async def test_hello_during_shutdown_returns_shutting_down(server: ReplicaServer) -> None:
     client = await RawClient.connect(server)
     observer = await RawClient.observer(server)
-    server.gateway.set_phase(Phase.STOPPING)
+    server.frontend.set_phase(Phase.STOPPING)
     answer = await client.hello("session", session_options())
     assert answer[2] == Code.SHUTTING_DOWN
     assert await client.rest() == []
@@ -154,7 +154,7 @@ async def test_hello_during_shutdown_returns_shutting_down(server: ReplicaServer
 
 
 async def test_hello_to_non_leader_returns_not_leader(server: ReplicaServer) -> None:
-    server.gateway.serve(TurnEvents(leadership_lost=True))
+    server.frontend.serve(TurnEvents(leadership_lost=True))
     client, answer = await greeted(server)
     assert answer[:3] == [MAGIC, PROTOCOL_VERSION, Code.NOT_LEADER]
     assert await client.rest() == []

@@ -230,7 +230,7 @@ async def test_metrics_response_is_cached_for_one_second(
 
 
 async def test_fatal_error_fails_health_and_readiness_probes(server: ReplicaServer) -> None:
-    server.gateway.serve(TurnEvents(leadership_lost=True, failure=FatalError("the disk is gone")))
+    server.frontend.serve(TurnEvents(leadership_lost=True, failure=FatalError("the disk is gone")))
     assert str(await server.wait_fatal()) == "the disk is gone"
     for path in ("healthz", "readyz"):
         status, text = await get(server, path)

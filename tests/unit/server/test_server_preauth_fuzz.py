@@ -105,7 +105,7 @@ async def test_fuzzed_handshake_without_token_never_authenticates(
     async with serving(tmp_path, secret=SECRET) as server:
         seals = Sealer([SECRET.encode()]).seal("worker", KEY)
         command = Command(0, 0, 0, AddToken("worker", Permissions(("jobs/",)), seals))
-        assert server.gateway.batcher.submit(lambda *answer: None, command)
+        assert server.frontend.batcher.submit(lambda *answer: None, command)
         await until(lambda: server._machine.tokens.find("worker"))
         overheard, (_, _, code, welcome) = await authenticate(server)
         assert code == Code.OK

@@ -132,7 +132,7 @@ def fake_disk_reports(server: ReplicaServer) -> Iterator[Callable[[dict[str, byt
 
     The function returns whether the leader then considers a quorum to have free space.
     """
-    capacity, engine = server.gateway.quota, server._engine
+    capacity, engine = server.frontend.quota, server._engine
     peers = [PeerStatus(name, "", True, id=name) for name in ("r2", "r3")]
     peers += [PeerStatus(name, "", True, id=name, standing="learner") for name in ("l1", "l2")]
     status = msgspec.structs.replace(engine.status(), peers=tuple(peers))
@@ -162,12 +162,12 @@ async def test_disk_full_quorum_counts_stopped_voters_but_not_learners(
 async def test_new_leader_keeps_store_full_until_quorum_reports_free_disk(tmp_path: Path) -> None:
     async with serving(tmp_path, limits={"store_bytes_max": LIMIT_BYTES}) as server:
         with fake_disk_reports(server) as report_disks:
-            server.gateway.quota.promote()
+            server.frontend.quota.promote()
             assert report_disks({})  # missing reports do not change the previous state
             caller = Caller(await RawClient.with_session(server))
             while (await caller.call(variable.Set(b"%d" % caller.sequence, VALUE)))[0] == Code.OK:
                 pass
-            server.gateway.quota.promote()
+            server.frontend.quota.promote()
             assert not report_disks({})
             assert not report_disks({"r2": FULL})
             assert report_disks({"r2": HAS_SPACE})  # r3 may be down
@@ -178,7 +178,7 @@ async def test_smallest_voter_store_limit_applies_and_status_names_voter(tmp_pat
         reports = {"r2": Report(store_bytes_max=LIMIT_BYTES), "r3": Report(), "l1": Report(store_bytes_max=1)}
         with fake_disk_reports(server) as report_disks:
             report_disks({name: msgspec.msgpack.encode(report) for name, report in reports.items()})
-            capacity = server.gateway.quota
+            capacity = server.frontend.quota
             capacity.promote()
             caller = Caller(await RawClient.with_session(server))
             while (await caller.call(variable.Set(b"%d" % caller.sequence, VALUE)))[0] == Code.OK:
@@ -196,7 +196,7 @@ async def test_store_limit_of_down_voter_survives_leader_change(tmp_path: Path) 
         with fake_disk_reports(server) as report_disks:
             report_disks({"r2": msgspec.msgpack.encode(Report(store_bytes_max=LIMIT_BYTES)), "r3": HAS_SPACE})
             await until(lambda: server._machine.store_limit == LIMIT_BYTES)
-            capacity = server.gateway.quota
+            capacity = server.frontend.quota
             capacity._voter_reports.clear()  # as after a leader change
             report_disks({"r3": HAS_SPACE})
             capacity._update_limit()
@@ -210,7 +210,7 @@ async def test_detected_store_limit_is_enforced_only_in_newly_bootstrapped_clust
     machine, runtime = Machine(KINDS, release), Runtime(clock=LoopClock())
     server = ReplicaServer(make_config(tmp_path), runtime, machine, store_bytes_fit=(LIMIT_BYTES, 2**30))
     await server.start()
-    await until(lambda: server.gateway.is_serving and server.status()["ready"])
+    await until(lambda: server.frontend.is_serving and server.status()["ready"])
     limit_bytes = LIMIT_BYTES if release is THIS_RELEASE else 2**30
     await until(lambda: server.status()["store_bytes_max"] == limit_bytes)
     caller = Caller(await RawClient.with_session(server))
@@ -226,10 +226,10 @@ async def test_version_upgrade_does_not_enforce_detected_store_limit(tmp_path: P
     server = ReplicaServer(make_config(tmp_path), runtime, store_bytes_fit=(LIMIT_BYTES, 2**30))
     with mock.patch.object(Bootstrapper, "_common_version", return_value=1):
         await server.start()
-        await until(lambda: server.gateway.is_serving)
+        await until(lambda: server.frontend.is_serving)
     caller = Caller(await RawClient.with_session(server))
     assert (await caller.call(variable.Set(NAME, b"v" * LIMIT_BYTES)))[0] == Code.OK
-    assert (await server.gateway.admin.requests["upgrade"](False))["after"] == THIS_RELEASE.max_version
+    assert (await server.frontend.admin.requests["upgrade"](False))["after"] == THIS_RELEASE.max_version
     await until(lambda: server._machine.store_limit == 2**30)
     assert (await caller.call(variable.Set(b"x", VALUE)))[0] == Code.OK
     await server.stop()
@@ -240,8 +240,8 @@ async def test_upgrade_is_rejected_if_ttl_overhead_would_exceed_quota(tmp_path: 
     server = ReplicaServer(config, Runtime(clock=LoopClock()))
     with mock.patch.object(Bootstrapper, "_common_version", return_value=3):
         await server.start()
-        await until(lambda: server.gateway.is_serving)
-    caller, upgrade = Caller(await RawClient.with_session(server)), server.gateway.admin.requests["upgrade"]
+        await until(lambda: server.frontend.is_serving)
+    caller, upgrade = Caller(await RawClient.with_session(server)), server.frontend.admin.requests["upgrade"]
     writes = [variable.Set(b"%d" % number, b"v", ttl_ms=10**9) for number in range(70)]
     for write in writes:
         assert (await caller.call(write))[0] == Code.OK

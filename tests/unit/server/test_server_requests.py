@@ -148,7 +148,7 @@ async def test_leadership_loss_disconnects_sessions_but_keeps_observers(server: 
     client.send([1, 0, variable.Set(NAME, VALUE)])
     client.send([2, 0, variable.Get(NAME, wait=False)])
     await let_pass(0)
-    server.gateway.serve(TurnEvents(leadership_lost=True))
+    server.frontend.serve(TurnEvents(leadership_lost=True))
     messages = await client.rest()
     assert messages[-1][:2] == [0, Code.NOT_LEADER]
     assert (await observer.ask([-1, "status"]))[1] == Code.OK

@@ -71,7 +71,7 @@ async def test_reattaching_session_does_not_expire_during_slow_read_barrier(
         await let_pass(0.8)
     for token in tokens:
         barrier(token)
-    server.gateway.turns.request_turn()
+    server.frontend.turns.request_turn()
     assert await coming == Code.OK
 
 
@@ -94,7 +94,7 @@ async def test_close_session_responds_before_closing_connection(server: ReplicaS
 
 async def test_session_cannot_be_renewed_after_expiry_is_proposed(server: ReplicaServer) -> None:
     client = await RawClient.with_session(server, ttl_ms=1000)
-    entry = server.gateway.session_expirer.entries[client.session]
+    entry = server.frontend.session_expirer.entries[client.session]
     newcomer = await RawClient.connect(server)
     entry.expiring = True
     assert (await client.ask([-1, "keep_alive"]))[:2] == [-1, Code.SESSION_LOST]
@@ -109,7 +109,7 @@ async def test_keepalive_buffered_during_stall_renews_session(server: ReplicaSer
     jumping_loop().stall(30.0)  # the keepalive is in the socket, and every timer is overdue
     assert await client.receive() == [-1, Code.OK, None]
     await let_pass(0.5)
-    assert set(server.gateway.session_expirer.entries) == {client.session}
+    assert set(server.frontend.session_expirer.entries) == {client.session}
     assert await silent.rest() == []
 
 
@@ -123,7 +123,7 @@ async def test_session_ttl_restarts_after_backpressure_ends(
         await let_pass(5)
         assert server.counts()["sessions"] == 1
         monkeypatch.undo()
-        server.gateway.turns.request_turn()
+        server.frontend.turns.request_turn()
         assert (await client.receive())[:2] == [1, Code.OK]
         answered = jumping_loop().time()
         assert await client.rest() == [[0, Code.SESSION_LOST, "the session has expired"]]
@@ -134,8 +134,8 @@ async def test_new_leader_resets_every_session_ttl(server: ReplicaServer) -> Non
     client = await RawClient.with_session(server, ttl_ms=2000)
     await client.close()
     await let_pass(1.5)
-    server.gateway.serve(TurnEvents(leadership_lost=True))
-    server.gateway.serve(TurnEvents(ready_term=server.engine_status().term))
+    server.frontend.serve(TurnEvents(leadership_lost=True))
+    server.frontend.serve(TurnEvents(ready_term=server.engine_status().term))
     await let_pass(1.5)
     assert server.counts()["sessions"] == 1
     await let_pass(1.0)
@@ -158,13 +158,13 @@ async def test_simultaneous_session_expiries_share_one_log_entry(server: Replica
         await client.close()
     assert server.counts()["sessions"] == 300
     # A new leader gives all sessions the same deadline, however long it took to open them.
-    server.gateway.serve(TurnEvents(leadership_lost=True))
-    server.gateway.serve(TurnEvents(ready_term=server.engine_status().term))
+    server.frontend.serve(TurnEvents(leadership_lost=True))
+    server.frontend.serve(TurnEvents(ready_term=server.engine_status().term))
     await let_pass(1)  # the new leader records the epoch
     before = server.engine_status().last_index
     await let_pass(64)
     assert server.counts()["sessions"] == 0
-    assert not server.gateway.session_expirer.entries
+    assert not server.frontend.session_expirer.entries
     assert server.engine_status().last_index - before == 1
 
 
@@ -172,7 +172,7 @@ async def test_session_holds_no_reference_to_closed_connection(server: ReplicaSe
     """A partially received frame may be large, and there may be many sessions without a connection."""
     client = await RawClient.with_session(server, ttl_ms=60_000)
     client.send_bytes(b"\x00\x02\x00\x00" + b"x" * 100_000)
-    (connection,) = server.gateway.connections
+    (connection,) = server.frontend.connections
     await client.close()
     await let_pass(HELLO_TIMEOUT_S + 1)
     assert server.counts()["sessions"] == 1

@@ -32,7 +32,7 @@ async def publish(client: RawClient, sequence: int, *values: bytes) -> int:
 
 
 def waiting_at(server: ReplicaServer) -> int:
-    return len(server.gateway.subscribers._waits)
+    return len(server.frontend.subscribers._waits)
 
 
 async def test_every_replica_serves_same_topic_messages(servers: list[ReplicaServer]) -> None:
@@ -68,7 +68,7 @@ async def test_subscriber_long_poll_times_out_with_empty(server: ReplicaServer) 
     began_at = jumping_loop().time()
     assert await subscriber.ask([-1, "follow", read(offset + 1)]) == [-1, Code.EMPTY, None]
     assert LONG_POLL_S <= jumping_loop().time() - began_at < LONG_POLL_S + 1
-    assert repr(server.gateway.subscribers) == "<Subscribers waiting=0 topics=0>"
+    assert repr(server.frontend.subscribers) == "<Subscribers waiting=0 topics=0>"
 
 
 async def test_each_subscriber_long_poll_has_its_own_deadline(server: ReplicaServer) -> None:
@@ -90,9 +90,9 @@ async def test_simultaneous_long_poll_timeouts_are_processed_in_batches(
     for identifier in range(-5, 0):
         subscriber.send([identifier, "follow", read(99)])
     await until(lambda: waiting_at(server) == 5)
-    for wait in server.gateway.subscribers._waits:
+    for wait in server.frontend.subscribers._waits:
         wait.deadline = 0.0
-    server.gateway.subscribers._expire_waits()
+    server.frontend.subscribers._expire_waits()
     assert waiting_at(server) == 3
     assert [(await subscriber.receive())[0] for _ in range(5)] == [*range(-5, 0)]
 
@@ -145,7 +145,7 @@ async def test_subscriber_waits_are_limited_and_freed_on_disconnect(
     await until(lambda: waiting_at(server) == 1)
     second.send([-2, "follow", read(99)])
     await until(lambda: waiting_at(server) == 2)
-    assert repr(server.gateway.subscribers) == "<Subscribers waiting=2 topics=1>"
+    assert repr(server.frontend.subscribers) == "<Subscribers waiting=2 topics=1>"
 
 
 async def test_follow_request_with_duplicate_pending_id_is_rejected(server: ReplicaServer) -> None:
@@ -190,7 +190,7 @@ async def test_snapshot_install_wakes_waiting_subscribers(server: ReplicaServer)
     subscriber.send([-1, "follow", read(offset + 1)])
     await until(lambda: waiting_at(server) == 1)
     machine.restore(newer)
-    server.gateway.serve(TurnEvents(restored=True))
+    server.frontend.serve(TurnEvents(restored=True))
     assert await subscriber.receive() == [-1, Code.OK, [offset + 2, 0, [b"\x01"]]]
 
 
@@ -207,5 +207,5 @@ async def test_subscribers_request_reports_lag_per_subscriber(server: ReplicaSer
     await slow.ask([2, 1, topic.Read(NAME, 0, 1)])  # from the first message
     assert (await observer.ask([-2, "subscribers"]))[2][0][0] == 3
     await slow.close()
-    await until(lambda: len(server.gateway.connections) == 3)
+    await until(lambda: len(server.frontend.connections) == 3)
     assert len((await observer.ask([-3, "subscribers"]))[2]) == 1

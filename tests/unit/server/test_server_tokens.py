@@ -122,7 +122,7 @@ async def test_token_removal_releases_locks_and_closes_sessions_and_connections(
     tmp_path: Path,
 ) -> None:
     async with serving_three(tmp_path, secret=SECRET) as servers:
-        leader = next(server for server in servers if server.gateway.is_serving)
+        leader = next(server for server in servers if server.frontend.is_serving)
         admin = await administrator(leader)
         for name in ("worker", "other"):
             await asked(admin, "token_add", name, KEY, Permissions((), ("*",)))
@@ -133,12 +133,12 @@ async def test_token_removal_releases_locks_and_closes_sessions_and_connections(
         await until(lambda: follower._machine.tokens.find("other") is not None)
         reader = await administrator(follower, "worker")
         reader.send([-1, "follow", topic.Read(JOB, 10**9, 1)])
-        await until(lambda: not follower.gateway.subscribers.is_at_rest)
+        await until(lambda: not follower.frontend.subscribers.is_at_rest)
         assert await asked(admin, "token_remove", "worker")
         assert (await thief.receive())[:2] == [0, Code.SESSION_LOST]
         assert (await other.receive())[:2] == [1, Code.OK]
         assert await reader.receive() is None
-        assert follower.gateway.subscribers.is_at_rest
+        assert follower.frontend.subscribers.is_at_rest
         assert not await asked(admin, "token_remove", "worker")
 
 
@@ -157,7 +157,7 @@ async def test_session_attach_requires_same_token(server: ReplicaServer) -> None
 async def test_token_rotation_forces_reauthentication_but_keeps_session(
     server: ReplicaServer,
 ) -> None:
-    admin, keys_of = await administrator(server), server.gateway._keyring.keys_of
+    admin, keys_of = await administrator(server), server.frontend._keyring.keys_of
     await asked(admin, "token_add", "worker", KEY, Permissions((), ("*",)))
     client, _ = await connected(server, "worker")
     await asked(admin, "token_rotate", "worker", b"2" * 32, 60_000)
@@ -403,7 +403,7 @@ async def test_one_token_cannot_exhaust_subscriber_limit(
 ) -> None:
     monkeypatch.setattr(reads, "WAITS_IN_ALL_MAX", 8)
     await give_tokens(server)
-    waiting = server.gateway.subscribers._waits
+    waiting = server.frontend.subscribers._waits
     greedy = [await administrator(server, "greedy") for _ in range(3)]
     for number, client in enumerate(greedy[:2], 1):
         for identifier in (-1, -2):
@@ -424,7 +424,7 @@ async def test_receive_buffer_limit_evicts_token_with_most_partial_requests(
 ) -> None:
     monkeypatch.setattr(connection, "BUFFERED_BYTES_MAX", 900_000)
     await give_tokens(server)
-    shared = server.gateway.connections.shared
+    shared = server.frontend.connections.shared
     frame = encode_frame([1, 0, variable.Set(TOPIC, bytes(400_000))])
     crowd: list[RawClient] = []
     for number in range(4):
@@ -458,9 +458,9 @@ async def test_snapshot_that_enforces_auth_disconnects_anonymous_subscribers(
     machine.restore(while_open)
     anonymous = await administrator(server, "")
     anonymous.send([-1, "follow", topic.Read(TOPIC, payload[0], 1)])
-    await until(lambda: not server.gateway.subscribers.is_at_rest)
+    await until(lambda: not server.frontend.subscribers.is_at_rest)
     machine.restore(closed)
-    server.gateway.serve(TurnEvents(restored=True))
+    server.frontend.serve(TurnEvents(restored=True))
     assert await anonymous.rest() == []
 
 
@@ -469,7 +469,7 @@ async def test_snapshot_install_forces_token_reauthentication(server: ReplicaSer
     admin = await administrator(server)
     await asked(admin, "token_add", "viewer", KEY, Permissions(("*",), ()))
     viewer = await administrator(server, "viewer")
-    server.gateway.serve(TurnEvents(restored=True))
+    server.frontend.serve(TurnEvents(restored=True))
     assert await viewer.rest() == []
     assert len(await asked(admin, "token_list")) == 1  # the cluster secret stays valid
 
@@ -518,7 +518,7 @@ async def test_self_revocation_is_acknowledged_before_disconnect(
     ops.send([-2, "follow", topic.Read(TOPIC, 99, 1)])
     assert await asked(ops, request_, "ops", *arguments) == answer
     assert await ops.receive() is None
-    assert server.gateway.subscribers.is_at_rest
+    assert server.frontend.subscribers.is_at_rest
 
 
 async def test_restarted_leaderless_replica_serves_stale_reads_only_with_cluster_secret(

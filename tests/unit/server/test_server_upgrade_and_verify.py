@@ -143,7 +143,7 @@ async def test_upgrade_raises_cluster_version_when_all_replicas_support_it(tmp_p
         await until(lambda: follower._engine.leader_hint() is not None)
         assert await ask(follower, "upgrade", False) == [Code.NOT_LEADER, leader.config.listen]
         assert await ask(leader, "upgrade", True) == [Code.OK, {"before": THIS, "after": NEXT.max_version}]
-        code, text = await leader.gateway.proposer.apply(Newer())
+        code, text = await leader.frontend.proposer.apply(Newer())
         assert code == Code.UPGRADE_NEEDED
         assert f"needs cluster version {NEXT.max_version}, but the cluster is at version {THIS}" in text
         assert "`raftcoord upgrade`" in text
@@ -190,7 +190,7 @@ async def test_upgrade_is_rejected_while_replica_runs_older_release(tmp_path: Pa
 
 async def test_upgrade_is_rejected_while_replica_is_down(tmp_path: Path) -> None:
     async with serving_three(tmp_path, [NEXT] * 3) as servers:
-        down = next(server for server in servers if not server.gateway.is_serving)
+        down = next(server for server in servers if not server.frontend.is_serving)
         await down.stop()
         code, text = await ask(leader_of(servers), "upgrade", False)
         assert code == Code.REFUSED
@@ -248,7 +248,7 @@ async def test_verify_stops_diverged_replica_until_replaced(
     with pytest.raises(FatalError, match=f"the state of {name} diverged"):
         await ReplicaServer(wrong.config, Runtime()).start()
     others = [server for server in servers if server is not wrong]
-    await until(lambda: any(server.gateway.is_serving for server in others))
+    await until(lambda: any(server.frontend.is_serving for server in others))
     await write(leader_of(others))
     assert all(server.fatal_error is None for server in others)
     # The remaining replicas report the mismatch, even when asked later.
@@ -316,11 +316,11 @@ async def test_shutdown_aborts_running_hash_check(server: ReplicaServer) -> None
         finally:
             given_up.append(True)
 
-    server.gateway.state_hasher.handle([HashCheckStarted(1, slices())])
+    server.frontend.state_hasher.handle([HashCheckStarted(1, slices())])
     await let_pass(0.01)
-    assert server.gateway.state_hasher in server.gateway.at_work()
+    assert server.frontend.state_hasher in server.frontend.at_work()
     await server.stop()
-    assert not server.gateway.at_work()
+    assert not server.frontend.at_work()
     assert given_up
 
 
@@ -328,7 +328,7 @@ async def test_replica_writing_snapshot_skips_hash_check(servers: list[ReplicaSe
     leader = leader_of(servers)
     await write(leader)
     busy = next(server for server in servers if server is not leader)
-    await until(lambda: len(leader.gateway.reports.all()) == 3)
+    await until(lambda: len(leader.frontend.reports.all()) == 3)
     writing = busy._machine.begin_snapshot()
     found = (await ask(leader, "verify"))[1]
     assert (found["majority"], found["skipped"]) == (True, [busy.config.name])

@@ -1,4 +1,4 @@
-"""The gateway between a replica's client connections and the Raft log.
+"""The frontend of a replica: everything between its client connections and the Raft log.
 
 It owns the client-facing components, passes them the events of each engine turn, and promotes and demotes the
 leader's services.
@@ -60,7 +60,7 @@ from raftcoord.server.proposals.internal_proposer import InternalProposer
 logger = logging.getLogger(__name__)
 
 
-class Gateway:
+class Frontend:
     """Wires up the components between client connections and the log, and drives them each turn.
 
     Args:
@@ -286,7 +286,7 @@ class Gateway:
 
     def __repr__(self) -> str:
         return (
-            f"<Gateway {self._hello.phase.value} serving={self.is_serving} {self.connections!r} "
+            f"<Frontend {self._hello.phase.value} serving={self.is_serving} {self.connections!r} "
             f"{self.session_expirer!r} {self.batcher!r} {self.barrier!r}>"
         )
 
