@@ -18,6 +18,7 @@ import raftcoord
 SECTION = re.compile(r"^(Args|Attributes|Raises|Returns):\n((?: .*\n?|\n)+)", re.MULTILINE)
 ENTRY_BEGINS = re.compile(r"^(?= {4}\S)", re.MULTILINE)
 ENTRY_NAMES = re.compile(r" {4}[\w*, .]+")
+CLIENT_BASE = re.compile(r"\b(?:Async|Sync)ClientBase\b")  # users know only the public subclasses
 OWN = "raftcoord"  # members inherited from other packages, such as `tuple`, are omitted
 
 
@@ -75,8 +76,7 @@ def _class(name: str, kind: type) -> str:
 def _members(kind: type) -> Iterator[tuple[str, Any]]:
     """Yield the documented methods and properties in source order, the class's own before inherited ones."""
     seen = set()
-    # extends a class of the same name: list the base first
-    is_extension = kind.__name__ == kind.__mro__[1].__name__
+    is_extension = kind.__name__ == "Client"  # list `connect` and `close` first, which are in its base
     for home in reversed(kind.__mro__) if is_extension else kind.__mro__:
         for name, value in vars(home).items():
             if name in seen or name.startswith("_") or not home.__module__.startswith(OWN):
@@ -132,8 +132,9 @@ def _parameters(function: Callable[..., Any]) -> str:
 
 def _annotation(annotation: Any) -> str:
     if isinstance(annotation, ForwardRef):
-        return annotation.__forward_arg__
-    return annotation if isinstance(annotation, str) else inspect.formatannotation(annotation)
+        annotation = annotation.__forward_arg__
+    text = annotation if isinstance(annotation, str) else inspect.formatannotation(annotation)
+    return CLIENT_BASE.sub("Client", text)
 
 
 def _default(value: Any) -> str:

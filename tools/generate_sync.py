@@ -50,7 +50,12 @@ SPECIAL_METHODS = {
     "__aiter__": "__iter__",
     "__anext__": "__next__",
 }
-TYPES = {"AsyncIterator": "Iterator", "Block": "SyncBlock", "ClaimBatch": "SyncClaimBatch"}
+TYPES = {
+    "AsyncIterator": "Iterator",
+    "Block": "SyncBlock",
+    "ClaimBatch": "SyncClaimBatch",
+    "AsyncClientBase": "SyncClientBase",
+}
 WORDS = {  # substitutions in docstrings
     r"\btask(s?)\b": r"thread\1",
     r"\ban `async with\b": "a `with",
@@ -196,8 +201,8 @@ class {name}({base}{parameters and f", Generic{parameters}"}):
             for node in self.classes[base].body
             if isinstance(node, ast.FunctionDef) and node.name == "__init__"
         )
-        signature = ast.unparse(method.args)
-        if "client: Client | None" not in signature:
+        signature = sync_types(ast.unparse(method.args))
+        if "client: SyncClientBase | None" not in signature:
             return ""
         wait = "        self._awaited()\n" if self.is_awaitable(name) else ""
         takes_twins = any(re.search(rf"\b{twin}\[", signature) for twin in self.homes)
@@ -284,7 +289,7 @@ def arguments(method: Method, *, converts: bool = True) -> str:
 
     def argument(parameter: ast.arg) -> str:
         name, kind = parameter.arg, "" if parameter.annotation is None else ast.unparse(parameter.annotation)
-        if kind == "Client | None":
+        if kind == "AsyncClientBase | None":
             return f"{name}.aio"
         if re.match(r"Callable\[.*, object\]", kind):  # its result is unused, so it is a callback
             return f"on_callback_thread({name})"

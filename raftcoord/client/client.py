@@ -71,7 +71,7 @@ class OtherLoops(Protocol):
         """Close all sessions other than `own`."""
 
 
-class Client:
+class AsyncClientBase:
     """The part of `raftcoord.aio.Client` that handles depend on. That subclass documents the arguments."""
 
     def __init__(
@@ -429,15 +429,15 @@ def resolve_namespace(namespace: str | Literal[False] | None) -> str | None:
     return namespace
 
 
-def _new_client(addresses: Addresses, namespace: str | None) -> Client:
+def _new_client(addresses: Addresses, namespace: str | None) -> AsyncClientBase:
     """Create a shared client. Its factory is in a higher layer, so it is resolved by name."""
-    create: Callable[..., Client] = pkgutil.resolve_name(
+    create: Callable[..., AsyncClientBase] = pkgutil.resolve_name(
         "raftcoord.objects.client.sync_shared_client:new_shared_client"
     )
     return create(addresses, namespace)
 
 
-registry: Registry[Client] = Registry(
+registry: Registry[AsyncClientBase] = Registry(
     _new_client,
     lambda *where: client_for_address(*where),
     "aio",
@@ -446,14 +446,14 @@ registry: Registry[Client] = Registry(
 )
 
 
-def get_client() -> Client:
+def get_client() -> AsyncClientBase:
     """Return the current asyncio client. Raises RuntimeError if there is none."""
     return registry.current()
 
 
 def client_for_address(
     address: str, namespace: str | None = None, learned: Learned = NOTHING_LEARNED
-) -> Client:
+) -> AsyncClientBase:
     """Return this process's asyncio client for `address`. Used to unpickle clients and handles."""
     client = registry.for_addresses(parse_addresses(address), namespace=namespace)
     client.replicas.add(learned)

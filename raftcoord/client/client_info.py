@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.deadline import Deadline
 from raftcoord.protocol.errors import exception_for
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX
@@ -21,7 +21,9 @@ class ClientInfo(NamedTuple):
     name: str
 
 
-async def client_infos(client: Client, sessions: Sequence[int], deadline: Deadline) -> list[ClientInfo]:
+async def client_infos(
+    client: AsyncClientBase, sessions: Sequence[int], deadline: Deadline
+) -> list[ClientInfo]:
     """Look up the client name for each session id. Raises CallTimeout."""
     infos: list[ClientInfo] = []
     for start in range(0, len(sessions), BATCH_ITEMS_MAX):

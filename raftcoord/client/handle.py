@@ -11,7 +11,7 @@ import uuid
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeAlias, TypeVar
 
-from raftcoord.client.client import Client, client_for_address, get_client
+from raftcoord.client.client import AsyncClientBase, client_for_address, get_client
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.limit_errors import explain_limit
 from raftcoord.client.timeouts import Timeout, parse_timeout
@@ -86,11 +86,11 @@ class Handle:
     # The message for each operation's timeout: "variable 'x' was not set within 1 s".
     TIMEOUT_MESSAGES: ClassVar[TimeoutMessages] = {}
 
-    def __init__(self, name: Name | None = None, client: Client | None = None) -> None:
+    def __init__(self, name: Name | None = None, client: AsyncClientBase | None = None) -> None:
         reject_misplaced_client(name=name)
         self._name: Name = f"{self.KIND}-{uuid.uuid4().hex}" if name is None else name
         self._key = self._key_of(self._name, None)  # report an invalid name before a missing client
-        if client is not None and not isinstance(client, Client):
+        if client is not None and not isinstance(client, AsyncClientBase):
             raise TypeError(f"client must be a raftcoord.aio.Client, not {full_name(client)}")
         self._client = client if client is not None else get_client()
         if self._client.namespace is not None:
@@ -142,7 +142,7 @@ class Handle:
     def _what(self) -> str:
         return f"{self.KIND} {self._name!r:.200}"
 
-    def _key_of(self, name: Name, client: Client | None) -> bytes:
+    def _key_of(self, name: Name, client: AsyncClientBase | None) -> bytes:
         """Return the object's key in the store. If `client` is None, no namespace is applied.
 
         Raises:
@@ -234,7 +234,9 @@ def full_name(client: object) -> str:
 def reject_misplaced_client(**arguments: object) -> None:
     """Raise TypeError if one of a constructor's other positional arguments is a client."""
     for parameter, value in arguments.items():
-        if isinstance(getattr(value, "_aio", value), Client):  # a synchronous client wraps an asyncio client
+        if isinstance(
+            getattr(value, "_aio", value), AsyncClientBase
+        ):  # a synchronous client wraps an asyncio client
             raise TypeError(f"a client was passed as `{parameter}`: pass it by keyword, as client=client")
 
 

@@ -19,7 +19,7 @@ from typing import Any
 from msgspec import Struct
 
 from raftcoord.client.callbacks import wrap_callback
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.core import Core
 from raftcoord.client.logs import get_logger
 from raftcoord.client.ownership import Owner, current_owner, is_running, parent_owner
@@ -45,7 +45,7 @@ class Hold(Struct, frozen=True, eq=False):
         return self.core.is_alive(self.session)
 
 
-def new_hold(client: Client, fence: int, detail: Any = None) -> Hold:
+def new_hold(client: AsyncClientBase, fence: int, detail: Any = None) -> Hold:
     """Return the hold for a grant that the caller has just received."""
     core = client.core
     return Hold(fence, core.session, core, current_owner(), detail)

@@ -52,7 +52,7 @@ class UnclosedClients:
 def _creator_frame() -> FrameType | None:
     """Return the frame that called the client's constructors, or None if it belongs to raftcoord."""
     frame: FrameType | None = sys._getframe(2)
-    while frame is not None and frame.f_code.co_qualname == "Client.__init__":
+    while frame is not None and frame.f_code.co_qualname.endswith("ClientBase.__init__"):
         frame = frame.f_back
     return None if frame is None or frame.f_globals.get("__name__", "").startswith("raftcoord.") else frame
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, NoReturn, ParamSpec, Self, TypeVar
 
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Handle
 from raftcoord.client.holdings import Hold, Holdings, new_hold
 from raftcoord.client.logs import get_logger
@@ -49,7 +49,7 @@ class LeaseHandle(Handle):
     def __init__(
         self,
         name: Name | None = None,
-        client: Client | None = None,
+        client: AsyncClientBase | None = None,
         *,
         on_lost: Callable[[], object] | None = None,
     ) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final, NamedTuple
 
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.deadline import Deadline
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
@@ -31,7 +31,7 @@ class StaleRead(NamedTuple):
     age_s: float | None = None
 
 
-async def stale_read(client: Client, operation: Operation[Any], deadline: Deadline) -> StaleRead:
+async def stale_read(client: AsyncClientBase, operation: Operation[Any], deadline: Deadline) -> StaleRead:
     """Execute a read on any replica. Raises CallTimeout."""
     code, payload = await request_any_replica(client, deadline, "look", operation)
     if code:
@@ -41,7 +41,7 @@ async def stale_read(client: Client, operation: Operation[Any], deadline: Deadli
 
 
 async def request_any_replica(
-    client: Client, deadline: Deadline, request: str, *arguments: Any
+    client: AsyncClientBase, deadline: Deadline, request: str, *arguments: Any
 ) -> tuple[int, Any]:
     """Send a request that any replica may serve, and retry until one responds. Raises CallTimeout."""
     while True:

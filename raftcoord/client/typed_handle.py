@@ -6,7 +6,7 @@ from collections.abc import Callable
 from types import UnionType
 from typing import Any, Generic, cast
 
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Handle
 from raftcoord.client.typed_values import Stored, T, converters
 from raftcoord.protocol.values import Name
@@ -24,7 +24,7 @@ class TypedHandle(Handle, Generic[T]):
     def __init__(
         self,
         name: Name | None = None,
-        client: Client | None = None,
+        client: AsyncClientBase | None = None,
         *,
         type: type[T] | UnionType | None = None,
     ) -> None:

@@ -11,7 +11,7 @@ from raftcoord.dask.handle import DaskHandle
 from raftcoord.dask.names import seconds
 from raftcoord.protocol.errors import NotConnected
 from raftcoord.protocol.public import public
-from raftcoord.sync.client import Client as StoreClient
+from raftcoord.sync.client import SyncClientBase
 
 
 @public("raftcoord.dask")
@@ -26,7 +26,7 @@ class Event(DaskHandle[aio.Event]):
 
     KIND: ClassVar[str] = "event"
 
-    def _make(self, client: StoreClient) -> aio.Event:
+    def _make(self, client: SyncClientBase) -> aio.Event:
         return aio.Event(self._store_name, client.aio)
 
     def wait(self, timeout: Timeout = None) -> Any:

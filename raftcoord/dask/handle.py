@@ -18,7 +18,7 @@ from raftcoord.client.handle import Handle
 from raftcoord.dask import bridge
 from raftcoord.dask.names import store_name
 from raftcoord.dask.shared_clients import Carried, shared_clients
-from raftcoord.sync.client import Client as StoreClient
+from raftcoord.sync.client import SyncClientBase
 
 _H = TypeVar("_H", bound=Handle)
 _S = TypeVar("_S", bound="DaskHandle[Any]")
@@ -49,7 +49,7 @@ class DaskHandle(Generic[_H]):
         self._dask_client = client
         self._address = None if address is None else parse_addresses(address)
         self._carried: Carried | None = None
-        self._store: tuple[StoreClient, _H] | None = None
+        self._store: tuple[SyncClientBase, _H] | None = None
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}>"
@@ -83,7 +83,7 @@ class DaskHandle(Generic[_H]):
 
     # The underlying handle
 
-    def _make(self, client: StoreClient) -> _H:
+    def _make(self, client: SyncClientBase) -> _H:
         """Create the underlying raftcoord handle."""
         raise NotImplementedError
 

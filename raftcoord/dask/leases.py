@@ -22,7 +22,7 @@ from raftcoord.objects.semaphore.handle import InconsistentMaxLeases, check_max_
 from raftcoord.protocol.errors import CallTimeout, LockLost, NotConnected, NotHolder, OutcomeUnknown
 from raftcoord.protocol.public import public
 from raftcoord.sync.blocks import ends_block
-from raftcoord.sync.client import Client as StoreClient
+from raftcoord.sync.client import SyncClientBase
 from raftcoord.sync.lease_handle import make_held_check
 
 _H = TypeVar("_H", bound=LeaseBlock)
@@ -163,7 +163,7 @@ class Lock(DaskLease[aio.Lock]):
             client = scheduler_rpc
         super().__init__(name, client, address)
 
-    def _make(self, client: StoreClient) -> aio.Lock:
+    def _make(self, client: SyncClientBase) -> aio.Lock:
         return aio.Lock(self._store_name, client.aio)
 
     def acquire(self, blocking: bool = True, timeout: Timeout = None) -> Any:
@@ -230,7 +230,7 @@ class MultiLock(DaskLease[aio.MultiLock]):
     def _options(self) -> dict[str, Any]:
         return {"names": self.names}
 
-    def _make(self, client: StoreClient) -> aio.MultiLock:
+    def _make(self, client: SyncClientBase) -> aio.MultiLock:
         return aio.MultiLock(self._store_names, client.aio)
 
     def acquire(self, blocking: bool = True, timeout: Timeout = None, num_locks: int | None = None) -> Any:
@@ -296,7 +296,7 @@ class Semaphore(DaskLease[aio.Semaphore]):
     def _options(self) -> dict[str, Any]:
         return {"name": self.name, "max_leases": self.max_leases}
 
-    def _make(self, client: StoreClient) -> aio.Semaphore:
+    def _make(self, client: SyncClientBase) -> aio.Semaphore:
         return aio.Semaphore(self.max_leases, self._store_name, client.aio)
 
     def __await__(self) -> Generator[Any, None, Semaphore]:

@@ -21,7 +21,7 @@ from raftcoord.dask.shared_clients import Carried
 from raftcoord.objects.topic.handle import check_from_offset
 from raftcoord.protocol.errors import CallTimeout, RaftcoordError
 from raftcoord.protocol.public import public
-from raftcoord.sync.client import Client as StoreClient
+from raftcoord.sync.client import SyncClientBase
 
 
 @public("raftcoord.dask")
@@ -48,7 +48,7 @@ class Pub(DaskHandle[StoredPub]):
         super().__init__(name, client, address)
         self._outbox: Outbox | None = None
 
-    def _make(self, client: StoreClient) -> StoredPub:
+    def _make(self, client: SyncClientBase) -> StoredPub:
         topic = StoredPub(self._store_name, client.aio)
         self._outbox = outboxes.for_topic(topic)
         return topic
@@ -174,7 +174,7 @@ class Sub(DaskHandle[StoredSub]):
         self._from_offset = check_from_offset(from_offset)
         self._subscribe()
 
-    def _make(self, client: StoreClient) -> StoredSub:
+    def _make(self, client: SyncClientBase) -> StoredSub:
         sub = StoredSub(
             self._store_name,
             self._from_offset,

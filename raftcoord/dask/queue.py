@@ -10,7 +10,7 @@ from distributed import Client as DaskClient
 from distributed import Future
 
 from raftcoord import aio
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.logs import get_logger
 from raftcoord.client.session.grant_handoff import GrantCheck, accepted_by
 from raftcoord.client.timeouts import Timeout
@@ -22,7 +22,7 @@ from raftcoord.objects.queue.operations import ALL, Get
 from raftcoord.objects.queue.options_handle import ItemOptions, check_maxsize, put_operation
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
-from raftcoord.sync.client import Client as StoreClient
+from raftcoord.sync.client import SyncClientBase
 
 logger = get_logger(__name__)
 
@@ -38,7 +38,7 @@ class StoredQueue(aio.Queue):
 
     _removing: asyncio.Task[Any] | None = None  # a `close` that the caller may not have awaited
 
-    def __init__(self, name: Name, maxsize: int | None, client: Client) -> None:
+    def __init__(self, name: Name, maxsize: int | None, client: AsyncClientBase) -> None:
         super().__init__(name, maxsize or None, client)
         self._declared_options.stop_enforcing()
 
@@ -102,7 +102,7 @@ class Queue(DaskHandle[StoredQueue]):
     def _options(self) -> dict[str, Any]:
         return {"name": self.name, "maxsize": self.maxsize}
 
-    def _make(self, client: StoreClient) -> StoredQueue:
+    def _make(self, client: SyncClientBase) -> StoredQueue:
         return StoredQueue(self._store_name, self.maxsize, client.aio)
 
     def put(

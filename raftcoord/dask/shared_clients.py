@@ -25,7 +25,7 @@ from raftcoord.client.addresses import (
 )
 from raftcoord.client.timeouts import Timeout
 from raftcoord.sync import client as sync_client
-from raftcoord.sync.client import Client
+from raftcoord.sync.client import SyncClientBase
 from raftcoord.sync.loop_thread import stop_loop_thread
 
 DEFAULTS: dict[str, Any] = {"raftcoord": {"addresses": None, "session-ttl": "10s", "timeout": "30s"}}
@@ -51,8 +51,8 @@ class SharedClients:
     def _reset(self) -> None:
         self._lock = green.native_lock()
         self._workers: list[Addresses] = []  # one entry per worker with the plugin, newest last
-        self._created: dict[Addresses, Client] = {}
-        self._used_outside: set[Client] = set()
+        self._created: dict[Addresses, SyncClientBase] = {}
+        self._used_outside: set[SyncClientBase] = set()
 
     def addresses(self, explicit: Addresses | None, carried: Carried | None) -> Addresses:
         """Resolve the replica addresses for a handle.
@@ -102,7 +102,9 @@ class SharedClients:
             return Carried(addresses, client.aio.replicas.learned)
         return carried if carried and carried.addresses == addresses else Carried(addresses, NOTHING_LEARNED)
 
-    def client(self, explicit: Addresses | None, carried: Carried | None = None, *, outside: bool) -> Client:
+    def client(
+        self, explicit: Addresses | None, carried: Carried | None = None, *, outside: bool
+    ) -> SyncClientBase:
         """Return the shared client for the resolved addresses, creating it if necessary.
 
         Args:
@@ -119,7 +121,7 @@ class SharedClients:
             self._used_outside.add(client)
         return client
 
-    def _make(self, addresses: Addresses, session_ttl: Timeout = None) -> Client:
+    def _make(self, addresses: Addresses, session_ttl: Timeout = None) -> SyncClientBase:
         client = raftcoord.Client(
             None
             if addresses == self._discovered
@@ -132,7 +134,7 @@ class SharedClients:
         self._created[addresses] = client
         return client
 
-    def enter(self, addresses: Addresses, session_ttl: Timeout) -> Client:
+    def enter(self, addresses: Addresses, session_ttl: Timeout) -> SyncClientBase:
         """Register a worker that uses these addresses, and return its client."""
         with self._lock:
             self._workers.append(addresses)
@@ -140,7 +142,7 @@ class SharedClients:
             addresses, lambda resolved: self._make(resolved, session_ttl)
         )
 
-    def leave(self, addresses: Addresses) -> Client | None:
+    def leave(self, addresses: Addresses) -> SyncClientBase | None:
         """Unregister a worker. Return the client to close, or None if it is still in use or not ours."""
         with self._lock:
             if addresses in self._workers:
@@ -170,7 +172,7 @@ def _local_cluster_addresses() -> Addresses | None:
     return None if address is None else parse_addresses(address)
 
 
-def close(client: Client) -> None:
+def close(client: SyncClientBase) -> None:
     """Close a client, and stop the loop thread if it is idle. Blocks for about a second at most."""
     client.close()
     stop_loop_thread()

@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 from distributed import Client, Future
 
 from raftcoord import aio
-from raftcoord.client.client import Client as AioClient
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.timeouts import Timeout
 from raftcoord.dask import bridge, futures
@@ -19,7 +19,7 @@ from raftcoord.dask.names import Record, decode, encode, min_timeout, seconds
 from raftcoord.objects.variable.operations import CompareAndSet, Delete, Get
 from raftcoord.protocol.errors import CallTimeout, Code
 from raftcoord.protocol.public import public
-from raftcoord.sync.client import Client as StoreClient
+from raftcoord.sync.client import SyncClientBase
 
 
 class _CachedState(NamedTuple):
@@ -33,7 +33,7 @@ _UNSET: Final = _CachedState(0, None)
 
 # Shared by all handles in the process, because each task creates new handles. A stale entry only costs an
 # extra request. Used only on the loop thread.
-_cache_by_client: Final[WeakKeyDictionary[AioClient, dict[bytes, _CachedState]]] = WeakKeyDictionary()
+_cache_by_client: Final[WeakKeyDictionary[AsyncClientBase, dict[bytes, _CachedState]]] = WeakKeyDictionary()
 CACHED_MAX: Final = 10_000  # variables per client
 
 
@@ -135,7 +135,7 @@ class Variable(DaskHandle[StoredVariable]):
 
     KIND: ClassVar[str] = "variable"
 
-    def _make(self, client: StoreClient) -> StoredVariable:
+    def _make(self, client: SyncClientBase) -> StoredVariable:
         return StoredVariable(self._store_name, client.aio)
 
     def set(

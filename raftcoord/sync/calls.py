@@ -28,7 +28,7 @@ from raftcoord.client.session.grant_handoff import Receipt, set_receipt
 
 _T = TypeVar("_T")
 # These methods start even if their thread was already interrupted. Otherwise a lock would stay held.
-_RELEASE_METHODS: Final = (".release", ".resign", ".leave", ".ack", ".nack", ".__aexit__", "Client.close")
+_RELEASE_METHODS: Final = (".release", ".resign", ".leave", ".ack", ".nack", ".__aexit__", "Base.close")
 _SETTLE_AFTER_S: Final = 0.005  # unless another call comes first
 
 

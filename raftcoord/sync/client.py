@@ -32,10 +32,10 @@ _R = TypeVar("_R")
 Listener = Callable[[ClientState], object]
 
 
-class Client:
+class SyncClientBase:
     """The part of `raftcoord.Client` that handles depend on. That subclass documents the arguments."""
 
-    _AIO: ClassVar[type[aio_client.Client]] = aio_client.Client
+    _AIO: ClassVar[type[aio_client.AsyncClientBase]] = aio_client.AsyncClientBase
 
     def __init__(
         self,
@@ -107,7 +107,7 @@ class Client:
         return self._aio.closed
 
     @property
-    def aio(self) -> aio_client.Client:
+    def aio(self) -> aio_client.AsyncClientBase:
         """The underlying asyncio client. Use it only on the loop thread, for example through `run`."""
         return self._aio
 
@@ -195,10 +195,10 @@ class Client:
 
 
 # Tracks the asyncio clients, not their facades: a session and its locks outlive a garbage-collected facade.
-_clients: weakref.WeakSet[aio_client.Client] = weakref.WeakSet()
+_clients: weakref.WeakSet[aio_client.AsyncClientBase] = weakref.WeakSet()
 
 
-def clients_in_use() -> list[aio_client.Client]:
+def clients_in_use() -> list[aio_client.AsyncClientBase]:
     """Return the asyncio clients behind the synchronous clients that have a session or are opening one."""
     return [client for client in list(_clients) if client._is_in_use]
 
@@ -214,7 +214,7 @@ def _close_all() -> None:
         call(_close_together(clients))
 
 
-async def _close_together(clients: Iterable[aio_client.Client]) -> None:
+async def _close_together(clients: Iterable[aio_client.AsyncClientBase]) -> None:
     for error in await asyncio.gather(*(client.close() for client in clients), return_exceptions=True):
         if error is not None:
             raise error
@@ -223,13 +223,13 @@ async def _close_together(clients: Iterable[aio_client.Client]) -> None:
 call_at_exit(_close_all)
 
 
-def _new_client(addresses: Addresses, namespace: str | None) -> Client:
+def _new_client(addresses: Addresses, namespace: str | None) -> SyncClientBase:
     """Create a shared client. The public class is in a higher layer, so it is resolved by name."""
-    kind: type[Client] = pkgutil.resolve_name("raftcoord:Client")
+    kind: type[SyncClientBase] = pkgutil.resolve_name("raftcoord:Client")
     return kind(addresses, namespace=namespace or False, set_as_default=False)
 
 
-registry: Registry[Client] = Registry(
+registry: Registry[SyncClientBase] = Registry(
     _new_client,
     lambda *client_args: client_for_address(*client_args),
     "sync",
@@ -238,7 +238,7 @@ registry: Registry[Client] = Registry(
 )
 
 
-def get_client() -> Client:
+def get_client() -> SyncClientBase:
     """Return the current synchronous client. Raises RuntimeError if there is none."""
     if is_abandoned_at_exit():
         raise green.silent_exit()  # end this thread silently, as `call` does
@@ -247,7 +247,7 @@ def get_client() -> Client:
 
 def client_for_address(
     address: str, namespace: str | None = None, learned: Learned = NOTHING_LEARNED
-) -> Client:
+) -> SyncClientBase:
     """Return this process's synchronous client for `address`. Used to unpickle clients and handles."""
     client = registry.for_addresses(parse_addresses(address), namespace=namespace)
     client.aio.replicas.add(learned)

@@ -22,7 +22,7 @@ from raftcoord.client.handle import Handle, full_name, missing_attribute_error, 
 from raftcoord.client.typed_handle import TypedHandle
 from raftcoord.client.typed_values import Stored
 from raftcoord.protocol.values import Name
-from raftcoord.sync.client import Client, client_for_address, get_client
+from raftcoord.sync.client import SyncClientBase, client_for_address, get_client
 from raftcoord.sync.loop_thread import loop_thread
 
 _P = ParamSpec("_P")
@@ -38,7 +38,7 @@ class SyncHandle:
 
     _aio: Handle
 
-    def __init__(self, client: Client, aio: Handle) -> None:
+    def __init__(self, client: SyncClientBase, aio: Handle) -> None:
         self._client = client
         self._aio = aio
 
@@ -74,14 +74,14 @@ def _restore(kind: Any, options: dict[str, Any], *client_args: Any) -> Any:
     return kind(client=client_for_address(*client_args), **options)
 
 
-def given_or_current(client: Client | None, **others: object) -> Client:
+def given_or_current(client: SyncClientBase | None, **others: object) -> SyncClientBase:
     """Return `client`, or the current client for None. Raises TypeError, or RuntimeError if there is none.
 
     Args:
         others: the constructor's other positional arguments, where a client would be a mistake.
     """
     reject_misplaced_client(**others)
-    if client is not None and not isinstance(client, Client):
+    if client is not None and not isinstance(client, SyncClientBase):
         raise TypeError(f"client must be a raftcoord.Client, not {full_name(client)}")
     return client if client is not None else get_client()
 
@@ -108,7 +108,7 @@ class SyncTypedHandle(SyncHandle):
 
     _aio: TypedHandle[Any]
 
-    def __init__(self, client: Client, aio: TypedHandle[Any]) -> None:
+    def __init__(self, client: SyncClientBase, aio: TypedHandle[Any]) -> None:
         SyncHandle.__init__(self, client, aio)
         self._converters = aio.detach_converters()
         self._value: Callable[[Any], Any] | None = None if self._converters is None else self._converted

@@ -22,7 +22,7 @@ from msgspec import Struct, structs
 
 from raftcoord.client.background import BackgroundTasks
 from raftcoord.client.callbacks import ignore_error
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.follower_reads import PendingRead
 from raftcoord.client.ownership import Owner, current_owner, set_caller
 from raftcoord.client.session.grant_handoff import Receipt, set_receipt
@@ -144,7 +144,10 @@ class RelayedCore:
     connection = None  # the loop thread decides when to write
 
     def __init__(
-        self, client: Client, loop: asyncio.AbstractEventLoop, on_state: Callable[[ClientState], None]
+        self,
+        client: AsyncClientBase,
+        loop: asyncio.AbstractEventLoop,
+        on_state: Callable[[ClientState], None],
     ) -> None:
         self.client, self.loop, self._on_state = client, loop, on_state
         self.borrowed = borrowed = client.core

@@ -16,10 +16,10 @@ import contextvars
 from collections import deque
 from typing import Final
 
-from raftcoord.client import client as aio_client
 from raftcoord.client.background import BackgroundTasks
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.protocol.errors import ClientClosed, LimitReached
-from raftcoord.sync.client import Client
+from raftcoord.sync.client import SyncClientBase
 from raftcoord.sync.loop_thread import call, loop_thread, submit
 from raftcoord.sync.relay import RelayedCore
 
@@ -40,11 +40,11 @@ class RelayPool:
         cluster_version: as reported to the latest session that connected; None before that.
     """
 
-    def __init__(self, owner: aio_client.Client, kind: type[Client]) -> None:
+    def __init__(self, owner: AsyncClientBase, kind: type[SyncClientBase]) -> None:
         self._owner, self._kind = owner, kind
         self.relays: dict[asyncio.AbstractEventLoop, RelayedCore] = {}
         self.cluster_version: int | None = None
-        self._idle: deque[tuple[aio_client.Client, float]] = deque()  # with the time of return, newest last
+        self._idle: deque[tuple[AsyncClientBase, float]] = deque()  # with the time of return, newest last
         self._closing = BackgroundTasks()
         self._sweep_timer: asyncio.TimerHandle | None = None
 
@@ -78,7 +78,7 @@ class RelayPool:
         self.relays[loop] = RelayedCore(client, loop, self._owner._notify_listeners)
         self._schedule_sweep()
 
-    def _new_client(self) -> aio_client.Client:
+    def _new_client(self) -> AsyncClientBase:
         """Return the asyncio client of a synchronous client, which is closed when the process exits."""
         owner = self._owner
         client = self._kind(owner.addresses, name=owner.name, namespace=False, set_as_default=False).aio
@@ -87,7 +87,7 @@ class RelayPool:
         client.add_listener(lambda state: self._learn_from(client))
         return client
 
-    def _learn_from(self, client: aio_client.Client) -> None:
+    def _learn_from(self, client: AsyncClientBase) -> None:
         self._owner.replicas.add(client.replicas.learned)
         self.cluster_version = client.cluster_version or self.cluster_version
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Any, Final, Generic, NamedTuple, overload
 
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Handle
 from raftcoord.client.lease_handle import Guard
 from raftcoord.client.timeouts import Timeout
@@ -44,7 +44,7 @@ class Bell(Handle):
     def __init__(
         self,
         name: Name | None = None,
-        client: Client | None = None,
+        client: AsyncClientBase | None = None,
         *,
         volume: int = LOUD,
         on_ring: Callable[[int], object] | None = None,
@@ -78,7 +78,7 @@ class Bell(Handle):
 class Listener(Handle, Generic[T]):
     """Hears a bell."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: AsyncClientBase) -> None:
         super().__init__("x", client)
 
     def __aiter__(self) -> Listener[T]:
@@ -115,7 +115,7 @@ from raftcoord.objects.bell import handle
 from raftcoord.objects.bell.handle import LOUD, BellStatus
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
-from raftcoord.sync.client import Client
+from raftcoord.sync.client import SyncClientBase
 from raftcoord.sync.handle import SyncHandle, given_or_current, on_callback_thread
 
 
@@ -128,7 +128,7 @@ class Bell(SyncHandle):
     def __init__(
         self,
         name: Name | None = None,
-        client: Client | None = None,
+        client: SyncClientBase | None = None,
         *,
         volume: int = LOUD,
         on_ring: Callable[[int], object] | None = None,

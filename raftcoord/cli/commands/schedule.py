@@ -14,7 +14,7 @@ from raftcoord.cli.options import AliasedGroup, Duration, address_option, connec
 from raftcoord.cli.output import echo
 from raftcoord.cli.tables import make_table, table_console
 from raftcoord.cli.values import parse_value
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.console.schedules import COLUMNS, ScheduleView, time_text
 from raftcoord.console.texts import json_text, name_text
 from raftcoord.objects.schedule.handle import put_now
@@ -57,7 +57,7 @@ def ls(prefix: str, as_json: bool) -> None:
         table_console().print(table)
 
 
-async def _fetch_schedules(names: list[Name], client: Client) -> list[ScheduleView]:
+async def _fetch_schedules(names: list[Name], client: AsyncClientBase) -> list[ScheduleView]:
     """Fetch the status of each schedule, skipping any that were deleted in the meantime."""
     statuses = await asyncio.gather(*(Schedule(name, client=client).status() for name in names))
     return [

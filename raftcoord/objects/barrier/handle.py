@@ -5,7 +5,7 @@ from __future__ import annotations
 from threading import BrokenBarrierError
 from typing import Any, ClassVar, NamedTuple
 
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Errors, Handle, checked_count, count_and_name, reject_misplaced_client
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.barrier.operations import Arrive, Break, Reset, Status
@@ -69,7 +69,9 @@ class Barrier(Handle):
         ),
     }
 
-    def __init__(self, parties: int | str, name: Name | None = None, client: Client | None = None) -> None:
+    def __init__(
+        self, parties: int | str, name: Name | None = None, client: AsyncClientBase | None = None
+    ) -> None:
         reject_misplaced_client(parties=parties, name=name)
         number, name = count_and_name(parties, name)
         self._parties = checked_count(number, HOLDERS_MAX, "parties", "Barrier")

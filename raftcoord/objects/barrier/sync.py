@@ -9,7 +9,7 @@ from raftcoord.objects.barrier import handle
 from raftcoord.objects.barrier.handle import BarrierStatus
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
-from raftcoord.sync.client import Client
+from raftcoord.sync.client import SyncClientBase
 from raftcoord.sync.handle import SyncHandle, given_or_current
 
 
@@ -30,7 +30,9 @@ class Barrier(SyncHandle):
 
     _aio: handle.Barrier
 
-    def __init__(self, parties: int | str, name: Name | None = None, client: Client | None = None) -> None:
+    def __init__(
+        self, parties: int | str, name: Name | None = None, client: SyncClientBase | None = None
+    ) -> None:
         client = given_or_current(client, parties=parties, name=name)
         aio = handle.Barrier(parties, name, client.aio)
         SyncHandle.__init__(self, client, aio)

@@ -25,7 +25,7 @@ _R = TypeVar("_R")
 
 
 @public("raftcoord.aio")
-class Client(base.Client):
+class Client(base.AsyncClientBase):
     """An asyncio client, holding one session with a raftcoord cluster.
 
     It connects on first use, or explicitly with `connect` or `async with`. Concurrent calls share one

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.client_info import ClientInfo
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.stale_reads import stale_read
@@ -120,7 +120,7 @@ class NameListing:
 
     def __init__(
         self,
-        client: Client,
+        client: AsyncClientBase,
         prefix: str | NameScope = "",
         *,
         kind: str | None = None,

@@ -6,7 +6,7 @@ import asyncio
 from types import TracebackType
 from typing import Any, Final, Self, Unpack, cast
 
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.timeouts import Timeout, parse_timeout
 from raftcoord.client.typed_values import T
 from raftcoord.objects.client.pipeline_sender_handle import Backlog, Write
@@ -33,7 +33,7 @@ class Pipeline:
     unacknowledged.
     """
 
-    def __init__(self, client: Client, timeout: Timeout = None) -> None:
+    def __init__(self, client: AsyncClientBase, timeout: Timeout = None) -> None:
         self._backlog = Backlog(client, parse_timeout(timeout), lambda function: function())
         self._now = client.clock.now
         self._yielded_at = self._now()

@@ -25,7 +25,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftcoord.client import forking
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Handle
 from raftcoord.objects.queue.handle import Queue
 from raftcoord.objects.queue.operations import Put
@@ -71,7 +71,10 @@ class Backlog:
     """
 
     def __init__(
-        self, client: Client, timeout_s: float | None, call_soon: Callable[[Callable[[], None]], object]
+        self,
+        client: AsyncClientBase,
+        timeout_s: float | None,
+        call_soon: Callable[[Callable[[], None]], object],
     ) -> None:
         self._client = client
         self._timeout_s = timeout_s

@@ -20,7 +20,7 @@ _R = TypeVar("_R")
 
 
 @public("raftcoord")
-class Client(base.Client):
+class Client(base.SyncClientBase):
     """A synchronous client, holding one session with a raftcoord cluster.
 
     It connects on first use, or explicitly with `connect` or `with`. Any number of threads can share it. If

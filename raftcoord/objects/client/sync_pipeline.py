@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from raftcoord.objects.queue.sync import Queue
     from raftcoord.objects.topic.sync import Pub
     from raftcoord.objects.variable.sync import Variable
-    from raftcoord.sync.client import Client
+    from raftcoord.sync.client import SyncClientBase
 
 
 @public("raftcoord")
@@ -33,7 +33,7 @@ class Pipeline:
     unacknowledged.
     """
 
-    def __init__(self, client: Client, timeout: Timeout = None) -> None:
+    def __init__(self, client: SyncClientBase, timeout: Timeout = None) -> None:
         self._client = client
         self._backlog = Backlog(client.aio, parse_timeout(timeout), _on_loop_thread)
 

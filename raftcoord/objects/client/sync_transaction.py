@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from raftcoord.objects.queue.sync import Claim, Queue
     from raftcoord.objects.topic.sync import Pub
     from raftcoord.objects.variable.sync import Variable
-    from raftcoord.sync.client import Client
+    from raftcoord.sync.client import SyncClientBase
     from raftcoord.sync.lease_handle import SyncLeaseHandle
 
 _R = TypeVar("_R")
@@ -34,7 +34,7 @@ class Transaction:
     Writes are buffered, and applied atomically after the function returns.
     """
 
-    def __init__(self, client: Client, deadline: Deadline) -> None:
+    def __init__(self, client: SyncClientBase, deadline: Deadline) -> None:
         self._client = client
         self._aio = transaction_handle.Transaction(client.aio, deadline)
 
@@ -112,7 +112,7 @@ def aio_of(given: Any, method: str, of: str = "transaction") -> Any:
     return aio
 
 
-def transact(client: Client, function: Callable[[Transaction], _R], timeout: Timeout) -> _R:
+def transact(client: SyncClientBase, function: Callable[[Transaction], _R], timeout: Timeout) -> _R:
     """Implement `Client.transact`: retry `function` until an attempt commits or fails."""
     check_function(function, "transact")
     deadline = Deadline(timeout, client.aio.clock.now, "a transaction")

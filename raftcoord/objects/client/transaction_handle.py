@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from raftcoord.client.batches import pack_items
 from raftcoord.client.callbacks import check_function
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.handle import Handle
 from raftcoord.client.holdings import Hold
@@ -98,7 +98,7 @@ class Transaction:
     Writes are buffered, and applied atomically after the function returns.
     """
 
-    def __init__(self, client: Client, deadline: Deadline) -> None:
+    def __init__(self, client: AsyncClientBase, deadline: Deadline) -> None:
         self._client, self._deadline = client, deadline
         self._conditions: list[_Part] = []
         self._changes: list[_Part] = []
@@ -480,7 +480,7 @@ def _is_same_variable(first: Handle, other: Handle) -> bool:
 
 
 async def transact(
-    client: Client, function: Callable[[Transaction], Awaitable[_R] | _R], deadline: Deadline
+    client: AsyncClientBase, function: Callable[[Transaction], Awaitable[_R] | _R], deadline: Deadline
 ) -> _R:
     """Implement `Client.transact`: retry `function` until an attempt commits or fails."""
     check_function(function, "transact")

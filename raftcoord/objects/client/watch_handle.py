@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from raftcoord.client.background import LoopLocal
 from raftcoord.client.callbacks import ignore_error
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.follower_reads import PendingRead, Response
 from raftcoord.client.states import ClientState
 from raftcoord.client.timeouts import Timeout, parse_timeout
@@ -63,7 +63,7 @@ class Watch:
 
     def __init__(
         self,
-        client: Client,
+        client: AsyncClientBase,
         prefix: str,
         *,
         deleted: bool = True,
@@ -214,7 +214,7 @@ class Watch:
 
 
 def changes_under(
-    client: Client, prefix: str, kind: Any, *, deleted: bool, skip_invalid: bool, is_sync: bool
+    client: AsyncClientBase, prefix: str, kind: Any, *, deleted: bool, skip_invalid: bool, is_sync: bool
 ) -> ChangeBuffer[Change]:
     """Return the source of a watch on a prefix, whose values have the type `kind` unless that is None."""
     watch = Watch(client, prefix, deleted=deleted, unpack=bytes)

@@ -7,7 +7,7 @@ from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.event import handle
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
-from raftcoord.sync.client import Client
+from raftcoord.sync.client import SyncClientBase
 from raftcoord.sync.handle import SyncHandle, given_or_current
 
 
@@ -25,7 +25,7 @@ class Event(SyncHandle):
 
     _aio: handle.Event
 
-    def __init__(self, name: Name | None = None, client: Client | None = None) -> None:
+    def __init__(self, name: Name | None = None, client: SyncClientBase | None = None) -> None:
         client = given_or_current(client, name=name)
         aio = handle.Event(name, client.aio)
         SyncHandle.__init__(self, client, aio)

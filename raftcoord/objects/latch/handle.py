@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, ClassVar
 
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Errors, Handle, checked_count, count_and_name, reject_misplaced_client
 from raftcoord.client.timeouts import Timeout, parse_timeout
 from raftcoord.objects.latch.operations import COUNT_MAX, CountDown, Delete, Left, Wait
@@ -55,7 +55,9 @@ class Latch(Handle):
         Code.CLOSED: (LatchDeleted, "was deleted"),
     }
 
-    def __init__(self, count: int | str, name: Name | None = None, client: Client | None = None) -> None:
+    def __init__(
+        self, count: int | str, name: Name | None = None, client: AsyncClientBase | None = None
+    ) -> None:
         reject_misplaced_client(count=count, name=name)
         number, name = count_and_name(count, name)
         self._begins_at = checked_count(number, COUNT_MAX, "count", "Latch")

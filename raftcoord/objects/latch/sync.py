@@ -7,7 +7,7 @@ from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.latch import handle
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
-from raftcoord.sync.client import Client
+from raftcoord.sync.client import SyncClientBase
 from raftcoord.sync.handle import SyncHandle, given_or_current
 
 
@@ -25,7 +25,9 @@ class Latch(SyncHandle):
 
     _aio: handle.Latch
 
-    def __init__(self, count: int | str, name: Name | None = None, client: Client | None = None) -> None:
+    def __init__(
+        self, count: int | str, name: Name | None = None, client: SyncClientBase | None = None
+    ) -> None:
         client = given_or_current(client, count=count, name=name)
         aio = handle.Latch(count, name, client.aio)
         SyncHandle.__init__(self, client, aio)

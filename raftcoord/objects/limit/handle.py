@@ -6,7 +6,7 @@ from collections.abc import Awaitable
 from types import TracebackType
 from typing import Any, ClassVar, Final
 
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Handle, checked_count, reject_misplaced_client
 from raftcoord.client.timeouts import Timeout, parse_duration_ms
 from raftcoord.objects.limit import compat_handle
@@ -50,7 +50,7 @@ class RateLimit(Handle):
         name: Name | None = None,
         limit: int = 1,
         per: Timeout = "1s",
-        client: Client | None = None,
+        client: AsyncClientBase | None = None,
         *,
         burst: int | None = None,
     ) -> None:

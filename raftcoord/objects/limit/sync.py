@@ -9,7 +9,7 @@ from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.limit import handle
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
-from raftcoord.sync.client import Client
+from raftcoord.sync.client import SyncClientBase
 from raftcoord.sync.handle import SyncHandle, given_or_current
 
 
@@ -40,7 +40,7 @@ class RateLimit(SyncHandle):
         name: Name | None = None,
         limit: int = 1,
         per: Timeout = "1s",
-        client: Client | None = None,
+        client: SyncClientBase | None = None,
         *,
         burst: int | None = None,
     ) -> None:

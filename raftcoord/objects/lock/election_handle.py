@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, ClassVar
 
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import reject_misplaced_client
 from raftcoord.client.holdings import Hold, new_hold
 from raftcoord.client.lease_handle import acquires
@@ -56,7 +56,7 @@ class Election(Lock):
         self,
         name: Name | None = None,
         value: Any = None,
-        client: Client | None = None,
+        client: AsyncClientBase | None = None,
         *,
         on_lost: Callable[[], object] | None = None,
     ) -> None:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, ClassVar, Final, NamedTuple
 
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.client_info import ClientInfo, client_infos
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.handle import checked_count, reject_misplaced_client
@@ -105,7 +105,7 @@ _FIRST_VERSION: Final = 1
 
 
 async def clients_of(
-    client: Client, locks: Sequence[bytes], sessions: Sequence[int], deadline: Deadline
+    client: AsyncClientBase, locks: Sequence[bytes], sessions: Sequence[int], deadline: Deadline
 ) -> list[ClientInfo]:
     """Return a `ClientInfo` for each of `sessions`, which hold or wait for `locks`.
 
@@ -149,7 +149,7 @@ class RLock(Lock):
     def __init__(
         self,
         name: Name | None = None,
-        client: Client | None = None,
+        client: AsyncClientBase | None = None,
         *,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
@@ -248,7 +248,7 @@ class MultiLock(LeaseBlock):
     def __init__(
         self,
         names: Iterable[Name],
-        client: Client | None = None,
+        client: AsyncClientBase | None = None,
         *,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
@@ -257,7 +257,7 @@ class MultiLock(LeaseBlock):
         super().__init__(distinct, client, on_lost=on_lost)
         self._name_by_key = {self._client.key_of(name): name for name in distinct}
 
-    def _key_of(self, name: Name, client: Client | None) -> bytes:
+    def _key_of(self, name: Name, client: AsyncClientBase | None) -> bytes:
         return b""  # there is one key per name instead
 
     def _options(self) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from raftcoord.objects.lock import election_handle, handle
 from raftcoord.objects.lock.handle import RWLockStatus
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
-from raftcoord.sync.client import Client
+from raftcoord.sync.client import SyncClientBase
 from raftcoord.sync.handle import SyncHandle, given_or_current, on_callback_thread
 from raftcoord.sync.lease_handle import SyncBlock, SyncLeaseBlock, SyncLeaseHandle
 
@@ -39,7 +39,7 @@ class RWLock(SyncLeaseHandle):
     def __init__(
         self,
         name: Name | None = None,
-        client: Client | None = None,
+        client: SyncClientBase | None = None,
         *,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
@@ -107,7 +107,7 @@ class Lock(SyncLeaseBlock):
     def __init__(
         self,
         name: Name | None = None,
-        client: Client | None = None,
+        client: SyncClientBase | None = None,
         *,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
@@ -170,7 +170,7 @@ class MultiLock(SyncLeaseBlock):
     def __init__(
         self,
         names: Iterable[Name],
-        client: Client | None = None,
+        client: SyncClientBase | None = None,
         *,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
@@ -245,7 +245,7 @@ class Election(Lock):
         self,
         name: Name | None = None,
         value: Any = None,
-        client: Client | None = None,
+        client: SyncClientBase | None = None,
         *,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
@@ -296,7 +296,7 @@ class RLock(Lock):
     def __init__(
         self,
         name: Name | None = None,
-        client: Client | None = None,
+        client: SyncClientBase | None = None,
         *,
         on_lost: Callable[[], object] | None = None,
     ) -> None:

@@ -20,7 +20,7 @@ from collections.abc import Iterable, Sequence
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.holdings import Hold, Holdings
 from raftcoord.client.logs import get_logger
 from raftcoord.objects.queue.failure_handle import nack_operation, reason_of
@@ -43,7 +43,7 @@ class BatchItem:
 
     __slots__ = ("_client", "_hold", "_holdings", "_key", "is_entered", "is_read")
 
-    def __init__(self, client: Client, key: bytes, holdings: Holdings, hold: Hold) -> None:
+    def __init__(self, client: AsyncClientBase, key: bytes, holdings: Holdings, hold: Hold) -> None:
         self._client, self._key, self._holdings, self._hold = client, key, holdings, hold
         self.is_read = self.is_entered = False
         hold.core.release_on_close(hold, self._operation_on_close)

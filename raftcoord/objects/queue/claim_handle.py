@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Any, ClassVar, Final, Generic, NamedTuple, NoReturn
 
 from raftcoord.client.callbacks import check_function
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Errors, Handle, TimeoutMessages, checked_count
 from raftcoord.client.holdings import Hold, Holdings
 from raftcoord.client.lease_handle import Guard, LeaseHandle
@@ -144,7 +144,7 @@ class Claim(LeaseHandle, Generic[T]):
 
     def __init__(
         self,
-        client: Client,
+        client: AsyncClientBase,
         sources: Sequence[Source],
         timeout: Timeout,
         on_lost: Callable[[], object] | None,

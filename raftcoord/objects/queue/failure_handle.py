@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.objects.queue.operations import (
     ERROR_TYPE_BYTES_MAX,
     NO_REASON,
@@ -131,7 +131,9 @@ def _truncate(text: str, bytes_max: int, *, keep_end: bool) -> bytes:
     return _ELLIPSIS + kept if keep_end else kept + _ELLIPSIS
 
 
-def nack_operation(client: Client, key: bytes, fence: int, delay_ms: int | None, reason: Reason) -> Nack:
+def nack_operation(
+    client: AsyncClientBase, key: bytes, fence: int, delay_ms: int | None, reason: Reason
+) -> Nack:
     """Build a nack. It has no reason if the client records none, or if the cluster cannot store one."""
     if reason == NO_REASON or not client._records_failures or client._is_unsupported(NackExplained):
         return Nack(key, fence, delay_ms)

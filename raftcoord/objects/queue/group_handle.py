@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Any, ClassVar, Generic, NoReturn
 
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Handle, TimeoutMessages, reject_misplaced_client
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import T
@@ -41,7 +41,7 @@ class QueueGroup(Handle, Generic[T]):
     KIND: ClassVar[str] = "queue"
     TIMEOUT_MESSAGES: ClassVar[TimeoutMessages] = dict.fromkeys(CLAIM_MANY, "stayed empty")
 
-    def __init__(self, queues: Iterable[Queue[T] | Name], client: Client | None = None) -> None:
+    def __init__(self, queues: Iterable[Queue[T] | Name], client: AsyncClientBase | None = None) -> None:
         reject_misplaced_client(queues=queues)
         if isinstance(queues, str | bytes) or not isinstance(queues, Iterable):
             raise TypeError(

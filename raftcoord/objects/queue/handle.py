@@ -10,7 +10,7 @@ from types import UnionType
 from typing import Any, ClassVar, Final, Literal, NoReturn, overload
 
 from raftcoord.client.batches import pack_items
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import TimeoutMessages, reject_misplaced_client
 from raftcoord.client.logs import get_logger
 from raftcoord.client.timeouts import Timeout
@@ -108,7 +108,7 @@ class Queue(TypedHandle[T]):
         self,
         name: Name | None = None,
         maxsize: int | None = None,
-        client: Client | None = None,
+        client: AsyncClientBase | None = None,
         *,
         retry_delay: Timeout = None,
         deliveries_max: int | None = None,

@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 
 from msgspec.structs import replace
 
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.timeouts import Timeout, parse_delay_ms, parse_duration_ms
 from raftcoord.objects.queue.operations import (
     DELIVERIES_MAX,
@@ -46,7 +46,7 @@ ACCEPTED_MAX: Final = 1000  # per client; options evicted from this LRU cache ar
 _OPTIONS_ACCEPTED_CODES: Final = frozenset({Code.EMPTY, Code.FULL, Code.CLOSED})
 
 _Accepted: TypeAlias = OrderedDict[tuple[bytes, tuple[Any, ...]], None]  # (queue key, option values)
-_accepted_by_client: Final[WeakKeyDictionary[Client, _Accepted]] = WeakKeyDictionary()
+_accepted_by_client: Final[WeakKeyDictionary[AsyncClientBase, _Accepted]] = WeakKeyDictionary()
 
 
 @public("raftcoord")
@@ -70,7 +70,7 @@ class DeclaredOptions:
         key: the queue's packed name.
     """
 
-    def __init__(self, options: Options, client: Client, key: bytes) -> None:
+    def __init__(self, options: Options, client: AsyncClientBase, key: bytes) -> None:
         self._options = options
         self._is_empty = options == NO_OPTIONS
         self._namespace = client.namespace  # stripped from names in error messages
@@ -167,7 +167,9 @@ def parse_options(
     )
 
 
-def with_dead_letters(options: Options, dead_letter: Name | None, client: Client, own_key: bytes) -> Options:
+def with_dead_letters(
+    options: Options, dead_letter: Name | None, client: AsyncClientBase, own_key: bytes
+) -> Options:
     """Return the options with the dead-letter queue's name resolved in the client's namespace.
 
     Raises:

@@ -17,7 +17,7 @@ from raftcoord.objects.queue.sync_base import SyncClaim, SyncClaimBatch, SyncQue
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 from raftcoord.sync.blocks import ends_block
-from raftcoord.sync.client import Client
+from raftcoord.sync.client import SyncClientBase
 from raftcoord.sync.handle import SyncHandle, SyncTypedHandle, given_or_current, on_callback_thread
 
 
@@ -37,7 +37,7 @@ class QueueGroup(SyncQueueGroup, Generic[T]):
 
     _aio: group_handle.QueueGroup[T]
 
-    def __init__(self, queues: Iterable[Queue[T] | Name], client: Client | None = None) -> None:
+    def __init__(self, queues: Iterable[Queue[T] | Name], client: SyncClientBase | None = None) -> None:
         client = given_or_current(client, queues=queues)
         aio = group_handle.QueueGroup(queues, client.aio)  # type: ignore[arg-type]  # it unwraps them
         SyncHandle.__init__(self, client, aio)
@@ -192,7 +192,7 @@ class Queue(SyncQueue, Generic[T]):
         self,
         name: Name | None = None,
         maxsize: int | None = None,
-        client: Client | None = None,
+        client: SyncClientBase | None = None,
         *,
         retry_delay: Timeout = None,
         deliveries_max: int | None = None,

@@ -15,7 +15,7 @@ from raftcoord.objects.queue.group_handle import QueueGroup
 from raftcoord.objects.queue.handle import Queue
 from raftcoord.objects.queue.listed_handle import QueueItem
 from raftcoord.objects.queue.requeue_handle import Requeueing
-from raftcoord.sync.client import Client
+from raftcoord.sync.client import SyncClientBase
 from raftcoord.sync.handle import SyncHandle, SyncTypedHandle
 from raftcoord.sync.lease_handle import SyncLeaseHandle
 
@@ -26,7 +26,7 @@ _Q = TypeVar("_Q", bound="SyncQueue")
 class SyncClaimBatch(list[_C]):
     """A list of claims, and a context manager that requeues the unprocessed items on exit."""
 
-    def __init__(self, claims: Iterable[_C], client: Client, aio: ClaimBatch[Any]) -> None:
+    def __init__(self, claims: Iterable[_C], client: SyncClientBase, aio: ClaimBatch[Any]) -> None:
         super().__init__(claims)
         self._client, self._aio = client, aio
 

@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from raftcoord.client.background import RETRYABLE_ERRORS, BackgroundRetry
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Handle, reject_misplaced_client
 from raftcoord.client.timeouts import Timeout, parse_duration_ms
 from raftcoord.objects.client.names_handle import strip_namespace
@@ -128,7 +128,7 @@ class Schedule(Handle):
         missed: Literal["last", "all", "none"] = "last",
         item: Any = None,
         priority: int = 0,
-        client: Client | None = None,
+        client: AsyncClientBase | None = None,
     ) -> None:
         reject_misplaced_client(name=name, into=into)
         if not isinstance(tz, str | ZoneInfo):
@@ -310,7 +310,7 @@ def _format_period(period_ms: int) -> str:
     return next(f"{period_ms // unit_ms}{unit}" for unit, unit_ms in units if period_ms % unit_ms == 0)
 
 
-async def put_now(name: Name, client: Client, timeout: Timeout = None) -> Name | None:
+async def put_now(name: Name, client: AsyncClientBase, timeout: Timeout = None) -> Name | None:
     """Enqueue a schedule's item now. Return the queue's name, or None if the schedule does not exist."""
     state = await Schedule(name, client=client)._call(Look(client.key_of(name)), timeout)
     if state is None:

@@ -13,7 +13,7 @@ from raftcoord.objects.schedule import handle
 from raftcoord.objects.schedule.handle import ScheduleStatus
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
-from raftcoord.sync.client import Client
+from raftcoord.sync.client import SyncClientBase
 from raftcoord.sync.handle import SyncHandle, given_or_current
 
 
@@ -57,7 +57,7 @@ class Schedule(SyncHandle):
         missed: Literal["last", "all", "none"] = "last",
         item: Any = None,
         priority: int = 0,
-        client: Client | None = None,
+        client: SyncClientBase | None = None,
     ) -> None:
         client = given_or_current(client, name=name, into=into)
         aio = handle.Schedule(

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, ClassVar, NamedTuple
 
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Errors, checked_count, count_and_name, reject_misplaced_client
 from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import LeaseBlock, acquires
@@ -79,7 +79,7 @@ class Semaphore(LeaseBlock):
         self,
         max_leases: int | str = 1,
         name: Name | None = None,
-        client: Client | None = None,
+        client: AsyncClientBase | None = None,
         *,
         on_lost: Callable[[], object] | None = None,
     ) -> None:

@@ -11,7 +11,7 @@ from raftcoord.objects.semaphore import handle
 from raftcoord.objects.semaphore.handle import SemaphoreStatus
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
-from raftcoord.sync.client import Client
+from raftcoord.sync.client import SyncClientBase
 from raftcoord.sync.handle import SyncHandle, given_or_current, on_callback_thread
 from raftcoord.sync.lease_handle import SyncLeaseBlock
 
@@ -37,7 +37,7 @@ class Semaphore(SyncLeaseBlock):
         self,
         max_leases: int | str = 1,
         name: Name | None = None,
-        client: Client | None = None,
+        client: SyncClientBase | None = None,
         *,
         on_lost: Callable[[], object] | None = None,
     ) -> None:

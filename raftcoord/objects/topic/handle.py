@@ -17,7 +17,7 @@ from typing import Any, ClassVar, Final, NamedTuple, cast
 from raftcoord.client.background import LoopLocal
 from raftcoord.client.batches import pack_items
 from raftcoord.client.callbacks import wrap_callback
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.follower_reads import PendingRead
 from raftcoord.client.handle import Errors, TimeoutMessages, checked_count, reject_misplaced_client
@@ -93,7 +93,7 @@ class Pub(TypedHandle[T]):
     def __init__(
         self,
         name: Name,
-        client: Client | None = None,
+        client: AsyncClientBase | None = None,
         *,
         retention_count: int = RETENTION_COUNT,
         retention_bytes: int = RETENTION_BYTES,
@@ -192,7 +192,7 @@ class Sub(TypedHandle[T]):
         self,
         name: Name,
         from_offset: int | str | None = None,
-        client: Client | None = None,
+        client: AsyncClientBase | None = None,
         *,
         prefetch: int = PREFETCH,
         on_missed: Callable[[int], object] | None = None,

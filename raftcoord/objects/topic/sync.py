@@ -15,7 +15,7 @@ from raftcoord.objects.topic.handle import PREFETCH, RETENTION_BYTES, RETENTION_
 from raftcoord.objects.topic.sync_base import SyncSub
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
-from raftcoord.sync.client import Client
+from raftcoord.sync.client import SyncClientBase
 from raftcoord.sync.handle import SyncTypedHandle, given_or_current, on_callback_thread
 
 
@@ -40,7 +40,7 @@ class Pub(SyncTypedHandle, Generic[T]):
     def __init__(
         self,
         name: Name,
-        client: Client | None = None,
+        client: SyncClientBase | None = None,
         *,
         retention_count: int = RETENTION_COUNT,
         retention_bytes: int = RETENTION_BYTES,
@@ -125,7 +125,7 @@ class Sub(SyncSub, Generic[T]):
         self,
         name: Name,
         from_offset: int | str | None = None,
-        client: Client | None = None,
+        client: SyncClientBase | None = None,
         *,
         prefetch: int = PREFETCH,
         on_missed: Callable[[int], object] | None = None,

@@ -17,7 +17,7 @@ import re
 from typing import Any, ClassVar, Final, NamedTuple
 
 from raftcoord.client.background import BackgroundRetry, LoopLocal, ProcessLocal
-from raftcoord.client.client import Client
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.handle import Handle, reject_misplaced_client
 from raftcoord.client.logs import get_logger
@@ -66,7 +66,7 @@ class Service(Handle):
 
     KIND: ClassVar[str] = "service"
 
-    def __init__(self, name: str, client: Client | None = None) -> None:
+    def __init__(self, name: str, client: AsyncClientBase | None = None) -> None:
         reject_misplaced_client(name=name)
         if not isinstance(name, str):
             raise TypeError(f"a service name must be a str, not {type(name).__qualname__}")

@@ -15,7 +15,7 @@ from raftcoord.objects.variable.sync_base import SyncService, SyncVariable
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 from raftcoord.sync.blocks import ends_block
-from raftcoord.sync.client import Client
+from raftcoord.sync.client import SyncClientBase
 from raftcoord.sync.handle import SyncHandle, SyncTypedHandle, given_or_current
 
 
@@ -32,7 +32,7 @@ class Service(SyncService):
 
     _aio: service_handle.Service
 
-    def __init__(self, name: str, client: Client | None = None) -> None:
+    def __init__(self, name: str, client: SyncClientBase | None = None) -> None:
         client = given_or_current(client, name=name)
         aio = service_handle.Service(name, client.aio)
         SyncHandle.__init__(self, client, aio)
@@ -94,7 +94,7 @@ class Variable(SyncVariable, Generic[T]):
     def __init__(
         self,
         name: Name | None = None,
-        client: Client | None = None,
+        client: SyncClientBase | None = None,
         *,
         type: type[T] | UnionType | None = None,
     ) -> None:

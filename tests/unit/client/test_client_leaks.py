@@ -19,7 +19,7 @@ def without_a_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     async def connect(*arguments: object) -> None:
         """These tests need no cluster."""
 
-    monkeypatch.setattr(aio_client.Client, "connect", connect)
+    monkeypatch.setattr(aio_client.AsyncClientBase, "connect", connect)
     yield
     aio_client.registry.forget_all()
     sync_client.registry.forget_all()
