@@ -213,7 +213,7 @@ class Claim(LeaseHandle, Generic[T]):
     def last_failure(self) -> DeliveryFailure | None:
         """Why the item's latest failed delivery failed, here or in the queue that dead-lettered it.
 
-        None if no delivery has failed, if the store was over quota then, or before cluster version 5.
+        None if no delivery has failed, the store was over quota then, or the cluster version is too old.
         """
         self._content()
         return decode_failure(self._failure)

@@ -394,9 +394,7 @@ class Queue(TypedHandle[T]):
         whose value or headers it has read are nacked instead. A claim that was neither read nor entered is
         also requeued uncounted when it is garbage-collected, or when the client closes.
 
-        A redelivered item on its last delivery (see `deliveries_max`) is returned alone. At cluster version
-        4, so is every item of a queue with `deliveries_max=1`. Before version 4 no item is, and every
-        requeued item counts a delivery.
+        A redelivered item on its last delivery (see `deliveries_max`) is returned alone.
 
         Args:
             count: 1 to 1,000. The batch also ends once it exceeds 4 MiB.
@@ -545,8 +543,7 @@ class Queue(TypedHandle[T]):
         Raises:
             ValueError: the queue has no dead-letter queue.
             CallTimeout: the queue stayed full. A note on the exception says how many items were moved.
-            UnsupportedVersion: the cluster version is 1; run `raftcoord upgrade`. At version 2, items lose
-                their priority.
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
         requeueing = Requeueing(self, limit, timeout)
         while await requeueing.step():

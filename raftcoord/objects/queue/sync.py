@@ -28,7 +28,7 @@ class QueueGroup(SyncQueueGroup, Generic[T]):
     The item with the highest priority is delivered first. Ties go to the queue listed first. `Claim.name`
     identifies the queue that an item came from. The group exists only in the client.
 
-    Calls raise `UnsupportedVersion` before cluster version 3; run `raftcoord upgrade`.
+    Calls raise `UnsupportedVersion` if the cluster version is too old; run `raftcoord upgrade`.
 
     Args:
         queues: 1 to 256 queues or queue names. The options and `type` of a `Queue` apply here too.
@@ -113,7 +113,7 @@ class Claim(SyncClaim, Generic[T]):
     def last_failure(self) -> DeliveryFailure | None:
         """Why the item's latest failed delivery failed, here or in the queue that dead-lettered it.
 
-        None if no delivery has failed, if the store was over quota then, or before cluster version 5.
+        None if no delivery has failed, the store was over quota then, or the cluster version is too old.
         """
         with on_behalf_of_this_thread():
             return self._aio.last_failure
@@ -407,9 +407,7 @@ class Queue(SyncQueue, Generic[T]):
         whose value or headers it has read are nacked instead. A claim that was neither read nor entered is
         also requeued uncounted when it is garbage-collected, or when the client closes.
 
-        A redelivered item on its last delivery (see `deliveries_max`) is returned alone. At cluster version
-        4, so is every item of a queue with `deliveries_max=1`. Before version 4 no item is, and every
-        requeued item counts a delivery.
+        A redelivered item on its last delivery (see `deliveries_max`) is returned alone.
 
         Args:
             count: 1 to 1,000. The batch also ends once it exceeds 4 MiB.
@@ -524,8 +522,7 @@ class Queue(SyncQueue, Generic[T]):
         Raises:
             ValueError: the queue has no dead-letter queue.
             CallTimeout: the queue stayed full. A note on the exception says how many items were moved.
-            UnsupportedVersion: the cluster version is 1; run `raftcoord upgrade`. At version 2, items lose
-                their priority.
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
         return self._requeue_dead_letters(timeout, limit=limit, on_progress=on_progress)
 

@@ -249,7 +249,6 @@ class Schedule(Handle):
 
         Raises:
             UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
-            WrongType: on cluster version 2, the variable with the schedule's name holds an unrelated value.
         """
         times, _, queue, definition = self._require_plan("run")
         refusals = BackgroundRetry(self._what, self._client.rng)

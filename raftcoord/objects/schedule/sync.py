@@ -113,6 +113,5 @@ class Schedule(SyncHandle):
 
         Raises:
             UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
-            WrongType: on cluster version 2, the variable with the schedule's name holds an unrelated value.
         """
         self._client.run(self._aio.run())
