@@ -17,7 +17,7 @@ MUTATE_ARGS ?=
 SWEEP_ARGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check unit-tests test test-slow test-all test-go test-typescript compatible package pins simulate disk-sweep gateway-limits jepsen model-check mutate coverage docs generate screenshot lint format bench bench-dask celery-suites clean
+.PHONY: help demo check unit-tests test test-slow test-all test-go test-typescript compatible bytecodes package pins simulate disk-sweep gateway-limits jepsen model-check mutate coverage docs generate screenshot lint format bench bench-dask celery-suites clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -50,6 +50,9 @@ test-typescript: $(VENV)/.installed clients/typescript/node_modules ## Check the
 
 compatible: $(VENV)/.created ## Test with the lowest supported dependencies and with every installed Python
 	.ci/compatible $(BIN)/python $(VENV)/compatible
+
+bytecodes: $(VENV)/.created ## Record the bytecodes per call for every installed Python; tests allow 3 % more
+	.ci/bytecodes $(BIN)/python $(VENV)/compatible
 
 package: $(VENV)/.created ## Build and install the wheel and sdist, and check the files in cluster/
 	.ci/package $(BIN)/python $(VENV)/package

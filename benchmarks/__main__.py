@@ -21,6 +21,7 @@ from benchmarks.harness.figures import OWN, Figure
 from benchmarks.harness.host import describe_host
 from benchmarks.scenarios import (
     big_state,
+    bytecodes,
     failover,
     http_api,
     pauses,
@@ -47,6 +48,7 @@ SECTIONS: Final = {
     "http-cpu": "CPU per call through the HTTP API, for idempotency keys, locks and claims",
     "zones": "writes, reads, locks and failover with a round-trip time of 0, 1 and 5 ms between servers",
     "trips": "round trips per call, to the leader and to the followers",
+    "bytecodes": "bytecodes per call in the client, the leader and a follower",
     "failover": "pause of a writer and of a blocked consumer when the leader is shut down, killed or frozen",
     "restart": "restart time of three killed replicas with a 400 MB store",
     "memory": "memory use per small variable",
@@ -162,6 +164,7 @@ def _measure(options: argparse.Namespace, systems: Collection[System], folder: P
     figures += scale.measure(sections, sizes, folder=folder, say=say)
     figures += sizing.measure(sections, count=options.variables, folder=folder, say=say)
     figures += round_trips.measure(sections, folder=folder, say=say)
+    figures += bytecodes.measure(sections, folder=folder, say=say)
     figures += big_state.measure(sections, folder=folder, say=say)
     return figures + pauses.measure(
         sections,

@@ -1,0 +1,182 @@
+"""Counts the bytecodes per call in the client, the leader and a follower.
+
+Times on a shared machine vary by more than most changes gain or lose, but these counts are the same in every
+run. `bytecodes.json` records them per Python version, and a test fails if a count grows by more than 3 %.
+
+    python -m benchmarks.scenarios.bytecodes                 compares the counts with the recorded ones
+    python -m benchmarks.scenarios.bytecodes --profile set   also lists the bytecodes of each function
+    make bytecodes                                           records the counts of every installed Python
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+import tempfile
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Final, TypeAlias
+
+from benchmarks.harness.figures import Figure
+from benchmarks.harness.lockstep import ROLES, Lockstep, Profile, gather, with_cluster
+from raftcoord import aio
+
+SECTION: Final = "bytecodes"
+RECORD: Final = Path(__file__).with_suffix(".json")
+PYTHON: Final = f"{sys.version_info.major}.{sys.version_info.minor}"
+TOLERANCE: Final = 0.03
+VALUE: Final = b"x" * 256
+BATCH_CLIENTS: Final = 100
+LONE_CALLS: Final = 10
+BATCHED_CALLS: Final = 2  # per client
+
+Call: TypeAlias = Callable[[], Awaitable[object]]
+Counts: TypeAlias = dict[str, dict[str, int]]  # bytecodes per call, by load and role
+
+
+async def _set(client: aio.Client) -> Call:
+    variable = aio.Variable("variable", client=client)
+    return lambda: variable.set(VALUE)
+
+
+async def _get(client: aio.Client) -> Call:
+    variable = aio.Variable("variable", client=client)
+    await variable.set(VALUE)
+    return variable.get
+
+
+async def _lock(client: aio.Client) -> Call:
+    lock = aio.Lock("lock", client=client)
+
+    async def acquire_and_release() -> None:
+        await lock.acquire()
+        await lock.release()
+
+    return acquire_and_release
+
+
+async def _claim(client: aio.Client) -> Call:
+    queue = aio.Queue("queue", client=client)
+    await queue.put_many([VALUE] * (1 + LONE_CALLS))
+
+    async def claim_and_ack() -> None:
+        await (await queue.claim()).ack()
+
+    return claim_and_ack
+
+
+# For each load: the function that prepares a client's call, and the number of clients.
+LOADS: Final[dict[str, tuple[Callable[[aio.Client], Awaitable[Call]], int]]] = {
+    "set": (_set, 1),
+    "get": (_get, 1),
+    "lock": (_lock, 1),
+    "claim": (_claim, 1),
+    "batched-set": (_set, BATCH_CLIENTS),
+    "batched-get": (_get, BATCH_CLIENTS),
+}
+
+
+async def _repeat(call: Call, times: int) -> None:
+    for _ in range(times):
+        await call()
+
+
+def _profile(cluster: Lockstep, load: str) -> dict[str, dict[str, float]]:
+    """Run a load, and return the bytecodes per call, by role and function."""
+    prepare, client_count = LOADS[load]
+    times = LONE_CALLS if client_count == 1 else BATCHED_CALLS
+    calls = cluster.run(gather(map(prepare, cluster.clients(client_count))))
+    # The first call fills caches, and finishes the work of timers that have just fired.
+    cluster.count(gather(_repeat(call, 1) for call in calls))
+    profiles = cluster.count(gather(_repeat(call, times) for call in calls))
+    return {role: _per_call(profile, times * client_count) for role, profile in profiles.items()}
+
+
+def _per_call(profile: Profile, call_count: int) -> dict[str, float]:
+    """Name the functions, the costliest first, and leave out the code that generates the load."""
+    return {
+        f"{code.co_qualname} ({code.co_filename}:{code.co_firstlineno})": profile[code] / call_count
+        for code in sorted(profile, key=profile.__getitem__, reverse=True)
+        if code.co_filename != __file__
+    }
+
+
+def count(loads: Iterable[str], folder: Path, *, prints_profile: bool = False) -> Counts:
+    """Run the loads on a new cluster in `folder`, and return their counts."""
+    profiles = with_cluster(folder, lambda cluster: {load: _profile(cluster, load) for load in loads})
+    counts: Counts = {load: {} for load in profiles}
+    for load, roles in profiles.items():
+        for role, profile in roles.items():
+            counts[load][role] = round(sum(profile.values()))
+            if prints_profile:
+                for function, bytecodes in profile.items():
+                    print(f"{load} {role:8} {bytecodes:7.1f} {function}")
+    return counts
+
+
+def read_record() -> dict[str, Counts]:
+    """Return the recorded counts by Python version."""
+    record: dict[str, Counts] = json.loads(RECORD.read_text(encoding="utf-8"))
+    return record
+
+
+def regressions(counts: Counts, recorded: Mapping[str, Mapping[str, int]]) -> Iterator[str]:
+    """Describe each count that exceeds its recorded count by more than `TOLERANCE`."""
+    for load, roles in counts.items():
+        for role, bytecodes in roles.items():
+            before = recorded[load][role]
+            if bytecodes > before * (1 + TOLERANCE):
+                yield (
+                    f"{load}: the {role} runs {bytecodes} bytecodes per call, which is over {TOLERANCE:.0%} "
+                    f"more than the {before} recorded for Python {PYTHON}"
+                )
+
+
+def measure(sections: set[str], *, folder: Path, say: Callable[[str], None]) -> list[Figure]:
+    """Run `bytecodes` if it is in `sections`, and return its figures."""
+    if SECTION not in sections:
+        return []
+    say(f"bytecodes, on Python {PYTHON}")
+    return [
+        Figure(name=f"bytecodes per {load}: {role}", unit="", section=SECTION, values=(bytecodes,))
+        for load, roles in count(LOADS, folder / SECTION).items()
+        for role, bytecodes in roles.items()
+    ]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.scenarios.bytecodes",
+        description="Count the bytecodes per call, and fail if a count exceeds its recorded count.",
+    )
+    parser.add_argument("loads", nargs="*", metavar="LOAD", help=f"{', '.join(LOADS)} (default: all)")
+    parser.add_argument("--profile", action="store_true", help="list the bytecodes of each function")
+    parser.add_argument("--rewrite", action="store_true", help="record the counts for this Python version")
+    options = parser.parse_args()
+    if unknown := sorted(set(options.loads) - set(LOADS)):
+        parser.error(f"unknown load {', '.join(unknown)}; choose from {', '.join(LOADS)}")
+    if options.rewrite and options.loads:
+        parser.error("--rewrite records all loads; do not name any")
+    with tempfile.TemporaryDirectory(prefix="raftcoord-") as folder:
+        loads = [load for load in LOADS if load in (options.loads or LOADS)]
+        counts = count(loads, Path(folder), prints_profile=options.profile)
+    print(f"Python {PYTHON:6}", *(f"{role:>9}" for role in ROLES))
+    for load, roles in counts.items():
+        print(f"{load:13}", *(f"{bytecodes:9}" for bytecodes in roles.values()))
+    record = read_record()
+    if options.rewrite:
+        record[PYTHON] = counts
+        RECORD.write_text(json.dumps(dict(sorted(record.items())), indent=2) + "\n", encoding="utf-8")
+    if PYTHON not in record:
+        sys.exit(f"No counts are recorded for Python {PYTHON}. Record them with: make bytecodes")
+    if found := list(regressions(counts, record[PYTHON])):
+        advice = (
+            f"Find the cause with `{parser.prog} --profile LOAD`, or accept the cost with `make bytecodes`."
+        )
+        sys.exit("\n".join([*found, advice]))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
