@@ -37,7 +37,7 @@ def lost_tail_unnoticed(patch: Patch) -> None:
     patch.setattr(recovery._WalReplay, "check_tail_not_lost", lambda self: None)
 
 
-def synced_taken_for_the_end(patch: Patch) -> None:
+def sync_mark_used_as_log_end(patch: Patch) -> None:
     patch.setattr(diagnosis, "proven_log_end", lambda disk, path: SyncedMark(disk, path).read())
 
 
@@ -54,7 +54,7 @@ def vote_forgotten_in_repair(patch: Patch) -> None:
     patch.setattr(repair, "_UNKNOWN_VOTE", None)
 
 
-def elections_ignore_the_floor(patch: Patch) -> None:
+def elections_ignore_vote_floor(patch: Patch) -> None:
     """Recovery reports the right floor, so only stage 2 can see this."""
     create = elections.Elections.__init__
 
@@ -84,7 +84,7 @@ def floor_is_never_reached(patch: Patch) -> None:
     patch.setattr(elections.Elections, "may_campaign", lambda self: False)
 
 
-def log_archived_before_the_floor_is_stored(patch: Patch) -> None:
+def log_archived_before_floor_is_stored(patch: Patch) -> None:
     def repair_log(disk: Any, data_dir: str, end: Any, **options: Any) -> None:
         number = max(repair.segment_numbers(disk, f"{data_dir}/journal")) + 1
         forgetful = end.durable_mark._replace(last_term=0, last_index=0)
@@ -107,15 +107,15 @@ VARIANTS = (
     Variant(lost_tail_unnoticed, "at_rest/young", "last segment: tail zeroed", Outcome.LOSS),
     Variant(lost_tail_unnoticed, "at_rest/after_vote", "last segment: reverted", Outcome.DOUBLE_VOTE),
     Variant(lost_tail_unnoticed, "running/grown_first", "last segment: missing", Outcome.LOSS),
-    Variant(synced_taken_for_the_end, "at_rest/busy", "last segment: tail zeroed", Outcome.LOSS),
+    Variant(sync_mark_used_as_log_end, "at_rest/busy", "last segment: tail zeroed", Outcome.LOSS),
     Variant(synced_is_optional, "at_rest/five_voters", "synced: tail zeroed and file missing", Outcome.LOSS),
     Variant(synced_lags, "at_rest/busy", "last segment: tail zeroed", Outcome.LOSS),
     Variant(
         vote_forgotten_in_repair, "at_rest/after_vote", "first segment: bit flipped", Outcome.DOUBLE_VOTE
     ),
-    Variant(elections_ignore_the_floor, "at_rest/young", "first segment: bit flipped", Outcome.LOSS),
+    Variant(elections_ignore_vote_floor, "at_rest/young", "first segment: bit flipped", Outcome.LOSS),
     Variant(loss_accepted_with_peers, "at_rest/grown_first", "last segment: tail zeroed", Outcome.LOSS),
-    Variant(log_archived_before_the_floor_is_stored, "crash/log_repair", "kill", Outcome.LOSS),
+    Variant(log_archived_before_floor_is_stored, "crash/log_repair", "kill", Outcome.LOSS),
     Variant(never_rejoins, "at_rest/young", "starts: emptied", Outcome.REFUSED),
     Variant(never_repairs, "crash/log_repair", "kill", Outcome.NEEDLESS),
     Variant(floor_is_never_reached, "at_rest/catching_up", "no fault", Outcome.STUCK),

@@ -9,7 +9,7 @@ from typing import Any
 import msgpack
 from hypothesis import example, given
 from hypothesis import strategies as st
-from value_strategies import BLOBS, VALUES, unhurried
+from value_strategies import BLOBS, VALUES, no_deadline
 
 from raftcoord.objects.variable.packed import ValueComparator
 from raftcoord.protocol.values import pack_value
@@ -47,7 +47,7 @@ def similar(value: Any, data: st.DataObject) -> Any:
     return value
 
 
-@unhurried
+@no_deadline
 @given(VALUES, st.data())
 def test_fast_and_slow_comparators_agree_on_similar_values(value: Any, data: st.DataObject) -> None:
     other = similar(value, data)
@@ -58,13 +58,13 @@ def test_fast_and_slow_comparators_agree_on_similar_values(value: Any, data: st.
     compare(*packed)
 
 
-@unhurried
+@no_deadline
 @given(VALUES, VALUES)
 def test_fast_and_slow_comparators_agree_on_unrelated_values(left: Any, right: Any) -> None:
     compare(pack_value(left), pack_value(right))
 
 
-@unhurried
+@no_deadline
 @given(BLOBS, BLOBS, st.binary(max_size=3))
 @example(b"\x91\xd4\x01\x90", b"\x91\xd4\x01\x90", b"")  # a truncated tuple
 def test_fast_and_slow_comparators_agree_on_malformed_blobs(left: bytes, right: bytes, end: bytes) -> None:

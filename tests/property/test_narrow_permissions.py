@@ -165,8 +165,8 @@ def test_listing_and_watch_return_only_permitted_names(
         questions.append(Changes(namespace, prefix, 0))
     for question in questions:
         (needed,) = required_permissions(question)
-        _, (_, *told) = harness.ask(question)
-        found = [each[0] for each in told[-1] or ()] + [each for each in told[:-1] if each]
+        _, (_, *returned) = harness.ask(question)
+        found = [each[0] for each in returned[-1] or ()] + [each for each in returned[:-1] if each]
         for name in found:
             assert Permissions(reads=(needed.pattern,)).missing_permission(variable.Get(name)) is None, (
                 question,

@@ -17,7 +17,7 @@ from value_strategies import (
     SCALARS,
     TEXT,
     VALUES,
-    unhurried,
+    no_deadline,
 )
 
 from raftcoord.machine import Machine
@@ -55,7 +55,7 @@ def described(value: Any) -> Any:
     return type(value), repr(value)
 
 
-@unhurried
+@no_deadline
 @given(VALUES)
 def test_random_values_round_trip_with_canonical_encoding(value: Any) -> None:
     blob = pack_value(value)
@@ -74,7 +74,7 @@ def as_subclass(value: Any) -> Any:
     return own(int=value.int) if kind is uuid.UUID else own(value)
 
 
-@unhurried
+@no_deadline
 @given(SCALARS)
 @example(datetime.datetime(2024, 10, 27, 2, 30, fold=1))
 @example(datetime.time(2, 30, fold=1))
@@ -82,7 +82,7 @@ def test_random_subclass_values_round_trip_as_base_type(value: Any) -> None:
     assert described(unpack_value(pack_value(as_subclass(value)))) == described(value)
 
 
-@unhurried
+@no_deadline
 @given(BLOBS)
 @example(b"\xd6\xff\x00\x00\x00\x00")
 def test_arbitrary_blob_unpacks_to_packable_value_or_is_rejected(blob: bytes) -> None:
@@ -93,7 +93,7 @@ def test_arbitrary_blob_unpacks_to_packable_value_or_is_rejected(blob: bytes) ->
     assert described(unpack_value(pack_value(value))) == described(value)
 
 
-@unhurried
+@no_deadline
 @given(VALUES, st.data())
 def test_corrupt_value_blob_raises_only_protocol_errors(value: Any, data: st.DataObject) -> None:
     blob = bytearray(pack_value(value))
@@ -105,7 +105,7 @@ def test_corrupt_value_blob_raises_only_protocol_errors(value: Any, data: st.Dat
             continue
 
 
-@unhurried
+@no_deadline
 @given(NAMES, NAMES)
 def test_random_names_round_trip_with_distinct_keys(left: Any, right: Any) -> None:
     left_key, right_key = pack_name(left), pack_name(right)
@@ -113,7 +113,7 @@ def test_random_names_round_trip_with_distinct_keys(left: Any, right: Any) -> No
     assert (left_key == right_key) == (described(left) == described(right))
 
 
-@unhurried
+@no_deadline
 @given(st.lists(PLAIN, max_size=6), st.data())
 def test_frame_decoder_reassembles_randomly_split_stream(messages: list[Any], data: st.DataObject) -> None:
     stream = b"".join(map(encode_frame, messages))
@@ -127,7 +127,7 @@ def test_frame_decoder_reassembles_randomly_split_stream(messages: list[Any], da
     assert decoder.buffered_bytes == 0
 
 
-@unhurried
+@no_deadline
 @given(st.lists(st.binary(max_size=60), max_size=6))
 def test_frame_decoder_raises_only_frame_error_on_arbitrary_bytes(pieces: list[bytes]) -> None:
     decoder = FrameDecoder(frame_bytes_max=64)
@@ -139,7 +139,7 @@ def test_frame_decoder_raises_only_frame_error_on_arbitrary_bytes(pieces: list[b
         pass
 
 
-@unhurried
+@no_deadline
 @given(st.binary(max_size=200))
 def test_arbitrary_payload_decodes_to_plain_values_or_raises_frame_error(payload: bytes) -> None:
     try:
@@ -149,7 +149,7 @@ def test_arbitrary_payload_decodes_to_plain_values_or_raises_frame_error(payload
     assert described(decode_payload(msgpack.packb(message))) == described(message)
 
 
-@unhurried
+@no_deadline
 @given(PLAIN | st.lists(PLAIN, max_size=4).flatmap(lambda rest: TAGS.map(lambda tag: [tag, *rest])))
 def test_arbitrary_operation_is_accepted_or_rejected_with_short_reason(plain: Any) -> None:
     refusal = validate_operation(plain, REQUESTS)
@@ -161,7 +161,7 @@ def test_arbitrary_operation_is_accepted_or_rejected_with_short_reason(plain: An
         assert len(refusal.text) < 160
 
 
-@unhurried
+@no_deadline
 @given(INTS | PLAIN, INTS | PLAIN, st.sampled_from([[20, b"n"], [49, 1]]) | PLAIN)
 def test_request_decoder_preserves_sequence_and_acked_of_arbitrary_payload(
     sequence: Any, acked: Any, operation: Any

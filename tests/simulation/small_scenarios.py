@@ -98,10 +98,12 @@ def fault(
 
 
 @contextmanager
-def a_world(one: Scenario, tell: Callable[[float, str, Any], None] | None = None) -> Iterator[CheckedWorld]:
+def open_world(
+    one: Scenario, on_event: Callable[[float, str, Any], None] | None = None
+) -> Iterator[CheckedWorld]:
     """Yield a world and clean it up completely, since late finalizers could warn in another test."""
     with _without_gc_and_logging():
-        world = CheckedWorld(one, tell)
+        world = CheckedWorld(one, on_event)
         try:
             yield world
         finally:
@@ -110,9 +112,11 @@ def a_world(one: Scenario, tell: Callable[[float, str, Any], None] | None = None
 
 
 def after_run(
-    one: Scenario, look: Callable[[CheckedWorld], _T], tell: Callable[[float, str, Any], None] | None = None
+    one: Scenario,
+    look: Callable[[CheckedWorld], _T],
+    on_event: Callable[[float, str, Any], None] | None = None,
 ) -> _T:
     """Run a scenario to completion, then return the result of inspecting its world."""
-    with a_world(one, tell) as world:
+    with open_world(one, on_event) as world:
         world.run()
         return look(world)

@@ -39,13 +39,13 @@ def test_denied_admin_command_fails_promptly_during_leader_change() -> None:
         Fault(at_ms=at_ms, kind="partition", target="leader", last_ms=300, options={"shape": "isolate"})
         for at_ms in range(300, 1500, 600)
     ]
-    plan, told = ClientPlan(threads=(steps, steps)), []  # every second client has the secret
+    plan, events = ClientPlan(threads=(steps, steps)), []  # every second client has the secret
     result = simulate(
         Scenario(seed=1, settings=QUICK, clients=(plan, plan), faults=tuple(cuts), heal_ms=2000),
-        lambda at, who, what: told.append(what),
+        lambda at, who, what: events.append(what),
     )
     assert result.violation is None
-    calls = [each for each in told if isinstance(each, Record)]
+    calls = [each for each in events if isinstance(each, Record)]
     assert any("a token is required" in call.result.errors for call in calls)
     assert max(call.return_at - call.call_at for call in calls) < LEADER_RECHECK_S
 
@@ -53,12 +53,12 @@ def test_denied_admin_command_fails_promptly_during_leader_change() -> None:
 def test_token_rotate_with_keep_old_retains_previous_secret() -> None:
     lines = ("token add worker --write *", "token rotate worker --keep-old 24h", "token list --json")
     steps = tuple(Step(kind="command", name=line, think_ms=50) for line in lines)
-    told: list[object] = []
+    events: list[object] = []
     clients = (ClientPlan(threads=(steps,)),)
     result = simulate(
         Scenario(seed=1, settings=QUICK, clients=clients, heal_ms=500),
-        lambda at, who, what: told.append(what),
+        lambda at, who, what: events.append(what),
     )
     assert result.violation is None
-    listed = [each for each in told if isinstance(each, Record)][-1].result
+    listed = [each for each in events if isinstance(each, Record)][-1].result
     assert [token["secrets"] for token in json.loads(listed.output)] == [2]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from small_scenarios import a_world, fault, scenario
+from small_scenarios import fault, open_world, scenario
 
 from raftcoord.simulator.checked_world import CheckedWorld
 
@@ -13,7 +13,7 @@ from raftcoord.simulator.checked_world import CheckedWorld
 @pytest.fixture
 def world() -> Iterator[CheckedWorld]:
     """Five replicas that have had time to elect a leader, and two active clients."""
-    with a_world(scenario(replicas=5, rounds=9, election_timeout_ms=200, heartbeat_ms=60)) as made:
+    with open_world(scenario(replicas=5, rounds=9, election_timeout_ms=200, heartbeat_ms=60)) as made:
         _begin(made)
         yield made
 
@@ -21,7 +21,7 @@ def world() -> Iterator[CheckedWorld]:
 @pytest.fixture
 def idle() -> Iterator[CheckedWorld]:
     """Five hosts and two clients, none of them running, for link faults."""
-    with a_world(scenario(replicas=5)) as made:
+    with open_world(scenario(replicas=5)) as made:
         yield made
 
 

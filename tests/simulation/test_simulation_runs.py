@@ -215,14 +215,14 @@ def test_simulation_with_snapshots_reaches_every_failpoint() -> None:
     ]
     sent: set[str] = set()
 
-    def tell(_time_s: float, _who: str, what: Any) -> None:
+    def on_event(_time_s: float, _who: str, what: Any) -> None:
         if isinstance(what, dict):
             sent.add(f"send:{what['body']['type']}")
 
     def operations(world: CheckedWorld) -> set[tuple[str, str]]:
         return {each for host in world.replicas.values() for each in host.disk.store.operations}
 
-    done = after_run(scenario(*faults, rounds=4, heal_ms=2000, **COMPACTING), operations, tell)
+    done = after_run(scenario(*faults, rounds=4, heal_ms=2000, **COMPACTING), operations, on_event)
     on_disk = {
         moment
         for moment, (kind, path) in FAILPOINTS.items()

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 from msgspec.structs import replace
-from small_scenarios import a_world, after_run, calling, fault, scenario
+from small_scenarios import after_run, calling, fault, open_world, scenario
 
 from raftcoord import aio
 from raftcoord.machine import Machine, SessionView
@@ -207,7 +207,7 @@ def test_liveness_deadline_extends_while_snapshot_transfer_progresses(
         return {"r3": SimpleNamespace(received=(7, min(int(100 * one.scheduler.now), 300)))}
 
     monkeypatch.setattr(CheckedWorld, "_views", views)
-    with a_world(scenario(clients=0)) as one:
+    with open_world(scenario(clients=0)) as one:
         one._wait_until(lambda: one.scheduler.now > 3.5, 1.0, lambda: "")
         with pytest.raises(Violation, match="after 1 s without faults: no more came"):
             one._wait_until(lambda: False, 1.0, lambda: "no more came")

@@ -256,26 +256,26 @@ class Network(LoopNetwork):
 Test = Callable[..., Coroutine[Any, Any, None]]
 
 
-def connected(**told: Any) -> Callable[[Test], Test]:
+def connected(**settings: Any) -> Callable[[Test], Test]:
     """Give a test a connected `client`; see `unconnected`."""
-    return _with_client(told, connects=True)
+    return _with_client(settings, connects=True)
 
 
-def unconnected(**told: Any) -> Callable[[Test], Test]:
+def unconnected(**settings: Any) -> Callable[[Test], Test]:
     """Give a test a `client` that is not connected yet.
 
     The client has the address of one fake replica per parameter of type `Peer`. The test may also take
     `clock` and `network` parameters.
 
     Args:
-        told: `Peer` fields. Any other keyword is a client option.
+        settings: `Peer` fields. Any other keyword is a client option.
     """
-    return _with_client(told, connects=False)
+    return _with_client(settings, connects=False)
 
 
-def _with_client(told: dict[str, Any], *, connects: bool) -> Callable[[Test], Test]:
-    replica = {name: value for name, value in told.items() if name in Peer.__dataclass_fields__}
-    options = {name: value for name, value in told.items() if name not in replica}
+def _with_client(settings: dict[str, Any], *, connects: bool) -> Callable[[Test], Test]:
+    replica = {name: value for name, value in settings.items() if name in Peer.__dataclass_fields__}
+    options = {name: value for name, value in settings.items() if name not in replica}
 
     def decorate(test: Test) -> Test:
         asked = signature(test).parameters
@@ -286,8 +286,8 @@ def _with_client(told: dict[str, Any], *, connects: bool) -> Callable[[Test], Te
             runtime = replace(options.get("runtime", Runtime()), clock=clock, network=network)
             async with AsyncExitStack() as stack:
                 given = {name: await stack.enter_async_context(Peer(**replica)) for name in names}
-                nobody = stack.enter_context(closing(ReservedPort()))  # refuses connections
-                addresses = [peer.address for peer in given.values()] or [nobody.address]
+                closed_port = stack.enter_context(closing(ReservedPort()))  # refuses connections
+                addresses = [peer.address for peer in given.values()] or [closed_port.address]
                 client = aio.Client(addresses, **{**options, "runtime": runtime, "set_as_default": False})
                 stack.push_async_callback(client.close)
                 if connects:

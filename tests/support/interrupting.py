@@ -58,21 +58,21 @@ def interrupted_at(place: int, function: Callable[[], object], begin: str) -> st
     Returns "" if Python ignored the exception there, and None if the function returned first.
     """
     interrupter = _Interrupter(place, begin)
-    was_told = threading.Event()
+    was_raised = threading.Event()
 
     def run() -> None:
         sys.settrace(interrupter)
         try:
             function()
         except Interrupt:
-            was_told.set()
+            was_raised.set()
         finally:
             sys.settrace(None)
 
     thread = threading.Thread(target=run)
     thread.start()
     thread.join()
-    return interrupter.where if was_told.is_set() else "" if interrupter.where else None
+    return interrupter.where if was_raised.is_set() else "" if interrupter.where else None
 
 
 def everywhere(function: Callable[[], object], begin: str = "") -> Iterator[str]:

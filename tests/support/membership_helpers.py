@@ -18,7 +18,7 @@ def voters(member: Member) -> list[str]:
     return member.engine._recovered.membership_log.latest.voters
 
 
-async def votes(member: Member) -> None:
+async def until_voter(member: Member) -> None:
     """Wait until a replica is a voter according to its own log."""
     await until(lambda: member.engine.status().standing == "voter")
 
@@ -27,11 +27,11 @@ async def join(running: Cluster, name: str, known: Member) -> Member:
     """Add a replica through the member `known`, and wait until it is a voter."""
     newcomer = await running.member(name, known.address)
     await running.change(add(name, newcomer))
-    await votes(newcomer)
+    await until_voter(newcomer)
     return newcomer
 
 
-async def all_see(running: Cluster, count: int) -> None:
+async def until_voter_count(running: Cluster, count: int) -> None:
     """Wait until every running replica sees `count` voters."""
     await until(lambda: {len(voters(member)) for member in running.running} == {count})
 

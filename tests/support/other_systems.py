@@ -81,27 +81,27 @@ def _refuse_proc(event: str, arguments: tuple[Any, ...]) -> None:
 
 def _make_waits_uninterruptible() -> None:
     """Emulate Windows, where Ctrl-C does not interrupt a lock wait: the handler runs afterwards."""
-    set_handler, let_go_on = signal.signal, signal.siginterrupt
+    set_handler, set_interrupt = signal.signal, signal.siginterrupt
 
     def signal_signal(number: int, handler: Any) -> Any:
         before = set_handler(number, handler)  # this also makes the signal interrupt waits
-        let_go_on(number, False)
+        set_interrupt(number, False)
         return before
 
     signal.signal = signal_signal  # type: ignore[assignment]
-    let_go_on(signal.SIGINT, False)
+    set_interrupt(signal.SIGINT, False)
 
 
 def _select_sockets_only() -> None:
     """Make `select` reject anything but sockets, as Winsock does."""
-    of_linux = select.select
+    linux_names = select.select
 
     def only_sockets(*lists: Any) -> Any:
         for each in (each for some in lists[:3] for each in some):
             number = each if isinstance(each, int) else each.fileno()
             if not stat.S_ISSOCK(os.fstat(number).st_mode):
                 raise OSError(10038, "An operation was attempted on something that is not a socket")
-        return of_linux(*lists)
+        return linux_names(*lists)
 
     select.select = only_sockets
 

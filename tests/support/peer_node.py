@@ -56,25 +56,25 @@ class Node:
     ) -> None:
         self.disk = disk = disk or FaultyDisk()
         rng = SeededRng(f"{name}{seed}")
-        folder = DataDirectory.open(disk=disk, rng=rng, path="/data", name=name)
+        directory = DataDirectory.open(disk=disk, rng=rng, path="/data", name=name)
         self.name = name
         self.address = addresses[name]
         self.up: list[str] = []
         self.events: list[str] = []
         self.received: list[m.Envelope] = []
-        self.bootstrap = Bootstrap(folder, name, sorted(addresses))
+        self.bootstrap = Bootstrap(directory, name, sorted(addresses))
         self.membership_log = empty_membership_log(self.bootstrap)
-        self.admission = Admission(folder, self.bootstrap, self.membership_log)
+        self.admission = Admission(directory, self.bootstrap, self.membership_log)
         self.handshake = Handshake(
             name=name,
-            identity=folder.identity,
+            identity=directory.identity,
             client_address=f"client {name}",
             secret=secret,
             secret_old=secret_old,
             bootstrap=self.bootstrap,
             admission=self.admission,
             membership_log=self.membership_log,
-            boot_history=BootHistory(disk, folder, rng),
+            boot_history=BootHistory(disk, directory, rng),
             rng=rng,
             address_book=AddressBook(),
             certificate=Certificate(NO_FILES, MonotonicClock()),

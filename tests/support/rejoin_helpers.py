@@ -10,7 +10,7 @@ from raftcoord.storage.data_directory import RestartRequired
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 
-async def lose_folder(member: Member) -> None:
+async def wipe_data_directory(member: Member) -> None:
     """Wipe the data directory and restart with the same settings."""
     await member.kill()
     member.disk = FaultyDisk()
@@ -18,7 +18,7 @@ async def lose_folder(member: Member) -> None:
     await member.start()
 
 
-async def begins_again(member: Member) -> None:
+async def restart_to_rejoin(member: Member) -> None:
     """Restart the replica once it asks to rejoin, as the server process would."""
     await until(lambda: bool(member.user.failures))
     assert isinstance(member.user.failures[0], RestartRequired), member.user.failures

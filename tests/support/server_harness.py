@@ -31,11 +31,11 @@ def free_address() -> str:
     return free_addresses(1)[0]
 
 
-def make_config(folder: Path, **changes: Any) -> ServerConfig:
-    """Return the configuration of a single-replica cluster in `folder`. Pass `limits` as a dict."""
+def make_config(directory: Path, **changes: Any) -> ServerConfig:
+    """Return the configuration of a single-replica cluster in `directory`. Pass `limits` as a dict."""
     values: dict[str, Any] = {
         "name": "r1",
-        "data_dir": str(folder / "data"),
+        "data_dir": str(directory / "data"),
         "listen": free_address(),
         "peers": {"r1": free_address()},
         "found": "join" not in changes,
@@ -50,10 +50,10 @@ def make_config(folder: Path, **changes: Any) -> ServerConfig:
 
 @contextlib.asynccontextmanager
 async def serving(
-    folder: Path, *, count_from: int = 0, release: Release = THIS_RELEASE, **changes: Any
+    directory: Path, *, count_from: int = 0, release: Release = THIS_RELEASE, **changes: Any
 ) -> AsyncIterator[ReplicaServer]:
     """Run a single replica as leader, and stop it on exit."""
-    config = make_config(folder, **changes)
+    config = make_config(directory, **changes)
     server = ReplicaServer(config, Runtime(clock=LoopClock()), Machine(KINDS, release), count_from=count_from)
     await server.start()
     try:
@@ -65,11 +65,11 @@ async def serving(
 
 @contextlib.asynccontextmanager
 async def serving_three(
-    folder: Path, releases: Sequence[Release] = (THIS_RELEASE,) * 3, **changes: Any
+    directory: Path, releases: Sequence[Release] = (THIS_RELEASE,) * 3, **changes: Any
 ) -> AsyncIterator[list[ReplicaServer]]:
     """Run a three-replica cluster with a leader, and stop it on exit."""
     peers = {name: free_address() for name in ("r1", "r2", "r3")}
-    configs = [make_config(folder / name, name=name, peers=peers, **changes) for name in peers]
+    configs = [make_config(directory / name, name=name, peers=peers, **changes) for name in peers]
     servers = [
         ReplicaServer(config, Runtime(clock=LoopClock()), Machine(KINDS, release))
         for config, release in zip(configs, releases, strict=True)

@@ -7,19 +7,19 @@ import asyncio
 from raftcoord.storage.snapshot.store import SnapshotMeta, SnapshotStore
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
-FOLDER = "/data/snapshots"
+DIRECTORY = "/data/snapshots"
 SEED = 20_240_601
 SLICES = [b"first", b"x" * 100_000, b"", b"y" * 300_000, b"last"]
 
 
 def new_disk() -> FaultyDisk:
     disk = FaultyDisk()
-    disk.make_directory(FOLDER)
+    disk.make_directory(DIRECTORY)
     return disk
 
 
 def open_store(disk: FaultyDisk) -> SnapshotStore:
-    return SnapshotStore.open(disk=disk, directory=FOLDER)
+    return SnapshotStore.open(disk=disk, directory=DIRECTORY)
 
 
 def write(store: SnapshotStore, index: int, term: int = 1, slices: list[bytes] | None = None) -> SnapshotMeta:

@@ -23,7 +23,7 @@ JOB, CONFIG = pack_name("jobs/1"), pack_name("config/x")
 
 
 @pytest.fixture(autouse=True)
-def _believing(monkeypatch: pytest.MonkeyPatch) -> None:
+def _trust_claimed_principal(monkeypatch: pytest.MonkeyPatch) -> None:
     """Accept the principal that a client claims. Authentication has its own tests."""
 
     def authenticate(self: Authenticator, connection: Connection, options: Any) -> bool:
@@ -33,19 +33,19 @@ def _believing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Authenticator, "authenticate", authenticate)
 
 
-async def connected(server: ReplicaServer, bearer: str, **options: Any) -> tuple[RawClient, list[Any]]:
+async def connected(server: ReplicaServer, principal: str, **options: Any) -> tuple[RawClient, list[Any]]:
     """Return a client with a session, and the hello response."""
     client = await RawClient.connect(server)
-    nonce = options.pop("nonce", bearer.encode().ljust(16, b"."))
-    answer = await client.hello("session", {**session_options(nonce, **options), "as": bearer})
+    nonce = options.pop("nonce", principal.encode().ljust(16, b"."))
+    answer = await client.hello("session", {**session_options(nonce, **options), "as": principal})
     if answer[2] == Code.OK:
         client.session = answer[3]["session"]
     return client, answer
 
 
-async def administrator(server: ReplicaServer, bearer: str = SECRET_PRINCIPAL) -> RawClient:
+async def administrator(server: ReplicaServer, principal: str = SECRET_PRINCIPAL) -> RawClient:
     client = await RawClient.connect(server)
-    assert (await client.hello("observer", {"as": bearer}))[2] == Code.OK
+    assert (await client.hello("observer", {"as": principal}))[2] == Code.OK
     return client
 
 

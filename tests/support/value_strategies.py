@@ -49,7 +49,7 @@ PLAIN = st.recursive(
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(TEXT | INTS, inner, max_size=4),
     max_leaves=20,
 )
-unhurried = settings(deadline=None)  # a slow example on a busy machine is not a failure
+no_deadline = settings(deadline=None)  # a slow example on a busy machine is not a failure
 
 
 def extended(code: int, data: bytes) -> bytes:

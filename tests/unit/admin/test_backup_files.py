@@ -188,8 +188,8 @@ def test_restore_and_recover_report_schedules_that_resume(tmp_path: Path) -> Non
     administrator.send(Run(pack_name("run by a program"), definition))
     write_backup(path, harness.machine)
 
-    def begun(folder: str, **without: bool) -> tuple[int, int, int]:
-        _, made = restore.restore(str(path), str(tmp_path / folder), "r1", **without)
+    def begun(directory: str, **without: bool) -> tuple[int, int, int]:
+        _, made = restore.restore(str(path), str(tmp_path / directory), "r1", **without)
         return len(made.schedules), made.schedule_count, made.denied_count
 
     assert begun("all") == (5, 8, 0)

@@ -36,11 +36,11 @@ class Replica:
     def __init__(self, seed: int = 0) -> None:
         self.rng = random.Random(seed)
         self.disk = FaultyDisk()
-        self.folder = DataDirectory.open(disk=self.disk, rng=Runtime().rng, path=PATH, name="a")
-        self.folder.record_members({"a": self.folder.identity})
-        self.store = SnapshotStore.open(disk=self.disk, directory=self.folder.snapshot_directory)
+        self.data_directory = DataDirectory.open(disk=self.disk, rng=Runtime().rng, path=PATH, name="a")
+        self.data_directory.record_members({"a": self.data_directory.identity})
+        self.store = SnapshotStore.open(disk=self.disk, directory=self.data_directory.snapshot_directory)
         self.journal = Journal.open(
-            disk=self.disk, directory=self.folder.journal_directory, segment_bytes=8192, snapshot=None
+            disk=self.disk, directory=self.data_directory.journal_directory, segment_bytes=8192, snapshot=None
         )
         self.last = self.synced = 0
 
@@ -65,7 +65,11 @@ class Replica:
     def copy(self) -> Iterator[dict[str, bytes]]:
         """Copy the data directory in small steps. The last value yielded is the complete copy."""
         copied = {}
-        for directory in (PATH, self.folder.journal_directory, self.folder.snapshot_directory):
+        for directory in (
+            PATH,
+            self.data_directory.journal_directory,
+            self.data_directory.snapshot_directory,
+        ):
             paths = [f"{directory}/{name}" for name in self.disk.list_directory(directory)]
             self.rng.shuffle(paths)
             for path in paths:

@@ -35,10 +35,10 @@ def open_journal(directory: str) -> Journal:
     return Journal.open(disk=Runtime().disk, directory=directory, segment_bytes=65_536, snapshot=None)
 
 
-def make_cluster(folder: Path, logs: dict[str, list[int]]) -> dict[str, str]:
+def make_cluster(root: Path, logs: dict[str, list[int]]) -> dict[str, str]:
     """Create data directories whose log entries have these terms, and return their paths by replica name."""
     runtime = Runtime()
-    paths = {name: str(folder / name) for name in logs}
+    paths = {name: str(root / name) for name in logs}
     opened = [
         DataDirectory.open(disk=runtime.disk, rng=runtime.rng, path=path, name=name)
         for name, path in paths.items()

@@ -30,14 +30,16 @@ class Replica:
         self.count += 1
         self.disk.kill()
         rng = SeededRng(f"{self.name} {self.count}")
-        self.folder = DataDirectory.open(disk=self.disk, rng=rng, path="/data", name=self.name)
-        self.boot_history = BootHistory(self.disk, self.folder, rng)
+        self.data_directory = DataDirectory.open(disk=self.disk, rng=rng, path="/data", name=self.name)
+        self.boot_history = BootHistory(self.disk, self.data_directory, rng)
 
     def meets(self, other: Replica) -> bool:
         """Let another replica check this one, and record its boot id unless it was rolled back."""
         holds = self.boot_history.contains_boot(other.boot_history.last_boot_of(self.name))
         if holds:
-            other.boot_history.record_peer_boot(self.name, self.folder.identity, self.boot_history.boot_id)
+            other.boot_history.record_peer_boot(
+                self.name, self.data_directory.identity, self.boot_history.boot_id
+            )
             self.boot_history.record_confirmation(other.name)
         return holds
 
@@ -100,13 +102,13 @@ def test_rollback_check_applies_only_to_same_identity() -> None:
     a = Replica("a")
     assert a.boot_history.contains_boot([])
     assert a.boot_history.contains_boot(["another identity", "its start"])
-    assert not a.boot_history.contains_boot([a.folder.identity, "a start that is not in the list"])
+    assert not a.boot_history.contains_boot([a.data_directory.identity, "a start that is not in the list"])
 
 
 def test_replica_activates_only_after_quorum_confirms_boot_id() -> None:
     a = Replica("a")
     assert a.boot_history.can_activate("a", "abc"), "it has never been active"
-    a.folder.record_members({"a": a.folder.identity, "b": "1", "c": "2"})
+    a.data_directory.record_members({"a": a.data_directory.identity, "b": "1", "c": "2"})
     a.start()
     assert not a.boot_history.can_activate("a", "abc")
     a.boot_history.record_confirmation("x")

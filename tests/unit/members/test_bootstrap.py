@@ -14,7 +14,7 @@ from autojump_loop import let_pass, until
 from engine_cluster import Cluster, Member, cluster, unstarted
 from loopback import free_addresses
 from manual_world import Fate
-from membership_helpers import add, votes
+from membership_helpers import add, until_voter
 from msgspec.structs import replace
 
 from raftcoord.backup.offline_reader import open_offline_replica
@@ -171,7 +171,7 @@ async def grown() -> AsyncIterator[tuple[Cluster, Member, list[Member]]]:
         for name in "bc":
             other = await running.member(name, running["a"].address)
             await running.change(add(name, other))
-            await votes(other)
+            await until_voter(other)
             others.append(other)
         yield running, running["a"], others
 
@@ -216,7 +216,7 @@ async def test_split_brain_guard_does_not_stop_cluster_that_added_members() -> N
         await until(lambda: a.engine.is_ready_leader)
         newcomer = await running.member("d", a.address)
         await a.engine.change_members(add("d", newcomer))
-        await votes(newcomer)
+        await until_voter(newcomer)
         heal_partition(others)
         await let_pass(20)
         assert not a.user.failures

@@ -12,8 +12,8 @@ import pytest
 from autojump_loop import let_pass, until
 from engine_cluster import Cluster, Member, cluster
 from loopback import free_addresses
-from membership_helpers import add, all_see, votes
-from rejoin_helpers import begins_again, lose_folder, settled
+from membership_helpers import add, until_voter, until_voter_count
+from rejoin_helpers import restart_to_rejoin, settled, wipe_data_directory
 
 from raftcoord.members.membership import remove_member
 
@@ -35,13 +35,13 @@ async def test_replica_listed_in_peers_joins_after_member_add(running: Cluster, 
     await until(lambda: any(command in text for text in newcomer.engine.status().missing))
     assert not newcomer.user.failures
     await running.change(add("d", newcomer))
-    await begins_again(newcomer)
-    await votes(newcomer)
-    await all_see(running, 4)
+    await restart_to_rejoin(newcomer)
+    await until_voter(newcomer)
+    await until_voter_count(running, 4)
     await running.agree()
     await newcomer.kill()
     await newcomer.start()  # with the same configuration
-    await votes(newcomer)
+    await until_voter(newcomer)
 
 
 async def test_replica_listed_in_peers_waits_without_member_add(running: Cluster) -> None:
@@ -61,12 +61,12 @@ async def test_removed_initial_member_rejoins_with_empty_data_directory() -> Non
         gone = running["d"]
         await running.change(partial(remove_member, name="d"))
         await until(lambda: bool(gone.user.failures))
-        await lose_folder(gone)
+        await wipe_data_directory(gone)
         await until(lambda: any("raftcoord member add d" in each for each in gone.engine.status().missing))
         await running.change(add("d", gone))
-        await begins_again(gone)
-        await votes(gone)
-        await all_see(running, 4)
+        await restart_to_rejoin(gone)
+        await until_voter(gone)
+        await until_voter_count(running, 4)
         await running.agree()
 
 
@@ -80,13 +80,13 @@ async def test_replica_listed_in_peers_joins_after_all_initial_members_were_repl
     for name in "abc":
         lost = running[name]
         lost.config = msgspec.structs.replace(lost.config, heal_pause_s=0.0)
-        await lose_folder(lost)
-        await begins_again(lost)
-        await votes(lost)
-        await all_see(running, 3)
+        await wipe_data_directory(lost)
+        await restart_to_rejoin(lost)
+        await until_voter(lost)
+        await until_voter_count(running, 3)
         await settled(running)
     newcomer = await listed(running, "d")
     await until(lambda: any("raftcoord member add d" in each for each in newcomer.engine.status().missing))
     await running.change(add("d", newcomer))
-    await begins_again(newcomer)
-    await votes(newcomer)
+    await restart_to_rejoin(newcomer)
+    await until_voter(newcomer)

@@ -14,8 +14,8 @@ import pytest
 from autojump_loop import let_pass, until
 from engine_cluster import Cluster, Member, cluster
 from manual_replica import SeededRng
-from membership_helpers import SteadyLog, all_see, votes
-from rejoin_helpers import begins_again, lose_folder, settled
+from membership_helpers import SteadyLog, until_voter, until_voter_count
+from rejoin_helpers import restart_to_rejoin, settled, wipe_data_directory
 
 from raftcoord.members.membership import Contact, Membership, initial_membership, replace_member
 from raftcoord.members.membership import Member as MemberOf
@@ -36,9 +36,9 @@ async def test_replica_with_lost_data_directory_rejoins_as_new_member(
         await running.write(b"before")
         await settled(running)
         lost = (await running.followers())[0]
-        await lose_folder(lost)
-        await begins_again(lost)
-        await votes(lost)
+        await wipe_data_directory(lost)
+        await restart_to_rejoin(lost)
+        await until_voter(lost)
         await until(lambda: all(len(each.engine.status().members()) == 3 for each in running.running))
         await running.agree()
         assert lost.values.applied == [b"before"]
@@ -58,15 +58,15 @@ async def test_lost_data_directory_waits_for_member_replace_when_healing_is_disa
         await settled(running)
         lost = (await running.followers())[0]
         lost.config = msgspec.structs.replace(lost.config, heal=off_at == "members")
-        await lose_folder(lost)
+        await wipe_data_directory(lost)
         await let_pass(30)
         assert not lost.user.failures
         assert len((await running.leader()).engine.status().members()) == 3
         (missing,) = lost.engine.status().missing
         assert f"raftcoord member replace {lost.name} --peer {lost.address}" in missing
         await running.change(partial(replace_member, name=lost.name, address=lost.address))
-        await begins_again(lost)
-        await votes(lost)
+        await restart_to_rejoin(lost)
+        await until_voter(lost)
 
 
 async def corrupt_boot_history(victim: Member) -> None:
@@ -97,8 +97,8 @@ async def test_corrupt_boot_history_or_last_write_forces_rejoin_as_new_member(
             data[start:end] = bytes([7]) * (end - start)
     await victim.start()
     assert victim.engine.status().id != victim.name
-    await votes(victim)
-    await all_see(running, 3)
+    await until_voter(victim)
+    await until_voter_count(running, 3)
     await running.agree()
 
 
@@ -153,9 +153,9 @@ async def test_member_replace_is_rejected_after_automatic_rejoin(
     await settled(running)
     lost = (await running.followers())[0]
     change = partial(replace_member, name=lost.name, address=lost.address)
-    await lose_folder(lost)
-    await begins_again(lost)
-    await votes(lost)
+    await wipe_data_directory(lost)
+    await restart_to_rejoin(lost)
+    await until_voter(lost)
     await settled(running)
     with pytest.raises(RequestImpossible, match=f"{lost.name} is still running at {lost.address}; stop it"):
         await running.change(change)
@@ -168,7 +168,7 @@ async def test_lost_data_directory_in_two_voter_cluster_waits_for_operator() -> 
     async with cluster("ab") as running:
         await settled(running)
         lost = (await running.followers())[0]
-        await lose_folder(lost)
+        await wipe_data_directory(lost)
         await let_pass(30)
         assert not lost.user.failures
         assert f"member replace {lost.name}" in lost.engine.status().missing[0]

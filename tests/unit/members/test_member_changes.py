@@ -12,7 +12,7 @@ import pytest
 from autojump_loop import let_pass, until
 from engine_cluster import Cluster, Member, cluster, unstarted
 from loopback import free_addresses
-from membership_helpers import SteadyLog, add, all_see, join, votes
+from membership_helpers import SteadyLog, add, join, until_voter, until_voter_count
 
 from raftcoord.members.membership import Contact, Membership, add_member, remove_member, replace_member
 from raftcoord.members.membership import Member as MemberOf
@@ -30,13 +30,13 @@ async def test_cluster_grows_from_one_to_five_members_and_shrinks_to_three() -> 
         for name in "bcde":
             await join(running, name, running["a"])
             await running.write(name.encode())
-        await all_see(running, 5)
+        await until_voter_count(running, 5)
         await running.agree()
         for name in "ab":
             await running.change(partial(remove_member, name=name))
             await running.write(b"without " + name.encode())
         await until(lambda: len(running.running) == 3)
-        await all_see(running, 3)
+        await until_voter_count(running, 3)
         await running.agree()
         leader = await running.leader()
         await leader.kill()
@@ -118,7 +118,7 @@ async def test_unreachable_learner_does_not_block_new_voter(starts: int) -> None
             await newcomer.kill()
             await newcomer.start()
         await running.change(add("c", newcomer))
-        await votes(newcomer)
+        await until_voter(newcomer)
 
 
 async def test_removed_member_stops_and_refuses_to_restart(running: Cluster) -> None:
@@ -184,8 +184,8 @@ async def test_member_replace_works_with_same_name_and_address(running: Cluster)
     await wiped.start()
     await until(lambda: "member replace" in wiped.engine.status().missing[0])
     await running.change(partial(replace_member, name=lost.name, address=lost.address))
-    await votes(wiped)
-    await all_see(running, 3)
+    await until_voter(wiped)
+    await until_voter_count(running, 3)
     await running.write(b"2")
     await running.agree()
     await wiped.kill()
@@ -222,7 +222,7 @@ async def test_member_replace_works_on_current_leader(running: Cluster) -> None:
     await running.change(partial(replace_member, name=leader.name, address=newcomer.address))
     await until(lambda: leader.user.failures)
     await running.write(b"1")
-    await all_see(running, 3)
+    await until_voter_count(running, 3)
     assert newcomer.engine.status().standing == "voter"
 
 

@@ -10,7 +10,7 @@ from autojump_loop import let_pass, until
 from engine_cluster import Cluster, Member, cluster, unstarted
 from loopback import free_addresses
 from manual_cluster_fixtures import world
-from membership_helpers import add, join, votes
+from membership_helpers import add, join, until_voter
 from msgspec.structs import replace
 
 from raftcoord.members.membership import remove_member, replace_member
@@ -23,7 +23,7 @@ async def replaced(running: Cluster, old: Member) -> Member:
     new = await running.member(old.name, (await running.leader()).address)
     await running.change(partial(replace_member, name=old.name, address=new.address))
     await until(lambda: old.user.failures)
-    await votes(new)
+    await until_voter(new)
     return new
 
 
@@ -59,13 +59,13 @@ async def test_removed_member_learns_of_removal_from_replacement_at_known_addres
     first, second = (member for member in running.members.values() if member is not away)
     newcomer = await running.member(away.name, first.address)
     await running.change(partial(replace_member, name=away.name, address=newcomer.address))
-    await votes(newcomer)
+    await until_voter(newcomer)
     await second.kill()
     wiped = Member(second.name, {second.name: second.address}, join=(newcomer.address,))
     running.members["wiped"] = wiped
     await wiped.start()
     await running.change(partial(replace_member, name=second.name, address=second.address))
-    await votes(wiped)
+    await until_voter(wiped)
     await replaced(running, first)
     await first.kill()
     await away.start()
@@ -237,7 +237,7 @@ async def test_joiner_that_crashed_with_empty_log_becomes_voter_while_learner_is
     async with cluster("a") as running:
         joiner = await crashed_before_first_entry(running)
         await joiner.start()
-        await votes(joiner)
+        await until_voter(joiner)
 
 
 async def test_joiner_with_empty_log_reports_missing_members() -> None:

@@ -35,8 +35,8 @@ from raftcoord.protocol.errors import RequestImpossible
 THREE = initial_membership({name: f"identity of {name}" for name in ("r1", "r2", "r3")})
 
 
-def contact(name: str, identity: str = "new", address: str = "", folder: str = "") -> Contact:
-    return Contact(name, identity, address or f"{name}:1", f"{name}:2", folder)
+def contact(name: str, identity: str = "new", address: str = "", data_dir: str = "") -> Contact:
+    return Contact(name, identity, address or f"{name}:1", f"{name}:2", data_dir)
 
 
 class Cluster:
@@ -137,15 +137,15 @@ def _of(count: int, *, learners: int = 0) -> Cluster:
     cluster = Cluster(initial_membership({name: f"identity of {name}" for name in names[:count]}))
     for name in names[count:]:
         cluster.order(partial(add_member, name=name, address=f"{name}:1", learner=True))
-        cluster.connected[name] = contact(name, folder="/data")
+        cluster.connected[name] = contact(name, data_dir="/data")
     cluster.connected |= {
-        name: contact(name, f"identity of {name}", folder="/data") for name in names[:count]
+        name: contact(name, f"identity of {name}", data_dir="/data") for name in names[:count]
     }
     cluster.run()
     assert cluster.now.is_settled
     assert {member.folder for member in cluster.now.members} == {"/data"}
     cluster.down.add(names[-1])
-    cluster.lost[names[-1]] = contact(names[-1], folder="/data")
+    cluster.lost[names[-1]] = contact(names[-1], data_dir="/data")
     return cluster
 
 
@@ -153,7 +153,7 @@ def test_automatic_rejoin_replaces_member_with_lost_data_directory() -> None:
     cluster = _of(3)
     cluster.run()
     assert cluster.now.expected[0].replaces == "r3"
-    cluster.meet("r3~1", folder="/data")
+    cluster.meet("r3~1", data_dir="/data")
     assert cluster.now.voters == ["r1", "r2", "r3~1"]
     assert cluster.now.is_settled
     assert cluster.now.removed == (RemovedMember("r3", "identity of r3"),)
@@ -163,7 +163,7 @@ def test_automatic_rejoin_replaces_member_with_lost_data_directory() -> None:
 def test_automatic_rejoin_restarts_when_data_directory_is_lost_again(has_taken_over: bool) -> None:
     cluster = _of(3)
     cluster.run()
-    cluster.connected["r3~1"] = contact("r3", "first", folder="/data")
+    cluster.connected["r3~1"] = contact("r3", "first", data_dir="/data")
     if has_taken_over:  # the old member was removed, and the new member is not a voter yet
         cluster.run()
         newcomer = cluster.now.find("r3~1")
@@ -179,9 +179,9 @@ def test_automatic_rejoin_restarts_when_data_directory_is_lost_again(has_taken_o
         cluster.run()
     cluster.down.add("r3~1")
     cluster.slow.add("r3~1")
-    cluster.lost["r3~1"] = contact("r3", "second", folder="/data")
+    cluster.lost["r3~1"] = contact("r3", "second", data_dir="/data")
     cluster.run()
-    cluster.meet("r3~2", "second", folder="/data")
+    cluster.meet("r3~2", "second", data_dir="/data")
     assert cluster.now.voters == ["r1", "r2", "r3~2"]
     assert cluster.now.is_settled
     assert {former.id for former in cluster.now.removed} == {"r3", "r3~1"}
@@ -190,9 +190,9 @@ def test_automatic_rejoin_restarts_when_data_directory_is_lost_again(has_taken_o
 @pytest.mark.parametrize(
     "found",
     [
-        contact("r3", folder="/other"),
-        contact("r3", address="h4:1", folder="/data"),
-        contact("r4", address="r3:1", folder="/data"),
+        contact("r3", data_dir="/other"),
+        contact("r3", address="h4:1", data_dir="/data"),
+        contact("r4", address="r3:1", data_dir="/data"),
         contact("r3"),
     ],
     ids=["another path", "another address", "another name", "an older release"],
@@ -217,11 +217,11 @@ def test_automatic_rejoin_in_two_voter_cluster_applies_only_to_learners() -> Non
 def test_automatic_rejoin_handles_two_lost_data_directories() -> None:
     cluster = _of(5)
     cluster.down.add("r4")
-    cluster.lost["r4"] = contact("r4", folder="/data")
+    cluster.lost["r4"] = contact("r4", data_dir="/data")
     cluster.run()
     assert [each.replaces for each in cluster.now.expected] == ["r4", "r5"]
-    cluster.meet("r5~1", folder="/data")
-    cluster.meet("r4~1", folder="/data")
+    cluster.meet("r5~1", data_dir="/data")
+    cluster.meet("r4~1", data_dir="/data")
     assert cluster.now.voters == ["r1", "r2", "r3", "r4~1", "r5~1"]
     assert cluster.now.is_settled
 
@@ -254,7 +254,7 @@ def test_pending_member_change_does_not_block_automatic_rejoin(order: partial[Me
     cluster.order(order)
     cluster.run()
     assert cluster.now.expected[-1].replaces == "r3"
-    cluster.meet("r3~1", folder="/data")
+    cluster.meet("r3~1", data_dir="/data")
     assert cluster.now.voters == ["r1", "r2", "r3~1"]
     assert len(cluster.now.expected) == 1, "the request is still pending"
 

@@ -11,7 +11,7 @@ import pytest
 from autojump_loop import let_pass, until
 from engine_cluster import Cluster, Member, PartialNetwork, SlowValues, cluster
 from loopback import free_addresses
-from membership_helpers import all_see, join
+from membership_helpers import join, until_voter_count
 from msgspec.structs import replace
 
 from raftcoord.backup.offline_reader import open_offline_replica
@@ -279,7 +279,7 @@ async def restored_twice() -> AsyncIterator[tuple[Member, list[Member]]]:
         backup = await recover(first)
         await first.start(with_counter(1))
         others = [await join(running, name, first) for name in "bc"]
-        await all_see(running, 3)
+        await until_voter_count(running, 3)
         await lose_all(running)
         first.disk = backup
         await recover(first)

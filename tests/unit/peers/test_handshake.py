@@ -43,14 +43,16 @@ class Side:
         self.name = name
         self.disk = disk or FaultyDisk()
         rng = SeededRng(f"{name}{seed}")
-        self.folder = DataDirectory.open(disk=self.disk, rng=rng, path="/data", name=name, joins=joins)
-        self.bootstrap = Bootstrap(self.folder, name, names)
+        self.data_directory = DataDirectory.open(
+            disk=self.disk, rng=rng, path="/data", name=name, joins=joins
+        )
+        self.bootstrap = Bootstrap(self.data_directory, name, names)
         self.membership_log = empty_membership_log(self.bootstrap)
-        self.admission = Admission(self.folder, self.bootstrap, self.membership_log)
-        self.boot_history = BootHistory(self.disk, self.folder, SeededRng(f"{name} lives{seed}"))
+        self.admission = Admission(self.data_directory, self.bootstrap, self.membership_log)
+        self.boot_history = BootHistory(self.disk, self.data_directory, SeededRng(f"{name} lives{seed}"))
         self.handshake = Handshake(
             name=name,
-            identity=self.folder.identity,
+            identity=self.data_directory.identity,
             client_address=f"{name}:7400",
             secret=secret,
             bootstrap=self.bootstrap,
@@ -96,7 +98,7 @@ def test_bootstrap_completes_once_all_identities_are_known() -> None:
     assert [side.bootstrap.is_bootstrapped for side in (a, b, c)] == [False, True, False]
     greet(a, b)  # b reports the peers that it has met
     assert [side.bootstrap.is_bootstrapped for side in (a, b, c)] == [True, True, False]
-    assert a.folder.members == b.folder.members
+    assert a.data_directory.members == b.data_directory.members
 
 
 def test_replica_with_partial_peer_list_stores_all_initial_members() -> None:
@@ -109,7 +111,7 @@ def test_replica_with_partial_peer_list_stores_all_initial_members() -> None:
     c.disk.kill()
     c = Side("c", disk=c.disk, names=["b", "c"], seed="after the move")
     greet(b, c)
-    assert c.folder.members == b.folder.members
+    assert c.data_directory.members == b.data_directory.members
     greet(a, c)
 
 
@@ -276,7 +278,7 @@ def test_bootstrapping_replica_is_rejected_by_existing_cluster() -> None:
 def test_removed_member_is_notified_only_after_authentication() -> None:
     sides = cluster()
     gone, member = sides["a"], sides["b"]
-    member.membership_log.removed = frozenset([gone.folder.identity])
+    member.membership_log.removed = frozenset([gone.data_directory.identity])
     hello = gone.hello("b")
     member.handshake.check_hello(hello)
     reply = parse_hello(member.handshake.make_hello("a", hello)[0])
@@ -291,12 +293,12 @@ def test_removed_member_is_notified_only_after_authentication() -> None:
 def test_removed_joiner_is_told_of_removal_instead_of_member_add(own_log: str) -> None:
     """Otherwise it would wait indefinitely, and its operator would re-add a former member."""
     member, gone = cluster()["b"], Side("d", joins=True)
-    gone.bootstrap.learn_identity("b", member.folder.identity, member.bootstrap.stored_identities)
+    gone.bootstrap.learn_identity("b", member.data_directory.identity, member.bootstrap.stored_identities)
     if own_log == "has it as a member":
-        gone.membership_log.latest = initial_membership({gone.handshake.id: gone.folder.identity})
+        gone.membership_log.latest = initial_membership({gone.handshake.id: gone.data_directory.identity})
     hello = gone.hello("b")
     assert hello.is_member == (own_log == "has it as a member")
-    member.membership_log.removed = frozenset([gone.folder.identity])
+    member.membership_log.removed = frozenset([gone.data_directory.identity])
     member.handshake.check_hello(hello)
     reply = parse_hello(member.handshake.make_hello(gone.handshake.id, hello)[0])
     gone.handshake.check_hello(reply)

@@ -38,10 +38,10 @@ async def test_non_loopback_peer_connection_uses_tls(addresses: dict[str, str]) 
 @pytest.mark.parametrize("tls", [True, False])
 async def test_peer_handshake_detects_man_in_the_middle(tls: bool) -> None:
     """The relay either presents its own certificate, or uses plaintext as if the peer did not support TLS."""
-    own, of_relay, nowhere = free_address(), free_address(), free_address()
-    a, b = Node("a", {"a": nowhere, "b": of_relay}), Node("b", {"a": free_address(), "b": own})
+    own, relay_address, nowhere = free_address(), free_address(), free_address()
+    a, b = Node("a", {"a": nowhere, "b": relay_address}), Node("b", {"a": free_address(), "b": own})
     certificate = Certificate(NO_FILES, MonotonicClock()) if tls else None
-    relay = await listen(of_relay, lambda: Relay(own, tls=tls), certificate)
+    relay = await listen(relay_address, lambda: Relay(own, tls=tls), certificate)
     await b.start()
     await a.start()
     await until(lambda: "a man in the middle" in (a.transport.last_error("b") or ""))

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from hypothesis_profiles import examples
-from small_scenarios import a_world, after_run, fault, scenario
+from small_scenarios import after_run, fault, open_world, scenario
 
 from raftcoord.server.leader.object_expiry import STAMP_EVERY_S
 from raftcoord.simulator.checked_host import CheckedHost
@@ -41,7 +41,7 @@ def _failovers(seed: int, *, power: bool, latency_ms: float) -> list[float]:
         "heartbeat_ms": 500,
         "latency_ms": latency_ms,
     }
-    with a_world(scenario(clients=0, seed=seed, **settings)) as world:
+    with open_world(scenario(clients=0, seed=seed, **settings)) as world:
         for host in world.replicas.values():
             host.start()
         times = [_time_until_leader_s(world)]
@@ -87,7 +87,7 @@ def test_failover_with_200_ms_round_trips_usually_takes_one_term(replicas: int) 
     for seed in range(SEEDS):
         # Jitter adds half of the latency on average.
         one = scenario(clients=0, seed=seed, replicas=replicas, latency_ms=67, **DEFAULT_TIMEOUTS)
-        with a_world(one) as world:
+        with open_world(one) as world:
             _start(world)
             world.scheduler.run(world.scheduler.now + 1.5)
             _time_until_leader_s(world)
@@ -116,7 +116,7 @@ def test_leadership_stays_stable_with_450_ms_fsync_latency(slow: tuple[str, ...]
 
 
 def test_repeated_leader_crashes_do_not_back_off_election_timeout() -> None:
-    with a_world(scenario(clients=0, **DEFAULT_TIMEOUTS)) as world:
+    with open_world(scenario(clients=0, **DEFAULT_TIMEOUTS)) as world:
         _start(world)
         for _ in range(4):
             _crash_leader(world, power=False, down_s=0.1)
@@ -125,7 +125,7 @@ def test_repeated_leader_crashes_do_not_back_off_election_timeout() -> None:
 
 
 def test_isolated_replica_starts_about_one_pre_vote_per_election_timeout() -> None:
-    with a_world(scenario(clients=0, election_timeout_ms=1000, heartbeat_ms=200)) as world:
+    with open_world(scenario(clients=0, election_timeout_ms=1000, heartbeat_ms=200)) as world:
         _start(world)
         alone, *others = world.replicas.values()
         for host in others:

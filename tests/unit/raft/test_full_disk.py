@@ -108,12 +108,12 @@ class Process:
         started: the replicas that started successfully.
     """
 
-    def __init__(self, folder: Path, capacity_bytes: int | None = None) -> None:
+    def __init__(self, directory: Path, capacity_bytes: int | None = None) -> None:
         self.disk = StallingDisk()
         self.disk.capacity_bytes = capacity_bytes
         self.made: list[ReplicaServer] = []
         self.started: list[ReplicaServer] = []
-        self._config = make_config(folder, segment_bytes=64 * 1024)
+        self._config = make_config(directory, segment_bytes=64 * 1024)
         self._stopping = asyncio.Event()
         self._running = asyncio.ensure_future(run_replica(self._make, self.started.append, self._stopping))
 

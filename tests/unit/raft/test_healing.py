@@ -24,7 +24,7 @@ from raftcoord.storage.journal.segment import HEADER_BYTES
 from raftcoord.storage.snapshot.store import SnapshotDamaged
 from raftcoord.storage.space_reserve import is_out_of_space
 
-PROMISE = "/data/promise"
+VOTE_FLOOR = "/data/promise"
 
 
 def flip(member: Member, value: bytes, *, among: str = JOURNAL) -> None:
@@ -57,22 +57,22 @@ async def acknowledged_by_two(members: Cluster, *, idle_s: float = 0) -> tuple[M
 
 
 async def test_log_repair_preserves_acknowledged_write_after_bit_flip(running: Cluster) -> None:
-    first, damaged, absent = await acknowledged_by_two(running)
-    flip(damaged, b"acknowledged")
-    await damaged.start()
+    first, corrupt, absent = await acknowledged_by_two(running)
+    flip(corrupt, b"acknowledged")
+    await corrupt.start()
     await absent.start()
     await let_pass(10)
     assert not any(member.engine.is_ready_leader for member in running.running)
-    assert PROMISE in damaged.disk.files
-    await damaged.kill()
-    await damaged.start()  # a restart does not hide the corruption
+    assert VOTE_FLOOR in corrupt.disk.files
+    await corrupt.kill()
+    await corrupt.start()  # a restart does not hide the corruption
     await let_pass(5)
     assert not any(member.engine.is_ready_leader for member in running.running)
     await first.start()
     await running.agree()
     assert b"acknowledged" in absent.values.applied
-    await until(lambda: PROMISE not in damaged.disk.files)
-    assert any(path.startswith("/data/damaged/") for path in damaged.disk.files)
+    await until(lambda: VOTE_FLOOR not in corrupt.disk.files)
+    assert any(path.startswith("/data/damaged/") for path in corrupt.disk.files)
     await first.kill()  # the others no longer need it
     await running.write(b"later")
 
@@ -119,7 +119,7 @@ async def test_corrupt_journal_or_snapshot_heals_from_running_peers(running: Clu
         rot.inject(victim.disk)
         await victim.start()
         await running.agree()
-        await until(lambda: PROMISE not in victim.disk.files)  # noqa: B023
+        await until(lambda: VOTE_FLOOR not in victim.disk.files)  # noqa: B023
 
 
 @pytest.mark.parametrize("what", ["journal", "snapshot"])
@@ -145,28 +145,28 @@ async def test_corruption_in_two_replica_cluster_fails_start_without_changing_fi
 
 async def test_repaired_replica_ignores_late_rollback_report_from_old_leader(running: Cluster) -> None:
     """The old leader reports a rollback after this replica has caught up with the next leader."""
-    _, damaged, absent = await acknowledged_by_two(running)
-    flip(damaged, b"acknowledged")
+    _, corrupt, absent = await acknowledged_by_two(running)
+    flip(corrupt, b"acknowledged")
     for member in running.members.values():
         await member.start()
     await running.agree()
-    await until(lambda: PROMISE not in damaged.disk.files)
+    await until(lambda: VOTE_FLOOR not in corrupt.disk.files)
     older = {"term": 1, "epoch": 1, "number": 1, "echo": None, "body": {"type": m.ROLLED_BACK}}
-    damaged.engine.peer_message("a", older)
+    corrupt.engine.peer_message("a", older)
     absent.engine.peer_message("a", older)
-    assert damaged in running.running
+    assert corrupt in running.running
     assert absent not in running.running
 
 
 async def test_unfinished_log_repair_is_reported_as_data_directory_defect(running: Cluster) -> None:
     """Otherwise `raftcoord recover` would claim that every acknowledged write is present."""
-    _, damaged, _ = await acknowledged_by_two(running)
-    assert read_data_directory(damaged.disk, "/data").defects == ()
-    last = read_data_directory(damaged.disk, "/data").last[1]
-    flip(damaged, b"acknowledged")
-    await damaged.start()
-    await damaged.kill()
-    (flaw,) = read_data_directory(damaged.disk, "/data").defects
+    _, corrupt, _ = await acknowledged_by_two(running)
+    assert read_data_directory(corrupt.disk, "/data").defects == ()
+    last = read_data_directory(corrupt.disk, "/data").last[1]
+    flip(corrupt, b"acknowledged")
+    await corrupt.start()
+    await corrupt.kill()
+    (flaw,) = read_data_directory(corrupt.disk, "/data").defects
     assert f"entries up to {last}" in flaw
 
 
@@ -185,7 +185,7 @@ async def test_bootstrap_replica_with_join_setting_repairs_corrupt_log(one: Clus
     initial_member.config = replace(initial_member.config, join=(newcomer.address,))
     await initial_member.start()
     await one.agree()
-    await until(lambda: PROMISE not in initial_member.disk.files)
+    await until(lambda: VOTE_FLOOR not in initial_member.disk.files)
 
 
 @pytest.mark.parametrize("what", ["journal", "snapshot"])
@@ -214,11 +214,11 @@ async def test_newer_file_format_fails_start_instead_of_healing(running: Cluster
 
 async def test_corrupt_journal_fails_start_when_healing_is_disabled() -> None:
     async with cluster(heal=False) as members:
-        _, damaged, _ = await acknowledged_by_two(members)
-        flip(damaged, b"acknowledged")
+        _, corrupt, _ = await acknowledged_by_two(members)
+        flip(corrupt, b"acknowledged")
         with pytest.raises(JournalDamaged, match="new member"):
-            await damaged.start()
-        assert PROMISE not in damaged.disk.files
+            await corrupt.start()
+        assert VOTE_FLOOR not in corrupt.disk.files
 
 
 def fail_with_eio(*_: object) -> None:
@@ -238,38 +238,38 @@ async def test_log_repair_resumes_after_power_loss_at_any_step(
         await members.write(b"older format")
         await members.agree()
         monkeypatch.setattr(SlowValues, "version", 2)
-        first, damaged, absent = await acknowledged_by_two(members)
+        first, corrupt, absent = await acknowledged_by_two(members)
         if what == "snapshot":
-            await damaged.start()
+            await corrupt.start()
             await first.start()
             await members.agree()
-            await damaged.engine.snapshot()
+            await corrupt.engine.snapshot()
             await first.kill()
-            await damaged.kill()
-            rot = find_bit_flip(damaged.disk, what, random.Random(1))
+            await corrupt.kill()
+            rot = find_bit_flip(corrupt.disk, what, random.Random(1))
             assert rot is not None
-            rot.inject(damaged.disk)
+            rot.inject(corrupt.disk)
         else:
-            flip(damaged, b"old" if what == "old write" else b"acknowledged")
-        before = damaged.disk.contents()
+            flip(corrupt, b"old" if what == "old write" else b"acknowledged")
+        before = corrupt.disk.contents()
         await absent.start()
         operations = 0
         while True:
-            damaged.disk.put(before)
-            damaged.disk.fail_with(5, after=operations)
+            corrupt.disk.put(before)
+            corrupt.disk.fail_with(5, after=operations)
             try:
-                await damaged.start()
+                await corrupt.start()
                 break  # healing finished within this many operations
             except FatalError:
-                damaged.disk.lose_power(random.Random(operations))
-            await damaged.start()
+                corrupt.disk.lose_power(random.Random(operations))
+            await corrupt.start()
             await let_pass(0.5)
             assert not any(member.engine.is_ready_leader for member in members.running), operations
-            await damaged.kill()
+            await corrupt.kill()
             operations += 1
         assert operations > 20
-        await damaged.kill()
-        await damaged.start()
+        await corrupt.kill()
+        await corrupt.start()
         await first.start()
         await members.agree()
         assert b"acknowledged" in absent.values.applied
@@ -297,22 +297,22 @@ async def test_last_remaining_member_fails_start_instead_of_healing(what: str) -
             flip(last, b"later", among="/data/snapshots")
         with pytest.raises((JournalDamaged, SnapshotDamaged)):
             await last.start()
-        assert PROMISE not in last.disk.files
+        assert VOTE_FLOOR not in last.disk.files
 
 
 async def test_log_repair_on_full_disk_resumes_after_space_is_freed(running: Cluster) -> None:
     """The process waits for free space, then restarts the replica with the same directory and vote floor."""
-    _, damaged, _ = await acknowledged_by_two(running)
-    flip(damaged, b"acknowledged")
-    for path in [path for path in damaged.disk.files if path.endswith(".reserve")]:
-        del damaged.disk.files[path]
-    damaged.disk.capacity_bytes = sum(map(len, damaged.disk.contents().values())) + 3000
+    _, corrupt, _ = await acknowledged_by_two(running)
+    flip(corrupt, b"acknowledged")
+    for path in [path for path in corrupt.disk.files if path.endswith(".reserve")]:
+        del corrupt.disk.files[path]
+    corrupt.disk.capacity_bytes = sum(map(len, corrupt.disk.contents().values())) + 3000
     with pytest.raises(FatalError) as refused:
-        await damaged.start()
+        await corrupt.start()
     assert is_out_of_space(refused.value)
-    damaged.disk.capacity_bytes = None
-    await damaged.start()
-    assert PROMISE in damaged.disk.files
+    corrupt.disk.capacity_bytes = None
+    await corrupt.start()
+    assert VOTE_FLOOR in corrupt.disk.files
 
 
 async def test_corrupt_journal_is_not_healed_before_bootstrap() -> None:
@@ -330,17 +330,17 @@ async def test_corrupt_journal_is_not_healed_before_bootstrap() -> None:
 
 async def test_enospc_during_log_repair_does_not_fall_back_to_rejoin(running: Cluster) -> None:
     await settled(running)  # so that it could rejoin as a new member
-    _, damaged, _ = await acknowledged_by_two(running)
-    flip(damaged, b"acknowledged")
+    _, corrupt, _ = await acknowledged_by_two(running)
+    flip(corrupt, b"acknowledged")
 
     def refuse_segments(kind: str, path: str) -> None:
         if kind == "create" and path.startswith(JOURNAL):
             raise OSError(errno.ENOSPC, "No space left on device")
 
-    damaged.disk.on_operation = refuse_segments
+    corrupt.disk.on_operation = refuse_segments
     with pytest.raises(FatalError) as refused:
-        await damaged.start()
+        await corrupt.start()
     assert is_out_of_space(refused.value)
-    damaged.disk.on_operation = None
-    await damaged.start()
-    assert PROMISE in damaged.disk.files
+    corrupt.disk.on_operation = None
+    await corrupt.start()
+    assert VOTE_FLOOR in corrupt.disk.files

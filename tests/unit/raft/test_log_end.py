@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from autojump_loop import LoopClock, let_pass, until
 from engine_cluster import Cluster, Member, cluster
-from rejoin_helpers import begins_again, settled
+from rejoin_helpers import restart_to_rejoin, settled
 
 from raftcoord.backup.offline_reader import open_offline_replica
 from raftcoord.members.membership import add_member
@@ -25,7 +25,7 @@ from raftcoord.storage.journal.synced_mark import SyncedBatch, SyncedMark
 from raftcoord.storage.metadata_file import read_fields, write_fields
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
-PROMISE, SYNCED = "/data/promise", "/data/synced"
+VOTE_FLOOR, SYNCED = "/data/promise", "/data/synced"
 
 
 def change_files(member: Member, changes: dict[str, bytes | None]) -> None:
@@ -92,7 +92,7 @@ async def assert_write_survives(members: Cluster, leader: Member, holder: Member
     await leader.start()
     await until(lambda: bool(holder.user.failures) or b"acknowledged" in holder.values.applied)
     if holder.user.failures:
-        await begins_again(holder)
+        await restart_to_rejoin(holder)
     await members.agree()
 
 
@@ -127,7 +127,7 @@ async def test_log_repair_preserves_acknowledged_write_after_second_disk_fault(
     await holder.start()
     await holder.kill()
     change_files(
-        holder, {"nothing": {}, "the vote floor": {PROMISE: None}, "the repair": {path: corrupt}}[loss]
+        holder, {"nothing": {}, "the vote floor": {VOTE_FLOOR: None}, "the repair": {path: corrupt}}[loss]
     )
     await assert_write_survives(running, leader, holder, absent)
     assert holder.engine.status().id == holder.name
@@ -143,7 +143,7 @@ async def test_repaired_replica_rejoins_after_losing_metadata_file(running: Clus
     for member in (holder, absent, leader):
         await member.start()
     if path == "/data/starts":  # only the peers notice, as with a rollback
-        await begins_again(holder)
+        await restart_to_rejoin(holder)
     await running.agree()
     assert holder.engine.status().id != holder.name
 
@@ -152,7 +152,7 @@ async def test_unfinished_log_repair_from_older_release_is_completed(running: Cl
     leader, holder, absent = await acknowledge_on_two_replicas(running)
     reached = holder.engine._journal.synced.durable_mark
     lose_tail_and_mark(holder)
-    write_fields(holder.disk, PROMISE, {"reached": reached, "is_moving": True})
+    write_fields(holder.disk, VOTE_FLOOR, {"reached": reached, "is_moving": True})
     write_fields(
         holder.disk, "/data/identity", read_fields(holder.disk, "/data/identity") | {"marked": False}
     )
@@ -165,7 +165,7 @@ async def test_stale_repair_file_does_not_lower_vote_floor(running: Cluster, has
     leader, holder, absent = await acknowledge_on_two_replicas(running)
     if has_lost_tail:
         lose_tail(holder)
-    write_fields(holder.disk, PROMISE, {"reached": (1, 1, 2), "is_moving": True})
+    write_fields(holder.disk, VOTE_FLOOR, {"reached": (1, 1, 2), "is_moving": True})
     await assert_write_survives(running, leader, holder, absent)
 
 
@@ -173,31 +173,32 @@ async def test_stale_repair_file_does_not_lower_vote_floor(running: Cluster, has
 async def test_lost_log_tail_with_membership_changes_causes_no_split_brain(
     one: Cluster, reverted: str | None
 ) -> None:
-    founder = one["a"]
+    initial_member = one["a"]
     await one.write(b"early")
     await let_pass(1)
-    alone = founder.disk.contents()
+    alone = initial_member.disk.contents()
     for name in "bc":
-        newcomer = await one.member(name, join=founder.address)
+        newcomer = await one.member(name, join=initial_member.address)
         await one.change(partial(add_member, name=name, address=newcomer.address, learner=False))
     await settled(one)
     await one.write(b"acknowledged")
     await let_pass(1)
-    await founder.kill()
+    await initial_member.kill()
     change_files(
-        founder, {path: data for path, data in alone.items() if path.endswith(".log") or path == reverted}
+        initial_member,
+        {path: data for path, data in alone.items() if path.endswith(".log") or path == reverted},
     )
     if reverted == "/data/starts":  # too few voters are known for a rejoin
         with pytest.raises(FatalError, match="raftcoord recover"):
-            await founder.start()
+            await initial_member.start()
         return
     for _ in range(2):  # it knows no other address, and must not bootstrap again after a restart either
-        await founder.start()
-        assert not founder.engine.status().formed
-        await founder.kill()
-    await founder.start()
-    await until(lambda: b"acknowledged" in founder.values.applied)
-    assert founder.engine.status().id != "a"
+        await initial_member.start()
+        assert not initial_member.engine.status().formed
+        await initial_member.kill()
+    await initial_member.start()
+    await until(lambda: b"acknowledged" in initial_member.values.applied)
+    assert initial_member.engine.status().id != "a"
 
 
 async def test_lost_log_tail_in_two_voter_cluster_fails_start() -> None:
@@ -261,7 +262,7 @@ async def test_recover_reports_repaired_log_with_missing_vote_floor(running: Clu
     await holder.start()
     await holder.kill()
     journal = holder.engine._journal
-    change_files(holder, {PROMISE: None})
+    change_files(holder, {VOTE_FLOOR: None})
     mark = SyncedMark(holder.disk, "/data")
     mark.write(journal.synced._replace(number=journal.synced.number - 1))  # the mark usually lags
     with open_offline_replica(holder.disk, "/data") as replica:

@@ -247,9 +247,9 @@ async def test_tls_pause_reading_in_data_received_loses_no_data() -> None:
             self.is_paused = True
             self.data += data
             self.transport.pause_reading()
-            asyncio.get_running_loop().call_later(0.01, self._go_on)
+            asyncio.get_running_loop().call_later(0.01, self._resume)
 
-        def _go_on(self) -> None:
+        def _resume(self) -> None:
             self.is_paused = False
             self.transport.resume_reading()
 

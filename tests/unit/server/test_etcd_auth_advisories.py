@@ -22,7 +22,7 @@ import pytest
 from msgspec.structs import replace
 from required_permissions import NEEDED
 from server_harness import RawClient, serving, session_options
-from token_helpers import JOB, KEY, SECRET, _believing, administrator, asked, connected
+from token_helpers import JOB, KEY, SECRET, _trust_claimed_principal, administrator, asked, connected
 
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.queue import operations as queue
@@ -37,7 +37,7 @@ from raftcoord.protocol.permissions import Permissions, required_permissions
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.values import pack_name
 
-__all__ = ["_believing"]  # a fixture that trusts each client's claimed identity
+__all__ = ["_trust_claimed_principal"]  # an autouse fixture
 
 
 def test_transaction_requires_permissions_of_all_its_operations() -> None:

@@ -32,8 +32,8 @@ FAST = {"heartbeat_ms": 50, "election_timeout_ms": 300}
 class Machines:
     """Replicas by host name."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
         self.servers: dict[str, ReplicaServer] = {}
 
     async def __aenter__(self) -> Machines:
@@ -46,7 +46,7 @@ class Machines:
     async def start(self, machine: str, name: str = "", **settings: Any) -> ReplicaServer:
         settings = {"name": name or machine, "peers": {name or machine: free_address()}, **FAST, **settings}
         server = self.servers[machine] = ReplicaServer(
-            make_config(self._folder / machine, **settings), Runtime(clock=LoopClock())
+            make_config(self._directory / machine, **settings), Runtime(clock=LoopClock())
         )
         await server.start()
         return server

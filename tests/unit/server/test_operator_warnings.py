@@ -39,14 +39,14 @@ class Signed(NamedTuple):
     def pem(self) -> bytes:
         return self.certificate.public_bytes(serialization.Encoding.PEM)
 
-    def write(self, folder: Path) -> dict[str, str]:
+    def write(self, directory: Path) -> dict[str, str]:
         """Write the certificate and the key, and return the settings that point to the files."""
         key = self.key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         )
-        (folder / "cert").write_bytes(self.pem)
-        (folder / "key").write_bytes(key)
-        return {"tls_cert": str(folder / "cert"), "tls_key": str(folder / "key")}
+        (directory / "cert").write_bytes(self.pem)
+        (directory / "key").write_bytes(key)
+        return {"tls_cert": str(directory / "cert"), "tls_key": str(directory / "key")}
 
 
 def sign(name: str, days: float, by: Signed | None = None, key: Any = None) -> Signed:

@@ -124,12 +124,12 @@ async def test_abandoned_tls_handshakes_are_limited_per_address() -> None:
             begun += 1
             return super().server_context()
 
-    said = client_hello()
+    sent = client_hello()
     async with listening(certificate=Counting(NO_FILES, MonotonicClock())) as (_, host, port):
         began = jumping_loop().time()
         for _ in range(4 * listener.AWAITING_HELLO_MAX):
             reader, writer = await asyncio.open_connection(host, port)
-            writer.write(said)
+            writer.write(sent)
             if begun < listener.AWAITING_HELLO_MAX:
                 await reader.read(10)
             writer.close()
@@ -140,13 +140,13 @@ async def test_abandoned_tls_handshakes_are_limited_per_address() -> None:
 
 @pytest.mark.usefixtures("threads_take_no_time")
 async def test_stalled_handshakes_from_one_address_do_not_block_others() -> None:
-    said = client_hello()
+    sent = client_hello()
 
     async def stall(host: str, port: int) -> None:
         while True:
             reader, writer = await asyncio.open_connection(host, port, local_addr=("127.0.0.2", 0))
             with contextlib.closing(writer), contextlib.suppress(ConnectionError):
-                writer.write(said)
+                writer.write(sent)
                 await reader.read()
 
     async with listening(pending_max=32, accepts_per_turn=1) as (server, host, port):
@@ -164,11 +164,11 @@ async def test_stalled_handshakes_from_one_address_do_not_block_others() -> None
 
 
 class Stalling(Certificate):
-    """Blocks its handshakes until `go_on` is set. They fail if they run on the event loop's thread."""
+    """Blocks its handshakes until `resume` is set. They fail if they run on the event loop's thread."""
 
     def __init__(self) -> None:
         super().__init__(NO_FILES, MonotonicClock())
-        self.go_on, self.begun = threading.Event(), 0
+        self.resume, self.begun = threading.Event(), 0
         self.is_computing = asyncio.Event()
 
     def server_context(self) -> ssl.SSLContext:
@@ -178,7 +178,7 @@ class Stalling(Certificate):
             def do_handshake(self) -> None:
                 assert threading.current_thread() is not threading.main_thread()
                 loop.call_soon_threadsafe(stalling.is_computing.set)
-                stalling.go_on.wait()
+                stalling.resume.wait()
                 super().do_handshake()
 
         self.begun += 1
@@ -191,7 +191,7 @@ class Stalling(Certificate):
 def stalling() -> Iterator[Stalling]:
     certificate = Stalling()
     yield certificate
-    certificate.go_on.set()
+    certificate.resume.set()
 
 
 async def test_tls_handshake_computation_does_not_block_event_loop(stalling: Stalling) -> None:
@@ -203,7 +203,7 @@ async def test_tls_handshake_computation_does_not_block_event_loop(stalling: Sta
         for _ in range(20):
             assert await is_served(host, port)
         assert stalling.begun < 16, "the other handshakes must stay queued"
-        stalling.go_on.set()
+        stalling.resume.set()
         assert all(await asyncio.gather(first, *more))
 
 
@@ -214,7 +214,7 @@ async def test_listener_closes_cleanly_during_tls_handshake(stalling: Stalling) 
             await stalling.is_computing.wait()
     for outcome in await asyncio.gather(*dialling, return_exceptions=True):
         assert isinstance(outcome, ConnectionError)
-    stalling.go_on.set()
+    stalling.resume.set()
     await until(lambda: not server._first_steps)  # the loop has seen the thread finish
 
 
@@ -247,13 +247,13 @@ async def test_listener_serves_tls_and_plaintext_on_one_port() -> None:
             assert await is_served(host, port, tls=tls)
 
 
-@pytest.mark.parametrize("said", [b"", b"\x16", b"\x16\x03\x01\x02\x00\x01"])
+@pytest.mark.parametrize("sent", [b"", b"\x16", b"\x16\x03\x01\x02\x00\x01"])
 @pytest.mark.usefixtures("threads_take_no_time")
-async def test_stalled_pending_connection_times_out(said: bytes) -> None:
+async def test_stalled_pending_connection_times_out(sent: bytes) -> None:
     async with listening() as (server, host, port):
         began = jumping_loop().time()
         reader, writer = await asyncio.open_connection(host, port)
-        writer.write(said)
+        writer.write(sent)
         with contextlib.suppress(ConnectionError):
             assert await reader.read(100) == b""
         assert PENDING_TIMEOUT_S <= jumping_loop().time() - began < PENDING_TIMEOUT_S + 1

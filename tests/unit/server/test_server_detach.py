@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from autojump_loop import let_pass, until
 from server_harness import NAME, VALUE, RawClient, serving, serving_three, session_options
-from token_helpers import KEY, SECRET, _believing, administrator, asked, connected  # noqa: F401
+from token_helpers import KEY, SECRET, _trust_claimed_principal, administrator, asked, connected  # noqa: F401
 
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.store.operations import Changes

@@ -69,8 +69,8 @@ async def test_hello_with_other_cluster_id_is_rejected(
             assert (await greeted(server, kind, cluster=cluster))[1][2] == code
     server.frontend.serve(TurnEvents(leadership_lost=True))
     assert (await greeted(server, cluster="another"))[1][2] == Code.OTHER_CLUSTER
-    told = [each for each in caplog.messages if each.startswith("client_of_another_cluster ")]
-    assert len(told) == 1, "the warning must be logged only once"
+    warnings = [each for each in caplog.messages if each.startswith("client_of_another_cluster ")]
+    assert len(warnings) == 1, "the warning must be logged only once"
 
 
 async def test_hello_with_cluster_id_gets_busy_until_cluster_has_identity(

@@ -63,8 +63,8 @@ async def test_wait_completed_in_same_batch_gets_waiting_response_first(server: 
     client.send([1, 0, queue.Get(QUEUE, 1)])
     client.send([2, 0, queue.Put(QUEUE, [VALUE], wait=False)])
     answers = [await client.receive() for _ in range(3)]
-    of_the_wait = [answer for answer in answers if answer[0] == 1]
-    assert of_the_wait == [[1, Code.WAITING, None], [1, Code.OK, [VALUE]]]
+    wait_responses = [answer for answer in answers if answer[0] == 1]
+    assert wait_responses == [[1, Code.WAITING, None], [1, Code.OK, [VALUE]]]
 
 
 BAD_REQUESTS: list[tuple[list[Any], Code]] = [

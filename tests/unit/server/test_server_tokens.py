@@ -25,7 +25,7 @@ from token_helpers import (
     JOB,
     KEY,
     SECRET,
-    _believing,  # noqa: F401
+    _trust_claimed_principal,  # noqa: F401
     administrator,
     asked,
     connected,
@@ -203,8 +203,8 @@ async def test_permissive_mode_allows_requests_and_records_would_be_denials(
     await earlier.hello("session", {**session_options(), "name": "earlier", "as": ""})
     assert await asked(admin, "access", "observe") == "observed"
     await asked(admin, "token_add", "worker", KEY, Permissions((), ("jobs/",)))
-    for bearer in ("", "worker"):
-        client, _ = await connected(server, bearer)
+    for principal in ("", "worker"):
+        client, _ = await connected(server, principal)
         for sequence, name in ((1, JOB), (2, CONFIG)):
             assert (await client.ask([sequence, 0, variable.Set(name, b"\x01")]))[1] == Code.OK
     assert await asked(admin, "access_notes") == [
@@ -261,13 +261,13 @@ async def test_connection_limit_reserves_slots_for_other_tokens(tmp_path: Path) 
         for index, name in enumerate(("greedy", "modest")):
             rights = [[], ["jobs/"], False]
             await asked(ops, "token_add", name, bytes([index]) * 32, rights)
-        crowd = [await connected(server, "greedy", nonce=bytes([number]) * 16) for number in range(11)]
-        assert {answer[2] for _, answer in crowd} == {Code.OK}
+        clients = [await connected(server, "greedy", nonce=bytes([number]) * 16) for number in range(11)]
+        assert {answer[2] for _, answer in clients} == {Code.OK}
         _, refused = await connected(server, "greedy", nonce=b"g" * 16)
         assert refused[2] == Code.LIMIT
         for number in range(RESERVED_SLOTS_PER_TOKEN + 1):
             client, answer = await connected(server, "modest", nonce=bytes([100 + number]) * 16)
-            crowd.append((client, answer))
+            clients.append((client, answer))
             assert answer[2] == (Code.OK if number < RESERVED_SLOTS_PER_TOKEN else Code.LIMIT)
         await administrator(server)
 
@@ -291,9 +291,9 @@ def test_proposal_buffer_is_shared_fairly_between_tokens() -> None:
     batcher = leading_batcher(proposed, capacity_bytes)
     command = Command(1, 1, 0, variable.Set(JOB, bytes(1000)))
 
-    def fill(bearer: str) -> int:
+    def fill(principal: str) -> int:
         before = batcher.pending_bytes
-        while batcher.submit(lambda sequence, code, payload: None, command, principal=bearer):
+        while batcher.submit(lambda sequence, code, payload: None, command, principal=principal):
             pass
         return batcher.pending_bytes - before
 
@@ -310,9 +310,9 @@ def test_proposal_buffer_is_shared_fairly_between_tokens() -> None:
 def test_proposal_buffer_admits_first_large_command_beyond_fair_share() -> None:
     batcher = leading_batcher([], 100_000)
 
-    def submit(bearer: str, size_bytes: int) -> bool:
+    def submit(principal: str, size_bytes: int) -> bool:
         command = Command(1, 1, 0, variable.Set(JOB, bytes(size_bytes)))
-        return batcher.submit(lambda sequence, code, payload: None, command, principal=bearer)
+        return batcher.submit(lambda sequence, code, payload: None, command, principal=principal)
 
     assert submit("one", 10_000)
     assert submit("other", 60_000)
@@ -324,12 +324,12 @@ def test_batcher_interleaves_other_tokens_with_flooding_token() -> None:
     batcher = leading_batcher(proposed, 64 * 2**20)
     answered: list[tuple[str, int]] = []
 
-    def submit(bearer: str, sequence: int, size_bytes: int) -> None:
+    def submit(principal: str, sequence: int, size_bytes: int) -> None:
         def answer(sequence: int, code: int, payload: Any) -> None:
-            answered.append((bearer, sequence))
+            answered.append((principal, sequence))
 
         command: Command[Any] = Command(1, sequence, 0, variable.Set(JOB, bytes(size_bytes)))
-        assert batcher.submit(answer, command, principal=bearer)
+        assert batcher.submit(answer, command, principal=principal)
 
     for sequence in range(30):
         submit("flood", sequence, 500_000)
@@ -340,8 +340,8 @@ def test_batcher_interleaves_other_tokens_with_flooding_token() -> None:
         batcher.propose()
         batch = proposed.pop()
         batcher.deliver_results(batch, [(0, None)] * len(batch.submitted))
-    for bearer, count in (("flood", 30), ("other", 8), ("third", 8)):
-        assert [sequence for each, sequence in answered if each == bearer] == list(range(count))
+    for principal, count in (("flood", 30), ("other", 8), ("third", 8)):
+        assert [sequence for each, sequence in answered if each == principal] == list(range(count))
     assert max(answered.index(("third", number)) for number in range(8)) < 12
     assert answered.index(("other", 7)) < answered.index(("flood", 14))
 
@@ -365,7 +365,7 @@ def test_authorizer_of_empty_replica_reports_missing_auth_state(
 ) -> None:
     monkeypatch.setattr(ServerConfig, "is_on_loopback", False)
     authorizer = Authorizer(Machine(KINDS), make_config(tmp_path, secret=SECRET))
-    assert [authorizer.lacks_auth_state(bearer) for bearer in ("", "worker", SECRET_PRINCIPAL)] == [
+    assert [authorizer.lacks_auth_state(principal) for principal in ("", "worker", SECRET_PRINCIPAL)] == [
         True,
         True,
         False,
@@ -388,9 +388,9 @@ async def test_one_token_cannot_exhaust_session_limit(
     monkeypatch.setattr(session_expiry, "SESSIONS_MAX", 8)
     await give_tokens(server)
     codes = []
-    for bearer, count in (("greedy", 6), ("modest", 2)):
+    for principal, count in (("greedy", 6), ("modest", 2)):
         for number in range(count):
-            client, answer = await connected(server, bearer, nonce=f"{bearer}{number:010}".encode())
+            client, answer = await connected(server, principal, nonce=f"{principal}{number:010}".encode())
             codes.append(answer[2])
             await client.close()  # the session stays until its TTL expires
     assert codes == [Code.OK] * 4 + [Code.LIMIT] * 2 + [Code.OK] * 2
@@ -426,19 +426,19 @@ async def test_receive_buffer_limit_evicts_token_with_most_partial_requests(
     await give_tokens(server)
     shared = server.frontend.connections.shared
     frame = encode_frame([1, 0, variable.Set(TOPIC, bytes(400_000))])
-    crowd: list[RawClient] = []
+    clients: list[RawClient] = []
     for number in range(4):
         client, _ = await connected(server, "greedy", nonce=bytes([number]) * 16)
         client.send_bytes(frame[:200_000])
-        crowd.append(client)
-        await until(lambda: shared.buffered_bytes == len(crowd) * 200_000)
+        clients.append(client)
+        await until(lambda: shared.buffered_bytes == len(clients) * 200_000)
     modest, _ = await connected(server, "modest")
     modest.send_bytes(frame[:-1])
     await until(lambda: len(frame) <= shared.buffered_bytes + 1 <= 900_000)
     modest.send_bytes(frame[-1:])
     assert (await modest.receive())[:2] == [1, Code.OK]
-    crowd[-1].send_bytes(frame[200_000:])
-    assert (await crowd[-1].receive())[:2] == [1, Code.OK]
+    clients[-1].send_bytes(frame[200_000:])
+    assert (await clients[-1].receive())[:2] == [1, Code.OK]
 
 
 # Connections whose token has been revoked, or was never valid.
@@ -539,8 +539,8 @@ async def test_restarted_leaderless_replica_serves_stale_reads_only_with_cluster
         await alone.start()
         try:
             assert alone._machine.tokens.find("worker") is not None
-            for bearer, code in (("worker", Code.BUSY), (SECRET_PRINCIPAL, Code.EMPTY)):
-                observer = await administrator(alone, bearer)
+            for principal, code in (("worker", Code.BUSY), (SECRET_PRINCIPAL, Code.EMPTY)):
+                observer = await administrator(alone, principal)
                 assert (await observer.ask([-1, "look", variable.Get(JOB)]))[1] == code
         finally:
             await alone.stop(graceful=False)

@@ -306,7 +306,7 @@ async def test_periodic_hash_check_starts_after_members_join(tmp_path: Path) -> 
 
 
 async def test_shutdown_aborts_running_hash_check(server: ReplicaServer) -> None:
-    given_up = []
+    aborted = []
 
     def slices() -> Generator[bytes]:
         """Simulate a state so large that hashing never finishes."""
@@ -314,14 +314,14 @@ async def test_shutdown_aborts_running_hash_check(server: ReplicaServer) -> None
             while True:
                 yield b"a part"
         finally:
-            given_up.append(True)
+            aborted.append(True)
 
     server.frontend.state_hasher.handle([HashCheckStarted(1, slices())])
     await let_pass(0.01)
     assert server.frontend.state_hasher in server.frontend.at_work()
     await server.stop()
     assert not server.frontend.at_work()
-    assert given_up
+    assert aborted
 
 
 async def test_replica_writing_snapshot_skips_hash_check(servers: list[ReplicaServer]) -> None:

@@ -14,7 +14,7 @@ from raftcoord.testing.world.faulty_disk import PAGE_BYTES as SECTOR_BYTES
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 PAGE_BYTES = 4096
-PROMISE = "/data/promise"
+VOTE_FLOOR = "/data/promise"
 
 
 def make_unreadable(disk: FaultyDisk, path: str, at: int) -> None:
@@ -45,7 +45,7 @@ async def test_unreadable_sector_in_journal_or_snapshot_heals_from_peers(
         make_unreadable(victim.disk, *locate(victim, b"last" if among == "/journal/" else b"2...", among))
         await victim.start()
         await members.agree()
-        await until(lambda: PROMISE not in victim.disk.files)
+        await until(lambda: VOTE_FLOOR not in victim.disk.files)
         assert victim in members.running
 
 

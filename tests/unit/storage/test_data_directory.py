@@ -223,7 +223,7 @@ def test_identity_file_bit_flip_or_truncation_is_detected() -> None:
 
 
 @pytest.mark.parametrize(
-    ("fields", "complaint"),
+    ("fields", "message"),
     [
         ({"format": 1}, "run the release that last used it"),
         ({"format": "1"}, "no format version"),
@@ -234,14 +234,14 @@ def test_identity_file_bit_flip_or_truncation_is_detected() -> None:
     ],
 )
 def test_identity_file_with_unknown_format_or_invalid_fields_is_rejected(
-    fields: dict[str, object], complaint: str
+    fields: dict[str, object], message: str
 ) -> None:
     disk = FaultyDisk()
     open_directory(disk)
     contents = disk.contents()
     text = json.dumps({**json.loads(contents[FILE].split(b"\n")[0]), **fields}).encode()
     disk.put({**contents, FILE: b"%s\n%08x\n" % (text, zlib.crc32(text))})
-    with pytest.raises(DataDirectoryError, match=complaint):
+    with pytest.raises(DataDirectoryError, match=message):
         open_directory(disk)
 
 

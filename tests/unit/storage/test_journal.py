@@ -12,7 +12,7 @@ from random import Random
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from journal_helpers import FOLDER, new_disk, open_journal
+from journal_helpers import DIRECTORY, new_disk, open_journal
 
 from raftcoord.storage.journal.journal import COMMAND_BYTES_MAX, Journal, JournalDamaged, JournalFailed
 from raftcoord.storage.journal.segment import create_segment, segment_name, segment_number, written_end
@@ -42,7 +42,7 @@ def indexes(journal: Journal) -> list[int]:
 
 
 def segments(disk: FaultyDisk) -> list[int]:
-    return [int(name.removesuffix(".log")) for name in disk.list_directory(FOLDER)]
+    return [int(name.removesuffix(".log")) for name in disk.list_directory(DIRECTORY)]
 
 
 def test_new_journal_is_empty() -> None:
@@ -250,7 +250,7 @@ class TestAlignment:
             open_journal(new_disk(), (5, 1))
         with pytest.raises(JournalDamaged, match="missing"):
             Journal.open(
-                disk=new_disk(), directory=FOLDER, segment_bytes=8192, snapshot=None, must_exist=True
+                disk=new_disk(), directory=DIRECTORY, segment_bytes=8192, snapshot=None, must_exist=True
             )
 
 
@@ -404,7 +404,7 @@ def test_journal_disk_error_names_failed_action_and_closes_files(is_new: bool) -
         error = _fail_at(disk, operation, snapshot)
         if error is None:
             break
-        reported = re.match(rf"journal failed: ([a-z ]+) {FOLDER}(/\d+\.log)?: .* \(EIO\); ", error)
+        reported = re.match(rf"journal failed: ([a-z ]+) {DIRECTORY}(/\d+\.log)?: .* \(EIO\); ", error)
         assert reported, error
         actions.add(reported[1])
     assert operation > 30
@@ -413,7 +413,7 @@ def test_journal_disk_error_names_failed_action_and_closes_files(is_new: bool) -
 
 def test_failed_torn_write_truncation_is_redone_at_next_start() -> None:
     """After the failed sync, the page cache has zeros where the disk still has the torn write."""
-    path, found = f"{FOLDER}/{segment_name(1)}", 0
+    path, found = f"{DIRECTORY}/{segment_name(1)}", 0
     for seed in range(40):
         disk = new_disk()
         add(open_journal(disk), 1, 2)
@@ -440,7 +440,7 @@ def test_journal_close_also_closes_blank_segments() -> None:
     journal = open_journal(disk)
     add(journal, 1, 2)
     for number in (2, 3, 4):
-        create_segment(disk=disk, directory=FOLDER, number=number, size_bytes=8192, salt=b"").close()
+        create_segment(disk=disk, directory=DIRECTORY, number=number, size_bytes=8192, salt=b"").close()
     journal.close()
     journal = open_journal(disk)
     add(journal, 3, 30, size=900)
@@ -461,12 +461,12 @@ def test_segment_number_accepts_only_canonical_file_names(name: str) -> None:
 def test_journal_garbage_collection_ignores_foreign_files() -> None:
     disk = new_disk()
     for name in ("notes.log", "x" * 20 + ".log", "²" * 20 + ".log", "lost+found"):
-        disk.open(f"{FOLDER}/{name}", create=True).close()
+        disk.open(f"{DIRECTORY}/{name}", create=True).close()
     journal = open_journal(disk)
     add(journal, 1, 20, size=900)
     journal.compact_to(20)
     journal.collect_garbage()
-    assert len(disk.list_directory(FOLDER)) >= 5
+    assert len(disk.list_directory(DIRECTORY)) >= 5
 
 
 @pytest.mark.parametrize("number", [1, 2, 3])

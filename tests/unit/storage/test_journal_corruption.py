@@ -13,7 +13,7 @@ import zlib
 
 import pytest
 from hypothesis_profiles import examples
-from journal_helpers import FOLDER, new_disk, open_journal
+from journal_helpers import DIRECTORY, new_disk, open_journal
 
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import Journal, JournalDamaged, JournalFailed
@@ -26,7 +26,7 @@ STEP = 1 if examples(10) > 1 else 3
 
 
 def path_of(number: int) -> str:
-    return f"{FOLDER}/{number:020d}.log"
+    return f"{DIRECTORY}/{number:020d}.log"
 
 
 def state(journal: Journal) -> tuple[list[tuple[bytes, int, int]], int, str | None]:
@@ -38,7 +38,7 @@ class Scene:
 
     def __init__(self) -> None:
         self.disk = FaultyDisk()
-        self.disk.make_directory(FOLDER)
+        self.disk.make_directory(DIRECTORY)
         journal = open_journal(self.disk)
         journal.set_hard_state(2, "b")
         self.states = [state(journal)]
@@ -142,10 +142,10 @@ def test_bit_flip_in_synced_journal_batch_is_corruption(scene: Scene) -> None:
             try:
                 journal = open_journal(disk)
             except JournalDamaged as error:
-                complaint = "" if path_of(number) in str(error) else f"wrong file named: {error}"
+                message = "" if path_of(number) in str(error) else f"wrong file named: {error}"
             else:
-                complaint = f"opened as {journal!r}"
-            assert not complaint, f"byte {offset} of file {number}, seed {SEED}: {complaint}"
+                message = f"opened as {journal!r}"
+            assert not message, f"byte {offset} of file {number}, seed {SEED}: {message}"
             assert disk.contents() == before
 
 
@@ -292,7 +292,7 @@ def test_truncated_torn_batch_never_reappears() -> None:
 
 
 def test_journal_open_removes_temporary_files_and_ignores_foreign_files(scene: Scene) -> None:
-    extra = {path_of(4) + ".tmp": b"half", f"{FOLDER}/notes.txt": b"?", f"{FOLDER}/7.log": b"?"}
+    extra = {path_of(4) + ".tmp": b"half", f"{DIRECTORY}/notes.txt": b"?", f"{DIRECTORY}/7.log": b"?"}
     disk = scene.with_files({**scene.contents, **extra})
     assert state(open_journal(disk)) == scene.states[-1]
     assert path_of(4) + ".tmp" not in disk.files
@@ -328,6 +328,6 @@ def test_journal_enospc_leaves_no_temporary_segment() -> None:
     with pytest.raises(JournalFailed, match=r"No space left on device \(ENOSPC\); free up space"):
         fill()
     last_index = journal.last_index - 1
-    assert disk.list_directory(FOLDER) == [f"{number:020d}.log" for number in (1, 2, 3)]
+    assert disk.list_directory(DIRECTORY) == [f"{number:020d}.log" for number in (1, 2, 3)]
     disk.kill()
     assert open_journal(disk).last_index == last_index

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis_profiles import examples
-from journal_helpers import FOLDER, new_disk
+from journal_helpers import DIRECTORY, new_disk
 
 from raftcoord.storage.errors import DurableMark
 from raftcoord.storage.journal.batch_format import LAYOUTS, STAMPED
@@ -19,15 +19,15 @@ from raftcoord.storage.journal.synced_mark import NO_BATCH, SyncedMark
 from raftcoord.storage.repair import proven_log_end
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
-PATH = f"{FOLDER}/{1:020d}.log"
+PATH = f"{DIRECTORY}/{1:020d}.log"
 SECTOR = 512
 
 
 def stamped_journal(disk: FaultyDisk) -> Journal:
     """Create a journal whose first segment has format 2."""
-    disk.make_directory(FOLDER)
+    disk.make_directory(DIRECTORY)
     create_segment(
-        disk=disk, directory=FOLDER, number=1, size_bytes=16384, salt=b"salt", format_=STAMPED
+        disk=disk, directory=DIRECTORY, number=1, size_bytes=16384, salt=b"salt", format_=STAMPED
     ).close()
     journal = reopened(disk)
     journal.set_hard_state(3, "b")
@@ -38,7 +38,7 @@ def stamped_journal(disk: FaultyDisk) -> Journal:
 
 
 def reopened(disk: FaultyDisk) -> Journal:
-    return Journal.open(disk=disk, directory=FOLDER, segment_bytes=16384, snapshot=None)
+    return Journal.open(disk=disk, directory=DIRECTORY, segment_bytes=16384, snapshot=None)
 
 
 def with_last_batch(size: int) -> tuple[FaultyDisk, int, int]:
@@ -57,7 +57,7 @@ def active_file(journal: Journal) -> tuple[int, int]:
 
 
 def is_head_intact(disk: FaultyDisk, offset: int) -> bool:
-    return StoredSegment(disk=disk, directory=FOLDER, number=1).head_at(offset) is not None
+    return StoredSegment(disk=disk, directory=DIRECTORY, number=1).head_at(offset) is not None
 
 
 def changed(disk: FaultyDisk, data: bytes) -> FaultyDisk:

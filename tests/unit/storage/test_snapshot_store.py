@@ -11,7 +11,7 @@ from typing import TypeVar
 
 import pytest
 from hypothesis_profiles import examples
-from snapshot_helpers import FOLDER, SEED, SLICES, new_disk, open_store, small, write
+from snapshot_helpers import DIRECTORY, SEED, SLICES, new_disk, open_store, small, write
 
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.snapshot.store import (
@@ -79,7 +79,7 @@ def test_snapshot_without_slices_round_trips(disk: FaultyDisk) -> None:
 def test_newer_snapshot_replaces_older_snapshot_file(disk: FaultyDisk, store: SnapshotStore) -> None:
     for index in (5, 9, 20):
         write(store, index, slices=small(index))
-    assert disk.list_directory(FOLDER) == ["snapshot-00000000000000000020-0000000001.snap"]
+    assert disk.list_directory(DIRECTORY) == ["snapshot-00000000000000000020-0000000001.snap"]
     assert b"".join(store.read()) == b"".join(small(20))
 
 
@@ -174,7 +174,7 @@ class ThreadDisk(FaultyDisk):
 
 def test_cancelled_snapshot_write_waits_for_io_thread() -> None:
     disk = ThreadDisk()
-    disk.make_directory(FOLDER)
+    disk.make_directory(DIRECTORY)
     store = open_store(disk)
     reached, resume = threading.Event(), threading.Event()
 
@@ -194,7 +194,7 @@ def test_cancelled_snapshot_write_waits_for_io_thread() -> None:
             for _ in range(20):
                 await asyncio.sleep(0)
             assert not task.done()
-            assert disk.list_directory(FOLDER) == ["write-1.tmp"]
+            assert disk.list_directory(DIRECTORY) == ["write-1.tmp"]
         resume.set()
         with pytest.raises(asyncio.CancelledError):
             await task
@@ -272,7 +272,7 @@ def test_written_snapshot_survives_power_loss_at_any_step() -> None:
             assert found in {reported, begun}, f"seed {seed}"
             assert found == 0 or b"".join(store.read()) == b"".join(small(found)), f"seed {seed}"
             reported = found
-            names = disk.list_directory(FOLDER)
+            names = disk.list_directory(DIRECTORY)
             assert len(names) == (found > 0), f"seed {seed}: {names}"
 
 

@@ -7,7 +7,7 @@ import struct
 import zlib
 
 import pytest
-from snapshot_helpers import FOLDER, SEED, new_disk, open_store, small, write
+from snapshot_helpers import DIRECTORY, SEED, new_disk, open_store, small, write
 
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.snapshot.file_format import HEADER_BYTES
@@ -81,16 +81,16 @@ def test_snapshot_chunk_length_is_validated_before_reading(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize(
-    ("offset", "field", "complaint"),
+    ("offset", "field", "message"),
     [(0, b"somefile", "not a snapshot file"), (8, b"\3\0\0\0", "version 3")],
 )
 def test_snapshot_with_wrong_magic_or_newer_format_is_rejected(
-    stored: tuple[str, bytes], offset: int, field: bytes, complaint: str
+    stored: tuple[str, bytes], offset: int, field: bytes, message: str
 ) -> None:
     path, data = stored[0], bytearray(stored[1])
     data[offset : offset + len(field)] = field
     struct.pack_into("<I", data, HEADER_BYTES - 4, zlib.crc32(data[: HEADER_BYTES - 4]))
-    with pytest.raises(FatalError, match=complaint) as refused:
+    with pytest.raises(FatalError, match=message) as refused:
         open_store(disk_with({path: bytes(data)}))
     assert isinstance(refused.value, SnapshotDamaged) == (offset == 0)  # a newer format is not corruption
 
@@ -137,6 +137,6 @@ def test_snapshot_read_detects_corruption_after_open() -> None:
 
 
 def test_snapshot_store_removes_temporary_files_and_ignores_foreign_files() -> None:
-    disk = disk_with({f"{FOLDER}/write-1.tmp": b"half", f"{FOLDER}/notes.snap": b"?"})
+    disk = disk_with({f"{DIRECTORY}/write-1.tmp": b"half", f"{DIRECTORY}/notes.snap": b"?"})
     assert open_store(disk).latest is None
-    assert list(disk.files) == [f"{FOLDER}/notes.snap"]
+    assert list(disk.files) == [f"{DIRECTORY}/notes.snap"]
