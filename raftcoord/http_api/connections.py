@@ -17,12 +17,12 @@ import logging
 from functools import cached_property
 from typing import Final, cast
 
-import msgspec
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 from raftcoord.http_api.buffers import REQUEST_FREE_BYTES, RequestBudget, ResponseBudget
 from raftcoord.http_api.errors import ApiError
+from raftcoord.http_api.framing import Response, error_response
 from raftcoord.protocol.addresses import is_loopback
 from raftcoord.runtime.load_shedding import from_busiest_host, peer_host
 from raftcoord.runtime.socket_owner import peer_uid, process_owner_uids
@@ -40,27 +40,7 @@ LINGER_S: Final = (
     2.0  # how long the rest of a refused body is discarded, so that the caller gets the response
 )
 _SLICE_BYTES: Final = 64 * 1024  # of a large response; the transport copies what it is given
-_ERROR_HEADERS: Final = {
-    401: {"WWW-Authenticate": "Bearer"},
-    415: {"Accept-Encoding": "identity"},
-    429: {"Retry-After": "1"},
-    503: {"Retry-After": "1"},
-}
 _REQUEST_LINE_BYTES: Final = len("POST  HTTP/1.1\r\n\r\n")
-_JSON: Final = {"Content-Type": "application/json", "Server": "raftcoord"}
-_encode: Final = msgspec.json.Encoder().encode
-
-
-def json_response(body: object, status: int = 200) -> web.Response:
-    return web.Response(status=status, body=_encode(body), headers=_JSON)
-
-
-def error_response(error: ApiError) -> web.Response:
-    response = json_response(error.body, error.status)
-    response.headers.update(_ERROR_HEADERS.get(error.status, {}))
-    if error.body.retry_after_ms:
-        response.headers["Retry-After"] = str(-(-error.body.retry_after_ms // 1000))
-    return response
 
 
 def _overloaded(what: str) -> ApiError:
@@ -94,6 +74,7 @@ class HttpConnection(web.RequestHandler):
         self.is_private = self.is_surplus = self.is_discarding = False
         self._received_bytes = 0  # of the requests that are not finished
         self._finished_count = 0
+        self._has_ever_paused = False
         self._body_timeout: asyncio.Timeout | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -119,8 +100,18 @@ class HttpConnection(web.RequestHandler):
         ):
             self.abort()  # there is no request to respond to yet
 
+    def pause_reading(self) -> None:
+        self._has_ever_paused = True  # the parser may hold unparsed input even after the transport resumes
+        super().pause_reading()
+
+    def resume_reading(self, resume_parser: bool = True) -> None:
+        """Skip the extra parser run that aiohttp makes after each read of a body, unless it is needed."""
+        if self._has_ever_paused:
+            super().resume_reading(resume_parser)
+
     def _set_received(self, size_bytes: int) -> bool:
-        has_room = self._table.requests.resize(self._received_bytes, size_bytes)
+        is_free = size_bytes <= REQUEST_FREE_BYTES and self._received_bytes <= REQUEST_FREE_BYTES
+        has_room = is_free or self._table.requests.resize(self._received_bytes, size_bytes)
         if has_room:
             self._received_bytes = size_bytes
         return has_room
@@ -128,10 +119,10 @@ class HttpConnection(web.RequestHandler):
     async def read_body(self, request: web.BaseRequest) -> bytes:
         """Read a request's body, within the limits on its size and time. Raises ApiError."""
         content = request.content
+        if content.is_eof() and content.total_bytes <= BODY_BYTES_MAX:  # it came together with the headers
+            return content.read_nowait()
         if max(content.total_bytes, request.content_length or 0) > BODY_BYTES_MAX:
             raise _body_too_large()
-        if content.is_eof():  # a small body arrives together with the headers
-            return content.read_nowait()
         body = bytearray()
         try:
             async with asyncio.timeout(0 if self.is_discarding else BODY_TIMEOUT_S) as self._body_timeout:
@@ -166,35 +157,29 @@ class HttpConnection(web.RequestHandler):
             )
             self._set_received(max(0, self._received_bytes - size_bytes))
 
-    async def send_large(
-        self, request: web.BaseRequest, response: web.Response, *, may_refuse: bool
-    ) -> web.StreamResponse:
-        """Send a large response within the limits on memory and time, and return it without its body.
+    async def send_large(self, request: web.BaseRequest, response: Response, *, may_refuse: bool) -> None:
+        """Send a large response within the limits on memory and time, and drop its body.
 
-        aiohttp would keep the body, and a copy, for as long as the caller takes, and until the next request.
+        aiohttp keeps a handler's response until the connection's next request.
 
         Raises:
             ApiError: there is no room for the response.
         """
-        body, budget = memoryview(cast(bytes, response.body)), self._table.responses
+        body, budget, writer = memoryview(response.body), self._table.responses, request.writer
         if not budget.add(self.abort, len(body), asyncio.get_running_loop().time(), may_refuse=may_refuse):
             raise _overloaded("responses")
-        stream = web.StreamResponse(status=response.status, headers=response.headers)
-        stream.content_length = len(body)
-        if response.keep_alive is False:
-            stream.force_close()
         try:
-            writer = await stream.prepare(request)
-            assert writer is not None
+            await writer.write(response.head(request))
             for start in range(0, len(body), _SLICE_BYTES):
                 async with asyncio.timeout(SEND_TIMEOUT_S):
                     await writer.write(body[start : start + _SLICE_BYTES])
                     await writer.drain()
         except (TimeoutError, ConnectionError):
+            response.keep_alive = False
             self.abort()
         finally:
             budget.remove(self.abort)
-        return stream
+            response.body, response.is_sent = b"", True
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self._table.remove(self)
@@ -227,8 +212,8 @@ class HttpConnection(web.RequestHandler):
         else:
             logger.error("http_request_failed", exc_info=exc)
             response = error_response(ApiError("internal", may_be_applied=True))
-        response.force_close()
-        return response
+        response.keep_alive = False
+        return cast(web.StreamResponse, response)
 
     def log_exception(self, *args: object, **kwargs: object) -> None:
         """Drop aiohttp's reports of broken requests, which anyone could use to flood the log."""

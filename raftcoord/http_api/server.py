@@ -19,7 +19,7 @@ import logging
 import socket
 import traceback
 from collections.abc import Awaitable, Callable
-from typing import Final, cast
+from typing import Any, Final, cast
 
 import msgspec
 from aiohttp import web
@@ -28,14 +28,15 @@ from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_l
 from raftcoord.client.addresses import KnownReplicas
 from raftcoord.http_api.buffers import RESPONSE_FREE_BYTES
 from raftcoord.http_api.capacity import LEADER_TIMEOUT_S, Capacity
-from raftcoord.http_api.connections import ConnectionTable, HttpConnection, error_response, json_response
+from raftcoord.http_api.connections import ConnectionTable, HttpConnection
 from raftcoord.http_api.decoding import NO_NAMESPACE, check_idempotency_key, decode_call, decode_namespace
 from raftcoord.http_api.errors import ApiError, from_exception
 from raftcoord.http_api.executor import Context, Executor
+from raftcoord.http_api.framing import Response, error_response, json_response
 from raftcoord.http_api.metrics import HttpMetrics
 from raftcoord.http_api.openapi import document_text
 from raftcoord.http_api.routes import ROUTES, Call
-from raftcoord.http_api.token_clients import TokenClient, TokenClients
+from raftcoord.http_api.token_clients import TokenClients
 from raftcoord.protocol.addresses import join_address
 from raftcoord.protocol.authentication import TOKEN_EXPOSED
 from raftcoord.runtime import Runtime
@@ -100,7 +101,7 @@ class HttpServer:
         registry.register(self._metrics)
         self._metrics_text = cached(lambda: generate_latest(registry), METRICS_CACHE_S)
         self._openapi_text = document_text().encode()
-        self._pages: dict[str, Callable[[], Awaitable[web.Response]]] = {
+        self._pages: dict[str, Callable[[], Awaitable[Response]]] = {
             "/healthz": self._healthz,
             "/readyz": self._readyz,
             "/metrics": self._metrics_page,
@@ -139,8 +140,9 @@ class HttpServer:
         await asyncio.gather(*self._executor.withdrawals, return_exceptions=True)
         await self._clients.close()
 
-    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        connection = cast(HttpConnection, request.protocol)
+    async def _handle(self, request: web.BaseRequest) -> Any:
+        """Return a `Response`, which aiohttp accepts in place of its own classes."""
+        connection: HttpConnection = request.protocol  # type: ignore[assignment]  # `cast` costs a call
         route = _ROUTES.get(request.path)
         is_page = route is None and request.path in self._pages
         started_at, status = self._now(), 500
@@ -148,17 +150,21 @@ class HttpServer:
         try:
             try:
                 if is_page:
-                    result = await self._serve_page(request, connection)
+                    response = await self._serve_page(request, connection)
                 else:
-                    result = json_response(await self._serve_call(request, connection, route, started_at))
-                response = await self._respond(request, result, may_refuse=route is None or route.is_read)
+                    response = json_response(await self._serve_call(request, connection, route, started_at))
+                response.keep_alive = self._may_keep_alive(request, connection)
+                if len(response.body) > RESPONSE_FREE_BYTES and request.method != "HEAD":
+                    await connection.send_large(request, response, may_refuse=route is None or route.is_read)
             except ApiError as error:
-                result = error_response(error)
-                if result.status == 405:
-                    result.headers["Allow"] = "GET, HEAD" if is_page else "POST"
+                response = error_response(error)
+                if response.status == 405:
+                    response.headers += "Allow: GET, HEAD\r\n" if is_page else "Allow: POST\r\n"
                 # The frames have the request's data, and a reference cycle could keep them for a long time.
                 traceback.clear_frames(error.__traceback__)
-                response = await self._respond(request, result, may_refuse=False)
+                response.keep_alive = self._may_keep_alive(request, connection)
+                if len(response.body) > RESPONSE_FREE_BYTES and request.method != "HEAD":
+                    await connection.send_large(request, response, may_refuse=False)
             status = response.status
         except asyncio.CancelledError:
             status = _CALLER_DISCONNECTED
@@ -170,17 +176,9 @@ class HttpServer:
                 self._metrics.record(route.path if route else "unknown", status, self._now() - started_at)
         return response
 
-    async def _respond(
-        self, request: web.BaseRequest, response: web.Response, *, may_refuse: bool
-    ) -> web.StreamResponse:
-        """Return a small response for aiohttp to send, or send a large one. Raises ApiError."""
-        connection = cast(HttpConnection, request.protocol)
+    def _may_keep_alive(self, request: web.BaseRequest, connection: HttpConnection) -> bool:
         is_cut_off = connection.is_discarding or not request.content.is_eof()
-        if self._capacity.is_draining or connection.is_surplus or is_cut_off:
-            response.force_close()
-        if len(cast(bytes, response.body)) <= RESPONSE_FREE_BYTES or request.method == "HEAD":
-            return response
-        return await connection.send_large(request, response, may_refuse=may_refuse)
+        return not (self._capacity.is_draining or connection.is_surplus or is_cut_off)
 
     async def _serve_call(
         self,
@@ -208,7 +206,16 @@ class HttpServer:
         client.requests += 1
         client.used_at = started_at
         try:
-            return await self._run(request, route, client, started_at)
+            namespace = decode_namespace(request.query) if request.rel_url.raw_query_string else NO_NAMESPACE
+            key = request.headers.get("Idempotency-Key")
+            if key is not None:
+                check_idempotency_key(key)
+            body = await connection.read_body(request)
+            call = decode_call(route, body, request.headers.get("Content-Encoding"))
+            del body  # the call may wait for a long time
+            return await self._executor.handlers[route](call, Context(client, namespace, key, started_at))
+        except ValueError as error:
+            raise from_exception(error) from None
         finally:
             client.requests -= 1
 
@@ -230,45 +237,31 @@ class HttpServer:
         Only a browser can be tricked like that, and a program or a local proxy may use a public name. A page
         cannot pose as either: a form cannot set headers, and a script's POST has an `Origin`.
         """
+        if not request.headers.get("User-Agent", "").startswith("Mozilla/"):
+            return
         host = request.headers.get("Host", "")
         if not _is_rebindable(host) or self._config.is_behind_proxy or request.secure:
             return
-        is_browser = request.headers.get("User-Agent", "").startswith("Mozilla/")
         is_proxied = any(name in request.headers for name in _PROXY_HEADERS)
-        if is_browser and not (is_proxied or _host_name(host) in self._own_names):
+        if not (is_proxied or _host_name(host) in self._own_names):
             raise ApiError(
                 "permission_denied",
                 "without a token, a browser's Host header must not be a public DNS name: use localhost or an "
                 "IP address, or start the gateway with `--allowed-hosts NAME`",
             )
 
-    async def _run(
-        self, request: web.BaseRequest, route: type[Call], client: TokenClient, started_at: float
-    ) -> msgspec.Struct:
-        namespace = decode_namespace(request.query) if request.rel_url.raw_query_string else NO_NAMESPACE
-        key = request.headers.get("Idempotency-Key")
-        if key is not None:
-            check_idempotency_key(key)
-        try:
-            body = await cast(HttpConnection, request.protocol).read_body(request)
-            call = decode_call(route, body, request.headers.get("Content-Encoding"))
-            del body  # the call may wait for a long time
-            return await self._executor.handlers[route](call, Context(client, namespace, key, started_at))
-        except ValueError as error:
-            raise from_exception(error) from None
-
     # Pages, which need no token
 
-    async def _serve_page(self, request: web.BaseRequest, connection: HttpConnection) -> web.Response:
+    async def _serve_page(self, request: web.BaseRequest, connection: HttpConnection) -> Response:
         self._check_transport(request, connection, needs_privacy=False)
         if request.method not in ("GET", "HEAD"):
             raise ApiError("method_not_allowed", "use GET")
         return await self._pages[request.path]()
 
-    async def _healthz(self) -> web.Response:
+    async def _healthz(self) -> Response:
         return json_response({"healthy": True})
 
-    async def _readyz(self) -> web.Response:
+    async def _readyz(self) -> Response:
         is_draining = self._capacity.is_draining
         reason = "the gateway is shutting down" if is_draining else await self._clients.unready_reason()
         return (
@@ -277,11 +270,11 @@ class HttpServer:
             else json_response({"ready": True})
         )
 
-    async def _metrics_page(self) -> web.Response:
-        return web.Response(body=self._metrics_text(), headers={"Content-Type": CONTENT_TYPE_LATEST})
+    async def _metrics_page(self) -> Response:
+        return Response(self._metrics_text(), headers=f"Content-Type: {CONTENT_TYPE_LATEST}\r\n")
 
-    async def _openapi(self) -> web.Response:
-        return web.Response(body=self._openapi_text, content_type="application/json")
+    async def _openapi(self) -> Response:
+        return Response(self._openapi_text)
 
     def _gauge(self, name: str) -> int:
         values = {

@@ -374,6 +374,8 @@ def pack_name(name: Name) -> bytes:
 
 def _checked_name(name: Any, depth: int) -> Any:
     """Validate a name and convert it to base types. Raises TypeError or ValueError."""
+    if type(name) is str and name:  # hot path
+        return name
     if type(name) is not tuple:
         name = to_base_type(name, is_key=True)
     if type(name) not in (str, int, bytes, tuple):

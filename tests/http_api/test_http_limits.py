@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 import zlib
+from email.utils import parsedate_to_datetime
 from http.client import parse_headers
 
 import pytest
@@ -165,6 +166,32 @@ def test_malformed_http_gets_json_error_and_is_not_logged(gateway, data):
     with raw(gateway, data) as (_, responses):
         assert raw_error(responses) == BAD[:2]
     assert "secret" not in gateway.log
+
+
+@pytest.mark.parametrize(
+    ("version", "asked", "told"),
+    [("1.1", "", None), ("1.1", "close", "close"), ("1.0", "", None), ("1.0", "keep-alive", "keep-alive")],
+)
+@pytest.mark.parametrize("path", ["/healthz", "/openapi.json", "/missing"], ids=["small", "large", "error"])
+@pytest.mark.parametrize("method", ["GET", "HEAD"])
+def test_response_framing_follows_request_method_version_and_connection_header(
+    gateway, method, path, version, asked, told
+):
+    header = f"Connection: {asked}\r\n" if asked else ""
+    request = f"{method} {path} HTTP/{version}\r\nHost: gateway\r\n{header}\r\n".encode()
+    stays_open = asked == "keep-alive" or (version, asked) == ("1.1", "")
+    expected = gateway.get(path)
+    with raw(gateway, request) as (connection, responses):
+        assert responses.readline().startswith(f"HTTP/{version} {expected.status} ".encode())
+        headers = parse_headers(responses)
+        assert (headers["Connection"], headers["Content-Type"]) == (told, "application/json")
+        assert headers["Content-Length"] == expected.headers["Content-Length"]
+        assert parsedate_to_datetime(headers["Date"]) >= parsedate_to_datetime(expected.headers["Date"])
+        if method == "GET":
+            assert json.loads(responses.read(int(headers["Content-Length"]))) == expected.body
+        if stays_open:
+            connection.sendall(request)
+        assert responses.read(5) == (b"HTTP/" if stays_open else b"")
 
 
 def test_gateway_accepts_chunked_body_up_to_size_limit(gateway, name):

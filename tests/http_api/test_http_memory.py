@@ -31,8 +31,8 @@ from raftcoord.http_api.connections import (
     SEND_TIMEOUT_S,
     ConnectionTable,
     HttpConnection,
-    json_response,
 )
+from raftcoord.http_api.framing import json_response
 from raftcoord.http_api.token_clients import TOKENS_MAX
 from raftcoord.runtime.tls import _generate_self_signed
 
@@ -121,10 +121,21 @@ def test_gateway_sends_whole_response_to_slow_reader():
     async def main():
         writer, response = mock.AsyncMock(), json_response("x" * 1_000_000)
         writer.drain = lambda: asyncio.sleep(SEND_TIMEOUT_S / 2)
-        writer.send_headers = mock.Mock()
-        request = mock.Mock(_payload_writer=writer, _prepare_hook=mock.AsyncMock(), version=HttpVersion11)
+        request, body = mock.Mock(writer=writer, keep_alive=True, version=HttpVersion11), response.body
         await HttpConnection(mock.Mock(), ConnectionTable(1)).send_large(request, response, may_refuse=True)
-        assert sum(len(call.args[0]) for call in writer.write.call_args_list) == len(response.body)
+        assert b"".join(call.args[0] for call in writer.write.call_args_list).endswith(b"\r\n\r\n" + body)
+
+    autojump_loop.run(main())
+
+
+def test_small_response_waits_until_paused_transport_drains():
+    async def main():
+        request = mock.Mock(writer=mock.AsyncMock(), keep_alive=True, version=HttpVersion11)
+        request.protocol.transport.is_closing.return_value = False
+        for is_paused in (False, True):
+            request.protocol.writing_paused = is_paused
+            await json_response("small").prepare(request)
+            assert request.writer.drain.await_count == is_paused
 
     autojump_loop.run(main())
 

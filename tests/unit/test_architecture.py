@@ -138,7 +138,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "links",
         "decoding",
         "routes",
-        "buffers capacity json_values leases responses",
+        "buffers capacity framing json_values leases responses",
         "errors",
     ),
     "storage": (
