@@ -84,7 +84,7 @@ def test_jepsen_detects_acknowledged_write_lost_by_release_0_4_0(
 
 
 def test_jepsen_detects_premature_cluster_version_bump(tmp_path: Path) -> None:
-    fault, variant = ("upgrades", "side by side"), "version_raised_without_asking"
+    fault, variant = ("upgrades", "side by side"), "version_raised_without_full_support"
     with pytest.raises(InvariantViolated, match="although two replicas run the old release"):
         asyncio.run(carry_out(tmp_path, fault, variant=variant))
 

@@ -25,7 +25,7 @@ HAS_NAMESPACES = not missing_tools() and subprocess.run(_NAMESPACES, capture_out
 FAULTS: Final = ("kill", *["partition", "tokens"] * HAS_NAMESPACES)
 RUNS: Final = {
     "disturbed": f"--workload=lock --nemesis={','.join(FAULTS)} --time-limit=6 --rate=60 --seed=213",
-    "planted": "--workload=lock --variant=restored_counter_goes_on --nemesis=backups,partition"
+    "planted": "--workload=lock --variant=restore_continues_counter --nemesis=backups,partition"
     " --replicas=1 --time-limit=5.5 --rate=60 --seed=12 --no-network",
     **dict.fromkeys(
         ("SIGINT", "SIGKILL"),  # each run is named after the signal that stops it

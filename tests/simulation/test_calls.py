@@ -90,7 +90,10 @@ def test_simulated_client_reports_each_grant_it_holds(
 @pytest.mark.parametrize(("kind", "name", "what"), HELD)
 @pytest.mark.parametrize(
     ("fault", "variant"),
-    [("cut_client", "session_believed_beyond_ttl"), ("pause_client", "session_believed_until_told")],
+    [
+        ("cut_client", "client_trusts_session_beyond_ttl"),
+        ("pause_client", "client_trusts_session_until_notified"),
+    ],
 )
 def test_checker_detects_client_using_grant_after_session_expiry(
     kind: str, name: str, what: str, fault: str, variant: str, monkeypatch: pytest.MonkeyPatch

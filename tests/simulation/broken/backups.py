@@ -15,7 +15,7 @@ from raftcoord.storage.errors import FatalError
 
 
 @variant
-def restored_counter_goes_on() -> Iterator[None]:
+def restore_continues_counter() -> Iterator[None]:
     """A restored cluster continues the backup's counter, as if the old cluster had stopped at the backup."""
 
     def broken(machine: Any, number: int, **options: Any) -> None:
@@ -27,14 +27,14 @@ def restored_counter_goes_on() -> Iterator[None]:
 
 
 @variant
-def restored_offsets_go_on() -> Iterator[None]:
+def restore_continues_topic_offsets() -> Iterator[None]:
     """In a restored cluster, topic offsets continue right after the last message in the backup."""
     with patched(Topics, advance_counters=lambda self, number: None):
         yield
 
 
 @variant
-def restored_sessions_live_on() -> Iterator[None]:
+def restore_keeps_sessions() -> Iterator[None]:
     """A restored cluster keeps the old cluster's sessions and everything they held."""
 
     def broken(machine: Any, number: int, **options: Any) -> None:
@@ -47,7 +47,7 @@ def restored_sessions_live_on() -> Iterator[None]:
 
 
 @variant
-def backup_of_any_snapshot() -> Iterator[None]:
+def backup_uses_stale_snapshot() -> Iterator[None]:
     """A backup uses the latest existing snapshot, however old it is."""
 
     async def broken(engine: Any, proposer: Any) -> Any:
@@ -77,7 +77,7 @@ def backup_without_quorum() -> Iterator[None]:
 
 
 @variant
-def backup_of_a_snapshot_under_way() -> Iterator[None]:
+def backup_uses_in_progress_snapshot() -> Iterator[None]:
     """A backup uses the snapshot that was already in progress when the backup was requested."""
 
     async def broken(engine: Any, proposer: Any) -> Any:
@@ -90,7 +90,7 @@ def backup_of_a_snapshot_under_way() -> Iterator[None]:
 
 
 @variant
-def restored_twice_with_other_offsets() -> Iterator[None]:
+def second_restore_shifts_topic_offsets() -> Iterator[None]:
     """Restoring a restored cluster again before any new publish changes the offsets of old messages."""
     skip_to = Topic.skip_to
 

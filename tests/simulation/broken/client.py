@@ -21,7 +21,7 @@ from raftcoord.protocol.errors import CallTimeout
 
 
 @variant
-def repeated_under_new_sequence() -> Iterator[None]:
+def retry_uses_new_sequence() -> Iterator[None]:
     """After a reconnect, a request is resent under a new sequence number."""
     calls_to_resend = SessionState.calls_to_resend
 
@@ -37,14 +37,14 @@ def repeated_under_new_sequence() -> Iterator[None]:
 
 
 @variant
-def not_repeated_on_new_connection() -> Iterator[None]:
+def requests_not_resent_after_reconnect() -> Iterator[None]:
     """Unanswered requests are not resent after a reconnect."""
     with patched(SessionState, calls_to_resend=lambda state: []):
         yield
 
 
 @variant
-def registered_waits_not_repeated() -> Iterator[None]:
+def registered_waits_not_resent() -> Iterator[None]:
     """After a reconnect, the client resends unanswered requests but not registered waits."""
 
     def broken(state: Any) -> Any:
@@ -55,7 +55,7 @@ def registered_waits_not_repeated() -> Iterator[None]:
 
 
 @variant
-def quiet_client_confirms_nothing() -> Iterator[None]:
+def idle_client_delays_acknowledgment() -> Iterator[None]:
     """An item that arrived just before a disconnect is not acknowledged until the next call."""
     with patched(Dispatcher, attach=lambda self, connection: self.send_queue.attach(connection)):
         yield
@@ -69,7 +69,7 @@ def waits_end_with_their_session() -> Iterator[None]:
 
 
 @variant
-def lost_lock_replaced_by_the_next() -> Iterator[None]:
+def wait_continues_after_lock_loss() -> Iterator[None]:
     """A client that holds one lock and waits for another gets the second in a new session, without the
     first.
     """
@@ -78,7 +78,7 @@ def lost_lock_replaced_by_the_next() -> Iterator[None]:
 
 
 @variant
-def floor_raised_early() -> Iterator[None]:
+def unanswered_requests_acknowledged() -> Iterator[None]:
     """The client acknowledges every request it has sent, even those without a response."""
     with patched(SessionState, floor=property(lambda state: state.last_sequence)):
         yield
@@ -161,7 +161,7 @@ def released_under_wrong_fence() -> Iterator[None]:
 
 
 @variant
-def unknown_told_as_not_done() -> Iterator[None]:
+def indeterminate_reported_as_not_applied() -> Iterator[None]:
     """A call that was sent and then timed out is reported as having had no effect."""
     with patched(calls, OutcomeUnknown=CallTimeout):
         yield
@@ -171,7 +171,7 @@ def unknown_told_as_not_done() -> Iterator[None]:
 
 
 @variant
-def ttl_counted_from_answer() -> Iterator[None]:
+def ttl_measured_from_response() -> Iterator[None]:
     """The client measures its TTL from the keep-alive response instead of the request."""
     renew = ClientSession.renew
     with patched(ClientSession, renew=lambda session, sent_at, now: renew(session, now, now)):
@@ -179,7 +179,7 @@ def ttl_counted_from_answer() -> Iterator[None]:
 
 
 @variant
-def session_believed_beyond_ttl() -> Iterator[None]:
+def client_trusts_session_beyond_ttl() -> Iterator[None]:
     """The client considers its session alive for longer than the TTL."""
     renew = ClientSession.renew
 
@@ -191,14 +191,14 @@ def session_believed_beyond_ttl() -> Iterator[None]:
 
 
 @variant
-def session_believed_until_told() -> Iterator[None]:
+def client_trusts_session_until_notified() -> Iterator[None]:
     """The client considers its session alive until a timer or a replica reports otherwise."""
     with patched(ClientSession, is_alive=lambda session, now: session.id != 0 and not session.lost):
         yield
 
 
 @variant
-def second_refusal_ignored() -> Iterator[None]:
+def second_busy_response_not_retried() -> Iterator[None]:
     """A call that a busy replica rejects twice on one connection is never retried."""
 
     def broken(send_queue: Any, call: Any, connection: Any) -> None:
@@ -223,7 +223,7 @@ def late_grant_without_its_payload() -> Iterator[None]:
 
 
 @variant
-def heard_once_is_never_silent() -> Iterator[None]:
+def silent_replica_not_detected() -> Iterator[None]:
     """A replica that has responded once is considered alive as long as the connection stays open."""
     tick = Heartbeat._tick
 

@@ -12,7 +12,7 @@ from raftcoord.protocol.errors import CallTimeout, OutcomeUnknown
 
 
 @variant
-def pipeline_skips_a_write_that_timed_out() -> Iterator[None]:
+def pipeline_continues_after_timeout() -> Iterator[None]:
     """A pipeline continues with its later writes after a put has timed out on a full queue."""
     send = Backlog._send
 

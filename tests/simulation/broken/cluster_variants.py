@@ -48,7 +48,7 @@ def version_checked_by_each_replica() -> Iterator[None]:
 
 
 @variant
-def version_raised_without_asking() -> Iterator[None]:
+def version_raised_without_full_support() -> Iterator[None]:
     """The cluster version is raised to the newest that any replica supports, regardless of the others."""
 
     def broken(version: int, members: Any, reports: Any) -> int:
@@ -67,7 +67,7 @@ def journal_format_changed_at_once() -> Iterator[None]:
 
 
 @variant
-def compared_a_little_later() -> Iterator[None]:
+def hash_check_uses_later_state() -> Iterator[None]:
     """A replica hashes its state as of the start of hashing, instead of as of the check's log entry."""
     make = ClusterOperations.__init__
 

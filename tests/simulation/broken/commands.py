@@ -11,21 +11,21 @@ from raftcoord.cli.exits import Exit
 
 
 @variant
-def failed_command_says_nothing() -> Iterator[None]:
+def failed_command_prints_no_error() -> Iterator[None]:
     """A failed command sets its exit code but prints no error."""
     with patched(app, report_error=lambda error: Exit.NO):
         yield
 
 
 @variant
-def request_of_operator_not_repeated() -> Iterator[None]:
+def admin_request_not_retried() -> Iterator[None]:
     """After a leader change, an admin request fails instead of being retried on the new leader."""
     with patched(discovery, _RETRYABLE_CODES=frozenset()):
         yield
 
 
 @variant
-def operators_wait_for_a_leader_that_was_cut_off() -> Iterator[None]:
+def admin_waits_for_partitioned_leader() -> Iterator[None]:
     """An admin request keeps waiting for the old leader after a new one has been elected."""
     with patched(observer, LEADER_RECHECK_S=1000):
         yield

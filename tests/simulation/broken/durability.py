@@ -60,7 +60,7 @@ def fsync_skipped() -> Iterator[None]:
 
 
 @variant
-def failed_fsync_tried_again() -> Iterator[None]:
+def failed_fsync_retried() -> Iterator[None]:
     """A failed fsync is retried, and a successful retry is trusted."""
 
     class Retrying:
@@ -109,7 +109,7 @@ def _reopened(stored: Any, offset: int) -> Segment:
 
 
 @variant
-def torn_tail_not_cut() -> Iterator[None]:
+def torn_tail_not_truncated() -> Iterator[None]:
     """Recovery leaves the remains of a torn write after the last batch."""
 
     def broken(stored: Any, *, offset: int, rewrite_from: int) -> Segment:
@@ -187,7 +187,7 @@ def vote_forgotten_at_restart() -> Iterator[None]:
 
 
 @variant
-def batch_in_the_cache_not_written_again() -> Iterator[None]:
+def page_cache_trusted_after_failed_fsync() -> Iterator[None]:
     """After a failed fsync, recovery trusts the last batch in the page cache instead of rewriting it."""
     reopen = StoredSegment.reopen
 
@@ -199,7 +199,7 @@ def batch_in_the_cache_not_written_again() -> Iterator[None]:
 
 
 @variant
-def resting_journal_has_no_mark() -> Iterator[None]:
+def idle_journal_skips_sync_mark() -> Iterator[None]:
     """An idle journal does not record its synced mark."""
     with patched(MarkWriter, schedule=lambda self: None):
         yield

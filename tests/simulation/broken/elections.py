@@ -43,7 +43,7 @@ def logs_not_compared_in_votes() -> Iterator[None]:
 
 
 @variant
-def elections_without_agreement() -> Iterator[None]:
+def election_without_pre_vote() -> Iterator[None]:
     """A replica starts an election without winning the pre-vote."""
     may_campaign = Elections.may_campaign
 

@@ -12,7 +12,7 @@ from raftcoord.protocol.authentication import ClientAuthExchange
 
 
 @variant
-def clients_believe_anybody() -> Iterator[None]:
+def client_skips_replica_proof() -> Iterator[None]:
     """The client does not verify the replica's proof."""
 
     def broken(self: Any, message: Any) -> bytes:
@@ -24,14 +24,14 @@ def clients_believe_anybody() -> Iterator[None]:
 
 
 @variant
-def strangers_are_told_all() -> Iterator[None]:
+def identity_revealed_before_authentication() -> Iterator[None]:
     """A replica reveals its identity and its peers' addresses before the peer has authenticated."""
     with patched(Handshake, requires_preauth=property(lambda self: False)):
         yield
 
 
 @variant
-def proofs_without_certificate() -> Iterator[None]:
+def proofs_without_channel_binding() -> Iterator[None]:
     """Authentication proofs are not bound to the certificate that the client saw."""
     prove = authentication.compute_proof
 
@@ -57,7 +57,7 @@ def replicas_ignore_certificates() -> Iterator[None]:
 
 
 @variant
-def replicas_go_back_to_plain_text() -> Iterator[None]:
+def replicas_fall_back_to_plaintext() -> Iterator[None]:
     """Two replicas that support TLS fall back to plaintext when TLS fails."""
     check = Handshake.check_certificate
 

@@ -20,7 +20,7 @@ from raftcoord.server.replica import ReplicaServer
 
 
 @variant
-def session_counted_from_its_connection() -> Iterator[None]:
+def session_idle_since_connect() -> Iterator[None]:
     """After a disconnect, a session counts as idle since the connection was opened."""
 
     def broken(expirer: Any, connection: Any) -> None:
@@ -33,7 +33,7 @@ def session_counted_from_its_connection() -> Iterator[None]:
 
 
 @variant
-def older_connection_ends_the_newer_one() -> Iterator[None]:
+def old_connection_close_detaches_session() -> Iterator[None]:
     """When a client's old connection finally closes, its session is detached from the new one."""
 
     def broken(expirer: Any, connection: Any) -> None:
@@ -73,7 +73,7 @@ def reads_without_quorum_round() -> Iterator[None]:
 
 
 @variant
-def reads_join_round_under_way() -> Iterator[None]:
+def reads_join_in_flight_round() -> Iterator[None]:
     """A read is confirmed by a heartbeat round that started before the read arrived."""
     begin = ReadRounds._open_round
 
@@ -85,7 +85,7 @@ def reads_join_round_under_way() -> Iterator[None]:
 
 
 @variant
-def reads_join_question_under_way() -> Iterator[None]:
+def reads_join_in_flight_read_index() -> Iterator[None]:
     """On a follower, a ReadIndex response also confirms the reads of later requests."""
 
     def broken(self: Any, peer: str, envelope: Any, body: Any) -> None:
@@ -105,7 +105,7 @@ def read_index_without_quorum_round() -> Iterator[None]:
 
 
 @variant
-def question_of_a_learner_counts() -> Iterator[None]:
+def learner_read_index_skips_quorum_round() -> Iterator[None]:
     """With three voters, the leader answers a learner's ReadIndex request without a quorum round."""
 
     def broken(self: Any, peer: str) -> bool:
@@ -116,14 +116,14 @@ def question_of_a_learner_counts() -> Iterator[None]:
 
 
 @variant
-def follower_reads_before_it_has_applied() -> Iterator[None]:
+def follower_reads_before_apply() -> Iterator[None]:
     """A follower serves reads as soon as it knows the read index, without applying up to it."""
     with patched(FollowerReadRounds, _is_confirmed=lambda self, oldest: bool(oldest.index)):
         yield
 
 
 @variant
-def stale_answers_counted() -> Iterator[None]:
+def stale_heartbeat_replies_confirm_reads() -> Iterator[None]:
     """One response from a follower confirms all of the leader's later reads."""
     note, forget = Replication._record_response, Replication.reset_progress
 
@@ -202,7 +202,7 @@ def dead_sessions_never_expire() -> Iterator[None]:
 
 
 @variant
-def read_from_at_the_bound() -> Iterator[None]:
+def no_backpressure_at_in_flight_limit() -> Iterator[None]:
     """A replica keeps reading from a client that has reached its limit of requests in flight."""
 
     def broken(self: Any, sequence: int) -> bool:
@@ -216,7 +216,7 @@ def read_from_at_the_bound() -> Iterator[None]:
 
 
 @variant
-def older_answers_confirm_reads() -> Iterator[None]:
+def late_read_index_reply_reused() -> Iterator[None]:
     """A follower matches the late response to an abandoned ReadIndex request with the next request."""
 
     def broken(reads: Any, peer: str, envelope: Any, body: Any) -> None:
@@ -230,7 +230,7 @@ def older_answers_confirm_reads() -> Iterator[None]:
 
 
 @variant
-def time_since_the_machine_started() -> Iterator[None]:
+def cluster_time_includes_host_uptime() -> Iterator[None]:
     """A new leader adds its host's uptime to cluster time."""
     promote = Batcher.promote
 
@@ -243,7 +243,7 @@ def time_since_the_machine_started() -> Iterator[None]:
 
 
 @variant
-def unread_bytes_add_up() -> Iterator[None]:
+def unread_byte_count_leaks() -> Iterator[None]:
     """Bytes that a client reads late stay counted as unread."""
     account_unread = Connection._account_unread
 
@@ -256,7 +256,7 @@ def unread_bytes_add_up() -> Iterator[None]:
 
 
 @variant
-def ready_before_anybody_is_served() -> Iterator[None]:
+def ready_before_bootstrap_completes() -> Iterator[None]:
     """A cluster's first leader reports ready while it is still waiting to hear from the initial members."""
     with patched(ReplicaServer, engine_status=lambda server: server._engine.status()):
         yield

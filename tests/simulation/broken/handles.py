@@ -15,7 +15,7 @@ from raftcoord.objects.variable.operations import Delete
 
 
 @variant
-def subscription_skips_one_after_a_session() -> Iterator[None]:
+def subscription_skips_message_after_session_loss() -> Iterator[None]:
     """A subscription skips one message after losing its session."""
     fetch = Sub._fetch
 
@@ -30,7 +30,7 @@ def subscription_skips_one_after_a_session() -> Iterator[None]:
 
 
 @variant
-def deletions_not_told() -> Iterator[None]:
+def prefix_watch_omits_deletions() -> Iterator[None]:
     """A prefix watch never reports deletions."""
     learn = Watch._apply_change
 
@@ -42,14 +42,14 @@ def deletions_not_told() -> Iterator[None]:
 
 
 @variant
-def missed_messages_not_told() -> Iterator[None]:
+def missed_messages_not_reported() -> Iterator[None]:
     """A subscription does not report how many messages were dropped before it read them."""
     with patched(Sub, _report_missed=lambda self, count: None):
         yield
 
 
 @variant
-def answer_from_an_earlier_place_taken() -> Iterator[None]:
+def subscription_accepts_stale_response() -> Iterator[None]:
     """A subscription accepts a follower's response to a read from an earlier offset."""
     follow = Sub._read_from_follower
 
@@ -62,7 +62,7 @@ def answer_from_an_earlier_place_taken() -> Iterator[None]:
 
 
 @variant
-def offset_moves_before_the_message() -> Iterator[None]:
+def offset_advances_before_delivery() -> Iterator[None]:
     """A subscription advances its offset when it asks for a message instead of when it gets one."""
     get = Sub.get
 
@@ -80,7 +80,7 @@ def offset_moves_before_the_message() -> Iterator[None]:
 
 
 @variant
-def rlock_given_up_by_inner_release() -> Iterator[None]:
+def rlock_freed_by_inner_release() -> Iterator[None]:
     """A reentrant lock is freed by its first release."""
     release = RLock._release
 

@@ -17,7 +17,7 @@ from raftcoord.testing.raft_checks.probe import WatchedMachine
 
 
 @variant
-def damage_taken_for_a_torn_write() -> Iterator[None]:
+def corruption_treated_as_torn_write() -> Iterator[None]:
     """Recovery truncates the last batch whenever it fails verification."""
     with patched(StoredSegment, is_torn=lambda stored, offset: True):
         yield
@@ -31,14 +31,14 @@ def unreadable_sectors_are_zeros() -> Iterator[None]:
 
 
 @variant
-def given_up_state_stays() -> Iterator[None]:
+def rejoin_keeps_old_state() -> Iterator[None]:
     """A rejoining replica applies the log on top of the state from its abandoned data directory."""
     with patched(WatchedMachine, clear=lambda self: None):
         yield
 
 
 @variant
-def promise_forgotten_after_damage() -> Iterator[None]:
+def vote_floor_ignored_after_corruption() -> Iterator[None]:
     """After corruption, a replica votes and campaigns as if its log had never been longer."""
     make = Elections.__init__
 
@@ -51,7 +51,7 @@ def promise_forgotten_after_damage() -> Iterator[None]:
 
 
 @variant
-def second_vote_after_damage() -> Iterator[None]:
+def second_vote_after_corruption() -> Iterator[None]:
     """A replica that lost its vote to corruption votes again in the same term."""
 
     with patched(repair, _UNKNOWN_VOTE=None):
@@ -59,7 +59,7 @@ def second_vote_after_damage() -> Iterator[None]:
 
 
 @variant
-def torn_write_taken_for_damage() -> Iterator[None]:
+def torn_write_treated_as_corruption() -> Iterator[None]:
     """A torn write is treated as corruption, so the replica waits for entries that no peer has."""
     with patched(StoredSegment, is_torn=lambda stored, offset: False):
         yield
@@ -73,7 +73,7 @@ def synced_mark_ignored() -> Iterator[None]:
 
 
 @variant
-def unproven_end_stops_the_replica() -> Iterator[None]:
+def unproven_log_end_stops_replica() -> Iterator[None]:
     """A replica that cannot repair its log waits for an operator instead of rejoining."""
     policy = tuple(row for row in eligibility.POLICY if row[1] is not eligibility.Action.REJOIN)
     with patched(eligibility, POLICY=policy):
@@ -81,7 +81,7 @@ def unproven_end_stops_the_replica() -> Iterator[None]:
 
 
 @variant
-def damaged_replica_campaigns() -> Iterator[None]:
+def corrupt_replica_campaigns() -> Iterator[None]:
     """A corrupt replica campaigns with what remains of its log."""
     with patched(Elections, _is_promotable=property(lambda elections: elections.is_voter)):
         yield
@@ -104,14 +104,14 @@ def old_identity_moves_first() -> Iterator[None]:
 
 
 @variant
-def refused_snapshot_sent_again() -> Iterator[None]:
+def rejected_snapshot_resent() -> Iterator[None]:
     """The leader keeps resending a snapshot that the follower has rejected."""
     with patched(Replication, take_refused_snapshot_index=lambda replication: 0):
         yield
 
 
 @variant
-def lost_entries_demanded() -> Iterator[None]:
+def match_index_kept_after_repair() -> Iterator[None]:
     """The leader assumes that a repaired replica still has the acknowledged entries that it lost."""
     make = Replication.__init__
 

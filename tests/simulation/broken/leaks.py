@@ -24,7 +24,7 @@ from raftcoord.storage.snapshot.transfer import SnapshotReceiver
 
 
 @variant
-def commands_of_the_deposed_stay_counted() -> Iterator[None]:
+def step_down_leaks_pending_bytes() -> Iterator[None]:
     """A deposed leader keeps counting the bytes that were in flight, and eventually rejects all writes."""
     demote = Batcher.demote
 
@@ -38,7 +38,7 @@ def commands_of_the_deposed_stay_counted() -> Iterator[None]:
 
 
 @variant
-def reads_of_the_deposed_stay_counted() -> Iterator[None]:
+def step_down_leaks_pending_reads() -> Iterator[None]:
     """A deposed leader keeps counting the reads that were pending, and eventually rejects all reads."""
 
     def broken(self: Any) -> None:
@@ -49,7 +49,7 @@ def reads_of_the_deposed_stay_counted() -> Iterator[None]:
 
 
 @variant
-def one_snapshot_for_each_start() -> Iterator[None]:
+def only_one_snapshot_per_start() -> Iterator[None]:
     """A replica writes one snapshot after it starts, and never compacts its log again."""
     begin = Compaction.start_snapshot
 
@@ -61,7 +61,7 @@ def one_snapshot_for_each_start() -> Iterator[None]:
 
 
 @variant
-def journal_files_stay() -> Iterator[None]:
+def compacted_segments_not_deleted() -> Iterator[None]:
     """The log is compacted in memory, but its segments are not deleted."""
     with patched(Journal, _retire=lambda self: setattr(self, "_compacted", False)):
         yield
@@ -75,7 +75,7 @@ def sent_snapshot_stays_open() -> Iterator[None]:
 
 
 @variant
-def half_received_snapshots_stay() -> Iterator[None]:
+def partial_received_snapshot_not_deleted() -> Iterator[None]:
     """A follower leaves the partial file of an interrupted snapshot transfer on disk."""
 
     def broken(self: Any) -> None:
@@ -88,21 +88,21 @@ def half_received_snapshots_stay() -> Iterator[None]:
 
 
 @variant
-def cut_off_snapshots_stay_open() -> Iterator[None]:
+def interrupted_snapshot_stays_open() -> Iterator[None]:
     """A follower leaks the open file of an interrupted snapshot transfer when the next one starts."""
     with patched(Follower, abort_snapshot_receive=lambda self: setattr(self, "_receiver", None)):
         yield
 
 
 @variant
-def half_written_snapshots_stay() -> Iterator[None]:
+def partial_written_snapshot_not_deleted() -> Iterator[None]:
     """A replica leaves a partial snapshot on disk when the write fails for lack of space."""
     with patched(SnapshotStore, _remove_quietly=lambda self, path: None):
         yield
 
 
 @variant
-def names_of_ended_sessions_stay() -> Iterator[None]:
+def session_nonces_leak() -> Iterator[None]:
     """A replica keeps the nonces of ended sessions."""
     end = Machine._end_sessions
 
@@ -119,21 +119,21 @@ def names_of_ended_sessions_stay() -> Iterator[None]:
 
 
 @variant
-def released_locks_are_remembered() -> Iterator[None]:
+def loss_callbacks_leak() -> Iterator[None]:
     """The client keeps the loss callback of every lock that it has held in a session."""
     with patched(Core, forget=lambda self, key: None):
         yield
 
 
 @variant
-def silence_watched_for_ever() -> Iterator[None]:
+def closed_connections_still_monitored() -> Iterator[None]:
     """The client keeps monitoring closed connections."""
     with patched(Heartbeat, stop=lambda self: self._keep_alive_timer.cancel()):
         yield
 
 
 @variant
-def answers_of_waits_kept() -> Iterator[None]:
+def wait_results_not_acknowledged() -> Iterator[None]:
     """The client does not acknowledge wait results that carry no loan, so the replicas keep them."""
     acknowledge = SessionState.acknowledge
 
@@ -147,7 +147,7 @@ def answers_of_waits_kept() -> Iterator[None]:
 
 
 @variant
-def confirmations_go_with_cancelled_calls() -> Iterator[None]:
+def cancelled_call_drops_acknowledgments() -> Iterator[None]:
     """Acknowledgements piggybacked on a call are lost if it is cancelled before it reaches the log."""
 
     def broken(self: Any, call: Any) -> None:
@@ -169,7 +169,7 @@ def waits_of_broken_connections_unconfirmed() -> Iterator[None]:
 
 
 @variant
-def log_is_held_for_who_has_caught_up() -> Iterator[None]:
+def log_retained_after_follower_catches_up() -> Iterator[None]:
     """The leader keeps retaining its log from a follower's snapshot index after the follower has caught
     up.
     """

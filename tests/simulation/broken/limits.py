@@ -13,7 +13,7 @@ from raftcoord.simulator.kinds.limit import Limit
 
 
 @variant
-def waiting_calls_take_nothing() -> Iterator[None]:
+def waiting_calls_consume_no_permits() -> Iterator[None]:
     """Calls that have to wait consume no permits."""
     take = RateLimit.take
 
@@ -25,21 +25,21 @@ def waiting_calls_take_nothing() -> Iterator[None]:
 
 
 @variant
-def calls_that_give_up_keep_their_turn() -> Iterator[None]:
+def cancelled_calls_keep_permits() -> Iterator[None]:
     """A cancelled call still counts towards the wait of the calls behind it."""
     with patched(RateLimits, remove_waiter=ObjectKind.remove_waiter):
         yield
 
 
 @variant
-def unused_turns_are_lost() -> Iterator[None]:
+def returned_permits_stay_consumed() -> Iterator[None]:
     """Permits that the client returns for a cancelled call stay consumed."""
     with patched(RateLimits, _give_back=lambda *_: DONE):
         yield
 
 
 @variant
-def released_programs_push_back_the_line() -> Iterator[None]:
+def legacy_reservation_skips_wait_queue() -> Iterator[None]:
     """A reservation by a 0.2.0 client takes its permits immediately, ahead of the wait queue."""
     reserve = RateLimits._reserve
 

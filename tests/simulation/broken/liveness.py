@@ -20,7 +20,7 @@ from raftcoord.server.leader.object_expiry import ObjectExpirer
 
 
 @variant
-def loss_told_with_next_call() -> Iterator[None]:
+def no_client_session_timer() -> Iterator[None]:
     """The client has no session timer, and learns of the session's end only from the replicas."""
     with patched(Core, _watch_session=lambda self: None):
         yield
@@ -34,7 +34,7 @@ def guarded_block_not_cancelled() -> Iterator[None]:
 
 
 @variant
-def waits_not_repeated_on_new_connection() -> Iterator[None]:
+def waits_not_resent_after_reconnect() -> Iterator[None]:
     """A registered wait is not resent after a reconnect, although its response may have been lost."""
 
     def broken(state: Any) -> Any:
@@ -49,7 +49,7 @@ def waits_not_repeated_on_new_connection() -> Iterator[None]:
 
 
 @variant
-def new_messages_not_told() -> Iterator[None]:
+def subscribers_not_woken() -> Iterator[None]:
     """A waiting subscriber sees new messages only when it asks again."""
     with patched(Subscribers, on_changed=lambda self, names: None):
         yield
@@ -63,7 +63,7 @@ def expired_with_next_command() -> Iterator[None]:
 
 
 @variant
-def answers_shared_between_topics() -> Iterator[None]:
+def responses_shared_between_topics() -> Iterator[None]:
     """Subscribers that wait at the same offset of different topics all get one topic's messages."""
 
     def broken(self: Any, names: Any) -> None:
@@ -88,7 +88,7 @@ def silent_connections_kept() -> Iterator[None]:
 
 
 @variant
-def losses_told_again() -> Iterator[None]:
+def losses_reported_twice() -> Iterator[None]:
     """When a session is lost, the client reports the losses of earlier sessions again."""
     end = Core._end_session
 
@@ -102,7 +102,7 @@ def losses_told_again() -> Iterator[None]:
 
 
 @variant
-def idle_log_has_no_time() -> Iterator[None]:
+def idle_leader_logs_no_timestamps() -> Iterator[None]:
     """Cluster time is not written to the log while nothing expires."""
     with patched(
         ObjectExpirer, _remaining_ms=lambda expirer, deadline_ms: deadline_ms - expirer._batcher.now_ms()

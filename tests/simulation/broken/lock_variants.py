@@ -75,7 +75,7 @@ def multilock_granted_in_part() -> Iterator[None]:
 
 
 @variant
-def fences_come_again() -> Iterator[None]:
+def fencing_tokens_repeat() -> Iterator[None]:
     """The next fencing token is derived from the locks currently held, so tokens repeat."""
     grant = Locks._grant
 
@@ -145,7 +145,7 @@ def multilock_freed_in_part() -> Iterator[None]:
 
 
 @variant
-def locks_of_the_dead_kept() -> Iterator[None]:
+def ended_session_keeps_locks() -> Iterator[None]:
     """A session's locks stay held after it ends."""
     with patched(Locks, release=lambda self, sessions, holds: ()):
         yield
@@ -166,7 +166,7 @@ def youngest_waiter_gets_lock() -> Iterator[None]:
 
 
 @variant
-def ended_request_holds_up_the_next() -> Iterator[None]:
+def ended_request_blocks_later_waiters() -> Iterator[None]:
     """If the first ready request has ended in the meantime, the requests behind it are not served."""
     serve = Locks.serve
 

@@ -45,7 +45,7 @@ def _last_header(disk: Any, journal: str) -> tuple[SyncedBatch | None, bool]:
 
 
 @variant
-def half_lost_batch_taken_for_the_end() -> Iterator[None]:
+def partial_batch_used_as_log_end() -> Iterator[None]:
     """If the tail is lost from inside a batch, the vote floor comes from that batch's header."""
 
     def guess(disk: Any, journal: str, synced: SyncedBatch) -> SyncedBatch | None:
@@ -57,7 +57,7 @@ def half_lost_batch_taken_for_the_end() -> Iterator[None]:
 
 
 @variant
-def zeroed_segment_taken_for_a_spare() -> Iterator[None]:
+def zeroed_segment_treated_as_spare() -> Iterator[None]:
     """A segment that reads as zeros is treated as one that never held a batch."""
 
     def is_zeroed(disk: Any, path: str) -> bool:
@@ -76,7 +76,7 @@ def zeroed_segment_taken_for_a_spare() -> Iterator[None]:
 
 
 @variant
-def voters_counted_in_a_damaged_log() -> Iterator[None]:
+def voters_counted_from_corrupt_log() -> Iterator[None]:
     """A replica whose lost tail hides the other voters accepts the loss, as if it had always been alone."""
     conditions = diagnosis._membership_conditions
 
@@ -88,7 +88,7 @@ def voters_counted_in_a_damaged_log() -> Iterator[None]:
 
 
 @variant
-def synced_mark_taken_for_the_end() -> Iterator[None]:
+def sync_mark_used_as_log_end() -> Iterator[None]:
     """After a lost tail, the vote floor comes from the synced mark, which is only a lower bound."""
     with _guessing(lambda disk, journal, synced: synced):
         yield
@@ -124,7 +124,7 @@ def missing_mark_skips_the_check() -> Iterator[None]:
 
 
 @variant
-def mark_waits_for_an_idle_journal() -> Iterator[None]:
+def sync_mark_waits_for_idle_journal() -> Iterator[None]:
     """Each write postpones the synced mark, so on a busy replica a lost tail of any age goes undetected."""
     schedule = MarkWriter.schedule
 
@@ -140,7 +140,7 @@ def mark_waits_for_an_idle_journal() -> Iterator[None]:
 
 
 @variant
-def recover_overlooks_a_lost_tail() -> Iterator[None]:
+def recover_ignores_lost_tail() -> Iterator[None]:
     """`recover` takes a log that has lost its tail for complete."""
     with patched(offline_reader, _log_end_defects=lambda *arguments: []):
         yield

@@ -114,7 +114,7 @@ def cancel_forgets_grant() -> Iterator[None]:
 
 
 @variant
-def cancelled_wait_stays_in_line() -> Iterator[None]:
+def cancelled_wait_stays_queued() -> Iterator[None]:
     """A cancelled wait is served anyway."""
     cancel = Context.cancel
 
@@ -128,7 +128,7 @@ def cancelled_wait_stays_in_line() -> Iterator[None]:
 
 
 @variant
-def waits_of_the_dead_served() -> Iterator[None]:
+def ended_session_keeps_waits() -> Iterator[None]:
     """A session's waits stay queued after it ends."""
     end = Machine._end_sessions
 
@@ -145,7 +145,7 @@ def waits_of_the_dead_served() -> Iterator[None]:
 
 
 @variant
-def later_parts_stay_held() -> Iterator[None]:
+def session_cleanup_stops_after_first_batch() -> Iterator[None]:
     """Cleanup of an ended session stops after the first batch."""
 
     def broken(cleanup: Any) -> None:
@@ -156,7 +156,7 @@ def later_parts_stay_held() -> Iterator[None]:
 
 
 @variant
-def older_endings_take_the_room() -> Iterator[None]:
+def older_cleanups_use_up_batch_budget() -> Iterator[None]:
     """Cleanup of earlier sessions uses up the batch's budget for the sessions that end in it."""
     begin, cancel_waits = SessionCleanup.begin_batch, SessionCleanup._cancel_waits
     left: list[tuple[int, int]] = []
@@ -179,7 +179,7 @@ def older_endings_take_the_room() -> Iterator[None]:
 
 
 @variant
-def items_of_the_dead_lost() -> Iterator[None]:
+def ended_session_loses_loaned_items() -> Iterator[None]:
     """Unacknowledged items are lost when their session ends."""
     with patched(Queues, release=lambda self, sessions, holds: ()):
         yield
@@ -219,7 +219,7 @@ def getters_overtake() -> Iterator[None]:
 
 
 @variant
-def watchers_not_told_of_deletion() -> Iterator[None]:
+def deletion_does_not_wake_watchers() -> Iterator[None]:
     """Deleting a variable does not wake its watchers."""
     delete = Variables._delete
 
@@ -232,7 +232,7 @@ def watchers_not_told_of_deletion() -> Iterator[None]:
 
 
 @variant
-def line_one_longer_than_its_bound() -> Iterator[None]:
+def wait_queue_limit_off_by_one() -> Iterator[None]:
     """A wait queue accepts one waiter more than its limit."""
     can_enqueue = Context.can_enqueue
     with patched(Context, can_enqueue=lambda self, wait_queue: can_enqueue(self, range(len(wait_queue) - 1))):
@@ -240,7 +240,7 @@ def line_one_longer_than_its_bound() -> Iterator[None]:
 
 
 @variant
-def refused_before_the_bound() -> Iterator[None]:
+def object_limit_off_by_one() -> Iterator[None]:
     """An object kind accepts one object fewer than its limit."""
     has_room_for = ObjectKind.has_room_for
     with patched(ObjectKind, has_room_for=lambda self, count: has_room_for(self, count + 1)):

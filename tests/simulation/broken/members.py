@@ -45,7 +45,7 @@ def learners_counted_for_commits() -> Iterator[None]:
 
 
 @variant
-def older_clusters_stay() -> Iterator[None]:
+def predecessor_members_not_evicted() -> Iterator[None]:
     """A restored cluster does not evict members of its predecessor when they come back."""
     with patched(Handshake, should_evict=lambda self, hello: False):
         yield
@@ -151,7 +151,7 @@ def change_before_own_entry() -> Iterator[None]:
 
 
 @variant
-def changes_count_from_their_commit() -> Iterator[None]:
+def membership_applied_on_commit() -> Iterator[None]:
     """A replica uses the committed configuration instead of the latest one in its log."""
     apply_configuration, tick = Configuration.apply_configuration, RaftEngine._tick
 
@@ -170,7 +170,7 @@ def changes_count_from_their_commit() -> Iterator[None]:
 
 
 @variant
-def cut_off_changes_stay() -> Iterator[None]:
+def truncated_membership_stays_in_effect() -> Iterator[None]:
     """A configuration stays in effect after a later leader has truncated its entry."""
     refresh = MembershipLog.refresh
 
@@ -186,7 +186,7 @@ def cut_off_changes_stay() -> Iterator[None]:
 
 
 @variant
-def members_of_the_leader_not_stored() -> Iterator[None]:
+def installed_membership_not_in_snapshots() -> Iterator[None]:
     """A replica that learned the membership from the leader's snapshot omits it from its own snapshots."""
     install = MembershipLog.on_snapshot_installed
 
@@ -231,7 +231,7 @@ def replaced_by_one_entry() -> Iterator[None]:
 
 
 @variant
-def lost_folder_keeps_its_vote() -> Iterator[None]:
+def wiped_replica_keeps_vote() -> Iterator[None]:
     """A replica that lost its data directory keeps its membership and counts towards quorums."""
 
     def learn(bootstrap: Any, name: str, identity: str, recorded: Any) -> None:
@@ -247,7 +247,7 @@ def lost_folder_keeps_its_vote() -> Iterator[None]:
 
 
 @variant
-def removal_told_early() -> Iterator[None]:
+def removal_announced_before_commit() -> Iterator[None]:
     """A replica is told of its removal as soon as the entry is appended, before it commits."""
     tell = Configuration.notify_removed
     apply_configuration = Configuration.apply_configuration
@@ -277,7 +277,7 @@ class _UnsyncedDisk(Unsynced):
 
 
 @variant
-def starts_not_synced() -> Iterator[None]:
+def boot_id_not_synced() -> Iterator[None]:
     """A boot id is sent to peers before it is durable."""
     make = BootHistory.__init__
 
@@ -289,7 +289,7 @@ def starts_not_synced() -> Iterator[None]:
 
 
 @variant
-def starts_passed_on_and_not_stored() -> Iterator[None]:
+def relayed_boot_id_not_stored() -> Iterator[None]:
     """A member acknowledges a relayed boot id without storing it."""
     stores = BootIdRelay._store_boot_id
 
@@ -302,7 +302,7 @@ def starts_passed_on_and_not_stored() -> Iterator[None]:
 
 
 @variant
-def starts_counted() -> Iterator[None]:
+def sequential_boot_ids() -> Iterator[None]:
     """Boot ids are sequential instead of random, so an old copy can catch up with the id that peers
     stored.
     """
@@ -342,7 +342,7 @@ def second_cluster_stays() -> Iterator[None]:
 
 
 @variant
-def second_cluster_founded_at_once() -> Iterator[None]:
+def bootstrap_without_objection_period() -> Iterator[None]:
     """A replica that bootstraps alone gives the members of an older cluster no time to object."""
     with patched(Bootstrap, objection_remaining_s=0.0):
         yield
@@ -357,14 +357,14 @@ def second_cluster_returns() -> Iterator[None]:
 
 
 @variant
-def newer_twins_take_over() -> Iterator[None]:
+def duplicate_process_takes_over() -> Iterator[None]:
     """A duplicate process takes over a replica's connections while the original still responds."""
     with patched(PeerTransport, _duplicate_process_reason=lambda transport, hello: None):
         yield
 
 
 @variant
-def witnesses_believe_older_folders() -> Iterator[None]:
+def relayed_boot_id_not_checked() -> Iterator[None]:
     """A member stores a relayed boot id without checking it against the id that it already has."""
 
     def broken(relay: Any, subject: str, identity: str, boot_ids: list[str]) -> bool:

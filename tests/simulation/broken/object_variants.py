@@ -87,7 +87,7 @@ def semaphore_overbooked() -> Iterator[None]:
 
 
 @variant
-def leases_of_the_dead_kept() -> Iterator[None]:
+def ended_session_keeps_leases() -> Iterator[None]:
     """A session's leases stay held after it ends."""
     with patched(Semaphores, release=lambda self, sessions, holds: ()):
         yield
@@ -193,7 +193,7 @@ def latch_forgotten_when_open() -> Iterator[None]:
 
 
 @variant
-def barrier_whole_without_a_party() -> Iterator[None]:
+def barrier_not_broken_by_leaving_party() -> Iterator[None]:
     """A party that gives up does not break the barrier, so the others wait for one more."""
 
     def broken(self: Any, waiter: Any) -> None:
@@ -211,7 +211,7 @@ def barrier_whole_without_a_party() -> Iterator[None]:
 
 
 @variant
-def page_begins_too_late() -> Iterator[None]:
+def listing_page_skips_first_name() -> Iterator[None]:
     """Every page of names after the first omits its first name."""
     in_order = store_state.names_in_order
 
@@ -279,7 +279,7 @@ def late_party_breaks_nothing() -> Iterator[None]:
 
 
 @variant
-def changes_behind_a_page_skipped() -> Iterator[None]:
+def prefix_watch_returns_only_first_page() -> Iterator[None]:
     """A prefix watch gets the first page of many changes and is told that there are no more."""
     changes = store_state.Store._changes
 
@@ -307,7 +307,7 @@ def emptied_blocks_keep_their_first_name() -> Iterator[None]:
 
 
 @variant
-def changes_before_a_snapshot_known() -> Iterator[None]:
+def change_history_trusted_after_restore() -> Iterator[None]:
     """After a snapshot restore, a replica treats its recent changes as the complete history."""
     with patched(RecentChanges, reset=lambda recent, number: None):
         yield

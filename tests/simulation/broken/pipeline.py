@@ -28,7 +28,7 @@ def own_copy_of_later_batches_counted() -> Iterator[None]:
 
 
 @variant
-def results_go_to_the_newest_batch() -> Iterator[None]:
+def results_go_to_newest_batch() -> Iterator[None]:
     """Of two in-flight batches with equally many commands, the later gets the results of the earlier."""
     answer = Batcher.deliver_results
 
@@ -57,7 +57,7 @@ def later_batches_overtake() -> Iterator[None]:
 
 
 @variant
-def lost_batches_keep_their_room() -> Iterator[None]:
+def step_down_leaks_window_slots() -> Iterator[None]:
     """Batches that were in flight at step-down still occupy the window in the next leadership."""
     demote = Batcher.demote
 

@@ -49,7 +49,7 @@ def last_delivery_shares_a_batch() -> Iterator[None]:
 
 
 @variant
-def claims_of_the_dead_lost() -> Iterator[None]:
+def ended_session_loses_claimed_items() -> Iterator[None]:
     """Claimed items are lost when their session ends."""
     end_claims = Queues._end_claims
 
@@ -122,7 +122,7 @@ def dead_letters_lose_their_failures() -> Iterator[None]:
 
 
 @variant
-def retries_go_to_the_tail() -> Iterator[None]:
+def retried_items_go_to_tail() -> Iterator[None]:
     """An item is requeued at the tail after a failed delivery."""
     delay = Queues.delay
 
@@ -233,14 +233,14 @@ def items_return_without_priority() -> Iterator[None]:
 
 
 @variant
-def taken_keys_not_in_snapshots() -> Iterator[None]:
+def deduplication_window_not_in_snapshots() -> Iterator[None]:
     """The keys in the deduplication window are lost in a snapshot restore."""
     with patched(DedupKeys, fields=lambda keys: []):
         yield
 
 
 @variant
-def done_keys_free_at_once() -> Iterator[None]:
+def deduplication_window_ignored() -> Iterator[None]:
     """A deduplication key is forgotten as soon as its item is acknowledged."""
     with patched(DedupKeys, finish=lambda keys, key, until_ms: keys.discard(key)):
         yield
@@ -269,7 +269,7 @@ def group_waits_only_in_its_first_queue() -> Iterator[None]:
 
 
 @variant
-def places_in_other_lines_not_restored() -> Iterator[None]:
+def group_wait_restored_on_first_queue_only() -> Iterator[None]:
     """After a snapshot restore, a wait on several queues is queued only on the first."""
 
     def broken(self: Any) -> None:
@@ -281,7 +281,7 @@ def places_in_other_lines_not_restored() -> Iterator[None]:
 
 
 @variant
-def last_to_return_is_first() -> Iterator[None]:
+def requeued_items_reordered() -> Iterator[None]:
     """A requeued item goes ahead of older items that were requeued before it."""
     put_back = Queues.requeue
 

@@ -23,7 +23,7 @@ from raftcoord.storage.space_reserve import Reserves
 
 
 @variant
-def store_full_before_the_log() -> Iterator[None]:
+def quota_checked_before_log() -> Iterator[None]:
     """The leader rejects writes to a full store before the log, even retries that already took effect."""
     log = Requests._propose
 
@@ -38,7 +38,7 @@ def store_full_before_the_log() -> Iterator[None]:
 
 
 @variant
-def full_for_ever() -> Iterator[None]:
+def store_stays_full() -> Iterator[None]:
     """A store stays full, no matter how much is deleted."""
     fullness = Quota._fullness
 
@@ -89,7 +89,7 @@ def deleted_objects_stay_counted() -> Iterator[None]:
 
 
 @variant
-def full_disk_ends_the_process() -> Iterator[None]:
+def full_disk_exits_process() -> Iterator[None]:
     """A replica exits when its disk is full instead of waiting for space."""
     with patched(runner, is_out_of_space=lambda error: False):
         yield
@@ -109,7 +109,7 @@ def reserves_made_once() -> Iterator[None]:
 
 
 @variant
-def snapshot_in_the_middle_of_a_replay() -> Iterator[None]:
+def snapshot_during_replay() -> Iterator[None]:
     """After a restart, a replica snapshots old state while it is still replaying the log."""
 
     async def broken(self: Any) -> None:
@@ -120,7 +120,7 @@ def snapshot_in_the_middle_of_a_replay() -> Iterator[None]:
 
 
 @variant
-def lost_order_awaited() -> Iterator[None]:
+def lost_quota_proposal_awaited() -> Iterator[None]:
     """A leader deposed while proposing the quota state still waits for that proposal when reelected."""
     demote = Quota.demote
 
@@ -134,14 +134,14 @@ def lost_order_awaited() -> Iterator[None]:
 
 
 @variant
-def failed_snapshot_not_told() -> Iterator[None]:
+def failed_snapshot_not_reported() -> Iterator[None]:
     """A snapshot request that fails on a full disk reports an older snapshot as its result."""
     with patched(Compaction, written_index=lambda self: self.snapshot_index):
         yield
 
 
 @variant
-def no_room_for_ever() -> Iterator[None]:
+def snapshot_enospc_error_persists() -> Iterator[None]:
     """After one snapshot fails on a full disk, later requests report that error although there is space."""
     run = Compaction.take_snapshot
 
@@ -170,14 +170,14 @@ def refused_snapshot_forgets_its_log() -> Iterator[None]:
 
 
 @variant
-def replica_that_waits_for_room_is_unhealthy() -> Iterator[None]:
+def full_disk_fails_health_check() -> Iterator[None]:
     """A replica that is only waiting for disk space reports unhealthy, so Kubernetes restarts it."""
     with patched(Observation, is_waiting_for_space=False):
         yield
 
 
 @variant
-def readers_fill_the_store() -> Iterator[None]:
+def readers_use_store_quota() -> Iterator[None]:
     """State held by read-only clients counts towards the store's quota."""
     with patched(Machine, quota_used_bytes=property(lambda self: self.store_bytes)):
         yield
@@ -197,7 +197,7 @@ def readers_forgotten_in_snapshots() -> Iterator[None]:
 
 
 @variant
-def nonsense_ends_replicas() -> Iterator[None]:
+def malformed_request_crashes_replica() -> Iterator[None]:
     """A large message that is not a valid request crashes the replica."""
     handle = Requests._handle_other
 

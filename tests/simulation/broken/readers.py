@@ -27,7 +27,7 @@ def unknown_age_is_new() -> Iterator[None]:
 
 
 @variant
-def changes_behind_the_last_page_only() -> Iterator[None]:
+def watch_starts_at_last_listing_page() -> Iterator[None]:
     """A watch asks for changes since the last page of its listing, and misses changes to earlier pages."""
     next_page = NameListing.next_page
 
@@ -41,7 +41,7 @@ def changes_behind_the_last_page_only() -> Iterator[None]:
 
 
 @variant
-def list_of_an_impatient_caller_is_lost() -> Iterator[None]:
+def late_listing_result_discarded() -> Iterator[None]:
     """A listing that completes after its caller has given up is discarded."""
     next_changes = Watch._next_changes
 
@@ -55,7 +55,7 @@ def list_of_an_impatient_caller_is_lost() -> Iterator[None]:
 
 
 @variant
-def cancelled_client_stays_away() -> Iterator[None]:
+def cancelled_client_never_reconnects() -> Iterator[None]:
     """The client never reconnects after the application has cancelled all tasks of its loop."""
     with patched(Core, _on_connection_task_done=lambda core, link: None):
         yield

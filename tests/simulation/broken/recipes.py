@@ -15,14 +15,14 @@ from raftcoord.objects.variable import service_handle
 
 
 @variant
-def leader_replaces_the_variable() -> Iterator[None]:
+def election_overwrites_foreign_variable() -> Iterator[None]:
     """An election's leader overwrites the variable, even if it holds other data."""
     with patched(announcement_handle, Commit=lambda conditions, changes: Commit(conditions[:1], changes)):
         yield
 
 
 @variant
-def leader_is_whoever_is_in_the_variable() -> Iterator[None]:
+def election_trusts_variable_value() -> Iterator[None]:
     """Asking for the leader returns whatever the variable holds."""
 
     async def broken(election: Any, timeout: Any = None) -> Any:
@@ -33,7 +33,7 @@ def leader_is_whoever_is_in_the_variable() -> Iterator[None]:
 
 
 @variant
-def leader_that_was_refused_stays_unknown() -> Iterator[None]:
+def leader_announcement_not_retried() -> Iterator[None]:
     """A leader never announces itself if the store is full or another leader's name is still set."""
 
     async def broken(announcement: Any, refusals: Any) -> None:
@@ -45,7 +45,7 @@ def leader_that_was_refused_stays_unknown() -> Iterator[None]:
 
 
 @variant
-def leader_that_resigns_stays_in_the_variable() -> Iterator[None]:
+def resigned_leader_stays_announced() -> Iterator[None]:
     """A process that resigns but keeps running is still named as the leader."""
 
     async def broken(announcement: Any) -> None:
@@ -56,7 +56,7 @@ def leader_that_resigns_stays_in_the_variable() -> Iterator[None]:
 
 
 @variant
-def services_outlive_their_programs() -> Iterator[None]:
+def services_outlive_crashed_process() -> Iterator[None]:
     """A service's address stays registered after its process has crashed."""
 
     class Lasting(service_handle.Variable[Any]):
@@ -80,7 +80,7 @@ def services_looked_up_once() -> Iterator[None]:
 
 
 @variant
-def first_change_of_a_service_hides_the_next() -> Iterator[None]:
+def service_lookup_misses_concurrent_change() -> Iterator[None]:
     """A change made while a service is being read is treated as already seen."""
     newest = service_handle.Service._refresh
 

@@ -83,7 +83,7 @@ def term_check_skipped() -> Iterator[None]:
 
 
 @variant
-def refusals_counted() -> Iterator[None]:
+def rejected_append_counted_as_match() -> Iterator[None]:
     """The leader treats a rejected append as acknowledging all entries before the index that it names."""
     on_reply = Replication.on_append_reply
 

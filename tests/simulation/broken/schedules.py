@@ -21,14 +21,14 @@ from raftcoord.server.leader.timekeeper import Timekeeper
 
 
 @variant
-def released_schedule_without_condition() -> Iterator[None]:
+def legacy_schedule_without_condition() -> Iterator[None]:
     """A 0.2.0 client enqueues a scheduled run even if another client already has."""
     with patched(compat_handle, Commit=lambda conditions, changes: Commit([], changes)):
         yield
 
 
 @variant
-def turns_of_older_leaders_count() -> Iterator[None]:
+def scheduled_runs_not_deduplicated() -> Iterator[None]:
     """Every scheduled run that a leader proposes is enqueued, even if it already was."""
     take_turn = Schedules._take_turn
 
@@ -44,7 +44,7 @@ def turns_of_older_leaders_count() -> Iterator[None]:
 
 
 @variant
-def released_programs_not_told() -> Iterator[None]:
+def legacy_schedule_marker_not_updated() -> Iterator[None]:
     """The cluster does not tell 0.2.0 clients which scheduled runs it has enqueued."""
     with patched(Variables, set_schedule_marker=lambda *_, **__: None):
         yield
@@ -131,7 +131,7 @@ def tie_recorded_as_certain() -> Iterator[None]:
 
 
 @variant
-def outage_measured_on_the_leaders_clock() -> Iterator[None]:
+def outage_measured_on_leader_clock() -> Iterator[None]:
     """A leader measures an outage on its own clock if that is slightly off, so skew shortens delays."""
     bounds_ms = AgreedClock.bounds_ms
 
@@ -143,7 +143,7 @@ def outage_measured_on_the_leaders_clock() -> Iterator[None]:
 
 
 @variant
-def only_the_largest_gaps_are_kept() -> Iterator[None]:
+def schedule_keeps_only_largest_gaps() -> Iterator[None]:
     """A schedule remembers its three largest gaps, so the runs that a smaller jump skipped never fire."""
 
     def broken(ranges: Any, first_ms: int, last_ms: int, follows_ms: int) -> Any:

@@ -193,7 +193,7 @@ def waiters_sorted_in_snapshots() -> Iterator[None]:
 
 
 @variant
-def ended_comparison_ends_the_snapshot() -> Iterator[None]:
+def old_snapshot_end_discards_copy_on_write() -> Iterator[None]:
     """Ending an older snapshot discards the copy-on-write state of a newer one."""
     with patched(CopyOnWrite, end=lambda copies, generation: setattr(copies, "_saved", None)):
         yield

@@ -36,7 +36,7 @@ def slow_thread_loses_its_grant() -> Iterator[None]:
 
 
 @variant
-def block_ends_without_a_release() -> Iterator[None]:
+def with_block_skips_release() -> Iterator[None]:
     """Leaving a synchronous `with` block does not release the lock."""
 
     def broken(block: Any, kept: Any, *arguments: Any) -> None:

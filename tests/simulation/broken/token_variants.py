@@ -32,7 +32,7 @@ def tokens_not_in_snapshots() -> Iterator[None]:
 
 
 @variant
-def sessions_of_nobody() -> Iterator[None]:
+def session_not_bound_to_token() -> Iterator[None]:
     """A session is not bound to the token that authenticated it, and outlives that token."""
     begin_open, begin_attach = HelloHandler._begin_open, HelloHandler._begin_attach
 
@@ -61,7 +61,7 @@ def removed_tokens_have_deadlines() -> Iterator[None]:
 
 
 @variant
-def bytes_of_tokens_add_up() -> Iterator[None]:
+def step_down_leaks_token_bytes() -> Iterator[None]:
     """A token's in-flight bytes stay counted after the leader steps down."""
     make = Batcher.__init__
 

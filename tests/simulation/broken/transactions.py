@@ -15,14 +15,14 @@ from raftcoord.protocol.operation import SEQUENCE_MAX
 
 
 @variant
-def places_move_when_items_are_taken() -> Iterator[None]:
+def queue_listing_cursor_shifts() -> Iterator[None]:
     """A queue listing resumes at a distance from the head, although items were taken in the meantime."""
     with patched(ReadyItems, head=lambda *_: 0):
         yield
 
 
 @variant
-def reads_of_different_moments() -> Iterator[None]:
+def transaction_reads_without_snapshot() -> Iterator[None]:
     """A read-only transaction reads its variables one by one, without a consistent snapshot."""
     read = Transaction._read
 
@@ -35,7 +35,7 @@ def reads_of_different_moments() -> Iterator[None]:
 
 
 @variant
-def changes_foreseen_alone() -> Iterator[None]:
+def transaction_prechecks_puts_in_isolation() -> Iterator[None]:
     """A transaction prechecks each put in isolation, ignoring its earlier puts."""
     precheck = admission.precheck_puts
     with patched(admission, precheck_puts=lambda kind, puts: precheck(kind, puts[-1:])):
@@ -43,7 +43,7 @@ def changes_foreseen_alone() -> Iterator[None]:
 
 
 @variant
-def waits_served_amid_a_transaction() -> Iterator[None]:
+def waits_served_during_transaction() -> Iterator[None]:
     """A waiter gets the first of a transaction's two items, although the second has a higher priority."""
     serve = Queues._serve_and_drop
 

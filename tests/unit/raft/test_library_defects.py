@@ -15,7 +15,7 @@ Membership
     added members are forgotten on restart                                  [test_membership_log]
     a removed replica campaigns indefinitely                                [test_member_changes]
     a snapshot contains an uncommitted change
-    applying an older change overrides a newer one                          [changes_count_from_their_commit]
+    applying an older change overrides a newer one                          [membership_applied_on_commit]
 Disks and snapshots
     a crash during compaction loses nearly all of the log                   [test_journal_crashes]
     a crash after a snapshot makes the restart clear the log                [log_compacted_before_snapshot]
