@@ -68,7 +68,7 @@ def test_simulated_clients_succeed_with_every_call_kind() -> None:
 
 
 @pytest.mark.parametrize(("kind", "name", "what"), HELD)
-def test_simulated_client_reports_each_grant_it_holds(
+def test_simulated_client_reports_each_held_grant(
     kind: str, name: str, what: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     believed = ClientHost.believed_grants

@@ -149,7 +149,7 @@ class TestWrites:
 class TestRealTime:
     """A request sent after another one's response is ordered after it."""
 
-    def test_oracle_rejects_write_taking_effect_before_it_was_sent(self) -> None:
+    def test_oracle_rejects_write_applied_before_invocation(self) -> None:
         log = Log()
         _, revision = log.do(0, variable.Set(V, ONE))
         made = variable.Set(V, ONE)

@@ -130,7 +130,7 @@ class TestWithoutViolation:
         assert lines[1].startswith(f"hash {simulate(SEED).hash}, ")
         assert lines[-1] == "no violations"
 
-    def test_sim_command_reports_violation_and_replay_command_for_scenario(
+    def test_sim_command_runs_passing_scenario_file(
         self, tmp_path: Path, capsys: pytest.CaptureFixture[str]
     ) -> None:
         one = scenario(fault("crash"), clients=1)
@@ -151,7 +151,7 @@ class TestWithoutViolation:
         assert any("append_entries" in line for line in events)
         assert str(simulate(one).hash) in lines[-2]
 
-    def test_sim_command_reports_failing_seed_in_range(self, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_sim_command_summarizes_passing_seed_range(self, capsys: pytest.CaptureFixture[str]) -> None:
         assert run(["--seeds", "2", "--first-seed", str(SEEDS[0]), "--jobs", "1"]) == Exit.OK
         text = _words(capsys.readouterr().out)
         assert f"seeds {SEEDS[0]} … {SEEDS[1]}" in text

@@ -128,7 +128,7 @@ def test_checker_accepts_corruption_in_superseded_segment() -> None:
     assert result.event_counts["crash_at segment_remove"] == result.event_counts["healed: same id"] == 1
 
 
-def test_checker_detects_client_wrongly_believing_it_holds_lock(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_detects_client_claiming_lock_without_grant(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ClientHost, "believed_grants", lambda client: [BelievedGrant("lock 'l1'", 1)])
     assert "believes it holds lock 'l1' with fence=1" in _broken(scenario(), "one holder")
     assert simulate(scenario(fair_clocks=False)).violation is None

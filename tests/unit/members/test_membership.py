@@ -117,7 +117,7 @@ def test_member_add_admits_only_requested_name_and_address() -> None:
 
 
 @pytest.mark.parametrize("is_down", [False, True])
-def test_member_replace_removes_old_voter_first_only_if_it_is_down(is_down: bool) -> None:
+def test_member_replace_removes_old_voter_first_only_when_down(is_down: bool) -> None:
     cluster = Cluster(THREE)
     if is_down:
         cluster.down.add("r3")

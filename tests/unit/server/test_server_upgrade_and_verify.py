@@ -134,7 +134,7 @@ async def test_authenticated_hello_gets_busy_until_bootstrap_is_applied(
             assert (await client.hello("session", session_options(b"n" * 16)))[2] == Code.BUSY
 
 
-async def test_upgrade_raises_cluster_version_when_all_replicas_support_it(tmp_path: Path) -> None:
+async def test_upgrade_raises_cluster_version_supported_by_all_replicas(tmp_path: Path) -> None:
     async with serving_three(tmp_path) as servers:
         await write(leader_of(servers))
     async with serving_three(tmp_path, [NEXT] * 3) as servers:
