@@ -47,19 +47,19 @@ def test_records_its_seed(raftcoord_accidents: Any) -> None:
 
 
 @pytest.mark.raftcoord_seeds(1)
-def test_something_real_decides(raftcoord_chaos: Any) -> None:
+def test_nondeterministic_worker_fails_differently_on_replay(raftcoord_chaos: Any) -> None:
     with open("/proc/self/stat" if os.path.exists("/proc/self/stat") else __file__) as file:
         raftcoord_chaos.run(lambda: Variable("pid").set(int(file.read().split()[0])), kinds=())
     pytest.fail("as it must")
 
 
 @pytest.mark.raftcoord_seeds(1)
-def test_nobody_puts_an_order(raftcoord_chaos: Any) -> None:
+def test_get_on_empty_queue_blocks_forever(raftcoord_chaos: Any) -> None:
     Queue("orders").get()
 
 
 @pytest.mark.raftcoord_seeds(1)
-def test_a_replica_stops(raftcoord_chaos: Any) -> None:
+def test_replica_failure_fails_chaos_run(raftcoord_chaos: Any) -> None:
     replica = raftcoord_chaos._world.replicas["r2"]
     replica.server._on_engine_failure(RuntimeError("as if it were broken"))
     time.sleep(1)

@@ -37,7 +37,7 @@ def execute(database: Path, statement: str, *parameters: object) -> list[Any]:
 
 
 @buggy_and_correct
-def test_acknowledging_before_the_work(raftcoord_chaos: Any, is_correct: bool) -> None:
+def test_chaos_finds_lost_item_when_ack_precedes_work(raftcoord_chaos: Any, is_correct: bool) -> None:
     shipped = []
 
     def worker() -> None:
@@ -54,7 +54,9 @@ def test_acknowledging_before_the_work(raftcoord_chaos: Any, is_correct: bool) -
 
 
 @buggy_and_correct
-def test_a_handler_that_is_not_idempotent(raftcoord_chaos: Any, tmp_path: Path, is_correct: bool) -> None:
+def test_chaos_finds_duplicate_effect_of_non_idempotent_handler(
+    raftcoord_chaos: Any, tmp_path: Path, is_correct: bool
+) -> None:
     database = tmp_path / "shop.db"
     execute(database, f"CREATE TABLE charges (id INTEGER {'UNIQUE' if is_correct else ''})")
 
@@ -73,7 +75,7 @@ def test_a_handler_that_is_not_idempotent(raftcoord_chaos: Any, tmp_path: Path, 
 
 
 @buggy_and_correct
-def test_a_producer_without_a_deduplication_key(raftcoord_chaos: Any, is_correct: bool) -> None:
+def test_chaos_finds_duplicate_put_without_deduplication_key(raftcoord_chaos: Any, is_correct: bool) -> None:
     outbox = list(ORDERS)
 
     def producer() -> None:
@@ -90,7 +92,9 @@ def test_a_producer_without_a_deduplication_key(raftcoord_chaos: Any, is_correct
 
 
 @buggy_and_correct
-def test_a_new_idempotency_key_for_each_attempt(raftcoord_chaos: Any, is_correct: bool) -> None:
+def test_chaos_finds_double_charge_with_fresh_idempotency_key_per_retry(
+    raftcoord_chaos: Any, is_correct: bool
+) -> None:
     provider = mock.Mock()
 
     def worker() -> None:
@@ -108,7 +112,9 @@ def test_a_new_idempotency_key_for_each_attempt(raftcoord_chaos: Any, is_correct
 
 
 @buggy_and_correct
-def test_a_lock_without_its_fencing_token(raftcoord_chaos: Any, tmp_path: Path, is_correct: bool) -> None:
+def test_chaos_finds_lost_update_without_fencing_token(
+    raftcoord_chaos: Any, tmp_path: Path, is_correct: bool
+) -> None:
     database = tmp_path / "shop.db"
     execute(database, "CREATE TABLE stock AS SELECT 0 AS sold, 0 AS fence")
     sales = []
@@ -129,7 +135,9 @@ def test_a_lock_without_its_fencing_token(raftcoord_chaos: Any, tmp_path: Path, 
 
 
 @buggy_and_correct
-def test_read_modify_write_without_a_lock(raftcoord_chaos: Any, is_correct: bool) -> None:
+def test_chaos_finds_lost_update_in_unlocked_read_modify_write(
+    raftcoord_chaos: Any, is_correct: bool
+) -> None:
     receipts = []
 
     def deposit() -> None:
@@ -150,7 +158,7 @@ def test_read_modify_write_without_a_lock(raftcoord_chaos: Any, is_correct: bool
 
 
 @buggy_and_correct
-def test_a_deposed_leader_that_keeps_working(raftcoord_chaos: Any, is_correct: bool) -> None:
+def test_chaos_finds_stale_write_by_deposed_leader(raftcoord_chaos: Any, is_correct: bool) -> None:
     reports: list[int] = []  # the fencing token of each report's author
 
     def publish(fence: int) -> None:

@@ -26,7 +26,7 @@ def fail(test: str, *options: str, code: int = 1) -> str:
     return done.stdout
 
 
-def test_a_systematic_failure_names_its_fault_and_replays() -> None:
+def test_chaos_failure_report_names_fault_and_replay_command() -> None:
     first = fail("test_an_order_is_lost")
     assert re.search(r"^Trace, reproduced with one (kill|pause) of worker .*:$", first, re.MULTILINE)
     options = re.search(r'^Reproduce with: pytest ".*" (.* --raftcoord-fault \w+@\d)$', first, re.MULTILINE)
@@ -34,29 +34,31 @@ def test_a_systematic_failure_names_its_fault_and_replays() -> None:
     assert trace_of(fail("test_an_order_is_lost", *options[1].split())) == trace_of(first) != []
 
 
-def test_a_passing_test_reports_its_coverage() -> None:
+def test_passing_chaos_test_reports_injection_point_coverage() -> None:
     output = fail("test_passes", code=0)
     assert re.search(r"::test_passes: runs: 4, faults injected: \d, injection points reached: 2 of 2", output)
 
 
-def test_random_seeds_inject_faults_into_a_short_test() -> None:
+def test_random_chaos_seeds_inject_faults_even_into_short_test() -> None:
     found = re.search(r"faults injected: (\d+)", fail("test_passes", "--raftcoord-seeds", "12", code=0))
     assert found is not None
     assert int(found[1]) > 12
 
 
-def test_the_former_name_replays_a_seed_in_one_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_legacy_chaos_fixture_name_replays_seed_in_one_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("SEEDS", str(tmp_path / "seeds"))
     fail("test_records_its_seed", "--raftcoord-seed", "17", code=0)
     assert (tmp_path / "seeds").read_text() == "17\n"
 
 
-def test_an_abridged_trace_keeps_its_start() -> None:
+def test_abridged_chaos_trace_keeps_first_events() -> None:
     events = [TimelineEvent(number, "worker", "set", is_fault=number == 50) for number in range(100)]
     assert list(abridge(events))[:11] == [*map(str, events[:10]), f"{'…':>9}"]
 
 
-def test_a_story_has_only_the_accidents_that_are_needed_and_repeats() -> None:
+def test_chaos_failure_shrinks_to_needed_faults_and_replays_by_seed() -> None:
     first = fail("test_an_order_is_lost_in_a_deployment", "--raftcoord-seeds", "200")
     seed = re.search(r"^Seed (\d+) fails\.$", first, re.MULTILINE)
     assert seed is not None
@@ -72,23 +74,23 @@ def trace_of(output: str) -> list[str]:
     return re.findall(r"^ +[\d.]+ s  .*$", output, re.MULTILINE)
 
 
-def test_a_program_that_depends_on_more_than_the_seed_is_told() -> None:
-    output = fail("test_something_real_decides")
+def test_chaos_reports_nondeterministic_test_with_first_difference() -> None:
+    output = fail("test_nondeterministic_worker_fails_differently_on_replay")
     assert "The test is not deterministic: replaying the seed gave a different run" in output
     assert re.search(r"The first difference:\n.* set \d+\n.* set \d+$", output, re.MULTILINE)
 
 
-def test_a_broken_promise_of_raftcoord_is_told() -> None:
-    output = fail("test_a_replica_stops")
+def test_chaos_attributes_replica_failure_to_raftcoord_not_user_code() -> None:
+    output = fail("test_replica_failure_fails_chaos_run")
     assert re.search(r"With seed 1, raftcoord \S+ itself violated a guarantee", output)
     assert "not a bug in your code" in output
 
 
-def test_a_test_that_waits_for_ever_is_told_where() -> None:
-    output = fail("test_nobody_puts_an_order")
+def test_chaos_reports_line_where_test_blocks_forever() -> None:
+    output = fail("test_get_on_empty_queue_blocks_forever")
     assert re.search(r'Queue\("orders"\).get\(\)\n+The test is blocked here: nothing has happened', output)
 
 
 @pytest.mark.raftcoord_seeds(1)
-def test_a_test_may_be_skipped(raftcoord_chaos: object) -> None:
+def test_chaos_test_can_call_pytest_skip(raftcoord_chaos: object) -> None:
     pytest.skip("because it can")

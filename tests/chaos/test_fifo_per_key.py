@@ -118,19 +118,19 @@ def check_order(chaos, kind, **options):
         *(pytest.param(kind, marks=broken) for kind in (SharedQueue, LockPerKey, SeparateAck, NoFencing)),
     ],
 )
-def test_each_key_is_processed_in_order_and_one_item_at_a_time(raftcoord_chaos, kind):
+def test_fifo_per_key_example_keeps_order_under_faults_unlike_variants(raftcoord_chaos, kind):
     check_order(raftcoord_chaos, kind)
 
 
 @pytest.mark.raftcoord_seeds(1)
 @pytest.mark.parametrize("kind", [LockPerKey, SeparateAck, NoFencing])
-def test_only_faults_expose_the_subtle_variants(raftcoord_chaos, kind):
+def test_subtly_broken_fifo_per_key_variants_pass_without_faults(raftcoord_chaos, kind):
     check_order(raftcoord_chaos, kind, kinds=())
 
 
 @pytest.mark.raftcoord_seeds(1)
 @without_faults
-def test_a_claimed_or_failing_item_blocks_only_its_own_key(raftcoord_chaos):
+def test_fifo_per_key_claimed_or_failing_item_blocks_only_its_key(raftcoord_chaos):
     events = KeyedQueue(NAME, get_client())
     for key, value in ITEMS[:3]:
         events.put(key, value)
@@ -148,7 +148,7 @@ def test_a_claimed_or_failing_item_blocks_only_its_own_key(raftcoord_chaos):
 
 @pytest.mark.raftcoord_seeds(1)
 @without_faults
-def test_a_dead_letter_blocks_its_key_until_it_is_requeued(raftcoord_chaos):
+def test_fifo_per_key_dead_letter_blocks_key_until_requeued(raftcoord_chaos):
     events = KeyedQueue(NAME, get_client())
     events.heads.configure(deliveries_max=1, dead_letter="failed")
     events.put("a", 0)
@@ -165,7 +165,7 @@ def test_a_dead_letter_blocks_its_key_until_it_is_requeued(raftcoord_chaos):
 
 @pytest.mark.raftcoord_seeds(1)
 @without_faults
-def test_the_longest_key_that_put_accepts_can_be_processed(raftcoord_chaos):
+def test_fifo_per_key_processes_longest_accepted_key(raftcoord_chaos):
     events, key = KeyedQueue(NAME, get_client()), "k" * 512
     while True:
         with suppress(ValueTooLarge):

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.raftcoord_seeds(2)
 LONG_S = 50
 
 
-def test_clocks_dates_and_chance(raftcoord_chaos: Any) -> None:
+def test_chaos_simulates_clocks_dates_and_randomness(raftcoord_chaos: Any) -> None:
     drawn = []
 
     def program() -> None:
@@ -53,7 +53,7 @@ def test_clocks_dates_and_chance(raftcoord_chaos: Any) -> None:
     assert len(set(drawn)) == 6
 
 
-def test_threads_locks_and_pools(raftcoord_chaos: Any) -> None:
+def test_chaos_simulates_threads_locks_and_thread_pools(raftcoord_chaos: Any) -> None:
     number = Variable("n")
     lock_of_module = threading.Lock()
 
@@ -86,7 +86,7 @@ def test_threads_locks_and_pools(raftcoord_chaos: Any) -> None:
     raftcoord_chaos.run(program, kinds=())
 
 
-def test_asyncio(raftcoord_chaos: Any) -> None:
+def test_chaos_simulates_asyncio_tasks_and_timeouts(raftcoord_chaos: Any) -> None:
     async def count() -> int:
         await asyncio.sleep(random.random())
         return await aio.Variable("n").add(1)
@@ -105,7 +105,7 @@ def test_asyncio(raftcoord_chaos: Any) -> None:
     raftcoord_chaos.run(program, lambda: asyncio.run(asyncio.sleep(1)), kinds=())
 
 
-def test_an_event_loop_for_each_request(raftcoord_chaos: Any) -> None:
+def test_chaos_supports_one_event_loop_per_request(raftcoord_chaos: Any) -> None:
     lock = aio.Lock("stock")  # its client is shared by the simulated processes
 
     async def view() -> None:
@@ -131,13 +131,15 @@ def test_an_event_loop_for_each_request(raftcoord_chaos: Any) -> None:
         (lambda: os.fork(), "pass the function to `run`"),
     ],
 )
-def test_what_is_refused(raftcoord_chaos: Any, refused: Callable[[], object], instead: str) -> None:
+def test_chaos_rejects_calls_that_cannot_be_simulated(
+    raftcoord_chaos: Any, refused: Callable[[], object], instead: str
+) -> None:
     with pytest.raises(RuntimeError, match=f"not simulated: .*{instead}"):
         raftcoord_chaos.run(refused, kinds=())
 
 
 @pytest.mark.filterwarnings("ignore:`until=` was already true")
-def test_a_program_that_does_not_end(raftcoord_chaos: Any) -> None:
+def test_chaos_fails_worker_that_does_not_finish_in_time(raftcoord_chaos: Any) -> None:
     with pytest.raises(AssertionError, match="sleeper did not finish within 5 s of the last fault"):
         raftcoord_chaos.run(sleeper, kinds=(), timeout=5)
     raftcoord_chaos.run(sleeper, until=lambda: True)
@@ -148,7 +150,7 @@ def sleeper() -> None:
         time.sleep(LONG_S)
 
 
-def test_addresses_and_tokens_of_production(raftcoord_chaos: Any) -> None:
+def test_chaos_routes_production_address_and_token_to_simulated_cluster(raftcoord_chaos: Any) -> None:
     def program() -> None:
         with Client("db1.example:7400,db2.example:7400", token=token_of("web").text) as client:
             Variable("n", client=client).add(1)
@@ -157,7 +159,7 @@ def test_addresses_and_tokens_of_production(raftcoord_chaos: Any) -> None:
     assert Variable("n").get() == 1
 
 
-def test_accidents_that_a_test_causes(raftcoord_chaos: Any) -> None:
+def test_chaos_cause_injects_fault_at_time_or_after_operation(raftcoord_chaos: Any) -> None:
     starts = []
 
     def program() -> None:
@@ -175,7 +177,7 @@ def test_accidents_that_a_test_causes(raftcoord_chaos: Any) -> None:
         raftcoord_chaos.cause("flood")
 
 
-def test_cause_ignores_responses_before_at(raftcoord_chaos: Any) -> None:
+def test_chaos_cause_ignores_matching_operations_before_start_time(raftcoord_chaos: Any) -> None:
     seen = []
 
     def worker() -> None:
@@ -190,13 +192,13 @@ def test_cause_ignores_responses_before_at(raftcoord_chaos: Any) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:the test never calls `run`")
-def test_cause_refuses_an_unknown_target(raftcoord_chaos: Any) -> None:
+def test_chaos_cause_rejects_target_that_is_not_worker(raftcoord_chaos: Any) -> None:
     raftcoord_chaos.cause("kill", program=sleeper)
     with pytest.raises(ValueError, match="sleeper, is not a worker"):
         raftcoord_chaos.run(lambda: None)
 
 
-def test_former_names_and_public_operation_names(raftcoord_accidents: Any) -> None:
+def test_chaos_cause_accepts_legacy_fault_names_and_public_operation_names(raftcoord_accidents: Any) -> None:
     Queue("orders").put(7)
     raftcoord_accidents.cause("stand still", after="queue 'orders': claim → 7", lasts="3s")
     start_s = time.monotonic()

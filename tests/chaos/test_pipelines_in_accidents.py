@@ -40,7 +40,7 @@ async def with_asyncio() -> None:
 
 
 @pytest.mark.raftcoord_seeds(10)
-def test_writes_take_effect_once_and_without_a_gap(raftcoord_chaos: Any) -> None:
+def test_pipeline_applies_gapless_prefix_of_writes_once_under_faults(raftcoord_chaos: Any) -> None:
     raftcoord_chaos.run(with_threads, with_asyncio)
     time.sleep(30)  # let the writes of killed processes arrive
     assert list(known.values()).count(3 * STEPS) >= 2

@@ -23,17 +23,17 @@ def example(name: str) -> dict[str, Any]:
     return runpy.run_path(str(ROOT / "examples" / f"{name}.py"))
 
 
-def tutorial_script(page: str, file: str, folder: Path, *arguments: str) -> Callable[[], object]:
+def tutorial_script(page: str, file: str, directory: Path, *arguments: str) -> Callable[[], object]:
     """Return a callable that runs the first version of a tutorial's script."""
     text = (ROOT / "docs" / "getting-started" / page).read_text("utf-8")
     found = re.search(rf'^```python title="{file}"\n(.*?)^```$', text, re.MULTILINE | re.DOTALL)
     assert found is not None
-    (folder / file).write_text(found[1], encoding="utf-8")
+    (directory / file).write_text(found[1], encoding="utf-8")
     sys.argv[1:] = arguments
-    return partial(runpy.run_path, str(folder / file), run_name="__main__")
+    return partial(runpy.run_path, str(directory / file), run_name="__main__")
 
 
-def test_the_worker_pool_loses_nothing(
+def test_worker_pool_tutorial_loses_no_job_under_faults(
     raftcoord_chaos: Any, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     jobs = ["cat.jpg", "large.jpg", "dog.jpg"]
@@ -48,7 +48,9 @@ def test_the_worker_pool_loses_nothing(
     raftcoord_chaos.run(worker, worker, until=all_done, timeout="2m")
 
 
-def test_a_standby_always_takes_over(raftcoord_chaos: Any, tmp_path: Path) -> None:
+def test_leader_election_tutorial_always_fails_over_under_faults(
+    raftcoord_chaos: Any, tmp_path: Path
+) -> None:
     importer = tutorial_script("tutorial-leader-election.md", "importer.py", tmp_path, "anna")
     imports = []
 
@@ -59,7 +61,7 @@ def test_a_standby_always_takes_over(raftcoord_chaos: Any, tmp_path: Path) -> No
     raftcoord_chaos.run(importer, importer, until=look)
 
 
-def test_pass_it_on(raftcoord_chaos: Any) -> None:
+def test_queue_transaction_example_forwards_each_item_once_under_faults(raftcoord_chaos: Any) -> None:
     pass_on = example("queue_transaction")["pass_on"]
     Queue("names").put_many(["cat", "dog", "eel"])
 
@@ -73,7 +75,7 @@ def test_pass_it_on(raftcoord_chaos: Any) -> None:
     assert sorted(item.value for item in Queue("pictures").items()) == ["CAT", "DOG", "EEL"]
 
 
-def test_charge_once(raftcoord_chaos: Any) -> None:
+def test_deduplication_example_enqueues_each_payment_once_under_faults(raftcoord_chaos: Any) -> None:
     shop = partial(example("queue_deduplication")["order_payments"], crashes=False)
     raftcoord_chaos.run(shop, shop)
     assert sorted(Queue("payments").get(batch=True)) == [1, 2, 3]
@@ -87,14 +89,16 @@ def has_joined() -> bool:
     return True
 
 
-def test_wait_for_all(raftcoord_chaos: Any) -> None:
+def test_queue_join_example_waits_for_all_jobs_under_faults(raftcoord_chaos: Any) -> None:
     work = partial(example("queue_join")["work"], crashes=False)
     Queue("jobs to wait for").put_many(["a", "b", "c"])
     raftcoord_chaos.run(work, work, until=has_joined)
     assert Variable("jobs done").get() >= 3
 
 
-def test_leader_with_standby(raftcoord_chaos: Any, capfd: pytest.CaptureFixture[str]) -> None:
+def test_leader_election_example_elects_both_candidates_under_faults(
+    raftcoord_chaos: Any, capfd: pytest.CaptureFixture[str]
+) -> None:
     program = example("leader_election")["program"]
     raftcoord_chaos.run(*(partial(program, name, crashes=False) for name in ("anna", "ben")))
     output = capfd.readouterr().out
@@ -102,7 +106,7 @@ def test_leader_with_standby(raftcoord_chaos: Any, capfd: pytest.CaptureFixture[
     assert "ben leads" in output
 
 
-def test_every_second(raftcoord_chaos: Any) -> None:
+def test_schedule_enqueues_no_duplicate_run_under_faults(raftcoord_chaos: Any) -> None:
     jobs = Queue("every second")
 
     def work() -> None:
@@ -113,7 +117,7 @@ def test_every_second(raftcoord_chaos: Any) -> None:
     assert len(set(due)) == len(due)
 
 
-def test_compute_once(raftcoord_chaos: Any) -> None:
+def test_cache_stampede_example_stores_result_under_faults(raftcoord_chaos: Any) -> None:
     names = example("cache_stampede")
     answer, client = names["answer"], names["client"]
     Variable("answer").delete()
@@ -122,7 +126,7 @@ def test_compute_once(raftcoord_chaos: Any) -> None:
     client.close()
 
 
-def test_word_count(raftcoord_chaos: Any) -> None:
+def test_variable_update_applies_exactly_once_under_leader_faults(raftcoord_chaos: Any) -> None:
     def add_words(words: dict[str, int]) -> dict[str, int]:
         return {word: words.get(word, 0) + 1 for word in ("a", "rose")}
 

@@ -46,12 +46,12 @@ def update() -> None:
 # A lock holder that pauses sets the variable too late, which is another reason to use `update`.
 @finds
 @pytest.mark.parametrize("change", [get_and_set, get_and_set_with_a_lock])
-def test_a_counter_that_is_read_and_written(raftcoord_chaos: Any, change: Any) -> None:
+def test_chaos_finds_lost_increment_with_get_then_set(raftcoord_chaos: Any, change: Any) -> None:
     raftcoord_chaos.run(*[lambda: count(change)] * 3)
     assert Variable("n").get() >= 3 * STEPS
 
 
-def test_a_counter_that_is_updated(raftcoord_chaos: Any) -> None:
+def test_variable_update_loses_no_increment_under_faults(raftcoord_chaos: Any) -> None:
     raftcoord_chaos.run(*[lambda: count(update)] * 3)
     assert Variable("n").get() >= 3 * STEPS
 
@@ -95,12 +95,12 @@ def missing() -> list[int]:
 
 
 @finds
-def test_orders_that_are_taken_with_get(raftcoord_chaos: Any) -> None:
+def test_chaos_finds_lost_item_with_get_instead_of_claim(raftcoord_chaos: Any) -> None:
     raftcoord_chaos.run(put_orders, get_orders, get_orders, until=lambda: not missing())
 
 
 @pytest.mark.parametrize("worker", [claim_orders, claim_orders_with_asyncio])
-def test_orders_that_are_claimed(raftcoord_chaos: Any, worker: Any) -> None:
+def test_claim_loses_no_item_under_faults(raftcoord_chaos: Any, worker: Any) -> None:
     raftcoord_chaos.run(put_orders, worker, worker, until=lambda: not missing())
 
 
@@ -132,14 +132,16 @@ def sell_one(table: Any, fence: int) -> None:
 
 @finds
 @pytest.mark.parametrize("lock", [Lock, Election])
-def test_a_holder_that_does_not_look_at_its_fence(raftcoord_chaos: Any, lock: Any) -> None:
+def test_chaos_finds_lost_write_when_lock_holder_ignores_fencing_token(
+    raftcoord_chaos: Any, lock: Any
+) -> None:
     table = raftcoord_chaos.table
     raftcoord_chaos.run(*[lambda: sell(table, lambda: lock("shop"), is_fenced=False)] * 3)
     assert table["sold"] >= 3 * STEPS
 
 
 @pytest.mark.parametrize("lock", [Lock, Election])
-def test_a_holder_with_a_fence(raftcoord_chaos: Any, lock: Any) -> None:
+def test_fenced_lock_holder_loses_no_write_under_faults(raftcoord_chaos: Any, lock: Any) -> None:
     table = raftcoord_chaos.table
     raftcoord_chaos.run(*[lambda: sell(table, lambda: lock("shop"), is_fenced=True)] * 3)
     assert table["sold"][0] >= 3 * STEPS
@@ -170,9 +172,9 @@ def is_read() -> bool:
 
 
 @finds
-def test_a_message_that_was_read_and_not_handled(raftcoord_chaos: Any) -> None:
+def test_chaos_finds_lost_message_when_offset_is_saved_before_handling(raftcoord_chaos: Any) -> None:
     raftcoord_chaos.run(publish, lambda: read(is_handled_first=False), until=is_read)
 
 
-def test_a_message_that_is_handled_first(raftcoord_chaos: Any) -> None:
+def test_subscriber_handling_before_saving_offset_loses_no_message(raftcoord_chaos: Any) -> None:
     raftcoord_chaos.run(publish, lambda: read(is_handled_first=True), until=is_read)

@@ -68,7 +68,9 @@ def one_transaction(connection: sqlite3.Connection) -> None:
         one_transaction,
     ],
 )
-def test_a_transfer(raftcoord_chaos: Any, database: Path, transfer: Callable[[Any], None]) -> None:
+def test_sqlite_transfer_stays_balanced_under_faults_only_in_one_transaction(
+    raftcoord_chaos: Any, database: Path, transfer: Callable[[Any], None]
+) -> None:
     def worker() -> None:
         with Client(session_ttl="1s"), connect(database, timeout=1) as connection:  # shorter than a pause
             transfer(connection)
@@ -79,7 +81,7 @@ def test_a_transfer(raftcoord_chaos: Any, database: Path, transfer: Callable[[An
     assert b >= 2
 
 
-def test_a_lock_timeout_names_the_holder(raftcoord_chaos: Any, database: Path) -> None:
+def test_simulated_sqlite_lock_timeout_names_lock_holder(raftcoord_chaos: Any, database: Path) -> None:
     class Connection(sqlite3.Connection):
         """As frameworks define one."""
 
@@ -103,7 +105,7 @@ def test_a_lock_timeout_names_the_holder(raftcoord_chaos: Any, database: Path) -
     assert balances(database) == (0, 0)
 
 
-def test_workers_can_share_a_connection(raftcoord_chaos: Any) -> None:
+def test_chaos_workers_can_share_one_sqlite_connection(raftcoord_chaos: Any) -> None:
     def worker() -> None:
         with connection:
             connection.executemany("INSERT INTO log VALUES (?)", ((n,) for n in (1, -1)))
@@ -115,7 +117,9 @@ def test_workers_can_share_a_connection(raftcoord_chaos: Any) -> None:
         assert connection.execute("SELECT sum(n), count(*) >= 4 FROM log").fetchone() == (0, 1)
 
 
-def test_a_factory_may_call_its_base_class_by_name(raftcoord_chaos: Any, database: Path) -> None:
+def test_simulated_sqlite_supports_factory_calling_base_init_directly(
+    raftcoord_chaos: Any, database: Path
+) -> None:
     class Connection(sqlite3.Connection):
         def __init__(self, *arguments: Any, **options: Any) -> None:
             sqlite3.Connection.__init__(self, *arguments, **options)
@@ -131,7 +135,7 @@ def test_a_factory_may_call_its_base_class_by_name(raftcoord_chaos: Any, databas
     assert sum(balances(database)) == 0
 
 
-def test_commits_do_not_renumber_other_points() -> None:
+def test_sqlite_commits_do_not_renumber_other_injection_points() -> None:
     points = InjectionPoints("")
     for point in ("before get", f"after {COMMIT}", "after get"):
         points.visit(point, ["kill"])

@@ -31,7 +31,7 @@ def run_pytest(selection: str, *options: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
 
-def test_a_refusal_fails_the_test_although_it_is_caught() -> None:
+def test_unsimulated_call_fails_chaos_test_even_if_caught() -> None:
     output = run_pytest("catches_refusal")
     assert "2 failed" in output, output
     for actor in ("worker", "the test"):
@@ -39,13 +39,13 @@ def test_a_refusal_fails_the_test_although_it_is_caught() -> None:
         assert re.search(pattern, output), output
 
 
-def test_each_mistake_has_one_warning_and_a_sound_test_has_none() -> None:
+def test_vacuous_chaos_tests_warn_once_each_and_sound_test_does_not() -> None:
     output = run_pytest("not catches_refusal")
     assert f"3 passed, 2 deselected, {len(WARNINGS)} warnings" in output, output
     assert [text for text in WARNINGS if not re.search(f"ChaosWarning: .*{text}", output)] == [], output
     assert "::test_sound: runs: 3, faults injected: 2" in output  # the search runs without any seeds
 
 
-def test_replaying_a_fault_that_is_never_injected_warns() -> None:
+def test_replaying_chaos_fault_that_is_never_reached_warns() -> None:
     output = run_pytest("sound", "--raftcoord-fault", "kill@40")
     assert "ChaosWarning: the test never reached the injection point of kill@40" in output

@@ -84,7 +84,7 @@ def mutant(module: ModuleType, name: str, text: str) -> Mutant:
     return next(each for each in mutants_of(function(module, name)) if each.text == text)
 
 
-def test_the_changes_of_a_function(small: ModuleType) -> None:
+def test_mutation_operators_generate_expected_mutants(small: ModuleType) -> None:
     assert texts(small, "Box.add") == {
         "- if self.used >= self.size:\n+ if True:",
         "- if self.used >= self.size:\n+ if False:",
@@ -103,7 +103,7 @@ def test_the_changes_of_a_function(small: ModuleType) -> None:
     }
 
 
-def test_one_of_several_assignments_is_forgotten(small: ModuleType) -> None:
+def test_mutation_drops_one_target_of_tuple_assignment(small: ModuleType) -> None:
     changes = texts(small, "Box.swap")
     old = "- self.size, self.used, new = other, 0, other"
     assert f"{old}\n+ self.used, new = 0, other" in changes
@@ -111,17 +111,17 @@ def test_one_of_several_assignments_is_forgotten(small: ModuleType) -> None:
     assert f"{old}\n+ self.size, self.used = other, 0" not in changes
 
 
-def test_units_are_forgotten_and_log_messages_left_alone(small: ModuleType) -> None:
+def test_mutation_drops_unit_conversion_and_skips_log_messages(small: ModuleType) -> None:
     changes = texts(small, "Box.size_kb")
     assert "- return self.size / 1000\n+ return self.size / 1" in changes
     assert not any("1001" in text or "> 5" in text for text in changes)
 
 
-def test_two_statements_change_places_where_that_may_matter(small: ModuleType) -> None:
+def test_mutation_swaps_order_dependent_statements(small: ModuleType) -> None:
     assert "- self.name()\n- self.used = 0\n+ self.used = 0\n+ self.name()" in texts(small, "Box.reset")
 
 
-def test_a_mutant_runs_wherever_the_function_is_known(small: ModuleType) -> None:
+def test_installed_mutant_affects_existing_function_references(small: ModuleType) -> None:
     box = small.Box(1, 0)
     add = box.add
     change = "- if self.used >= self.size:\n+ if self.used > self.size:"
@@ -129,13 +129,13 @@ def test_a_mutant_runs_wherever_the_function_is_known(small: ModuleType) -> None
     assert [add(1), add(2), add(3)] == [True, True, False]
 
 
-def test_a_decorated_function_is_found_behind_its_decorator(small: ModuleType) -> None:
+def test_mutant_is_installed_inside_decorated_function(small: ModuleType) -> None:
     change = "- return left < right\n+ return left <= right"
     assert Installer(["small_module.py"]).install(mutant(small, "less", change))
     assert small.less(1, 1)
 
 
-def test_a_function_keeps_what_a_change_takes_away(small: ModuleType) -> None:
+def test_mutant_installs_in_generator_and_after_losing_closure_variable(small: ModuleType) -> None:
     installer = Installer(["small_module.py"])
     assert installer.install(
         mutant(small, "Box.name", '- return super().__repr__() and "box"\n+ return "box"')
@@ -149,7 +149,7 @@ def test_a_function_keeps_what_a_change_takes_away(small: ModuleType) -> None:
     assert list(box.each()) == [2]
 
 
-def test_a_change_without_effect_on_the_code_is_none(small: ModuleType) -> None:
+def test_mutant_with_unchanged_bytecode_is_not_installed(small: ModuleType) -> None:
     same = mutant(small, "Box.add", "- return True\n+ return False")
     original = Mutant(same.function, type(same.change)("none", 0, 0, b"", (1, 1)), "")
     assert not Installer(["small_module.py"]).install(original)

@@ -26,7 +26,7 @@ def swap(text: str) -> bool:
         "self.name.add(x); self.names.add(x)",
     ],
 )
-def test_two_that_do_not_meet_may_change_places(text: str) -> None:
+def test_mutation_effect_analysis_finds_independent_statements_swappable(text: str) -> None:
     assert swap(text)
 
 
@@ -47,5 +47,5 @@ def test_two_that_do_not_meet_may_change_places(text: str) -> None:
         "self.a.append(x, key=1); self.b = 1",
     ],
 )
-def test_two_that_may_meet_stay_in_order(text: str) -> None:
+def test_mutation_effect_analysis_keeps_dependent_statements_ordered(text: str) -> None:
     assert not swap(text)

@@ -7,7 +7,7 @@ from mutation.functions import functions_in
 from mutation.report import read_marks, stale_marks
 
 
-def test_every_equivalent_mutant_matches_the_code() -> None:
+def test_equivalent_mutant_list_has_no_stale_entry() -> None:
     marks = read_marks(RAFTCOORD.root / RAFTCOORD.marks)
     assert marks
     stale = stale_marks(marks.values(), functions_in(RAFTCOORD.root, RAFTCOORD.places))

@@ -69,15 +69,19 @@ reason = "its change cannot be made any more"
 """
 
 
-def mutate(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-c", COMMAND, str(folder), "--jobs", "2", *arguments]
-    path = f"{Path(__file__).parents[2]}/tools:{folder}"
+def mutate(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-c", COMMAND, str(directory), "--jobs", "2", *arguments]
+    path = f"{Path(__file__).parents[2]}/tools:{directory}"
     return subprocess.run(
-        command, capture_output=True, text=True, timeout=120, env={"PYTHONPATH": path, "TMPDIR": str(folder)}
+        command,
+        capture_output=True,
+        text=True,
+        timeout=120,
+        env={"PYTHONPATH": path, "TMPDIR": str(directory)},
     )
 
 
-def test_mutants_are_caught_or_listed_and_leave_nothing(tmp_path: Path) -> None:
+def test_mutation_tester_reports_survivors_and_leaves_source_unchanged(tmp_path: Path) -> None:
     (tmp_path / "small_module.py").write_text(MODULE)
     (tmp_path / "test_small.py").write_text(TESTS)
     (tmp_path / "test_processes.py").write_text(TESTS_WITH_PROCESSES)

@@ -295,7 +295,7 @@ def target_package(module: str) -> str | None:
     return None if parts[1:2] in (["version"], ["__version__"]) else TOP
 
 
-def import_complaints(path: Path, source: str) -> Iterator[str]:
+def import_violations(path: Path, source: str) -> Iterator[str]:
     """Rules 1 to 4: report forbidden imports."""
     package = package_of(path)
     for item in imports_of(ast.parse(source)):
@@ -318,21 +318,21 @@ def import_complaints(path: Path, source: str) -> Iterator[str]:
             yield f"{where}: {package} must not import {target}"
 
 
-def world_complaints(path: Path, source: str) -> Iterator[str]:
+def world_violations(path: Path, source: str) -> Iterator[str]:
     """Rule 10, for files of the simulated world."""
     for item in imports_of(ast.parse(source)):
         if item.module.startswith(f"{PACKAGE}.testing.") and not item.module.startswith(f"{WORLD}."):
             yield f"{path}:{item.line}: the world must not import {item.module}"
 
 
-def shared_code_complaints(path: Path, source: str) -> Iterator[str]:
+def shared_code_violations(path: Path, source: str) -> Iterator[str]:
     """Rule 11: report imports of test files."""
     for item in imports_of(ast.parse(source)):
         if any(part.startswith("test_") for part in item.module.split(".")):
             yield f"{path}:{item.line}: imports {item.module}; move shared code to tests/support"
 
 
-def layer_complaints(path: Path, source: str) -> Iterator[str]:
+def layer_violations(path: Path, source: str) -> Iterator[str]:
     """Rule 13: report upward imports, and modules that belong to no layer."""
     package, own = path.with_suffix("").parts[1:3]
     depths = {name: depth for depth, layer in enumerate(LAYERS[package]) for name in layer.split()}
@@ -346,7 +346,7 @@ def layer_complaints(path: Path, source: str) -> Iterator[str]:
             yield f"{path}:{item.line}: {own} must not import {target}, which is in a higher layer"
 
 
-def package_size_complaints(files: Sequence[Path]) -> Iterator[str]:
+def package_size_violations(files: Sequence[Path]) -> Iterator[str]:
     """Rule 14."""
     for package, count in Counter(file.parent for file in files if file.stem != "__init__").items():
         if count > PACKAGE_MODULES_MAX:
@@ -368,7 +368,7 @@ def citable_names(files: Sequence[Path]) -> set[str]:
     return {"/".join(file.parts[start:]) for file in files for start in range(len(file.parts))}
 
 
-def citation_complaints(path: Path, source: str, existing: set[str]) -> Iterator[str]:
+def citation_violations(path: Path, source: str, existing: set[str]) -> Iterator[str]:
     """Rule 15. In a cited path, the placeholder KIND is checked as the queue kind."""
     missing = {
         name
@@ -400,7 +400,7 @@ def modules_in_cycles(sources: Mapping[str, str], *, by_type: bool = True) -> se
     return set(imported)
 
 
-def call_complaints(path: Path, source: str) -> Iterator[str]:
+def call_violations(path: Path, source: str) -> Iterator[str]:
     """Rules 2 and 4: report forbidden calls."""
     forbidden = CODE_RUNNERS | (IMPURE_CALLS if package_of(path) in PURE_PACKAGES else frozenset())
     for node in ast.walk(ast.parse(source)):
@@ -416,7 +416,7 @@ def call_complaints(path: Path, source: str) -> Iterator[str]:
             yield f"{path}:{node.lineno}: calls {name}()"
 
 
-def patchable_complaints(path: Path, source: str) -> Iterator[str]:
+def patchable_violations(path: Path, source: str) -> Iterator[str]:
     """Rule 16."""
     allowed = PATCHABLE_ALLOWED.get(path.relative_to(PACKAGE).as_posix(), ())
     tree = ast.parse(source)
@@ -426,7 +426,7 @@ def patchable_complaints(path: Path, source: str) -> Iterator[str]:
             yield f"{path}:{line}: gevent may have patched {name}; use client/green.py"
 
 
-def version_complaints(path: Path, source: str) -> Iterator[str]:
+def version_violations(path: Path, source: str) -> Iterator[str]:
     """Rule 12."""
     for node in ast.walk(ast.parse(source)):
         if not isinstance(node, ast.Compare):
@@ -446,7 +446,7 @@ def _is_bare_number(node: ast.expr) -> bool:
     return isinstance(node, ast.Constant) and type(node.value) is int
 
 
-def size_complaints(path: Path, source: str) -> Iterator[str]:
+def size_violations(path: Path, source: str) -> Iterator[str]:
     """Rule 5."""
     lines = source.count("\n")
     if lines > FILE_LINES_MAX:
@@ -476,7 +476,7 @@ def _is_wiring(value: ast.expr) -> bool:
     return isinstance(value, ast.Name | ast.Attribute)
 
 
-def document_complaints(path: Path, text: str) -> Iterator[str]:
+def document_violations(path: Path, text: str) -> Iterator[str]:
     """Rule 6; `path` is absolute, so that links can be followed."""
     for number, line in enumerate(text.splitlines(), start=1):
         if MACHINE_PATHS.search(line):
@@ -500,100 +500,100 @@ def text_of(path: Path) -> str:
     return (ROOT / path).read_text(encoding="utf-8")
 
 
-def test_packages_import_only_what_lies_below_them() -> None:
+def test_packages_import_only_allowed_dependencies() -> None:
     files = sources(PACKAGE)
     assert files
-    assert not [line for file in files for line in import_complaints(file, text_of(file))]
+    assert not [line for file in files for line in import_violations(file, text_of(file))]
 
 
 @pytest.mark.parametrize("is_testing", [False, True])
-def test_imports_have_no_cycle(is_testing: bool) -> None:
+def test_package_imports_have_no_cycle(is_testing: bool) -> None:
     files = [file for file in sources(PACKAGE) if (package_of(file) in TEST_PACKAGES) == is_testing]
     texts = {".".join(file.with_suffix("").parts): text_of(file) for file in files if file.stem != "__init__"}
     assert not modules_in_cycles(texts, by_type=not is_testing)
 
 
-def test_the_simulated_world_stands_alone() -> None:
+def test_simulated_world_imports_nothing_else_from_testing() -> None:
     files = sources(WORLD.replace(".", "/"))
     assert files
-    assert not [line for file in files for line in world_complaints(file, text_of(file))]
+    assert not [line for file in files for line in world_violations(file, text_of(file))]
 
 
 @pytest.mark.parametrize("package", LAYERS)
-def test_no_module_imports_from_a_higher_layer(package: str) -> None:
+def test_no_module_imports_from_higher_layer(package: str) -> None:
     files = sources(f"{PACKAGE}/{package}")
     assert files
-    assert not [line for file in files for line in layer_complaints(file, text_of(file))]
+    assert not [line for file in files for line in layer_violations(file, text_of(file))]
 
 
-def test_packages_are_small() -> None:
-    assert not list(package_size_complaints(sources(PACKAGE)))
+def test_packages_stay_within_module_count_limit() -> None:
+    assert not list(package_size_violations(sources(PACKAGE)))
 
 
-def test_cited_files_exist() -> None:
+def test_files_cited_in_comments_and_docstrings_exist() -> None:
     found = [file for name in (*SOURCE_DIRECTORIES, "cluster") for file in (ROOT / name).rglob("*")]
     existing = citable_names([file.relative_to(ROOT) for file in (*ROOT.iterdir(), *found)])
     files = sources(*SOURCE_DIRECTORIES)
-    assert not [line for file in files for line in citation_complaints(file, text_of(file), existing)]
+    assert not [line for file in files for line in citation_violations(file, text_of(file), existing)]
 
 
-def test_every_package_has_a_rule() -> None:
+def test_every_package_has_import_rule() -> None:
     assert {package_of(file) for file in sources(PACKAGE)} <= set(MAY_IMPORT)
 
 
-def test_nothing_runs_code_and_pure_packages_do_not_touch_the_world() -> None:
-    assert not [line for file in sources(PACKAGE) for line in call_complaints(file, text_of(file))]
+def test_package_has_no_eval_and_pure_modules_do_no_io() -> None:
+    assert not [line for file in sources(PACKAGE) for line in call_violations(file, text_of(file))]
 
 
-def test_functions_that_some_builds_lack_are_not_taken_for_granted() -> None:
+def test_optional_os_functions_are_not_called_directly() -> None:
     found = {file: NOT_EVERYWHERE.findall(text_of(file)) for file in sources(PACKAGE)}
     assert {file: names for file, names in found.items() if names} == {}
     assert NOT_EVERYWHERE.search("os.pidfd_open(pid)")
 
 
-def test_the_loop_thread_meets_no_patched_primitive() -> None:
+def test_loop_thread_code_uses_no_gevent_patchable_primitive() -> None:
     files = sources(*(f"{PACKAGE}/{package}" for package in LOOP_THREAD_PACKAGES))
-    assert not [line for file in files for line in patchable_complaints(file, text_of(file))]
+    assert not [line for file in files for line in patchable_violations(file, text_of(file))]
     for source in ("done = threading.Event()", "from threading import Lock"):
-        assert list(patchable_complaints(Path("raftcoord/client/x.py"), source))
+        assert list(patchable_violations(Path("raftcoord/client/x.py"), source))
 
 
-def test_version_gates_have_names() -> None:
+def test_cluster_version_checks_use_named_gates() -> None:
     files = sources(f"{PACKAGE}/machine", f"{PACKAGE}/objects")
     assert files
-    assert not [line for file in files for line in version_complaints(file, text_of(file))]
+    assert not [line for file in files for line in version_violations(file, text_of(file))]
 
 
-def test_files_and_functions_are_small() -> None:
+def test_files_and_functions_stay_within_line_limits() -> None:
     files = sources(PACKAGE, "tools", "benchmarks", "examples", "jepsen_tests", "tests")
-    assert not [line for file in files for line in size_complaints(file, text_of(file))]
+    assert not [line for file in files for line in size_violations(file, text_of(file))]
 
 
-def test_files_of_tests_have_names_of_their_own() -> None:
+def test_test_file_names_are_unique() -> None:
     names = Counter(file.name for file in sources("tests") if file.name.startswith("test_"))
     assert [name for name, count in names.items() if count > 1] == []
 
 
-def test_no_test_file_is_imported() -> None:
-    assert not [line for file in sources("tests") for line in shared_code_complaints(file, text_of(file))]
+def test_no_module_imports_test_file() -> None:
+    assert not [line for file in sources("tests") for line in shared_code_violations(file, text_of(file))]
 
 
 @pytest.mark.parametrize(
     "source", ["import test_a", "from test_a import b", "def f():\n    from tests.unit import test_a"]
 )
-def test_the_shared_code_checker_complains(source: str) -> None:
-    [complaint] = shared_code_complaints(Path("tests/unit/test_b.py"), source)
-    assert "move shared code to tests/support" in complaint
+def test_architecture_lint_flags_import_of_test_file(source: str) -> None:
+    [violation] = shared_code_violations(Path("tests/unit/test_b.py"), source)
+    assert "move shared code to tests/support" in violation
 
 
-def test_documents_are_free_of_machine_paths_and_dead_links() -> None:
+def test_docs_have_no_machine_specific_paths_or_dead_links() -> None:
     files = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]
     assert files
-    assert not [line for file in files for line in document_complaints(file, file.read_text("utf-8"))]
+    assert not [line for file in files for line in document_violations(file, file.read_text("utf-8"))]
 
 
 @pytest.mark.parametrize(
-    ("file", "source", "complaint"),
+    ("file", "source", "violation"),
     [
         ("protocol/x.py", "from raftcoord.machine import Machine", "protocol must not import machine"),
         ("protocol/x.py", "import raftcoord", "protocol must not import top level"),
@@ -635,10 +635,10 @@ def test_documents_are_free_of_machine_paths_and_dead_links() -> None:
         ("server/x.py", "def f():\n    import marshal", "imports marshal"),
     ],
 )
-def test_the_import_checker_complains(file: str, source: str, complaint: str) -> None:
-    found = list(import_complaints(Path(PACKAGE) / file, source))
+def test_import_lint_flags_forbidden_import(file: str, source: str, violation: str) -> None:
+    found = list(import_violations(Path(PACKAGE) / file, source))
     assert len(found) == 1, found
-    assert complaint in found[0]
+    assert violation in found[0]
 
 
 @pytest.mark.parametrize(
@@ -656,8 +656,8 @@ def test_the_import_checker_complains(file: str, source: str, complaint: str) ->
         ("server/x.py", "import os, asyncio\nfrom raftcoord.version import __version__"),
     ],
 )
-def test_the_import_checker_allows_what_the_layout_allows(file: str, source: str) -> None:
-    assert not list(import_complaints(Path(PACKAGE) / file, source))
+def test_import_lint_accepts_allowed_imports(file: str, source: str) -> None:
+    assert not list(import_violations(Path(PACKAGE) / file, source))
 
 
 @pytest.mark.parametrize(
@@ -671,20 +671,20 @@ def test_the_import_checker_allows_what_the_layout_allows(file: str, source: str
         ("protocol/x.py", "stamp = datetime.datetime.now()", "now"),
     ],
 )
-def test_the_call_checker_complains(file: str, source: str, name: str) -> None:
-    assert list(call_complaints(Path(PACKAGE) / file, source)) == [f"{PACKAGE}/{file}:1: calls {name}()"]
+def test_call_lint_flags_forbidden_call(file: str, source: str, name: str) -> None:
+    assert list(call_violations(Path(PACKAGE) / file, source)) == [f"{PACKAGE}/{file}:1: calls {name}()"]
 
 
-def test_the_world_checker_complains() -> None:
+def test_import_lint_flags_simulated_world_importing_checkers() -> None:
     source = "from raftcoord.testing.world.x import y\nfrom raftcoord.testing.raft_checks import safety"
-    found = list(world_complaints(Path("raftcoord/testing/world/x.py"), source))
+    found = list(world_violations(Path("raftcoord/testing/world/x.py"), source))
     assert found == [
         "raftcoord/testing/world/x.py:2: the world must not import raftcoord.testing.raft_checks.safety"
     ]
 
 
 @pytest.mark.parametrize(
-    ("file", "source", "complaint"),
+    ("file", "source", "violation"),
     [
         ("server/host/x.py", "from raftcoord.server.ops import http_server", "host must not import ops"),
         ("server/logs.py", "from raftcoord.server import frontend", "logs must not import frontend"),
@@ -694,34 +694,34 @@ def test_the_world_checker_complains() -> None:
         ("storage/x.py", "", "x is missing from LAYERS"),
     ],
 )
-def test_the_layer_checker_complains(file: str, source: str, complaint: str) -> None:
-    [found] = layer_complaints(Path(PACKAGE) / file, source)
-    assert complaint in found
+def test_layer_lint_flags_upward_import_and_unassigned_module(file: str, source: str, violation: str) -> None:
+    [found] = layer_violations(Path(PACKAGE) / file, source)
+    assert violation in found
 
 
-def test_the_layer_checker_allows_the_same_layer_lower_layers_and_other_packages() -> None:
+def test_layer_lint_allows_same_layer_lower_layers_and_other_packages() -> None:
     source = "import raftcoord.server.net.y, raftcoord.server.logs, raftcoord.admin.api"
-    assert not list(layer_complaints(Path("raftcoord/server/net/x.py"), source))
+    assert not list(layer_violations(Path("raftcoord/server/net/x.py"), source))
 
 
-def test_the_package_size_checker_complains() -> None:
+def test_package_size_lint_flags_too_many_modules() -> None:
     files = [Path(f"p/m{number}.py") for number in range(PACKAGE_MODULES_MAX)]
-    assert not list(package_size_complaints([*files, Path("p/__init__.py"), Path("p/sub/x.py")]))
-    assert list(package_size_complaints([*files, Path("p/x.py")])) == ["p: 31 modules"]
+    assert not list(package_size_violations([*files, Path("p/__init__.py"), Path("p/sub/x.py")]))
+    assert list(package_size_violations([*files, Path("p/x.py")])) == ["p: 31 modules"]
 
 
-def test_the_citation_checker_complains() -> None:
+def test_citation_lint_flags_missing_file() -> None:
     path, existing = Path("x.py"), citable_names([Path("p/queue/state.py")])
     allowed = '"""See `state.py` and `p/KIND/state.py`."""\ntext = "`gone.py`"'
-    assert not list(citation_complaints(path, allowed, existing))
+    assert not list(citation_violations(path, allowed, existing))
     for name in ("gone.py", "lock/state.py", "ate.py", "gone.md"):
         for source in (f"x = 1  # see `{name}`", f'def f():\n    """See `{name}`."""'):
-            found = list(citation_complaints(path, source, existing))
+            found = list(citation_violations(path, source, existing))
             assert found == [f"x.py: cites {name}, which does not exist"]
 
 
-def test_the_call_checker_allows_the_world_elsewhere() -> None:
-    assert not list(call_complaints(Path("raftcoord/runtime/disk.py"), "open(path)\nre.compile('a')"))
+def test_call_lint_allows_io_outside_pure_packages() -> None:
+    assert not list(call_violations(Path("raftcoord/runtime/disk.py"), "open(path)\nre.compile('a')"))
 
 
 @pytest.mark.parametrize(
@@ -734,43 +734,43 @@ def test_the_call_checker_allows_the_world_elsewhere() -> None:
         "version in (1, 2)",
     ],
 )
-def test_the_version_checker_complains(source: str) -> None:
-    assert list(version_complaints(Path("x.py"), source)) == [
+def test_version_lint_flags_comparison_with_bare_number(source: str) -> None:
+    assert list(version_violations(Path("x.py"), source)) == [
         "x.py:1: compares the version with a bare number"
     ]
 
 
 @pytest.mark.parametrize("source", ["version >= STAMPED_SINCE", "(version or 1) < Take.since", "count > 2"])
-def test_the_version_checker_allows_named_gates_and_other_numbers(source: str) -> None:
-    assert not list(version_complaints(Path("x.py"), source))
+def test_version_lint_allows_named_gates_and_unrelated_numbers(source: str) -> None:
+    assert not list(version_violations(Path("x.py"), source))
 
 
-def test_the_size_checker_complains() -> None:
+def test_size_lint_flags_long_files_and_functions() -> None:
     body = "    pass\n" * FUNCTION_LINES_MAX
     path = Path("raftcoord/x.py")
-    assert list(size_complaints(path, "async def f():\n" + body)) == ["raftcoord/x.py:1: f has 61 lines"]
-    assert list(size_complaints(path, "pass\n" * 801)) == ["raftcoord/x.py: 801 lines"]
-    assert not list(size_complaints(path, "def f():\n" + body[:-9] + "pass\n" * 390))
+    assert list(size_violations(path, "async def f():\n" + body)) == ["raftcoord/x.py:1: f has 61 lines"]
+    assert list(size_violations(path, "pass\n" * 801)) == ["raftcoord/x.py: 801 lines"]
+    assert not list(size_violations(path, "def f():\n" + body[:-9] + "pass\n" * 390))
 
 
 @pytest.mark.parametrize("logic", ["part.start()", "size = compute()", "size = a + b", "if a: b = Part()"])
-def test_the_size_checker_exempts_only_functions_that_construct(logic: str) -> None:
+def test_size_lint_exempts_only_constructor_wiring_functions(logic: str) -> None:
     path = Path("raftcoord/x.py")
     wiring = "def f():\n    a, b = self.a, c\n" + "    self.part = Part(a=a)\n" * FUNCTION_LINES_MAX
-    assert not list(size_complaints(path, wiring))
-    assert list(size_complaints(path, f"{wiring}    {logic}\n")) == ["raftcoord/x.py:1: f has 63 lines"]
+    assert not list(size_violations(path, wiring))
+    assert list(size_violations(path, f"{wiring}    {logic}\n")) == ["raftcoord/x.py:1: f has 63 lines"]
 
 
-def test_the_document_checker_complains(tmp_path: Path) -> None:
+def test_docs_lint_flags_dead_link_and_machine_specific_path(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     (tmp_path / "there.md").write_text("")
-    assert not list(document_complaints(page, "[a](there.md#part) [b](https://x.org/y) [c](#here) a/work/b"))
-    assert "dead link gone.md" in next(document_complaints(page, "see [a](gone.md)"))
+    assert not list(document_violations(page, "[a](there.md#part) [b](https://x.org/y) [c](#here) a/work/b"))
+    assert "dead link gone.md" in next(document_violations(page, "see [a](gone.md)"))
     for path in ("/work/src/x", "`/root/.cache`", "/tmp/data/v", "/home/me/src"):
-        assert "machine-specific path" in next(document_complaints(page, f"look at {path} now")), path
+        assert "machine-specific path" in next(document_violations(page, f"look at {path} now")), path
 
 
-def test_the_cycle_checker_complains() -> None:
+def test_import_cycle_lint_finds_modules_in_cycle() -> None:
     modules = {
         "p.a": "import p.b",
         "p.b": "from p.c import name",

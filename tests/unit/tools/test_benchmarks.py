@@ -195,7 +195,7 @@ def test_benchmark_report_prints_figures_and_saves_all_rounds(tmp_path: Path) ->
     assert document["figures"][0]["values"] == [31_000, 29_000]
 
 
-def test_a_set_goes_through_few_functions(tmp_path: Path) -> None:
+def test_variable_set_path_stays_within_function_call_budget(tmp_path: Path) -> None:
     steps = asyncio.run(path_of_a_set.record(tmp_path, sets=5))
     hops = path_of_a_set.hops(steps)
     assert ("server/proposals/batcher.py", "Batcher.submit") in hops, (
