@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from history_builder import History
+from call_history_builder import History
 
 from raftcoord.objects.topic.handle import TopicDeleted
 from raftcoord.protocol.errors import LimitReached, NotHolder, WrongType
