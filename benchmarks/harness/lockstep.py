@@ -103,17 +103,17 @@ class _Loop(uvloop.Loop):
     def time(self) -> float:
         return self._clock.now_s
 
-    def call_at(self, when: float, callback: Callable[..., object], *arguments: Any, **_: Any) -> Any:
-        timer = _Timer(callback, arguments)
+    def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> Any:  # type: ignore[override]
+        timer = _Timer(callback, args)
         heapq.heappush(self._timers, (when, next(self._numbers), timer))
         return timer
 
-    def call_later(self, delay: float, callback: Callable[..., object], *arguments: Any, **_: Any) -> Any:
-        return self.call_at(self._clock.now_s + delay, callback, *arguments)
+    def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> Any:  # type: ignore[override]
+        return self.call_at(self._clock.now_s + delay, callback, *args)
 
-    def run_in_executor(self, executor: Any, func: Callable[..., Any], *arguments: Any) -> Any:
+    def run_in_executor(self, executor: Any, func: Any, *args: Any) -> Any:  # type: ignore[override]
         future = self.create_future()
-        future.set_result(func(*arguments))
+        future.set_result(func(*args))
         return future
 
     def step(self) -> None:
@@ -137,7 +137,7 @@ class _Loop(uvloop.Loop):
         return self.trace
 
 
-class _Listener(asyncio.AbstractServer):
+class _Listener:
     """Accepts one end of each socket pair on the event loop that listens."""
 
     def __init__(self, factory: ProtocolFactory) -> None:
@@ -158,7 +158,7 @@ class _SocketPairs(LoopNetwork):
     def __init__(self) -> None:
         self._listeners: dict[int, _Listener] = {}
 
-    async def listen(self, factory: ProtocolFactory, host: str, port: int, *_: Any, **__: Any) -> _Listener:
+    async def listen(self, factory: ProtocolFactory, host: str, port: int, *_: Any, **__: Any) -> Any:
         self._listeners[port] = _Listener(factory)
         return self._listeners[port]
 
@@ -199,7 +199,9 @@ class Lockstep:
         for loop, replica in self._replicas.items():
             self._run_on(loop, replica.start())
         self.clients(1)
-        self._loops[1:] = sorted(self._replicas, key=lambda loop: not self._replicas[loop].gateway.is_serving)
+        self._loops[1:] = sorted(
+            self._replicas, key=lambda loop: not self._replicas[loop].frontend.is_serving
+        )
         self.run(asyncio.sleep(_SETTLE_S))
 
     def stop(self) -> None:
