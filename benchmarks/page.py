@@ -32,7 +32,6 @@ PAGES: Final = (
     PAGE,
     DOCS / "internals" / "latency-bounds.md",
     DOCS / "operations" / "sizing.md",
-    DOCS / "operations" / "tuning.md",
 )
 PLOT: Final = "../_static/zones.svg"  # relative to the first page
 PART: Final = re.compile(
@@ -46,7 +45,10 @@ HEADINGS: Final = {
     "blocking": "raftcoord, blocking client",
 }
 # Figures that the manual leaves out.
-OMITTED: Final = re.compile(r"10 connections|1,000 connections, p99|two gateways|, task$")
+OMITTED: Final = re.compile(
+    r"10 connections|1,000 connections, p99|two gateways|, task$"
+    r"|keys: (time to fill|snapshots|replica memory|second listing|longest step during the (backup|failover))"
+)
 PLOT_TEXT: Final = "Write throughput and median latency of raftcoord and etcd, by connections and distance"
 
 About: TypeAlias = dict[str, Any]
@@ -105,11 +107,8 @@ PARTS: Final[dict[str, tuple[tuple[str, ...], Callable[[Figures], str]]]] = {
     "zones": (("zones",), _zones),
     "failover": (("failover",), partial(_pairs, "median")),
     "growth": (("growth",), partial(_plain, "figure")),
-    "amplification": (("amplification",), partial(_plain, "figure")),
     "http": (("http",), partial(_pairs, "median")),
     "objects": (("objects",), _objects),
-    "gil": (("gil",), partial(_plain, "median latency")),
-    "restart": (("restart",), partial(_plain, "figure")),
     "steps": (("steps",), partial(_plain, "longest step")),
     "requests": (("requests",), partial(_plain, "longest step, by request")),
     "floods": (("floods",), partial(_pairs, "p99 write latency")),

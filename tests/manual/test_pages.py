@@ -34,7 +34,6 @@ PATTERNS = (
     "docs/reference/faq.md",
     "docs/operations/tls.md",
     "docs/operations/authentication.md",
-    "docs/operations/troubleshooting.md",
 )
 FILES = [file for pattern in PATTERNS for file in ROOT.glob(pattern)]
 

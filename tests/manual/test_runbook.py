@@ -17,8 +17,8 @@ from raftcoord.local.lifeline import Lifeline
 pytest_plugins = ["manual_cluster"]
 
 # Pages that leave the cluster in its initial state come first, so that the next page can reuse it.
-ORDER = ("systemd", "monitoring", "capacity", "membership", "upgrades")
-RUN_BY_TEST_PAGES = ("authentication", "tls", "troubleshooting")
+ORDER = ("systemd", "monitoring", "sizing", "membership", "upgrades")
+RUN_BY_TEST_PAGES = ("authentication", "tls")
 FILES = sorted(
     (file for file in (ROOT / "docs" / "operations").glob("*.md") if file.stem not in RUN_BY_TEST_PAGES),
     key=lambda file: (ORDER.index(file.stem) if file.stem in ORDER else len(ORDER), file.name),

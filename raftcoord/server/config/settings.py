@@ -1,7 +1,7 @@
 """The settings of a replica: names, types, defaults, descriptions and validation.
 
 This module does no I/O: `sources.py` reads the values from the configuration file, the environment and flags.
-The descriptions appear in `raftcoord serve --help` and docs/operations/configuration.md.
+The descriptions appear in `raftcoord serve --help` and docs/reference/settings.md.
 
 Invariants:
   1. A `ServerConfig` returned by `validate_config` is consistent, and no other code validates it again.

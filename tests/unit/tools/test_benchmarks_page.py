@@ -52,7 +52,7 @@ def text_of(pages: Sequence[Path]) -> str:
 
 
 def test_benchmarks_page_has_one_marker_per_table_after_rewrite(tmp_path: Path, copies: list[Path]) -> None:
-    sections = ("failover", "http", "calls", "growth", "floods", "steps", "gil", "amplification")
+    sections = ("failover", "http", "calls", "growth", "floods", "steps")
     figures = [
         Figure(name=f"new {each}", unit="ms", section=each, values=(1,), others={"etcd": Series(values=(4,))})
         for each in sections
@@ -93,24 +93,24 @@ def test_benchmarks_page_plot_link_resolves() -> None:
 def test_benchmark_results_update_table_on_secondary_page(tmp_path: Path, copies: list[Path]) -> None:
     step = Figure(name="a step", unit="ms", section="steps", values=(3,))
     page.write([saved(tmp_path / "a", 1, step)], copies)
-    assert ["| a step | 3 ms |" in each.read_text("utf-8") for each in copies] == [False, True, False, False]
+    assert ["| a step | 3 ms |" in each.read_text("utf-8") for each in copies] == [False, True, False]
 
 
 def test_benchmarks_page_gets_newest_figures_and_keeps_other_text(tmp_path: Path, copies: list[Path]) -> None:
     def restart(seconds: float) -> Figure:
-        return Figure(name="a restart", unit="s", section="restart", values=(seconds,))
+        return Figure(name="a restart", unit="s", section="growth", values=(seconds,))
 
     half = Figure(name="a write", unit="ms", section="latency", values=(1,))
     before = text_of(copies)
     left = page.write(
         [saved(tmp_path / "a", 2, restart(7.5)), saved(tmp_path / "b", 1, restart(9), half)], copies
     )
-    assert set(page.PARTS) - set(left) == {"restart"}
+    assert set(page.PARTS) - set(left) == {"growth"}
     after = text_of(copies)
     assert "| a restart | 7.5 s |\n\nMeasured on 2030-01-02 with 2 cores, ext4, Python 3.11.\n" in after
     assert sum(one != two for one, two in zip(*map(page.PART.split, (before, after)), strict=True)) == 0
     changed = zip(*map(page.PART.finditer, (before, after)), strict=True)
-    assert [one["name"] for one, two in changed if one[0] != two[0]] == ["restart"]
+    assert [one["name"] for one, two in changed if one[0] != two[0]] == ["growth"]
 
 
 def test_benchmarks_page_plot_is_redrawn_from_zone_figures(
