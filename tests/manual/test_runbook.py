@@ -36,14 +36,11 @@ EXEMPT = {  # prefixes of commands that are not run here, with the reason
     "until kubectl ": "`test_pods.py` runs it, in `make package`",
     "helm ": "`test_pods.py` runs it, in `make package`",
     "echo ": "it is part of the Docker setup",
-    "raftcoord serve": "`runbook.Host` runs it as the service",
     "raftcoord top": "it needs a terminal; the integration tests cover it",
     "raftcoord ui": "it opens a browser; the integration tests cover it",
-    "raftcoord schedule ls": "an alert mentions it; the CLI tests cover it",
     "raftcoord auth ": "it applies to a cluster created with 0.1.0",
     "export RAFTCOORD_TOKEN": "a token would turn on authentication for all later pages",
     "raftcoord token add": "a token would turn on authentication for all later pages",
-    "raftcoord queue get": "it needs an item that only the next release can read",
     "journalctl ": "there is no service manager; `runbook.Host` logs to a file",
 }
 FENCE = re.compile(r"^ *```", re.MULTILINE)
