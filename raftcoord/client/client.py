@@ -35,6 +35,7 @@ from raftcoord.client.current.spawn import inherited_target
 from raftcoord.client.follower_reads import PendingRead
 from raftcoord.client.leaks import unclosed_clients
 from raftcoord.client.logs import get_logger
+from raftcoord.client.releases import releases
 from raftcoord.client.session.state import ClientSession
 from raftcoord.client.states import ClientState
 from raftcoord.client.timeouts import Timeout, parse_duration, parse_timeout
@@ -190,6 +191,7 @@ class AsyncClientBase:
         core = await self._open()
         await core.connect(self._timeout_s if timeout_s is None else timeout_s)
 
+    @releases(skip_at_exit=False)
     async def close(self) -> None:
         """End the session, which releases its locks, and disconnect. Takes at most about a second.
 

@@ -26,6 +26,7 @@ from raftcoord.client.ownership import (
     owned_by_block_opener,
     owned_by_caller,
 )
+from raftcoord.client.releases import releases
 from raftcoord.client.session.grant_handoff import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, check_blocking, parse_timeout
 from raftcoord.protocol.errors import CallTimeout, Code, RaftcoordError, SessionLost
@@ -185,6 +186,7 @@ class Acquired(int):
         return self._handle
 
     @owned_by_block_opener
+    @releases(skip_at_exit=True)
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
@@ -250,6 +252,7 @@ class Block(Generic[_H]):
         self._hold = await self._enter()
         return self._handle
 
+    @releases(skip_at_exit=True)
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
@@ -292,6 +295,7 @@ class LeaseBlock(LeaseHandle):
         return self
 
     @owned_by_block_opener
+    @releases(skip_at_exit=True)
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:

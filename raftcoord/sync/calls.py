@@ -2,7 +2,7 @@
 
 Invariants:
   1. An interrupted call is cancelled, and every grant that it acquired is undone. A release is sent
-     regardless.
+     regardless; see `client/releases.py`.
   2. A thread keeps the grants that it has accepted. The loop confirms them with the next call, or shortly
      after.
   3. A call is in its loop's `unfinished` for as long as a thread may wait for it. Whoever removes a call that
@@ -24,16 +24,11 @@ from typing import Any, Final, Generic, TypeVar
 
 from raftcoord.client import green
 from raftcoord.client.ownership import set_caller, set_task_owner
+from raftcoord.client.releases import is_release
 from raftcoord.client.session.grant_handoff import Receipt, set_receipt
 
 _T = TypeVar("_T")
-# These methods start even if their thread was already interrupted. Otherwise a lock would stay held.
-_RELEASE_METHODS: Final = (".release", ".resign", ".leave", ".ack", ".nack", ".__aexit__", "Base.close")
 _SETTLE_AFTER_S: Final = 0.005  # unless another call comes first
-
-
-def name_of(coroutine: Coroutine[Any, Any, Any]) -> str:
-    return getattr(coroutine, "__qualname__", "")
 
 
 def _is_user_coroutine(coroutine: Coroutine[Any, Any, Any]) -> bool:
@@ -83,14 +78,14 @@ class Call(Generic[_T]):
         self.ended.acquire()
 
     @property
-    def gives_back(self) -> bool:
-        """Whether the coroutine releases a grant."""
-        return name_of(self._coroutine).endswith(_RELEASE_METHODS)
+    def is_release(self) -> bool:
+        """Whether the coroutine releases a grant, and must start even if its thread was interrupted."""
+        return is_release(self._coroutine)
 
     def start(self) -> None:
         """Start the coroutine, unless it has started already, or was interrupted and is not a release."""
         is_interrupted = self.receipt.is_accepted is False
-        if self.task is None and (not is_interrupted or self.gives_back):
+        if self.task is None and (not is_interrupted or self.is_release):
             self.task = self._context.run(self._create_task)
             if is_interrupted:
                 self.cancel()

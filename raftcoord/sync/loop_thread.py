@@ -32,9 +32,10 @@ from raftcoord.client.callbacks import callback_name
 from raftcoord.client.current.scopes import bind_current_scopes
 from raftcoord.client.event_loop import new_event_loop
 from raftcoord.client.logs import allow_handlers_on, defer_handlers_on, get_logger
+from raftcoord.client.releases import is_skipped_at_exit
 from raftcoord.client.user_code import SerialRunner
 from raftcoord.protocol.errors import ClientClosed, OutcomeUnknown, RaftcoordError
-from raftcoord.sync.calls import Call, CallLoop, Submitted, name_of
+from raftcoord.sync.calls import Call, CallLoop, Submitted
 from raftcoord.sync.executor import LoopExecutor
 
 logger = get_logger(__name__)
@@ -252,7 +253,7 @@ def call(coroutine: Coroutine[Any, Any, Any], finish: Callable[[Any], Any] | Non
                 pending.thread.loop.call_soon_threadsafe(pending.cancel)
             except RuntimeError:  # the loop has just closed, and a new one will start the call
                 pass
-        elif pending.gives_back:
+        elif pending.is_release:
             enqueue_call(pending)
         else:
             coroutine.close()
@@ -278,7 +279,7 @@ def _is_too_late(coroutine: Coroutine[Any, Any, Any]) -> bool:
     if is_abandoned_at_exit():
         raise green.silent_exit()
     # Daemon threads are frozen by now. Ending the sessions has already released all locks.
-    if name_of(coroutine).endswith((".release", ".__aexit__")):
+    if is_skipped_at_exit(coroutine):
         return True
     raise ClientClosed("the interpreter is exiting, and all clients are closed")
 

@@ -124,7 +124,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "current",
         "session",
         "net",
-        "addresses deadline timeouts typed_values token_source ownership logs states limit_errors",
+        "addresses deadline timeouts typed_values token_source ownership releases logs states limit_errors",
         "user_code event_loop",
         "green",
         "forking",

@@ -13,6 +13,7 @@ from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import reject_misplaced_client
 from raftcoord.client.holdings import Hold, new_hold
 from raftcoord.client.lease_handle import acquires
+from raftcoord.client.releases import releases
 from raftcoord.client.session.grant_handoff import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, check_blocking
 from raftcoord.objects.lock.announcement_handle import SESSION_BOUND_TIMEOUT_S, Announcement, leader_value
@@ -132,6 +133,7 @@ class Election(Lock):
         if code:
             self._raise_for_code(code, payload)
 
+    @releases(skip_at_exit=False)
     async def resign(self, timeout: Timeout = None) -> None:
         """Step down, so that the next candidate takes over. Raises the same errors as `release`.
 

@@ -13,6 +13,7 @@ from raftcoord.client.handle import checked_count, reject_misplaced_client
 from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import Block, Guard, LeaseBlock, LeaseHandle, acquires
 from raftcoord.client.ownership import Owner, current_owner, is_running, owned_by_caller
+from raftcoord.client.releases import releases
 from raftcoord.client.session.grant_handoff import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, check_blocking, parse_timeout
 from raftcoord.objects.lock.operations import NAMES_MAX, Acquire, Release, Status, Waiters
@@ -62,6 +63,7 @@ class Lock(LeaseBlock):
         return True
 
     @owned_by_caller
+    @releases(skip_at_exit=True)
     async def release(self, timeout: Timeout = None) -> None:
         """Release the lock. The handle stops holding it immediately, even if the call times out.
 
@@ -178,6 +180,7 @@ class RLock(Lock):
         return True
 
     @owned_by_caller
+    @releases(skip_at_exit=True)
     async def release(self, timeout: Timeout = None) -> None:
         """Decrease the nesting level, and release the lock at zero. Raises the errors of `Lock.release`."""
         await self._release(None, timeout)
@@ -300,6 +303,7 @@ class MultiLock(LeaseBlock):
         return True
 
     @owned_by_caller
+    @releases(skip_at_exit=True)
     async def release(self, timeout: Timeout = None) -> None:
         """Release the locks from this task's latest `acquire`. Raises the errors of `Lock.release`."""
         await self._release(None, timeout)
@@ -381,6 +385,7 @@ class RWLock(LeaseHandle):
         return await self._acquire(False, blocking, timeout) is not None
 
     @owned_by_caller
+    @releases(skip_at_exit=True)
     async def release(self, timeout: Timeout = None) -> None:
         """Release this task's most recent read or write lock. Raises the errors of `Lock.release`."""
         await self._release(None, timeout)

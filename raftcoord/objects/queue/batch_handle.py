@@ -23,6 +23,7 @@ from typing import Any, Self, TypeVar
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.holdings import Hold, Holdings
 from raftcoord.client.logs import get_logger
+from raftcoord.client.releases import releases
 from raftcoord.objects.queue.failure_handle import nack_operation, reason_of
 from raftcoord.objects.queue.operations import Nack, Reason, Unclaim
 from raftcoord.protocol.errors import RaftcoordError
@@ -106,6 +107,7 @@ class ClaimBatch(list[_C]):
     async def __aenter__(self) -> Self:
         return self
 
+    @releases(skip_at_exit=True)
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:

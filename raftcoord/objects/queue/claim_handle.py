@@ -20,6 +20,7 @@ from raftcoord.client.handle import Errors, Handle, TimeoutMessages, checked_cou
 from raftcoord.client.holdings import Hold, Holdings
 from raftcoord.client.lease_handle import Guard, LeaseHandle
 from raftcoord.client.logs import get_logger
+from raftcoord.client.releases import releases
 from raftcoord.client.session.grant_handoff import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, parse_delay_ms
 from raftcoord.client.typed_values import T
@@ -218,6 +219,7 @@ class Claim(LeaseHandle, Generic[T]):
         self._content()
         return decode_failure(self._failure)
 
+    @releases(skip_at_exit=False)
     async def ack(self, timeout: Timeout = None) -> None:
         """Acknowledge the item, which removes it permanently.
 
@@ -229,6 +231,7 @@ class Claim(LeaseHandle, Generic[T]):
         """
         await self._end(lambda fence: Ack(self._key, fence), timeout)
 
+    @releases(skip_at_exit=False)
     async def nack(
         self, delay: Timeout = None, timeout: Timeout = None, *, reason: str | BaseException | None = None
     ) -> None:
@@ -254,6 +257,7 @@ class Claim(LeaseHandle, Generic[T]):
         await self._enter()
         return self
 
+    @releases(skip_at_exit=True)
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:

@@ -12,6 +12,7 @@ from raftcoord.client.handle import Errors, checked_count, count_and_name, rejec
 from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import LeaseBlock, acquires
 from raftcoord.client.ownership import owned_by_caller
+from raftcoord.client.releases import releases
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.semaphore.operations import Acquire, Close, Release, Status
 from raftcoord.protocol.errors import Code, Conflict, LockLost, NotHolder, OutcomeUnknown, Rejected
@@ -130,6 +131,7 @@ class Semaphore(LeaseBlock):
         return True
 
     @owned_by_caller
+    @releases(skip_at_exit=True)
     async def release(self, timeout: Timeout = None) -> bool:
         """Release the lease that this task acquired most recently.
 

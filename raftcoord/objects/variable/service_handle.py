@@ -21,6 +21,7 @@ from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.handle import Handle, reject_misplaced_client
 from raftcoord.client.logs import get_logger
+from raftcoord.client.releases import releases
 from raftcoord.client.session.grant_handoff import undo_unless_accepted
 from raftcoord.client.session.state import ClientSession
 from raftcoord.client.states import ClientState
@@ -105,6 +106,7 @@ class Service(Handle):
         undo_unless_accepted(self._leave_soon)
         return self
 
+    @releases(skip_at_exit=False)
     async def leave(self, timeout: Timeout = None) -> None:
         """Deregister this handle's address. Does nothing if none is registered."""
         variable = self._clear_registration()
@@ -124,6 +126,7 @@ class Service(Handle):
     async def __aenter__(self) -> Service:
         return self
 
+    @releases(skip_at_exit=True)
     async def __aexit__(self, *error: object) -> None:
         await self.leave()
 
