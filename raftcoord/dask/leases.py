@@ -13,6 +13,7 @@ from distributed import Client
 from raftcoord import aio
 from raftcoord.client.lease_handle import LeaseBlock
 from raftcoord.client.ownership import owned_by_block_opener, owned_by_caller
+from raftcoord.client.releases import releases
 from raftcoord.client.timeouts import Timeout, check_blocking
 from raftcoord.dask import bridge
 from raftcoord.dask.handle import DaskHandle
@@ -90,6 +91,7 @@ class DaskLease(DaskHandle[_H]):
         if self._store is None or not tuple(self._object._holdings):
             raise NotAcquired(f"{what}: {self!r} is not held by this handle")
 
+    @releases(skip_at_exit=False)
     async def _release_on_loop(self) -> bool:
         """Release the grant and return True. Runs on the loop thread."""
         try:
@@ -252,6 +254,7 @@ class MultiLock(DaskLease[aio.MultiLock]):
         self._check_held("not acquired")
         return self._run(self._release_all())
 
+    @releases(skip_at_exit=False)
     async def _release_all(self) -> None:
         await self._release_on_loop()
 
@@ -339,6 +342,7 @@ class Semaphore(DaskLease[aio.Semaphore]):
         """
         return self._release()
 
+    @releases(skip_at_exit=False)
     async def _release_on_loop(self) -> bool:
         try:
             return await super()._release_on_loop()

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from dask_world import kill_worker
 from distributed import Client
+from interrupting import interrupted_at
 
 from raftcoord.dask import Event, Lock, MultiLock, Semaphore
 
@@ -35,6 +36,21 @@ def test_dask_lock_can_be_released_from_another_thread(client: Client, name: str
     with ThreadPoolExecutor(1) as pool:
         assert pool.submit(lock.acquire).result()
     assert lock.release()
+
+
+@pytest.mark.parametrize(
+    "make",
+    [Lock, lambda name: MultiLock([name]), lambda name: Semaphore(1, name)],
+    ids=["lock", "multi", "lease"],
+)
+def test_dask_release_interrupted_before_start_is_still_sent(client: Client, name: str, make: Any) -> None:
+    handle = make(name)
+    with ThreadPoolExecutor(1) as pool:
+        assert pool.submit(handle.acquire).result()
+    assert interrupted_at(0, handle.release, "CallLoop.enqueue")
+    other = make(name)
+    assert other.acquire(timeout=60)
+    other.release()
 
 
 def test_dask_lock_block_propagates_exception_and_releases(client: Client, name: str) -> None:
