@@ -240,7 +240,7 @@ class {name}({base}{parameters and f", Generic{parameters}"}):
             )
         lines = [self.homes[owner].docstring(method), *body.splitlines()]
         releases = method.name == "__aexit__" and not isinstance(method.body[-1], ast.Pass)
-        decorator = "@property" if is_property else "@ends_block" if releases else ""
+        decorator = "@property" if is_property else "@interrupt_safe_exit" if releases else ""
         return f"""
     {decorator}
     def {SPECIAL_METHODS.get(method.name, method.name)}({ast.unparse(method.args)}) -> {result}:

@@ -20,12 +20,12 @@ from typing import Any, Final, TypeVar
 from raftcoord.client import forking, green
 from raftcoord.client.addresses import KnownReplicas
 from raftcoord.client.background import BackgroundTasks
+from raftcoord.client.call_owner import Owner
 from raftcoord.client.follower_reads import FollowerReads
 from raftcoord.client.logs import get_logger
 from raftcoord.client.net.backoff import Backoff
 from raftcoord.client.net.resolver import Resolver
 from raftcoord.client.net.standby import Attachment, StandbyConnections
-from raftcoord.client.ownership import Owner
 from raftcoord.client.session.dispatcher import Dispatcher
 from raftcoord.client.session.keepalive import Heartbeat
 from raftcoord.client.session.leader_discovery import LeaderDiscovery, Welcome

@@ -1,4 +1,7 @@
-"""Tracks what one handle holds: locks, leases and claims, each with its fencing token.
+"""The table of what one handle holds: locks, leases and claims, each with its fencing token.
+
+A hold is a grant that its caller has received. It belongs to a task or thread (`call_owner.py`), and lasts
+until it is released or its session ends. This module only keeps records: `lease_handle.py` sends requests.
 
 Invariants:
   1. A hold is lost once its session's TTL has passed on the client's clock.
@@ -18,11 +21,11 @@ from typing import Any
 
 from msgspec import Struct
 
+from raftcoord.client.call_owner import Owner, current_owner, is_running, parent_owner
 from raftcoord.client.callbacks import wrap_callback
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.core import Core
 from raftcoord.client.logs import get_logger
-from raftcoord.client.ownership import Owner, current_owner, is_running, parent_owner
 from raftcoord.client.session.state import ClientSession
 from raftcoord.protocol.errors import LockLost, NotHolder
 

@@ -15,19 +15,19 @@ from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, NoReturn, ParamSpec, Self, TypeVar
 
-from raftcoord.client.client import AsyncClientBase
-from raftcoord.client.handle import Handle
-from raftcoord.client.holdings import Hold, Holdings, new_hold
-from raftcoord.client.logs import get_logger
-from raftcoord.client.ownership import (
+from raftcoord.client.call_owner import (
     Owner,
     current_owner,
     on_behalf_of,
     owned_by_block_opener,
     owned_by_caller,
 )
+from raftcoord.client.client import AsyncClientBase
+from raftcoord.client.handle import Handle
+from raftcoord.client.holdings import Hold, Holdings, new_hold
+from raftcoord.client.logs import get_logger
 from raftcoord.client.releases import releases
-from raftcoord.client.session.grant_handoff import undo_unless_accepted
+from raftcoord.client.session.pending_grants import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, check_blocking, parse_timeout
 from raftcoord.protocol.errors import CallTimeout, Code, RaftcoordError, SessionLost
 from raftcoord.protocol.operation import Operation, ResultT, without_waiting
@@ -151,7 +151,7 @@ class LeaseHandle(Handle):
 
 
 _H = TypeVar("_H", bound=LeaseHandle)
-_L = TypeVar("_L", bound="LeaseBlock")
+_L = TypeVar("_L", bound="AcquirableHandle")
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
@@ -273,7 +273,7 @@ class Block(Generic[_H]):
         return call
 
 
-class LeaseBlock(LeaseHandle):
+class AcquirableHandle(LeaseHandle):
     """A handle that is an async context manager: it acquires on entry and releases on exit."""
 
     async def acquire(self, *, timeout: Timeout = None) -> bool:
@@ -326,7 +326,7 @@ class LeaseBlock(LeaseHandle):
 
 
 class Guard(Generic[_H]):
-    """The single-use context manager of `LeaseBlock.guard`: cancels its task when the grant is lost.
+    """The single-use context manager of `AcquirableHandle.guard`: cancels its task when the grant is lost.
 
     Args:
         enter: acquires the grant and returns the hold.

@@ -17,10 +17,10 @@ from typing import Any, Generic, TypeVar
 
 from distributed import Client, get_client, get_worker
 
+from raftcoord.client.call_owner import current_owner, on_behalf_of, owned_by_caller
 from raftcoord.client.callbacks import ignore_error
 from raftcoord.client.deadline import Deadline
-from raftcoord.client.ownership import current_owner, on_behalf_of, owned_by_caller
-from raftcoord.client.session.grant_handoff import GrantCheck, accepted_by
+from raftcoord.client.session.pending_grants import GrantCheck, accepted_by
 from raftcoord.protocol.errors import SessionLost
 from raftcoord.sync.loop_thread import call as call
 from raftcoord.sync.loop_thread import submit

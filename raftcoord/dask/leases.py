@@ -11,8 +11,8 @@ from typing import Any, ClassVar, TypeVar
 from distributed import Client
 
 from raftcoord import aio
-from raftcoord.client.lease_handle import LeaseBlock
-from raftcoord.client.ownership import owned_by_block_opener, owned_by_caller
+from raftcoord.client.call_owner import owned_by_block_opener, owned_by_caller
+from raftcoord.client.lease_handle import AcquirableHandle
 from raftcoord.client.releases import releases
 from raftcoord.client.timeouts import Timeout, check_blocking
 from raftcoord.dask import bridge
@@ -22,11 +22,11 @@ from raftcoord.objects.lock.handle import check_num_locks
 from raftcoord.objects.semaphore.handle import InconsistentMaxLeases, check_max_leases
 from raftcoord.protocol.errors import CallTimeout, LockLost, NotConnected, NotHolder, OutcomeUnknown
 from raftcoord.protocol.public import public
-from raftcoord.sync.blocks import ends_block
 from raftcoord.sync.client import SyncClientBase
+from raftcoord.sync.interrupt_safe_exit import interrupt_safe_exit
 from raftcoord.sync.lease_handle import make_held_check
 
-_H = TypeVar("_H", bound=LeaseBlock)
+_H = TypeVar("_H", bound=AcquirableHandle)
 _B = TypeVar("_B", bound="DaskLease[Any]")
 
 
@@ -113,7 +113,7 @@ class DaskLease(DaskHandle[_H]):
     def _still_holds(self) -> Callable[[], bool]:
         return make_held_check(self._object)
 
-    @ends_block
+    @interrupt_safe_exit
     def __exit__(self, *error: Any) -> None:
         bridge.call(self._object.__aexit__(*error))
 

@@ -12,7 +12,7 @@ from distributed import Future
 from raftcoord import aio
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.logs import get_logger
-from raftcoord.client.session.grant_handoff import GrantCheck, accepted_by
+from raftcoord.client.session.pending_grants import GrantCheck, accepted_by
 from raftcoord.client.timeouts import Timeout
 from raftcoord.dask import bridge, futures
 from raftcoord.dask.handle import DaskHandle

@@ -1,4 +1,4 @@
-"""Base classes for synchronous handles that hold grants."""
+"""Base classes for synchronous handles that hold grants. Each wraps its `client/lease_handle.py` twin."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from collections.abc import Callable
 from typing import Any, Generic, ParamSpec, Self, TypeVar, cast
 
 from raftcoord.client import green
-from raftcoord.client.lease_handle import Acquired, Block, LeaseBlock, LeaseHandle
-from raftcoord.client.ownership import on_behalf_of_this_thread
+from raftcoord.client.call_owner import on_behalf_of_this_thread
+from raftcoord.client.lease_handle import AcquirableHandle, Acquired, Block, LeaseHandle
 from raftcoord.client.timeouts import Timeout
-from raftcoord.sync.blocks import ends_block
 from raftcoord.sync.handle import SyncHandle
+from raftcoord.sync.interrupt_safe_exit import interrupt_safe_exit
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -73,7 +73,7 @@ class SyncAcquired(Acquired):
         self.check()
         return self._owner
 
-    @ends_block
+    @interrupt_safe_exit
     def __exit__(self, *error: Any) -> None:
         self._owner._client.run(self.__aexit__(*error))
 
@@ -108,7 +108,7 @@ class SyncBlock(Generic[_S]):
     def _still_holds(self) -> Callable[[], bool]:
         return lambda: self._aio.is_held
 
-    @ends_block
+    @interrupt_safe_exit
     def __exit__(self, *error: Any) -> None:
         self._handle._client.run(self._aio.__aexit__(*error))
 
@@ -131,10 +131,10 @@ class SyncBlock(Generic[_S]):
         return call
 
 
-class SyncLeaseBlock(SyncLeaseHandle):
+class SyncAcquirableHandle(SyncLeaseHandle):
     """A handle that is a context manager: it acquires on entry and releases on exit."""
 
-    _aio: LeaseBlock
+    _aio: AcquirableHandle
 
     def __enter__(self) -> Self:
         self._client.run(self._aio.__aenter__())
@@ -143,7 +143,7 @@ class SyncLeaseBlock(SyncLeaseHandle):
     def _still_holds(self) -> Callable[[], bool]:
         return make_held_check(self._aio)
 
-    @ends_block
+    @interrupt_safe_exit
     def __exit__(self, *error: Any) -> None:
         self._client.run(self._aio.__aexit__(*error))
 

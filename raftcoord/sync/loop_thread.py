@@ -35,8 +35,8 @@ from raftcoord.client.logs import allow_handlers_on, defer_handlers_on, get_logg
 from raftcoord.client.releases import is_skipped_at_exit
 from raftcoord.client.user_code import SerialRunner
 from raftcoord.protocol.errors import ClientClosed, OutcomeUnknown, RaftcoordError
-from raftcoord.sync.calls import Call, CallLoop, Submitted
 from raftcoord.sync.executor import LoopExecutor
+from raftcoord.sync.thread_calls import CallLoop, Submitted, ThreadCall
 
 logger = get_logger(__name__)
 get_logger("asyncio")  # defer its handlers too: it logs failures on the event loop
@@ -169,7 +169,7 @@ def loop_thread() -> LoopThread:
     return thread
 
 
-def _adapt_to_green_threads(pending: Call[Any], thread: LoopThread) -> None:
+def _adapt_to_green_threads(pending: ThreadCall[Any], thread: LoopThread) -> None:
     """Make a call belong to the calling greenlet, and let other greenlets run while it waits."""
     if is_exiting():  # resume no other greenlet, and end the sessions even under eventlet
         pending.ended = green.latch(may_switch=False)
@@ -192,7 +192,7 @@ def _adapt_to_green_threads(pending: Call[Any], thread: LoopThread) -> None:
         )
 
 
-def enqueue_call(call: Call[Any] | Submitted[Any]) -> LoopThread:
+def enqueue_call(call: ThreadCall[Any] | Submitted[Any]) -> LoopThread:
     """Schedule a call on this process's loop thread, and return that thread."""
     while True:
         thread = loop_thread()
@@ -218,7 +218,7 @@ def call(coroutine: Coroutine[Any, Any, Any], finish: Callable[[Any], Any] | Non
         ClientClosed: the interpreter has already stopped all threads.
         RuntimeError: the caller is the loop thread, or no loop thread can be started.
     """
-    pending = Call(coroutine)
+    pending = ThreadCall(coroutine)
     try:
         if _process_state.exiting_thread is not None and _is_too_late(coroutine):
             return None
@@ -338,7 +338,7 @@ def _after_fork() -> None:
     forking.leak(thread)
     for pending in list(thread.unfinished) if thread else ():
         # A signal handler has forked. The other callers do not exist in the child.
-        if isinstance(pending, Call) and pending.caller.ident == threading.get_ident():
+        if isinstance(pending, ThreadCall) and pending.caller.ident == threading.get_ident():
             pending.fail(OutcomeUnknown("the process forked during the call, which continues in the parent"))
     _process_state.exiting_thread = None
     _process_state.stopping = green.native_lock()

@@ -4,7 +4,8 @@ Handles, callbacks and background tasks stay on the borrowing loop. `relay_pool.
 
 Invariants:
   1. Only the loop thread changes the borrowed core. Messages between the two loops keep their order.
-  2. A grant is undone unless the borrowing task resumes with it, as for an interrupted thread (`calls.py`).
+  2. A grant is undone unless the borrowing task resumes with it, as for an interrupted thread (see
+     `thread_calls.py`).
   3. When a call returns, `RelayedCore.session` is the session that served it, even if that session has been
      replaced since. Otherwise a lost lock would look held for as long as the next session lives.
 """
@@ -21,11 +22,11 @@ from typing import Any, TypeVar
 from msgspec import Struct, structs
 
 from raftcoord.client.background import BackgroundTasks
+from raftcoord.client.call_owner import Owner, current_owner, set_caller
 from raftcoord.client.callbacks import ignore_error
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.follower_reads import PendingRead
-from raftcoord.client.ownership import Owner, current_owner, set_caller
-from raftcoord.client.session.grant_handoff import Receipt, set_receipt
+from raftcoord.client.session.pending_grants import Receipt, set_receipt
 from raftcoord.client.session.state import ClientSession
 from raftcoord.client.states import ClientState
 from raftcoord.protocol.errors import ClientClosed, OutcomeUnknown

@@ -11,7 +11,7 @@ from dask_world import in_async_client
 from distributed import Client
 from distributed import LocalCluster as DaskCluster
 
-from raftcoord.client.session.grant_handoff import current_acceptor
+from raftcoord.client.session.pending_grants import current_acceptor
 from raftcoord.dask import Event, Lock, MultiLock, Pub, Queue, Semaphore, Sub, Variable, bridge
 from raftcoord.local.local_cluster import LocalCluster
 from raftcoord.protocol.errors import SessionLost

@@ -124,7 +124,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "current",
         "session",
         "net",
-        "addresses deadline timeouts typed_values token_source ownership releases logs states limit_errors",
+        "addresses deadline timeouts typed_values token_source call_owner releases logs states limit_errors",
         "user_code event_loop",
         "green",
         "forking",
@@ -214,7 +214,10 @@ PATCHABLE = frozenset(
 PATCHABLE_ALLOWED = {
     "client/green.py": PATCHABLE,
     "client/current/registry.py": {"threading.get_ident"},  # identifies the greenlet that created a client
-    "sync/calls.py": {"threading.Lock", "threading.current_thread"},  # `call` replaces both under gevent
+    "sync/thread_calls.py": {
+        "threading.Lock",
+        "threading.current_thread",
+    },  # `call` replaces both under gevent
     "sync/exits.py": {"threading.Thread", "threading.current_thread"},  # never runs on the loop thread
     "sync/loop_thread.py": {"threading.get_ident"},  # identifies the greenlet that forked
 }

@@ -20,7 +20,7 @@ from raftcoord import CallTimeout, Client, WrongType, aio
 from raftcoord.cli.output import echo_best_effort
 from raftcoord.cli.pipe_reader import PipeReader
 from raftcoord.cli.values import print_value
-from raftcoord.client.session.grant_handoff import GrantCheck, accepted_by, set_receipt
+from raftcoord.client.session.pending_grants import GrantCheck, accepted_by, set_receipt
 from raftcoord.client.typed_values import unpack_all
 from raftcoord.protocol.values import unpack_value
 

@@ -28,9 +28,9 @@ from contextvars import ContextVar
 from typing import Any, Final, TypeAlias
 from weakref import WeakKeyDictionary
 
+from raftcoord.client.call_owner import Owner, current_owner, parent_owner
 from raftcoord.client.logs import get_logger
 from raftcoord.client.net.connection import ClientLink
-from raftcoord.client.ownership import Owner, current_owner, parent_owner
 from raftcoord.client.session.call import (
     CANCELLED,
     GRANTED,
@@ -41,7 +41,7 @@ from raftcoord.client.session.call import (
     Call,
     Registered,
 )
-from raftcoord.client.session.grant_handoff import Accept, current_acceptor, receipt
+from raftcoord.client.session.pending_grants import Accept, current_acceptor, receipt
 from raftcoord.client.session.send_queue import SendQueue
 from raftcoord.client.session.state import ClientSession, SessionState
 from raftcoord.protocol.errors import (

@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from raftcoord.client.ownership import on_behalf_of_this_thread
+from raftcoord.client.call_owner import on_behalf_of_this_thread
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.barrier import handle
 from raftcoord.objects.barrier.handle import BarrierStatus

@@ -6,9 +6,9 @@ import inspect
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 
+from raftcoord.client.call_owner import on_behalf_of_this_thread
 from raftcoord.client.callbacks import check_function
 from raftcoord.client.deadline import Deadline
-from raftcoord.client.ownership import on_behalf_of_this_thread
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import D, T
 from raftcoord.objects.client import transaction_handle

@@ -14,7 +14,7 @@ from raftcoord.client.handle import reject_misplaced_client
 from raftcoord.client.holdings import Hold, new_hold
 from raftcoord.client.lease_handle import acquires
 from raftcoord.client.releases import releases
-from raftcoord.client.session.grant_handoff import undo_unless_accepted
+from raftcoord.client.session.pending_grants import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, check_blocking
 from raftcoord.objects.lock.announcement_handle import SESSION_BOUND_TIMEOUT_S, Announcement, leader_value
 from raftcoord.objects.lock.handle import Lock

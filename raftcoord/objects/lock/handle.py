@@ -6,15 +6,15 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, ClassVar, Final, NamedTuple
 
+from raftcoord.client.call_owner import Owner, current_owner, is_running, owned_by_caller
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.client_info import ClientInfo, client_infos
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.handle import checked_count, reject_misplaced_client
 from raftcoord.client.holdings import Hold
-from raftcoord.client.lease_handle import Block, Guard, LeaseBlock, LeaseHandle, acquires
-from raftcoord.client.ownership import Owner, current_owner, is_running, owned_by_caller
+from raftcoord.client.lease_handle import AcquirableHandle, Block, Guard, LeaseHandle, acquires
 from raftcoord.client.releases import releases
-from raftcoord.client.session.grant_handoff import undo_unless_accepted
+from raftcoord.client.session.pending_grants import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, check_blocking, parse_timeout
 from raftcoord.objects.lock.operations import NAMES_MAX, Acquire, Release, Status, Waiters
 from raftcoord.objects.store.operations import Entry, Find
@@ -24,7 +24,7 @@ from raftcoord.protocol.values import Name, pack_name
 
 
 @public("raftcoord.aio")
-class Lock(LeaseBlock):
+class Lock(AcquirableHandle):
     """A distributed mutual exclusion lock. It is fair: waiters are served in arrival order.
 
     The lock is held only as long as the client's session. If the client crashes, or is partitioned for longer
@@ -234,7 +234,7 @@ class RLock(Lock):
 
 
 @public("raftcoord.aio")
-class MultiLock(LeaseBlock):
+class MultiLock(AcquirableHandle):
     """Acquires several distributed locks atomically: all of them, or any `num_locks` of them.
 
     Requests cannot deadlock, and two requests for the same name are served in arrival order. A `Lock`, an

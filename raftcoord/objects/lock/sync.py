@@ -6,8 +6,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from raftcoord.client.call_owner import on_behalf_of_this_thread
 from raftcoord.client.client_info import ClientInfo
-from raftcoord.client.ownership import on_behalf_of_this_thread
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.lock import election_handle, handle
 from raftcoord.objects.lock.handle import RWLockStatus
@@ -15,7 +15,7 @@ from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 from raftcoord.sync.client import SyncClientBase
 from raftcoord.sync.handle import SyncHandle, given_or_current, on_callback_thread
-from raftcoord.sync.lease_handle import SyncBlock, SyncLeaseBlock, SyncLeaseHandle
+from raftcoord.sync.lease_handle import SyncAcquirableHandle, SyncBlock, SyncLeaseHandle
 
 
 @public("raftcoord")
@@ -85,7 +85,7 @@ class RWLock(SyncLeaseHandle):
 
 
 @public("raftcoord")
-class Lock(SyncLeaseBlock):
+class Lock(SyncAcquirableHandle):
     """A distributed mutual exclusion lock. It is fair: waiters are served in arrival order.
 
     The lock is held only as long as the client's session. If the client crashes, or is partitioned for longer
@@ -153,7 +153,7 @@ class Lock(SyncLeaseBlock):
 
 
 @public("raftcoord")
-class MultiLock(SyncLeaseBlock):
+class MultiLock(SyncAcquirableHandle):
     """Acquires several distributed locks atomically: all of them, or any `num_locks` of them.
 
     Requests cannot deadlock, and two requests for the same name are served in arrival order. A `Lock`, an

@@ -21,7 +21,7 @@ from raftcoord.client.holdings import Hold, Holdings
 from raftcoord.client.lease_handle import Guard, LeaseHandle
 from raftcoord.client.logs import get_logger
 from raftcoord.client.releases import releases
-from raftcoord.client.session.grant_handoff import undo_unless_accepted
+from raftcoord.client.session.pending_grants import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, parse_delay_ms
 from raftcoord.client.typed_values import T
 from raftcoord.objects.queue.batch_handle import BatchItem, ClaimBatch

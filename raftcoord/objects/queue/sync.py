@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import TracebackType, UnionType
 from typing import Any, Generic, Literal, overload
 
-from raftcoord.client.ownership import on_behalf_of_this_thread
+from raftcoord.client.call_owner import on_behalf_of_this_thread
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import T
 from raftcoord.objects.queue import claim_handle, group_handle, handle
@@ -16,9 +16,9 @@ from raftcoord.objects.queue.listed_handle import QueueItem
 from raftcoord.objects.queue.sync_base import SyncClaim, SyncClaimBatch, SyncQueue, SyncQueueGroup
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
-from raftcoord.sync.blocks import ends_block
 from raftcoord.sync.client import SyncClientBase
 from raftcoord.sync.handle import SyncHandle, SyncTypedHandle, given_or_current, on_callback_thread
+from raftcoord.sync.interrupt_safe_exit import interrupt_safe_exit
 
 
 @public("raftcoord")
@@ -146,7 +146,7 @@ class Claim(SyncClaim, Generic[T]):
         self._client.run(self._aio.__aenter__())
         return self
 
-    @ends_block
+    @interrupt_safe_exit
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:

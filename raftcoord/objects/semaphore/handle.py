@@ -7,11 +7,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, ClassVar, NamedTuple
 
+from raftcoord.client.call_owner import owned_by_caller
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Errors, checked_count, count_and_name, reject_misplaced_client
 from raftcoord.client.holdings import Hold
-from raftcoord.client.lease_handle import LeaseBlock, acquires
-from raftcoord.client.ownership import owned_by_caller
+from raftcoord.client.lease_handle import AcquirableHandle, acquires
 from raftcoord.client.releases import releases
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.semaphore.operations import Acquire, Close, Release, Status
@@ -51,7 +51,7 @@ class SemaphoreStatus(NamedTuple):
 
 
 @public("raftcoord.aio")
-class Semaphore(LeaseBlock):
+class Semaphore(AcquirableHandle):
     """A distributed counting semaphore, which limits concurrency to `max_leases` across all clients.
 
     A lease is held only as long as the client's session. If the session is lost, a running client finds out,

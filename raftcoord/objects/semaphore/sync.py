@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftcoord.client.ownership import on_behalf_of_this_thread
+from raftcoord.client.call_owner import on_behalf_of_this_thread
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.semaphore import handle
 from raftcoord.objects.semaphore.handle import SemaphoreStatus
@@ -13,11 +13,11 @@ from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 from raftcoord.sync.client import SyncClientBase
 from raftcoord.sync.handle import SyncHandle, given_or_current, on_callback_thread
-from raftcoord.sync.lease_handle import SyncLeaseBlock
+from raftcoord.sync.lease_handle import SyncAcquirableHandle
 
 
 @public("raftcoord")
-class Semaphore(SyncLeaseBlock):
+class Semaphore(SyncAcquirableHandle):
     """A distributed counting semaphore, which limits concurrency to `max_leases` across all clients.
 
     A lease is held only as long as the client's session. If the session is lost, a running client finds out,

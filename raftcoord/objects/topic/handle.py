@@ -22,7 +22,7 @@ from raftcoord.client.deadline import Deadline
 from raftcoord.client.follower_reads import PendingRead
 from raftcoord.client.handle import Errors, TimeoutMessages, checked_count, reject_misplaced_client
 from raftcoord.client.logs import get_logger
-from raftcoord.client.session.grant_handoff import undo_unless_accepted
+from raftcoord.client.session.pending_grants import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, parse_duration_ms
 from raftcoord.client.typed_handle import TypedHandle
 from raftcoord.client.typed_values import T

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from types import UnionType
 from typing import Generic
 
-from raftcoord.client.ownership import on_behalf_of_this_thread
+from raftcoord.client.call_owner import on_behalf_of_this_thread
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import T
 from raftcoord.objects.topic import handle

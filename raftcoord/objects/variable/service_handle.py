@@ -22,7 +22,7 @@ from raftcoord.client.deadline import Deadline
 from raftcoord.client.handle import Handle, reject_misplaced_client
 from raftcoord.client.logs import get_logger
 from raftcoord.client.releases import releases
-from raftcoord.client.session.grant_handoff import undo_unless_accepted
+from raftcoord.client.session.pending_grants import undo_unless_accepted
 from raftcoord.client.session.state import ClientSession
 from raftcoord.client.states import ClientState
 from raftcoord.client.timeouts import Timeout

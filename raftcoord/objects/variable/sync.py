@@ -14,9 +14,9 @@ from raftcoord.objects.variable.handle import NOT_GIVEN, Unset, Versioned
 from raftcoord.objects.variable.sync_base import SyncService, SyncVariable
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
-from raftcoord.sync.blocks import ends_block
 from raftcoord.sync.client import SyncClientBase
 from raftcoord.sync.handle import SyncHandle, SyncTypedHandle, given_or_current
+from raftcoord.sync.interrupt_safe_exit import interrupt_safe_exit
 
 
 @public("raftcoord")
@@ -54,7 +54,7 @@ class Service(SyncService):
         self._client.run(self._aio.__aenter__())
         return self
 
-    @ends_block
+    @interrupt_safe_exit
     def __exit__(self, *error: object) -> None:
         self._client.run(self._aio.__aexit__(*error))
 

@@ -26,12 +26,12 @@ from unittest import mock
 import raftcoord
 from raftcoord import aio
 from raftcoord.client import client as aio_client
-from raftcoord.client.ownership import current_owner
+from raftcoord.client.call_owner import current_owner
 from raftcoord.runtime import Runtime
 from raftcoord.sync import client as sync_client
 from raftcoord.sync import loop_thread
-from raftcoord.sync.calls import Call, CallLoop, Submitted
 from raftcoord.sync.handle import SyncHandle
+from raftcoord.sync.thread_calls import CallLoop, Submitted, ThreadCall
 from raftcoord.testing.world.process import Process
 from raftcoord.testing.world.threads import ThreadGate, current_process, register_gate, unregister_gate
 
@@ -79,10 +79,10 @@ class Program(ProgramLoop):
         self._idle: list[ProgramThread] = []
         process.on_kill.append(self._end)
 
-    def enqueue(self, call: Call[Any] | Submitted[Any]) -> bool:
+    def enqueue(self, call: ThreadCall[Any] | Submitted[Any]) -> bool:
         """Schedule a call, and make its thread wait in simulated time."""
         thread = threading.current_thread()
-        if isinstance(call, Call) and isinstance(thread, ProgramThread):
+        if isinstance(call, ThreadCall) and isinstance(thread, ProgramThread):
             if not self.process.is_alive:
                 raise _Killed
             call.ended = cast(Any, _CallCompletion(thread))

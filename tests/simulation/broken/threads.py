@@ -6,20 +6,20 @@ from collections.abc import Iterator
 from typing import Any
 
 from broken.registry import patched, variant
-from raftcoord.sync.blocks import ends_block
-from raftcoord.sync.calls import Call, CallLoop
+from raftcoord.sync.interrupt_safe_exit import interrupt_safe_exit
+from raftcoord.sync.thread_calls import CallLoop, ThreadCall
 
 
 @variant
 def interrupted_thread_keeps_its_grant() -> Iterator[None]:
     """A grant that arrives just as its thread is interrupted is not undone."""
-    cancel = Call.cancel
+    cancel = ThreadCall.cancel
 
     def broken(call: Any) -> None:
         call.receipt.is_accepted = True
         cancel(call)
 
-    with patched(Call, cancel=broken):
+    with patched(ThreadCall, cancel=broken):
         yield
 
 
@@ -42,5 +42,5 @@ def with_block_skips_release() -> Iterator[None]:
     def broken(block: Any, kept: Any, *arguments: Any) -> None:
         kept.clear()
 
-    with patched(ends_block, _exit=broken):
+    with patched(interrupt_safe_exit, _exit=broken):
         yield

@@ -31,7 +31,7 @@ from fake_replica import (
 )
 
 from raftcoord import aio
-from raftcoord.client.session.grant_handoff import GrantCheck, accepted_by
+from raftcoord.client.session.pending_grants import GrantCheck, accepted_by
 from raftcoord.client.states import ClientState
 from raftcoord.objects.lock import operations as locks
 from raftcoord.objects.queue import operations as queues

@@ -119,7 +119,7 @@ def test_keyboard_interrupt_leaks_no_election_value_or_service_registration(
     interrupts, left = 0, set[Any]()
     for where in everywhere(block):
         interrupts += bool(where)
-        if "ends_block.__get__ begins" in where:  # before `with` has looked up `__exit__`
+        if "interrupt_safe_exit.__get__ begins" in where:  # before `with` has looked up `__exit__`
             left = announced()
         until(functools.partial(nothing_more_than, left), client, where)
     assert interrupts > 15

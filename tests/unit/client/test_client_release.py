@@ -14,7 +14,7 @@ from fake_replica import Answers, Peer, Request, answer, connected, lose_session
 
 import raftcoord
 from raftcoord import aio
-from raftcoord.client.ownership import current_owner, owned_by_caller
+from raftcoord.client.call_owner import current_owner, owned_by_caller
 from raftcoord.objects.lock import operations as locks
 from raftcoord.objects.queue import operations as queues
 from raftcoord.objects.semaphore import operations as semaphores

@@ -19,7 +19,7 @@ from interrupt_helpers import (
 from interrupting import interrupted_at
 
 import raftcoord
-from raftcoord.client.ownership import owned_by_caller
+from raftcoord.client.call_owner import owned_by_caller
 from raftcoord.client.releases import is_skipped_at_exit, releases
 from raftcoord.objects.store.operations import Commit
 from raftcoord.objects.variable.operations import Delete

@@ -1,12 +1,15 @@
 """Runs the calls of application threads as tasks on an event loop.
 
+A `ThreadCall` is one call of a synchronous method. It may send any number of requests, each of which is a
+`Call` of `client/session/call.py`.
+
 Invariants:
   1. An interrupted call is cancelled, and every grant that it acquired is undone. A release is sent
      regardless; see `client/releases.py`.
   2. A thread keeps the grants that it has accepted. The loop confirms them with the next call, or shortly
      after.
-  3. A call is in its loop's `unfinished` for as long as a thread may wait for it. Whoever removes a call that
-     has not started must pass it to another loop, or fail it.
+  3. A call is in its loop's `unfinished` for as long as a thread may wait for it. Code that removes a call
+     that has not started must pass it to another loop, or fail it.
 """
 
 from __future__ import annotations
@@ -23,9 +26,9 @@ from types import FrameType
 from typing import Any, Final, Generic, TypeVar
 
 from raftcoord.client import green
-from raftcoord.client.ownership import set_caller, set_task_owner
+from raftcoord.client.call_owner import set_caller, set_task_owner
 from raftcoord.client.releases import is_release
-from raftcoord.client.session.grant_handoff import Receipt, set_receipt
+from raftcoord.client.session.pending_grants import Receipt, set_receipt
 
 _T = TypeVar("_T")
 _SETTLE_AFTER_S: Final = 0.005  # unless another call comes first
@@ -47,7 +50,7 @@ def _until_next_step() -> Generator[None]:
     yield
 
 
-class Call(Generic[_T]):
+class ThreadCall(Generic[_T]):
     """A coroutine that runs on the loop while a thread waits for its result.
 
     `asyncio.run_coroutine_threadsafe` does the same job, but makes a call about 10% slower.
@@ -202,16 +205,18 @@ class CallLoop:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, thread: threading.Thread) -> None:
         self.loop, self.thread = loop, thread
-        self._inbox: deque[Call[Any] | Submitted[Any]] = deque()
-        self.on_end: set[Callable[[], None]] = set()  # wake callers that wait without a `Call`
-        self.unfinished: dict[Call[Any] | Submitted[Any], bool] = {}  # an ordered set; every value is True
+        self._inbox: deque[ThreadCall[Any] | Submitted[Any]] = deque()
+        self.on_end: set[Callable[[], None]] = set()  # wake callers that wait without a `ThreadCall`
+        self.unfinished: dict[
+            ThreadCall[Any] | Submitted[Any], bool
+        ] = {}  # an ordered set; every value is True
         self._is_stopping = False
         self._context = contextvars.Context()
-        self.cancelled: set[Call[Any]] = set()  # cancelled but unfinished, excluding user coroutines
+        self.cancelled: set[ThreadCall[Any]] = set()  # cancelled but unfinished, excluding user coroutines
         self._undecided: list[Receipt] = []
         self._settle_timer: asyncio.TimerHandle | None = None
 
-    def enqueue(self, call: Call[Any] | Submitted[Any]) -> bool:
+    def enqueue(self, call: ThreadCall[Any] | Submitted[Any]) -> bool:
         """Schedule a call from any thread. Return False if the loop is closed."""
         call.thread = self
         self.unfinished[call] = True

@@ -1,4 +1,7 @@
-"""Determines the owner of a call and its grants: an asyncio task, or a thread in the synchronous API.
+"""Determines who owns a call: an asyncio task, or a thread in the synchronous API.
+
+Tasks and threads can share a handle, so `holdings.py` records each hold with the owner of the call that
+acquired it. The replicas know only sessions, not owners.
 
 Invariants:
   1. A synchronous call is owned by the calling thread, although a task on the loop thread executes it. If the

@@ -1,4 +1,6 @@
-"""Hands grants to callers on another event loop or thread, without leaking them on cancellation.
+"""Grants that have reached the client but not yet their caller, which is on another event loop or thread.
+
+A pending grant is undone unless the caller accepts it, so a cancelled or interrupted caller holds nothing.
 
 A caller on another event loop may be cancelled after the response arrived, but before it reached that loop.
 So a grant counts as accepted only once `accept` has returned. While the other loop is blocked, the session

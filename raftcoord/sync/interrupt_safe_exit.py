@@ -25,7 +25,7 @@ from types import FrameType, MethodType, TracebackType
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from raftcoord.client import green
-from raftcoord.client.ownership import on_behalf_of, set_caller
+from raftcoord.client.call_owner import on_behalf_of, set_caller
 from raftcoord.sync.loop_thread import is_exiting, loop_thread
 
 _ATTRIBUTE_OPCODES: Final = (
@@ -70,7 +70,7 @@ class _ExitFinalizer(weakref.ref[Any]):
         self.release()
 
 
-class ends_block:  # noqa: N801  # a decorator
+class interrupt_safe_exit:  # noqa: N801  # a decorator
     """Decorate `__exit__` to make it interrupt-safe."""
 
     def __init__(self, method: _Exit[Any]) -> None:
