@@ -264,18 +264,22 @@ def read_salt(disk: Disk, directory: str, number: int) -> bytes:
     """Return a segment's salt, or nothing if its header is corrupt. Raises OSError."""
     with contextlib.closing(BadSectorReader(disk, f"{directory}/{segment_name(number)}")) as file:
         header = file.pread(HEADER_BYTES, 0)
-    page, crc = header[: -_CRC.size], header[-_CRC.size :]
-    is_intact = len(header) == HEADER_BYTES and crc == _CRC.pack(zlib.crc32(page))
-    return bytes(_HEADER.unpack_from(page)[-1]) if is_intact else b""
+    return b"" if _header_crc(header) is None else bytes(_HEADER.unpack_from(header)[-1])
+
+
+def _header_crc(data: bytes) -> int | None:
+    """Return the CRC of the header that starts `data`, or None if the header is truncated or corrupt."""
+    crc_at = HEADER_BYTES - _CRC.size
+    crc = zlib.crc32(data[:crc_at])
+    return crc if data[crc_at:HEADER_BYTES] == _CRC.pack(crc) else None
 
 
 def _verified_header(data: bytes, number: int) -> tuple[int, BatchLayout]:
     """Verify a segment header, and return its CRC and the batch format. Raises ValueError."""
-    page = data[: HEADER_BYTES - _CRC.size]
-    seed = zlib.crc32(page)
-    if len(data) <= HEADER_BYTES or _CRC.unpack_from(data, HEADER_BYTES - _CRC.size) != (seed,):
+    seed = _header_crc(data)
+    if seed is None or len(data) == HEADER_BYTES:
         raise ValueError("the segment header is corrupt")
-    magic, format_, stored_number, size_bytes, _salt = _HEADER.unpack_from(page)
+    magic, format_, stored_number, size_bytes, _salt = _HEADER.unpack_from(data)
     if magic != _HEADER_MAGIC:
         raise ValueError("the segment header is corrupt")
     if format_ not in LAYOUTS:
