@@ -154,8 +154,7 @@ def auth() -> None:
     """Show or change the authentication mode.
 
     New clusters enforce authentication by default, except while the replicas listen only on loopback and no
-    token exists. A cluster created with release 0.1.0 has authentication disabled until you run `raftcoord
-    auth on`.
+    token exists. An upgrade never turns authentication on: run `raftcoord auth on`.
     """
 
 
