@@ -1,7 +1,7 @@
 """Disaster recovery after quorum loss: bootstraps a new cluster from the most up-to-date surviving log.
 
 Use this only if a majority of the data directories is lost. If a majority survives, restarting those replicas
-loses nothing.
+loses nothing. The counterpart in etcd is `--force-new-cluster`.
 
 Invariants:
   1. The surviving directories are never modified, and their replicas cannot start meanwhile.

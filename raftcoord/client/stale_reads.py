@@ -1,7 +1,7 @@
 """Stale reads: any replica serves them, even without a leader, and reports the age of its state.
 
-They are meant for operators and their tools. Applications should rely on linearizable reads. On the wire, the
-request is named `look`.
+They correspond to etcd's serializable reads, and are meant for operators and their tools. Applications should
+rely on linearizable reads. On the wire, the request is named `look`.
 """
 
 from __future__ import annotations

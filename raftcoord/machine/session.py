@@ -3,6 +3,7 @@
 A session caches each command's result under its sequence number, so that a retry gets the same result and is
 not applied again. The client confirms the results that it has received, which evicts them and raises the
 *floor*: the sequence number up to which every command counts as a duplicate. See docs/internals/protocol.md.
+This makes retries idempotent: at-most-once execution, which Raft's authors call exactly-once semantics.
 
 Invariants:
   1. A sequence number is applied at most once. It is either cached, waiting, at or below the floor, or new.

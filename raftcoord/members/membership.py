@@ -5,7 +5,8 @@ be undone when a later leader truncates one.
 
 An operator's membership request ("add r4", "replace r3") stays in the configuration until it is complete.
 `next_membership` computes the next single-server step (thesis, 4.1), so a new leader continues where its
-predecessor stopped. A new voter goes from *expected* to *joining* to *voter*.
+predecessor stopped. A new voter goes from *expected* to *joining* to *voter*. While joining, it is a
+learner: a non-voting member that receives the log.
 
 Invariants:
   1. Consecutive configurations differ by at most one voter, so their quorums always overlap.

@@ -1,5 +1,7 @@
 """Token permissions, and the rules for authorizing an operation against them.
 
+Access control is by an ACL on each token. Unlike etcd's RBAC, it has no users or roles.
+
 A permission is a pattern with read or write access, and write implies read. A pattern is `*`, a prefix that
 ends with `/`, or an exact name. `admin` allows cluster administration, but no access to objects.
 

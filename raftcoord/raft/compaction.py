@@ -1,5 +1,7 @@
 """Log compaction (Raft, 7): writes snapshots, discards old entries, and maintains the journal's files.
 
+Old journal files are deleted whole, and each snapshot is a new file, so nothing needs defragmentation.
+
 Invariants:
   1. The log is compacted only up to a durable snapshot.
   2. Some entries before the snapshot are kept, so a slightly lagging follower gets entries rather than a

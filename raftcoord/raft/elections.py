@@ -6,6 +6,10 @@ cannot win never increments the term. Losing the connection to the leader starts
 waiting for the timeout, because a killed process closes its sockets. The pre-vote also measures the
 round-trip time, with which the later steps of a fast election scale (`timeouts.py`).
 
+The RequestVote rule (Raft, 5.2 and 5.4.1): a replica grants at most one vote per term, and only to a
+candidate whose log is at least as up-to-date as its own. `Elections._on_vote_request` is the entry point, and
+`Elections.grants_pre_vote` applies the same election restriction to PreVote requests.
+
 Invariants:
   1. An election starts only after a quorum has granted a pre-vote for that term (it hears no leader and would
      vote), or when the leader requests it for a leadership transfer.
@@ -13,7 +17,8 @@ Invariants:
   3. Only the voters in this replica's latest configuration are asked and counted, each once per term, and
      only a voter campaigns. Every replica responds to any candidate, whose log may have a newer configuration
      in which that replica is a voter.
-  4. A replica that hears from a leader grants no vote, except during a leadership transfer.
+  4. Leader stickiness: a replica that hears from a leader grants no vote, except during a leadership
+     transfer.
 """
 
 from __future__ import annotations
@@ -398,6 +403,7 @@ class Elections:
             self._core.election_deadline = max(self._core.election_deadline, due)
 
     def _on_vote_request(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
+        """Handle RequestVote: apply our two extra conditions, then let PySyncObj decide on the vote."""
         # After a repair our log may be shorter than what we acknowledged, so the election restriction (Raft,
         # 5.4.1) must use its old end. Otherwise: r1 and r2 commit entry 9, r2 loses it, and r2 elects r3,
         # which ends at 8.

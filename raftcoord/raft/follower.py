@@ -1,5 +1,7 @@
 """The follower's side of log replication: AppendEntries (Raft, 5.3) and InstallSnapshot (Raft, 7).
 
+`append_entries` has the log matching check, and the log truncation that removes conflicting entries.
+
 Invariants (cited by `tests/unit/raft/test_follower.py`):
   1. Entries that match the leader's are never truncated, nor is any entry at or below the commit index.
   2. A successful response covers exactly the entries that were checked against that append.

@@ -1,7 +1,8 @@
-"""Leader-only state: pending proposals, reads, membership changes and leadership transfer.
+"""Leadership transfer, and the other leader-only state: pending proposals, reads and membership changes.
 
 `engine.py` calls this module for the leader's part of each turn. `replication.py` sends the log, and
-`read_index.py` confirms reads.
+`read_index.py` confirms reads. `Leadership.transfer_to` starts a leader transfer (`raftcoord member lead`;
+MoveLeader in etcd), which ends with a TimeoutNow message to the new leader.
 
 Invariants:
   1. No proposal, read, membership request or transfer outlives the leadership in which it started.

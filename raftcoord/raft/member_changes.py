@@ -2,6 +2,7 @@
 
 `membership.py` computes the next configuration, for operators' requests and for the automatic steps that
 follow them. This module decides when it is safe to propose, and tracks which members are responsive.
+Single-server changes (ConfChange in etcd) replace joint consensus, which is not implemented.
 
 Invariants:
   1. One change at a time: the next is appended only after the previous one is committed.

@@ -299,7 +299,11 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         return self._votes.take()
 
     def handle_vote_request(self, candidate: str, request: dict[str, Any]) -> Messages:
-        """Handle RequestVote. Return the vote, or no message if it is denied."""
+        """Handle RequestVote. Return the vote, or no message if it is denied.
+
+        The vote is granted if this replica has not voted in the request's term, and the candidate's log is at
+        least as up-to-date: its last entry has a higher term, or the same term and no lower index.
+        """
         return self._handle(candidate, request)
 
     def count_vote(self, voter: str, vote: dict[str, Any]) -> None:

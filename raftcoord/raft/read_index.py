@@ -12,6 +12,8 @@ A follower's request itself proves that the follower was in the leader's term af
 two or three voters that completes a quorum, so the leader responds to a voter at once, and a follower read
 also takes one round trip. Other requests wait for a round on the leader.
 
+There are no lease reads: a leader lease would make linearizability depend on clocks.
+
 Invariants:
   1. A read is confirmed only by a round that started after it arrived, and only once that round's index is
      applied locally. So neither the delay nor the term of a response matters.

@@ -1,13 +1,15 @@
-"""The leader's side of log replication (Raft, 5.3): appends, flow control, commits and check quorum.
+"""The leader's side of log replication (Raft, 5.3): AppendEntries, flow control and commits.
+
+It also implements check quorum (CheckQuorum in etcd): a leader that hears from no quorum steps down.
 
 As in etcd/raft, a follower's `Progress` state decides what it is sent. Heartbeats are sent in every state.
 
     PROBE       one append at a time, until the logs are known to match
                   accepted     -> REPLICATE
                   rejected     -> PROBE with earlier entries, or SNAPSHOT if those are compacted
-    REPLICATE   a pipelined window of appends
+    REPLICATE   pipelining: a window of inflight appends
                   rejected     -> PROBE
-    SNAPSHOT    the latest snapshot, in chunks
+    SNAPSHOT    the latest snapshot, in chunks (InstallSnapshot), for a slow follower
                   installed    -> PROBE with the entries after it
 
 A new leadership, a reconnect and a follower restart all start in PROBE.
@@ -128,10 +130,10 @@ _REPLICATE: Final = ProgressState.REPLICATE  # hot path: enum member lookup is s
 class Progress(msgspec.Struct):
     """The leader's view of one follower during the current leadership."""
 
-    next_index: int  # the next entry to send
+    next_index: int  # nextIndex in the Raft paper: the next entry to send
     last_response_at: float  # or when tracking started, if there was no response yet
     state: ProgressState = ProgressState.PROBE
-    match_index: int = 0  # the last entry known to match the leader's log
+    match_index: int = 0  # matchIndex: the last entry known to match the leader's log
     sent_commit_index: int = 0  # the commit index in the latest append
     in_flight: deque[tuple[int, int]] = msgspec.field(default_factory=deque)  # (number, bytes) per append
     acked_number: int = 0  # the latest message that the follower responded to
@@ -315,7 +317,7 @@ class Replication:
         return True
 
     def advance_commit_index(self) -> None:
-        """Commit up to the highest index that a quorum holds (invariant 5)."""
+        """The commit rule: advance commitIndex to the highest index that a quorum holds (invariant 5)."""
         journal = self._journal
         match_indexes = sorted([self._progress[peer].match_index for peer in self._voters])
         # `_voters` excludes the leader, which holds every entry. The upper median completes a quorum.
@@ -519,7 +521,7 @@ class Replication:
             progress.snapshot_index = progress.catch_up_index = 0
 
     def _on_append_rejected(self, peer: str, progress: Progress, number: int, next_index: int) -> None:
-        """Back up to `next_index` after a rejection, unless it shows that the follower was rolled back."""
+        """Backtrack to `next_index` after a rejection, unless it shows that the follower was rolled back."""
         acked_index, is_new = self._acked_before_restart.get(peer, 0), number > progress.reset_number
         # A restarted follower asks for entries that it acknowledged to us, so it has lost durable state and
         # may have forgotten a vote too. Refilling its log would hide that (invariant 3).

@@ -1,4 +1,4 @@
-"""Election timeouts that adapt to slow disks and slow networks.
+"""Randomized election timeouts (Raft, 5.2) that adapt to slow disks and slow networks.
 
 The configured timeout assumes that syncs and round trips are much shorter. Where they are not, every leader
 is deposed before it has done useful work. The timeout therefore grows with this replica's sync time, and

@@ -8,8 +8,8 @@ present a different certificate, and is detected.
 Invariants:
   1. TLS 1.3 is the minimum, and sessions are never resumed, so every connection presents its certificate.
   2. `channel_binding` is equal at both ends unless the connection is intercepted. It is empty without TLS.
-  3. Configured files are reloaded when their contents change. If the new files are unusable, the old ones
-     stay in effect, and a warning says why.
+  3. Certificate rotation needs no restart: configured files are reloaded when their contents change. If the
+     new files are unusable, the old ones stay in effect, and a warning says why.
   4. The key exchange groups are left to OpenSSL's configuration. `set_ecdh_curve` accepts only one curve,
      which would override the administrator's policy and disable post-quantum key exchange.
 """

@@ -1,5 +1,8 @@
 """Leader discovery: finds the leader and attaches the client's session to it.
 
+Followers do not forward writes. They redirect to the leader: a "not leader" response (`Code.NOT_LEADER`)
+carries a leader hint, which this module follows.
+
 Invariants:
   1. Every step is bounded. Connecting and the handshake share a timeout, which grows while an address stays
      unresponsive. So a paused replica is skipped quickly, and a slow one is reached eventually.

@@ -1,5 +1,7 @@
 """The asyncio `Claim`, a queue item reserved for one consumer, and the worker loop that yields claims.
 
+Claims give at-least-once delivery. There is no visibility timeout: a claim lasts as long as its session.
+
 Invariants:
   1. A claim takes at most one item, and ends exactly once: by `ack`, by `nack`, by its batch (see
      `batch_handle.py`) or with its session.

@@ -1,5 +1,7 @@
 """Replicated state of variables: named values with revisions that are unique across the store.
 
+Only the latest value is kept: there is no MVCC. `Variables._compare_and_set` is compare-and-swap (CAS).
+
 Invariants:
   1. A set variable's revision is the number issued for its last write. An unset variable has revision 0.
   2. A waiting `get` completes at the first write, and a `watch` at the first unseen revision. A variable's

@@ -3,6 +3,9 @@
 A client's first message is a hello. It asks for a session, an observer connection (no session), or a standby
 connection (authenticated in advance, for use after a failover).
 
+A follower responds to a session's hello with a redirect to the leader: `Code.NOT_LEADER` and a leader hint.
+See `HelloHandler._redirect_or_hold`.
+
 Invariants:
   1. A session is attached only on a ready leader, and only after a log commit (new session) or a read barrier
      (existing session). So a deposed leader never confirms that a session is alive.

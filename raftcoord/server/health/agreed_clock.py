@@ -2,6 +2,7 @@
 
 Every replica reports its wall clock periodically. The leader extrapolates each report with its own monotonic
 clock, and compares the clocks directly. Cluster time plays no part, because it stops without a leader.
+The comparison detects clock skew, and tolerates it on a minority of the voters.
 
 Invariants:
   1. While a minority of the voters' clocks is wrong, every quorum includes a right clock. So the true time

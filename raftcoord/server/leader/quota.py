@@ -2,7 +2,8 @@
 
 The store is full when it exceeds the effective limit (`server/host/store_limit.py`), or when no quorum has
 disk space for its next snapshot. The state machine then refuses new data on every replica
-(`protocol/quota.py`). Operations, metrics and the status call the quota state "fullness".
+(`protocol/quota.py`). Operations, metrics and the status call the quota state "fullness". It corresponds to
+etcd's NOSPACE alarm, but clears automatically.
 
 Invariants:
   1. This module refuses no request. A client that retries an applied command must get the original result,

@@ -1,4 +1,4 @@
-"""Session expiry: the leader tracks each session's TTL, like etcd's `Lessor`.
+"""Session expiry: the leader tracks each session's TTL, like lease expiry in etcd's `Lessor`.
 
 A session expires through a command in the log. This module only decides when to propose that command.
 

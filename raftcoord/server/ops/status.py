@@ -1,4 +1,4 @@
-"""Replica status and readiness, for the status request, probes and metrics."""
+"""Replica status and readiness, for the status request, health checks and metrics."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
 """Proposal batching and backpressure: packs the commands of all sessions into log entries.
 
-Some batches are in flight while the next one fills. An entry is the MessagePack array `[now_ms, [command,
-…]]`. Client requests go into it without being encoded again, so the size of pending commands is known
-exactly, and the engine builds an entry with a single join.
+The commands of a batch share one fsync (group commit), and some batches are in flight while the next one
+fills. An entry is the MessagePack array `[now_ms, [command, …]]`. Client requests go into it without being
+encoded again, so the size of pending commands is known exactly, and the engine builds an entry with a single
+join.
 
 Invariants:
   1. Every accepted command gets exactly one response, with the result from the log, unless leadership is lost

@@ -302,7 +302,7 @@ class Journal:
         return len(self._log.entries)
 
     def set_hard_state(self, term: int, vote: str | None) -> None:
-        """Set the current term and vote. They are durable after the next `sync`."""
+        """Set currentTerm and votedFor (HardState in etcd). They are durable after the next `sync`."""
         self._raise_if_failed()
         self._hard_state_record = hard_state_record(term, vote)
         self.pending += (self._hard_state_record, b"")

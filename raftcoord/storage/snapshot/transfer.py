@@ -1,4 +1,4 @@
-"""Snapshot files in transfer between replicas (InstallSnapshot), and the snapshot errors.
+"""Snapshot transfer: the files being sent between replicas (InstallSnapshot), and the snapshot errors.
 
 Invariants:
   1. A transfer keeps its file open, because a newer snapshot may replace the file meanwhile.
