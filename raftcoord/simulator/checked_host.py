@@ -229,7 +229,7 @@ class CheckedHost(ReplicaHost):
         elif error is not None:
             self.self_stop_count += 1
             if not self._has_reason_to_stop(error):
-                violation = Violation("replicas run on", f"{self.name} stopped: {error}")
+                violation = Violation("no needless stop", f"{self.name} stopped: {error}")
                 violation.__cause__ = error
                 self._scheduler.fail(violation)
 

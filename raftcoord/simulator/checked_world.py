@@ -194,7 +194,9 @@ class CheckedWorld(World[CheckedHost]):
         corruptions, host.corruptions = host.corruptions, []
         for each in corruptions:
             if each.is_present(host.disk.store) and not is_corruption_harmless(server, each.path):
-                self.scheduler.fail(Violation("damage is refused", f"{host.name} is serving despite {each}"))
+                self.scheduler.fail(
+                    Violation("corruption is refused", f"{host.name} is serving despite {each}")
+                )
         if host.running_release is FIRST_RELEASE:
             emulate_first_release(server, self.scheduler.fail)
         view = watch_engine(
@@ -279,7 +281,9 @@ class CheckedWorld(World[CheckedHost]):
         session = self.clients[record.client].live_session
         if session in self._expired:
             self.scheduler.fail(
-                Violation("known when it ends", f"{record.client} considers expired session {session} alive")
+                Violation(
+                    "client expires first", f"{record.client} considers expired session {session} alive"
+                )
             )
         self.scheduler.mix(1, record.call_at, list(type(record.outcome)).index(record.outcome))
         self.trace(record.client, record)
@@ -295,7 +299,7 @@ class CheckedWorld(World[CheckedHost]):
         for client in self.clients.values():
             if client.live_session == session:
                 raise Violation(
-                    "known when it ends", f"{client.name} considers expired session {session} alive"
+                    "client expires first", f"{client.name} considers expired session {session} alive"
                 )
 
     def _on_call_timeout(self, client: ClientHost, call: str) -> None:

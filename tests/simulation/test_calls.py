@@ -108,7 +108,7 @@ def test_checker_detects_client_using_grant_after_session_expiry(
     )
     assert simulate(one).violation is None
     with VARIANTS[variant].apply():
-        assert "considers expired session" in _broken(one, "known when it ends")
+        assert "considers expired session" in _broken(one, "client expires first")
         monkeypatch.setattr(
             CheckedWorld, "_on_expired", lambda world, session: None
         )  # its holds are checked too

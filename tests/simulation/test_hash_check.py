@@ -22,7 +22,7 @@ def test_hash_check_stops_diverged_replica_in_simulation(monkeypatch: pytest.Mon
         if violation is not None:
             stopped.add(violation.invariant)
             assert "diverged from the quorum, so the replica has stopped permanently" in violation.text
-    assert stopped == {"replicas run on"}
+    assert stopped == {"no needless stop"}
 
 
 def test_hash_check_passes_repeatedly_for_identical_replicas() -> None:

@@ -42,7 +42,7 @@ class TestCommitIsPermanent:
         cluster.observe("a", commit_index=2)
         cluster.write("abc", (3, 1), (4, 1))
         cluster.views["b"].entries = cluster.views["b"].entries[-1:]
-        rejects("committed is for ever", cluster.observe, "b", commit_index=4)
+        rejects("commits are permanent", cluster.observe, "b", commit_index=4)
 
 
 class TestDurableMajority:
@@ -59,7 +59,7 @@ class TestDurableMajority:
 
 
 class TestSyncBeforeSend:
-    NAME = "nothing is said that is not durable"
+    NAME = "sync before send"
 
     @pytest.mark.parametrize(("kind", "peer"), [(m.VOTE_REPLY, "b"), (m.VOTE_REQUEST, "c")])
     def test_raft_checker_rejects_vote_sent_before_fsync(self, kind: str, peer: str) -> None:
@@ -76,7 +76,7 @@ class TestSyncBeforeSend:
 
 
 class TestPreVote:
-    NAME = "nobody disturbs a leader"
+    NAME = "pre-vote before election"
 
     def _agree(self, cluster: Cluster, name: str, *, term: int = 2, granted: bool = True) -> None:
         cluster.vote(name, 1, None)
@@ -94,7 +94,7 @@ class TestPreVote:
 
 
 class TestMonotonicity:
-    NAME = "nothing goes back"
+    NAME = "monotonic state"
 
     @pytest.mark.parametrize("what", [{"commit_index": 1}, {"term": 1}])
     def test_raft_checker_rejects_decreasing_term_or_commit_index(self, what: dict[str, int]) -> None:
@@ -131,7 +131,7 @@ class TestMatchIndexIsDurable:
         cluster.write("a", (2, 2))
         cluster.write("b", (2, 1))
         cluster.views["a"].counted = {"b": 2}
-        rejects("counted, so durable", cluster.lead, "a", 2)
+        rejects("replicated entries are durable", cluster.lead, "a", 2)
 
 
 PATH = "/data/journal/1.log"
@@ -187,11 +187,11 @@ class TestRepairedReplica:
     def test_raft_checker_rejects_repaired_replica_with_weaker_floor_or_vote(
         self, floor: tuple[int, int] | None, term: int, vote: str | None, cluster: Cluster
     ) -> None:
-        rejects("nothing goes back", self.restart, floor, term, vote, cluster)
+        rejects("monotonic state", self.restart, floor, term, vote, cluster)
 
     @pytest.mark.parametrize("floor", [(2, 2), None])
     def test_raft_checker_rejects_vote_floor_lowered_at_later_restart(
         self, floor: tuple[int, int] | None, cluster: Cluster
     ) -> None:
         self.restart((2, 3), 2, "", cluster)
-        rejects("nothing goes back", self.restart, floor, 2, "", cluster)
+        rejects("monotonic state", self.restart, floor, 2, "", cluster)

@@ -56,7 +56,7 @@ def test_checker_detects_unexpected_replica_stop(monkeypatch: pytest.MonkeyPatch
         raise FatalError("cannot go on")
 
     monkeypatch.setattr(ReplicaServer, "start", start)
-    assert "r1 stopped: cannot go on" in _broken(scenario(), "replicas run on")
+    assert "r1 stopped: cannot go on" in _broken(scenario(), "no needless stop")
 
 
 @pytest.mark.parametrize("fails", [False, True])
@@ -87,7 +87,7 @@ def test_checker_detects_replica_serving_with_unnoticed_corruption(monkeypatch: 
 
     assert simulate(scenario(fault("rot"))).event_counts["healed: same id"] == 1
     monkeypatch.setattr(corruption, "draw_damage", draw_damage)
-    assert "is serving despite" in _broken(scenario(fault("rot", last_ms=900)), "damage is refused")
+    assert "is serving despite" in _broken(scenario(fault("rot", last_ms=900)), "corruption is refused")
 
 
 @pytest.mark.parametrize("place", ["the batches of a full segment", "the header of the spare"])
@@ -108,7 +108,7 @@ def test_scrubber_heals_zeroed_blocks_in_simulation(place: str, monkeypatch: pyt
 def test_injected_disk_fault_does_not_excuse_unrelated_error(monkeypatch: pytest.MonkeyPatch) -> None:
     fail = Journal._fail
     monkeypatch.setattr(Journal, "_fail", lambda journal, *what: fail(journal, *what[:2], OSError("other")))
-    assert "other" in _broken(scenario(fault("fail_disk", moment="journal_sync")), "replicas run on")
+    assert "other" in _broken(scenario(fault("fail_disk", moment="journal_sync")), "no needless stop")
 
 
 def test_simulation_ends_cleanly_when_corruption_leaves_too_few_voters() -> None:
@@ -138,7 +138,7 @@ def test_checker_detects_keepalive_acknowledged_without_quorum(monkeypatch: pyte
     one = scenario(fault("partition", shape="isolate"), rounds=3, heal_ms=3000)
     assert simulate(one).violation is None
     monkeypatch.setattr(Control, "_handle_keep_alive", Control._finish_keep_alive)
-    assert "responds to request -" in _broken(one, "confirmed since it was asked")
+    assert "responds to request -" in _broken(one, "read index confirmation")
 
 
 def test_checker_detects_unaccounted_partial_frame_memory(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -162,7 +162,7 @@ def test_checker_detects_session_expired_before_ttl() -> None:
     expiry = ExpiryCheckingBatcher(
         batcher, entries, lambda: 1.9, confirmations, lambda check, *values: check(*values)
     )
-    with pytest.raises(Violation, match="a session has its time"):
+    with pytest.raises(Violation, match="no early session expiry"):
         expiry.submit(print, Command(0, 0, 0, ExpireSessions([7])))
 
 

@@ -506,7 +506,7 @@ class ListedItem(NamedTuple):
 class Items(ReadOperation["tuple[Place | None, list[ListedItem]]"], tag=43):
     """List waiting items in delivery order without removing them. Returns [cursor, items].
 
-    Delayed items come last, ordered by due time. Claimed items are not listed.
+    Delayed items come last, in the order in which their delays end. Claimed items are not listed.
 
     Each item has the fields of `ListedItem`. Pass the cursor as `after` to get the next page; it is None on
     the last page. A page has at most `count_max` items, and ends with the item that takes it over 1 MiB.

@@ -54,8 +54,8 @@ class Read(ReadOrWaitOperation[tuple[int, int, list[bytes]]], tag=129):
 
     The result has at least one value, and at most 1 MiB if it has several. Missed messages were dropped
     before the read. A non-blocking call fails with EMPTY, and an offset from a deleted topic fails with
-    CLOSED. Offset 0 means the topic's first message ever, or that of the next topic with this name if none
-    exists.
+    CLOSED. Offset 0 means the topic's first message ever. If no topic exists, it refers to the next topic
+    with this name.
     """
 
     label: ClassVar[str] = "topic_read"

@@ -15,8 +15,8 @@ INVARIANTS: Final[dict[str, str]] = {
     "elected by a majority": (
         "a leader won the votes of a quorum in its own term; votes from other terms do not count"
     ),
-    "one vote a term": "a replica votes for at most one candidate per term, even across restarts",
-    "nobody disturbs a leader": (
+    "one vote per term": "a replica votes for at most one candidate per term, even across restarts",
+    "pre-vote before election": (
         "an election starts only after a quorum, including the candidate, granted a pre-vote for "
         "that term, or when the leader transfers leadership"
     ),
@@ -24,27 +24,28 @@ INVARIANTS: Final[dict[str, str]] = {
         "a leader appends a membership change only after it has committed an entry of its own term "
         "and the previous change. Consecutive committed configurations differ by at most one voter"
     ),
-    "members count by the log": (
+    "voters follow the log": (
         "each replica counts exactly the voters of the latest configuration in its log or snapshot"
     ),
-    "every replica answers": (
+    "candidates get responses": (
         "an active replica responds to every candidate that has not been removed, even one that it "
         "does not know yet"
     ),
-    "told when it is certain": ("a replica is notified of its removal only after the removal is committed"),
-    "one folder, one life": (
+    "removal notice after commit": (
+        "a replica is notified of its removal only after the removal is committed"
+    ),
+    "rollback detection": (
         "a replica with a rolled-back data directory never votes, acknowledges or leads, and "
         "neither does a second process with a copy of the directory. A restarted replica becomes "
         "active only after a quorum has stored its new boot id"
     ),
-    "never two clusters": (
-        "no split brain: a replica that bootstrapped its cluster alone and then lost its data "
+    "no split brain": (
+        "a replica that bootstrapped its cluster alone and then lost its data "
         "directory never serves a second cluster once the original members could reach it"
     ),
-    "others notice nothing": (
+    "flood isolation": (
         "a flood of unauthenticated connections does not affect clients or peers, and its data is "
-        "never displayed. From cluster version 3, replicas reveal nothing about their peers before "
-        "authentication"
+        "never displayed. Replicas reveal nothing about their peers before authentication"
     ),
     # The log.
     "log matching": (
@@ -52,21 +53,21 @@ INVARIANTS: Final[dict[str, str]] = {
         "including that entry. Every log ever written is compared"
     ),
     "leader completeness": "a new leader's log contains every committed entry",
-    "committed is for ever": (
+    "commits are permanent": (
         "no index is ever committed with two different entries, and no replica truncates a committed entry"
     ),
-    "of its own term": (
+    "current-term commit": (
         "a leader commits by counting replicas only for entries of its own term, and serves clients "
         "only after it has applied such an entry"
     ),
-    "counted, so durable": (
+    "replicated entries are durable": (
         "every entry that a leader counts as replicated to a follower is on that follower's disk"
     ),
     "durable majority": "an entry is committed only after a quorum has synced it",
-    "nothing is said that is not durable": (
+    "sync before send": (
         "a replica syncs its term, vote and entries before it sends a message that depends on them"
     ),
-    "nothing goes back": (
+    "monotonic state": (
         "the term and commit index never decrease while a replica runs. Entries, term, vote and "
         "snapshot survive a restart. After a log repair, the vote floor, term and vote are at least what "
         "the replica had synced"
@@ -74,7 +75,7 @@ INVARIANTS: Final[dict[str, str]] = {
     "a torn tail is cut": (
         "after recovery, only zeros follow the end of the journal, both in the page cache and on disk"
     ),
-    "damage is refused": "a replica never serves from a corrupt file",
+    "corruption is refused": "a replica never serves from a corrupt file",
     "corruption heals": (
         "a replica with a bad disk repairs its log or rejoins without an operator, except in the cases that "
         "the manual lists"
@@ -102,10 +103,10 @@ INVARIANTS: Final[dict[str, str]] = {
         "the store rejects an operation for a limit only if that limit is reached, and never exceeds a limit"
     ),
     "the store knows its size": "the store's byte count equals the sum over all of its fields",
-    "full is a state": "at the end, the store is over quota only if it uses more than 90% of its limit",
-    "releases mix": (
+    "quota state": "at the end, the store is over quota only if it uses more than 90% of its limit",
+    "mixed releases": (
         "until the cluster version is raised, replicas write no file and send no message that "
-        "release 0.1.0 cannot read"
+        "the oldest release cannot read"
     ),
     "time does not run ahead": (
         "with fair clocks, cluster time (which TTLs use) advances no faster than the replicas' "
@@ -122,25 +123,25 @@ INVARIANTS: Final[dict[str, str]] = {
         "the client histories of variables, events, queues, and locks without readers are "
         "linearizable. With fair clocks, no TTL expires early"
     ),
-    "transactions see one moment": "a transaction reads a consistent snapshot, even if it fails",
+    "snapshot reads": "a transaction reads a consistent snapshot, even if it fails",
     "lists are whole": "a queue listing has every item that was queued throughout, in delivery order",
     "commands stay in order": (
         "a leader appends the commands of a token in the order in which it accepted them"
     ),
     "a read sees what was committed": "a replica applies all committed entries before it serves a read",
-    "confirmed since it was asked": (
+    "read index confirmation": (
         "a read is served, or a session confirmed, only after a quorum has acknowledged a message "
         "that the leader sent after the request arrived. A follower's ReadIndex request counts as "
         "its acknowledgement"
     ),
-    "a session has its time": (
+    "no early session expiry": (
         "a leader expires a session only after its TTL has passed since the last bytes from its "
         "client. The TTL is within the replicas' configured limits"
     ),
-    "known when it ends": (
+    "client expires first": (
         "with fair clocks, a client knows that its session has ended by the time the cluster expires it"
     ),
-    "told in time": (
+    "timely notifications": (
         "a client notices an expired session within 0.2 seconds, reports each lost lock once, and "
         "exits guarded blocks. No subscriber waits for a message that its replica has. A client "
         "eventually confirms every result that the replicas store for it. Without faults, responses "
@@ -158,13 +159,13 @@ INVARIANTS: Final[dict[str, str]] = {
         "removed or loses a permission, the session ends at the same log index on all replicas and "
         "releases its grants"
     ),
-    "nobody in between": (
+    "no man in the middle": (
         "no client or replica trusts a man in the middle that decrypts traffic, blocks TLS or "
         "impersonates a replica"
     ),
     # Status, commands, and operations on several objects.
-    "how a replica is": "a replica always reports its status, whatever has failed",
-    "how old a look is": (
+    "status is available": "a replica always reports its status, whatever has failed",
+    "stale read age": (
         "a stale read on any replica, even without a leader, includes every write that was "
         "acknowledged more than one second before the time implied by its reported age"
     ),
@@ -176,7 +177,7 @@ INVARIANTS: Final[dict[str, str]] = {
         "the calls of a pipeline that take effect are a prefix of its calls, applied once and in order. The "
         "prefix includes every call that the pipeline reported as done"
     ),
-    "one item when it is due": (
+    "one item per scheduled run": (
         "a schedule enqueues exactly one item per scheduled run, however many clients run it, and "
         "even if their clocks differ or jump"
     ),
@@ -243,10 +244,9 @@ INVARIANTS: Final[dict[str, str]] = {
     ),
     "leaders are known": (
         "while a client leads an election, no other leader is reported. The leader soon becomes "
-        "visible to all clients unless the store is over quota, even alongside clients of release "
-        "0.2.0"
+        "visible to all clients unless the store is over quota, even alongside older clients"
     ),
-    "elections harm nobody": "an election never overwrites an unrelated variable with the same name",
+    "elections spare variables": "an election never overwrites an unrelated variable with the same name",
     "services are listed": "a service lookup returns every provider that was registered throughout",
     "services have left": "a service lookup never returns a provider that had already left",
     "services end with sessions": "at the end, no ended session has a registered address",
@@ -259,7 +259,7 @@ INVARIANTS: Final[dict[str, str]] = {
         "a backup is complete and contains everything that any client had observed when it was "
         "requested. Its state matches the replicas' state after the same entry"
     ),
-    "a snapshot for whoever asks": (
+    "requested snapshots": (
         "a requested snapshot covers everything that the replica had applied before the request. "
         "The replica reports a full disk only if the disk is full"
     ),
@@ -267,12 +267,12 @@ INVARIANTS: Final[dict[str, str]] = {
         "a cluster restored from a backup has no grants, and issues only numbers larger than any "
         "that the original cluster ever issued"
     ),
-    "guests are not noticed": (
+    "read-only token isolation": (
         "clients with read-only tokens never cause another client's call to be rejected as over "
         "quota, however many calls they have waiting and whatever they send"
     ),
     # Liveness and quiescence.
-    "replicas run on": (
+    "no needless stop": (
         "a replica stops on its own only if its disk has failed, and its error names that fault. "
         "On a full disk, it waits. The "
         "corruption check never stops a replica whose state is correct"

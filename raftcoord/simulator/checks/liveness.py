@@ -102,7 +102,7 @@ class LivenessChecker:
             seen_at = self._since[obligation.key] = since.get(obligation.key, now)
             if now - seen_at > obligation.within_s:
                 raise Violation(
-                    "told in time", f"overdue for {now - seen_at:.1f} s: {obligation.description}"
+                    "timely notifications", f"overdue for {now - seen_at:.1f} s: {obligation.description}"
                 )
 
     def _obligations(self, now: float) -> Iterator[Obligation]:
@@ -154,7 +154,7 @@ class LivenessChecker:
         for key, description in client.unreported_losses():
             yield Obligation(key, f"{client.name} {description}", LOCAL_BOUND_S)
         for hold in client.stale_loss_callbacks():
-            raise Violation("told in time", f"{client.name} will report the loss of {hold!r} twice")
+            raise Violation("timely notifications", f"{client.name} will report the loss of {hold!r} twice")
         for key, description in client.leaked_results():
             yield Obligation(
                 key, f"{client.name} {description}, which the replicas still store", LOCAL_BOUND_S

@@ -65,7 +65,7 @@ async def release_grant(caller: Caller, handle: Any) -> None:
     """Release the handle's grant. Fail the run if it is not held, or was lost without notification."""
     is_lost = any(held.session.lost for held in handle._holdings)
     if is_lost and not caller.objects.was_notified_of_loss(handle):
-        caller.fail("told in time", f"{handle!r} was lost, but its holder was not notified")
+        caller.fail("timely notifications", f"{handle!r} was lost, but its holder was not notified")
     try:
         released = await handle.release()
     except NotHolder as error:

@@ -248,7 +248,7 @@ class Oracle:
         if existing_session is None:
             if operation.ttl_ms not in self.ttls_ms:
                 text = f"session {session} has a TTL of {operation.ttl_ms} ms, outside {self.ttls_ms}"
-                raise Violation("a session has its time", text)
+                raise Violation("no early session expiry", text)
             self._new_number(session, f"session {session}")
             self._nonces[nonce] = session
             self.model.sessions[session] = Session(operation.client_name)

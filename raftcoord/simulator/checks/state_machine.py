@@ -74,7 +74,7 @@ class StateChecks:
         """Check the state that a replica restored from a snapshot at `index`."""
         count = bisect_right(self._indexes, index)
         if count < self._counts[name]:
-            raise Violation("nothing goes back", f"{name} restores a snapshot at {index} over a newer state")
+            raise Violation("monotonic state", f"{name} restores a snapshot at {index} over a newer state")
         self._counts[name] = count
         self._compare_state(name, self._counts[name], machine)
 
@@ -94,7 +94,7 @@ class StateChecks:
                 f"{name} counts {machine.store_bytes} bytes but stores {recounted_bytes}",
             )
         if forgotten := untracked_deadlines(machine):
-            raise Violation("told in time", f"{name} has not scheduled the expiry of {forgotten}")
+            raise Violation("timely notifications", f"{name} has not scheduled the expiry of {forgotten}")
         digest = zlib.crc32(_encode(state_of(machine)))
         expected_digest = self._digests.setdefault(count, digest)
         if expected_digest != digest:
@@ -115,7 +115,7 @@ class StateChecks:
             has_room = not store_bytes_max or held < FULL_ENDS_AT * store_bytes_max
             if (has_room and is_full) or (not has_room and held >= store_bytes_max and not is_full):
                 text = f"{name} uses {held} of {store_bytes_max} bytes but is {machine.quota_state.name}"
-                raise Violation("full is a state", text)
+                raise Violation("quota state", text)
 
     def compare_with_model(self, machines: dict[str, Machine]) -> None:
         """Check each replica's final state against the model, for every object that ever existed."""

@@ -28,10 +28,10 @@ def status_problems(name: str, server: ReplicaServer) -> Iterator[str]:
         status = server.status()
         _encode(status)
     except Exception as error:
-        raise Violation("how a replica is", f"{name} cannot report its status: {error!r}") from error
+        raise Violation("status is available", f"{name} cannot report its status: {error!r}") from error
     indexes = [status[f"{what}_index"] for what in ("snapshot", "applied", "commit", "last")]
     if indexes != sorted(indexes):
-        raise Violation("how a replica is", f"{name} reports indexes out of order: {indexes}")
+        raise Violation("status is available", f"{name} reports indexes out of order: {indexes}")
     if status["role"] == "leader" and status["ready"] != server.frontend.is_serving:
         yield "reports ready but is not serving" if status["ready"] else "is serving but not ready"
     if status["ready"] and status["missing"]:
@@ -57,8 +57,12 @@ def check_metrics(name: str, server: ReplicaServer, previous_values: dict[Any, f
         key = sample.name, *sample.labels.values()
         if sample.name.endswith(("_total", "_count", "_bucket")):
             if sample.value < previous_values.get(key, 0):
-                raise Violation("how a replica is", f"{name}: {sample} decreased from {previous_values[key]}")
+                raise Violation(
+                    "status is available", f"{name}: {sample} decreased from {previous_values[key]}"
+                )
             previous_values[key] = sample.value
         status_value = status.get(sample.name.removeprefix("raftcoord_"))
         if not sample.labels and type(status_value) is int and status_value != sample.value:
-            raise Violation("how a replica is", f"{name} exports {sample}, but its status has {status_value}")
+            raise Violation(
+                "status is available", f"{name} exports {sample}, but its status has {status_value}"
+            )

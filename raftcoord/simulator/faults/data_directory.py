@@ -43,7 +43,7 @@ def forbid_participation(host: str, server: ReplicaServer, fail: Callable[[Viola
     def watched(peer: str, envelope: Envelope) -> None:
         if envelope["body"]["type"] in _PARTICIPATION_MESSAGES:
             text = f"{host} must stay inactive, but sends {envelope['body']!r:.200} to {peer}"
-            fail(Violation("one folder, one life", text))
+            fail(Violation("rollback detection", text))
         send(peer, envelope)
 
     setattr(transport, "send", watched)  # noqa: B010
@@ -130,7 +130,7 @@ def check_boot_id_is_stored(
     ]
     if not has_majority([host.replica_id, *witnesses], host.replica_id, *witnesses):
         text = f"{host.name} is active again, but only {witnesses} have stored its boot id"
-        raise Violation("one folder, one life", text)
+        raise Violation("rollback detection", text)
 
 
 def _latest_seen_boot_ids(host: CheckedHost, replica_id: str) -> Iterator[tuple[str, str]]:

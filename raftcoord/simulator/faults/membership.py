@@ -140,7 +140,7 @@ class Operator:
         wrong = self._world.notified_of_removal - self._world.raft_checks.voter_tracker.removed
         if wrong:
             raise Violation(
-                "told when it is certain", f"{sorted(wrong)} were wrongly notified of their removal"
+                "removal notice after commit", f"{sorted(wrong)} were wrongly notified of their removal"
             )
         return None
 

@@ -56,12 +56,14 @@ class ManInTheMiddle:
         """Check that an intercepted connection has not been authenticated."""
         is_client = isinstance(protocol, Connection) and protocol.state in _AUTHENTICATED_STATES
         if is_client or (isinstance(protocol, PeerLink) and protocol.was_up):
-            self._fail(Violation("nobody in between", f"{protocol!r} is trusted although it is intercepted"))
+            self._fail(
+                Violation("no man in the middle", f"{protocol!r} is trusted although it is intercepted")
+            )
 
     def check_plain(self, protocol: Any) -> None:
         """Check that a link between two TLS-capable replicas has not come up in plaintext."""
         if isinstance(protocol, PeerLink) and protocol.was_up:
-            self._fail(Violation("nobody in between", f"{protocol!r} fell back to plaintext"))
+            self._fail(Violation("no man in the middle", f"{protocol!r} fell back to plaintext"))
 
     def pretend(self) -> Impostor:
         """Return a protocol that impersonates a replica."""
@@ -93,5 +95,5 @@ class Impostor(asyncio.Protocol):
                 self._transport.write(encode_frame([MAGIC, PROTOCOL_VERSION, int(Code.OK), response]))
             else:
                 self._fail(
-                    Violation("nobody in between", "a client with a token sent its hello to an impostor")
+                    Violation("no man in the middle", "a client with a token sent its hello to an impostor")
                 )

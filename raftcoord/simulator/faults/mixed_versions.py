@@ -114,7 +114,7 @@ def refuse_newer_files(files: Mapping[str, bytes], version: int) -> None:
     newer = _newer_files(files)
     if newer and version <= FIRST_RELEASE.max_version:
         raise Violation(
-            "releases mix",
+            "mixed releases",
             f"the first release cannot read {newer}, although the cluster version is unchanged",
         )
     if newer:
@@ -160,7 +160,7 @@ def emulate_first_release(server: ReplicaServer, fail: Callable[[Violation], Non
     def first_message(peer: str, envelope: m.Envelope) -> None:
         kind = envelope["body"]["type"]
         if kind in _NEGOTIATED_MESSAGES:
-            fail(Violation("releases mix", f"{peer} sends {kind} to a replica of the first release"))
+            fail(Violation("mixed releases", f"{peer} sends {kind} to a replica of the first release"))
         if kind in _UNKNOWN_TO_FIRST:
             raise FrameError(f"unknown type {kind!r}")
         peer_message(peer, envelope)

@@ -332,7 +332,7 @@ class Nemesis(ActiveFaults, ReleaseFaults):
         def check() -> None:
             if used := [end for end in silent if end.is_used]:
                 text = f"{used} are still in use after {DEAD_LINK_DETECTION_S} s without traffic"
-                world.scheduler.fail(Violation("told in time", text))
+                world.scheduler.fail(Violation("timely notifications", text))
 
         world.scheduler.after(DEAD_LINK_DETECTION_S, check)
 
@@ -463,7 +463,7 @@ class Nemesis(ActiveFaults, ReleaseFaults):
         else:
             problem = f"reports a snapshot at {written}, but had applied {index}" if written < index else ""
         if problem:
-            self._world.scheduler.fail(Violation("a snapshot for whoever asks", f"{host.name} {problem}"))
+            self._world.scheduler.fail(Violation("requested snapshots", f"{host.name} {problem}"))
 
     def backup(self, fault: Fault) -> None:
         """Start a backup. It is not a fault, but is scheduled like one so that it overlaps with faults."""

@@ -69,5 +69,5 @@ def _watch(nemesis: Nemesis, host: CheckedHost) -> None:
         return
     if host.server is not None and host.server.frontend.is_serving:
         text = f"{host.name} serves a second cluster although the original members could reach it"
-        nemesis.world.scheduler.fail(Violation("never two clusters", text))
+        nemesis.world.scheduler.fail(Violation("no split brain", text))
     nemesis.later(POLL_INTERVAL_S, partial(_watch, nemesis, host))

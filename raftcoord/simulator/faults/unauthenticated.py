@@ -123,7 +123,7 @@ class UnauthenticatedFlood:
         def on_data(data: bytes) -> None:
             if must_be_silent and _ADDRESS in data:
                 text = f"{self._host.name} revealed replica addresses before authentication"
-                self._fail(Violation("others notice nothing", text))
+                self._fail(Violation("flood isolation", text))
 
         def on_closed() -> None:
             self._process.loop.call_later(RECONNECT_DELAY_S, self.open_connection)
@@ -149,4 +149,4 @@ class UnauthenticatedFlood:
         server = self._host.server
         if server is not None and FORGED_TEXT in repr(server.engine_status()):
             text = f"{self._host.name} displays unauthenticated data: {server.engine_status()!r}"
-            self._fail(Violation("others notice nothing", text))
+            self._fail(Violation("flood isolation", text))

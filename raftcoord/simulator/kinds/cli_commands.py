@@ -151,7 +151,7 @@ async def _probe(caller: Caller, step: Step, value: str) -> None:
         status, _, rest = response.partition(b"\r\n")
         code = int(status.split()[1])
         if code != HTTPStatus.OK and path != "readyz":
-            caller.fail("how a replica is", f"{host} responded with {response!r}")
+            caller.fail("status is available", f"{host} responded with {response!r}")
         if path != "metrics":
             json.loads(rest.partition(b"\r\n\r\n")[2])
         return code

@@ -156,7 +156,7 @@ async def _use_variable(caller: Caller, step: Step) -> bool:
         return False
     there = await caller.call(step, "look", None, variable.get(default=None))
     if succeeded(there) and there.result != _USER_VALUE:
-        caller.fail("elections harm nobody", f"variable {step.name} was overwritten with {there.result}")
+        caller.fail("elections spare variables", f"variable {step.name} was overwritten with {there.result}")
     return True
 
 

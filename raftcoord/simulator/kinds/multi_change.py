@@ -101,7 +101,7 @@ async def _check_snapshot_isolation(caller: Caller, step: Step, value: str) -> N
         try:
             await caller.objects.client.transact(check_total, "4s")
         except _TornRead as error:
-            caller.fail("transactions see one moment", f"the accounts sum to {error}, expected 0")
+            caller.fail("snapshot reads", f"the accounts sum to {error}, expected 0")
 
     await caller.call(step, "judge", None, work())
 

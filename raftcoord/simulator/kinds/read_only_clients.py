@@ -66,4 +66,4 @@ def check_read_only_isolation(records: Iterable[Record], guests: Iterable[str]) 
     names = set(guests)
     for record in records if names else ():
         if record.client not in names and record.hit_store_full:
-            raise Violation("guests are not noticed", f"{record} was rejected as over quota")
+            raise Violation("read-only token isolation", f"{record} was rejected as over quota")

@@ -365,7 +365,7 @@ def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterator[H
         if times != expected:
             wrong = sorted({*expected}.symmetric_difference(times)) or "duplicated or out of order"
             raise Violation(
-                "one item when it is due", f"schedule {name}: wrong runs among {len(expected)}: {wrong}"
+                "one item per scheduled run", f"schedule {name}: wrong runs among {len(expected)}: {wrong}"
             )
     yield from ()
 

@@ -43,7 +43,7 @@ async def _stale_read(caller: Caller, step: Step, value: str) -> None:
         seen = record.result.get(name, 0)
         if counted and seen < counted[-1]:
             caller.fail(
-                "how old a look is",
+                "stale read age",
                 f"{name} was already {counted[-1]}, but a read with age {names.age_s} s returned {seen}",
             )
 

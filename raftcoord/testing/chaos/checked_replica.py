@@ -57,7 +57,9 @@ class CheckedReplica(ReplicaHost):
 
     def on_stopped(self, error: BaseException | None) -> None:
         if error is not None:
-            self._scheduler.fail(Violation("replicas run on", f"{self.name} stopped unexpectedly: {error!r}"))
+            self._scheduler.fail(
+                Violation("no needless stop", f"{self.name} stopped unexpectedly: {error!r}")
+            )
 
     # The `Observer` protocol of `probe.py`.
 

@@ -355,7 +355,7 @@ def _require_pre_vote_reply(view: EngineView, peer: str) -> None:
     ]
     if peer not in recipients:
         raise Violation(
-            "every replica answers", f"{view.name} does not reply to the pre-vote request of {peer}"
+            "candidates get responses", f"{view.name} does not reply to the pre-vote request of {peer}"
         )
 
 

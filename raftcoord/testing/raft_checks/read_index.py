@@ -110,7 +110,7 @@ class QuorumConfirmations:
             is_enough = self.has_majority(acknowledged)
         if not is_enough:
             raise Violation(
-                "confirmed since it was asked",
+                "read index confirmation",
                 f"{self.name} {what} without a quorum: only {acknowledged} acknowledged a message "
                 f"sent after the request (number {since + 1} or later)",
             )
@@ -254,7 +254,7 @@ class ExpiryCheckingBatcher:
         heard_at, ttl_s = self._confirmations.last_heard_at.get(session), self._entries[session].ttl_ms / 1000
         if heard_at is not None and self._now() < heard_at + ttl_s:
             raise Violation(
-                "a session has its time",
+                "no early session expiry",
                 f"{self._confirmations.name} expires session {session} {self._now() - heard_at:.3f} "
                 f"s after its client's last bytes, but the TTL is {ttl_s:g} s",
             )

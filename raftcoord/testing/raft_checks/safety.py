@@ -7,19 +7,20 @@ Checked invariants (`simulator/checks/invariants.py` lists the names that violat
   1. election safety: there is at most one leader per term.
   2. log matching: entries with the same index and term are identical, and so are all preceding entries.
   3. leader completeness: a new leader's log contains every committed entry.
-  4. committed is for ever: no index is committed with two different entries.
+  4. commits are permanent: no index is committed with two different entries.
   5. durable majority: an entry is synced on a quorum before it is committed.
-  6. nothing is said that is not durable: hard state and acknowledged entries are synced before a message that
-     depends on them is sent. No replica votes twice in a term.
-  7. nothing goes back: a running replica's term and commit index never decrease, and durable state survives a
+  6. sync before send: hard state and acknowledged entries are synced before a message that depends on them
+     is sent. No replica votes twice in a term.
+  7. monotonic state: a running replica's term and commit index never decrease, and durable state survives a
      restart. A replica that lost entries to corruption stays bound by the log, term and vote that it had
      synced.
   8. elected by a majority: a leader received the votes of a quorum in its term.
-  9. counted, so durable: entries up to a peer's match index are on that peer's disk, unless a later leader
-     replaced them. A leader commits by counting replicas only up to an entry of its own term (Raft, 5.4.2).
+  9. replicated entries are durable: entries up to a peer's match index are on that peer's disk, unless a
+     later leader replaced them. A leader commits by counting replicas only up to an entry of its own term
+     (Raft, 5.4.2).
  10. A leader serves clients only after applying an entry of its own term.
  11. A replica removes a committed entry from its log only if a snapshot covers it.
- 12. nobody disturbs a leader: an election starts only after a quorum granted pre-votes for that term, or
+ 12. pre-vote before election: an election starts only after a quorum granted pre-votes for that term, or
      through a leadership transfer.
  13. a read sees what was committed: every entry that any replica had committed when a read arrived is applied
      before the read is served.
@@ -220,10 +221,10 @@ class RaftChecks:
         incarnation, old_term, old_commit = self._seen.get(view.name, (0, 0, 0))
         if incarnation == view.incarnation:
             if term < old_term:
-                raise Violation("nothing goes back", f"{view.name}: term fell from {old_term} to {term}")
+                raise Violation("monotonic state", f"{view.name}: term fell from {old_term} to {term}")
             if commit < old_commit:
                 raise Violation(
-                    "nothing goes back", f"{view.name}: commit index fell from {old_commit} to {commit}"
+                    "monotonic state", f"{view.name}: commit index fell from {old_commit} to {commit}"
                 )
         else:
             old_commit = 0
@@ -291,7 +292,7 @@ class RaftChecks:
                 continue
             if index > view.last_index or not durable.holds(index, view.entry(index)[2]):
                 raise Violation(
-                    "counted, so durable",
+                    "replicated entries are durable",
                     f"{view.name} in term {view.term} has match index {index} for {peer}, whose disk "
                     f"holds {durable!r}",
                 )
@@ -299,7 +300,7 @@ class RaftChecks:
     def _check_own_term(self, view: ReplicaView, index: int, what: str) -> None:
         if index >= view.first_index and view.entry(index)[2] != view.term:
             raise Violation(
-                "of its own term",
+                "current-term commit",
                 f"{view.name} is leader in term {view.term} and {what} {index} of term "
                 f"{view.entry(index)[2]}",
             )
@@ -308,7 +309,7 @@ class RaftChecks:
         """Check that truncating the log from index `first` removes no committed entry."""
         for index in range(first, min(view.last_index, self.commit_index) + 1):
             if index in self.committed and view.entry(index)[2] == self.committed[index][0]:
-                raise Violation("committed is for ever", f"{view.name} truncates committed entry {index}")
+                raise Violation("commits are permanent", f"{view.name} truncates committed entry {index}")
         self.voter_tracker.on_truncated(view.name, first)
 
     def _record_commit(self, view: ReplicaView, old: int, new: int) -> None:
@@ -327,7 +328,7 @@ class RaftChecks:
                 self.committed[index] = (term, crc)
             elif known[0] != term or (known[1] not in (None, crc) and crc is not None):
                 raise Violation(
-                    "committed is for ever",
+                    "commits are permanent",
                     f"{view.name} commits entry {index} of term {term}, but the committed entry has "
                     f"term {known[0]}",
                 )
@@ -353,7 +354,7 @@ class RaftChecks:
     def _newly_committed(self, view: ReplicaView, index: int, term: int) -> None:
         if index != self.commit_index + 1 and self.commit_index:
             raise Violation(
-                "committed is for ever", f"{view.name} commits {index} right after {self.commit_index}"
+                "commits are permanent", f"{view.name} commits {index} right after {self.commit_index}"
             )
         self.commit_index = index
         # Entry 1 is identical on all replicas, and counts as committed from the start.
@@ -394,7 +395,7 @@ class RaftChecks:
         now.term, now.vote = term, vote
         if (view.term, view.vote) != (term, vote):
             raise Violation(
-                "nothing goes back",
+                "monotonic state",
                 f"{view.name} starts in term {view.term} with vote {view.vote}, not {term} and {vote}",
             )
         self.voter_tracker.on_log_replaced(view.name, view.snapshot_index)
@@ -428,13 +429,13 @@ class RaftChecks:
         now = self.durable[view.name]
         if max(vote_floor, now.last, (view.snapshot_term, view.snapshot_index)) < synced:
             raise Violation(
-                "nothing goes back",
+                "monotonic state",
                 f"{view.name} had synced (term, index) {synced}, but starts with the vote floor "
                 f"{vote_floor} and a log that ends at {now.last}",
             )
         if not any(now.honors_vote_of(state) for state in old.possible_states(in_parts=self._in_parts)):
             raise Violation(
-                "nothing goes back",
+                "monotonic state",
                 f"{view.name} had synced term {old.term} and vote {old.vote}, but starts with term "
                 f"{now.term} and vote {now.vote}",
             )
@@ -442,7 +443,7 @@ class RaftChecks:
     def _check_nothing_lost(self, view: ReplicaView, old: DurableLog, now: DurableLog) -> None:
         if now.snapshot_index < old.snapshot_index:
             raise Violation(
-                "nothing goes back",
+                "monotonic state",
                 f"{view.name} recovers snapshot {now.snapshot_index}, but snapshot "
                 f"{old.snapshot_index} was durable",
             )
@@ -454,7 +455,7 @@ class RaftChecks:
                 item.terms.clear()
         if all(found != item.state_above(covered) for item in possible):
             raise Violation(
-                "nothing goes back",
+                "monotonic state",
                 f"{view.name} starts with {_brief(found)}; {_brief(old.state_above(covered))} was durable, "
                 f"{_brief(possible[-1].state_above(covered))} was written",
             )
@@ -467,7 +468,7 @@ class RaftChecks:
         durable, body = self.durable[view.name], envelope["body"]
         if envelope["term"] > durable.term:
             raise Violation(
-                "nothing is said that is not durable",
+                "sync before send",
                 f"{view.name} sends a message in term {envelope['term']}, but its durable term is "
                 f"{durable.term}",
             )
@@ -488,11 +489,13 @@ class RaftChecks:
     def _check_vote(self, name: str, term: int, choice: str) -> None:
         before = self._votes.setdefault((name, term), choice)
         if before != choice:
-            raise Violation("one vote a term", f"{name} votes for both {before} and {choice} in term {term}")
+            raise Violation(
+                "one vote per term", f"{name} votes for both {before} and {choice} in term {term}"
+            )
         durable = self.durable[name]
         if durable.term == term and durable.vote != choice:
             raise Violation(
-                "nothing is said that is not durable",
+                "sync before send",
                 f"{name} votes for {choice} in term {term}, but its durable vote is for {durable.vote}",
             )
 
@@ -500,7 +503,7 @@ class RaftChecks:
         pre_votes = self._pre_votes.get((name, term), {name})
         if not self.voter_tracker.has_majority(pre_votes, name):
             raise Violation(
-                "nobody disturbs a leader",
+                "pre-vote before election",
                 f"{name} starts an election for term {term} with pre-votes from only {sorted(pre_votes)}",
             )
 
@@ -518,7 +521,7 @@ class RaftChecks:
             return
         if index > view.last_index or not durable.holds(index, view.entry(index)[2]):
             raise Violation(
-                "nothing is said that is not durable",
+                "sync before send",
                 f"{view.name} acknowledges entry {index}, but its disk holds {durable!r}",
             )
 

@@ -108,7 +108,7 @@ class VoterTracker:
         removed = {former.id for former in known[-1].removed} if known else set()
         if peer not in removed | self.removed:
             raise Violation(
-                "told when it is certain", f"{name} notifies {peer} of a removal that is not committed"
+                "removal notice after commit", f"{name} notifies {peer} of a removal that is not committed"
             )
 
     def records_of(self, name: str) -> list[Member]:
@@ -144,7 +144,7 @@ class VoterTracker:
                 f"{name} counts the voters {sorted(counted)}, but its log has "
                 f"{sorted(self._current_voters(name))}"
             )
-            raise Violation("members count by the log", text)
+            raise Violation("voters follow the log", text)
 
     def mark_checked(self, name: str) -> None:
         """Forget a replica's earlier voter sets, now that its actions under them have been checked."""
