@@ -107,8 +107,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, Generic, overload
 
-from raftcoord.client.handle import each_of
 from raftcoord.client.call_owner import on_behalf_of_this_thread
+from raftcoord.client.handle import each_of
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import T
 from raftcoord.objects.bell import handle
