@@ -48,7 +48,8 @@ if TYPE_CHECKING:
     from raftcoord.backup.backup_file import BackupError
     from raftcoord.client.client_info import ClientInfo
     from raftcoord.client.states import ClientState
-    from raftcoord.local.local_cluster import LocalCluster, LocalClusterError
+    from raftcoord.local.errors import LocalClusterError
+    from raftcoord.local.local_cluster import LocalCluster
     from raftcoord.objects.client.names_handle import ObjectInfo
     from raftcoord.objects.client.sync_client import Client, get_client
     from raftcoord.objects.client.sync_pipeline import Pipeline
@@ -180,7 +181,7 @@ _HOMES = {
     "Latch": "raftcoord.objects.latch.sync",
     "LatchDeleted": "raftcoord.objects.latch.handle",
     "LocalCluster": "raftcoord.local.local_cluster",
-    "LocalClusterError": "raftcoord.local.local_cluster",
+    "LocalClusterError": "raftcoord.local.errors",
     "Lock": "raftcoord.objects.lock.sync",
     "MultiLock": "raftcoord.objects.lock.sync",
     "ObjectInfo": "raftcoord.objects.client.names_handle",

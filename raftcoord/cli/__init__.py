@@ -10,11 +10,24 @@ import importlib
 import sys
 
 _EXTRA_MODULES = frozenset({"click", "rich"})
+_is_gc_paused = False
 
 
 def main() -> None:
     """Run `raftcoord` with `sys.argv` and exit with its status."""
+    global _is_gc_paused
+    _is_gc_paused = gc.isenabled()
+    gc.disable()  # imports create almost no garbage, so collecting during them only delays a short command
     run_command_line("raftcoord.cli.app")
+
+
+def resume_gc() -> None:
+    """Restart the garbage collector if `main` paused it. Call this once the subcommand is imported."""
+    global _is_gc_paused
+    if _is_gc_paused:
+        _is_gc_paused = False
+        gc.freeze()  # otherwise the next collection would scan everything that the imports created
+        gc.enable()
 
 
 def run_command_line(module: str) -> None:

@@ -11,6 +11,7 @@ from typing import Final
 
 import click
 
+from raftcoord.cli import resume_gc
 from raftcoord.cli.exits import EXPECTED_ERRORS, report_error
 from raftcoord.cli.options import AliasedGroup
 from raftcoord.cli.output import escape_unencodable_output, replace_closed_streams
@@ -132,6 +133,7 @@ class _SectionedGroup(AliasedGroup):
 @click.version_option(__version__, message="raftcoord %(version)s")
 def cli(address: str | None, namespace: str | None, token_file: str | None) -> None:
     """Distributed locks, work queues, pub/sub and shared state, replicated with Raft."""
+    resume_gc()  # click imports the subcommand before it calls this function
     if token_file is not None:  # through the environment, so that child processes inherit it
         os.environ[TOKEN_FILE_ENVIRONMENT] = token_file
         os.environ.pop(TOKEN_ENVIRONMENT, None)

@@ -20,7 +20,7 @@ from typing import Final, NoReturn
 import click
 
 from raftcoord.cli.output import echo, is_closed_input_error, redirect_to_devnull
-from raftcoord.local.local_cluster import LocalClusterError
+from raftcoord.local.errors import LocalClusterError
 from raftcoord.protocol.errors import LockLost, NotConnected, RaftcoordError
 from raftcoord.protocol.sanitize import sanitize_error
 

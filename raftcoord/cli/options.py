@@ -13,7 +13,6 @@ from raftcoord import Client
 from raftcoord.cli.exits import CommandError, Exit
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT, address_from_environment, parse_addresses
 from raftcoord.client.timeouts import parse_timeout
-from raftcoord.local.shared_cluster import find_cluster
 
 CONNECT_TIMEOUT_S: Final = 5.0
 _NUMBER: Final = re.compile(r"-[0-9]+(\.[0-9]+)?([eE][+-]?[0-9]+)?")  # a negative JSON number
@@ -136,7 +135,11 @@ def cluster_addresses() -> list[str]:
         CommandError: no address was found.
         click.UsageError: an address is invalid.
     """
-    text = root_option("address") or address_from_environment() or find_cluster()
+    text = root_option("address") or address_from_environment()
+    if not text:
+        from raftcoord.local.shared_cluster import find_cluster  # slow to import
+
+        text = find_cluster()
     if not text:
         raise CommandError(
             f"no cluster found: run `raftcoord up`, pass --address HOST:PORT,… or set {ADDRESS_ENVIRONMENT}",

@@ -25,12 +25,13 @@ from raftcoord.admin.clusters import find_leader
 from raftcoord.admin.observer import ObserveError, RequestRefused, fetch_status
 from raftcoord.client import forking
 from raftcoord.local.cluster_directory import ClusterDirectory, ClusterSettings, DirectoryError
+from raftcoord.local.errors import LocalClusterError as LocalClusterError  # stored errors use this path
 from raftcoord.local.lifeline import Lifeline, is_spawning
 from raftcoord.local.ports import ReservedPort, reserve
 from raftcoord.local.replica_process import STOP_WAIT_S, ProcessState, ReplicaProcess
 from raftcoord.local.toml_text import toml_text
 from raftcoord.protocol.authentication import Credential
-from raftcoord.protocol.errors import Code, RaftcoordError
+from raftcoord.protocol.errors import Code
 from raftcoord.protocol.public import public
 from raftcoord.protocol.tokens import SECRET_PRINCIPAL
 from raftcoord.runtime.standard_streams import reserve_standard_descriptors
@@ -48,16 +49,6 @@ _OWN_SETTINGS: Final = frozenset(
 )
 
 _clusters: set[LocalCluster] = set()
-
-
-@public("raftcoord")
-class LocalClusterError(RaftcoordError, RuntimeError):
-    """A local replica failed to start or exited unexpectedly, or the cluster cannot be used this way.
-
-    Cause: The message gives the reason, and the last lines of the replica's log.
-
-    Cure: Fix the reported problem, and create a new `LocalCluster`.
-    """
 
 
 @public("raftcoord")

@@ -25,7 +25,6 @@ from typing import Final
 
 from raftcoord.client import forking, green
 from raftcoord.local.cluster_directory import protect_from_tmpfiles
-from raftcoord.local.local_cluster import LocalCluster
 from raftcoord.local.ports import listener_uids
 from raftcoord.runtime.file_lock import try_lock
 
@@ -70,6 +69,8 @@ def cluster_address() -> str:
                 "main process before starting workers, run `raftcoord up`, or set "
                 "RAFTCOORD_ADDRESS=host:port,…"
             )
+        from raftcoord.local.local_cluster import LocalCluster  # slow to import, and needed only here
+
         cluster = LocalCluster()  # stops when this process exits
         _own_cluster.address = cluster.address
         own_process = _inspect_process(os.getpid())

@@ -18,12 +18,14 @@ import decimal
 import functools
 import io
 import uuid
-import zoneinfo
 from collections.abc import Callable, Iterator
 from itertools import chain
-from typing import Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 
 import msgspec
+
+if TYPE_CHECKING:  # slow to import, and most values have no time zone
+    import zoneinfo
 
 # Far above the range of Python's default decimal context, and far below the limit on 32-bit platforms.
 EXPONENT_MAX: Final = 10_000_000
@@ -72,8 +74,7 @@ def _time_parts(value: datetime.datetime | datetime.time) -> list[Any]:
 
 def _zoned_parts(value: datetime.datetime | datetime.time) -> list[Any]:
     """Return the local time, the fold and the zone name. Like pickle, this stores no UTC offset."""
-    zone = value.tzinfo
-    assert isinstance(zone, zoneinfo.ZoneInfo)
+    zone = cast("zoneinfo.ZoneInfo", value.tzinfo)
     if zone.key is None:
         _reject_zone(value, "a ZoneInfo that has no key")
     try:
@@ -87,6 +88,8 @@ def _zoned_parts(value: datetime.datetime | datetime.time) -> list[Any]:
 
 def _load_zone(key: str) -> zoneinfo.ZoneInfo:
     """Load a time zone. Raises UnknownZone, or TypeError or ValueError if `key` is not a valid name."""
+    import zoneinfo
+
     try:
         return zoneinfo.ZoneInfo(key)
     except (zoneinfo.ZoneInfoNotFoundError, OSError):  # some Python versions try to open a directory
@@ -98,6 +101,8 @@ def _load_zone(key: str) -> zoneinfo.ZoneInfo:
 @functools.cache
 def _utc(key: str) -> zoneinfo.ZoneInfo:
     """Return UTC as a `ZoneInfo` without the zone database. `datetime.UTC` would be encoded differently."""
+    import zoneinfo
+
     return zoneinfo.ZoneInfo.from_file(io.BytesIO(_UTC_FILE), key)
 
 
@@ -144,8 +149,11 @@ ZONED: Final[dict[type, Extension]] = {  # used when the tzinfo is a `ZoneInfo`
 def extension_for(value: Any) -> Extension | None:
     """Return the extension that encodes `value`, or None if its type has none."""
     kind = type(value)
-    if kind in ZONED and type(value.tzinfo) is zoneinfo.ZoneInfo:
-        return ZONED[kind]
+    if kind in ZONED and value.tzinfo is not None:
+        import zoneinfo
+
+        if type(value.tzinfo) is zoneinfo.ZoneInfo:
+            return ZONED[kind]
     return EXTENSIONS.get(kind)
 
 

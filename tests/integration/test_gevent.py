@@ -323,8 +323,8 @@ def test_asyncio_to_thread_works_on_client_loop_under_gevent(run: Run, order: st
 def test_greenlets_share_one_private_cluster(tmp_path: Path, is_imported_first: bool) -> None:
     early = """
         import functools, raftcoord
-        from raftcoord.local import shared_cluster
-        shared_cluster.LocalCluster = functools.partial(raftcoord.LocalCluster, 1)
+        from raftcoord.local import local_cluster, shared_cluster
+        local_cluster.LocalCluster = functools.partial(raftcoord.LocalCluster, 1)
         shared_cluster.print = lambda *args, **options: print("started")
         """
     source = """

@@ -16,12 +16,13 @@ import sys
 from collections.abc import Sequence
 from typing import Any, Final
 
-from raftcoord import CallTimeout, Client, WrongType, aio
+from raftcoord import CallTimeout, Client, WrongType
 from raftcoord.cli.output import echo_best_effort
 from raftcoord.cli.pipe_reader import PipeReader
 from raftcoord.cli.values import print_value
 from raftcoord.client.session.pending_grants import GrantCheck, accepted_by, set_receipt
 from raftcoord.client.typed_values import unpack_all
+from raftcoord.objects.queue.handle import Queue as AsyncQueue
 from raftcoord.protocol.values import unpack_value
 
 _LOANS_INITIAL: Final = 8
@@ -36,13 +37,13 @@ class _NotRead(Exception):
 class _Loan:
     """The items of one `get` call, which are requeued unless `ack` is called. Bound to one event loop."""
 
-    def __init__(self, queue: aio.Queue[Any], timeout: float | None, count: int) -> None:
+    def __init__(self, queue: AsyncQueue[Any], timeout: float | None, count: int) -> None:
         loop = asyncio.get_running_loop()
         self.blobs: asyncio.Future[list[bytes]] = loop.create_future()
         self._was_read: asyncio.Future[bool] = loop.create_future()
         self._call = loop.create_task(self._take(queue, timeout, count))
 
-    async def _take(self, queue: aio.Queue[Any], timeout: float | None, count: int) -> None:
+    async def _take(self, queue: AsyncQueue[Any], timeout: float | None, count: int) -> None:
         set_receipt(None)  # the thread that starts this call does not wait for its result
         with accepted_by(self._accept):
             await queue.get(timeout, count)
@@ -81,11 +82,11 @@ class _Loan:
             await self._call
 
 
-async def _borrow(queue: aio.Queue[Any], timeout: float | None, count: int) -> _Loan:
+async def _borrow(queue: AsyncQueue[Any], timeout: float | None, count: int) -> _Loan:
     return await _Loan(queue, timeout, count).wait_for_items()
 
 
-async def _borrow_each(queue: aio.Queue[Any], count: int) -> list[_Loan]:
+async def _borrow_each(queue: AsyncQueue[Any], count: int) -> list[_Loan]:
     """Take up to `count` items without waiting, each as a separate loan."""
     pending = asyncio.gather(*(_borrow(queue, 0, 1) for _ in range(count)), return_exceptions=True)
     try:
@@ -114,13 +115,13 @@ def print_items(client: Client, name: str, count: int, timeout: float | None, *,
     Raises:
         CallTimeout: too few items were available.
     """
-    printer, queue = _Printer(client, raw=raw), aio.Queue[Any](name, client=client.aio)
+    printer, queue = _Printer(client, raw=raw), AsyncQueue[Any](name, client=client.aio)
     printer.print_loans([client.run(printer.reader.run_while_open(_borrow(queue, timeout, count)))])
 
 
 def print_all_items(client: Client, name: str, *, raw: bool) -> None:
     """Dequeue and print as many items as the queue holds now. Unread items are requeued."""
-    printer, queue = _Printer(client, raw=raw), aio.Queue[Any](name, client=client.aio)
+    printer, queue = _Printer(client, raw=raw), AsyncQueue[Any](name, client=client.aio)
     remaining = client.run(queue.qsize())
     batch_size = _LOANS_INITIAL
     largest_bytes = 1

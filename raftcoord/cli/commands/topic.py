@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from raftcoord import Pub, aio
+from raftcoord import Pub
 from raftcoord.cli.exits import CommandError
 from raftcoord.cli.options import (
     AliasedGroup,
@@ -23,6 +23,7 @@ from raftcoord.cli.stdin_lines import check_source, put_lines, stdin_options
 from raftcoord.cli.values import parse_value, print_value
 from raftcoord.console.texts import json_text
 from raftcoord.objects.topic.handle import RETENTION_BYTES, RETENTION_COUNT, START
+from raftcoord.objects.topic.handle import Sub as AsyncSub
 
 
 @click.group(
@@ -141,7 +142,7 @@ def subscribe(
     with connected_client() as client:
         start = START if from_start else from_offset
         reader = PipeReader()
-        sub = aio.Sub[Any](name, start, client=client.aio, read_from_followers=from_followers)
+        sub = AsyncSub[Any](name, start, client=client.aio, read_from_followers=from_followers)
         received, missed = 0, 0
         while count is None or received < count:
             message = client.run(reader.run_while_open(sub.get(timeout)))

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from raftcoord import AccessDenied, Variable, aio
+from raftcoord import AccessDenied, Variable
 from raftcoord.cli.exits import CommandError
 from raftcoord.cli.options import (
     AliasedGroup,
@@ -23,6 +23,7 @@ from raftcoord.cli.stdin_lines import encoding_option, read_text
 from raftcoord.cli.values import parse_value, print_value
 from raftcoord.console.texts import json_text
 from raftcoord.objects.variable.handle import UNSET, Versioned
+from raftcoord.objects.variable.handle import Variable as AsyncVariable
 
 _RAW_OUT = click.option("--raw", is_flag=True, help="Print strings without quotes, and bytes unchanged.")
 _RAW_IN = click.option("--raw", is_flag=True, help="Store the value as text, without parsing JSON.")
@@ -142,7 +143,7 @@ def watch(name: str, count: int | None, timeout: float | None, raw: bool) -> Non
     changes are coalesced: intermediate values may be skipped, but the latest value is always printed.
     """
     with connected_client() as client:
-        reader, handle = PipeReader(), aio.Variable[Any](name, client=client.aio)
+        reader, handle = PipeReader(), AsyncVariable[Any](name, client=client.aio)
         received, revision = 0, 0
         while count is None or received < count:
             change = client.run(reader.run_while_open(handle.next_change(revision, timeout)))

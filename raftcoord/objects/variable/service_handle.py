@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from typing import Any, ClassVar, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
 from raftcoord.client.background import BackgroundRetry, LoopLocal, ProcessLocal
 from raftcoord.client.client import AsyncClientBase
@@ -26,12 +26,13 @@ from raftcoord.client.session.pending_grants import undo_unless_accepted
 from raftcoord.client.session.state import ClientSession
 from raftcoord.client.states import ClientState
 from raftcoord.client.timeouts import Timeout
-from raftcoord.objects.client.names_handle import NameListing, strip_namespace
-from raftcoord.objects.store.operations import Changes
 from raftcoord.objects.variable.handle import Variable
 from raftcoord.protocol.errors import Indeterminate, RaftcoordError
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name, pack_name, unpack_value
+
+if TYPE_CHECKING:  # importing `Variable` would otherwise load the operations of other primitives
+    from raftcoord.objects.store.operations import Changes
 
 logger = get_logger(__name__)
 _ID_BYTES: Final = 16
@@ -169,6 +170,8 @@ class Service(Handle):
 
     async def _refresh(self, deadline: Deadline) -> _AddressCache:
         """Bring the cache up to date with the leader, and return it."""
+        from raftcoord.objects.client.names_handle import NameListing, strip_namespace
+
         while (cache := self._cache) is not None:
             number, changes = await self._call(self._changes_since(cache), deadline)
             if changes is None or number < cache.number:  # the history is gone, or this is a different store
@@ -189,6 +192,8 @@ class Service(Handle):
         return self._cache if names.last_number == names.number else await self._refresh(deadline)
 
     def _changes_since(self, cache: _AddressCache) -> Changes:
+        from raftcoord.objects.store.operations import Changes
+
         namespace = self._client.namespace
         return Changes(None if namespace is None else pack_name(namespace), self._prefix, cache.number)
 

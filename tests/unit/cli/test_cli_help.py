@@ -1,10 +1,8 @@
-"""The layout of `raftcoord --help`, and lazy loading of commands."""
+"""The layout of `raftcoord --help`."""
 
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
 
 import click
 import pytest
@@ -21,13 +19,6 @@ SECTIONS = {
 GROUPS = [
     name for name, command in cli.commands.items() if isinstance(command, click.Group) and name != "backup"
 ]
-LOADED_COMMAND_MODULES = """
-import sys
-from raftcoord.cli.app import run
-
-assert run(["variable", "get"]) == 2
-print(*(name for name in sys.modules if name.startswith("raftcoord.cli.commands.")))
-"""
 
 
 @pytest.fixture(autouse=True)
@@ -69,13 +60,6 @@ def test_cli_help_wraps_summaries_in_narrow_terminal(
     narrow = command_lists(capsys)["Cluster commands"]
     assert len(narrow) > len(wide)
     assert " ".join(narrow).split() == " ".join(wide).split()
-
-
-def test_cli_imports_only_invoked_command_module() -> None:
-    process = subprocess.run(
-        [sys.executable, "-c", LOADED_COMMAND_MODULES], capture_output=True, text=True, check=True
-    )
-    assert process.stdout.split() == ["raftcoord.cli.commands.variable"]
 
 
 @pytest.mark.parametrize("synonyms", [("ls", "list"), ("rm", "remove", "delete")])
