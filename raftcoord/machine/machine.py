@@ -492,11 +492,12 @@ class Machine:
         stored_session = self._context.sessions.get(session)
         return None if stored_session is None else stored_session.token
 
-    def index_names(self) -> None:
-        """Add one slice of the names that were loaded from a snapshot to the index for listings."""
-        for kind in self._kinds:
+    def index_names(self) -> bool:
+        """Do one step of indexing a loaded snapshot's names for listings. Return False if none was left."""
+        for kind in self._kinds:  # noqa: SIM110 (a generator would slow down every heartbeat)
             if kind.table.index_backlog():
-                return
+                return True
+        return False
 
     def counts(self) -> dict[str, int]:
         """Return the number of objects of each kind, sessions, waiters and cached results ("answers")."""

@@ -16,7 +16,7 @@ Invariants:
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, islice
 from operator import itemgetter
 from typing import Any, Final, TypeVar
@@ -103,6 +103,10 @@ class ShardedDict(Mapping[bytes, _V]):
 
     def __iter__(self) -> Iterator[bytes]:
         return chain(*self._chunks.values(), self._tail)
+
+    def key_parts(self) -> list[Iterable[bytes]]:
+        """Return the keys in short parts. Later changes may remove keys from a part, but never add any."""
+        return [*self._chunks.values(), list(self._tail)]
 
     def put(self, key: bytes, value: _V) -> bool:
         """Set the value of a key, and return whether the key is new."""

@@ -91,6 +91,16 @@ class SortedList(Generic[_T]):
                 first_values.insert(block_index + 1, block[half])
                 del block[half:]
 
+    def extend(self, values: list[_T]) -> None:
+        """Append sorted, unique values that are above all present values. Much faster than `update`."""
+        space = BLOCK_VALUES_MAX - len(self._blocks[-1]) if self._blocks else 0
+        if space:
+            self._writable_block(-1).extend(values[:space])
+        for start in range(space, len(values), BLOCK_VALUES_MAX):
+            self._blocks.append(values[start : start + BLOCK_VALUES_MAX])
+            self._first_values.append(values[start])
+        self._length += len(values)
+
     def discard(self, value: _T) -> None:
         """Remove a value if it is present."""
         if not self._blocks:

@@ -14,6 +14,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 from collections.abc import Callable
 from typing import Any
@@ -378,8 +379,11 @@ class Frontend:
         if self.connections.shared.unflushed:
             self.connections.flush()
         if events.needs_housekeeping:
-            if not self._engine.is_replaying:  # after a restart, serving comes before listings
-                self._machine.index_names()
+            # After a restart, serving comes before listings.
+            if not self._engine.is_replaying and self._machine.index_names() and gc.isenabled():
+                # Move the index's new lists to the oldest generation. They are too few to trigger a
+                # collection, so a later young collection would visit every name in one pause.
+                gc.collect(1)
             self.quota.poll()
             self._timekeeper.poll()
             if self.monitor.poll():

@@ -70,6 +70,8 @@ NOT_DRAWN = {
     "raftcoord.client.token_source._TOKEN_BYTES_MAX": _ARGUMENT,
     "raftcoord.machine.object_kind.HOLDERS_SHOWN_MAX": "only limits displayed output",
     "raftcoord.machine.table.SORTED_AT_ONCE_MAX": "the model has no listings that must be retried",
+    "raftcoord.machine.bulk_index.STEP_NAMES_MAX": "the model has no listings that must be retried",
+    "raftcoord.machine.bulk_index._BUCKETS_MAX": "no run has that many names",
     "raftcoord.machine.tokens.TOKENS_MAX": "no run has that many tokens",
     "raftcoord.objects.queue.admission._NO_DELIVERIES_MAX": "a response value, not a limit",
     "raftcoord.objects.store.operations.PAGE_NAMES_MAX": _WIRE,

@@ -11,7 +11,7 @@ import pytest
 from machine_harness import Client, Harness, by_leader
 
 from raftcoord.machine import sorted_list as runs_module
-from raftcoord.machine import table
+from raftcoord.machine import bulk_index, table
 from raftcoord.machine.outcome import BEHIND
 from raftcoord.machine.sorted_list import SortedList
 from raftcoord.machine.table import Table
@@ -150,8 +150,8 @@ def test_listing_tolerates_garbage_cursor(harness: Harness) -> None:
 
 
 def restored_with_backlog(monkeypatch: pytest.MonkeyPatch) -> Harness:
-    """Return a restored machine with 8 variables, which takes 3 steps to index."""
-    monkeypatch.setattr(table, "SORTED_AT_ONCE_MAX", 3)
+    """Return a restored machine with 8 variables, which takes several steps to index."""
+    monkeypatch.setattr(bulk_index, "STEP_NAMES_MAX", 3)
     harness = Harness()
     fill(harness.open(), [f"v{number}" for number in range(8)])
     harness.restore()
@@ -160,8 +160,10 @@ def restored_with_backlog(monkeypatch: pytest.MonkeyPatch) -> Harness:
 
 def test_listing_indexes_restored_names_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
     harness = restored_with_backlog(monkeypatch)
-    pages = [page(harness, None, "", None) for _ in range(4)]
-    assert [entries and len(entries) for _, _, entries in pages] == [None, None, 8, 8]
+    pages = [page(harness, None, "", None) for _ in range(20)]
+    counts = [entries and len(entries) for _, _, entries in pages]
+    assert counts[:2] == [None, None]
+    assert counts[counts.count(None) :] == [8] * counts.count(8) != []
 
 
 def test_restored_names_are_indexed_in_background(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -170,7 +172,7 @@ def test_restored_names_are_indexed_in_background(monkeypatch: pytest.MonkeyPatc
     client.send(variable.Delete(pack_name("v0")))
     client.send(variable.Delete(pack_name("v1")))
     fill(client, ["v1"])
-    for _ in range(3):
+    for _ in range(20):
         harness.machine.index_names()
     _, _, entries = page(harness, None, "", None)
     assert [unpack_value(name) for name, *_ in entries] == [f"v{number}" for number in range(1, 8)]
