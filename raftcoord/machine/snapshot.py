@@ -51,7 +51,8 @@ class SnapshotObject(Protocol):
 
     Attributes:
         mark: the latest snapshot generation that has captured this object, or that predates it.
-        size_bytes: its size in the store, excluding its waiters. Only `Context` changes it.
+        size_bytes: its size in the store, excluding its waiters. Only `Context` changes it, unless the
+            object computes it.
     """
 
     mark: int

@@ -52,22 +52,33 @@ _PLAUSIBLE_TIMES_MS: Final = (
 )  # Unix milliseconds, from 2023 to 2096
 
 
-class Variable(Struct, eq=False):
-    """One variable. `value` is None while it is unset.
+class Lifetime(Struct, frozen=True, gc=False):
+    """What ends a variable's value, other than a write. Most variables have no lifetime.
 
     Attributes:
         deadline_ms: when its TTL expires; 0 if it has none.
         owner: the session that owns this ephemeral variable; 0 if it is not ephemeral.
     """
 
+    deadline_ms: int = 0
+    owner: int = 0
+
+
+_UNLIMITED: Final = Lifetime()
+
+
+class Variable(Struct, eq=False):
+    """One variable. `value` is None while it is unset.
+
+    A store can hold millions of variables. Six fields fill an 80-byte allocation, and a seventh takes 96.
+    """
+
     name: bytes
     mark: int
     value: bytes | None = None
     revision: int = 0
-    deadline_ms: int = 0
-    owner: int = 0
+    lifetime: Lifetime | None = None
     waiters: Waiters | None = None
-    size_bytes: int = 0
 
     def __repr__(self) -> str:
         return f"<Variable {self.name!r} revision={self.revision} waiters={len(self.waiters or ())}>"
@@ -76,10 +87,28 @@ class Variable(Struct, eq=False):
     def state(self) -> list[Any]:
         return [self.value, self.revision]
 
+    @property
+    def deadline_ms(self) -> int:
+        return 0 if self.lifetime is None else self.lifetime.deadline_ms
+
+    @property
+    def owner(self) -> int:
+        return 0 if self.lifetime is None else self.lifetime.owner
+
+    @property
+    def size_bytes(self) -> int:
+        """The size in the store. It is computed, because storing it would take an int object per variable."""
+        return OBJECT_BYTES + len(self.name) + len(self.value or b"")
+
+    @size_bytes.setter
+    def size_bytes(self, size_bytes: int) -> None:
+        """Ignore the size that `Context` records when it adds or loads any object."""
+
     def fields(self) -> list[Any]:
         """Return the snapshot fields."""
         waiters = [] if self.waiters is None else encode_waiters(self.waiters)
-        return [self.name, self.value, self.revision, waiters, self.deadline_ms, self.owner]
+        lifetime = self.lifetime or _UNLIMITED
+        return [self.name, self.value, self.revision, waiters, lifetime.deadline_ms, lifetime.owner]
 
 
 class Variables(ObjectKind[Variable]):
@@ -111,7 +140,7 @@ class Variables(ObjectKind[Variable]):
         deadline_ms = self._deadline_ms(operation.ttl_ms) if operation.ttl_ms else 0
         code, revision = self._assign(name, operation.value, deadline_ms)
         if operation.ephemeral and code == OK:
-            self.table[name].owner = session.id
+            self.table[name].lifetime = Lifetime(deadline_ms, session.id)
             session.holds[revision] = (self, name)
         return code, revision
 
@@ -134,17 +163,17 @@ class Variables(ObjectKind[Variable]):
             variable = self.add(name, Variable(name, context.cow.generation))
         else:
             context.touch(variable)
-            if variable.deadline_ms or variable.owner:
+            if variable.lifetime is not None:
                 self._clear_ttl_and_owner(variable)
         growth = len(value) - len(variable.value or b"")
         if growth:
-            context.grow(variable, growth)
+            context.store_bytes += growth
         variable.value = value
         context.number = variable.revision = context.number + 1
         self.recent.record(context.number, name)
         context.applied.changed.append(name)
         if deadline_ms:
-            variable.deadline_ms = deadline_ms
+            variable.lifetime = Lifetime(deadline_ms)
             context.deadlines.set(self, name, deadline_ms, variable.revision)
         if variable.waiters is not None:
             self._serve_all(variable)
@@ -185,7 +214,7 @@ class Variables(ObjectKind[Variable]):
     def _unset(self, variable: Variable) -> None:
         self.context.touch(variable)
         self._clear_ttl_and_owner(variable)
-        self.context.grow(variable, -len(variable.value or b""))
+        self.context.store_bytes -= len(variable.value or b"")
         variable.value, variable.revision = None, 0
         if self.context.version >= DELETE_REVISION_SINCE:
             self.context.number += 1
@@ -193,21 +222,21 @@ class Variables(ObjectKind[Variable]):
         self.context.applied.changed.append(variable.name)
 
     def _clear_ttl_and_owner(self, variable: Variable) -> None:
-        if variable.deadline_ms:
+        lifetime, variable.lifetime = variable.lifetime or _UNLIMITED, None
+        if lifetime.deadline_ms:
             self.context.deadlines.clear(self, variable.name)
-            variable.deadline_ms = 0
-        if variable.owner:
-            self.context.remove_hold(variable.owner, variable.revision)
-            variable.owner = 0
+        if lifetime.owner:
+            self.context.remove_hold(lifetime.owner, variable.revision)
 
     def _touch(self, session: Session, sequence: int, operation: Touch) -> Result:
         current = self._current(operation.name)
         if current is None:
             return OK, False
         self.context.touch(current)
-        current.deadline_ms = self._deadline_ms(operation.ttl_ms)
-        if current.deadline_ms:
-            self.context.deadlines.set(self, current.name, current.deadline_ms, current.revision)
+        deadline_ms = self._deadline_ms(operation.ttl_ms)
+        current.lifetime = Lifetime(deadline_ms, current.owner)
+        if deadline_ms:
+            self.context.deadlines.set(self, current.name, deadline_ms, current.revision)
         else:
             self.context.deadlines.clear(self, current.name)
         return OK, True
@@ -392,15 +421,15 @@ class Variables(ObjectKind[Variable]):
                     plain = {}
                 self.context.load(self.decode, (fields,))
                 continue
-            size_bytes = OBJECT_BYTES + len(name) + len(value)
-            plain[name] = Variable(name, mark, value, revision, 0, 0, None, size_bytes)
-            loaded_bytes += size_bytes
+            plain[name] = Variable(name, mark, value, revision)
+            loaded_bytes += OBJECT_BYTES + len(name) + len(value)
         self.table.load(plain)
         self.context.store_bytes += loaded_bytes
 
     def decode(self, fields: list[Any]) -> Variable:
         name, value, revision, waiters, deadline_ms, owner = fields
-        variable = Variable(name, self.context.cow.generation, value, revision, deadline_ms, owner)
+        lifetime = Lifetime(deadline_ms, owner) if deadline_ms or owner else None
+        variable = Variable(name, self.context.cow.generation, value, revision, lifetime)
         self.table.load({name: variable})
         if deadline_ms:
             self.context.deadlines.set(self, name, deadline_ms, revision)

@@ -26,7 +26,7 @@ from raftcoord.objects.semaphore.state import Semaphores
 from raftcoord.objects.store import state as store_state
 from raftcoord.objects.topic.state import Topics
 from raftcoord.objects.variable.history import RecentChanges
-from raftcoord.objects.variable.state import Variables
+from raftcoord.objects.variable.state import Lifetime, Variables
 from raftcoord.protocol.values import pack_value
 
 # Events.
@@ -161,7 +161,7 @@ def ttl_outlives_its_value() -> Iterator[None]:
     def broken(self: Any, variable: Any) -> None:
         if variable.owner:
             self.context.remove_hold(variable.owner, variable.revision)
-            variable.owner = 0
+            variable.lifetime = Lifetime(variable.deadline_ms)
 
     with patched(Variables, _clear_ttl_and_owner=broken):
         yield

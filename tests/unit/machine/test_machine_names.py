@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from machine_harness import Client, Harness, by_leader
 
-from raftcoord.machine import sorted_list as runs_module
 from raftcoord.machine import bulk_index, table
+from raftcoord.machine import sorted_list as runs_module
 from raftcoord.machine.outcome import BEHIND
 from raftcoord.machine.sorted_list import SortedList
 from raftcoord.machine.table import Table
