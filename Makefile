@@ -22,7 +22,7 @@ SWEEP_ARGS ?=
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-demo: $(VENV)/.installed ## Run ten workers on an embedded cluster and kill its leader
+demo: $(VENV)/.installed-demo ## Run ten workers on an embedded cluster and kill its leader
 	$(BIN)/raftcoord demo
 
 check test test-slow unit-tests jepsen: export PYTHONDONTWRITEBYTECODE = # cached bytecode halves process start-up time
@@ -126,9 +126,14 @@ $(VENV)/.created:
 	$(PYTHON) -m venv $(VENV)
 	@touch $@
 
+# The demo needs only the CLI, which installs much faster than the development tools.
+$(VENV)/.installed-demo: $(VENV)/.created pyproject.toml
+	$(PIP) install --editable ".[cli]"
+	@touch $@
+
 $(VENV)/.installed: $(VENV)/.created pyproject.toml
 	$(PIP) install --editable ".[dev]"
-	@touch $@
+	@touch $@ $(VENV)/.installed-demo
 
 $(VENV)/.installed-docs: $(VENV)/.installed
 	$(PIP) install --editable ".[docs]"
