@@ -29,6 +29,7 @@ from benchmarks.scenarios import (
     scale,
     side_by_side,
     sizing,
+    stored_keys,
 )
 from benchmarks.systems.all_systems import SYSTEMS
 from benchmarks.systems.system import System
@@ -51,6 +52,7 @@ SECTIONS: Final = {
     "bytecodes": "bytecodes per call in the client, the leader and a follower",
     "failover": "pause of a writer and of a blocked consumer when the leader is shut down, killed or frozen",
     "restart": "restart time of three killed replicas with a 400 MB store",
+    "stored-keys": "restart time and memory with a million keys, beside etcd",
     "memory": "memory use per small variable",
     "verify": "write pause during a corruption check of 200,000 variables",
     "backup": "write pause during a backup of 200,000 variables",
@@ -157,6 +159,10 @@ def _measure(options: argparse.Namespace, systems: Collection[System], folder: P
         ttls = options.session_ttls.split(",")
         figures += failover.measure(
             systems, rounds=options.rounds, ttls=ttls, timeout_s=sizes.outage_s, folder=folder, say=say
+        )
+    if stored_keys.SECTION in sections:
+        figures += stored_keys.measure(
+            systems, keys=sizes.stored_keys, restarts=options.rounds, folder=folder, say=say
         )
     figures += http_api.measure(
         sections, systems, rounds=options.rounds, seconds=options.seconds, folder=folder, say=say

@@ -58,6 +58,7 @@ class Sizes:
     read_bytes: int = _size(1_000_000, "value size in large")
     outage_s: float = _size(15.0, "how long failover waits for clients to recover")
     keys: int = _size(3_000_000, "final number of keys in growth")
+    stored_keys: int = _size(1_000_000, "number of keys in stored-keys")
     installs: int = _size(5, "snapshots to install in installs")
     install_rounds: int = _size(5, "rounds of installs, whose result varies with heap fragmentation")
     install_mb: int = _size(200, "store size in installs")
@@ -159,11 +160,15 @@ def longest_step_ms(lines: Sequence[str], since: float, until: float) -> float:
     return max((step_ms for ended, step_ms in steps if since < ended <= until), default=0.0)
 
 
-async def _fill_keys(address: str, count: int) -> None:
+def key_name(number: int) -> str:
+    """Return a unique name. Knuth's multiplicative hash keeps the names from arriving in sorted order."""
+    return f"results/{number * 2654435761 % 2**32:08x}"
+
+
+async def fill_keys(address: str, count: int) -> None:
     async with aio.Client(address, set_as_default=False) as client, client.pipeline(TIMEOUT_S) as writes:
-        for number in range(count):  # Knuth's multiplicative hash, so that the keys do not arrive sorted
-            name = f"results/{number * 2654435761 % 2**32:08x}"
-            await writes.set(aio.Variable(name, client=client), SMALL)
+        for number in range(count):
+            await writes.set(aio.Variable(key_name(number), client=client), SMALL)
 
 
 async def _listing_ms(client: aio.Client) -> float:
@@ -183,7 +188,7 @@ async def _growth_rows(cluster: Zones, keys: int, steps: Path) -> Rows:
             )  # loads the client's listing code, which is imported lazily
             writing = group.create_task(writer.run())
             term, moments = await _term(address), [time.monotonic()]
-            await _fill_keys(address, keys)
+            await fill_keys(address, keys)
             moments.append(time.monotonic())
             with Operator(address, {}, steps.parent) as operator:
                 await asyncio.to_thread(operator.backup)

@@ -5,7 +5,7 @@ A response is decoded only if one of its fields is needed.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from typing import Any
 
 import grpc
@@ -57,6 +57,15 @@ class EtcdConnection:
     async def get(self, key: bytes) -> bytes:
         response: bytes = await self._range(encode({1: key}))
         return response
+
+    async def set_all(self, keys: Iterable[bytes], value: bytes) -> None:
+        """Set several keys in one transaction."""
+        await self._txn(b"".join(encode({2: encode({2: encode({1: key, 2: value})})}) for key in keys))
+
+    async def count_keys(self) -> int:
+        """Return the number of keys that this member has applied."""
+        response = decode(await self._range(encode({1: b"\0", 2: b"\0", 7: 1, 9: 1})))  # local, count only
+        return int(response.get(4, 0))
 
     async def add_one(self, key: bytes) -> None:
         """Increment a number with compare-and-set, retrying on conflict."""

@@ -61,6 +61,7 @@ class Servers:
         self.folder = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=folder))
         self._name = name
         self._processes: list[subprocess.Popen[bytes]] = []
+        self._commands: list[tuple[tuple[str | Path, ...], Mapping[str, str] | None]] = []
 
     def __repr__(self) -> str:
         return f"<Servers {self._name} {self.address!r} processes={len(self._processes)}>"
@@ -71,6 +72,7 @@ class Servers:
 
     def run(self, *command: str | Path, environment: Mapping[str, str] | None = None) -> None:
         """Start one server. Its output is reported if the servers fail to become ready."""
+        self._commands.append((command, environment))
         with (self.folder / f"{len(self._processes)}.log").open("wb") as log:
             self._processes.append(
                 subprocess.Popen(
@@ -82,6 +84,19 @@ class Servers:
                     env={**os.environ, **(environment or {})},
                 )
             )
+
+    def kill(self) -> None:
+        """Kill all servers, and wait until they have exited."""
+        for process in self._processes:
+            process.kill()
+        for process in self._processes:
+            process.wait()
+
+    def restart(self) -> None:
+        """Start the servers again after `kill`, with the same commands and files."""
+        commands, self._commands, self._processes = self._commands, [], []
+        for command, environment in commands:
+            self.run(*command, environment=environment)
 
     def wait_for(self, address: Callable[[], str | None]) -> None:
         """Poll `address` as `wait_until` does, and store the result in `self.address`."""
@@ -103,8 +118,5 @@ class Servers:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        for process in self._processes:
-            process.kill()  # its data is discarded anyway, and a graceful shutdown takes seconds
-        for process in self._processes:
-            process.wait()
+        self.kill()  # the data is discarded anyway, and a graceful shutdown takes seconds
         shutil.rmtree(self.folder, ignore_errors=True)
