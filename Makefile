@@ -25,7 +25,7 @@ help: ## List the targets
 demo: $(VENV)/.installed-demo ## Run ten workers on an embedded cluster and kill its leader
 	$(BIN)/raftcoord demo
 
-check test test-slow unit-tests jepsen: export PYTHONDONTWRITEBYTECODE = # cached bytecode halves process start-up time
+demo check test test-slow unit-tests jepsen: export PYTHONDONTWRITEBYTECODE = # cached bytecode halves process start-up time
 check: $(VENV)/.installed ## Lint, type checks, unit tests and transcripts (about two minutes)
 	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target lint unit-tests
 
@@ -127,8 +127,9 @@ $(VENV)/.created:
 	@touch $@
 
 # The demo needs only the CLI, which installs much faster than the development tools.
+# It imports a fraction of the installed modules, and compiles those as it goes.
 $(VENV)/.installed-demo: $(VENV)/.created pyproject.toml
-	$(PIP) install --editable ".[cli]"
+	$(PIP) install --no-compile --editable ".[cli]"
 	@touch $@
 
 $(VENV)/.installed: $(VENV)/.created pyproject.toml
