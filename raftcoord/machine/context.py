@@ -127,6 +127,8 @@ class Context:
 
     def next_deadline_ms(self) -> int | None:
         """Return the cluster time at which the next object expires or delay ends; None for never."""
+        if not self.delays.count:
+            return self.deadlines.next_ms()
         deadlines, offset_ms = self._earliest_deadlines()
         next_ms = deadlines.next_ms()
         return None if next_ms is None else next_ms - offset_ms
@@ -138,7 +140,7 @@ class Context:
 
     def _earliest_deadlines(self) -> tuple[Deadlines, int]:
         """Return `deadlines` or `delays`, whichever is due first, and its offset from cluster time."""
-        delay = self.delays.first() if self.delays else None
+        delay = self.delays.first()
         if delay is not None:
             deadline = self.deadlines.first()
             if deadline is None or (delay[0] - self.outages_ms, *delay[1:]) < deadline:

@@ -59,9 +59,6 @@ class Deadlines:
     def _shard_of(self, name: bytes) -> dict[_ObjectKey, _Entry]:
         return self._shards[crc32(name) & BUCKET_MASK]
 
-    def __bool__(self) -> bool:
-        return self.count > 0
-
     def all(self) -> list[tuple[_ObjectKey, int, int]]:
         """Return (key, deadline, number) for every object, sorted by key."""
         return sorted((key, deadline_ms, number) for deadline_ms, number, key in self._entries)

@@ -293,14 +293,15 @@ class Machine:
         """
         context = self._context
         applied = context.applied = Applied()
-        context.now_ms = max(context.now_ms, now_ms)
+        if now_ms > context.now_ms:
+            context.now_ms = now_ms
         if context.now_ms >= context.revision_times.next_ms:
             context.record_revision_time()
-        if context.deadlines or context.delays:
+        if context.deadlines.count or context.delays.count:
             self._expire()
         self._session_cleanup.begin_batch()
         self.commands_applied += len(commands)
-        applied.results = [self._apply_command(command) for command in commands]
+        applied.results = list(map(self._apply_command, commands))
         return applied
 
     def _expire(self) -> None:

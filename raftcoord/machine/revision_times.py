@@ -23,9 +23,13 @@ _AGE_RESOLUTION: Final = 32
 
 
 class RevisionTimes:
-    """Samples of the global counter over cluster time."""
+    """Samples of the global counter over cluster time.
 
-    __slots__ = ("_numbers", "_times_ms", "mark", "size_bytes")
+    Attributes:
+        next_ms: the cluster time at which the next sample is due.
+    """
+
+    __slots__ = ("_numbers", "_times_ms", "mark", "next_ms", "size_bytes")
 
     def __init__(self, mark: int = 0, packed: bytes = b"") -> None:
         self.mark = mark
@@ -33,6 +37,7 @@ class RevisionTimes:
         values = struct.unpack(f"<{len(packed) // 8}q", packed)
         self._numbers = list(values[: len(values) // 2])
         self._times_ms = list(values[len(values) // 2 :])
+        self.next_ms = self._times_ms[-1] + _SAMPLE_INTERVAL_MS if self._times_ms else 0
 
     def __repr__(self) -> str:
         return f"<RevisionTimes samples={len(self._numbers)}>"
@@ -40,13 +45,9 @@ class RevisionTimes:
     def __len__(self) -> int:
         return len(self._numbers)
 
-    @property
-    def next_ms(self) -> int:
-        """The cluster time at which the next sample is due."""
-        return self._times_ms[-1] + _SAMPLE_INTERVAL_MS if self._times_ms else 0
-
     def record(self, number: int, now_ms: int) -> None:
         """Record that all numbers above `number` are issued at or after `now_ms`."""
+        self.next_ms = now_ms + _SAMPLE_INTERVAL_MS
         if self._numbers and self._numbers[-1] == number:
             self._times_ms[-1] = now_ms
             return

@@ -137,15 +137,15 @@ class FrameDecoder:
         Raises:
             FrameError: a frame is oversized or malformed. The stream is unusable afterwards.
         """
-        end, length_max, decode = len(data), self.frame_bytes_max, self.decode
+        if not self.buffered_bytes and (
+            int.from_bytes(data[:HEADER_BYTES]) == len(data) - HEADER_BYTES <= self.frame_bytes_max
+        ):
+            return [self.decode(data[HEADER_BYTES:])]  # fast path: exactly one frame
+        length_max, decode = self.frame_bytes_max, self.decode
         messages, position = [], 0
-        if not self.buffered_bytes:
-            if int.from_bytes(data[:HEADER_BYTES], "big") == end - HEADER_BYTES <= length_max:
-                return [decode(data[HEADER_BYTES:])]  # fast path: exactly one frame
-        elif self._payload is None:
+        if self._header:
             data, self._header = self._header + data, b""
-            end = len(data)
-        else:
+        elif self._payload is not None:
             position = self._payload.write(memoryview(data)[: self._missing_bytes])
             self._missing_bytes -= position
             if self._missing_bytes:
@@ -154,7 +154,7 @@ class FrameDecoder:
             payload, self._payload = self._payload.getvalue(), None
             self.buffered_bytes = 0
             messages.append(decode(payload))
-        length_at = _LENGTH.unpack_from
+        end, length_at = len(data), _LENGTH.unpack_from
         while (start := position + HEADER_BYTES) <= end:
             stop = start + length_at(data, position)[0]
             if stop - start > length_max:

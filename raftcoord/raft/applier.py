@@ -24,6 +24,7 @@ from raftcoord.storage.journal.memory_log import COMMAND, MEMBERS, NO_OP
 logger = logging.getLogger(__name__)
 
 SLICE_S: Final = 0.01
+_COMMAND_KIND: Final = COMMAND[0]
 _NOT_PROPOSED: Final = (0, None)  # no entry has term 0
 
 
@@ -68,15 +69,17 @@ class Applier:
         """
         journal = self._journal
         results: list[tuple[Any, object]] = []
-        applied, commit = journal.applied_index, journal.commit_index
-        if applied >= commit:
-            return results
+        index, commit = journal.applied_index, journal.commit_index
         entries, end_at = journal.entries, self._clock.now() + SLICE_S
-        first = entries[0][1]
-        for index in range(applied + 1, commit + 1):
-            command, _, term = entries[index - first]
-            if command[0] == COMMAND[0]:
-                result = self._apply(index, memoryview(command)[1:])
+        while index < commit:
+            index += 1
+            command, _, term = entries[index - entries[0][1]]
+            if command[0] == _COMMAND_KIND:
+                try:
+                    result = self._state_machine.apply_entry(memoryview(command)[1:])
+                except Exception as error:
+                    _log_failure(error, index, len(command) - 1)
+                    raise
                 own_term, token = self.proposed.pop(index, _NOT_PROPOSED)
                 # An index alone does not identify an entry (invariant 3). If a later leader overwrote our
                 # proposal, its client must not get the result of the other command.
@@ -89,14 +92,11 @@ class Applier:
                 )
             journal.applied_index = index
             self._compaction.bytes_since_snapshot += len(command)
-            if index < commit and self._clock.now() > end_at:
+            if index == commit or self._clock.now() > end_at:
                 break
         return results
 
-    def _apply(self, index: int, payload: memoryview) -> Any:
-        try:
-            return self._state_machine.apply_entry(payload)
-        except Exception as error:
-            if not is_out_of_memory(error):
-                logger.critical("apply_failed index=%d payload_bytes=%d", index, len(payload), exc_info=True)
-            raise
+
+def _log_failure(error: Exception, index: int, payload_bytes: int) -> None:
+    if not is_out_of_memory(error):
+        logger.critical("apply_failed index=%d payload_bytes=%d", index, payload_bytes, exc_info=error)

@@ -135,23 +135,21 @@ class Leadership:
 
         Returns True if another tick is needed immediately.
         """
-        journal = self._journal
-        reads = self.reads
-        member_changes = self.member_changes
-        replication = self._replication
         if self.transfer is not None:
-            self.transfer.maybe_send_timeout_now(replication, journal)
+            self.transfer.maybe_send_timeout_now(self._replication, self._journal)
         # No membership change before an entry of this term is committed (`member_changes.py`, invariant 2).
         # Otherwise, with voters r1 to r4: r1 logs "add r5" and reaches only r5; r2 is elected and commits
         # "remove r1" with r3; r1 is elected by r4 and r5 and overwrites that commit.
-        elif self.ready_term and not member_changes.is_idle and member_changes.propose_next_change():
+        elif (
+            not self.member_changes.is_idle and self.ready_term and self.member_changes.propose_next_change()
+        ):
             self._configuration.on_log_changed()
-        if reads.queued:
-            reads.start_round()
-        replication.send()
+        if self.reads.queued:
+            self.reads.start_round()
+        self._replication.send()
         # A sole voter gets no acknowledgement that would trigger the tick that commits.
-        return replication.is_sole_voter and (
-            bool(reads.in_flight) or journal.commit_index < journal.last_index
+        return self._replication.is_sole_voter and (
+            bool(self.reads.in_flight) or self._journal.commit_index < self._journal.last_index
         )
 
     async def transfer_to(self, name: str | None) -> bool:

@@ -17,6 +17,7 @@ import asyncio
 import gc
 import logging
 from collections.abc import Callable
+from itertools import chain
 from typing import Any
 
 from raftcoord.machine import Machine
@@ -366,14 +367,15 @@ class Frontend:
             self._send_responses(events)
         if events.applied or events.restored:
             self._on_state_changed(events)
-        if events.needs_housekeeping:
-            self._agreed_clock.poll()
         is_term_starting = events.ready_term or self._bootstrapper.is_waiting or self._timekeeper.is_waiting
-        if is_term_starting:
-            self._promote()
-        if (events.needs_housekeeping or is_term_starting) and not self._timekeeper.is_waiting:
-            self._hello.retry_held()
-            self._hello.announce_leader()
+        if events.needs_housekeeping or is_term_starting:
+            if events.needs_housekeeping:
+                self._agreed_clock.poll()
+            if is_term_starting:
+                self._promote()
+            if not self._timekeeper.is_waiting:
+                self._hello.retry_held()
+                self._hello.announce_leader()
         if events.follower_reads or self.reads.follower_barrier.queued:
             self.reads.serve(events)
         if self.connections.shared.unflushed:
@@ -405,7 +407,7 @@ class Frontend:
             if batch is not None:
                 self.batcher.deliver_results(batch, applied.results)
         if events.reads:
-            self.barrier.run([work for items in events.reads for work in items])
+            self.barrier.run(chain.from_iterable(events.reads))
         for applied, _ in events.applied:
             for completed in applied.completed:
                 entry = self.session_expirer.entries.get(completed.session)

@@ -15,7 +15,7 @@ Invariants:
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeAlias
 
 from raftcoord.protocol.tokens import ANONYMOUS
@@ -82,7 +82,7 @@ class ReadBarrier:
         queued, self.queued = self.queued, []
         return queued
 
-    def run(self, items: list[Work]) -> None:
+    def run(self, items: Iterable[Work]) -> None:
         """Run work whose barrier has passed. Reads beyond this turn's response budget are queued again."""
         deferred: list[Work] = []
         is_full, served = False, {ANONYMOUS}

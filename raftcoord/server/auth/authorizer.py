@@ -67,6 +67,7 @@ class Authorizer:
         self._is_enforcing = self._is_permissive = self._became_permissive = False
         self.is_enabled = True  # until the mode is known
         self._has_heard_leader = False
+        self._notified_tokens: object = None  # a restore replaces `Machine.tokens`, and restarts its count
         self._notified_changes = 0  # later token changes end sessions in the current turn
         self._access_changes = 0
 
@@ -136,7 +137,10 @@ class Authorizer:
 
         Call this in every turn that changes the state, after ended sessions have been handled.
         """
-        self._notified_changes = self._machine.tokens.changes
+        tokens = self._machine.tokens
+        if tokens is self._notified_tokens and tokens.changes == self._notified_changes:
+            return
+        self._notified_tokens, self._notified_changes = tokens, tokens.changes
         if self._refresh() and self._became_permissive:
             self._became_permissive = False
             for connection in connections:

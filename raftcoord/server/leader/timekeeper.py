@@ -32,7 +32,11 @@ _BEHIND_TOLERANCE_MS: Final = 2 * SKEW_LIMIT_MS  # the largest skew between two 
 
 
 class Timekeeper:
-    """Keeps the epoch in the log up to date."""
+    """Keeps the epoch in the log up to date.
+
+    Attributes:
+        is_waiting: whether the start of a term is waiting for the other replicas' clocks.
+    """
 
     def __init__(
         self, *, machine: Machine, batcher: Batcher, clock: Clock, agreed_clock: AgreedClock
@@ -41,16 +45,12 @@ class Timekeeper:
         self._batcher = batcher
         self._clock = clock
         self._agreed_clock = agreed_clock
-        self._waiting_since: float | None = None
+        self.is_waiting = False
+        self._waiting_since = 0.0
         self._is_in_flight = False
 
     def __repr__(self) -> str:
         return f"<Timekeeper waiting={self.is_waiting} in_flight={self._is_in_flight} {self._agreed_clock!r}>"
-
-    @property
-    def is_waiting(self) -> bool:
-        """Whether the start of a term is waiting for the other replicas' clocks."""
-        return self._waiting_since is not None
 
     @property
     def is_at_rest(self) -> bool:
@@ -60,19 +60,18 @@ class Timekeeper:
     def prepare(self) -> bool:
         """Return whether the term can start (invariant 1). If not, retry in a later turn."""
         now = self._clock.now()
-        if self._waiting_since is None:
-            self._waiting_since = now
+        if not self.is_waiting:
+            self.is_waiting, self._waiting_since = True, now
         return self._agreed_clock.is_confirmed() or now - self._waiting_since >= CONFIRM_TIMEOUT_S
 
     def promote(self) -> None:
         """Record the time that passed without a leader."""
-        self._waiting_since = None
+        self.is_waiting = False
         self._record(after_outage=True)
 
     def demote(self) -> None:
         """Stop waiting."""
-        self._waiting_since = None
-        self._is_in_flight = False
+        self.is_waiting = self._is_in_flight = False
 
     def poll(self) -> None:
         """On the leader, record the epoch if there is none yet, or if the clocks now give another range."""

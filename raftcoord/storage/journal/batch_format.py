@@ -32,6 +32,7 @@ _MAGIC: Final = b"\xb7RcB"
 _CRC: Final = struct.Struct("<I")
 _PLAIN_HEAD: Final = struct.Struct("<4sIQI")  # magic, body length, batch number, body CRC
 _STAMPED_HEAD: Final = struct.Struct("<4sIQIQQQ")  # plus current term, last entry's term and index
+_SECTOR_DATA_BYTES: Final = SECTOR_BYTES - len(STAMP)
 _ALIGNMENT: Final = 8
 _U32: Final = 0xFFFFFFFF
 
@@ -130,15 +131,14 @@ class _Stamped:
 
     def encode(self, body: bytes, number: int, durable_mark: DurableMark, seed: int, offset: int) -> bytes:
         head = _STAMPED_HEAD.pack(_MAGIC, len(body), number, zlib.crc32(body), *durable_mark)
-        check = _CRC.pack(zlib.crc32(head, (seed + offset) & _U32))
-        logical = b"".join((head, check, STAMP, body))
-        step, first = SECTOR_BYTES - 1, _first_stamp(offset)
-        if len(logical) <= first:
-            return logical + STAMP + bytes(-(offset + len(logical) + 1) % _ALIGNMENT)
-        padding = bytes(-(offset + _stamped_bytes(len(logical), offset)) % _ALIGNMENT)
+        logical = b"".join((head, _CRC.pack(zlib.crc32(head, (seed + offset) & _U32)), STAMP, body))
+        length, first = len(logical), _first_stamp(offset)
+        if length <= first:
+            return logical + STAMP + bytes(-(offset + length + 1) % _ALIGNMENT)
         view = memoryview(logical)
-        parts = [view[at : at + step] for at in range(first, len(logical), step)]
-        return STAMP.join((view[:first], *parts, padding))
+        rest = [view[at : at + _SECTOR_DATA_BYTES] for at in range(first, length, _SECTOR_DATA_BYTES)]
+        padding = bytes(-(offset + length + len(rest) + 1) % _ALIGNMENT)  # a stamp follows each part
+        return STAMP.join((view[:first], *rest, padding))
 
     def head_at(self, data: bytes, seed: int, offset: int) -> BatchHead | None:
         head = _without_stamps(data, offset, self._head_bytes)
@@ -177,7 +177,7 @@ class _Stamped:
 
     def batch_bytes(self, body_bytes: int) -> int:
         logical = self._head_bytes + body_bytes
-        return logical + logical // (SECTOR_BYTES - 1) + 2 + _ALIGNMENT
+        return logical + logical // _SECTOR_DATA_BYTES + 2 + _ALIGNMENT
 
     def body_bytes_max(self, free_bytes: int) -> int:
         return free_bytes - free_bytes // SECTOR_BYTES - 2 - _ALIGNMENT - self._head_bytes
@@ -185,12 +185,12 @@ class _Stamped:
 
 def _first_stamp(offset: int) -> int:
     """Return the distance from `offset` to the last byte of its sector, which is a stamp."""
-    return SECTOR_BYTES - 1 - offset % SECTOR_BYTES
+    return _SECTOR_DATA_BYTES - offset % SECTOR_BYTES
 
 
 def _stamped_bytes(length: int, offset: int) -> int:
     """Return the size of `length` bytes at `offset` once stamps are inserted."""
-    return length + 1 + max(0, -(-(length - _first_stamp(offset)) // (SECTOR_BYTES - 1)))
+    return length + 1 + max(0, -(-(length - _first_stamp(offset)) // _SECTOR_DATA_BYTES))
 
 
 def _without_stamps(data: bytes, offset: int, length: int) -> bytes | None:

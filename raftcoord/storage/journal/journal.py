@@ -372,19 +372,23 @@ class Journal:
         if self.floor[1]:
             durable_mark = DurableMark(durable_mark.term, *max(durable_mark.last_entry, self.floor))
         marks = self._log.marks
-        self._compacted |= not marks  # the first entry after a log repair makes the repair's segment obsolete
-        batches = [(body, durable_mark)] if len(body) <= BATCH_BYTES_MAX else self._batches(durable_mark)
+        if not marks:  # the first entry after a log repair makes the repair's segment obsolete
+            self._compacted = True
         try:
-            for part, batch_mark in batches:
-                number = self._files.append(part, self._hard_state_record, batch_mark)
-                if self._pending_first is not None:
-                    # If the sync spans several segments, all its entries are attributed to the first. That
-                    # can only delay a deletion.
-                    if not marks or marks[-1][1] != number:
-                        marks.append((self._pending_first, number))
-                    self._pending_first = None
+            if len(body) <= BATCH_BYTES_MAX:
+                number = self._files.append(body, self._hard_state_record, durable_mark)
+            else:
+                # All entries are attributed to the first batch's segment. That can only delay a deletion.
+                number, *_ = [
+                    self._files.append(part, self._hard_state_record, batch_mark)
+                    for part, batch_mark in self._batches(durable_mark)
+                ]
         except OSError as error:
             raise self._fail("writing to", self._files.active_path, error) from error
+        if self._pending_first is not None:
+            if not marks or marks[-1][1] != number:
+                marks.append((self._pending_first, number))
+            self._pending_first = None
         self.pending.clear()
         self._durable_mark = durable_mark
         if self._compacted:
