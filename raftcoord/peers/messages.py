@@ -8,24 +8,25 @@ A message is a MessagePack map, the *envelope*:
     echo    the [term, number] of the request that this message responds to, or None
     body    a map with a `type` and exactly the keys that `_SCHEMAS` lists for that type
 
-Appends and their responses are most of the traffic, so they have a compact fixed layout (`AppendRequest`,
-`AppendResponse`). Release 0.1.0 does not support it.
+Appends and their responses are most of the traffic, so they are records instead (`AppendRequest`,
+`AppendResponse`), which are sent as arrays: the *fixed layout*. Release 0.1.0 knows only envelopes, so a link
+to such a replica converts them. The engine always sees the records.
 
 Invariants:
   1. A message returned by `decode` has exactly the keys and types of its schema. Anything else raises
      `FrameError`.
-  2. The entries of an append are contiguous after `prevLogIdx`, and their terms never decrease.
+  2. The entries of an append are contiguous after its previous index, and their terms never decrease.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
 
 from raftcoord.members.peer_hello import is_printable
-from raftcoord.protocol.frames import FrameError, decode_payload, encode_frame
+from raftcoord.protocol.frames import FrameError, decode_payload
 
 ENTRIES_MAX: Final = 100_000
 INDEX_MAX: Final = 2**62
@@ -69,9 +70,7 @@ _Entries: TypeAlias = Annotated[list[tuple[_Command, _Number, _Number]], msgspec
 
 
 class AppendRequest(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=1):
-    """The fixed layout of AppendEntries. Envelope and body share one term, because the sender is the
-    leader.
-    """
+    """AppendEntries (Raft, figure 2). `epoch`, `number` and `term` are as in an envelope."""
 
     epoch: _Number
     number: _Number
@@ -83,7 +82,7 @@ class AppendRequest(msgspec.Struct, array_like=True, forbid_unknown_fields=True,
 
 
 class AppendResponse(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=2):
-    """The fixed layout of an AppendEntries response."""
+    """The response to an `AppendRequest`. The leader continues at `next_index`."""
 
     epoch: _Number
     number: _Number
@@ -92,6 +91,8 @@ class AppendResponse(msgspec.Struct, array_like=True, forbid_unknown_fields=True
     next_index: Annotated[int, msgspec.Meta(ge=1, le=INDEX_MAX)]
     success: bool
 
+
+Message: TypeAlias = AppendRequest | AppendResponse | Envelope
 
 _decode_fixed: Final = msgspec.msgpack.Decoder(AppendRequest | AppendResponse).decode
 _ARRAYS: Final = frozenset(bytes((first,)) for first in range(0x90, 0xA0))
@@ -161,17 +162,16 @@ _SCHEMAS: Final[dict[str, dict[str, type | Callable[[Any], bool]]]] = {
 }
 
 
-def _check_order(body: Body) -> str | None:
-    """Return how an append violates invariant 2, or None. The follower stores its entries unchecked."""
-    expected, term = body["prevLogIdx"], body["prevLogTerm"]
-    for _, index, entry_term in body["entries"]:
-        expected += 1
-        if index != expected:
+def _check_order(index: int, term: int, entries: Sequence[Any], sender_term: int) -> str | None:
+    """Return how the entries after (index, term) violate invariant 2, or None. Followers do not check."""
+    for _, entry_index, entry_term in entries:
+        index += 1
+        if entry_index != index:
             return "entries are not contiguous"
         if entry_term < term:
             return "entry terms decrease"
         term = entry_term
-    return "an entry's term is higher than the sender's" if term > body["term"] else None
+    return "an entry's term is higher than the sender's" if term > sender_term else None
 
 
 def check(envelope: Any) -> str | None:
@@ -198,7 +198,7 @@ def check(envelope: Any) -> str | None:
         if not is_valid or (kind is int and not 0 <= value <= INDEX_MAX):
             return f"{body['type']}: bad {key}"
     if body["type"] == APPEND:
-        return _check_order(body)
+        return _check_order(body["prevLogIdx"], body["prevLogTerm"], body["entries"], body["term"])
     if body["type"] == APPEND_REPLY and body["next_node_idx"] < 1:
         return "next index below 1"
     return None
@@ -217,72 +217,70 @@ def require_valid(envelope: Any) -> Envelope:
     return checked
 
 
-def encode(envelope: Envelope, *, is_fixed: bool) -> bytes:
-    """Encode a message as a frame.
-
-    Args:
-        is_fixed: whether the receiver supports the fixed layout.
-    """
-    if is_fixed:
-        body = envelope["body"]
-        if body["type"] == APPEND:
-            return encode_frame(
-                AppendRequest(
-                    envelope["epoch"],
-                    envelope["number"],
-                    body["term"],
-                    body["commit_index"],
-                    body["prevLogIdx"],
-                    body["prevLogTerm"],
-                    body["entries"],
-                )
-            )
-        if body["type"] == APPEND_REPLY:
-            return encode_frame(
-                AppendResponse(
-                    envelope["epoch"],
-                    envelope["number"],
-                    envelope["term"],
-                    envelope["echo"],
-                    body["next_node_idx"],
-                    body["success"],
-                )
-            )
-    return encode_frame(envelope)
+def type_of(message: Message) -> str:
+    """Return the type that a message has in an envelope."""
+    kind: str = to_envelope(message)["body"]["type"]
+    return kind
 
 
-def decode(payload: bytes) -> Envelope:
+def to_envelope(message: Message) -> Envelope:
+    """Return a message as an envelope."""
+    if isinstance(message, dict):
+        return message
+    echo: list[int] | None = None
+    if isinstance(message, AppendRequest):
+        body = {
+            "type": APPEND,
+            "term": message.term,
+            "commit_index": message.commit_index,
+            "prevLogIdx": message.previous_index,
+            "prevLogTerm": message.previous_term,
+            "entries": message.entries,
+        }
+    else:
+        echo, success = list(message.echo), message.success
+        body = {
+            "type": APPEND_REPLY,
+            "next_node_idx": message.next_index,
+            "reset": not success,
+            "success": success,
+        }
+    return {
+        "term": message.term,
+        "epoch": message.epoch,
+        "number": message.number,
+        "echo": echo,
+        "body": body,
+    }
+
+
+def from_envelope(envelope: Envelope) -> Message:
+    """Return the record for a valid append or append response, and any other envelope unchanged."""
+    epoch, number, body = envelope["epoch"], envelope["number"], envelope["body"]
+    if body["type"] == APPEND:
+        previous = body["prevLogIdx"], body["prevLogTerm"]
+        return AppendRequest(epoch, number, body["term"], body["commit_index"], *previous, body["entries"])
+    if body["type"] == APPEND_REPLY:
+        term, echoed = envelope["echo"] or (0, 0)  # no leader has term 0, so none counts that response
+        echo = term, echoed
+        return AppendResponse(epoch, number, envelope["term"], echo, body["next_node_idx"], body["success"])
+    return envelope
+
+
+def decode(payload: bytes) -> Message:
     """Decode and validate a frame's payload, in either layout.
 
     Raises:
         FrameError: it is malformed.
     """
     if payload[:1] not in _ARRAYS:
-        return require_valid(decode_payload(payload))
+        return from_envelope(require_valid(decode_payload(payload)))
     try:
-        message = _decode_fixed(payload)
+        message: AppendRequest | AppendResponse = _decode_fixed(payload)
     except msgspec.MsgspecError as error:
         raise FrameError(f"malformed message: {error}") from None
-    term = message.term
-    envelope: Envelope = {"term": term, "epoch": message.epoch, "number": message.number, "echo": None}
-    if isinstance(message, AppendResponse):
-        success = message.success
-        envelope["echo"] = message.echo
-        envelope["body"] = {
-            "type": APPEND_REPLY,
-            "next_node_idx": message.next_index,
-            "reset": not success,
-            "success": success,
-        }
-        return envelope
-    envelope["body"] = body = {
-        "type": APPEND,
-        "term": term,
-        "commit_index": message.commit_index,
-        "prevLogIdx": message.previous_index,
-        "prevLogTerm": message.previous_term,
-        "entries": message.entries,
-    }
-    if (reason := _check_order(body)) is not None:
+    if isinstance(message, AppendRequest) and (
+        reason := _check_order(message.previous_index, message.previous_term, message.entries, message.term)
+    ):
         raise FrameError(reason)
-    return envelope
+    return message

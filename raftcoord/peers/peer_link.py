@@ -44,7 +44,7 @@ class PeerLink(asyncio.Protocol):
     Args:
         on_up: called with (link, the peer's hello) after the handshake.
         on_down: called with (link, reason) when the connection closes.
-        on_message: called with (peer id, envelope) for every valid message.
+        on_message: called with (peer id, message) for every valid message.
         on_fatal: called when this replica must stop, for example because it cannot store a peer's identity.
         rejection_reason: returns why the other side may not connect right now, or None.
         dial: the id of the dialled replica; empty for any replica; None on the accepting side.
@@ -57,7 +57,7 @@ class PeerLink(asyncio.Protocol):
         *,
         on_up: Callable[[PeerLink, PeerHello], None],
         on_down: Callable[[PeerLink, str], None],
-        on_message: Callable[[str, m.Envelope], None],
+        on_message: Callable[[str, m.Message], None],
         on_fatal: Callable[[BaseException], None],
         rejection_reason: Callable[[PeerHello], str | None],
         handshake: Handshake,
@@ -381,17 +381,21 @@ class PeerLink(asyncio.Protocol):
     # Messages
 
     def _on_message(self, payload: bytes) -> None:
-        envelope = m.decode(payload)
-        if envelope["epoch"] != self._peer_epoch:
+        message = m.decode(payload)
+        if (message["epoch"] if isinstance(message, dict) else message.epoch) != self._peer_epoch:
             raise FrameError("message epoch does not match this connection")
         if self.is_up:
-            self._on_peer_message(self.peer, envelope)
+            self._on_peer_message(self.peer, message)
 
-    def send(self, envelope: m.Envelope) -> None:
+    def send(self, message: m.Message) -> None:
         """Send one message; drop it if the link is not up."""
         if not self.is_up:
             return
-        envelope["epoch"] = self._own_epoch
-        self._transport.write(m.encode(envelope, is_fixed=self._uses_fixed_layout))
+        if self._uses_fixed_layout and not isinstance(message, dict):
+            message.epoch = self._own_epoch
+        else:
+            message = m.to_envelope(message)
+            message["epoch"] = self._own_epoch
+        self._transport.write(encode_frame(message))
         if self._transport.get_write_buffer_size() > WRITE_BUFFER_BYTES_MAX:
             self.close("write buffer full: the peer is not reading")

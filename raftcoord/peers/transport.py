@@ -54,7 +54,7 @@ class PeerListener(Protocol):
 
     def peer_down(self, peer: str) -> None: ...
 
-    def peer_message(self, peer: str, envelope: m.Envelope) -> None: ...
+    def peer_message(self, peer: str, message: m.Message) -> None: ...
 
     def roll_call_answered(self) -> None:
         """A peer in the roll call has refused the connection."""
@@ -172,11 +172,11 @@ class PeerTransport:
         for link in [*self._links.values(), *self._handshaking]:
             link.close(reason)
 
-    def send(self, peer: str, envelope: m.Envelope) -> None:
+    def send(self, peer: str, message: m.Message) -> None:
         """Send one message; drop it if the peer is not connected."""
         link = self._links.get(peer)
         if link is not None:
-            link.send(envelope)
+            link.send(message)
 
     def last_error(self, peer: str) -> str | None:
         """Return why the last connection to `peer` failed; None if it is up or has never failed."""

@@ -273,7 +273,7 @@ class RaftEngine:
         )
 
     def _build_handlers(self, address_book: AddressBook) -> None:
-        """Create the table that dispatches peer messages by type."""
+        """Create the table that dispatches envelopes by type."""
         recovered = self._recovered
         self._follower_reads = FollowerReadRounds(
             core=self._core,
@@ -438,10 +438,9 @@ class RaftEngine:
         if not self._running:
             return
         try:
-            needs_housekeeping, self._needs_housekeeping = (
-                self._needs_housekeeping,
-                self._needs_housekeeping and self._tick_requested,
-            )
+            needs_housekeeping = self._needs_housekeeping
+            if not self._tick_requested:  # otherwise the next turn's tick needs it too
+                self._needs_housekeeping = False
             if self._core.is_leader:
                 if needs_housekeeping:
                     self._leadership.member_changes.poll()
@@ -489,8 +488,8 @@ class RaftEngine:
 
     def _flush_outbox(self) -> None:
         waiting, self._outbox.waiting = self._outbox.waiting, []
-        for peer, envelope in waiting:
-            self._transport.send(peer, envelope)
+        for peer, message in waiting:
+            self._transport.send(peer, message)
 
     def _sync(self) -> None:
         started_at = self._clock.now()
@@ -700,38 +699,42 @@ class RaftEngine:
     def roll_call_answered(self) -> None:
         self._request_tick()
 
-    def peer_message(self, peer: str, envelope: m.Envelope) -> None:
+    def peer_message(self, peer: str, message: m.Message) -> None:
         if not self._running:
             return
-        kind = envelope["body"]["type"]
         try:
-            self._receive(peer, envelope)
-            if kind == m.APPEND:  # no other message can add or truncate a membership entry
-                self._configuration.on_log_changed()
+            self._receive(peer, message)
         except Exception as error:
             self.fail(error)
-            return
-        if kind == m.APPEND_REPLY and self._core.is_leader:
-            if self._is_redundant_ack(peer):
-                return
-        elif kind != m.APPEND or not self._elections.was_routine:
-            self._needs_housekeeping = True
-        self._tick_requested = True
-        self._wake()
 
-    def _receive(self, peer: str, envelope: m.Envelope) -> None:
-        """Dispatch a message to its handler.
+    def _receive(self, peer: str, message: m.Message) -> None:
+        """Dispatch a message to its handler, and request the turn that it needs.
 
         Raises:
             FatalError: the message conflicts with committed entries, or says that this replica was removed or
                 rolled back.
         """
-        body = envelope["body"]
-        handle = self._handlers.get(body["type"])
         # An inactive replica may be running on a rolled-back directory, and have forgotten a vote or an
         # acknowledged entry. It must not be part of any quorum yet (invariant 4).
-        if handle is not None and (self._elections.is_active or body["type"] in _ACCEPTED_WHILE_INACTIVE):
-            handle(peer, envelope, body)
+        if not self._elections.is_active and m.type_of(message) not in _ACCEPTED_WHILE_INACTIVE:
+            is_routine = False
+        elif isinstance(message, m.AppendResponse):
+            self._replication.on_append_reply(peer, message)
+            is_routine = self._core.is_leader
+            if is_routine and not self._tick_requested and self._is_redundant_ack(peer):
+                return
+        elif isinstance(message, m.AppendRequest):
+            self._follower.on_append(peer, message)
+            self._configuration.on_log_changed()  # no other message can add or truncate a membership entry
+            is_routine = self._elections.was_routine
+        else:
+            if (handle := self._handlers.get(message["body"]["type"])) is not None:
+                handle(peer, message, message["body"])
+            is_routine = False
+        if not is_routine:
+            self._needs_housekeeping = True
+        self._tick_requested = True
+        self._wake()
 
     def _on_read_index(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
         self._leader_reads.on_read_index_request(
@@ -743,8 +746,8 @@ class RaftEngine:
         committed.
         """
         return (
-            self._replication.is_up_to_date(peer)
-            and not (self._leader_reads.in_flight or self._outbox.waiting)
+            not (self._leader_reads.in_flight or self._outbox.waiting)
+            and self._replication.is_up_to_date(peer)
             and self._leadership.transfer is None
             and self._leadership.member_changes.is_idle
         )

@@ -26,6 +26,7 @@ from raftcoord.raft.outbox import Outbox
 from raftcoord.raft.pysyncobj_adapter import RaftCore
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.journal.memory_log import Entry
 from raftcoord.storage.snapshot.store import SnapshotDamaged, SnapshotMeta, SnapshotReceiver, SnapshotStore
 
 logger = logging.getLogger(__name__)
@@ -40,7 +41,7 @@ class Follower:
 
     Attributes:
         is_installing: whether a fully received snapshot is being installed.
-        handlers: the handlers of the leader's messages, by message type.
+        handlers: the handlers of the leader's envelopes, by message type.
     """
 
     def __init__(
@@ -64,10 +65,7 @@ class Follower:
         self._receiver: SnapshotReceiver | None = None
         self._sender_name: str  # the peer that `_receiver` is receiving from
         self.is_installing = False
-        self.handlers: dict[str, m.Handler] = {
-            m.APPEND: self._on_append,
-            m.SNAPSHOT_CHUNK: self._on_snapshot_chunk,
-        }
+        self.handlers: dict[str, m.Handler] = {m.SNAPSHOT_CHUNK: self._on_snapshot_chunk}
 
     def __repr__(self) -> str:
         return f"<Follower installing={self.is_installing} receiver={self._receiver}>"
@@ -77,18 +75,19 @@ class Follower:
         """Whether no snapshot is being received or installed."""
         return not self.is_installing and self._receiver is None
 
-    def _on_append(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
-        if not self._elections.accept_leader(peer, body["term"], committed=body["commit_index"]):
+    def on_append(self, peer: str, request: m.AppendRequest) -> None:
+        """Handle an append, and queue the response."""
+        if not self._elections.accept_leader(peer, request.term, committed=request.commit_index):
             return
         # The install ends by resetting the log. An entry accepted now would count towards a commit on the
         # leader and then be discarded here (invariant 6).
         if self.is_installing:
-            reply = append_reply(self._journal.last_index + 1, success=False)
+            next_index, success = self._journal.last_index + 1, False
         else:
-            reply = append_entries(self._journal, peer, body)
-            if self._receiver is not None and reply["success"]:
+            next_index, success = append_entries(self._journal, peer, request)
+            if self._receiver is not None and success:
                 self.abort_snapshot_receive()  # it came from an earlier leader with a shorter log
-        self._outbox.put(peer, reply, [body["term"], envelope["number"]])
+        self._outbox.put_append_reply(peer, request, next_index, success)
 
     # Snapshots
 
@@ -180,29 +179,45 @@ class Follower:
         self._on_installed(meta)
 
 
-def append_entries(journal: Journal, leader: str, body: m.Body) -> m.Body:
-    """Handle AppendEntries: store missing entries, advance the commit index, and return the response.
+def append_entries(journal: Journal, leader: str, request: m.AppendRequest) -> tuple[int, bool]:
+    """Handle AppendEntries: store missing entries, and advance the commit index.
+
+    Returns:
+        The index at which the leader should continue, and whether the append was accepted.
 
     Raises:
         FatalError: the append conflicts with a committed entry.
     """
-    log, commit = journal.entries, journal.commit_index
-    first, last = log[0][1], log[-1][1]
-    previous, entries = body["prevLogIdx"], body["entries"]
+    previous, entries = request.previous_index, request.entries
+    commit, last = journal.commit_index, journal.last_index
     # The consistency check (Raft, 5.3): accept entries only after one that matches the leader's log.
     # Otherwise a deposed leader's entry could stay below them and be committed along with them.
     if previous > last:
-        return append_reply(last + 1, success=False)
-    if previous > commit and log[previous - first][2] != body["prevLogTerm"]:
-        return append_reply(commit + 1, success=False)  # committed entries always match: resume there
-    match, matched_count = previous, 0
-    for _, index, term in entries:
-        if index > commit and (index > last or log[index - first][2] != term):
+        return last + 1, False
+    if previous > commit and journal.term_at(previous) != request.previous_term:
+        return commit + 1, False  # committed entries always match: resume there
+    for command, index, term in entries if previous == last else _resolve_overlap(journal, leader, request):
+        journal.add(command, index, term)
+    # Commit and acknowledge only up to `match` (invariants 2 and 3). If our entry 8 is from a deposed leader,
+    # a heartbeat that matches at 7 and carries commit index 8 must not commit it.
+    match = previous + len(entries)
+    if request.commit_index > commit and match > commit:
+        journal.commit_index = min(request.commit_index, match)
+    return match + 1, True
+
+
+def _resolve_overlap(journal: Journal, leader: str, request: m.AppendRequest) -> list[Entry]:
+    """Truncate the log at its first conflict with an append, and return the entries that it then lacks."""
+    commit, last = journal.commit_index, journal.last_index
+    match = request.previous_index
+    for _, index, term in request.entries:
+        if index > commit and (index > last or journal.term_at(index) != term):
             break
-        match, matched_count = index, matched_count + 1
+        match += 1
+    missing = request.entries[match - request.previous_index :]
     # Truncate only at a conflict (invariant 1). If we acknowledged entries 5 to 9 and then get a resent
     # append with only 5 and 6, cutting the log after 6 would lose entries that the leader has counted.
-    if matched_count < len(entries):
+    if missing and match < last:
         # Leader completeness (Raft, 5.4) rules this out unless a replica has lost durable state. Stop rather
         # than overwrite an acknowledged write.
         if match < commit:
@@ -210,17 +225,5 @@ def append_entries(journal: Journal, leader: str, body: m.Body) -> m.Body:
                 f"leader {leader} tried to overwrite committed entry {match + 1} (commit index "
                 f"{commit}): this replica's log and the leader's log have diverged"
             )
-        if match < last:
-            journal.truncate(match + 1 - first)
-        for entry in entries[matched_count:]:
-            journal.add(*entry)
-        match = entries[-1][1]
-    # Commit and acknowledge only up to `match` (invariants 2 and 3). If our entry 8 is from a deposed leader,
-    # a heartbeat that matches at 7 and carries commit index 8 must not commit it.
-    journal.commit_index = max(commit, min(body["commit_index"], match))
-    return append_reply(match + 1, success=True)
-
-
-def append_reply(next_index: int, *, success: bool) -> m.Body:
-    """Build an append response that tells the leader to continue at `next_index`."""
-    return {"type": m.APPEND_REPLY, "next_node_idx": next_index, "reset": not success, "success": success}
+        journal.truncate(match + 1 - journal.first_index)
+    return missing

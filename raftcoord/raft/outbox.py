@@ -6,25 +6,22 @@ Only appends may be sent before the sync: the leader writes to its disk in paral
 
 from __future__ import annotations
 
-from typing import Final
-
 from raftcoord.peers import messages as m
 from raftcoord.raft.pysyncobj_adapter import RaftCore
-
-_NUMBERED: Final = (m.APPEND, m.SNAPSHOT_CHUNK)
+from raftcoord.storage.journal.memory_log import Entry
 
 
 class Outbox:
-    """Outgoing messages, in send order.
+    """Outgoing messages, in send order. Their epoch is 0 until a link sends them.
 
     Attributes:
-        waiting: the queued (peer, envelope) pairs.
+        waiting: the queued (peer, message) pairs.
         number: the sequence number of the latest append or snapshot chunk.
     """
 
     def __init__(self, core: RaftCore) -> None:
-        self._core = core  # supplies the term of each envelope
-        self.waiting: list[tuple[str, m.Envelope]] = []
+        self._core = core  # supplies the term of each message
+        self.waiting: list[tuple[str, m.Message]] = []
         self.number = 0
 
     def __repr__(self) -> str:
@@ -36,13 +33,35 @@ class Outbox:
         return not self.waiting
 
     def put(self, peer: str, body: m.Body, echo: list[int] | None = None) -> int:
-        """Queue a message and return the latest sequence number. Appends and chunks take a new number.
+        """Queue an envelope and return the latest sequence number. A snapshot chunk takes a new number.
 
         Args:
             echo: the [term, number] of the request, if this message is a response.
         """
-        if body["type"] in _NUMBERED:
+        if body["type"] == m.SNAPSHOT_CHUNK:
             self.number += 1
         envelope = {"term": self._core.term, "epoch": 0, "number": self.number, "echo": echo, "body": body}
         self.waiting.append((peer, envelope))
         return self.number
+
+    def put_append(
+        self, peer: str, commit_index: int, previous_index: int, previous_term: int, entries: list[Entry]
+    ) -> int:
+        """Queue an append, and return its new sequence number."""
+        number = self.number = self.number + 1
+        self.waiting.append(
+            (
+                peer,
+                m.AppendRequest(
+                    0, number, self._core.term, commit_index, previous_index, previous_term, entries
+                ),
+            )
+        )
+        return number
+
+    def put_append_reply(self, peer: str, request: m.AppendRequest, next_index: int, success: bool) -> None:
+        """Queue the response to an append."""
+        echo = request.term, request.number
+        self.waiting.append(
+            (peer, m.AppendResponse(0, self.number, self._core.term, echo, next_index, success))
+        )

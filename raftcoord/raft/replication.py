@@ -165,7 +165,7 @@ class Replication:
         heartbeat_at: when the next heartbeat is due.
         is_sole_voter: whether no other member is a voter.
         connected: the ids of the connected replicas, including non-members.
-        handlers: the handlers of follower responses, by message type.
+        handlers: the handlers of the followers' envelopes, by message type.
     """
 
     def __init__(
@@ -196,8 +196,7 @@ class Replication:
         self.connected: set[str] = set()
         self._refused_index = 0  # the last snapshot that a follower rejected
         self.handlers: dict[str, m.Handler] = {
-            m.APPEND_REPLY: self._on_response,
-            m.SNAPSHOT_REPLY: self._on_response,
+            m.SNAPSHOT_REPLY: self._on_snapshot_response,
             m.SNAPSHOT_REFUSED: self._on_snapshot_refused,
             m.LOG_REPAIRED: self._on_log_repaired,
         }
@@ -319,6 +318,8 @@ class Replication:
     def advance_commit_index(self) -> None:
         """The commit rule: advance commitIndex to the highest index that a quorum holds (invariant 5)."""
         journal = self._journal
+        if journal.commit_index == journal.last_index:
+            return
         match_indexes = sorted([self._progress[peer].match_index for peer in self._voters])
         # `_voters` excludes the leader, which holds every entry. The upper median completes a quorum.
         index = match_indexes[len(match_indexes) // 2] if match_indexes else journal.last_index
@@ -369,9 +370,10 @@ class Replication:
         last = self._journal.last_index
         for peer in self._peers:
             progress = self._progress[peer]
-            if progress.next_index > last and not (heartbeat or progress.snapshot_index or progress.sender):
-                continue
-            if peer in self.connected and not self._send_to(peer) and heartbeat:
+            if progress.next_index > last and not (progress.snapshot_index or progress.sender):
+                if heartbeat and peer in self.connected:  # it has been sent the whole log
+                    self._send_append(peer, [], last)
+            elif peer in self.connected and not self._send_to(peer) and heartbeat:
                 self._send_append(peer, [], self._heartbeat_position(peer))
 
     def send_commit_index(self, peer: str) -> None:
@@ -392,15 +394,18 @@ class Replication:
         sent.
         """
         progress, log = self._progress[peer], self._journal.entries
-        first, last = log[0][1], log[-1][1]
-        is_plain = progress.state is _REPLICATE and not (progress.in_flight or progress.snapshot_index)
+        command, last, _ = entry = log[-1]
         # Fast path for the usual turn: exactly one new entry.
-        if is_plain and first < progress.next_index == last:
-            progress.in_flight.append((self._send_append(peer, [log[-1]], last - 1), len(log[-1][0])))
+        if (
+            progress.next_index == last > log[0][1]
+            and progress.state is _REPLICATE
+            and not (progress.in_flight or progress.snapshot_index)
+        ):
+            progress.in_flight.append((self._send_append(peer, [entry], last - 1), len(command)))
             progress.next_index = last + 1
             return True
         next_index = min(progress.next_index, last + 1)
-        if next_index <= first:
+        if next_index <= log[0][1]:
             progress.state = ProgressState.SNAPSHOT
             return self._send_snapshot(peer, progress)
         if progress.state is ProgressState.SNAPSHOT:
@@ -439,19 +444,9 @@ class Replication:
         return entries, size_bytes
 
     def _send_append(self, peer: str, entries: list[Entry], previous: int) -> int:
-        number = self._outbox.put(
-            peer,
-            {
-                "type": m.APPEND,
-                "term": self._core.term,
-                "commit_index": self._journal.commit_index,
-                "prevLogIdx": previous,
-                "prevLogTerm": self._journal.term_at(previous),
-                "entries": entries,
-            },
-        )
         progress = self._progress[peer]
-        progress.sent_commit_index = self._journal.commit_index
+        commit = progress.sent_commit_index = self._journal.commit_index
+        number = self._outbox.put_append(peer, commit, previous, self._journal.term_at(previous), entries)
         if self._acked_before_restart and previous > self._acked_before_restart.get(peer, previous):
             progress.first_append_past_acked = progress.first_append_past_acked or number
         return number
@@ -477,13 +472,10 @@ class Replication:
 
     # Responses
 
-    def _on_response(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
+    def _on_snapshot_response(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
         echo = envelope["echo"]
-        # Invariant 6. Otherwise: r2 acknowledges our entry 9 in term 2, another leader replaces it in term 3,
-        # we lead again in term 4, and the delayed response counts for a different entry 9.
-        if self._core.is_leader and echo is not None and echo[0] == self._core.term:
-            handle = self.on_append_reply if body["type"] == m.APPEND_REPLY else self.on_snapshot_reply
-            handle(peer, echo[1], body)
+        if self._core.is_leader and echo is not None and echo[0] == self._core.term:  # invariant 6
+            self.on_snapshot_reply(peer, echo[1], body)
 
     def _on_log_repaired(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
         """Accept that a follower lost acknowledged entries in a repair. Its vote floor keeps them safe."""
@@ -495,16 +487,21 @@ class Replication:
         self._refused_index = body["index"]
         self.reset_progress(peer)
 
-    def on_append_reply(self, peer: str, number: int, body: m.Body) -> None:
-        """Handle a follower's response to append `number`. Responses from non-members are ignored."""
-        progress, next_index = self._progress.get(peer), body["next_node_idx"]
+    def on_append_reply(self, peer: str, response: m.AppendResponse) -> None:
+        """Handle a follower's response to an append. Responses from non-members are ignored."""
+        term, number = response.echo
+        # Invariant 6. Otherwise: r2 acknowledges our entry 9 in term 2, another leader replaces it in term 3,
+        # we lead again in term 4, and the delayed response counts for a different entry 9.
+        if not self._core.is_leader or term != self._core.term:
+            return
+        progress, next_index = self._progress.get(peer), response.next_index
         if progress is None:
             return
         # No valid response points past our log. Counting it would commit entries that the peer lacks.
         if next_index > self._journal.last_index + 1:
             logger.error("reply_beyond_log peer=%s next_index=%d", peer, next_index)
             return
-        if not body["success"]:
+        if not response.success:
             self._on_append_rejected(peer, progress, number, next_index)
             return
         if self._acked_before_restart and next_index > self._acked_before_restart.get(peer, 0):
@@ -587,8 +584,13 @@ class Replication:
 
     def quorum_acked(self, number: int) -> bool:
         """Whether a quorum, including this replica, has responded to append `number` or a later one."""
-        count = 1 + sum(self._progress[peer].acked_number >= number for peer in self._voters)
-        return 2 * count > len(self._voters) + 1
+        missing = (len(self._voters) + 1) // 2  # `_voters` excludes this replica
+        for peer in self._voters:
+            if self._progress[peer].acked_number >= number:
+                missing -= 1
+                if not missing:
+                    break
+        return not missing
 
     def forms_quorum_with(self, peer: str) -> bool:
         """Whether this replica and `peer` alone are a quorum of the voters."""

@@ -120,11 +120,11 @@ class _Links:
         self.refused_count = 0
         self.is_open = True
 
-    def send(self, peer: str, envelope: m.Envelope) -> None:
+    def send(self, peer: str, message: m.Message) -> None:
         if self.is_open:
-            frame = encode_frame(envelope)
-            (message,) = FrameDecoder(_FRAME_BYTES_MAX).feed(frame)
-            self._world.send(self._name, peer, cast(Message, message))
+            frame = encode_frame(m.to_envelope(message))
+            (envelope,) = FrameDecoder(_FRAME_BYTES_MAX).feed(frame)
+            self._world.send(self._name, peer, cast(Message, envelope))
 
     def close_links(self, reason: str) -> None:
         self.is_open = False
@@ -223,7 +223,7 @@ class OurReplica:
 
     def receive(self, sender: str, message: Message) -> None:
         m.require_valid(message)
-        self.world.loop.call_soon(self.engine.peer_message, sender, message)
+        self.world.loop.call_soon(self.engine.peer_message, sender, m.from_envelope(message))
         self.world.drain()
 
     def link_up(self, peer: str) -> None:

@@ -148,8 +148,9 @@ class Node:
     def fail(self, error: BaseException) -> None:
         self.events.append(f"failed {type(error).__name__}")
 
-    def peer_message(self, peer: str, envelope: m.Envelope) -> None:
+    def peer_message(self, peer: str, message: m.Message) -> None:
         assert peer in self.up
+        envelope = m.to_envelope(message)
         if envelope["body"]["type"] != m.PING:
             self.received.append(envelope)
 

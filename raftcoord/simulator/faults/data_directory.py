@@ -17,7 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftcoord.peers import messages as m
-from raftcoord.peers.messages import Envelope
+from raftcoord.peers.messages import Message, to_envelope
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.simulator.checked_host import CheckedHost
 from raftcoord.simulator.faults.bit_rot import BOOT_HISTORY_PATH, IDENTITY_PATH
@@ -40,11 +40,12 @@ def forbid_participation(host: str, server: ReplicaServer, fail: Callable[[Viola
     transport = server._engine._transport
     send = transport.send
 
-    def watched(peer: str, envelope: Envelope) -> None:
+    def watched(peer: str, message: Message) -> None:
+        envelope = to_envelope(message)
         if envelope["body"]["type"] in _PARTICIPATION_MESSAGES:
             text = f"{host} must stay inactive, but sends {envelope['body']!r:.200} to {peer}"
             fail(Violation("rollback detection", text))
-        send(peer, envelope)
+        send(peer, message)
 
     setattr(transport, "send", watched)  # noqa: B010
 

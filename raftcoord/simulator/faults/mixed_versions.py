@@ -157,13 +157,13 @@ def emulate_first_release(server: ReplicaServer, fail: Callable[[Violation], Non
     def first_blank(**options: Any) -> bytes:
         return without_later_fields(make_blank(**options))
 
-    def first_message(peer: str, envelope: m.Envelope) -> None:
-        kind = envelope["body"]["type"]
+    def first_message(peer: str, message: m.Message) -> None:
+        kind = m.type_of(message)
         if kind in _NEGOTIATED_MESSAGES:
             fail(Violation("mixed releases", f"{peer} sends {kind} to a replica of the first release"))
         if kind in _UNKNOWN_TO_FIRST:
             raise FrameError(f"unknown type {kind!r}")
-        peer_message(peer, envelope)
+        peer_message(peer, message)
 
     setattr(handshake, "make_hello", first_hello)  # noqa: B010
     setattr(handshake, "make_anonymous_hello", first_blank)  # noqa: B010

@@ -270,7 +270,8 @@ def watch_engine(
     _watch_reads(view, checks, check)
     send, count_vote = view.engine._transport.send, view._core.count_vote
 
-    def watched_send(peer: str, envelope: m.Envelope) -> None:
+    def watched_send(peer: str, message: m.Message) -> None:
+        envelope = m.to_envelope(message)
         check(checks.on_send, view, peer, envelope)
         if envelope["body"]["type"] == m.REMOVED:
             check(checks.voter_tracker.check_removal_notice, view.name, peer, view.commit_index)
@@ -278,7 +279,7 @@ def watch_engine(
             check(confirmations.on_read_index_reply, peer, envelope)
         confirmations.on_sent(envelope)
         on_message(view.name, peer, envelope)
-        send(peer, envelope)
+        send(peer, message)
 
     def watched_count(voter: str, vote: m.Body) -> None:
         check(checks.on_vote_counted, view, voter, vote["term"])
@@ -312,11 +313,12 @@ def _watch_barriers(
             check(confirmations.require_quorum, pending.pop(id(token))[1], "passes a read barrier")
         return events
 
-    def watched_message(peer: str, envelope: m.Envelope) -> None:
+    def watched_message(peer: str, message: m.Message) -> None:
+        envelope = m.to_envelope(message)
         confirmations.on_received(peer, envelope)
         coverage_marks.on_received(view, envelope)
         was_active = is_active(view)
-        receive(peer, envelope)
+        receive(peer, message)
         if was_active and envelope["body"]["type"] == m.PRE_VOTE:
             check(_require_pre_vote_reply, view, peer)
 
@@ -350,9 +352,7 @@ def _watch_reads(view: EngineView, checks: RaftChecks, check: Callable[..., None
 
 def _require_pre_vote_reply(view: EngineView, peer: str) -> None:
     """Check that a replica replies to a pre-vote request, even from an unknown or non-voting peer."""
-    recipients = [
-        to for to, envelope in view.engine._outbox.waiting if envelope["body"]["type"] == m.PRE_VOTE_REPLY
-    ]
+    recipients = [to for to, message in view.engine._outbox.waiting if m.type_of(message) == m.PRE_VOTE_REPLY]
     if peer not in recipients:
         raise Violation(
             "candidates get responses", f"{view.name} does not reply to the pre-vote request of {peer}"

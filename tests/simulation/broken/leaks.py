@@ -175,10 +175,10 @@ def log_retained_after_follower_catches_up() -> Iterator[None]:
     """
     on_append_reply = Replication.on_append_reply
 
-    def broken(replication: Any, peer: str, number: int, body: Any) -> None:
+    def broken(replication: Any, peer: str, response: Any) -> None:
         progress = replication._progress.get(peer)
         before = 0 if progress is None else progress.snapshot_index
-        on_append_reply(replication, peer, number, body)
+        on_append_reply(replication, peer, response)
         if before:
             progress.snapshot_index = before
 

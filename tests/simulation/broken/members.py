@@ -16,6 +16,7 @@ from raftcoord.members.admission import Admission
 from raftcoord.members.bootstrap import Bootstrap
 from raftcoord.members.membership import Membership
 from raftcoord.members.membership_log import MembershipLog
+from raftcoord.peers import messages as m
 from raftcoord.peers.boot_id_relay import BootIdRelay
 from raftcoord.peers.handshake import Handshake
 from raftcoord.peers.transport import PeerTransport
@@ -109,10 +110,11 @@ def learners_refuse_their_vote() -> Iterator[None]:
     """A replica that is not a voter in its own log ignores candidates, whose logs may say it is."""
     receive = RaftEngine._receive
 
-    def broken(engine: Any, peer: str, envelope: Any) -> None:
-        is_asked = envelope["body"]["type"] in ("pre_vote", "request_vote")
-        if engine._elections.is_voter or not is_asked:
-            receive(engine, peer, envelope)
+    def broken(engine: Any, peer: str, message: Any) -> None:
+        if engine._elections.is_voter or m.type_of(message) not in (m.PRE_VOTE, m.VOTE_REQUEST):
+            receive(engine, peer, message)
+        else:
+            engine._request_tick()
 
     with patched(RaftEngine, _receive=broken):
         yield
@@ -123,9 +125,11 @@ def unknown_candidates_ignored() -> Iterator[None]:
     """A replica ignores peers that are not members in its own log."""
     receive = RaftEngine._receive
 
-    def broken(engine: Any, peer: str, envelope: Any) -> None:
+    def broken(engine: Any, peer: str, message: Any) -> None:
         if engine._recovered.membership_log.latest.find(peer) is not None:
-            receive(engine, peer, envelope)
+            receive(engine, peer, message)
+        else:
+            engine._request_tick()
 
     with patched(RaftEngine, _receive=broken):
         yield

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from msgspec.structs import replace
+
 from broken.deep_backtrack import cautious_leader
 from broken.registry import patched, variant
 from raftcoord.raft import applier, follower, replication
@@ -19,13 +21,13 @@ from raftcoord.raft.replication import Replication
 def truncate_on_match() -> Iterator[None]:
     """A follower truncates its log after the previous entry of every append, even if the rest matches."""
 
-    def broken(journal: Any, leader: str, body: Any) -> Any:
-        first, last, previous = journal.first_index, journal.last_index, body["prevLogIdx"]
-        if first <= previous <= last and journal.term_at(previous) == body["prevLogTerm"]:
+    def broken(journal: Any, leader: str, request: Any) -> Any:
+        first, last, previous = journal.first_index, journal.last_index, request.previous_index
+        if first <= previous <= last and journal.term_at(previous) == request.previous_term:
             journal.truncate(previous + 1 - first)
-            for entry in body["entries"]:
+            for entry in request.entries:
                 journal.add(*entry)
-        return append_entries(journal, leader, body)
+        return append_entries(journal, leader, request)
 
     with cautious_leader(), patched(follower, append_entries=broken):
         yield
@@ -35,10 +37,10 @@ def truncate_on_match() -> Iterator[None]:
 def previous_entry_not_compared() -> Iterator[None]:
     """A follower accepts an append although the term of the previous entry differs."""
 
-    def broken(journal: Any, leader: str, body: Any) -> Any:
-        if journal.first_index <= body["prevLogIdx"] <= journal.last_index:
-            body = {**body, "prevLogTerm": journal.term_at(body["prevLogIdx"])}
-        return append_entries(journal, leader, body)
+    def broken(journal: Any, leader: str, request: Any) -> Any:
+        if journal.first_index <= request.previous_index <= journal.last_index:
+            request = replace(request, previous_term=journal.term_at(request.previous_index))
+        return append_entries(journal, leader, request)
 
     with patched(follower, append_entries=broken):
         yield
@@ -48,9 +50,9 @@ def previous_entry_not_compared() -> Iterator[None]:
 def success_beyond_verified() -> Iterator[None]:
     """A follower reports that its whole log matches, although only a prefix was compared."""
 
-    def broken(journal: Any, leader: str, body: Any) -> Any:
-        reply = append_entries(journal, leader, body)
-        return {**reply, "next_node_idx": journal.last_index + 1} if reply["success"] else reply
+    def broken(journal: Any, leader: str, request: Any) -> Any:
+        next_index, success = append_entries(journal, leader, request)
+        return journal.last_index + 1 if success else next_index, success
 
     with cautious_leader(), patched(follower, append_entries=broken):
         yield
@@ -60,11 +62,11 @@ def success_beyond_verified() -> Iterator[None]:
 def commit_past_match() -> Iterator[None]:
     """A follower adopts the leader's commit index, even beyond the verified prefix of its log."""
 
-    def broken(journal: Any, leader: str, body: Any) -> Any:
-        reply = append_entries(journal, leader, body)
-        if reply["success"]:
-            journal.commit_index = max(journal.commit_index, min(body["commit_index"], journal.last_index))
-        return reply
+    def broken(journal: Any, leader: str, request: Any) -> Any:
+        next_index, success = append_entries(journal, leader, request)
+        if success:
+            journal.commit_index = max(journal.commit_index, min(request.commit_index, journal.last_index))
+        return next_index, success
 
     with cautious_leader(), patched(follower, append_entries=broken):
         yield
@@ -73,12 +75,12 @@ def commit_past_match() -> Iterator[None]:
 @variant
 def term_check_skipped() -> Iterator[None]:
     """A follower accepts appends from the leader of an earlier term."""
-    on_append = Follower._on_append
+    on_append = Follower.on_append
 
-    def broken(self: Any, peer: str, envelope: Any, body: Any) -> None:
-        on_append(self, peer, envelope, {**body, "term": max(body["term"], self._core.term)})
+    def broken(self: Any, peer: str, request: Any) -> None:
+        on_append(self, peer, replace(request, term=max(request.term, self._core.term)))
 
-    with patched(Follower, _on_append=broken):
+    with patched(Follower, on_append=broken):
         yield
 
 
@@ -87,8 +89,8 @@ def rejected_append_counted_as_match() -> Iterator[None]:
     """The leader treats a rejected append as acknowledging all entries before the index that it names."""
     on_reply = Replication.on_append_reply
 
-    def broken(self: Any, peer: str, number: int, body: Any) -> None:
-        on_reply(self, peer, number, {**body, "success": True})
+    def broken(self: Any, peer: str, response: Any) -> None:
+        on_reply(self, peer, replace(response, success=True))
 
     with patched(Replication, on_append_reply=broken):
         yield

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcoord.peers import messages as m
-from raftcoord.protocol.frames import HEADER_BYTES, FrameError
+from raftcoord.protocol.frames import HEADER_BYTES, FrameError, encode_frame
 
 APPEND = {
     "type": m.APPEND,
@@ -139,7 +139,7 @@ def test_peer_message_string_map_rejects_other_types_and_excess_entries(kind: st
 )
 def test_append_with_malformed_entries_is_rejected(entries: Any, reason: str) -> None:
     assert reason in str(m.check(envelope({**APPEND, "entries": entries})))
-    fields = msgpack.unpackb(payload_of(m.encode(LEADER_APPEND, is_fixed=True)))
+    fields = msgpack.unpackb(payload_of(encode(LEADER_APPEND, is_fixed=True)))
     with pytest.raises(FrameError):
         m.decode(msgpack.packb([*fields[:-1], entries]))
 
@@ -179,6 +179,11 @@ REPLIES = [
 ]
 
 
+def encode(message: m.Envelope, *, is_fixed: bool) -> bytes:
+    record = m.from_envelope(message)
+    return encode_frame(record if is_fixed else m.to_envelope(record))
+
+
 def payload_of(frame: bytes) -> bytes:
     return frame[HEADER_BYTES:]
 
@@ -186,22 +191,31 @@ def payload_of(frame: bytes) -> bytes:
 @pytest.mark.parametrize("message", [LEADER_APPEND, *REPLIES, *map(envelope, BODIES[2:])], ids=str)
 @pytest.mark.parametrize("is_fixed", [True, False])
 def test_peer_message_encoding_round_trips(message: dict[str, Any], is_fixed: bool) -> None:
-    arrived = m.decode(payload_of(m.encode(message, is_fixed=is_fixed)))
-    assert msgpack.unpackb(msgpack.packb(arrived)) == message  # an entry may be a tuple or a list
+    arrived = m.decode(payload_of(encode(message, is_fixed=is_fixed)))
+    assert type(arrived) is type(m.from_envelope(message))
+    assert (
+        msgpack.unpackb(msgpack.packb(m.to_envelope(arrived))) == message
+    )  # an entry may be a tuple or a list
+
+
+def test_append_reply_without_echo_responds_to_no_term() -> None:
+    arrived = m.decode(msgpack.packb({**REPLIES[0], "echo": None}))
+    assert isinstance(arrived, m.AppendResponse)
+    assert arrived.echo == (0, 0)
 
 
 def test_only_appends_and_append_replies_use_fixed_layout() -> None:
     for message in (LEADER_APPEND, *REPLIES):
-        assert type(msgpack.unpackb(payload_of(m.encode(message, is_fixed=True)))) is list
-        assert type(msgpack.unpackb(payload_of(m.encode(message, is_fixed=False)))) is dict
+        assert type(msgpack.unpackb(payload_of(encode(message, is_fixed=True)))) is list
+        assert type(msgpack.unpackb(payload_of(encode(message, is_fixed=False)))) is dict
     for body in BODIES[2:]:
-        assert type(msgpack.unpackb(payload_of(m.encode(envelope(body), is_fixed=True)))) is dict
+        assert type(msgpack.unpackb(payload_of(encode(envelope(body), is_fixed=True)))) is dict
 
 
 @pytest.mark.parametrize("message", [LEADER_APPEND, REPLIES[0]], ids=["append", "answer"])
 @pytest.mark.parametrize("wrong", [-1, 2**62 + 1, 2**64 - 1, 1.5, None, "text", {}, []], ids=str)
 def test_fixed_layout_decoder_validates_every_field(message: dict[str, Any], wrong: object) -> None:
-    fields = msgpack.unpackb(payload_of(m.encode(message, is_fixed=True)))
+    fields = msgpack.unpackb(payload_of(encode(message, is_fixed=True)))
     for place in range(len(fields)):
         if not (type(fields[place]) is list and wrong == []):  # an append without entries is a heartbeat
             with pytest.raises(FrameError):
@@ -210,7 +224,7 @@ def test_fixed_layout_decoder_validates_every_field(message: dict[str, Any], wro
 
 @pytest.mark.parametrize("message", [LEADER_APPEND, REPLIES[0]], ids=["append", "answer"])
 def test_fixed_layout_decoder_rejects_wrong_field_count(message: dict[str, Any]) -> None:
-    payload = payload_of(m.encode(message, is_fixed=True))
+    payload = payload_of(encode(message, is_fixed=True))
     fields = msgpack.unpackb(payload)
     longer, shorter = msgpack.packb([*fields, 1]), msgpack.packb(fields[:-1])
     for wrong in (longer, shorter, payload + b"\0", payload[:-1], b"\x90", b""):
@@ -219,6 +233,6 @@ def test_fixed_layout_decoder_rejects_wrong_field_count(message: dict[str, Any])
 
 
 def test_fixed_layout_decoder_rejects_huge_announced_entry_count() -> None:
-    fields = payload_of(m.encode(envelope({**APPEND, "entries": []}), is_fixed=True))
+    fields = payload_of(encode(envelope({**APPEND, "entries": []}), is_fixed=True))
     with pytest.raises(FrameError):
         m.decode(fields[:-1] + b"\xdd\xff\xff\xff\xff")

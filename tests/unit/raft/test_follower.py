@@ -179,7 +179,7 @@ def test_append_from_diverged_leader_stops_follower(follower: Follower) -> None:
     body = {**APPEND, "entries": [[b"\x00w", 10, 5]]}
     envelope = {"term": TERM, "epoch": 0, "number": 99, "echo": None, "body": body}
     with pytest.raises(FatalError, match="diverged"):
-        follower.replica.engine._receive("A", envelope)
+        follower.replica.engine._receive("A", m.from_envelope(envelope))
     assert follower.terms == [0, 4, 4]
 
 

@@ -85,8 +85,8 @@ def test_2_lost_append_triggers_one_resend_despite_repeated_rejections(led_by_a:
 def test_append_reply_beyond_log_end_is_ignored(led_by_a: World) -> None:
     replication = led_by_a["A"].engine._replication
     before = led_by_a["A"].match_index("B")
-    body = {"type": m.APPEND_REPLY, "next_node_idx": 10**6, "reset": False, "success": True}
-    replication.on_append_reply("B", 1, body)
+    term = led_by_a["A"].term
+    replication.on_append_reply("B", m.AppendResponse(0, 0, term, (term, 1), next_index=10**6, success=True))
     assert led_by_a["A"].match_index("B") == before
 
 

@@ -193,7 +193,7 @@ async def test_read_index_fast_path_requires_ready_leader_same_term_and_voter(
     reads.on_read_index_request(status.id, status.term, 1, is_ready=False)
     reads.on_read_index_request(status.id, status.term + 1, 2, is_ready=True)
     reads.on_read_index_request("a learner", status.term, 3, is_ready=True)
-    assert [each["body"] for _, each in outbox.waiting] == [
+    assert [m.to_envelope(each)["body"] for _, each in outbox.waiting] == [
         {"type": m.READ_INDEX_REPLY, "number": 1, "index": 0}
     ]
     assert [question.number for question in reads.queued] == [2, 3]
