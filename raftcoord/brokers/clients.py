@@ -8,8 +8,6 @@ Invariants:
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Iterator
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
@@ -118,13 +116,18 @@ def _default_address() -> str:
     return address
 
 
-@contextlib.contextmanager
-def raise_outages_as(kind: type[Exception] = ConnectionError) -> Iterator[None]:
+class raise_outages_as:  # noqa: N801  # like `contextlib.suppress`; cheaper than a generator
     """Re-raise transient errors as `kind`. Rejections propagate unchanged.
 
     Most outage errors are a `TimeoutError`, which Celery's event loops would mistake for "no message yet".
     """
-    try:
-        yield
-    except OUTAGES as error:
-        raise kind(str(error)) from error
+
+    def __init__(self, kind: type[Exception] = ConnectionError) -> None:
+        self._kind = kind
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if isinstance(error, OUTAGES):
+            raise self._kind(str(error)) from error

@@ -19,6 +19,7 @@ try:
     from celery.app import utils as app_utils
     from celery.backends.rpc import RPCBackend
     from celery.result import ResultSet
+    from kombu import Producer
     from kombu.transport import TRANSPORT_ALIASES
     from kombu.utils import url as kombu_url
 except ImportError as error:
@@ -38,6 +39,7 @@ TRANSPORT_ALIASES["raftcoord"] = "raftcoord.celery.transport:Transport"
 _apply_group = group.apply_async
 _store_reply = RPCBackend.store_result
 _maybe_throw = ResultSet.maybe_throw
+_maybe_declare = Producer.maybe_declare
 _sanitize_url = kombu_url.sanitize_url
 
 
@@ -65,6 +67,22 @@ def _maybe_throw_in_one_read(results: Any, callback: Any = None, propagate: bool
         _maybe_throw(results, callback, propagate)
 
 
+@functools.wraps(_maybe_declare)
+def _declare_unless_cached(producer: Any, entity: Any, *args: Any, **kwargs: Any) -> Any:
+    """Check kombu's cache of declarations first.
+
+    For every message, kombu copies the queue and its exchange before it checks. That is a fifth of `delay`.
+    """
+    transport = entity and producer.channel.connection  # None once the channel is closed
+    if (
+        getattr(transport, "driver_type", None) == "raftcoord"
+        and entity.can_cache_declaration
+        and hash(entity) in transport.client.declared_entities
+    ):
+        return False
+    return _maybe_declare(producer, entity, *args, **kwargs)
+
+
 def _sanitize_any_url(url: Any, mask: str = "**") -> Any:
     """Mask a URL's credentials. kombu's parser fails on several hosts, and shows `TOKEN@host`."""
     is_ours = isinstance(url, str) and url.startswith(SCHEME)
@@ -86,6 +104,7 @@ def _prepare_pool_process(**_: Any) -> None:
 group.apply_async = _apply_group_in_pipeline
 RPCBackend.store_result = _store_expiring_reply
 ResultSet.maybe_throw = _maybe_throw_in_one_read
+Producer.maybe_declare = _declare_unless_cached
 kombu_url.sanitize_url = app_utils.sanitize_url = _sanitize_any_url
 signals.worker_init.connect(_prepare_worker)
 signals.worker_process_init.connect(_prepare_pool_process)

@@ -35,6 +35,7 @@ from raftcoord.objects.queue.options_handle import ItemOptions
 
 Payload: TypeAlias = dict[str, Any]  # body, headers, properties, content-type, content-encoding
 
+_encode_json: Final = json.JSONEncoder().encode  # `json.dumps` would create an encoder for each message
 _RUN_ID_NAMESPACE: Final = uuid.UUID("6f1d0c52-8f5e-4c0b-9a57-3b1f7d2e64a9")  # for UUIDv5 task ids
 
 
@@ -42,7 +43,7 @@ def encode_message(payload: Payload) -> list[Any]:
     """Convert a message to a queue item."""
     envelope = dict(payload)
     body = envelope.pop("body")
-    return [json.dumps(envelope), body]
+    return [_encode_json(envelope), body]
 
 
 class Stub(NamedTuple):

@@ -72,9 +72,10 @@ def finishing_task() -> contextlib.AbstractContextManager[None]:
 
 def is_in_task() -> bool:
     """Return whether the current thread runs or finishes a task that a worker has accepted."""
-    requests = (task.request for task in _task_stack.stack)  # a task may call others, directly or eagerly
-    is_running = any(not (request.called_directly or request.is_eager) for request in requests)
-    return is_running or _role.get() is _Role.FINISHING_TASK
+    for task in _task_stack.stack:  # a task may call others, directly or eagerly
+        if not (task.request.called_directly or task.request.is_eager):
+            return True
+    return _role.get() is _Role.FINISHING_TASK
 
 
 def is_main_loop() -> bool:
@@ -84,7 +85,7 @@ def is_main_loop() -> bool:
 
 def is_in_worker() -> bool:
     """Return whether the current thread runs a task for a worker, or a worker's main loop."""
-    return is_in_task() or is_main_loop()
+    return _role.get() is not None or is_in_task()
 
 
 def is_stopping() -> bool:
@@ -95,20 +96,21 @@ def is_stopping() -> bool:
     return any(flag is not None and flag is not False for flag in (state.should_stop, state.should_terminate))
 
 
-@contextlib.contextmanager
-def _raise_broker_full() -> Iterator[None]:
-    try:
-        yield
-    except StoreFull as error:
-        if isinstance(error, BrokerFull):
-            raise
-        raise BrokerFull(*error.args) from error
+class _RaiseBrokerFull:
+    """A context manager that re-raises `StoreFull` as `BrokerFull`."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if isinstance(error, StoreFull) and not isinstance(error, BrokerFull):
+            raise BrokerFull(*error.args) from error
 
 
 @contextlib.contextmanager
 def task_writes() -> Iterator[None]:
     """Apply the quota rules for tasks and results to the writes in this block."""
-    with _raise_broker_full():
+    with _RaiseBrokerFull():
         if is_in_task():
             with using_reserve(should_wait=lambda: True):
                 yield
@@ -134,7 +136,7 @@ def _waiting_until_shutdown() -> Iterator[None]:
 @contextlib.contextmanager
 def control_writes() -> Iterator[None]:
     """Let declarations and remote control messages use the reserve. They never wait for free space."""
-    with _raise_broker_full(), using_reserve():
+    with _RaiseBrokerFull(), using_reserve():
         yield
 
 
@@ -142,4 +144,5 @@ def message_writes(exchange: str, *, is_task: bool) -> contextlib.AbstractContex
     """Return the quota rules for a message to this exchange."""
     if is_control_exchange(exchange):
         return control_writes()
-    return task_writes() if is_task or is_in_task() else _raise_broker_full()
+    uses_reserve = is_in_worker() if is_task else is_in_task()
+    return task_writes() if uses_reserve else _RaiseBrokerFull()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import functools
 import math
 import re
 from decimal import Decimal
@@ -114,6 +115,7 @@ def parse_delay_ms(delay: Timeout, *, what: str) -> int:
     return parse_duration_ms(delay, what=what)
 
 
+@functools.lru_cache(maxsize=64)  # most callers pass the same few constants on every call
 def _parse_text(text: str) -> float:
     match = _DURATION_PATTERN.fullmatch(text)
     unit = _SECONDS_BY_UNIT.get(match[2].lower()) if match else None

@@ -97,6 +97,20 @@ def test_kombu_redelivers_unacked_messages_in_order(connection, store):
     ]
 
 
+@pytest.mark.parametrize(("auto_delete", "declarations"), [(False, 1), (True, 3)])
+def test_publish_copies_and_declares_queue_only_until_declaration_is_cached(
+    connection, store, monkeypatch, auto_delete, declarations
+):
+    copies, bind = [], KombuQueue.bind
+    monkeypatch.setattr(KombuQueue, "bind", lambda *arguments: copies.append(1) or bind(*arguments))
+    queue = KombuQueue("q", Exchange("orders"), "new", auto_delete=auto_delete)
+    for number in range(3):
+        Producer(connection).publish(
+            number, exchange="orders", routing_key="new", declare=[queue], retry=True
+        )
+    assert (len(copies), waiting_in(store, "q")) == (declarations, 3)
+
+
 def test_kombu_consumer_round_robins_queues_with_one_shared_wait(connection, store):
     send(connection, "0", "a", "a", "a")
     send(connection, "9", "b", "b")
