@@ -33,9 +33,9 @@ def raftcoord_broker(folder: Path, **options: Any) -> Iterator[Broker]:
 
 
 @contextlib.contextmanager
-def redis_broker(folder: Path) -> Iterator[Broker]:
-    """Run a single Redis in its common configuration, which syncs once per second."""
-    with run_redis(folder, appendfsync="everysec") as servers:
+def redis_broker(folder: Path, appendfsync: str = "everysec") -> Iterator[Broker]:
+    """Run a single Redis. In its common configuration, the default here, it syncs once per second."""
+    with run_redis(folder, appendfsync) as servers:
         yield Broker(f"redis://{servers.address}/0", servers.address)
 
 

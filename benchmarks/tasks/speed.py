@@ -1,15 +1,16 @@
 """Compares Celery on three raftcoord replicas with Celery on one Redis: `python -m benchmarks.tasks.speed`.
 
 The brokers alternate, each round has new servers and workers, and ratios are computed within each round.
-Redis syncs once per second, while raftcoord syncs each write on two replicas before responding.
+raftcoord syncs each write on two replicas before responding. One Redis syncs once per second, and the other
+syncs each write. `python -m benchmarks.page FILE` writes the saved figures into the manual.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import functools
 import multiprocessing
-import shutil
 import statistics
 import tempfile
 import threading
@@ -17,23 +18,37 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
+import celery
 from celery import chord, group
 
 import raftcoord.celery
+from benchmarks.harness import report
+from benchmarks.harness.figures import OWN, Figure, Series
+from benchmarks.harness.host import file_system
+from benchmarks.systems.redis_server import REDIS
 from benchmarks.tasks.app import make_app
 from benchmarks.tasks.brokers import Broker, Program, raftcoord_broker, redis_broker
 
+SECTION: Final = "celery"
 TIMEOUT_S: Final = 120
-POOLS: Final = {"2 processes": ("prefork", 2), "8 threads": ("threads", 8)}
-BROKERS: Final = {"raftcoord": raftcoord_broker, "Redis": redis_broker}
+WARM_UP_CALLS: Final = 20
+PROCESSES: Final = ("--pool=prefork", "--concurrency=2")
+THREADS: Final = ("--pool=threads", "--concurrency=8")
+BROKERS: Final[dict[str, Callable[[Path], contextlib.AbstractContextManager[Broker]]]] = {
+    OWN: raftcoord_broker,
+    "Redis": redis_broker,
+    "Redis, synced writes": functools.partial(redis_broker, appendfsync="always"),
+}
+
+Results: TypeAlias = dict[tuple[str, str], float]  # by name and unit
 
 
 @contextlib.contextmanager
-def _worker(broker: Broker, folder: Path, pool: str, size: int, *extra: str) -> Iterator[None]:
-    options = (f"--pool={pool}", f"--concurrency={size}", "--without-mingle", "--without-gossip")
-    with contextlib.closing(Program(broker, folder / "worker.log", "worker", *options, *extra)) as worker:
+def _worker(broker: Broker, folder: Path, *options: str) -> Iterator[None]:
+    options += ("--without-mingle", "--without-gossip")
+    with contextlib.closing(Program(broker, folder / "worker.log", "worker", *options)) as worker:
         yield
         worker.process.terminate()  # a killed worker's pending claims would take the next tasks
         worker.process.wait(TIMEOUT_S)
@@ -63,44 +78,44 @@ def _per_second(count: int, publish: Callable[[], object]) -> float:
     return count / (time.perf_counter() - began)
 
 
-def _publishing(app: Any, count: int) -> dict[str, float]:
-    nothing, add = app.tasks["nothing"], app.tasks["add"]
+def _publishing(url: str, count: int) -> Results:
+    app, without_backend = make_app(url), make_app(url)
+    without_backend.conf.result_backend = None
 
-    def one_by_one(producer: Any = None) -> None:
-        for _ in range(count):
-            nothing.apply_async(producer=producer)
+    def one_by_one(calls: int) -> None:
+        for _ in range(calls):
+            without_backend.tasks["nothing"].delay()
 
     def in_a_pipeline() -> None:  # use each broker's own batching
-        is_own = app.conf.broker_url.startswith("raftcoord")
         with (
-            app.producer_or_acquire() as producer,
-            raftcoord.celery.pipeline() if is_own else producer.batch(),
+            without_backend.producer_or_acquire() as producer,
+            raftcoord.celery.pipeline() if url.startswith(OWN) else producer.batch(),
         ):
-            one_by_one(producer)
+            for _ in range(count):
+                without_backend.tasks["nothing"].apply_async(producer=producer)
 
-    nothing.delay()
-    figures = {
-        "sequential `delay()`, /s": _per_second(count, one_by_one),
-        "publishing in a pipeline, /s": _per_second(count, in_a_pipeline),
-        "publishing a group, /s": _per_second(count, group(add.s(n, n) for n in range(count)).delay),
+    one_by_one(WARM_UP_CALLS)
+    additions = group((app.tasks["add"].s(number, number) for number in range(count)), app=app)
+    results = {
+        ("sequential `delay()`, no result backend", "/s"): _per_second(count, lambda: one_by_one(count)),
+        ("publishing in a pipeline, no result backend", "/s"): _per_second(count, in_a_pipeline),
+        ("publishing a group", "/s"): _per_second(count, additions.delay),
     }
     app.control.purge()
-    return figures
+    return results
 
 
-def _no_ops_per_second(app: Any, worker: contextlib.AbstractContextManager[None], count: int) -> float:
-    """Queue `count` tasks between two timestamp tasks, start the worker, and return the throughput."""
+def _queue_no_ops(app: Any, count: int) -> Callable[[], float]:
+    """Queue `count` tasks between two timestamp tasks. Return a function that waits for their throughput."""
     first = app.tasks["now"].delay()
     group(app.tasks["nothing"].s() for _ in range(count)).delay()
     last = app.tasks["now"].delay()
-    with worker:
-        seconds: float = last.get(TIMEOUT_S) - first.get(TIMEOUT_S)
-    return count / seconds
+    return lambda: count / float(last.get(TIMEOUT_S) - first.get(TIMEOUT_S))
 
 
-def _with_results(app: Any, count: int) -> dict[str, float]:
+def _with_results(app: Any, count: int) -> Results:
     add, times_ms = app.tasks["add"], []
-    for number in range(count // 4 + 20):
+    for number in range(WARM_UP_CALLS + max(1, count // 10)):
         began = time.perf_counter()
         if add.delay(number, 1).get(TIMEOUT_S) != number + 1:
             raise RuntimeError("a task returned the wrong result")
@@ -108,27 +123,29 @@ def _with_results(app: Any, count: int) -> dict[str, float]:
     began = time.perf_counter()
     chord([add.s(number, 0) for number in range(count // 2)])(app.tasks["now"].si()).get(TIMEOUT_S)
     return {
-        "task and result, median latency, ms": statistics.median(times_ms[20:]),
-        f"chord of {count // 2:,} tasks, s": time.perf_counter() - began,
+        ("task and result, median latency", "ms"): statistics.median(times_ms[WARM_UP_CALLS:]),
+        (f"chord of {count // 2:,} tasks", "s"): time.perf_counter() - began,
     }
 
 
-def measure(broker: Broker, folder: Path, count: int) -> dict[str, float]:
-    """Return all figures for one broker."""
+def measure(broker: Broker, folder: Path, count: int) -> Results:
+    """Return all results for one broker."""
+    results = _publishing(broker.url, count)
     app = make_app(broker.url)
     app.set_current()
-    figures = _publishing(app, count)
-    for name, (pool, size) in POOLS.items():
-        worker = _worker(broker, folder, pool, size)
-        figures[f"no-op tasks, {name}, /s"] = _no_ops_per_second(app, worker, 2 * count)
-    with _monitor(app):
-        worker = _worker(broker, folder, *POOLS["2 processes"], "--task-events")
-        figures["no-op tasks with events, 2 processes, /s"] = _no_ops_per_second(app, worker, 2 * count)
-    with _worker(broker, folder, *POOLS["2 processes"]):
-        return figures | _with_results(app, count)
+    throughput = _queue_no_ops(app, count)
+    with _worker(broker, folder, *THREADS):
+        results["no-op tasks, 8 threads", "/s"] = throughput()
+    throughput = _queue_no_ops(app, count)
+    with _monitor(app), _worker(broker, folder, *PROCESSES, "--task-events"):
+        results["no-op tasks with events and a monitor, 2 processes", "/s"] = throughput()
+    throughput = _queue_no_ops(app, count)
+    with _worker(broker, folder, *PROCESSES):
+        results["no-op tasks, 2 processes", "/s"] = throughput()
+        return results | _with_results(app, count)
 
 
-def _round(name: str, data_dir: Path | None, count: int) -> dict[str, float]:
+def _round(name: str, data_dir: Path, count: int) -> Results:
     """Measure one broker from a new process, which has no connections left from earlier rounds."""
     with (
         tempfile.TemporaryDirectory(dir=data_dir) as folder,
@@ -138,29 +155,44 @@ def _round(name: str, data_dir: Path | None, count: int) -> dict[str, float]:
         return publisher.submit(measure, broker._replace(cluster=None), Path(folder), count).result()
 
 
+def figures_of(rounds: dict[str, list[Results]]) -> list[Figure]:
+    """Convert each broker's results, one per round, to figures."""
+    figures = []
+    for name, unit in rounds[OWN][0]:
+        values = {broker: tuple(each[name, unit] for each in results) for broker, results in rounds.items()}
+        others = {broker: Series(values=values[broker]) for broker in values if broker != OWN}
+        figures.append(Figure(name=name, unit=unit, section=SECTION, values=values[OWN], others=others))
+    return figures
+
+
 def main() -> None:
-    """Run the benchmark and print a Markdown table."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--tasks", type=int, default=2000, help="number of tasks per measurement")
-    parser.add_argument("--data-dir", type=Path, help="directory for the servers' data")
-    arguments = parser.parse_args()
-    if shutil.which("redis-server") is None:
-        parser.error("redis-server is not installed; on Debian, run: apt-get install redis-server")
-    rounds: dict[str, list[dict[str, float]]] = {name: [] for name in BROKERS}
-    for number in range(arguments.rounds):
-        for name in sorted(BROKERS, reverse=bool(number % 2)):
-            print(f"round {number + 1} of {arguments.rounds}: {name}", flush=True)
-            rounds[name].append(_round(name, arguments.data_dir, arguments.tasks))
-    print("| figure | raftcoord | Redis | ratio |\n|---|---:|---:|---:|")
-    for figure in rounds["Redis"][0]:
-        own, other = ([one[figure] for one in rounds[name]] for name in BROKERS)
-        ratio = statistics.median(mine / theirs for mine, theirs in zip(own, other, strict=True))
-        shown = (
-            f"{value:,.0f}" if value > 100 else f"{value:.2f}"
-            for value in map(statistics.median, (own, other))
-        )
-        print(f"| {figure} | {' | '.join(shown)} | {ratio:.2f} |")
+    """Run the benchmark, then print and save the results."""
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.tasks.speed", description=__doc__)
+    parser.add_argument("--rounds", type=int, default=3, help="rounds per broker (default %(default)s)")
+    parser.add_argument("--tasks", type=int, default=800, help="tasks per measurement (default %(default)s)")
+    parser.add_argument(
+        "--data-dir", type=Path, default=report.RESULTS, help="directory for the servers' data"
+    )
+    parser.add_argument(
+        "--json", type=Path, help="result file (default: benchmarks/results/celery-TIME.json)"
+    )
+    options = parser.parse_args()
+    if options.rounds < 1 or options.tasks < 2:
+        parser.error("--rounds must be at least 1, and --tasks at least 2")
+    if (redis_version := REDIS.version()) is None:
+        parser.error(f"Redis is not installed. To install it: {REDIS.package}")
+    folder = options.data_dir.resolve()  # the servers have another cwd
+    folder.mkdir(parents=True, exist_ok=True)
+    if file_system(folder) == "tmpfs":
+        parser.error(f"{folder} is on tmpfs, where fsync is free. Choose a real disk with --data-dir.")
+    rounds: dict[str, list[Results]] = {name: [] for name in BROKERS}
+    for number in range(options.rounds):
+        for name in reversed(BROKERS) if number % 2 else BROKERS:
+            print(f"round {number + 1} of {options.rounds}: {name}", flush=True)
+            rounds[name].append(_round(name, folder, options.tasks))
+    figures, systems = figures_of(rounds), [f"Celery {celery.__version__}", f"Redis {redis_version}"]
+    print(report.text(figures, ", ".join(systems)))
+    report.save_and_announce(figures, SECTION, folder, options.json, systems=systems)
 
 
 if __name__ == "__main__":
