@@ -11,9 +11,8 @@ Invariants:
 
 from __future__ import annotations
 
-import contextlib
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable
 from typing import Any, Generic, Literal, NoReturn, TypeVar
 
 from raftcoord.client.logs import get_logger
@@ -73,14 +72,9 @@ class ChangeBuffer(Generic[_T]):
                     raise
         return None
 
-    @contextlib.contextmanager
-    def closing_on_error(self) -> Iterator[None]:
-        """Wrap a call of `fill`, to end the watch after an error that is not a timeout (invariant 1)."""
-        try:
-            yield
-        except Exception as error:
-            self.is_closed |= not isinstance(error, TimeoutError)
-            raise
+    def on_fill_error(self, error: Exception) -> None:
+        """End the watch, unless the error is a timeout (invariant 1)."""
+        self.is_closed |= not isinstance(error, TimeoutError)
 
     def throw(self, error: Any, value: Any, traceback: Any) -> NoReturn:
         """End the watch and raise the exception that the arguments of `Generator.throw` describe."""
@@ -100,8 +94,11 @@ class AsyncWatch(AsyncGenerator[_T, None]):
         while not self._changes.is_closed:
             if (change := self._changes.take()) is not None:
                 return change
-            with self._changes.closing_on_error():
+            try:
                 await self._changes.fill()
+            except Exception as error:
+                self._changes.on_fill_error(error)
+                raise
         raise StopAsyncIteration
 
     async def athrow(self, error: Any, value: Any = None, traceback: Any = None, /) -> _T:
@@ -118,8 +115,11 @@ class SyncWatch(Generator[_T, None, None]):
         while not self._changes.is_closed:
             if (change := self._changes.take()) is not None:
                 return change
-            with self._changes.closing_on_error():
+            try:
                 self._run(self._changes.fill())
+            except Exception as error:
+                self._changes.on_fill_error(error)
+                raise
         raise StopIteration
 
     def throw(self, error: Any, value: Any = None, traceback: Any = None, /) -> _T:

@@ -129,7 +129,9 @@ class Frontend:
         self.reads = Reads(engine, machine, self._authorizer, metrics)
         self.admin = self._make_admin()
         self._control = self._make_control(status)
-        self._hello = self._make_hello(config, runtime.rng)
+        requests = self._make_requests()
+        self.deferred_watches = requests.deferred_watches
+        self._hello = self._make_hello(config, runtime.rng, requests)
         self._leader_services = self._services_in_promotion_order()
 
     def _services_in_promotion_order(self) -> tuple[LeaderService, ...]:
@@ -144,6 +146,7 @@ class Frontend:
             self._timekeeper,
             self.proposer,
             self.barrier,
+            self.deferred_watches,
             self._control,
             self._keyring,
             self.session_expirer,
@@ -259,8 +262,8 @@ class Frontend:
             authorizer=self._authorizer,
         )
 
-    def _make_hello(self, config: ServerConfig, rng: Rng) -> HelloHandler:
-        requests = Requests(
+    def _make_requests(self) -> Requests:
+        return Requests(
             batcher=self.batcher,
             barrier=self.barrier,
             control=self._control,
@@ -269,6 +272,8 @@ class Frontend:
             authorizer=self._authorizer,
             reads=self.reads,
         )
+
+    def _make_hello(self, config: ServerConfig, rng: Rng, requests: Requests) -> HelloHandler:
         authenticator = Authenticator(
             rng=rng, secrets=config.client_secrets, keyring=self._keyring, audit=self._authorizer.audit
         )
@@ -441,6 +446,7 @@ class Frontend:
             self._timekeeper.poll()
         if changed:
             self.subscribers.on_changed(changed)
+            self.deferred_watches.on_changed(changed)
 
     def _close_revoked_connections(self, revoked: set[str], events: TurnEvents) -> None:
         """Close connections whose credentials or permissions were revoked.

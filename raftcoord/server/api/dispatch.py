@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 from raftcoord.machine import Machine
+from raftcoord.objects.variable.operations import Watch
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import SEQUENCE_MAX, Needs, Operation, name_of
 from raftcoord.protocol.permissions import required_permissions
@@ -24,6 +25,7 @@ from raftcoord.protocol.requests import (
     validate_operation,
 )
 from raftcoord.server.api.control import Control
+from raftcoord.server.api.deferred_watches import DeferredWatches
 from raftcoord.server.api.read_barrier import ReadBarrier
 from raftcoord.server.api.reads import Reads
 from raftcoord.server.auth.authorizer import Authorizer
@@ -60,6 +62,7 @@ class Requests:
         self._authorizer = authorizer
         self._reads = reads
         self._read = partial(reads.leader_read, self._propose)
+        self.deferred_watches = DeferredWatches(machine, self._read_after_barrier)
         self.decode = request_decoder(machine.requests)
 
     def __repr__(self) -> str:
@@ -70,6 +73,8 @@ class Requests:
         if type(message) is not ReceivedRequest:
             self._handle_other(connection, message)
             return
+        if connection in self.deferred_watches.by_connection:
+            self.deferred_watches.release(connection)
         sequence = message.sequence
         if not connection.admit_request(sequence):
             connection.send((sequence, Code.BUSY, TOO_MANY_REQUESTS))
@@ -79,10 +84,12 @@ class Requests:
         ):
             if not self._barrier.add(self._deny, connection, message):  # the local state may be stale
                 connection.respond(sequence, Code.BUSY, TOO_MUCH_WORK)
-        elif message.operation.is_read:
-            self._read_after_barrier(connection, message)
-        else:
+        elif not message.operation.is_read:
             self._propose(connection, message)
+        elif type(message.operation) is Watch:
+            self.deferred_watches.add(connection, message)
+        else:
+            self._read_after_barrier(connection, message)
 
     def _read_after_barrier(self, connection: Connection, request: ReceivedRequest[Any]) -> None:
         if not self._barrier.add(self._read, connection, request, is_read=True):
