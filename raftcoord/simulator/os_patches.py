@@ -20,6 +20,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from importlib.util import find_spec
 from threading import Thread
+from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, TypeVar
 from unittest import mock
 
@@ -31,6 +32,7 @@ from raftcoord.client.addresses import ADDRESS_ENVIRONMENT
 from raftcoord.client.current import spawn
 from raftcoord.client.token_source import TokenSource
 from raftcoord.console import api, viewer
+from raftcoord.objects.queue import failure_handle
 from raftcoord.protocol.authentication import Credential
 from raftcoord.runtime.threads import map_in_threads
 from raftcoord.runtime.tls import channel_binding, client_context, peer_fingerprint
@@ -230,6 +232,11 @@ def _token(source: TokenSource) -> Credential | None:
     return _find(program.client.aio._token)
 
 
+def _walk_fixed_traceback(_: object) -> list[tuple[Any, int]]:
+    """Replace the frames that a nack records. Real paths and lines would tie a run to one checkout."""
+    return [(SimpleNamespace(f_code=SimpleNamespace(co_filename="worker.py", co_name="work")), 1)]
+
+
 @contextmanager
 def with_http() -> Iterator[None]:
     """Disable Prometheus process metrics, which would leak real time into HTTP responses."""
@@ -281,6 +288,7 @@ def with_os_patches() -> Iterator[None]:
                 "peer_fingerprint",
                 lambda end: end.peer_certificate if isinstance(end, _Socket) else peer_fingerprint(end),
             ),
+            (failure_handle, "traceback", SimpleNamespace(walk_tb=_walk_fixed_traceback)),
             (TokenSource, "find", _token),
             (viewer, "asyncio", loops),
             (api, "asyncio", loops),

@@ -6,6 +6,9 @@ import os
 import subprocess
 import sys
 
+from raftcoord.objects.queue.failure_handle import reason_of
+from raftcoord.simulator.os_patches import with_os_patches
+
 SEEDS = (87, 107)  # two of the fastest
 RECOVERY_SEED = 1
 PROGRAM = f"""
@@ -33,3 +36,15 @@ def test_simulation_is_deterministic_across_python_hash_seeds() -> None:
     assert lines == other_lines
     assert [int(line.split()[0]) for line in lines] == [*SEEDS, RECOVERY_SEED]
     assert all(line.endswith(" None") for line in lines)
+
+
+def test_simulated_nack_reason_is_independent_of_source_location() -> None:
+    reasons = []
+    for path, source in (("/one/worker.py", "1 / 0"), ("/another/checkout/worker.py", "\n1 / 0")):
+        try:
+            exec(compile(source, path, "exec"))
+        except ZeroDivisionError as error:
+            with with_os_patches():
+                reasons.append(reason_of(error))
+    assert reasons[0] == reasons[1]
+    assert reasons[0].details
