@@ -30,7 +30,8 @@ cd root
 mount -t proc proc proc; mount -t sysfs sysfs sys
 for each in run tmp dev sys/fs/cgroup; do mount -t tmpfs tmpfs $each; done
 for each in null zero full random urandom tty; do touch dev/$each; mount --bind /dev/$each dev/$each; done
-ln -s /proc/self/fd dev/fd; mkdir dev/shm sys/fs/cgroup/systemd
+ln -s /proc/self/fd dev/fd; mkdir dev/shm dev/pts sys/fs/cgroup/systemd
+mount -t devpts -o newinstance devpts dev/pts; ln -s pts/ptmx dev/ptmx # for PrivateDevices=
 mount -t cgroup -o none,name=systemd cgroup sys/fs/cgroup/systemd
 rm -rf etc/systemd/system/* usr/lib/tmpfiles.d/*
 chmod 755 root # the service runs as its own user, and Python may be installed under /root

@@ -1,12 +1,15 @@
-"""`cluster/raftcoord.service` under systemd: the replica recovers after its data directory is lost or
-moved.
+"""`cluster/raftcoord.service` under systemd: the replica recovers after its data directory is lost or moved,
+and works inside the unit's sandbox.
 """
 
 from __future__ import annotations
 
+import shutil
+import subprocess
 from pathlib import Path
 
-from systemd_sandbox import run_on_machine
+import pytest
+from systemd_sandbox import ROOT, run_on_machine
 
 # Starts three replicas; the service runs r1. `voters` waits until all are voters and have caught up.
 SETUP = r"""
@@ -29,16 +32,16 @@ for number in 2 3; do
         /etc/raftcoord.toml > /srv/r$number.toml
     raftcoord serve --config /srv/r$number.toml > /srv/r$number.log 2>&1 &
 done
-voters() {
+voters() { # [COUNT]
     for _ in $(seq 100); do
         raftcoord member list > /tmp/members 2>&1
-        [ "$(grep -c '  voter.* 0 *$' /tmp/members)" = 3 ] && return
+        [ "$(grep -c '  voter.* 0 *$' /tmp/members)" = "${1:-3}" ] && return
         sleep 0.2
     done
     return 1
 }
-back() {
-    if voters; then
+back() { # NAME [COUNT]
+    if voters "$2"; then
         echo "$1: $(systemctl is-active raftcoord), $(raftcoord variable get data --raw)"
     else
         echo "$1: $(systemctl is-active raftcoord)"; systemctl status raftcoord; cat /tmp/members
@@ -67,7 +70,7 @@ umount /var/lib/raftcoord; rmdir /var/lib/raftcoord
 raftcoord restore /tmp/store.backup --data-dir /var/lib/raftcoord --name r1
 systemctl start raftcoord
 export RAFTCOORD_ADDRESS=127.0.0.1:7400
-echo "restored by root: $(systemctl is-active raftcoord), $(raftcoord variable get data --raw)"
+back "restored by root" 1
 """
 EXPECTED = ["as before", *FAULTS, "restored by root"]
 
@@ -81,3 +84,58 @@ def test_systemd_service_recovers_from_lost_or_moved_data_directory(tmp_path: Pa
     output = run_on_machine(script + END, tmp_path)
     reported = [line for line in output.splitlines() if ": " in line and line.partition(": ")[0] in EXPECTED]
     assert reported == [f"{name}: active, kept" for name in EXPECTED], output
+
+
+# One replica whose files are all outside the default locations. systemd ignores protections that it cannot
+# set up, so the script also reads them from the kernel.
+CUSTOM_LOCATIONS = r"""
+useradd --system raftcoord
+install -d -o raftcoord /home/store/data /srv/backups /etc/raftcoord
+cat > /etc/raftcoord.toml <<END
+data_dir = "/home/store/data"
+backup_dir = "/srv/backups"
+tls_cert = "/etc/raftcoord/tls.crt"
+tls_key = "/etc/raftcoord/tls.key"
+name = "r1"
+peers = "r1=127.0.0.1:7401"
+END
+issue() { # replaces the files by renaming, as certificate managers do
+    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=$1 \
+        -keyout /etc/tls.key -out /etc/tls.crt 2> /dev/null
+    chown raftcoord /etc/tls.{key,crt}; mv /etc/tls.{key,crt} /etc/raftcoord
+}
+presents() { openssl s_client -connect 127.0.0.1:7400 < /dev/null 2>&1 | grep "^subject=CN *= *$1"; }
+check() { # NAME COMMAND…
+    for _ in $(seq 300); do "${@:2}" > /dev/null 2>&1 && { echo "ok: $1"; return; }; sleep 0.2; done
+    echo "failed: $1"; systemctl status raftcoord; exit
+}
+issue first
+install -m 644 /opt/source/cluster/raftcoord.service /etc/systemd/system/
+systemctl daemon-reload
+systemctl start raftcoord
+export RAFTCOORD_ADDRESS=127.0.0.1:7400
+check "first certificate" presents first
+check "write" raftcoord variable set data kept
+check "data directory" test -s /home/store/data/identity
+check "scheduled backup" eval 'raftcoord backup inspect /srv/backups/*.backup'
+pid=$(systemctl show --property MainPID --value raftcoord)
+issue second
+check "renewed certificate" presents second
+check "no restart" test "$(systemctl show --property MainPID --value raftcoord)" = $pid
+check "system call filter" grep '^Seccomp:.2' /proc/$pid/status
+check "no capabilities" grep '^CapBnd:.0*$' /proc/$pid/status
+check "read-only /etc" grep ' /etc ro,' /proc/$pid/mountinfo
+"""
+
+
+def test_unit_sandbox_allows_backups_certificate_reloads_and_custom_data_dir(tmp_path: Path) -> None:
+    output = run_on_machine(CUSTOM_LOCATIONS, tmp_path)
+    assert output.count("ok: ") == CUSTOM_LOCATIONS.count('\ncheck "'), output
+
+
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
+def test_unit_exposure_level_is_below_three() -> None:
+    unit = ROOT / "cluster" / "raftcoord.service"
+    command = ["systemd-analyze", "security", "--offline=true", "--threshold=29", unit]  # in tenths
+    done = subprocess.run(command, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
