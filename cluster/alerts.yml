@@ -1,8 +1,8 @@
 # Prometheus alert rules. Each `description` says what to do, and also appears in the manual.
 #
 # Replicas are grouped into clusters by `job`, `namespace` and `app_kubernetes_io_instance`. Outside Kubernetes only
-# `job` is set, so give each cluster its own. With the Prometheus Operator, use one `PodMonitor` per release, or set
-# `podTargetLabels: [app.kubernetes.io/instance]`.
+# `job` is set, so give each cluster its own. With the Prometheus Operator, set the Helm chart's
+# `serviceMonitor.enabled` and `prometheusRule.enabled`. `make generate` copies this file into the chart.
 groups:
   - name: raftcoord
     rules:

@@ -70,7 +70,7 @@ spec:
       volumes:
         - {name: tmp, emptyDir: {}}
       terminationGracePeriodSeconds: 30
-      topologySpreadConstraints: # two replicas on one node would fail together
+      topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
@@ -90,6 +90,9 @@ spec:
             - name: RAFTCOORD_SECRET
               valueFrom:
                 secretKeyRef: {name: "raftcoord", key: secret}
+            - name: RAFTCOORD_SECRET_OLD
+              valueFrom:
+                secretKeyRef: {name: "raftcoord", key: secret_old, optional: true}
             - {name: RAFTCOORD_ADDRESS, value: "raftcoord:7400"} # for CLI commands in the pod
           ports:
             - {name: clients, containerPort: 7400}

@@ -1,14 +1,10 @@
 """Generates `cluster/kubernetes.yaml` by rendering the Helm chart with its default values.
 
-Usage: python tools/manifest.py [--check FOLDER]. With --check, the script verifies the file instead of
-writing it, and renders manifests with other values into FOLDER. It requires helm-python-sdk, which `make
-package` installs.
+Usage: python tools/manifest.py. It requires helm-python-sdk, which `make package` installs.
 """
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +14,6 @@ import yaml
 CLUSTER = Path(__file__).resolve().parents[1] / "cluster"
 CHART = CLUSTER / "chart"
 MANIFEST = CLUSTER / "kubernetes.yaml"
-LARGE = 4 * 1024**3  # Helm renders numbers this large as 4.294967296e+09
 HEAD = """\
 # A three-replica cluster. Replace registry.example.org with your own image, and create the secret:
 #   kubectl create secret generic raftcoord --from-literal=secret="$(openssl rand -hex 32)"
@@ -26,165 +21,15 @@ HEAD = """\
 """
 VERSION = yaml.safe_load((CHART / "Chart.yaml").read_text("utf-8"))["version"]
 IMAGE = {"image": f"registry.example.org/raftcoord:{VERSION}"}
-# `helm upgrade --reuse-values` passes the previous chart's values, so newly added values are missing.
-OLDER = {
-    "replicas": 3,
-    "secretName": "raftcoord",
-    "formed": True,
-    "storage": "10Gi",
-    "memory": "2Gi",
-    "cpu": "500m",
-}
-OLDER |= {"storageClass": "", "nodeSelector": {"disk": "ssd"}, "settings": {"log_format": "json"}}
-ALL = {
-    "replicas": 5,
-    "backupClaim": "backups",
-    "tlsSecret": "certificate",
-    "maintenance": "raftcoord-0",
-    "imagePullSecrets": [{"name": "registry"}],
-    "tolerations": [{"key": "dedicated", "operator": "Exists"}],
-    "affinity": {"podAntiAffinity": {}},
-    "volumes": [{"name": "more", "emptyDir": {}}],
-    "volumeMounts": [{"name": "more", "mountPath": "/more"}],
-    "settings": {"limits_store_bytes_max": LARGE, "data_dir": "/var/lib/raftcoord/restored"},
-}
-PROXY = {"podSelector": {"matchLabels": {"app": "ingress"}}}
-HTTP = {
-    "replicas": 3,
-    "tlsSecret": "http-certificate",
-    "allowFrom": [PROXY],
-    "settings": {"connections_max": 1_000_000},
-    "nodeSelector": {"pool": "web"},
-    "tolerations": [{"key": "web", "operator": "Exists"}],
-    "affinity": {"nodeAffinity": {}},
-}
 
 
-def rendered(values: dict[str, Any], *, is_older: bool = False) -> str:
-    """Render the chart for a release named raftcoord. With `is_older`, values not given have no defaults."""
-    with helm_python.Chart.load(str(CHART)) as chart:
-        missing = yaml.safe_load((CHART / "values.yaml").read_text("utf-8")).keys() - values.keys()
-        values = {**dict.fromkeys(missing if is_older else ()), **values}  # null removes a default
-        files = chart.render(values, name="raftcoord", namespace="default")
-    texts = (text.strip("\n") + "\n" for text in files.values() if text.strip())
-    return HEAD + "---\n".join(texts)
-
-
-def objects(text: str, *, of_gateways: bool = False) -> dict[str, Any]:
-    """Return the `spec` of the replicas' or the HTTP gateways' objects in a manifest, by kind."""
-    return {
-        each["kind"]: each["spec"]
-        for each in yaml.safe_load_all(text)
-        if each["metadata"]["name"].endswith("-http") == of_gateways
-    }
-
-
-def problems_of_all(found: dict[str, Any]) -> Iterator[str]:
-    """Yield the problems in a manifest that was rendered with the values `ALL`."""
-    pods = {"the replicas": found["StatefulSet"]["template"]["spec"], "the maintenance pod": found["Pod"]}
-    for name, pod in pods.items():
-        (container,) = pod["containers"]
-        mounted = {each["name"] for each in container["volumeMounts"]}
-        if mounted != {"data", "tmp", "backups", "tls", "more"}:
-            yield f"{name}: unexpected set of volume mounts {mounted}"
-        volumes = {each["name"] for each in pod["volumes"]} | ({"data"} if name == "the replicas" else set())
-        if volumes != mounted:
-            yield f"{name}: the volumes {volumes} do not match the mounts"
-        for field in ("imagePullSecrets", "tolerations", "affinity"):
-            if pod.get(field) != ALL[field]:
-                yield f"{name}: {field} is {pod.get(field)}"
-    if found["StatefulSet"]["replicas"] != 0:
-        yield "replicas keep running alongside the maintenance pod"
-    settings = {each["name"]: each.get("value") for each in pods["the replicas"]["containers"][0]["env"]}
-    for name, value in {
-        "RAFTCOORD_PEERS": "raftcoord-{0..4}.raftcoord:7401",
-        "RAFTCOORD_BACKUP_DIR": "/backups",
-        "RAFTCOORD_TLS_CERT": "/tls/tls.crt",
-        "RAFTCOORD_LIMITS_STORE_BYTES_MAX": str(LARGE),
-        "RAFTCOORD_DATA_DIR": "/var/lib/raftcoord/restored",
-    }.items():
-        if settings.get(name) != value:
-            yield f"{name} is {settings.get(name)}"
-
-
-def problems_of_gateways(text: str) -> Iterator[str]:
-    """Yield the problems in a manifest that was rendered with `HTTP` and the monitoring namespace `watch`."""
-    found = objects(text, of_gateways=True)
-    template = found["Deployment"]["template"]
-    labels, pod = template["metadata"]["labels"], template["spec"]
-    (container,) = pod["containers"]
-    monitoring = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "watch"}}}
-    for what, (actual, expected) in {
-        "the Service's selector": (found["Service"]["selector"], labels),
-        "the disruption budget's selector": (found["PodDisruptionBudget"]["selector"]["matchLabels"], labels),
-        "the network policy's selector": (found["NetworkPolicy"]["podSelector"]["matchLabels"], labels),
-        "selected as replicas": (objects(text)["Service"]["selector"].items() <= labels.items(), False),
-        "ingress": (
-            found["NetworkPolicy"]["ingress"],
-            [{"ports": [{"port": 7403}], "from": [PROXY, monitoring]}],
-        ),
-        "volumes": ([each["name"] for each in pod["volumes"]], ["tmp", "tls"]),  # no backups
-        "certificate": (pod["volumes"][-1]["secret"]["secretName"], HTTP["tlsSecret"]),
-        "imagePullSecrets": (pod.get("imagePullSecrets"), ALL["imagePullSecrets"]),
-        **{field: (pod.get(field), HTTP[field]) for field in ("nodeSelector", "tolerations", "affinity")},
-        "environment": (
-            {each["name"].removeprefix("RAFTCOORD_"): each.get("value") for each in container["env"]},
-            {
-                "ADDRESS": "raftcoord:7400",
-                "HTTP_TLS_CERT": "/tls/tls.crt",
-                "HTTP_TLS_KEY": "/tls/tls.key",
-                "HTTP_CONNECTIONS_MAX": "1000000",
-            },
-        ),
-    }.items():
-        if actual != expected:
-            yield f"the HTTP gateways: {what} is {actual}, not {expected}"
-
-
-def refusal(values: dict[str, Any]) -> str:
-    """Return the error with which the chart rejects `values`, or "" if it accepts them."""
-    try:
-        rendered(values)
-    except helm_python.HelmError as error:
-        return str(error)
-    return ""
-
-
-def check(folder: Path) -> Iterator[str]:
-    """Yield the chart's problems, and write the test manifests to `folder`."""
-    if MANIFEST.read_text("utf-8") != rendered(IMAGE):
-        yield f"{MANIFEST} is out of date: run python tools/manifest.py"
-    manifests = {
-        "all": rendered(IMAGE | ALL | {"http": HTTP, "monitoring": "watch"}),
-        "older": rendered(IMAGE | OLDER, is_older=True),
-        "proxy": rendered(IMAGE | OLDER | {"http": {"replicas": 2, "behindProxy": True}}, is_older=True),
-    }
-    for name, text in manifests.items():
-        (folder / f"{name}.yaml").write_text(text, "utf-8")
-    yield from problems_of_all(objects(manifests["all"]))
-    yield from problems_of_gateways(manifests["all"])
-    if '{name: RAFTCOORD_HTTP_BEHIND_PROXY, value: "true"}' not in manifests["proxy"]:
-        yield "http.behindProxy has no effect"
-    if "http.tlsSecret" not in refusal({**IMAGE, "http": {"replicas": 2}}):
-        yield "the chart accepts HTTP gateways with neither TLS nor a proxy"
-    if objects(manifests["older"])["StatefulSet"]["replicas"] != 3:
-        yield "the chart no longer works with the values of older charts"
-    if "add --reuse-values" not in refusal({"replicas": 5}):
-        yield "`helm upgrade --set replicas=5` does not suggest --reuse-values"
-    if "replicas" not in refusal({**IMAGE, "replicas": 4}):
-        yield "the chart accepts four replicas, but must reject them"
-
-
-def main(arguments: list[str]) -> int:
-    """Write or check the manifest, and return the exit code."""
-    problems = []
-    if arguments[:1] == ["--check"]:
-        problems = [*helm_python.lint(str(CHART), IMAGE)["errors"], *check(Path(arguments[1]))]
-    else:
-        MANIFEST.write_text(rendered(IMAGE), "utf-8")
-    print("\n".join(map(str, problems)), file=sys.stderr, end="\n" if problems else "")
-    return 1 if problems else 0
+def rendered(values: dict[str, Any], chart: Path = CHART, release: str = "raftcoord") -> str:
+    """Return the objects of a release as one YAML stream."""
+    with helm_python.Chart.load(str(chart)) as loaded:
+        files = loaded.render(values, name=release, namespace="default")
+    texts = (text.strip() for name, text in files.items() if name.endswith(".yaml"))
+    return "---\n".join(text.removeprefix("---\n") + "\n" for text in texts if text)
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    MANIFEST.write_text(HEAD + rendered(IMAGE), "utf-8")

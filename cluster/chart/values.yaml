@@ -1,12 +1,20 @@
+# For a parent chart that lists this chart as a dependency with `condition: raftcoord.enabled`.
+enabled: true
+# The name of the Service and the StatefulSet, NAME below. "" uses RELEASE, or RELEASE-raftcoord in a dependency.
+# Never change the name of a running cluster: its replicas would get new, empty volumes.
+fullnameOverride: ""
 # 3 or 5. To scale up later, also run `raftcoord member add` for each new replica.
 replicas: 3
 # Required. Your image, built from cluster/Dockerfile, such as registry.example.org/raftcoord:0.5.0.
 image: ""
-# The Secret that holds the cluster secret under the key `secret`.
+# The Secret that holds the cluster secret under the key `secret`. To rotate it, move the current value to the key
+# `secret_old`, set a new `secret`, and run `kubectl rollout restart statefulset/NAME`. Once that rollout has finished,
+# remove `secret_old` and restart again.
 secretName: raftcoord
 # Set to true once the cluster has formed, so that replicas that lose their volumes never bootstrap an empty cluster.
 formed: false
 # Per replica. The default store quota is a quarter of the memory or of the volume, whichever is smaller.
+# To change `storage` later, follow "Enlarge the disks" in docs/operations/kubernetes.md.
 storage: 10Gi
 memory: 2Gi
 cpu: 500m
@@ -18,9 +26,17 @@ backupClaim: ""
 tlsSecret: ""
 # The Prometheus namespace. If set, only that namespace can reach the ops port, 7402.
 monitoring: ""
+# For the Prometheus Operator. Add the labels that your Prometheus selects, such as {release: kube-prometheus-stack}.
+serviceMonitor: # scrapes the replicas and the gateways
+  enabled: false
+  labels: {}
+  interval: 15s
+prometheusRule: # the rules of alerts.yml, limited to this cluster; they need the ServiceMonitor's target labels
+  enabled: false
+  labels: {}
 # Additional replica settings, such as {log_format: json, limits_connections_max: 2000}.
 settings: {}
-# A replica name, such as raftcoord-0. Stops all replicas and mounts that replica's volume in the pod RELEASE-maintenance.
+# A replica name, such as raftcoord-0. Stops all replicas and mounts that replica's volume in the pod NAME-maintenance.
 maintenance: ""
 # Passed through to the pod spec.
 imagePullSecrets: []
@@ -29,7 +45,26 @@ tolerations: []
 affinity: {}
 volumes: []
 volumeMounts: []
-# The HTTP API, served by the Service RELEASE-http on port 7403.
+# Added to the replicas' pods and the maintenance pod.
+podLabels: {}
+podAnnotations: {}
+# Additional environment variables of the replicas, such as [{name: TZ, value: UTC}]. `valueFrom` works too.
+extraEnv: []
+# Replaces the default, which prefers different nodes and zones. `labelSelector` defaults to the replicas.
+topologySpreadConstraints: []
+# For all pods. Each key overrides a default in templates/_pod.tpl, and null removes it. The defaults run as user 10001
+# with a read-only root file system, and meet the `restricted` Pod Security Standard.
+podSecurityContext: {}
+securityContext: {}
+# For all pods. raftcoord itself never calls the Kubernetes API.
+serviceAccount:
+  create: false
+  # "" uses NAME with `create`, and otherwise the namespace's default account.
+  name: ""
+  annotations: {}
+  # Mounts the account's API token, which some sidecars need.
+  automountToken: false
+# The HTTP API, served by the Service NAME-http on port 7403.
 http:
   # The number of gateways. 0 turns the API off; use at least 2 in production.
   replicas: 0
@@ -47,3 +82,8 @@ http:
   nodeSelector: {}
   tolerations: []
   affinity: {}
+  # Like the replicas' values of the same names.
+  podLabels: {}
+  podAnnotations: {}
+  extraEnv: []
+  topologySpreadConstraints: []

@@ -103,7 +103,9 @@ def environment(container: dict[str, Any]) -> dict[str, str]:
             variables[each["name"]] = each["value"]
         else:
             key = each["valueFrom"]["secretKeyRef"]
-            variables[each["name"]] = (CLUSTER_DIR / "secrets" / key["name"] / key["key"]).read_text("utf-8")
+            path = CLUSTER_DIR / "secrets" / key["name"] / key["key"]
+            if path.exists() or not key.get("optional"):
+                variables[each["name"]] = path.read_text("utf-8")
     return variables
 
 
@@ -295,7 +297,8 @@ def helm(arguments: list[str]) -> int:
         sys.exit(f"Error: {error}")
     stored.write_text(json.dumps(values), "utf-8")
     new = CLUSTER_DIR / "manifest.new"
-    new.write_text("---\n".join(text.strip("\n") + "\n" for text in files.values() if text.strip()), "utf-8")
+    texts = (text.strip() for name, text in files.items() if name.endswith(".yaml"))
+    new.write_text("---\n".join(text + "\n" for text in texts if text), "utf-8")
     new.rename(CLUSTER_DIR / "manifest.yaml")
     return 0
 

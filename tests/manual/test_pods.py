@@ -19,7 +19,8 @@ from systemd_sandbox import ROOT, run_on_machine
 pytest.importorskip("helm_python", reason="`make package` has Helm")
 
 PAGE = (ROOT / "docs" / "operations" / "kubernetes.md").read_text("utf-8")
-BLOCKS = [block for block in blocks_of(PAGE) if block.kind == "sh"]
+# Enlarging the disks needs a real API server: see `tests/chart/test_chart_api_server.py`.
+BLOCKS = [block for block in blocks_of(PAGE) if block.kind == "sh" and "patch pvc" not in block.text]
 BACKUP = "store-20261217T110000Z.backup"  # the name used on the page
 BACKUPS = "/cluster/volumes/raftcoord-backups"
 BEGIN = r"""

@@ -4,9 +4,8 @@
 {{- if not (or $http.tlsSecret $http.behindProxy) }}
 {{- fail "http: tokens would cross the network in plaintext. Set http.tlsSecret, or http.behindProxy if a proxy terminates TLS" }}
 {{- end }}
-{{- $name := printf "%s-http" .Release.Name }}
-{{- /* Another name label than the replicas', whose Service and disruption budget must not select gateways. */}}
-{{- $labels := printf "{app.kubernetes.io/name: raftcoord-http, app.kubernetes.io/instance: %q}" .Release.Name }}
+{{- $name := printf "%s-http" (include "raftcoord.fullname" .) }}
+{{- $labels := include "raftcoord.httpSelector" . }}
 {{- $memory := $http.memory | default "1Gi" -}}
 apiVersion: v1
 kind: Service
@@ -63,10 +62,9 @@ spec:
     matchLabels: {{ $labels }}
   template:
     metadata:
-      labels: {{ $labels }}
-      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "7403"}
+      {{- include "raftcoord.podMetadata" (dict "values" $http "selector" $labels "port" "7403") | nindent 6 }}
     spec:
-      {{- include "podSecurity" . | nindent 6 }}
+      {{- include "raftcoord.podSecurity" . | nindent 6 }}
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets: {{ toJson . }}
       {{- end }}
@@ -81,18 +79,14 @@ spec:
         - {name: tls, secret: {secretName: {{ quote . }}, defaultMode: 0440}}
         {{- end }}
       terminationGracePeriodSeconds: 30 # preStop, then up to 10 s of draining
-      topologySpreadConstraints:
-        - topologyKey: kubernetes.io/hostname
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: {{ $labels }}
+      {{- $keys := list "kubernetes.io/hostname" }}
+      {{- include "raftcoord.topologySpread" (dict "values" $http "selector" $labels "keys" $keys) | nindent 6 }}
       containers:
         - name: http
           image: {{ quote .Values.image }}
           args: [http]
           env: # no secret and no token: each call uses its caller's token
-            - {name: RAFTCOORD_ADDRESS, value: "{{ .Release.Name }}:7400"}
+            - {name: RAFTCOORD_ADDRESS, value: "{{ include "raftcoord.fullname" . }}:7400"}
             {{- if $http.tlsSecret }}
             - {name: RAFTCOORD_HTTP_TLS_CERT, value: /tls/tls.crt}
             - {name: RAFTCOORD_HTTP_TLS_KEY, value: /tls/tls.key}
@@ -101,8 +95,10 @@ spec:
             - {name: RAFTCOORD_HTTP_BEHIND_PROXY, value: "true"}
             {{- end }}
             {{- range $setting, $value := $http.settings }}
-            {{- $text := kindIs "string" $value | ternary $value (toJson $value) }}
-            - {name: RAFTCOORD_HTTP_{{ upper $setting }}, value: {{ quote $text }}}
+            - {name: RAFTCOORD_HTTP_{{ upper $setting }}, value: {{ include "raftcoord.setting" $value }}}
+            {{- end }}
+            {{- range $http.extraEnv }}
+            - {{ toJson . }}
             {{- end }}
           ports:
             - {name: api, containerPort: 7403}
@@ -121,7 +117,7 @@ spec:
           resources:
             requests: {cpu: {{ $http.cpu | default "250m" }}, memory: {{ $memory }}}
             limits: {memory: {{ $memory }}}
-          {{- include "containerSecurity" . | nindent 10 }}
+          {{- include "raftcoord.containerSecurity" . | nindent 10 }}
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
             {{- if $http.tlsSecret }}

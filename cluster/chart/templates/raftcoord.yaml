@@ -1,5 +1,13 @@
-{{- $name := .Release.Name }}
-{{- $labels := printf "{app.kubernetes.io/name: raftcoord, app.kubernetes.io/instance: %q}" $name }}
+{{- include "raftcoord.checks" . }}
+{{- $name := include "raftcoord.fullname" . }}
+{{- $labels := include "raftcoord.selector" . }}
+{{- $settings := .Values.settings | default dict }}
+{{- /* These settings move to a Secret. Its name has a hash, so that a new value restarts the replicas. */}}
+{{- $secrets := dict }}
+{{- range $key, $value := pick $settings "secret" "secret_old" }}
+{{- if $value }}{{ $_ := set $secrets $key $value }}{{ end }}
+{{- end }}
+{{- $secretsName := printf "%s-%s" $name (toJson $secrets | sha256sum | trunc 8) }}
 {{- $peers := printf "%s-{0..%d}.%s:7401" $name (sub (int .Values.replicas) 1) $name }}
 {{- $image := required "image: must be set. To keep the other values of an existing release, add --reuse-values" .Values.image -}}
 apiVersion: v1
@@ -61,22 +69,13 @@ spec:
     matchLabels: {{ $labels }}
   template:
     metadata:
-      labels: {{ $labels }}
-      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "7402"}
+      {{- include "raftcoord.podMetadata" (dict "values" .Values "selector" $labels "port" "7402") | nindent 6 }}
     spec:
-      {{- include "pod" . | nindent 6 }}
+      {{- include "raftcoord.pod" . | nindent 6 }}
       terminationGracePeriodSeconds: 30
-      topologySpreadConstraints: # two replicas on one node would fail together
-        - topologyKey: kubernetes.io/hostname
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: {{ $labels }}
-        - topologyKey: topology.kubernetes.io/zone
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: {{ $labels }}
+      {{- /* Two replicas on one node, or in one zone, would fail together. */}}
+      {{- $keys := list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
+      {{- include "raftcoord.topologySpread" (dict "values" .Values "selector" $labels "keys" $keys) | nindent 6 }}
       containers:
         - name: raftcoord
           image: {{ quote $image }}
@@ -86,9 +85,12 @@ spec:
             {{- if .Values.formed }}
             - {name: RAFTCOORD_JOIN, value: {{ $peers | quote }}}
             {{- end }}
-            - name: RAFTCOORD_SECRET
+            {{- range $key := list "secret" "secret_old" }}
+            {{- $source := hasKey $secrets $key | ternary $secretsName $.Values.secretName }}
+            - name: RAFTCOORD_{{ upper $key }}
               valueFrom:
-                secretKeyRef: {name: {{ .Values.secretName | quote }}, key: secret}
+                secretKeyRef: {name: {{ quote $source }}, key: {{ $key }}{{ if eq $key "secret_old" }}, optional: true{{ end }}}
+            {{- end }}
             - {name: RAFTCOORD_ADDRESS, value: "{{ $name }}:7400"} # for CLI commands in the pod
             {{- if .Values.backupClaim }}
             - {name: RAFTCOORD_BACKUP_DIR, value: /backups}
@@ -97,10 +99,11 @@ spec:
             - {name: RAFTCOORD_TLS_CERT, value: /tls/tls.crt}
             - {name: RAFTCOORD_TLS_KEY, value: /tls/tls.key}
             {{- end }}
-            {{- range $setting, $value := .Values.settings }}
-            {{- /* Helm would write 4294967296 as 4.294967296e+09. */}}
-            {{- $text := kindIs "string" $value | ternary $value (toJson $value) }}
-            - {name: RAFTCOORD_{{ upper $setting }}, value: {{ quote $text }}}
+            {{- range $setting, $value := omit $settings "secret" "secret_old" }}
+            - {name: RAFTCOORD_{{ upper $setting }}, value: {{ include "raftcoord.setting" $value }}}
+            {{- end }}
+            {{- range .Values.extraEnv }}
+            - {{ toJson . }}
             {{- end }}
           ports:
             - {name: clients, containerPort: 7400}
@@ -122,7 +125,7 @@ spec:
           resources: # no CPU limit: throttling would delay heartbeats
             requests: {cpu: {{ .Values.cpu }}, memory: {{ .Values.memory }}}
             limits: {memory: {{ .Values.memory }}}
-          {{- include "container" . | nindent 10 }}
+          {{- include "raftcoord.container" . | nindent 10 }}
   volumeClaimTemplates:
     - metadata:
         name: data
@@ -139,8 +142,10 @@ apiVersion: v1
 kind: Pod
 metadata:
   name: {{ $name }}-maintenance
+  labels: {{ include "raftcoord.merged" (list "{}" .Values.podLabels) }}
+  annotations: {{ include "raftcoord.merged" (list "{}" .Values.podAnnotations) }}
 spec:
-  {{- include "pod" . | nindent 2 }}
+  {{- include "raftcoord.pod" . | nindent 2 }}
     - name: data
       persistentVolumeClaim: {claimName: data-{{ .Values.maintenance }}}
   terminationGracePeriodSeconds: 1
@@ -148,5 +153,27 @@ spec:
     - name: raftcoord
       image: {{ quote $image }}
       command: [sleep, infinity]
-      {{- include "container" . | nindent 6 }}
+      {{- include "raftcoord.container" . | nindent 6 }}
+{{- end }}
+{{- with $secrets }}
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ $secretsName }}
+  labels: {{ $labels }}
+stringData:
+  {{- range $key, $value := . }}
+  {{ $key }}: {{ include "raftcoord.setting" $value }}
+  {{- end }}
+{{- end }}
+{{- $account := .Values.serviceAccount | default dict }}
+{{- if $account.create }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $account.name | default $name | quote }}
+  labels: {{ $labels }}
+  annotations: {{ $account.annotations | default dict | toJson }}
 {{- end }}

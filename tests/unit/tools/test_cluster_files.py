@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import re
+import subprocess
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -192,3 +193,14 @@ def test_example_config_cannot_bootstrap_without_real_secret(monkeypatch: pytest
     assert (config.name, config.client_address) == ("r2", "host2.example.org:7400")
     with pytest.raises(ConfigError, match="secret: a new cluster on a network needs a secret"):
         check_bootstrap_secret(config, is_new=True)
+
+
+def test_chart_has_current_copy_of_alert_rules() -> None:
+    copy, original = (CLUSTER / name for name in ("chart/alerts.yml", "alerts.yml"))
+    assert copy.read_bytes() == original.read_bytes(), "run `make generate`"
+
+
+@pytest.mark.skipif(not (CLUSTER.parent / ".git").exists(), reason="needs a git checkout")
+@pytest.mark.parametrize("name", [".env", "raftcoord.toml", "tls.key"])
+def test_git_ignores_secret_files_that_manual_creates(name: str) -> None:
+    subprocess.run(["git", "check-ignore", "--quiet", name], cwd=CLUSTER, check=True)

@@ -1,0 +1,237 @@
+# Prometheus alert rules. Each `description` says what to do, and also appears in the manual.
+#
+# Replicas are grouped into clusters by `job`, `namespace` and `app_kubernetes_io_instance`. Outside Kubernetes only
+# `job` is set, so give each cluster its own. With the Prometheus Operator, set the Helm chart's
+# `serviceMonitor.enabled` and `prometheusRule.enabled`. `make generate` copies this file into the chart.
+groups:
+  - name: raftcoord
+    rules:
+      - alert: RaftcoordNoLeader
+        expr: >-
+          max by (job, namespace, app_kubernetes_io_instance) (raftcoord_ready_leader) == 0
+          or max by (job, namespace, app_kubernetes_io_instance) (last_over_time(raftcoord_ready_leader[1d]))
+          unless max by (job, namespace, app_kubernetes_io_instance) (raftcoord_ready_leader)
+          or absent(last_over_time(raftcoord_ready_leader[1d]))
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "The cluster has no leader, and all clients are blocked."
+          description: >-
+            A majority of the replicas is down or partitioned. `raftcoord status` shows which replicas to start and what
+            the others are waiting for. For a decommissioned cluster, the alert clears after a day.
+      - alert: RaftcoordTwoLeaders
+        expr: sum by (job, namespace, app_kubernetes_io_instance) (raftcoord_ready_leader) > 1
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "Split brain: two leaders are serving different stores."
+          description: >-
+            Replicas of the old cluster are running after a restore or recovery. Stop and disable them immediately:
+            writes to them never reach the new cluster. If these are two unrelated clusters, give each its own `job`.
+      - alert: RaftcoordReplicaDown
+        expr: raftcoord_peer_connected == 0 and on (job, namespace, instance) raftcoord_ready_leader == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.peer }} is down, and another failure may cost the quorum."
+          description: >-
+            Check `raftcoord status` and the replica's log, then restart it. If its disk or machine is lost, run
+            `raftcoord member replace`.
+      - alert: RaftcoordReplicaBehind
+        expr: raftcoord_behind > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is lagging behind the leader."
+          description: >-
+            Its disk, CPU or network is too slow. Compare `raftcoord_sync_duration_seconds` across replicas.
+      - alert: RaftcoordReplicaSilent
+        expr: >-
+          up == 0 and on (job, namespace, instance) last_over_time(raftcoord_term[1d]) and on (job, namespace, app_kubernetes_io_instance) raftcoord_ready_leader == 1
+          unless on (job, namespace, app_kubernetes_io_instance) raftcoord_peer_connected == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is connected to its peers, but Prometheus cannot scrape it."
+          description: >-
+            Either a firewall blocks `ops_listen`, or disk writes take seconds. Check its log, and replace a slow disk.
+      - alert: RaftcoordLeaderChanges
+        expr: >-
+          changes((max by (job, namespace, app_kubernetes_io_instance) (raftcoord_term))[15m:15s]) > 3
+          unless on (job, namespace, app_kubernetes_io_instance)
+          (time() - process_start_time_seconds < 15 * 60 and on (job, namespace, instance) raftcoord_term)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The leader keeps changing without restarts, and clients pause each time."
+          description: >-
+            Heartbeats are delayed beyond `election_timeout_ms`. Look for CPU starvation, slow disks and packet loss. On
+            high-latency networks, raise `heartbeat_ms` and `election_timeout_ms` on all replicas.
+      - alert: RaftcoordRestarts
+        expr: changes(process_start_time_seconds[30m]) > 2 and on (job, namespace, instance) raftcoord_term
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is crash-looping."
+          description: >-
+            Read the last log lines before each restart. A common cause is too little memory for the store.
+      - alert: RaftcoordStoreFull
+        expr: max by (job, namespace, app_kubernetes_io_instance) (raftcoord_store_fullness) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The store is over quota and rejects new data."
+          description: >-
+            Reads, deletes and releases still work. Delete data, or raise `store_bytes_max` on all replicas if they have
+            enough memory.
+      - alert: RaftcoordStoreFillsUp
+        expr: >-
+          max by (job, namespace, app_kubernetes_io_instance) (raftcoord_store_bytes / (raftcoord_store_max_bytes > 0)) > 0.8
+          unless max by (job, namespace, app_kubernetes_io_instance) (raftcoord_store_fullness) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The store is over 80% of its quota."
+          description: >-
+            A common cause is a queue whose workers have stopped. `raftcoord status` shows what the store holds.
+      - alert: RaftcoordDiskFull
+        expr: raftcoord_disk_has_room == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} is out of disk space and may stop replicating."
+          description: >-
+            Free some space or enlarge the disk. The replica resumes automatically.
+      - alert: RaftcoordDiskFillsUp
+        expr: raftcoord_disk_free_bytes / raftcoord_disk_bytes < 0.1 and raftcoord_disk_has_room == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has used over 90% of its disk space."
+          description: >-
+            Look for unrelated files and for a `damaged` subdirectory. A replica needs space for its log and two
+            snapshots.
+      - alert: RaftcoordDiskSlow
+        expr: >-
+          histogram_quantile(0.5, rate(raftcoord_sync_duration_seconds_bucket[5m])) > 0.05
+          or histogram_quantile(0.99, rate(raftcoord_sync_duration_seconds_bucket[5m])) > 0.2
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has high fsync latency: over 50 ms at the median, or 200 ms at p99."
+          description: >-
+            Every write waits for a quorum of disks, so give each replica a dedicated SSD. If only one disk is slow,
+            leadership moves away from it, and it may be about to fail.
+      - alert: RaftcoordDiskDamaged
+        expr: raftcoord_disk_damages_total > 0 or raftcoord_disk_set_aside > 0 or raftcoord_log_end_lost > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} found corrupt files."
+          description: >-
+            `raftcoord status` and the replica's log have the details. If the disk has errors, replace the
+            replica. Otherwise delete `damaged` and `given_up` from its data directory, and restart it to clear the
+            alert.
+      - alert: RaftcoordStatesDiffer
+        expr: increase(raftcoord_comparisons_total{outcome="different"}[1d]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} detected state divergence between replicas."
+          description: >-
+            Take a backup. The diverged replica has stopped: save its data directory, check its memory and disk, and
+            replace it. The alert clears after a day.
+      - alert: RaftcoordQueueIdle
+        expr: min by (job, namespace, app_kubernetes_io_instance, queue) (raftcoord_queue_idle_seconds) > 600
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The queue {{ $labels.queue }} has items, but none was consumed for ten minutes."
+          description: >-
+            Its workers have stopped or are busy with long tasks. `raftcoord top` shows the consumers. Dead letters can
+            be requeued in `raftcoord ui`.
+      - alert: RaftcoordSchedulesLate
+        expr: max by (job, namespace, app_kubernetes_io_instance) (raftcoord_schedules_late_seconds) > 300
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A schedule is more than five minutes overdue."
+          description: >-
+            `raftcoord schedule ls` shows the cause: a full queue, a full store or a removed token. If it shows none,
+            check the leader's log.
+      - alert: RaftcoordClientsRefused
+        expr: increase(raftcoord_refusals_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is denying unauthorized clients."
+          description: >-
+            `raftcoord ui` shows recent denials and the missing permissions; `audit.jsonl` in the data directory has the
+            full record. If the client is yours, create a token with `raftcoord token add`.
+      - alert: RaftcoordBackupFailing
+        expr: max by (job, namespace, app_kubernetes_io_instance) (raftcoord_backup_failures) >= 3
+        labels: {severity: warning}
+        annotations:
+          summary: "The scheduled backup has failed three times in a row."
+          description: >-
+            `raftcoord status` shows the cause. Check that `backup_dir` exists on every replica, is writable and has
+            free space. The leader keeps retrying.
+      - alert: RaftcoordBackupOld
+        expr: >-
+          max by (job, namespace, app_kubernetes_io_instance) (raftcoord_backup_ago_seconds) > 2 * 86400
+          or (
+            max by (job, namespace, app_kubernetes_io_instance) (raftcoord_ready_leader) == 1
+            and max by (job, namespace, app_kubernetes_io_instance) (raftcoord_ready_leader offset 2d)
+            unless max by (job, namespace, app_kubernetes_io_instance) (raftcoord_backup_ago_seconds)
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "No backup has succeeded in the last two days."
+          description: >-
+            Check that `backup_dir` is set, and look for `backup_failed` in the leader's log. If an upgrade has not been
+            finalized, run `raftcoord upgrade`.
+      - alert: RaftcoordTaskFailing
+        expr: raftcoord_task_failing == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The background task {{ $labels.task }} keeps failing on {{ $labels.instance }}."
+          description: >-
+            `raftcoord status` shows the cause and what to do.
+      - alert: RaftcoordCertificateEnds
+        expr: 4 * 86400 < raftcoord_certificate_left_seconds < 21 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has a TLS certificate that expires within three weeks."
+          description: &certificates >-
+            The `setting` label identifies the file, `tls_cert` or `tls_ca`. Replace it; no restart is needed. With
+            `tls_ca`, replicas reject expired certificates, and the cluster loses its leader as they reconnect.
+      - alert: RaftcoordCertificateEndsNow
+        expr: raftcoord_certificate_left_seconds <= 4 * 86400
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has a TLS certificate that expires within four days, or has expired."
+          description: *certificates
+      - alert: RaftcoordUpgradeUnfinished
+        expr: min by (job, namespace, app_kubernetes_io_instance) (raftcoord_cluster_version_max) > max by (job, namespace, app_kubernetes_io_instance) (raftcoord_cluster_version)
+        for: 1d
+        labels: {severity: info}
+        annotations:
+          summary: "All replicas run a new release, but the upgrade is not finalized."
+          description: >-
+            Run `raftcoord upgrade` once you no longer need to roll back.
+      - alert: RaftcoordGatewayDown
+        expr: up == 0 and on (job, namespace, instance) last_over_time(raftcoord_http_connections[1d])
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The HTTP gateway {{ $labels.instance }} is down."
+          description: >-
+            Check its log, and restart it. Gateways are stateless, so callers can use any other.
+      - alert: RaftcoordGatewayErrors
+        expr: >-
+          sum without (route, status) (rate(raftcoord_http_requests_total{status=~"50[034]"}[5m]))
+          / sum without (route, status) (rate(raftcoord_http_requests_total[5m])) > 0.05
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The HTTP gateway {{ $labels.instance }} fails over 5% of its requests."
+          description: >-
+            Status 503 or 504 means that it cannot reach a leader (see its `/readyz`) or is overloaded (add gateways).
+            Status 500 is a bug: see its log.

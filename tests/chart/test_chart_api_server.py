@@ -1,0 +1,142 @@
+"""Installs and upgrades the Helm chart on a real control plane, at the `restricted` Pod Security level.
+
+`make test-kubernetes` installs the programs and runs these tests.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+import yaml
+from control_plane import WAIT_S, ControlPlane, control_plane
+from waiting import eventually
+
+pytestmark = pytest.mark.skipif("RAFTCOORD_TEST_KUBERNETES" not in os.environ, reason="make test-kubernetes")
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+PREVIOUS_RELEASE: Final = "09269e68"  # 0.4.0
+GATEWAYS: Final = "http.replicas=1,http.behindProxy=true"
+REPLICAS: Final = {f"raftcoord-{number}" for number in range(3)}
+
+
+@pytest.fixture(scope="module")
+def plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
+    """The working directory has the current `chart`, the `old` one, and a parent chart for each."""
+    folder = tmp_path_factory.mktemp("kubernetes")
+    with control_plane(folder) as plane:
+        shutil.copytree(ROOT / "cluster" / "chart", folder / "chart")
+        plane.run(f"mkdir old; git -C '{ROOT}' archive {PREVIOUS_RELEASE}:cluster/chart | tar x -C old")
+        for chart in ("chart", "old"):
+            shutil.copytree(folder / chart, folder / f"shop-{chart}" / "charts" / "raftcoord")
+            dependency = {"name": "raftcoord", "version": "*", "condition": "raftcoord.enabled"}
+            parent = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": [dependency]}
+            (folder / f"shop-{chart}" / "Chart.yaml").write_text(yaml.safe_dump(parent), "utf-8")
+        yield plane
+
+
+@pytest.fixture(autouse=True)
+def restricted_namespace(plane: ControlPlane, request: pytest.FixtureRequest) -> None:
+    name = request.node.originalname.replace("_", "-")[:40].strip("-") + os.urandom(4).hex()
+    plane.run(f"""
+        kubectl create namespace {name}
+        kubectl label namespace {name} pod-security.kubernetes.io/{{enforce,warn}}=restricted
+        kubectl config set-context --current --namespace {name}""")
+    assert eventually(lambda: "default" in plane.get("serviceaccounts"), WAIT_S)
+
+
+def admitted(plane: ControlPlane, count: int) -> dict[str, Any]:
+    """Wait until the controllers have created this many pods, and return them."""
+    assert eventually(lambda: len(plane.get("pods")) == count, WAIT_S)
+    return plane.get("pods")
+
+
+def uids(objects: dict[str, Any]) -> dict[str, str]:
+    return {name: each["metadata"]["uid"] for name, each in objects.items()}
+
+
+def test_restricted_level_refuses_pod_with_privilege_escalation(plane: ControlPlane) -> None:
+    values = "image=raftcoord,maintenance=raftcoord-0,securityContext.allowPrivilegeEscalation=true"
+    done = plane.attempt(f"helm install raftcoord chart --set {values}")
+    assert done.returncode
+    assert "violates PodSecurity" in done.stderr
+
+
+def test_fresh_install_is_admitted_and_prints_next_steps(plane: ControlPlane) -> None:
+    options = "serviceAccount.create=true,podLabels.team=shop,podSecurityContext.runAsUser=null"
+    notes = plane.run(f"helm install raftcoord chart --set image=raftcoord,{GATEWAYS},{options}")
+    assert "exec raftcoord-0 -- raftcoord token add" in notes
+    pods = admitted(plane, 4)
+    assert pods.keys() > REPLICAS
+    assert "runAsUser" not in pods["raftcoord-0"]["spec"]["securityContext"]
+    notes = plane.run("helm upgrade raftcoord chart --reuse-values --set maintenance=raftcoord-0")
+    assert "All replicas are stopped" in notes
+    assert "runAsUser" not in plane.get("pods")["raftcoord-maintenance"]["spec"]["securityContext"]
+
+
+def test_plain_manifest_is_admitted(plane: ControlPlane) -> None:
+    plane.run(f"kubectl apply -f '{ROOT}/cluster/kubernetes.yaml'")
+    assert admitted(plane, 3).keys() == REPLICAS
+
+
+@pytest.mark.parametrize("is_reusing", [True, False])
+def test_upgrade_from_previous_chart_keeps_objects_and_hides_old_secret(
+    plane: ControlPlane, is_reusing: bool
+) -> None:
+    values = f"--set image=raftcoord,{GATEWAYS},settings.secret_old=previous-secret,storage=1024Mi"
+    plane.run(f"helm install raftcoord old {values}")
+    admitted(plane, 4)
+    kinds = ("statefulsets", "deployments", "services", "pvc", "networkpolicies", "pdb")
+    before = [uids(plane.get(kind)) for kind in kinds]
+    plane.run(f"helm upgrade raftcoord chart {'--reuse-values' if is_reusing else values}")
+    assert [uids(plane.get(kind)) for kind in kinds] == before
+    assert "previous-secret" not in str(plane.get("statefulsets"))
+    plane.run("helm rollback raftcoord")
+
+
+def test_dependency_is_installed_only_while_enabled(plane: ControlPlane) -> None:
+    plane.run("helm install shop shop-chart --set raftcoord.enabled=false")
+    assert not plane.get("statefulsets")
+    plane.run("helm upgrade shop shop-chart --set raftcoord.enabled=true,raftcoord.image=raftcoord")
+    assert admitted(plane, 3).keys() == {f"shop-{name}" for name in REPLICAS}
+
+
+def test_dependency_upgrade_refuses_rename_that_would_abandon_volumes(plane: ControlPlane) -> None:
+    plane.run("helm install shop shop-old --set raftcoord.image=raftcoord")
+    before = uids(plane.get("statefulsets"))
+    upgrade = "helm upgrade shop shop-chart --set raftcoord.image=raftcoord"
+    (fix,) = re.findall(r"To keep its data, set (\S+)", plane.attempt(upgrade).stderr)
+    plane.run(f"{upgrade},{fix}")
+    assert uids(plane.get("statefulsets")) == before
+
+
+def test_documented_disk_enlargement_resizes_claims_and_keeps_pods(plane: ControlPlane) -> None:
+    plane.create("StorageClass", "ssd", "storage.k8s.io/v1", provisioner="test", allowVolumeExpansion=True)
+    for name in REPLICAS:
+        volume = {"capacity": {"storage": "10Gi"}, "csi": {"driver": "test", "volumeHandle": name}}
+        volume |= {"storageClassName": "ssd", "accessModes": ["ReadWriteOnce"]}
+        plane.create("PersistentVolume", name, spec=volume)
+    plane.run("helm install raftcoord chart --set image=raftcoord,storageClass=ssd")
+    pods = uids(admitted(plane, 3))
+    assert eventually(
+        lambda: {each["status"]["phase"] for each in plane.get("pvc").values()} == {"Bound"}, WAIT_S
+    )
+    refusal = plane.attempt("helm upgrade raftcoord chart --reuse-values --set storage=20Gi").stderr
+    (heading,) = re.findall(r'see "(.+)" in the manual', refusal)
+
+    page = (ROOT / "docs" / "operations" / "kubernetes.md").read_text("utf-8")
+    plane.run(page.split(f"## {heading}\n")[1].split("```")[1].removeprefix("sh"))
+
+    stateful_set = plane.get("statefulsets")["raftcoord"]
+    claims = [*plane.get("pvc").values(), *stateful_set["spec"]["volumeClaimTemplates"]]
+    assert [each["spec"]["resources"]["requests"]["storage"] for each in claims] == ["20Gi"] * 4
+    # The new StatefulSet adopts the pods, and considers them up to date.
+    assert eventually(
+        lambda: plane.get("statefulsets")["raftcoord"]["status"].get("updatedReplicas") == 3, WAIT_S
+    )
+    assert uids(plane.get("pods")) == pods
