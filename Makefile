@@ -17,7 +17,7 @@ MUTATE_ARGS ?=
 SWEEP_ARGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check unit-tests test test-slow test-all test-go test-typescript compatible bytecodes package pins simulate disk-sweep gateway-limits jepsen model-check mutate coverage docs generate screenshot lint format bench bench-dask celery-suites clean
+.PHONY: help demo check unit-tests test test-slow test-all test-go test-typescript test-kubernetes compatible bytecodes package release pins simulate disk-sweep gateway-limits jepsen model-check mutate coverage docs generate screenshot lint lint-workflow format bench bench-dask celery-suites clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -48,6 +48,9 @@ test-go: $(VENV)/.installed ## Check the Go client: gofmt, go vet, and its tests
 test-typescript: $(VENV)/.installed clients/typescript/node_modules ## Check the TypeScript client: Prettier, ESLint, tsc --strict, and its tests
 	cd clients/typescript && npm run lint && $(abspath $(BIN))/python ../../tests/support/with_gateway.py npm test
 
+test-kubernetes: $(VENV)/.installed build/kubernetes ## Install and upgrade the Helm chart on a real API server; needs micromamba
+	PATH="$(CURDIR)/build/kubernetes/bin:$$PATH" RAFTCOORD_TEST_KUBERNETES=1 $(BIN)/pytest tests/chart/test_chart_api_server.py
+
 compatible: $(VENV)/.created ## Test with the lowest supported dependencies and with every installed Python
 	.ci/compatible $(BIN)/python $(VENV)/compatible
 
@@ -56,6 +59,12 @@ bytecodes: $(VENV)/.created ## Record the bytecodes per call for every installed
 
 package: $(VENV)/.created ## Build and install the wheel and sdist, and check the files in cluster/
 	.ci/package $(BIN)/python $(VENV)/package
+
+release: $(VENV)/.installed clients/typescript/node_modules ## Check versions, then build and check all packages in dist/; publishes nothing
+	@$(BIN)/python tools/release.py >/dev/null # fail before the slow steps
+	@$(MAKE) --no-print-directory package
+	.ci/release $(BIN)/python $(VENV)/package
+	@$(BIN)/python tools/release.py
 
 pins: $(VENV)/.created ## Update the pinned dependencies of the container image
 	.ci/pins $(BIN)/python $(VENV)/package
@@ -88,6 +97,7 @@ docs: $(VENV)/.installed-docs ## Build the manual into build/site
 
 generate: $(VENV)/.installed ## Regenerate synchronous classes, exports and reference pages (CHECK=1 only checks)
 	$(BIN)/python tools/generate_sync.py $(if $(CHECK),--check)
+	$(if $(CHECK),cmp,cp) cluster/alerts.yml cluster/chart/alerts.yml
 
 screenshot: $(VENV)/.installed ## Retake the screenshot of `raftcoord ui`; needs Chromium
 	$(BIN)/python tools/screenshot.py
@@ -99,6 +109,9 @@ lint: $(VENV)/.installed ## Check formatting, lint rules, types, architecture ru
 	$(BIN)/ruff check .
 	.ci/types $(BIN)/mypy
 	$(BIN)/python -m pytest --quiet $(RULES)
+
+lint-workflow: build/actionlint ## Check the GitHub workflow with actionlint; needs micromamba
+	build/actionlint/bin/actionlint
 
 format: $(VENV)/.installed ## Format the code and apply safe lint fixes
 	$(BIN)/ruff format .
@@ -115,7 +128,7 @@ celery-suites: $(VENV)/.installed-bench ## Run Celery's and kombu's test suites 
 	$(BIN)/python tools/celery_suites.py $(if $(CELERY),--celery $(CELERY)) $(if $(KOMBU),--kombu $(KOMBU))
 
 clean: ## Remove build output and caches
-	rm -rf build clients/typescript/build clients/typescript/node_modules .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf build dist clients/typescript/build clients/typescript/node_modules .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 $(VENV)/.created:
@@ -151,6 +164,11 @@ $(VENV)/.installed-uwsgi: $(VENV)/.created
 	@if command -v cc >/dev/null; then \
 		CFLAGS=-O0 UWSGI_PROFILE=pyonly $(PIP) install "uwsgi>=2.0.27,<3" && touch $@; \
 	else echo "without a C compiler: uWSGI tests are skipped (Debian: gcc libc6-dev python3-dev)" >&2; fi
+
+build/actionlint: PROGRAMS = actionlint
+build/kubernetes: PROGRAMS = etcd kubernetes-client kubernetes-helm kubernetes-server
+build/actionlint build/kubernetes:
+	micromamba create --quiet --yes --prefix $(CURDIR)/$@ --channel conda-forge $(PROGRAMS)
 
 clients/typescript/node_modules: clients/typescript/package-lock.json
 	cd clients/typescript && npm ci --no-audit --no-fund

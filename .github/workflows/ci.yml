@@ -1,0 +1,29 @@
+# After a change, run `make lint-workflow`.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  ci:
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    container: # as root on Debian, .ci/run installs what it needs; the image adds git and Node 20
+      image: node:20-bookworm
+      options: --init --privileged # the partition tests create network namespaces
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # the upgrade tests run older releases from the history
+          persist-credentials: false
+      - run: git config --global --add safe.directory '*' # the checkout belongs to the runner's user
+      - run: .ci/run
