@@ -52,7 +52,7 @@ podAnnotations: {}
 extraEnv: []
 # Replaces the default, which prefers different nodes and zones. `labelSelector` defaults to the replicas.
 topologySpreadConstraints: []
-# For all pods. Each key overrides a default in templates/_pod.tpl, and null removes it. The defaults run as user 10001
+# For all pods. Each key overrides a default in templates/_pod.tpl, and "" removes it. The defaults run as user 10001
 # with a read-only root file system, and meet the `restricted` Pod Security Standard.
 podSecurityContext: {}
 securityContext: {}

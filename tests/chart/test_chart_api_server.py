@@ -68,7 +68,7 @@ def test_restricted_level_refuses_pod_with_privilege_escalation(plane: ControlPl
 
 
 def test_fresh_install_is_admitted_and_prints_next_steps(plane: ControlPlane) -> None:
-    options = "serviceAccount.create=true,podLabels.team=shop,podSecurityContext.runAsUser=null"
+    options = "serviceAccount.create=true,podLabels.team=shop,podSecurityContext.runAsUser="
     notes = plane.run(f"helm install raftcoord chart --set image=raftcoord,{GATEWAYS},{options}")
     assert "exec raftcoord-0 -- raftcoord token add" in notes
     pods = admitted(plane, 4)

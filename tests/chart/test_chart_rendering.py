@@ -57,7 +57,7 @@ POD = {
     ],
 }
 SECURITY = {
-    "podSecurityContext": {"runAsUser": None, "fsGroup": 2000},
+    "podSecurityContext": {"runAsUser": "", "fsGroup": 2000},
     "securityContext": {"readOnlyRootFilesystem": False},
     "serviceAccount": {"create": True, "annotations": {"role": "backups"}},
 }
@@ -120,6 +120,7 @@ def test_values_of_older_chart_render_same_objects_as_defaults() -> None:
         ({"replicas": 4}, "replicas"),
         ({"http": {"replicas": 2}}, "http.tlsSecret"),
         ({"podLabels": {"app.kubernetes.io/instance": "other"}}, "podLabels"),
+        ({"podSecurityContext": {"runAsUser": None}}, "runAsUser"),
         ({"enabled": False}, "condition: raftcoord.enabled"),
         ({"fullnameOverride": "a" * 53}, "52 characters"),
     ],

@@ -20,11 +20,16 @@
 {{ kindIs "string" . | ternary . (toJson .) | quote }}
 {{- end }}
 
-{{- /* Takes a YAML mapping and a dictionary of overrides, and returns the merged mapping. Null removes a key. */}}
+{{- /* Takes a YAML mapping and a dictionary of overrides, and returns the merged mapping.
+"" removes a key, because Helm drops a null from a parent chart's values and on --reuse-values. */}}
 {{- define "raftcoord.merged" -}}
 {{- $merged := first . | fromYaml }}
 {{- range $key, $value := index . 1 }}
-{{- $merged = kindIs "invalid" $value | ternary (omit $merged $key) (set $merged $key $value) }}
+{{- if and (hasKey $merged $key) (eq (toJson $value) `""`) }}
+{{- $_ := unset $merged $key }}
+{{- else }}
+{{- $_ := set $merged $key $value }}
+{{- end }}
 {{- end }}
 {{- index . 1 | empty | ternary (first .) (toJson $merged) }}
 {{- end }}

@@ -67,6 +67,7 @@ def test_kubernetes_manifest_gives_pods_valid_cluster_settings(
 ) -> None:
     service = objects["StatefulSet"]["serviceName"]
     environment = {each["name"]: each.get("value", "from the Kubernetes Secret") for each in container["env"]}
+    del environment["RAFTCOORD_SECRET_OLD"]  # its key exists only during a rotation
     check(
         [settings(environment, name, monkeypatch) for name in NAMES], [f"{name}.{service}" for name in NAMES]
     )
