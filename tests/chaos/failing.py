@@ -37,7 +37,7 @@ def test_an_order_is_lost_in_a_deployment(raftcoord_chaos: Any) -> None:
 
 
 @pytest.mark.raftcoord_seeds(1)
-def test_passes(raftcoord_chaos: Any) -> None:
+def test_correct_worker_passes(raftcoord_chaos: Any) -> None:
     raftcoord_chaos.run(lambda: Variable("n").set(1), kinds=["kill"])
 
 

@@ -35,12 +35,17 @@ def test_chaos_failure_report_names_fault_and_replay_command() -> None:
 
 
 def test_passing_chaos_test_reports_injection_point_coverage() -> None:
-    output = fail("test_passes", code=0)
-    assert re.search(r"::test_passes: runs: 4, faults injected: \d, injection points reached: 2 of 2", output)
+    output = fail("test_correct_worker_passes", code=0)
+    assert re.search(
+        r"::test_correct_worker_passes: runs: 4, faults injected: \d, injection points reached: 2 of 2",
+        output,
+    )
 
 
 def test_random_chaos_seeds_inject_faults_even_into_short_test() -> None:
-    found = re.search(r"faults injected: (\d+)", fail("test_passes", "--raftcoord-seeds", "12", code=0))
+    found = re.search(
+        r"faults injected: (\d+)", fail("test_correct_worker_passes", "--raftcoord-seeds", "12", code=0)
+    )
     assert found is not None
     assert int(found[1]) > 12
 

@@ -43,7 +43,8 @@ def test_vacuous_chaos_tests_warn_once_each_and_sound_test_does_not() -> None:
     output = run_pytest("not catches_refusal")
     assert f"3 passed, 2 deselected, {len(WARNINGS)} warnings" in output, output
     assert [text for text in WARNINGS if not re.search(f"ChaosWarning: .*{text}", output)] == [], output
-    assert "::test_sound: runs: 3, faults injected: 2" in output  # the search runs without any seeds
+    # The search runs without any seeds.
+    assert "::test_sound_run_does_not_warn: runs: 3, faults injected: 2" in output
 
 
 def test_replaying_chaos_fault_that_is_never_reached_warns() -> None:

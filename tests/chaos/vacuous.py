@@ -42,7 +42,7 @@ def test_test_catches_refusal(raftcoord_chaos: Any) -> None:
     raftcoord_chaos.run(count)
 
 
-def test_no_run(raftcoord_chaos: Any) -> None:
+def test_missing_chaos_run_warns(raftcoord_chaos: Any) -> None:
     count()
 
 
@@ -85,7 +85,9 @@ def probing() -> None:
     count()
 
 
-def test_mistakes(raftcoord_chaos: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_vacuous_workers_and_conditions_warn(
+    raftcoord_chaos: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "probing.py").write_text("import socket\ntry: socket.socket()\nexcept Exception: pass")
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(threading, "excepthook", lambda arguments: None)
@@ -102,7 +104,7 @@ def test_mistakes(raftcoord_chaos: Any, tmp_path: Path, monkeypatch: pytest.Monk
         run(worker)
 
 
-def test_sound(raftcoord_chaos: Any) -> None:
+def test_sound_run_does_not_warn(raftcoord_chaos: Any) -> None:
     async def is_counted() -> bool:
         return bool(await asyncio.to_thread(Variable("n").get, default=0))
 

@@ -27,17 +27,17 @@ def never_called() -> int:
 TESTS = """
 from small_module import is_full, next_one
 
-def test_full():
+def test_is_full_above_size_and_not_below():
     assert is_full(2, 1)
     assert not is_full(0, 1)
 
-def test_next():
+def test_next_one_counts_negative_number_up_to_zero():
     assert next_one(-3) == 0
 """
 TESTS_WITH_PROCESSES = """
 import subprocess, sys
 
-def test_a_process():
+def test_doubled_prints_twice_the_number_in_subprocess():
     program = "import small_module; print(small_module.doubled(2))"
     assert subprocess.run([sys.executable, "-c", program], capture_output=True).stdout == b"4\\n"
 """

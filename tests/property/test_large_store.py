@@ -135,7 +135,7 @@ def test_sparse_dict_chunk_releases_memory(monkeypatch: pytest.MonkeyPatch) -> N
     assert [sys.getsizeof(chunk) < 500 for chunk in sharded._chunks.values()] == [True, True]
 
 
-def test_freezing_sharded_dict_does_not_copy_values(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_frozen_sharded_dict_copies_only_tail_and_changed_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
     use_tiny_parts(monkeypatch, 10)
     sharded: ShardedDict[object] = ShardedDict()
     value = object()
