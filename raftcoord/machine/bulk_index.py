@@ -12,7 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left
 from collections.abc import Generator, Iterable, Iterator
 from itertools import groupby
 from typing import Final, TypeAlias
@@ -55,12 +55,18 @@ def _sort_into(index: NameIndex, parts: Iterable[Iterable[bytes]]) -> Iterator[i
             buckets += reversed((yield from _split(bucket)))
             continue
         bucket.sort()
-        bucket.sort(key=len)
-        for length, group in groupby(bucket, len):
+        for length, run in _by_length(bucket):
             if length not in index:
                 index[length] = SortedList()
-            index[length].extend(list(group))
+            index[length].extend(run)
         yield len(bucket)
+
+
+def _by_length(names: list[bytes]) -> list[tuple[int, list[bytes]]]:
+    """Group names by length, keeping their order."""
+    if len(set(map(len, names))) == 1:  # the common case, because a packed name starts with its length
+        return [(len(names[0]), names)]
+    return [(length, list(group)) for length, group in groupby(sorted(names, key=len), len)]
 
 
 def _split(names: list[bytes]) -> Generator[int, None, list[list[bytes]]]:
@@ -71,9 +77,13 @@ def _split(names: list[bytes]) -> Generator[int, None, list[list[bytes]]]:
     bounds = sample[stride::stride]
     buckets: list[list[bytes]] = [[] for _ in range(len(bounds) + 1)]
     yield len(sample)
-    while moved := names[-STEP_NAMES_MAX:]:
+    while moved := sorted(names[-STEP_NAMES_MAX:]):  # cutting a sorted list beats a search per name
         del names[-STEP_NAMES_MAX:]  # freeing the whole list at the end would touch every name in one step
-        for name in moved:
-            buckets[bisect_right(bounds, name)].append(name)
+        start = 0
+        for bucket, bound in zip(buckets, bounds, strict=False):
+            end = bisect_left(moved, bound, start)
+            bucket += moved[start:end]
+            start = end
+        buckets[-1] += moved[start:]
         yield len(moved)
     return buckets
