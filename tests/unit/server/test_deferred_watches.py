@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+
 import pytest
 from autojump_loop import jumping_loop, until
+from fake_replica import on_jumping_time
 from server_harness import NAME, VALUE, RawClient, leader_and_followers
 
+from raftcoord import aio
 from raftcoord.objects.variable.operations import Delete, Get, Set, Watch
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.sessions import Cancel
@@ -125,9 +130,18 @@ async def test_burst_ends_with_its_window(server: ReplicaServer, monkeypatch: py
     ]
 
 
-async def test_demoted_leader_redirects_and_drops_deferred_watch(servers: list[ReplicaServer]) -> None:
+async def test_watches_deferred_by_former_leader_get_change_from_new_leader(
+    servers: list[ReplicaServer],
+) -> None:
     leader, _ = await leader_and_followers(servers)
-    watcher = await deferred_watcher(leader, 1, Watch(NAME, 0))
-    leader.frontend._demote()
-    assert leader.frontend.deferred_watches.is_at_rest
-    assert [message[:2] for message in await watcher.rest()] == [[0, Code.NOT_LEADER]]
+    addresses, options = [server.config.listen for server in servers], on_jumping_time({"session_ttl": 60})
+    async with contextlib.AsyncExitStack() as stack:
+        clients = [aio.Client(addresses, set_as_default=False, **options) for _ in range(3)]
+        writer, *watchers = [aio.Variable("v", await stack.enter_async_context(each)) for each in clients]
+        changes = asyncio.gather(*(watcher.next_change(0) for watcher in watchers))
+        await until(lambda: deferred_at(leader) == 2)
+        await leader._transfer_leadership()
+        await until(lambda: not leader.frontend.is_serving)
+        assert leader.frontend.deferred_watches.is_at_rest
+        await writer.set("new")
+        assert [change.value for change in await changes] == ["new", "new"]
