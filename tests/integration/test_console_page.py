@@ -176,7 +176,7 @@ def test_web_ui_live_updates_search_results_and_open_dialog(
 
 
 def test_web_ui_lists_queue_items_and_dead_letters(
-    cluster: LocalCluster, client: Client, tmp_path: Path
+    cluster: LocalCluster, client: Client, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     hostile = "<img src=x onerror=document.title='owned'>"
     failing = Queue("items", client=client, deliveries_max=1, dead_letter="items that failed")
@@ -193,7 +193,7 @@ def test_web_ui_lists_queue_items_and_dead_letters(
         assert f"RuntimeError: {hostile}" in failure
         assert "ago on tester" in failure
         click(browser, "dialog .dead summary", "Details")
-        browser.until(f"{text_of('dialog .dead')}.includes('in test_it_shows_what_waits')")
+        browser.until(f"{text_of('dialog .dead')}.includes('in {request.node.name}')")
         browser.until(f"{text_of('dialog .items')}.includes('photo 19')")
         shown = browser.run(text_of("dialog .items"))
         assert '{"from": "web"}' in shown
