@@ -171,7 +171,7 @@ def no_unclosed_client_is_counted() -> None:
 
 
 @pytest.fixture(scope="session")
-def nobody() -> Iterator[str]:
+def refused_address() -> Iterator[str]:
     """An address that refuses connections. The port is reserved, so no other process can listen on it."""
     with contextlib.closing(ReservedPort()) as kept:
         yield kept.address

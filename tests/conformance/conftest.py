@@ -67,13 +67,16 @@ def history(tmp_path):
 
 
 @pytest.fixture
-def http_drivers(programs, token, client, gateways, history, nobody):
+def http_drivers(programs, token, client, gateways, history, refused_address):
     """New Go and TypeScript drivers, each with its own proxy. Their first URL refuses connections."""
     with contextlib.ExitStack() as stack:
 
         def start(language):
             proxy = stack.enter_context(FaultProxy(gateways))
-            environment = {"RAFTCOORD_TOKEN": token, "RAFTCOORD_HTTP_URLS": f"http://{nobody},{proxy.url}"}
+            environment = {
+                "RAFTCOORD_TOKEN": token,
+                "RAFTCOORD_HTTP_URLS": f"http://{refused_address},{proxy.url}",
+            }
             return stack.enter_context(Driver(language, programs[language], history, environment, proxy))
 
         yield [start("go"), start("typescript")]

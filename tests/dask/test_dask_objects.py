@@ -322,20 +322,20 @@ def test_dask_worker_killed_during_queue_get_loses_no_item(client: Client, name:
 
 @pytest.mark.parametrize("callback_timeout", [None, "300ms"])
 def test_dask_calls_honor_timeouts_when_cluster_is_unreachable(
-    name: str, nobody: str, callback_timeout: str | None
+    name: str, refused_address: str, callback_timeout: str | None
 ) -> None:
     timeout = None if callback_timeout else 0.3
     started = time.monotonic()
-    for get in (Variable(name, address=nobody).get, Queue(name, address=nobody).get):
+    for get in (Variable(name, address=refused_address).get, Queue(name, address=refused_address).get):
         with pytest.raises(TimeoutError):
             get(timeout=timeout, callback_timeout=callback_timeout)
     with pytest.raises(TimeoutError):
-        Variable(name, address=nobody).set(1, timeout="300ms")
-    assert Event(name, address=nobody).wait(timeout="300ms") is False
+        Variable(name, address=refused_address).set(1, timeout="300ms")
+    assert Event(name, address=refused_address).wait(timeout="300ms") is False
     for lock in (
-        Lock(name, address=nobody),
-        Semaphore(1, name, address=nobody),
-        MultiLock([name], address=nobody),
+        Lock(name, address=refused_address),
+        Semaphore(1, name, address=refused_address),
+        MultiLock([name], address=refused_address),
     ):
         assert lock.acquire(timeout="300ms") is False
     assert time.monotonic() - started < 10

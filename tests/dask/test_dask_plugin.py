@@ -69,7 +69,7 @@ def test_handles_as_task_arguments_create_no_dask_scheduler_clients(client: Clie
     assert clients_of_workers() == before
 
 
-def test_unpickling_dask_handles_starts_no_thread(name: str, nobody: str) -> None:
+def test_unpickling_dask_handles_starts_no_thread(name: str, refused_address: str) -> None:
     handles: list[Any] = [Variable(f"{name}-{n}") for n in range(5000)]
     handles += [Semaphore(2, name), MultiLock([name]), Queue(name, maxsize=3), Event(name), Lock(name)]
     script = (
@@ -77,7 +77,7 @@ def test_unpickling_dask_handles_starts_no_thread(name: str, nobody: str) -> Non
         "handles = pickle.load(sys.stdin.buffer)\n"
         "print(len(handles), threading.active_count(), handles[-5].max_leases, handles[-3].maxsize)\n"
     )
-    environment = {**os.environ, "DASK_RAFTCOORD__ADDRESSES": nobody}
+    environment = {**os.environ, "DASK_RAFTCOORD__ADDRESSES": refused_address}
     output = subprocess.run(
         [sys.executable, "-c", script],
         input=pickle.dumps(handles),
@@ -111,13 +111,13 @@ def test_pickled_dask_handle_carries_discovered_replica_addresses() -> None:
 
 
 def test_dask_objects_use_addresses_from_dask_config(
-    raftcoord_cluster: LocalCluster, name: str, nobody: str
+    raftcoord_cluster: LocalCluster, name: str, refused_address: str
 ) -> None:
     with dask.config.set({"raftcoord.addresses": raftcoord_cluster.addresses}):
         assert RaftcoordPlugin().addresses == tuple(raftcoord_cluster.addresses)
         variable = Variable(name)
         variable.set(1)
-    with dask.config.set({"raftcoord.addresses": nobody}):
+    with dask.config.set({"raftcoord.addresses": refused_address}):
         assert variable.get() == 1, "a handle that is in use must keep its cluster"
         with pytest.raises(TimeoutError):
             Variable(name).get(timeout="200ms")
@@ -188,7 +188,7 @@ def test_last_dask_worker_in_process_closes_connection_and_threads(
         assert not [name for name in names if name.startswith("raftcoord")]
 
 
-def test_dask_workers_start_even_if_plugin_cluster_is_unreachable(name: str, nobody: str) -> None:
+def test_dask_workers_start_even_if_plugin_cluster_is_unreachable(name: str, refused_address: str) -> None:
     with start_dask(workers=1, processes=False) as cluster, Client(cluster) as client:
-        client.register_plugin(RaftcoordPlugin(nobody))
+        client.register_plugin(RaftcoordPlugin(refused_address))
         assert client.submit(sum, [1, 2]).result() == 3

@@ -307,19 +307,19 @@ def test_gateway_connection_limit_evicts_unauthenticated_connections(small):
         (["--namespace", "shop", "http"], "?namespace="),
     ],
 )
-def test_cli_http_rejects_invalid_options(capsys, monkeypatch, nobody, arguments, advice):
+def test_cli_http_rejects_invalid_options(capsys, monkeypatch, refused_address, arguments, advice):
     monkeypatch.setattr(http_command, "_run", lambda *_: pytest.fail("the gateway was started"))
-    assert run([*arguments, "--address", nobody]) == 2
+    assert run([*arguments, "--address", refused_address]) == 2
     assert advice in capsys.readouterr().err
 
 
-def test_cli_http_without_aiohttp_shows_help_and_install_command(nobody):
+def test_cli_http_without_aiohttp_shows_help_and_install_command(refused_address):
     program = f"""
 import sys
 sys.modules["aiohttp"] = None
 from raftcoord.cli.app import run
 assert run(["--help"]) == run(["http", "--help"]) == 0
-sys.exit(run(["http", "--listen", "127.0.0.1:0", "--address", "{nobody}"]))
+sys.exit(run(["http", "--listen", "127.0.0.1:0", "--address", "{refused_address}"]))
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=TIMEOUT_S)
     assert (done.returncode, 'pip install ".[http]"' in done.stderr) == (2, True)

@@ -34,13 +34,13 @@ def test_gateway_metrics_count_requests_by_route_and_status(gateway, name):
     assert name not in gateway.get("/metrics").body
 
 
-def test_gateway_without_cluster_is_healthy_but_not_ready(nobody):
-    with GatewayProcess(nobody, constants={"LEADER_TIMEOUT_S": 0.2}) as gateway:
+def test_gateway_without_cluster_is_healthy_but_not_ready(refused_address):
+    with GatewayProcess(refused_address, constants={"LEADER_TIMEOUT_S": 0.2}) as gateway:
         assert (gateway.get("/healthz").status, gateway.get("/readyz").status) == (200, 503)
         reply = gateway.post("variable/add", {"name": "a"})
         assert (reply.error, reply.headers["Retry-After"]) == ((503, "unavailable", "no"), "1")
-        assert nobody not in reply.body["message"]
-        assert nobody in gateway.log
+        assert refused_address not in reply.body["message"]
+        assert refused_address in gateway.log
 
 
 @pytest.mark.slow

@@ -328,10 +328,10 @@ def test_backup_and_restore_commands_report_errors_in_one_line(
     tmp_path: Path,
     raftcoord: Run,
     monkeypatch: pytest.MonkeyPatch,
-    nobody: str,
+    refused_address: str,
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Path("other").write_text("something else")
-    found, out, error = raftcoord(*arguments, address=nobody)
+    found, out, error = raftcoord(*arguments, address=refused_address)
     assert (found, out, error.count("\n")) == (code, "", 1)
     assert message in error

@@ -67,9 +67,9 @@ def test_celery_events_are_dropped_during_outage(in_worker, monkeypatch, caplog)
         assert eventually(lambda: "events_dropped" in caplog.text)
 
 
-def test_celery_result_get_honors_timeout_during_outage(nobody, monkeypatch):
+def test_celery_result_get_honors_timeout_during_outage(refused_address, monkeypatch):
     monkeypatch.setattr("raftcoord.celery.backend.READ_TIMEOUT_S", 0.05)
-    with app_at(nobody) as app:
+    with app_at(refused_address) as app:
         with pytest.raises(ConnectionError, match=r"within 0\.05 s"):
             app.AsyncResult("id").ready()
         for result in (app.AsyncResult("id"), app.GroupResult("g", [app.AsyncResult("member")])):

@@ -281,9 +281,9 @@ def test_kombu_does_not_retry_oversized_publish(connection):
         send(connection, "q", "x" * 2**20, retry=True, retry_policy={"errback": pytest.fail})
 
 
-def test_kombu_reports_outage_as_operational_error_not_timeout(nobody):
-    with Connection(f"raftcoord://{nobody}", connect_timeout=0.05) as connection:
-        with pytest.raises(OperationalError, match=nobody) as raised:
+def test_kombu_reports_outage_as_operational_error_not_timeout(refused_address):
+    with Connection(f"raftcoord://{refused_address}", connect_timeout=0.05) as connection:
+        with pytest.raises(OperationalError, match=refused_address) as raised:
             connection.ensure_connection(max_retries=0)
         assert not isinstance(raised.value.__cause__, TimeoutError)
         connection.transport.raftcoord.close()

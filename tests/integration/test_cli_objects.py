@@ -22,7 +22,7 @@ from raftcoord.version import __version__
 
 pytest_plugins = ["cluster_fixtures"]
 
-NOBODY = "nobody:1"  # placeholder for the address of the `nobody` fixture
+REFUSED = "refused:1"  # placeholder for the `refused_address` fixture
 
 
 def test_cli_variable_commands_set_get_and_delete(cli: Run, client: Client) -> None:
@@ -230,10 +230,10 @@ def test_cli_queue_put_exits_1_if_full(cli: Run) -> None:
         (("lock", "x", "--", "true"), 3, "no cluster"),
         (("queue", "claim", "x", "--", "true"), 3, "no cluster"),
         (("--address", "nonsense:port", "variable", "get", "x"), 2, "invalid port 'port' in address"),
-        (("--address", NOBODY, "variable", "get", "x"), 3, NOBODY),
-        (("--address", NOBODY, "lock", "x", "--", "true"), 3, NOBODY),
-        (("--address", NOBODY, "variable", "get", "x", "--timeout", "soon"), 2, "not a duration"),
-        (("--address", NOBODY, "queue", "get", "x", "--all", "--count", "2"), 2, "mutually exclusive"),
+        (("--address", REFUSED, "variable", "get", "x"), 3, REFUSED),
+        (("--address", REFUSED, "lock", "x", "--", "true"), 3, REFUSED),
+        (("--address", REFUSED, "variable", "get", "x", "--timeout", "soon"), 2, "not a duration"),
+        (("--address", REFUSED, "queue", "get", "x", "--all", "--count", "2"), 2, "mutually exclusive"),
         (("variable", "get"), 2, "Missing argument 'NAME'"),
         (("no-such-command",), 2, "No such command 'no-such-command'. Commands of `raftcoord`: "),
         (
@@ -260,7 +260,7 @@ def test_cli_queue_put_exits_1_if_full(cli: Run) -> None:
         (("queue", "put", "x", "--stdin", "--encoding", "none"), 2, "'none' is not a known text encoding"),
         (("variable", "set", "x", "-", "--encoding", "hex"), 2, "'hex' is not a known text encoding"),
         (("queue", "put", "x", "-5", "-v"), 2, "No such option"),
-        (("--address", NOBODY, "queue", "claim", "x", "--", "true"), 3, NOBODY),
+        (("--address", REFUSED, "queue", "claim", "x", "--", "true"), 3, REFUSED),
         (("queue", "claim", "x"), 2, "COMMAND"),
         (("queue", "claim", "x", "true"), 2, "unexpected extra argument"),
         (("queue", "put", "x", "1", "2", "--key", "k"), 2, "--key requires a single VALUE"),
@@ -275,18 +275,18 @@ def test_cli_queue_put_exits_1_if_full(cli: Run) -> None:
 def test_cli_reports_errors_in_one_line_with_exit_code(
     raftcoord: Run,
     monkeypatch: pytest.MonkeyPatch,
-    nobody: str,
+    refused_address: str,
     arguments: tuple[str, ...],
     code: int,
     text: str,
 ) -> None:
     monkeypatch.setattr(options, "CONNECT_TIMEOUT_S", 0.2)  # waiting longer would not help
-    failed = raftcoord(*(nobody if word == NOBODY else word for word in arguments))
+    failed = raftcoord(*(refused_address if word == REFUSED else word for word in arguments))
     assert failed.code == code, failed
     assert failed.out == ""
     assert failed.err.startswith("raftcoord: ")
     assert failed.err.count("\n") == 1
-    assert text.replace(NOBODY, nobody) in failed.err
+    assert text.replace(REFUSED, refused_address) in failed.err
 
 
 @pytest.mark.parametrize(
@@ -347,9 +347,9 @@ def test_cli_status_lists_replicas_and_exit_code_reflects_health(
     cluster.kill(cluster.leader())
     assert raftcoord("status", "--json", address=cluster.address).code in (0, 1)
     cluster.kill(next(index for index in range(3) if cluster.pid(index)))
-    nobody = raftcoord("status", "--json", address=cluster.address)
-    assert nobody.code == 3
-    assert json.loads(nobody.out)["reachable"] == 0
+    unreachable = raftcoord("status", "--json", address=cluster.address)
+    assert unreachable.code == 3
+    assert json.loads(unreachable.out)["reachable"] == 0
     cluster.heal()
 
 

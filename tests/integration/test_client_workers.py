@@ -81,7 +81,7 @@ print(sum(news.get("60s") for _ in range(500)))
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_multiprocessing_worker_inherits_default_client_of_parent(
-    cluster: LocalCluster, client: raftcoord.Client, tmp_path: Path, nobody: str, method: str
+    cluster: LocalCluster, client: raftcoord.Client, tmp_path: Path, refused_address: str, method: str
 ) -> None:
     program = tmp_path / "program.py"
     program.write_text("""
@@ -109,4 +109,4 @@ if __name__ == "__main__":
         print(raftcoord.Variable("found").get("60s"))
         raftcoord.Variable("found").delete()
 """)
-    assert output_of(program, cluster.address, method, nobody) == "4\n"
+    assert output_of(program, cluster.address, method, refused_address) == "4\n"

@@ -45,8 +45,8 @@ def test_cli_top_shows_lock_holders_and_waiters(cli: Run, cluster: LocalCluster,
     assert (seen["problems"], seen["is_whole"], seen["refusal"]) == ([], True, None)
 
 
-def test_cli_top_exits_3_if_no_replica_is_reachable(raftcoord: Run, nobody: str) -> None:
-    shown = raftcoord("top", address=nobody)
+def test_cli_top_exits_3_if_no_replica_is_reachable(raftcoord: Run, refused_address: str) -> None:
+    shown = raftcoord("top", address=refused_address)
     assert shown.code == 3
     assert "Cannot tell whether there is a leader: 0 of 1 replica is reachable" in shown.out
 

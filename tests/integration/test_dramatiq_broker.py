@@ -263,7 +263,7 @@ def test_dramatiq_redelivers_message_of_crashed_worker(broker, url):
     assert done == [1]
 
 
-def test_dramatiq_send_raises_connection_closed_during_outage(nobody):
-    broker = Broker(f"raftcoord://{nobody}", timeout=0.05, middleware=[])
-    with contextlib.closing(broker.client), pytest.raises(dramatiq.ConnectionClosed, match=nobody):
+def test_dramatiq_send_raises_connection_closed_during_outage(refused_address):
+    broker = Broker(f"raftcoord://{refused_address}", timeout=0.05, middleware=[])
+    with contextlib.closing(broker.client), pytest.raises(dramatiq.ConnectionClosed, match=refused_address):
         dramatiq.actor(print, broker=broker).send()

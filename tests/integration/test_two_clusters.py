@@ -94,12 +94,12 @@ def test_killed_backup_does_not_block_next_backup(tmp_path: Path) -> None:
 
 
 def test_cli_status_discovers_all_members_from_partial_address_list(
-    raftcoord_cluster: LocalCluster, nobody: str, capfd: pytest.CaptureFixture[str]
+    raftcoord_cluster: LocalCluster, refused_address: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     cluster = raftcoord_cluster
     cluster.heal()
     name = f"replica-{(cluster.leader() + 1) % 3}"
-    address = ["--address", f"{cluster.addresses[cluster.leader()]},{nobody}"]
+    address = ["--address", f"{cluster.addresses[cluster.leader()]},{refused_address}"]
     assert run([*address, "member", "lead", name]) == 0
     assert capfd.readouterr().out == f"{name} is now the leader\n"
     assert run([*address, "status", "--json"]) == 0

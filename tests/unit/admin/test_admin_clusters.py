@@ -55,7 +55,7 @@ def address_of(*servers: ReplicaServer) -> str:
 
 
 async def test_admin_commands_reject_addresses_of_two_clusters(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], nobody: str
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], refused_address: str
 ) -> None:
     async with original_and_copy(tmp_path) as (servers, copy):
         everyone = address_of(copy, *servers)
@@ -64,7 +64,7 @@ async def test_admin_commands_reject_addresses_of_two_clusters(
             ["verify"],
             ["upgrade"],
             ["member", "list"],
-            ["member", "add", "r4", "--peer", nobody],
+            ["member", "add", "r4", "--peer", refused_address],
             ["member", "remove", "r2"],
             ["member", "lead", "r2"],
             ["status"],

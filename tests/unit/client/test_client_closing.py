@@ -149,8 +149,8 @@ async def test_cancelling_wait_then_closing_client_logs_no_warning(
     assert [record.getMessage() for record in caplog.records if record.levelno > logging.INFO] == []
 
 
-async def test_pending_connect_raises_client_closed_on_close(nobody: str) -> None:
-    client = aio.Client(nobody, set_as_default=False)
+async def test_pending_connect_raises_client_closed_on_close(refused_address: str) -> None:
+    client = aio.Client(refused_address, set_as_default=False)
     connecting = asyncio.ensure_future(client.connect())
     await asyncio.sleep(0.01)
     await client.close()
@@ -222,8 +222,8 @@ def test_client_close_with_stopped_loop_ends_session_when_loop_resumes() -> None
         assert serving.result(5).asked() == [sessions.CloseSession()]
 
 
-def test_client_can_be_closed_after_its_event_loop_closed(nobody: str) -> None:
-    client = aio.Client(nobody, set_as_default=False)
+def test_client_can_be_closed_after_its_event_loop_closed(refused_address: str) -> None:
+    client = aio.Client(refused_address, set_as_default=False)
 
     async def begin() -> None:
         with pytest.raises(NotConnected):

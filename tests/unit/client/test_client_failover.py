@@ -324,8 +324,8 @@ async def test_client_ignores_duplicate_and_unknown_responses(client: aio.Client
     assert len(peer.connections) == 1
 
 
-def test_client_moves_to_new_event_loop_only_after_old_one_closes(nobody: str) -> None:
-    client = aio.Client(nobody, set_as_default=False, timeout="20ms")
+def test_client_moves_to_new_event_loop_only_after_old_one_closes(refused_address: str) -> None:
+    client = aio.Client(refused_address, set_as_default=False, timeout="20ms")
 
     async def use() -> None:
         with pytest.raises(NotConnected):
@@ -423,12 +423,14 @@ async def test_blocking_get_survives_outage_longer_than_default_timeout(
 
 @unconnected()
 async def test_connect_error_names_unreachable_leader(
-    client: aio.Client, first: Peer, second: Peer, nobody: str
+    client: aio.Client, first: Peer, second: Peer, refused_address: str
 ) -> None:
     for follower in (first, second):
-        follower.hello = lambda number, options: refusal(Code.NOT_LEADER, nobody)
+        follower.hello = lambda number, options: refusal(Code.NOT_LEADER, refused_address)
     for _ in range(3):  # later rounds too, which skip unresponsive replicas
-        with pytest.raises(NotConnected, match=rf"\({re.escape(nobody)} is the leader: .*failed.*\)"):
+        with pytest.raises(
+            NotConnected, match=rf"\({re.escape(refused_address)} is the leader: .*failed.*\)"
+        ):
             await client.connect("300ms")
 
 

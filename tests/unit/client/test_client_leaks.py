@@ -27,28 +27,28 @@ def without_a_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.mark.parametrize("kind", [raftcoord.Client, aio.Client])
 def test_unclosed_client_warning_is_logged_once_with_source_line(
-    kind: type, nobody: str, caplog: pytest.LogCaptureFixture
+    kind: type, refused_address: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     for _ in range(WARN_AT_CLIENTS - 1):
-        kind(nobody)
+        kind(refused_address)
     assert not caplog.messages
     for _ in range(100):
-        kind(nobody)
+        kind(refused_address)
     [message] = caplog.messages
     assert message.startswith(f"clients_not_closed count={WARN_AT_CLIENTS} created_at={__file__}:")
     assert "one Client per process" in message
 
 
 def test_unclosed_client_warning_ignores_closed_scoped_and_internal_clients(
-    nobody: str, caplog: pytest.LogCaptureFixture
+    refused_address: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     entered, kept = [], []
     for number in range(WARN_AT_CLIENTS):
-        kept.append(raftcoord.Client(nobody))
+        kept.append(raftcoord.Client(refused_address))
         kept[-1].close()
-        entered.append(raftcoord.Client(nobody).__enter__())
-        kept.append(asyncio.run(aio.Client(nobody).__aenter__()))
-        kept.append(sync_client.client_for_address(nobody, f"tenant {number}"))
+        entered.append(raftcoord.Client(refused_address).__enter__())
+        kept.append(asyncio.run(aio.Client(refused_address).__aenter__()))
+        kept.append(sync_client.client_for_address(refused_address, f"tenant {number}"))
     assert not caplog.messages
     for client in entered:
         client.__exit__()

@@ -166,9 +166,9 @@ def test_rejection_tests_cover_every_handle_class() -> None:
     assert {name.partition(".")[0] for name in USES} | COMPOSITE_HANDLES == handles
 
 
-async def test_handshake_rejection_is_not_final_while_other_replica_is_down(nobody: str) -> None:
+async def test_handshake_rejection_is_not_final_while_other_replica_is_down(refused_address: str) -> None:
     async with Peer(hello=lambda number, options: refusal(Code.UNSUPPORTED_VERSION)) as peer:
-        client = aio.Client([peer.address, nobody], set_as_default=False)
+        client = aio.Client([peer.address, refused_address], set_as_default=False)
         with pytest.raises(NotConnected):
             await client.connect(0.3)
         await client.close()

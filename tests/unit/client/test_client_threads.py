@@ -344,8 +344,8 @@ def test_call_submitted_while_loop_thread_stops_runs_on_next_loop(
     assert stop_loop_thread()
 
 
-def test_client_run_rejects_non_coroutine(nobody: str) -> None:
-    client: Any = raftcoord.Client(nobody, set_as_default=False)
+def test_client_run_rejects_non_coroutine(refused_address: str) -> None:
+    client: Any = raftcoord.Client(refused_address, set_as_default=False)
     with pytest.raises(TypeError, match=r"requires a coroutine, not function: .* as in run\(work\(\)\)"):
         client.run(asyncio.sleep)
 

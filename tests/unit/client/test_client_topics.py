@@ -214,8 +214,8 @@ async def test_batch_get_returns_items_received_before_timeout(peer: Peer, clien
     assert peer.asked(queues.Get) == [queues.Get(b"\xa1q", queues.ALL, wait=False)] * 3
 
 
-def test_sync_subscription_times_out_when_cluster_is_unreachable(nobody: str) -> None:
-    client = raftcoord.Client(nobody, timeout="100ms", set_as_default=False)
+def test_sync_subscription_times_out_when_cluster_is_unreachable(refused_address: str) -> None:
+    client = raftcoord.Client(refused_address, timeout="100ms", set_as_default=False)
     with pytest.raises(NotConnected):
         raftcoord.Sub("t", client=client)
     sub = raftcoord.Sub("t", 3, client)

@@ -146,9 +146,9 @@ def test_type_error_distinguishes_same_named_classes_by_module(offline_client: r
 
 
 @pytest.fixture
-def offline_client(nobody: str) -> Iterator[raftcoord.Client]:
+def offline_client(refused_address: str) -> Iterator[raftcoord.Client]:
     """A client whose calls would never finish, so errors must be raised before a request is sent."""
-    client = raftcoord.Client(nobody, set_as_default=False)
+    client = raftcoord.Client(refused_address, set_as_default=False)
     yield client
     client.close()
 

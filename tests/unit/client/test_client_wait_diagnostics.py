@@ -81,11 +81,11 @@ REASONS = {
 @pytest.mark.parametrize("code", REASONS)
 @pytest.mark.parametrize("call", ["Queue.get", "Lock.acquire", "Sub.get", "Event.wait"])
 async def test_unbounded_wait_raises_permanent_rejection_despite_dead_address(
-    code: Code, call: str, nobody: str
+    code: Code, call: str, refused_address: str
 ) -> None:
     async with Peer(answers=waiting) as leader, Peer() as follower:
         follower.hello = lambda number, options: refusal(Code.NOT_LEADER, leader.address)
-        addresses = [leader.address, follower.address, nobody]
+        addresses = [leader.address, follower.address, refused_address]
         runtime = Runtime(clock=LoopClock())
         async with aio.Client(addresses, set_as_default=False, runtime=runtime) as client:
             refuse_from_now_on(leader, code, follower)
@@ -212,22 +212,22 @@ async def test_write_without_response_raises_outcome_unknown(client: aio.Client,
 
 @unconnected()
 async def test_client_reaching_only_followers_reports_unreachable_leader_address(
-    client: aio.Client, first: Peer, second: Peer, nobody: str, caplog: pytest.LogCaptureFixture
+    client: aio.Client, first: Peer, second: Peer, refused_address: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     await client.connect()
     for follower in (first, second):
-        follower.hello = lambda number, options: refusal(Code.NOT_LEADER, nobody)
+        follower.hello = lambda number, options: refusal(Code.NOT_LEADER, refused_address)
         for connection in follower.connections:
             connection.transport.abort()
     caplog.set_level(logging.WARNING)
-    text = f"must be able to reach the client port of every replica.*unreachable: {nobody}"
+    text = f"must be able to reach the client port of every replica.*unreachable: {refused_address}"
     await let_pass(WARN_AFTER_S - 1)
     assert "no_leader_reached" not in caplog.text
     for call in (client.connect("20s"), aio.Queue("q", client=client).get(timeout="20s")):
         with pytest.raises(RaftcoordError, match=text):
             await call
     (record,) = [each for each in caplog.records if "no_leader_reached" in each.message]
-    assert nobody in record.message
+    assert refused_address in record.message
 
 
 @pytest.mark.parametrize("version", [2, 3])

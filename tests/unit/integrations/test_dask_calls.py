@@ -74,9 +74,9 @@ CALLS: dict[str, Callable[[str], Callable[..., object]]] = {
 
 
 @pytest.fixture
-def address(nobody: str) -> Iterator[str]:
+def address(refused_address: str) -> Iterator[str]:
     """An address with no listener, configured for this process's shared client."""
-    client = raftcoord.Client(nobody, timeout="20ms")
+    client = raftcoord.Client(refused_address, timeout="20ms")
     yield client.address
     client.close()
 

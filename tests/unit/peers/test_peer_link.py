@@ -60,8 +60,8 @@ async def test_failed_dial_leaves_no_pending_handshake(
     assert (await transport._connect(ANY_PEER, [addresses["b"]]), transport._handshaking) == (None, {})
 
 
-async def test_dialer_reconnects_automatically(addresses: dict[str, str], nobody: str) -> None:
-    a, b = Node("a", addresses), Node("b", {**addresses, "a": nobody})  # the other side cannot dial
+async def test_dialer_reconnects_automatically(addresses: dict[str, str], refused_address: str) -> None:
+    a, b = Node("a", addresses), Node("b", {**addresses, "a": refused_address})  # the other side cannot dial
     await a.start()
     await until(lambda: a.transport.last_error("b"))
     await b.start()
@@ -288,8 +288,8 @@ async def test_accepting_peer_waits_one_ping_period_before_dialing(
 
 
 async def test_dialer_uses_updated_peer_address() -> None:
-    first, second, nobody = free_addresses(3)
-    a, b = Node("a", {"a": first, "b": nobody}), Node("b", {"a": nobody, "b": second})
+    first, second, refused_address = free_addresses(3)
+    a, b = Node("a", {"a": first, "b": refused_address}), Node("b", {"a": refused_address, "b": second})
     await a.start()
     await b.start()
     await until(lambda: a.transport.last_error("b"))
@@ -307,10 +307,10 @@ async def test_dialer_uses_updated_peer_address() -> None:
     ],
 )
 async def test_removal_notice_is_accepted_only_from_authenticated_member(found: str, problem: str) -> None:
-    own, address_of_b, nobody = free_addresses(3)
-    a = Node("a", {"a": own, "b": address_of_b, "c": nobody})
+    own, address_of_b, refused_address = free_addresses(3)
+    a = Node("a", {"a": own, "b": address_of_b, "c": refused_address})
     secret = "another" if found == "a stranger" else "secret"
-    c = Node("c", {"a": own, "b": nobody, "c": address_of_b}, secret=secret)
+    c = Node("c", {"a": own, "b": refused_address, "c": address_of_b}, secret=secret)
     identity = a.handshake._identity
     if found == "another cluster":
         c.bootstrap.learn_identity(

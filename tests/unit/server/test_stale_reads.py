@@ -92,8 +92,8 @@ async def test_stale_listing_reports_holders_and_waiters(tmp_path: Path) -> None
             waiting.cancel()
 
 
-async def test_stale_listing_times_out_without_reachable_replica(nobody: str) -> None:
-    client = aio.Client(nobody, set_as_default=False)
+async def test_stale_listing_times_out_without_reachable_replica(refused_address: str) -> None:
+    client = aio.Client(refused_address, set_as_default=False)
     with pytest.raises(CallTimeout):
         await NameListing(client, timeout=2, allow_stale=True).next_page()
     await client.close()
