@@ -301,7 +301,8 @@ class Machine:
             self._expire()
         self._session_cleanup.begin_batch()
         self.commands_applied += len(commands)
-        applied.results = list(map(self._apply_command, commands))
+        # Not `map`: a handler that raised StopIteration would silently drop the rest of the batch.
+        applied.results = [self._apply_command(command) for command in commands]
         return applied
 
     def _expire(self) -> None:

@@ -176,3 +176,11 @@ def test_command_with_invalid_session_or_sequence_is_rejected_as_malformed(
 def test_command_for_unknown_session_returns_session_lost(session_id: int) -> None:
     applied = Harness().apply(Command(session_id, 1, 0, variable.Set(b"v", b"\x01")))
     assert applied.results == [(int(Code.SESSION_LOST), None)]
+
+
+def test_stop_iteration_in_handler_fails_batch_instead_of_truncating_it(
+    harness: Harness, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(harness.machine._handlers, variable.Set, lambda *_: next(iter(())))
+    with pytest.raises(StopIteration):
+        harness.machine.apply(0, [Command(client.session, 1, 0, variable.Set(b"v", b"\x01"))])
