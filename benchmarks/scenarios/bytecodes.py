@@ -126,7 +126,7 @@ def regressions(counts: Counts, recorded: Mapping[str, Mapping[str, int]]) -> It
     for load, roles in counts.items():
         for role, bytecodes in roles.items():
             before = recorded[load][role]
-            if bytecodes > before * (1 + TOLERANCE):
+            if bytecodes > max(before * (1 + TOLERANCE), before + 1):  # rounding alone can add 1
                 yield (
                     f"{load}: the {role} runs {bytecodes} bytecodes per call, which is over {TOLERANCE:.0%} "
                     f"more than the {before} recorded for Python {PYTHON}"

@@ -54,3 +54,9 @@ def test_bytecode_limit_rejects_wasteful_leader() -> None:
 def test_bytecode_limit_allows_three_percent(runs: int, is_rejected: bool) -> None:
     found = list(bytecodes.regressions({"get": {"client": runs}}, {"get": {"client": 1000}}))
     assert len(found) == is_rejected
+
+
+@pytest.mark.parametrize(("runs", "is_rejected"), [(8, False), (9, True)])
+def test_bytecode_limit_allows_small_count_to_round_up(runs: int, is_rejected: bool) -> None:
+    found = list(bytecodes.regressions({"get": {"follower": runs}}, {"get": {"follower": 7}}))
+    assert len(found) == is_rejected
