@@ -111,6 +111,12 @@ def test_publish_copies_and_declares_queue_only_until_declaration_is_cached(
     assert (len(copies), waiting_in(store, "q")) == (declarations, 3)
 
 
+def test_producer_without_channel_declares_bound_queue_of_other_transport():
+    with Connection("memory://") as other:
+        queue = KombuQueue(uuid.uuid4().hex)(other.default_channel)
+        assert [Producer(None).maybe_declare(queue) for _ in range(2)] == [True, False]
+
+
 def test_kombu_consumer_round_robins_queues_with_one_shared_wait(connection, store):
     send(connection, "0", "a", "a", "a")
     send(connection, "9", "b", "b")
