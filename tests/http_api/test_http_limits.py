@@ -254,6 +254,20 @@ def test_finished_pipelined_http_requests_free_buffer_budget(small, name):
         assert eventually(lambda: small.metric("raftcoord_http_request_buffer_bytes") == 0)
 
 
+def test_pipelined_requests_beyond_parser_queue_get_responses_in_order(gateway, name):
+    body = json.dumps({"name": name, "delta": 1}).encode()
+    request = HEAD.replace(b"variable/set", b"variable/add") + b"Content-Length: %d\r\n\r\n%s" % (
+        len(body),
+        body,
+    )
+    with raw(gateway, request * 100) as (_, responses):  # aiohttp stops parsing at 32 queued requests
+        for number in range(1, 101):
+            assert responses.readline().startswith(b"HTTP/1.1 200 ")
+            assert (
+                json.loads(responses.read(int(parse_headers(responses)["Content-Length"])))["value"] == number
+            )
+
+
 def test_gateway_accepts_long_headers_arriving_in_parts(gateway, name):
     body = json.dumps({"name": name, "value": 1}).encode()
     with raw(gateway, HEAD + PADDING * 100) as (connection, responses):
