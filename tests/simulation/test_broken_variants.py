@@ -193,6 +193,7 @@ SOON = {  # by profile: the first seed that catches each variant
         "pipeline_merges_in_reverse": 2,
     },
     "hasty_watches": {"watch_starts_at_last_listing_page": 3, "late_listing_result_discarded": 13},
+    "watch_bursts": {"deferred_watch_misses_change": 1, "deferred_watches_survive_step_down": 2},
     "commands": {"failed_command_prints_no_error": 1, "admin_request_not_retried": 4},
     "dask_programs": {"grant_of_cancelled_task_stays": 28, "last_message_read_twice": 16},
     "probes": {"full_disk_fails_health_check": 4},

@@ -38,9 +38,6 @@ NOT_DRAWN = {
         "limits clock skew: tests/unit/server/test_scheduler_service.py"
     ),
     "raftcoord.objects.schedule.state.QUEUED_MAX": "no run puts that many items",
-    "raftcoord.server.api.deferred_watches.DEFERRED_MAX": (
-        "no run has that many watchers: tests/unit/server/test_deferred_watches.py"
-    ),
     "raftcoord.server.leader.scheduler._TURN_BYTES_MAX": "no run has that many schedules",
     "raftcoord.objects.variable.operations.LIMIT_MAX": _WIRE,
     "raftcoord.objects.variable.packed.PARTS_MAX": "the model checks all parts",

@@ -17,6 +17,7 @@ Checked invariants:
   9. If a snapshot fails on a full disk, its entries count towards the next snapshot.
  10. A client soon retries a call that a replica rejected as busy.
  11. The synced mark covers each batch within a second, also under load, unless the process or disk stalls.
+ 12. The leader releases a deferred watch in the turn that changes its variable.
 """
 
 from __future__ import annotations
@@ -34,7 +35,11 @@ from raftcoord.simulator.clients import ClientHost
 from raftcoord.simulator.faults.bit_rot import marked_batch
 from raftcoord.simulator.scenarios.knobs import replica_limits
 from raftcoord.simulator.scenarios.scenario import Settings
-from raftcoord.testing.raft_checks.probe import SYNCED_MARK_PATH, answerable_subscriptions
+from raftcoord.testing.raft_checks.probe import (
+    SYNCED_MARK_PATH,
+    answerable_deferred_watches,
+    answerable_subscriptions,
+)
 from raftcoord.testing.world.violation import Violation
 
 POLLS_PER_METRICS_CHECK: Final = 7  # counted in polls of a replica
@@ -131,6 +136,8 @@ class LivenessChecker:
             yield from self._unmarked_batches(host, now)
             for request in answerable_subscriptions(host.server):
                 yield Obligation(id(request), f"{host.name} has not responded to {request!r}", LOCAL_BOUND_S)
+            for request in answerable_deferred_watches(host.server):
+                raise Violation("timely notifications", f"{host.name} defers {request!r} despite a change")
             yield from _uncounted_log(host)
             if is_quiet and host.view is not None and host.view.is_ready_leader:
                 yield from _unfinished_scrubs(host)

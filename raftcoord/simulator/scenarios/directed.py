@@ -45,6 +45,7 @@ from raftcoord.simulator.scenarios.directed_readers import (
     short_timeout_watches,
     stale_read_ages,
     stale_reads_during_outage,
+    watch_bursts,
 )
 from raftcoord.simulator.scenarios.directed_startup import (
     broken_handshakes,
@@ -742,6 +743,7 @@ DIRECTED: Final[dict[str, Callable[[int], Scenario]]] = {
     "unread_answers": unread_responses,
     "cancelled_tasks": cancelled_tasks,
     "hasty_watches": short_timeout_watches,
+    "watch_bursts": watch_bursts,
     "old_looks": stale_read_ages,
     "changes_together": multi_change_transactions,
     "pipelines": busy_pipelines,

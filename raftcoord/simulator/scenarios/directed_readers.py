@@ -1,4 +1,4 @@
-"""Directed scenarios for follower reads, prefix watches and stale reads. `directed.py` registers them."""
+"""Directed scenarios for follower reads, watches and stale reads. `directed.py` registers them."""
 
 from __future__ import annotations
 
@@ -152,6 +152,46 @@ def short_timeout_watches(seed: int) -> Scenario:
         seed=seed,
         settings=Settings(latency_ms=10, tuning={"list_entries": 1}),
         clients=(ClientPlan(ttl_ms=3000, threads=(changes,)), *[watcher] * 3),
+    )
+
+
+def watch_bursts(seed: int) -> Scenario:
+    """The leader defers variable watches, while they time out, are cancelled or lose their connection.
+
+    Meanwhile the variable is set, deleted or expires, and the leader is replaced.
+    """
+    rng = seeded_rng(seed, "watch bursts")
+    changes = tuple(
+        Step(kind=kind, name="w1", think_ms=rng.choice((0, 50, 150, 300)), hold_ms=rng.choice((20, 300)))
+        for kind in rng.choices(("set", "delete", "set_for_a_while"), (4, 1, 2), k=20)
+    )
+
+    def watcher() -> ClientPlan:
+        steps = []
+        for _ in range(20):
+            timeout_ms, cancel_ms = rng.choice(((50, None), (200, None), (600, None), (600, 100)))
+            steps.append(Step(kind="get", name="w1", timeout_ms=0))  # reads the revision to watch
+            steps.append(Step(kind="watch", name="w1", timeout_ms=timeout_ms, cancel_ms=cancel_ms))
+        return ClientPlan(ttl_ms=3000, threads=(tuple(steps),), reads_from_followers=rng.random() < 0.3)
+
+    faults = []
+    for at_ms in range(600, 2800, 700):
+        kind = rng.choice(("crash", "transfer", "partition", "pause", "cut_client"))
+        target = f"c{rng.randint(2, 5)}" if kind == "cut_client" else "leader"
+        options = {"shape": "isolate", "clients": "some"} if kind == "partition" else {}
+        last_ms = 0 if kind == "transfer" else 400
+        faults.append(
+            Fault(
+                at_ms=at_ms + rng.randrange(200), kind=kind, target=target, last_ms=last_ms, options=options
+            )
+        )
+    tuning = {"watch_burst": rng.choice((0, 0, 1)), "watches_deferred": rng.choice((2, 10))}
+    return Scenario(
+        seed=seed,
+        settings=replace(QUICK, tuning=tuning),
+        clients=(ClientPlan(ttl_ms=3000, threads=(changes,)), *(watcher() for _ in range(4))),
+        faults=tuple(faults),
+        heal_ms=3000,
     )
 
 

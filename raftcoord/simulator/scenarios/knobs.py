@@ -44,7 +44,7 @@ from raftcoord.objects.topic import state as topics
 from raftcoord.peers import peer_link, transport
 from raftcoord.raft import applier, compaction, read_index, replication
 from raftcoord.server.admin import backup
-from raftcoord.server.api import read_barrier, reads
+from raftcoord.server.api import deferred_watches, read_barrier, reads
 from raftcoord.server.config.settings import Limits
 from raftcoord.server.leader import session_expiry
 from raftcoord.server.net import connection
@@ -77,6 +77,8 @@ BOUNDS: Final[dict[str, Bound]] = {
     "expiries_per_command": Bound(session_expiry, "EXPIRIES_PER_COMMAND_MAX", (1,)),
     "subscribers_per_connection": Bound(reads, "WAITS_MAX", (1, 2)),
     "subscribers_in_all": Bound(reads, "WAITS_IN_ALL_MAX", (1, 3)),
+    "watch_burst": Bound(deferred_watches, "BURST_WATCHES", (0, 1)),
+    "watches_deferred": Bound(deferred_watches, "DEFERRED_MAX", (1, 2)),
     # consensus and machine
     "append_window_bytes": Bound(replication, "WINDOW_BYTES_MAX", (1, 3000)),
     "append_entries": Bound(replication, "APPEND_ENTRIES", (1, 3)),

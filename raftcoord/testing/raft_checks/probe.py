@@ -478,6 +478,12 @@ def answerable_subscriptions(server: ReplicaServer) -> list[object]:
     ]
 
 
+def answerable_deferred_watches(server: ReplicaServer) -> list[object]:
+    """Return the watches that are still deferred although their variable has changed."""
+    deferred = server.frontend.deferred_watches.by_connection.values()
+    return [request for request, _ in deferred if server._machine.query(request.operation) is not None]
+
+
 def untracked_deadlines(machine: Machine) -> list[object]:
     """Return the objects whose deadline differs between the index by name and the order of expiry."""
     untracked: list[object] = []

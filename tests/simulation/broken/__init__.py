@@ -22,7 +22,7 @@ A variant is a small patch, applied as a context manager. Variants measure how e
     client              the client side of retries, grants and sessions
     client_pipelines    batching and error handling in `client.pipeline()`
     handles             subscriptions, reentrant locks and updates
-    readers             listings, prefix watches and stale reads
+    readers             listings, watches and stale reads
     commands            the CLI and the admin tools
     dask_variants       the Dask objects
     threads             the synchronous API and interrupted threads

@@ -1,4 +1,4 @@
-"""Planted bugs in listings, prefix watches, and a client whose tasks are cancelled."""
+"""Planted bugs in listings, watches, and a client whose tasks are cancelled."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from raftcoord.client.stale_reads import StaleRead
 from raftcoord.objects.client import names_handle
 from raftcoord.objects.client.names_handle import NameListing
 from raftcoord.objects.client.watch_handle import Watch
+from raftcoord.server.api.deferred_watches import DeferredWatches
 
 
 @variant
@@ -51,6 +52,20 @@ def late_listing_result_discarded() -> Iterator[None]:
         return await next_changes(watch)
 
     with patched(Watch, _next_changes=broken):
+        yield
+
+
+@variant
+def deferred_watch_misses_change() -> Iterator[None]:
+    """A deferred watch stays deferred until its deadline, although its variable has changed."""
+    with patched(DeferredWatches, on_changed=lambda self, names: None):
+        yield
+
+
+@variant
+def deferred_watches_survive_step_down() -> Iterator[None]:
+    """A former leader keeps its deferred watches, and requests a read barrier for them as a follower."""
+    with patched(DeferredWatches, demote=lambda self: None):
         yield
 
 
