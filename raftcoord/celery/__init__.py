@@ -73,7 +73,7 @@ def _declare_unless_cached(producer: Any, entity: Any, *args: Any, **kwargs: Any
 
     For every message, kombu copies the queue and its exchange before it checks. That is a fifth of `delay`.
     """
-    transport = entity and getattr(producer.channel, "connection", None)  # None without an open channel
+    transport: Any = entity and getattr(producer.channel, "connection", None)  # None without an open channel
     if (
         getattr(transport, "driver_type", None) == "raftcoord"
         and entity.can_cache_declaration
