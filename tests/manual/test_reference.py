@@ -68,7 +68,8 @@ def test_methods_cited_in_internals_docs_exist() -> None:
     assert len(methods) > 15
     for owner, method in methods:
         bodies = re.findall(rf"^class {owner}\b.*?(?=^class |^def |\Z)", code, re.MULTILINE | re.DOTALL)
-        assert re.search(rf"^    (async )?def {method}\b", "".join(bodies), re.MULTILINE), f"{owner}.{method}"
+        method_or_field = rf"^    ((async )?def {method}\b|{method}: )"
+        assert re.search(method_or_field, "".join(bodies), re.MULTILINE), f"{owner}.{method}"
 
 
 def test_modules_and_functions_cited_in_internals_docs_exist() -> None:

@@ -40,7 +40,6 @@ EXEMPT = {  # prefixes of commands that are not run here, with the reason
     "raftcoord ui": "it opens a browser; the integration tests cover it",
     "raftcoord auth ": "it applies to a cluster created with 0.1.0",
     "export RAFTCOORD_TOKEN": "a token would turn on authentication for all later pages",
-    "raftcoord token add": "a token would turn on authentication for all later pages",
     "journalctl ": "there is no service manager; `runbook.Host` logs to a file",
 }
 FENCE = re.compile(r"^ *```", re.MULTILINE)
