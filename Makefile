@@ -30,7 +30,7 @@ check: $(VENV)/.installed ## Lint, type checks, unit tests and transcripts (abou
 	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target lint unit-tests
 
 unit-tests: $(VENV)/.installed
-	$(BIN)/python -m pytest --quiet $(IN_PARALLEL) tests/unit tests/transcripts
+	$(BIN)/python -m pytest --quiet $(IN_PARALLEL) -m "not slow" tests/unit tests/transcripts
 
 test: $(VENV)/.installed ## The quick suite, including real processes and a killed leader (TEST_ARGS="tests/unit -k frames" selects)
 	$(BIN)/python -m pytest $(or $(TEST_ARGS),$(IN_PARALLEL) -m "not slow")

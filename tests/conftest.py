@@ -36,31 +36,54 @@ SLOW: Final = frozenset(
         "dask",
         "disk_faults",
         "hosts",
+        "http_api",
+        "integration",
         "jepsen",
         "manual",
         "model",
         "mutation",
-        "integration/test_alerts_fire.py",
-        "integration/test_backup.py",
-        "integration/test_celery_limits.py",
-        "integration/test_celery_main_loop.py",
-        "integration/test_celery_operations.py",
-        "integration/test_celery_outages.py",
-        "integration/test_celery_workers.py",
-        "integration/test_console_page.py",
-        "integration/test_first_release.py",
-        "integration/test_gevent.py",
-        "integration/test_gevent_workers.py",
-        "integration/test_haproxy.py",
-        "integration/test_other_platforms.py",
-        "integration/test_periodic_backups.py",
-        "integration/test_reconnect_storm.py",
-        "integration/test_releases.py",
-        "integration/test_systemd_service.py",
-        "simulation/test_broken_variants.py",
-        "simulation/test_operations.py",
-        "simulation/test_same_as.py",
-        "simulation/test_slow_leader.py",
+        "simulation",
+        "property/test_backup_fuzz.py",
+        "property/test_large_store.py",
+        "property/test_machine_fuzz.py",
+        "property/test_machine_snapshots.py",
+        "unit/admin/test_admin_clusters.py",
+        "unit/admin/test_discovery.py",
+        "unit/client/test_client_pipelines.py",
+        "unit/client/test_client_standby.py",
+        "unit/machine/test_machine_transactions.py",
+        "unit/members/test_split_brain.py",
+        "unit/server/test_server_quota.py",
+        "unit/tools/test_alerts.py",
+    }
+)
+# Files in those directories that `make test` does run: the main paths on real processes and in simulation.
+QUICK: Final = frozenset(
+    {
+        "http_api/test_http_limits.py",
+        "http_api/test_http_operations.py",
+        "http_api/test_http_routes.py",
+        "http_api/test_openapi.py",
+        "integration/test_celery_transport.py",
+        "integration/test_cli_coordination.py",
+        "integration/test_cli_objects.py",
+        "integration/test_client_basics.py",
+        "integration/test_client_namespaces.py",
+        "integration/test_client_objects.py",
+        "integration/test_client_typed_objects.py",
+        "integration/test_demo.py",
+        "integration/test_dramatiq_broker.py",
+        "integration/test_faults.py",
+        "integration/test_pipelines.py",
+        "integration/test_queue_groups.py",
+        "integration/test_recipes.py",
+        "integration/test_transactions.py",
+        "simulation/test_history_checks.py",
+        "simulation/test_oracle.py",
+        "simulation/test_raft_checks.py",
+        "simulation/test_regressions.py",
+        "simulation/test_simulation_runs.py",
+        "simulation/test_tuning.py",
     }
 )
 
@@ -121,6 +144,12 @@ def group_of(path: Path) -> tuple[str, str]:
     return suite, file
 
 
+@functools.cache
+def is_slow(path: Path) -> bool:
+    file = path.relative_to(Path(__file__).parent)
+    return file.as_posix() not in QUICK and (file.parts[0] in SLOW or file.as_posix() in SLOW)
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> bool | None:
     """Tear down shared clusters after the last test of a suite, because idle replicas use CPU too."""
@@ -135,6 +164,8 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
 
 @pytest.hookimpl(tryfirst=True)  # `-m` must see the marks
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    missing = [name for name in SLOW | QUICK if not Path(__file__).parent.joinpath(name).exists()]
+    assert not missing, f"SLOW or QUICK in tests/conftest.py names files that do not exist: {missing}"
     order = {suite: place for place, suite in enumerate(WITH_PROCESSES)}
     items.sort(key=lambda item: order.get(suite_of(item), len(order)))
     has_limit = config.pluginmanager.hasplugin("timeout")  # the mutation tester has its own timeouts
@@ -142,9 +173,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if has_limit and item.get_closest_marker("timeout") is None:
             # The signal method lets fixtures clean up and the other tests continue.
             item.add_marker(pytest.mark.timeout(LIMIT_S, method="signal"))
-        suite, file = group_of(item.path)
-        if suite in SLOW or f"{suite}/{file}" in SLOW:
+        if is_slow(item.path):
             item.add_marker(pytest.mark.slow)
+        suite, file = group_of(item.path)
         half = "-2" if suite == "integration" and file >= SECOND_HALF else ""
         item.add_marker(pytest.mark.xdist_group(suite + half if suite in WITH_PROCESSES else file))
 

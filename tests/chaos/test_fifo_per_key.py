@@ -110,7 +110,6 @@ def check_order(chaos, kind, **options):
     assert leftovers() == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind",
     [

@@ -24,8 +24,6 @@ from waiting import eventually
 from raftcoord import Admin, Client, Election, LocalCluster, Lock, Queue, Variable
 from raftcoord.objects.variable.history import CHANGES_MAX
 
-pytestmark = pytest.mark.slow
-
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples" / "http"
 LONGER_THAN_TTL_S = 12  # the examples' leases have a TTL of 10 s

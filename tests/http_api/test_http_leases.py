@@ -240,7 +240,6 @@ def test_gateway_reuses_connections_to_leader(cluster, name):
         assert len(accepted) < 10  # without reuse, 90
 
 
-@pytest.mark.slow
 def test_gateway_without_detach_connects_per_call_and_caps_sessions(cluster, name):
     older = {"DETACH_SINCE": 99, "RETAINED_SESSIONS_MAX": 4}
     with (

@@ -212,7 +212,6 @@ def fill_waiting_calls(gateway, callers, pacer):
     assert eventually(lambda: gateway.metric(IN_PROGRESS) == already_count + len(callers))
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit")
 def test_gateway_at_all_limits_fits_helm_chart_memory_limit(tmp_path, many_files):
     with (

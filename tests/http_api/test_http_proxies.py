@@ -31,8 +31,6 @@ NGINX_PATHS = "access_log off; " + "".join(
 )
 NGINX_FLAGS = "-e", "stderr", "-p", ".", "-g", "daemon off; master_process off; pid nginx.pid;", "-c"
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def site():

@@ -231,7 +231,6 @@ def test_gateway_requires_tls_for_non_loopback_callers(secured, tokens, tmp_path
         assert gateway.ok("variable/get", {"name": "a/large"}, token=tokens["r"])["value"] == large["value"]
 
 
-@pytest.mark.slow
 def test_gateway_behind_proxy_accepts_plaintext_but_requires_token():
     with LocalCluster(1) as cluster:
         proxied = {"environment": {"RAFTCOORD_HTTP_BEHIND_PROXY": "1"}}

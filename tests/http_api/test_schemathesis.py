@@ -22,10 +22,9 @@ PROGRAM = Path(sys.prefix) / "schemathesis" / "bin" / "schemathesis"
 HOOKS = Path(__file__).with_name("schemathesis_hooks.py")
 OPTIONS = "--checks all --max-examples 20 --generation-deterministic --no-shrink --continue-on-failure"
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(not PROGRAM.exists(), reason="needs schemathesis, which `make test-all` installs"),
-]
+pytestmark = pytest.mark.skipif(
+    not PROGRAM.exists(), reason="needs schemathesis, which `make test-all` installs"
+)
 
 
 @pytest.fixture(scope="module")

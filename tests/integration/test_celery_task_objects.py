@@ -10,7 +10,6 @@ from celery_apps import app_at, worker_of
 from raftcoord import Client, LocalCluster, Lock, Variable
 
 pytest_plugins = ["cluster_fixtures"]
-pytestmark = pytest.mark.slow
 
 
 def make_app(url):
