@@ -1,7 +1,8 @@
 # For a parent chart that lists this chart as a dependency with `condition: raftcoord.enabled`.
 enabled: true
 # The name of the Service and the StatefulSet, NAME below. "" uses RELEASE, or RELEASE-raftcoord in a dependency.
-# Never change the name of a running cluster: its replicas would get new, empty volumes.
+# Never change the name of a running cluster: its replicas would get new, empty volumes. `helm upgrade` refuses to,
+# but tools that use `helm template`, such as Argo CD, cannot check.
 fullnameOverride: ""
 # 3 or 5. To scale up later, also run `raftcoord member add` for each new replica.
 replicas: 3

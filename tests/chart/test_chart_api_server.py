@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import base64
 import os
 import re
 import shutil
@@ -99,6 +100,17 @@ def test_upgrade_from_previous_chart_keeps_objects_and_hides_old_secret(
     plane.run("helm rollback raftcoord")
 
 
+def test_upgrade_keeps_secret_that_previous_chart_took_from_settings(plane: ControlPlane) -> None:
+    """The previous chart rendered RAFTCOORD_SECRET twice, which only a client-side apply accepts."""
+    client_side = "--server-side=false" if "--server-side" in plane.run("helm install --help") else ""
+    plane.run(f"helm install raftcoord old {client_side} --set image=raftcoord,settings.secret=inline-secret")
+    plane.run("helm upgrade raftcoord chart --reuse-values")
+    (container,) = plane.get("statefulsets")["raftcoord"]["spec"]["template"]["spec"]["containers"]
+    (variable,) = (each for each in container["env"] if each["name"] == "RAFTCOORD_SECRET")
+    secret = plane.get("secrets")[variable["valueFrom"]["secretKeyRef"]["name"]]
+    assert base64.b64decode(secret["data"]["secret"]) == b"inline-secret"
+
+
 def test_dependency_is_installed_only_while_enabled(plane: ControlPlane) -> None:
     plane.run("helm install shop shop-chart --set raftcoord.enabled=false")
     assert not plane.get("statefulsets")
@@ -113,6 +125,35 @@ def test_dependency_upgrade_refuses_rename_that_would_abandon_volumes(plane: Con
     (fix,) = re.findall(r"To keep its data, set (\S+)", plane.attempt(upgrade).stderr)
     plane.run(f"{upgrade},{fix}")
     assert uids(plane.get("statefulsets")) == before
+
+
+@pytest.mark.parametrize(("chart", "prefix"), [("chart", ""), ("shop-chart", "raftcoord.")])
+@pytest.mark.parametrize(("old", "new"), [("", "store"), ("store", "")])
+def test_changed_name_override_is_refused(
+    plane: ControlPlane, chart: str, prefix: str, old: str, new: str
+) -> None:
+    values = f"--set {prefix}image=raftcoord,{prefix}fullnameOverride="
+    plane.run(f"helm install shop {chart} {values}{old}")
+    before = uids(plane.get("statefulsets"))
+    refusal = plane.attempt(f"helm upgrade shop {chart} {values}{new}").stderr
+    (fix,) = re.findall(r"To keep its data, set (\S+)", refusal)
+    plane.run(f"helm upgrade shop {chart} {values}{new},{fix}")
+    assert uids(plane.get("statefulsets")) == before
+
+
+def test_second_cluster_in_namespace_or_parent_chart_is_not_a_rename(plane: ControlPlane) -> None:
+    longest = "a" * 52
+    plane.run(f"helm install {longest} chart --set image=raftcoord,replicas=1")
+    values = "raftcoord.image=raftcoord,raftcoord.replicas=1,raftcoord.fullnameOverride=shop"
+    plane.run(f"""
+        helm install shop shop-chart --set {values}
+        cp -r shop-chart shop-twice""")
+    path = plane.folder / "shop-twice" / "Chart.yaml"
+    parent = yaml.safe_load(path.read_text("utf-8"))
+    parent["dependencies"].append({"name": "raftcoord", "version": "*", "alias": "job_Store"})
+    path.write_text(yaml.safe_dump(parent), "utf-8")
+    plane.run(f"helm upgrade shop shop-twice --set {values},job_Store.image=raftcoord,job_Store.replicas=1")
+    assert admitted(plane, 3).keys() == {f"{longest}-0", "shop-0", "shop-job-store-0"}
 
 
 def test_documented_disk_enlargement_resizes_claims_and_keeps_pods(plane: ControlPlane) -> None:

@@ -2,7 +2,8 @@
 
 {{- /* The name of the replicas' objects. A dependency adds its name or alias, because the parent uses the release name. */}}
 {{- define "raftcoord.fullname" -}}
-{{ .Values.fullnameOverride | default (.Chart.IsRoot | ternary .Release.Name (printf "%s-%s" .Release.Name .Chart.Name)) }}
+{{- $alias := .Chart.Name | lower | replace "_" "-" -}}
+{{ .Values.fullnameOverride | default (.Chart.IsRoot | ternary .Release.Name (printf "%s-%s" .Release.Name $alias)) }}
 {{- end }}
 
 {{- /* Selectors are immutable: a change here would make every upgrade fail. */}}

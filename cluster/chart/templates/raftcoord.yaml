@@ -61,6 +61,9 @@ kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels: {{ $labels }}
+  {{- if not .Chart.IsRoot }}
+  annotations: {raftcoord/templates: {{ quote .Template.BasePath }}} # for the rename check in _checks.tpl
+  {{- end }}
 spec:
   replicas: {{ if .Values.maintenance }}0{{ else }}{{ .Values.replicas }}{{ end }}
   serviceName: {{ $name }}
