@@ -27,6 +27,7 @@ COPIES: Final = (
     ("clients/typescript/package-lock.json", r'"name": "raftcoord",\s+"version": "(.+)"'),
 )
 HEADING: Final = ("CHANGELOG.md", r"^## (\S+) *(.*)")
+INSTALL_PAGE: Final = "docs/getting-started/install.md"  # pins the latest release, so it lags until then
 
 
 def matches(root: Path, name: str, pattern: str) -> list[re.Match[str]]:
@@ -73,6 +74,8 @@ def verdict(root: Path) -> str:
     version = version_of(root)
     if not is_date(matches(root, *HEADING)[0][2]):
         return f"Do not publish this build: CHANGELOG.md lists {version} as unreleased."
+    if not matches(root, INSTALL_PAGE, rf"@v{re.escape(version)}\b"):
+        return f"Do not publish this build: {INSTALL_PAGE} does not pin @v{version}."
     if git(root, "status", "--porcelain"):
         return "Do not publish this build: the tree has uncommitted changes."
     return f"Version {version} is ready to publish. Tag this commit: git tag v{version}"

@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from release import COPIES, ROOT, SOURCE, disagreements, git, verdict, version_of
+from release import COPIES, INSTALL_PAGE, ROOT, SOURCE, disagreements, git, verdict, version_of
 
 pytestmark = pytest.mark.skipif(shutil.which("git") is None, reason="needs git")
 VERSION = version_of(ROOT)
@@ -34,6 +34,8 @@ def root(tmp_path: Path) -> Path:
     for name in FILES:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / name)
+    (tmp_path / INSTALL_PAGE).parent.mkdir(parents=True)
+    (tmp_path / INSTALL_PAGE).write_text(f"raftcoord.git@v{VERSION}\n", "utf-8")
     git(tmp_path, "init", "--quiet")
     commit(tmp_path)
     return tmp_path
@@ -47,6 +49,12 @@ def test_only_dated_and_committed_tree_is_ready(root: Path) -> None:
     commit(root, f"## {VERSION} (unreleased)\n")
     assert not list(disagreements(root))
     assert verdict(root).endswith("as unreleased.")
+
+
+def test_release_is_not_ready_while_install_page_pins_another(root: Path) -> None:
+    (root / INSTALL_PAGE).write_text("raftcoord.git@v0.0.1\n", "utf-8")
+    commit(root)
+    assert verdict(root) == f"Do not publish this build: {INSTALL_PAGE} does not pin @v{VERSION}."
 
 
 @pytest.mark.parametrize("name", FILES)
