@@ -98,7 +98,7 @@ def can_run(system: System, case: Case) -> bool:
     """Whether `system` supports `case`."""
     if case.section == "zones" and system.members is None:
         return False
-    return case.measure in system.measures and case.connections <= system.connections_max
+    return case.measure in system.measures and max(case.connections, case.listeners) <= system.connections_max
 
 
 def _uses_h2load(system: System, case: Case) -> bool:

@@ -86,10 +86,11 @@ class ZookeeperDriver:
         """Return a future that completes with kazoo's asynchronous `result`."""
         future = self._loop.create_future()
 
-        def finish(_: Any) -> None:
-            self._loop.call_soon_threadsafe(future.set_result, result)
+        def finish() -> None:
+            if not future.cancelled():
+                future.set_result(result)
 
-        result.rawlink(finish)
+        result.rawlink(lambda _: self._loop.call_soon_threadsafe(finish))
         return future
 
     async def prepare(self, measure: str, key: str, value: bytes) -> Step:

@@ -10,9 +10,17 @@ import pytest
 
 from benchmarks import page
 from benchmarks.harness import plot, report, targets
-from benchmarks.harness.cases import CASES, REAL_ROUND_TRIP, ROUND_TRIPS_MS, SYNC, distance_title
+from benchmarks.harness.cases import (
+    CASES,
+    REAL_ROUND_TRIP,
+    ROUND_TRIPS_MS,
+    SYNC,
+    client_cases,
+    distance_title,
+)
 from benchmarks.harness.figures import Figure, Series
-from benchmarks.scenarios import failover
+from benchmarks.scenarios import failover, side_by_side
+from benchmarks.systems.zookeeper import ZOOKEEPER
 
 
 def zones(*, times_etcd: float, median_ms: float) -> list[Figure]:
@@ -139,3 +147,9 @@ def test_benchmark_targets_are_reported_as_met_or_missed(
 def test_zone_benchmark_runs_failover_last_on_each_cluster() -> None:
     for distance in ROUND_TRIPS_MS:
         assert [case.measure for case in CASES if case.round_trip_ms == distance][-1] == "failover"
+
+
+@pytest.mark.parametrize(("watchers", "runs"), [(100, True), (1000, False)])
+def test_benchmark_watchers_count_against_connection_limit_of_system(watchers: int, runs: bool) -> None:
+    _, fanout = client_cases(read_bytes=1, watchers=watchers)
+    assert side_by_side.can_run(ZOOKEEPER, fanout) is runs
