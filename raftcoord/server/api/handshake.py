@@ -157,6 +157,7 @@ class HelloHandler:
             and not self._authorizer.lacks_required_token(connection.principal)
             and not (self._is_administrator(connection) or self._connections.has_reserved_slot(connection))
         ):
+            self._connections.count_rejection(connection, "too_many", "connection limit")
             refuse(
                 connection,
                 Code.LIMIT,

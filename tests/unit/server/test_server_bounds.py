@@ -85,6 +85,7 @@ async def test_connection_over_limit_is_rejected_without_affecting_others(tmp_pa
         answer = await surplus.hello("session", session_options(b"s" * 16))
         assert answer[2] == Code.LIMIT
         assert await surplus.rest() == []
+        assert server.metrics.rejected == {"too_many": 1}
         assert (await client.ask([1, 0, variable.Set(NAME, VALUE)]))[1] == Code.OK
         await idle[0].close()
         await until(lambda: len(server.frontend.connections) < 20)
