@@ -108,6 +108,8 @@ PARTS: Final[dict[str, tuple[tuple[str, ...], Callable[[Figures], str]]]] = {
     "failover": (("failover",), partial(_pairs, "median")),
     "growth": (("growth",), partial(_plain, "figure")),
     "http": (("http",), partial(_pairs, "median")),
+    "stored-keys": (("stored-keys",), partial(_pairs, "median")),
+    "celery": (("celery",), partial(_pairs, "median")),
     "objects": (("objects",), _objects),
     "steps": (("steps",), partial(_plain, "longest step")),
     "requests": (("requests",), partial(_plain, "longest step, by request")),
@@ -138,7 +140,8 @@ def read(paths: Iterable[Path]) -> dict[str, tuple[About, list[Figure]]]:
 
 def _source(about: About, figures: Figures) -> str:
     names = {name for figure in figures for name in figure.others}
-    versions = [each for each in about.get("systems", ()) if " " in each and each.split()[0] in names]
+    shown = {"Celery", *names}
+    versions = [each for each in about.get("systems", ()) if " " in each and each.split()[0] in shown]
     if "Dask" in names:
         versions.append(f"Dask {about['old_dask' if figures[0].section == 'topics' else 'dask']}")
     facts = [f"{about['cores']} cores", about["file_system"], f"Python {about['python']}", *versions]
