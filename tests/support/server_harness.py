@@ -57,7 +57,8 @@ async def serving(
     server = ReplicaServer(config, Runtime(clock=LoopClock()), Machine(KINDS, release), count_from=count_from)
     await server.start()
     try:
-        await until(lambda: server.frontend.is_serving)
+        # A new leader's own first commands may still be in flight when it starts to serve.
+        await until(lambda: server.frontend.is_serving and server.frontend.batcher.is_at_rest)
         yield server
     finally:
         await server.stop()
