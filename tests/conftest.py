@@ -46,6 +46,7 @@ SLOW: Final = frozenset(
         "property/test_backup_fuzz.py",
         "property/test_large_store.py",
         "property/test_machine_fuzz.py",
+        "property/test_machine_model.py",
         "property/test_machine_snapshots.py",
         "unit/admin/test_admin_clusters.py",
         "unit/admin/test_discovery.py",
@@ -53,6 +54,7 @@ SLOW: Final = frozenset(
         "unit/client/test_client_standby.py",
         "unit/machine/test_machine_transactions.py",
         "unit/members/test_split_brain.py",
+        "unit/server/test_request_costs.py",
         "unit/server/test_server_quota.py",
         "unit/tools/test_alerts.py",
     }
@@ -81,7 +83,6 @@ QUICK: Final = frozenset(
         "simulation/test_history_checks.py",
         "simulation/test_oracle.py",
         "simulation/test_raft_checks.py",
-        "simulation/test_regressions.py",
         "simulation/test_simulation_runs.py",
         "simulation/test_tuning.py",
     }
