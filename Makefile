@@ -26,7 +26,7 @@ demo: $(VENV)/.installed-demo ## Run ten workers on an embedded cluster and kill
 	$(BIN)/raftcoord demo
 
 demo check test test-slow unit-tests jepsen: export PYTHONDONTWRITEBYTECODE = # cached bytecode halves process start-up time
-check: $(VENV)/.installed ## Lint, type checks, unit tests and transcripts (about two minutes)
+check: $(VENV)/.installed ## Lint, type checks, the quick unit tests and transcripts
 	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target lint unit-tests
 
 unit-tests: $(VENV)/.installed
