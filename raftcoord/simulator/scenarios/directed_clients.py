@@ -230,11 +230,14 @@ def unread_responses(seed: int) -> Scenario:
     """Clients stall with large responses in flight, and then either read them or die."""
     rng = seeded_rng(seed, "unread answers")
     sets, gets = Step(kind="set", name="v1", size=20_000), Step(kind="get", name="v1", think_ms=15)
+    reader = ClientPlan(ttl_ms=3000, threads=((sets, *(gets,) * 25),) * 8)
+    # If both readers are killed before their first write commits, only this write ends their `get` calls.
+    late_writer = ClientPlan(ttl_ms=3000, threads=((Step(kind="set", name="v1", think_ms=2000),),))
     kinds = ("pause_client", "pause_client", "kill_client", "cut_client")
     return Scenario(
         seed=seed,
         settings=Settings(latency_ms=1, tuning={"write_buffer_high_bytes": rng.choice((1, 1000))}),
-        clients=(ClientPlan(ttl_ms=3000, threads=((sets, *(gets,) * 25),) * 8),) * 2,
+        clients=(reader, reader, late_writer),
         faults=tuple(
             Fault(
                 at_ms=at_ms,
