@@ -50,15 +50,24 @@ def make_config(directory: Path, **changes: Any) -> ServerConfig:
 
 @contextlib.asynccontextmanager
 async def serving(
-    directory: Path, *, count_from: int = 0, release: Release = THIS_RELEASE, **changes: Any
+    directory: Path,
+    *,
+    count_from: int = 0,
+    release: Release = THIS_RELEASE,
+    settled: bool = True,
+    **changes: Any,
 ) -> AsyncIterator[ReplicaServer]:
-    """Run a single replica as leader, and stop it on exit."""
+    """Run a single replica as leader, and stop it on exit.
+
+    A new leader serves while its own first commands are in flight. With `settled`, wait for those too.
+    """
     config = make_config(directory, **changes)
     server = ReplicaServer(config, Runtime(clock=LoopClock()), Machine(KINDS, release), count_from=count_from)
     await server.start()
     try:
-        # A new leader's own first commands may still be in flight when it starts to serve.
-        await until(lambda: server.frontend.is_serving and server.frontend.batcher.is_at_rest)
+        await until(lambda: server.frontend.is_serving)
+        if settled:
+            await until(lambda: server.frontend.batcher.is_at_rest)
         yield server
     finally:
         await server.stop()

@@ -129,7 +129,7 @@ async def test_authenticated_hello_gets_busy_until_bootstrap_is_applied(
 
     monkeypatch.setattr(Authenticator, "authenticate", authenticate)
     with mock.patch.object(Batcher, "propose"):  # as if the first entry were still being replicated
-        async with serving(tmp_path) as server:
+        async with serving(tmp_path, settled=False) as server:
             client = await RawClient.connect(server)
             assert (await client.hello("session", session_options(b"n" * 16)))[2] == Code.BUSY
 
