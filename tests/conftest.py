@@ -50,6 +50,8 @@ SLOW: Final = frozenset(
         "property/test_machine_snapshots.py",
         "unit/admin/test_admin_clusters.py",
         "unit/admin/test_discovery.py",
+        "unit/client/test_client_balancer.py",
+        "unit/client/test_client_interrupted.py",
         "unit/client/test_client_pipelines.py",
         "unit/client/test_client_standby.py",
         "unit/machine/test_machine_transactions.py",

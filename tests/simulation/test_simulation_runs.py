@@ -171,6 +171,7 @@ ONE_FAULT: dict[str, Fault] = {
 ALONE = {"begin_again", "twin"}
 
 
+@pytest.mark.slow
 class TestFaults:
     """No single fault violates an invariant."""
 
