@@ -78,6 +78,8 @@ ITEM_FAILURES_SINCE: Final = 5  # a queue item remembers its last failure, and a
 EXACT_FIRED_RUNS_SINCE: Final = 5  # a schedule tells the runs that have fired from those that it skipped
 SESSION_LIST_SINCE: Final = 5  # a replica lists its sessions on request
 
+# Version 6 (release 0.6.0).
+
 
 class Release(msgspec.Struct, frozen=True):
     """A raftcoord release and the cluster versions that it supports.
@@ -104,4 +106,6 @@ class Release(msgspec.Struct, frozen=True):
         )
 
 
-THIS_RELEASE: Final = Release(__version__, first_releases=("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"))
+THIS_RELEASE: Final = Release(
+    __version__, first_releases=("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0")
+)
