@@ -231,6 +231,15 @@ class Machine:
         """The cluster time of the latest valid backup, or None if there has been none."""
         return self._context.metadata.get("backup_ms")
 
+    @property
+    def waiter_count(self) -> int:
+        """The number of registered waits."""
+        return self._context.waiter_count
+
+    def kind(self, tag: str) -> Any:
+        """Return an object kind, for inspection only."""
+        return self._context.kinds[tag]
+
     def queue_stats(self, name: bytes) -> tuple[int, int]:
         """Return a queue's depth, and the number of takes from it that this process has applied."""
         queue: Any = self._context.kinds["queues"].table.get(name)

@@ -115,9 +115,12 @@ class Frontend:
             engine, machine, self.batcher, self.reports, bootstrap_operation, self.turns.request_turn
         )
         self.quota = self._make_quota(clock, limits, store_bytes_fit)
-        self.barrier = ReadBarrier(engine.expect_read)
+        self.barrier = ReadBarrier(engine.expect_read, clock.now)
         self.subscribers = Subscribers(
-            machine=machine, has_leader_contact=lambda: engine.has_leader_contact, metrics=metrics
+            machine=machine,
+            has_leader_contact=lambda: engine.has_leader_contact,
+            metrics=metrics,
+            clock=clock,
         )
         self.session_expirer = SessionExpirer(machine=machine, batcher=self.batcher, clock=clock)
         self.object_expirer = self._make_object_expirer()
@@ -126,7 +129,7 @@ class Frontend:
         self.scheduler = self._make_scheduler(clock)
         self._keyring = Keyring(machine, self.batcher, Sealer(config.client_secrets))
         self._authorizer = Authorizer(machine, config, is_embedded=is_embedded)
-        self.reads = Reads(engine, machine, self._authorizer, metrics)
+        self.reads = Reads(engine, machine, self._authorizer, metrics, clock)
         self.admin = self._make_admin()
         self._control = self._make_control(status)
         requests = self._make_requests()
@@ -391,6 +394,7 @@ class Frontend:
                 # Move the index's new lists to the oldest generation. They are too few to trigger a
                 # collection, so a later young collection would visit every name in one pause.
                 gc.collect(1)
+            self._refresh_usage()
             self.quota.poll()
             self._timekeeper.poll()
             if self.monitor.poll():
@@ -402,6 +406,22 @@ class Frontend:
             self.batcher.propose()
         if self.barrier.queued:
             self._engine.read_barrier(self.barrier.take())
+
+    def _refresh_usage(self) -> None:
+        now, usage = self.connections.shared.clock.now(), self.connections.usage
+        if now < usage.due_at:
+            return
+        for session, cost_us in self.batcher.cost_us_by_session.items():
+            entry = self.session_expirer.entries.get(session)
+            if entry is not None and entry.connection is not None:
+                entry.connection.busy_s += cost_us / 1e6
+        self.batcher.cost_us_by_session.clear()
+        tokens = self._machine.tokens.table
+        usage.refresh(
+            now,
+            self.connections,
+            lambda name: name.encode() in tokens or name in (ANONYMOUS, SECRET_PRINCIPAL),
+        )
 
     def _send_responses(self, events: TurnEvents) -> None:
         """Respond to commands, reads and waits, and end sessions, in the order of invariant 2."""
@@ -515,5 +535,6 @@ class Frontend:
             logger.info("serving_ended connections_closed=%d leader=%s", closed, leader)
 
     def _on_connection_closed(self, connection: Connection) -> None:
+        connection.busy_s += self.batcher.cost_us_by_session.pop(connection.session, 0) / 1e6
         self.session_expirer.detach(connection)
         self.subscribers.remove_connection(connection)

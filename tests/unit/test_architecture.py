@@ -116,7 +116,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "health",
         "proposals",
         "config",
-        "logs metrics timer_heap",
+        "fair_queue logs metrics timer_heap",
     ),
     "client": (
         "__init__ handle lease_handle typed_handle holdings stale_reads client_info batches watches",

@@ -263,6 +263,11 @@ class Locks(ObjectKind[Any]):
             self._free(fence)
         return [_NO_NAME] if holds else []
 
+    def names_of(self, fence: int) -> Sequence[bytes]:
+        """Return the names of the locks that are held under this fencing token."""
+        grant = self._grants.get(fence)
+        return () if grant is None else grant.names
+
     def count_held_objects(self, fence: int) -> int:
         return len(self._grants[fence].names)
 

@@ -264,7 +264,7 @@ class Control:
 
         if not self._batcher.is_leading:
             connection.respond(request_id, Code.NOT_LEADER, self._engine.leader_hint())
-        elif self._barrier.add(on_barrier, connection, request):
+        elif self._barrier.add(on_barrier, connection, request, is_read=True):
             self._pending_denials[connection, request_id] = None
         else:
             connection.respond(request_id, Code.BUSY, TOO_MUCH_WORK)

@@ -82,7 +82,8 @@ class Requests:
             self._authorizer.is_enabled
             and self._authorizer.missing_permission(connection.principal, message.operation) is not None
         ):
-            if not self._barrier.add(self._deny, connection, message):  # the local state may be stale
+            # The local state may be stale.
+            if not self._barrier.add(self._deny, connection, message, is_read=True):
                 connection.respond(sequence, Code.BUSY, TOO_MUCH_WORK)
         elif not message.operation.is_read:
             self._propose(connection, message)

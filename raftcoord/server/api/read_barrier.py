@@ -6,9 +6,10 @@ leader, and the state machine catches up with the commit index.
 Invariants:
   1. Work runs only after a barrier that was requested after the work was added. So a leader that has been
      deposed without knowing it never runs any.
-  2. Within a turn, work runs in FIFO order.
-  3. Reads with large responses are spread over several turns, with at least one read per token in each. Other
-     work does not wait for them, because keep-alives must be answered in time.
+  2. A connection's reads run in FIFO order.
+  3. Reads beyond a turn's time slice or response budget wait in a fair backlog (`server/net/backlog.py`).
+     They need no second barrier, because the applied state only gets newer. Other work does not wait for
+     them, because keep-alives must be answered in time.
   4. A token never holds more slots in the queue than it leaves free.
 """
 
@@ -18,7 +19,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeAlias
 
-from raftcoord.protocol.tokens import ANONYMOUS
+from raftcoord.server.net.backlog import Backlog
 from raftcoord.server.net.connection import Connection
 
 READS_PENDING_MAX: Final = 200_000
@@ -32,15 +33,17 @@ class ReadBarrier:
 
     Args:
         wake: requests a turn, which starts a barrier for the queued work.
+        now: reads the replica's clock.
 
     Attributes:
         queued: work for which no barrier has been requested yet.
     """
 
-    __slots__ = ("_pending", "_pending_by_token", "_wake", "queued")
+    __slots__ = ("_backlog", "_pending", "_pending_by_token", "_wake", "queued")
 
-    def __init__(self, wake: Callable[[], None]) -> None:
+    def __init__(self, wake: Callable[[], None], now: Callable[[], float]) -> None:
         self._wake = wake
+        self._backlog = Backlog(now)
         self._pending = 0
         self._pending_by_token: Counter[str] = Counter()  # each token's share of `_pending`
         self.queued: list[Work] = []
@@ -83,22 +86,32 @@ class ReadBarrier:
         return queued
 
     def run(self, items: Iterable[Work]) -> None:
-        """Run work whose barrier has passed. Reads beyond this turn's response budget are queued again."""
-        deferred: list[Work] = []
-        is_full, served = False, {ANONYMOUS}
-        for work in items:
-            function, connection, argument, is_read = work
-            principal = connection.principal
-            if is_read and is_full and principal in served:
-                deferred.append(work)
+        """Run work whose barrier has passed, and defer the reads beyond the budget. Call once per turn."""
+        backlog = self._backlog
+        backlog.renew()
+        now = backlog.now
+        started_at = now()
+        end_at = started_at + backlog.left_s
+        for function, connection, argument, is_read in items:
+            if is_read and (started_at >= end_at or connection.is_turn_full):
+                backlog.defer(self._run_deferred, connection, (function, argument))
                 continue
-            self._decrement_pending(principal)
+            self._pending -= 1  # `_decrement_pending`, inlined
+            if connection.principal:
+                self._pending_by_token[connection.principal] -= 1
+            if not is_read:
+                started_at = now()  # deferring other clients' reads took time
             function(connection, argument)
-            if is_read:
-                served.add(principal)
-                is_full = connection.is_turn_full
-        if deferred:
-            self.queued = deferred + self.queued
+            ended_at = now()
+            connection.busy_s += ended_at - started_at
+            started_at = ended_at
+
+    def _run_deferred(
+        self, connection: Connection, read: tuple[Callable[[Connection, Any], None], Any]
+    ) -> None:
+        function, argument = read
+        self._decrement_pending(connection.principal)
+        function(connection, argument)
 
     def abort(self, items: list[Work], fallback: Callable[[Connection, Any], None]) -> None:
         """Call `fallback` instead of each item's function, because its barrier failed."""
@@ -118,4 +131,5 @@ class ReadBarrier:
         """Drop all pending work, since its barriers will never pass."""
         self._pending = 0
         self._pending_by_token.clear()
+        self._backlog.clear()
         self.queued = []

@@ -25,6 +25,8 @@ Invariants:
      behind the subscriber for that long, the response is NOT_LEADER and the subscriber tries another replica.
   6. Long polls are bounded per connection and in total, and end with their connection. A token never holds
      more of them than it leaves free.
+  7. A long poll is either indexed by its name, or queued to be evaluated again (`server/net/backlog.py`). So
+     it misses no change, however many long polls a change wakes.
 """
 
 from __future__ import annotations
@@ -49,9 +51,11 @@ from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.prefixes import prefix_key, prefix_keys_of
 from raftcoord.protocol.requests import LONG_POLL_S, ReceivedRequest
 from raftcoord.raft.interface import Engine, TurnEvents
-from raftcoord.server.api.read_barrier import ReadBarrier
+from raftcoord.runtime import Clock
+from raftcoord.server.api.read_barrier import ReadBarrier, Work
 from raftcoord.server.auth.authorizer import Authorizer
 from raftcoord.server.metrics import Metrics
+from raftcoord.server.net.backlog import SLICE_MS, Backlog
 from raftcoord.server.net.connection import TOO_MANY_REQUESTS, TOO_MUCH_WORK, Connection, ConnectionState
 
 LEADER_CLOCK_READS: Final = frozenset(
@@ -63,6 +67,7 @@ EXPIRIES_PER_STEP_MAX: Final = 200  # long polls that time out in one iteration 
 TOPICS_MAX: Final = 100  # offsets recorded per connection
 CONNECTIONS_MAX: Final = 10_000  # connections scanned for subscriber lag
 READERS_MAX: Final = 1000  # subscribers per response
+_SHARED_RESULTS: Final = 16  # results kept for identical long polls
 
 _EMPTY: Final[Result] = (int(Code.EMPTY), None)
 _NOT_LEADER: Final[Result] = (int(Code.NOT_LEADER), None)
@@ -80,13 +85,15 @@ class Reads:
         follower_barrier: follower reads that wait for this replica to reach the leader's read index.
     """
 
-    def __init__(self, engine: Engine, machine: Machine, authorizer: Authorizer, metrics: Metrics) -> None:
+    def __init__(
+        self, engine: Engine, machine: Machine, authorizer: Authorizer, metrics: Metrics, clock: Clock
+    ) -> None:
         self._engine = engine
         self._machine = machine
         self._authorizer = authorizer
         self._metrics = metrics
         self._follower_operations = machine.read_operations - LEADER_CLOCK_READS
-        self.follower_barrier = ReadBarrier(engine.expect_read)
+        self.follower_barrier = ReadBarrier(engine.expect_read, clock.now)
 
     def __repr__(self) -> str:
         return f"<Reads {self.follower_barrier!r}>"
@@ -137,11 +144,14 @@ class Reads:
 
     def serve(self, events: TurnEvents) -> None:
         """Finish the follower reads whose barrier has passed or failed, and start one for queued reads."""
+        confirmed: list[Work] = []
         for items, is_confirmed in events.follower_reads:
             if is_confirmed:
-                self.follower_barrier.run(items)
+                confirmed += items
             else:
                 self.follower_barrier.abort(items, self._redirect_to_leader)
+        if confirmed:
+            self.follower_barrier.run(confirmed)
         if self.follower_barrier.queued:
             items = self.follower_barrier.take()
             if not self._engine.follower_read_barrier(items):
@@ -174,12 +184,17 @@ class Reads:
 
 
 class _Wait(msgspec.Struct, eq=False):
-    """A pending long poll. `deadline` is in event loop time."""
+    """A pending long poll. `deadline` is in event loop time.
+
+    Attributes:
+        group: the connection's long polls on the same name that are indexed, or queued, together with it.
+    """
 
     connection: Connection
     request_id: int
     operation: Any
     deadline: float
+    group: dict[_Wait, None] = {}
 
 
 class Subscribers:
@@ -190,11 +205,13 @@ class Subscribers:
     """
 
     __slots__ = (
+        "_backlog",
         "_by_connection",
         "_by_name",
         "_has_leader_contact",
         "_machine",
         "_metrics",
+        "_results",
         "_timer",
         "_waits",
         "_waits_by_token",
@@ -207,13 +224,16 @@ class Subscribers:
         machine: Machine,
         has_leader_contact: Callable[[], bool],
         metrics: Metrics,
+        clock: Clock,
     ) -> None:
+        self._backlog = Backlog(clock.now)
+        self._results: dict[Any, Result | None] = {}  # by query, since the last change
         self._machine = machine
         self._has_leader_contact = has_leader_contact
         self._metrics = metrics
         # All long polls have the same timeout, so insertion order is deadline order.
         self._waits: OrderedDict[_Wait, None] = OrderedDict()
-        self._by_name: dict[bytes, dict[_Wait, None]] = {}
+        self._by_name: dict[bytes, dict[Connection, dict[_Wait, None]]] = {}
         self._by_connection: dict[Connection, dict[int, _Wait]] = {}
         self._waits_by_token: Counter[str] = Counter()  # each token's share of `_waits`
         self._watch_count = 0  # long polls that watch a key prefix
@@ -247,11 +267,15 @@ class Subscribers:
         connection.park_request(request_id)
         self._waits[wait] = None
         self._waits_by_token[connection.principal] += 1
-        self._by_name.setdefault(_name_of(operation), {})[wait] = None
+        self._index(wait)
         self._watch_count += isinstance(operation, Changes)
         self._by_connection.setdefault(connection, {})[request_id] = wait
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_at(deadline, self._expire_waits)
+
+    def _index(self, wait: _Wait) -> None:
+        wait.group = self._by_name.setdefault(_name_of(wait.operation), {}).setdefault(wait.connection, {})
+        wait.group[wait] = None
 
     def _has_room_for(self, principal: str) -> bool:
         free = WAITS_IN_ALL_MAX - len(self._waits)
@@ -273,23 +297,39 @@ class Subscribers:
         keys = dict.fromkeys(names)
         if self._watch_count:
             keys |= dict.fromkeys(chain.from_iterable(map(prefix_keys_of, keys)))
+        self._results.clear()
+        self._backlog.renew()
         for name in filter(self._by_name.__contains__, keys):
-            results: dict[Any, Result | None] = {}  # most long polls are identical, so query once
-            for wait in list(self._by_name[name]):
-                operation = wait.operation
-                query_key = type(operation), astuple(operation)
-                if query_key not in results:
-                    results[query_key] = self._machine.follower_query(operation)
-                result = results[query_key]
-                if result is not None and result is not BEHIND:
-                    self._remove(wait)
-                    result = _CONGESTED if wait.connection.is_congested else result
-                    self._respond(wait.connection, wait.request_id, operation, result)
+            for connection, group in self._by_name.pop(name).items():
+                self._backlog.run(self._evaluate_next, connection, list(reversed(group)))
+
+    def _evaluate_next(self, connection: Connection, woken: list[_Wait]) -> bool:
+        """Respond to the last of these long polls, or index it again. Return whether any are left."""
+        wait = woken.pop()
+        if wait in self._waits:  # otherwise it has timed out, or its connection has closed
+            result = self._shared_result(wait.operation)
+            if result is None or result is BEHIND:
+                self._index(wait)
+            else:
+                self._remove(wait)
+                result = _CONGESTED if connection.is_congested else result
+                self._respond(connection, wait.request_id, wait.operation, result)
+        return bool(woken)
+
+    def _shared_result(self, operation: Any) -> Result | None:
+        """Most long polls that a change wakes are identical, so query only once."""
+        key = type(operation), astuple(operation)
+        if key not in self._results:
+            if len(self._results) >= _SHARED_RESULTS:
+                self._results.clear()
+            self._results[key] = self._machine.follower_query(operation)
+        return self._results[key]
 
     def clear(self) -> None:
         """Drop all long polls without responding. Called at shutdown."""
         for waits in (self._waits, self._by_name, self._by_connection, self._waits_by_token):
             waits.clear()
+        self._backlog.clear()
         self._watch_count = 0
         if self._timer is not None:
             self._timer.cancel()
@@ -299,6 +339,7 @@ class Subscribers:
         """Respond to long polls that have timed out, yielding to the event loop if there are many."""
         loop, has_leader_contact = asyncio.get_running_loop(), self._has_leader_contact()
         self._timer, now = None, loop.time()
+        end_at = self._backlog.now() + SLICE_MS / 1000
         for _ in range(EXPIRIES_PER_STEP_MAX):
             wait = next(iter(self._waits), None)
             if wait is None or wait.deadline > now:
@@ -307,13 +348,22 @@ class Subscribers:
             is_fresh = has_leader_contact and self._machine.follower_query(wait.operation) is not BEHIND
             result = (self._machine.query(wait.operation) or _EMPTY) if is_fresh else _NOT_LEADER
             self._respond(wait.connection, wait.request_id, wait.operation, result)
+            if self._backlog.now() > end_at:
+                break
         if self._waits:
             self._timer = loop.call_at(max(now, next(iter(self._waits)).deadline), self._expire_waits)
 
     def _remove(self, wait: _Wait) -> None:
         del self._waits[wait]
         self._waits_by_token[wait.connection.principal] -= 1
-        _drop(self._by_name, _name_of(wait.operation), wait)
+        del wait.group[wait]
+        name = _name_of(wait.operation)
+        if (
+            not wait.group
+            and name in self._by_name
+            and self._by_name[name].get(wait.connection) is wait.group
+        ):
+            _drop(self._by_name, name, wait.connection)
         self._watch_count -= isinstance(wait.operation, Changes)
         _drop(self._by_connection, wait.connection, wait.request_id)
 

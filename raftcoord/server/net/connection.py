@@ -16,11 +16,16 @@ Invariants:
      of one session reaches the connection's next session.
   6. While a request arrives slowly, its client gets an acknowledgement every `UPLOAD_ACK_INTERVAL_S`. Its
      keep-alives are stuck behind the request, so it could not otherwise tell a slow link from a dropped one.
+  7. Frames beyond the intake's time slice wait undecoded, in order (`backlog.py`). Only a keep-alive
+     overtakes them. The wait never counts as the client's silence.
+  8. Beyond the time slice, a connection gets one large socket read each time that the backlog serves it. It
+     gets none while `in_flight_max` of its frames wait, or its frames are among `QUEUED_BYTES_MAX` in total.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from enum import Enum
 from typing import Any, Final, TypeAlias, cast
@@ -45,6 +50,7 @@ from raftcoord.runtime import Clock
 from raftcoord.runtime.tls import channel_binding
 from raftcoord.server.config.settings import Limits
 from raftcoord.server.metrics import Metrics
+from raftcoord.server.net.backlog import Backlog
 
 HELLO_BYTES_MAX: Final = 16 * 1024
 HELLO_TIMEOUT_S: Final = 5.0
@@ -64,10 +70,15 @@ _FREE_SPACE_DIVISOR: Final = 16
 # Limit on the incomplete frames of all connections. Above it, connections with the largest frames are closed.
 BUFFERED_BYTES_MAX: Final = 512 * 1024 * 1024
 BUFFERED_BYTES_FREE: Final = 64 * 1024
+QUEUED_BYTES_MAX: Final = 64 * 1024 * 1024  # complete frames of all connections that wait to be decoded
+_LARGE_READ_BYTES: Final = 16 * 1024
 TOO_MANY_REQUESTS: Final = "too many requests are in flight; wait for responses"
 TOO_MUCH_WORK: Final = "this replica is overloaded; try again later"
 
 _encode: Final = msgspec.msgpack.Encoder().encode
+_KEEP_ALIVE_NAME: Final = _encode("keep_alive")
+_KEEP_ALIVE_BYTES: Final = len(_encode([-(2**62), "keep_alive"]))
+_ARRAY_OF_2: Final = 0x92
 _POOLED_STANDBY_CODES: Final = STANDBY_CODES | {Code.SESSION_LOST, Code.LIMIT}
 _SHOWABLE: Final = frozenset({type(None), bool, int, float, str, bytes})
 
@@ -101,6 +112,8 @@ class ConnectionContext(msgspec.Struct, kw_only=True):
         on_rejected: called with a reason and a message after a protocol violation.
         on_buffers_full: called when incomplete frames exceed `BUFFERED_BYTES_MAX`.
         wake: requests a turn, which flushes the connections in `unflushed`.
+        intake: the time budget for decoding and dispatching requests.
+        queued_bytes: the total size of the frames that wait for it.
         standby_handlers: the handler for the next hello on each standby connection.
         buffered_bytes: the total size of incomplete frames.
         turn_bytes: the total size of read responses in this turn.
@@ -115,6 +128,8 @@ class ConnectionContext(msgspec.Struct, kw_only=True):
     on_rejected: Callable[[Connection, str, str], None]
     on_buffers_full: Callable[[], None]
     wake: Callable[[], None]
+    intake: Backlog
+    queued_bytes: int = 0
     unflushed: list[Connection] = []
     standby_handlers: dict[Connection, Handler] = {}
     buffered_bytes: int = 0
@@ -138,14 +153,22 @@ class Connection(asyncio.Protocol):
         principal: the name of the token that the client authenticated with, or `ANONYMOUS`.
         buffered_bytes: the size of the incomplete frame received so far.
         client_label: the client's name in the audit log; empty before its hello.
+        request_count: the number of messages handled since `take_usage`.
+        busy_s: the time spent on this client since `take_usage`.
+        was_admitted: whether it has ever become a session or observer connection.
         auth_exchange: the challenge-response exchange, once the client has started one.
         greeted: a future, created on connect, that completes when the handshake ends or the connection closes
             (`runtime/listener.py`).
     """
 
     __slots__ = (
+        "_answered_count",
+        "_decode",
         "_decoder",
+        "_frames",
         "_hello_handler",
+        "_is_queued",
+        "_is_throttled",
         "_needs_flush",
         "_out",
         "_out_bytes",
@@ -159,6 +182,7 @@ class Connection(asyncio.Protocol):
         "announced_version",
         "auth_exchange",
         "buffered_bytes",
+        "busy_s",
         "client_label",
         "closed",
         "connected_at",
@@ -171,16 +195,21 @@ class Connection(asyncio.Protocol):
         "offsets",
         "peer",
         "principal",
+        "request_count",
         "session",
         "state",
         "ttl_ms",
-        "unanswered_count",
         "wants_leader_notices",
+        "was_admitted",
     )
 
     def __init__(self, shared: ConnectionContext, handler: Handler) -> None:
         self._shared = shared
-        self._decoder = FrameDecoder(HELLO_BYTES_MAX)
+        self._decoder = FrameDecoder(HELLO_BYTES_MAX, bytes)  # a payload is decoded when it is handled
+        self._decode: Callable[[bytes], Any] = decode_payload
+        self._frames: deque[bytes] = deque()  # received, but not yet handled
+        self._is_queued = False  # whether the intake has a job for this connection
+        self._is_throttled = False  # whether reading is paused for invariant 8
         self.buffered_bytes = 0
         self._out: list[bytes] = []  # encoded messages not yet passed to the transport
         self._out_bytes = 0
@@ -208,8 +237,9 @@ class Connection(asyncio.Protocol):
         self.greeted: asyncio.Future[None] | None = None
         self.connected_at = self.last_received_at = shared.clock.now()
         self.in_flight: set[int] = set()  # sequences with no response yet; bounded by in_flight_max
-        # Unlike `in_flight`, this includes long polls, and requests that reuse a pending sequence number.
-        self.unanswered_count = 0
+        self.request_count = self._answered_count = 0
+        self.busy_s = 0.0
+        self.was_admitted = False
 
     def __repr__(self) -> str:
         return (
@@ -229,27 +259,28 @@ class Connection(asyncio.Protocol):
         self._shared.on_opened(self)
 
     def data_received(self, data: bytes) -> None:
-        was_closed = self.closed
-        if was_closed:
+        if self.closed:
             return
-        shared = self._shared
-        shared.metrics.bytes_received += len(data)
-        self.last_received_at = shared.clock.now()
-        try:
-            messages = self._decoder.feed(data)
-            self.unanswered_count += len(messages)
-            for message in messages:
-                if self.closed:  # the previous message closed it
-                    return
-                self.handler(self, message)
-        except FrameError as error:
-            self.reject("frame", str(error))
-        except ProtocolViolation as error:
-            self.reject(error.reason, str(error))
+        shared, size_bytes = self._shared, len(data)
+        shared.metrics.bytes_received += size_bytes
+        intake = shared.intake
+        self.last_received_at = started_at = intake.now()
+        if (
+            intake.left_s > 0
+            and not self.buffered_bytes
+            and int.from_bytes(data[:HEADER_BYTES]) + HEADER_BYTES == size_bytes <= HELLO_BYTES_MAX
+        ):
+            # The fast path, for exactly one small frame, is `_handle` inlined.
+            self.request_count += 1
+            try:
+                self.handler(self, self._decode(data[HEADER_BYTES:]))
+            except (FrameError, ProtocolViolation) as error:
+                self._reject_input(error)
+            took_s = intake.now() - started_at
+            intake.left_s -= took_s
+            self.busy_s += took_s
         else:
-            if self._decoder.buffered_bytes != self.buffered_bytes and not self.closed:
-                self._acknowledge_upload(is_new_frame=bool(messages) or not self.buffered_bytes)
-                self._account_buffer()
+            self._receive_frames(data)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._mark_closed()
@@ -265,7 +296,91 @@ class Connection(asyncio.Protocol):
         self.flush()
         self._account_unread()
 
+    # --- intake
+
+    def _receive_frames(self, data: bytes) -> None:
+        """Split data into frames, and handle them now or when the intake has time (invariant 7)."""
+        shared, intake = self._shared, self._shared.intake
+        try:
+            frames = self._decoder.feed(data)
+        except FrameError as error:
+            self._reject_input(error)
+            return
+        is_new_frame = bool(frames) or not self.buffered_bytes
+        took_s = intake.now() - self.last_received_at
+        intake.left_s -= took_s
+        self.busy_s += took_s
+        self._frames += frames
+        shared.queued_bytes += sum(map(len, frames))
+        if not self._is_queued:
+            self._is_queued = True
+            intake.run(Connection._handle_next, self, None)
+            frames = list(self._frames)
+        if self._is_queued:
+            if self.state is ConnectionState.SESSION:
+                self._handle_keep_alive_in(frames)
+            self._is_throttled = len(data) >= _LARGE_READ_BYTES or self._has_too_many_frames
+            self._apply_backpressure()
+        if self._decoder.buffered_bytes != self.buffered_bytes and not self.closed:
+            self._acknowledge_upload(is_new_frame=is_new_frame)
+            self._account_buffer()
+
+    def _handle_keep_alive_in(self, frames: list[bytes]) -> None:
+        """Handle the newest keep-alive among these queued frames now."""
+        for frame in reversed(frames):
+            is_short = len(frame) <= _KEEP_ALIVE_BYTES
+            if is_short and frame.endswith(_KEEP_ALIVE_NAME) and frame[0] == _ARRAY_OF_2:
+                self._frames.remove(frame)
+                self._handle(frame)
+                return
+
+    def _handle_next(self, _: None) -> bool:
+        """Handle the oldest queued frame, if any. Return whether more are queued."""
+        frames = self._frames
+        if frames:
+            self._handle(frames.popleft())
+        if self._is_throttled and not self._has_too_many_frames:
+            self._is_throttled = False
+            self._apply_backpressure()
+        if frames:
+            return True
+        self._is_queued = False
+        return False
+
+    def _handle(self, frame: bytes) -> None:
+        self._shared.queued_bytes -= len(frame)
+        self.request_count += 1
+        try:
+            self.handler(self, self._decode(frame))
+        except (FrameError, ProtocolViolation) as error:
+            self._reject_input(error)
+        except Exception:
+            self.close()  # as asyncio does when `data_received` raises
+            raise
+
+    def _reject_input(self, error: FrameError | ProtocolViolation) -> None:
+        self.reject(error.reason if isinstance(error, ProtocolViolation) else "frame", str(error))
+
+    @property
+    def _has_too_many_frames(self) -> bool:
+        count, shared = len(self._frames), self._shared
+        if count and (shared.queued_bytes > QUEUED_BYTES_MAX or not self.was_admitted):
+            return True
+        return count >= shared.limits.in_flight_max
+
+    def take_usage(self) -> tuple[int, float]:
+        """Return `request_count` and `busy_s`, and reset them."""
+        usage = self.request_count, self.busy_s
+        self._answered_count -= self.request_count
+        self.request_count, self.busy_s = 0, 0.0
+        return usage
+
     # --- interface for handlers
+
+    @property
+    def unanswered_count(self) -> int:
+        """Unlike `in_flight`, this includes long polls, and requests that reuse a pending sequence number."""
+        return self.request_count + len(self._frames) - self._answered_count
 
     @property
     def host(self) -> str:
@@ -288,11 +403,12 @@ class Connection(asyncio.Protocol):
         """Complete the handshake: switch to `state` and its handler, and allow full-size frames."""
         self._finish_handshake()
         self._shared.standby_handlers.pop(self, None)
-        self._decoder.decode = decode
+        self._decode = decode
         self.state = state
         self.handler = handler
         self._decoder.frame_bytes_max = self._shared.limits.frame_bytes_max
-        self.unanswered_count = 0
+        self._answered_count = self.request_count
+        self.was_admitted = True
 
     def leave_session(self) -> None:
         """Become a standby that waits for the next hello. The connection keeps its principal.
@@ -304,7 +420,7 @@ class Connection(asyncio.Protocol):
             return
         self.session = self.ttl_ms = 0
         self.offsets.clear()
-        self._decoder.decode, self._decoder.frame_bytes_max = decode_payload, HELLO_BYTES_MAX
+        self._decode, self._decoder.frame_bytes_max = decode_payload, HELLO_BYTES_MAX
         self.enter_standby(self._hello_handler)
 
     def enter_standby(self, handler: Handler) -> None:
@@ -374,7 +490,7 @@ class Connection(asyncio.Protocol):
 
     def respond(self, sequence: int, code: int, payload: Any) -> None:
         """Respond to a request. After a WAITING response, use `send` for the final one."""
-        self.unanswered_count -= 1
+        self._answered_count += 1
         self.in_flight.discard(sequence)
         if self._reading_paused:
             self._apply_backpressure()
@@ -419,15 +535,16 @@ class Connection(asyncio.Protocol):
         self._needs_flush = False
         out, transport = self._out, self._transport
         while out and not self._write_paused and transport is not None:
-            if len(out) == 1:
-                data = out.pop()
-            elif self._out_bytes <= WRITE_BUFFER_HIGH_BYTES:
-                data = b"".join(out)
+            size_bytes = self._out_bytes
+            if size_bytes <= WRITE_BUFFER_HIGH_BYTES:
+                data = b"".join(out)  # does not copy a single message
                 out.clear()
+                self._out_bytes = 0
             else:
                 data = self._next_chunk()
-            self._out_bytes -= len(data)
-            self._shared.metrics.bytes_sent += len(data)
+                size_bytes = len(data)
+                self._out_bytes -= size_bytes
+            self._shared.metrics.bytes_sent += size_bytes
             transport.write(data)  # may call pause_writing
         if self._write_paused:
             self._account_unread()
@@ -475,10 +592,11 @@ class Connection(asyncio.Protocol):
         return len(self.in_flight) >= self._shared.limits.in_flight_max
 
     def renew_if_backlogged(self) -> bool:
-        """Return `is_backlogged`. If True, also reset the idle time: the replica is not reading."""
-        if self.is_backlogged:
+        """Return whether the client is waiting for this replica to read. If so, reset its idle time."""
+        is_waiting = self.is_backlogged or (self._is_queued and self.state is not ConnectionState.HELLO)
+        if is_waiting:
             self.last_received_at = self._shared.clock.now()
-        return self.is_backlogged
+        return is_waiting
 
     @property
     def is_congested(self) -> bool:
@@ -517,6 +635,8 @@ class Connection(asyncio.Protocol):
         self._shared.buffered_bytes -= self.buffered_bytes
         self.buffered_bytes = 0
         self.in_flight.clear()
+        self._shared.queued_bytes -= sum(map(len, self._frames))
+        self._frames.clear()
 
     def _account_unread(self) -> None:
         """Update the count of unread responses, and pause or disconnect a slow reader."""
@@ -537,7 +657,7 @@ class Connection(asyncio.Protocol):
         # Resume at half the limit, to avoid pausing and resuming for every request.
         bound = in_flight_max // 2 if self._reading_paused else in_flight_max - 1
         unread = len(self._out) if self._write_paused else 0
-        pause = unread > in_flight_max or len(self.in_flight) > bound
+        pause = self._is_throttled or unread > in_flight_max or len(self.in_flight) > bound
         if pause == self._reading_paused:
             return
         self._reading_paused = pause

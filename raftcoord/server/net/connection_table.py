@@ -27,6 +27,7 @@ from raftcoord.runtime.load_shedding import from_busiest_host
 from raftcoord.server.config.settings import Limits
 from raftcoord.server.host.fd_limit import FdBudget
 from raftcoord.server.metrics import Metrics
+from raftcoord.server.net.backlog import Backlog
 from raftcoord.server.net.connection import (
     CLOSE_GRACE_S,
     HELLO_TIMEOUT_S,
@@ -34,6 +35,7 @@ from raftcoord.server.net.connection import (
     ConnectionContext,
     ConnectionState,
 )
+from raftcoord.server.net.usage import UsageTable
 from raftcoord.server.timer_heap import TimerHeap
 
 logger = logging.getLogger(__name__)
@@ -73,7 +75,9 @@ class Connections:
             on_rejected=self.count_rejection,
             on_buffers_full=self._free_memory,
             wake=wake,
+            intake=Backlog(clock.now),
         )
+        self.usage = UsageTable(clock.now())
         self._on_closed = on_closed
         self._open: dict[Connection, None] = {}
         self._idle_timer = TimerHeap(clock, Connection.idle_deadline, self._close_idle)
@@ -95,7 +99,7 @@ class Connections:
         """Whether no connection is open, and all buffers and timers have been released."""
         shared = self.shared
         held = shared.unflushed or shared.buffered_bytes or shared.unread_bytes or shared.turn_bytes
-        return not (self._open or held) and self._idle_timer.is_at_rest
+        return not (self._open or held or shared.queued_bytes) and self._idle_timer.is_at_rest
 
     async def close(self) -> None:
         """Close all connections, and wait for their last responses to be written or a grace period to end."""
@@ -103,16 +107,19 @@ class Connections:
         for connection in self:
             connection.close()
         self._idle_timer.clear()
+        self.shared.intake.clear()
         if self._open:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._all_closed.wait(), 2 * CLOSE_GRACE_S)
 
     def flush(self) -> None:
         """Write all queued messages, with one write per connection."""
-        unflushed, self.shared.unflushed = self.shared.unflushed, []
+        shared = self.shared
+        unflushed, shared.unflushed = shared.unflushed, []
         for connection in unflushed:
             connection.flush()
-        self.shared.turn_bytes = 0
+        shared.turn_bytes = 0
+        shared.intake.renew()
 
     def count_rejection(self, connection: Connection, reason: str, text: str) -> None:
         """Count a rejected connection, and log it subject to a rate limit."""
@@ -183,6 +190,7 @@ class Connections:
     def _unregister(self, connection: Connection) -> None:
         self._open.pop(connection, None)
         self._on_closed(connection)
+        self.usage.collect(connection)
         if self._all_closed is not None and not self._open:
             self._all_closed.set()
 

@@ -14,23 +14,25 @@ Invariants:
   4. Backpressure: at most `pending_bytes_max` of client commands are queued or in flight, and further
      commands are refused. A token never holds more of this budget than it leaves free: half if it is alone, a
      third if there are two. A token's only pending command is exempt, or a large command could never be
-     accepted.
+     accepted. Without a token, the same rule applies to each session's commands in the backlog.
   5. No operation or value type newer than the cluster version is proposed. The version only increases, so the
      leader's applied state never allows too much. Nor is the retry of an applied command refused: a session
      attaches after a read barrier, so this replica has applied the version change too.
-  6. A token's commands stay in order. If a token has filled several batches, other tokens' commands are
-     interleaved with them.
+  6. A session's commands stay in order. Commands that do not fit into the next batch wait in a backlog, from
+     which the leader's own commands go first, and then those of the sessions in fair order
+     (`server/fair_queue.py`).
   7. Batches are proposed, applied and answered in the same order, however many are in flight
      (`inflight_window.py`), and each gets its own results. If a batch is lost with the leadership, so are all
      later ones, and none counts as in flight any more. Clients retry, and the state machine deduplicates.
-  8. A batch counts towards invariant 4 until it is answered. Invariant 6 reorders only queued batches,
+  8. A batch counts towards invariant 4 until it is answered. Invariant 6 reorders only queued commands,
      because those in flight are already in the log. This delays a token by at most `BATCHES_IN_FLIGHT_MAX`
      more batches.
+  9. A batch is bounded in bytes, commands and estimated work (`apply_cost.py`). Its first command is exempt.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
@@ -45,12 +47,16 @@ from raftcoord.protocol.tokens import ANONYMOUS
 from raftcoord.protocol.values import VERSION_MARKER
 from raftcoord.raft.interface import Engine
 from raftcoord.runtime import Clock
+from raftcoord.server.fair_queue import FairQueue
 from raftcoord.server.metrics import Metrics
+from raftcoord.server.proposals.apply_cost import COMMAND_US, ApplyCosts
 from raftcoord.server.proposals.inflight_window import InflightWindow
 
 BATCH_BYTES_MAX: Final = 1024 * 1024  # a larger command gets an entry of its own
 BATCH_COMMANDS_MAX: Final = 1000
-BATCH_COMPARED_BYTES_MAX: Final = 32 * 1024  # comparing values is much slower than storing them
+BATCH_COST_US_MAX: Final = 8000
+_QUANTUM_US: Final = 500  # a session's cheap commands leave the backlog together, up to this cost
+_LOGGED_BYTES_PER_US: Final = 100
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _ARRAY_OF_4: Final = b"\x94"
@@ -59,26 +65,40 @@ _COPIED_BYTES_MAX: Final = 8 * 1024  # below this size, a copy is cheaper than a
 OnResult: TypeAlias = Callable[[int, int, Any], None]  # sequence, code, payload
 
 
+class _Queued(msgspec.Struct, gc=False):
+    """A command in the backlog."""
+
+    parts: tuple[bytes | memoryview, ...]
+    size_bytes: int
+    on_result: OnResult
+    principal: str
+    session: int
+    sequence: int
+    operation: Operation[Any]
+
+
 class Batch:
     """The commands of one log entry."""
 
-    __slots__ = ("bytes_by_token", "compared_bytes", "parts", "proposed_at", "size_bytes", "submitted")
+    __slots__ = ("bytes_by_token", "cost_us", "parts", "proposed_at", "size_bytes", "submitted")
 
     def __init__(self) -> None:
         self.parts: list[bytes | memoryview] = []  # one or more per command
         self.submitted: list[tuple[OnResult, int, type[Operation[Any]]]] = []  # callback, sequence, type
-        self.size_bytes = self.compared_bytes = 0
+        self.size_bytes = self.cost_us = 0
         self.bytes_by_token: dict[str, int] = {}
         self.proposed_at = 0.0
 
     def __repr__(self) -> str:
         return f"<Batch commands={len(self.submitted)} bytes={self.size_bytes}>"
 
-    def has_room(self, size_bytes: int, compared_bytes: int) -> bool:
-        """Whether a command of this size fits into the batch."""
-        if compared_bytes and self.compared_bytes + compared_bytes > BATCH_COMPARED_BYTES_MAX:
-            return False
-        return self.size_bytes + size_bytes <= BATCH_BYTES_MAX and len(self.submitted) < BATCH_COMMANDS_MAX
+    def has_room(self, size_bytes: int, cost_us: int) -> bool:
+        """Whether a command of this size and estimated cost fits into the batch."""
+        if cost_us and self.cost_us + cost_us > BATCH_COST_US_MAX:
+            return not self.submitted
+        return (
+            self.size_bytes + size_bytes <= BATCH_BYTES_MAX and len(self.submitted) < BATCH_COMMANDS_MAX
+        ) or not self.submitted
 
     def entry(self, now_ms: int) -> list[bytes | memoryview]:
         """Return the encoded log entry as a list of buffers."""
@@ -93,22 +113,30 @@ class Batcher:
     Args:
         wake: requests a turn, which calls `propose`.
         pending_bytes_max: the limit on the total size of queued and in-flight commands.
+
+    Attributes:
+        cost_us_by_session: the estimated work of the batched commands. The frontend collects and clears it.
     """
 
     __slots__ = (
+        "_backlog",
+        "_backlog_bytes",
         "_base_ms",
         "_base_s",
         "_busy_s",
         "_bytes_by_token",
         "_clock",
+        "_costs",
         "_engine",
         "_in_flight",
         "_machine",
         "_metrics",
+        "_next",
+        "_own_backlog",
         "_pending_bytes_max",
-        "_waiting",
         "_wake",
         "_window",
+        "cost_us_by_session",
         "is_leading",
         "pending_bytes",
     )
@@ -134,7 +162,12 @@ class Batcher:
         self.is_leading = False
         self._base_ms = 0
         self._base_s = 0.0
-        self._waiting: deque[Batch] = deque()  # the last is still filling; bounded by _pending_bytes_max
+        self._costs = ApplyCosts(machine)
+        self.cost_us_by_session: Counter[int] = Counter()
+        self._next: Batch | None = None  # the batch that is filling; never None while there is a backlog
+        self._backlog: FairQueue[_Queued] = FairQueue()  # bounded by _pending_bytes_max
+        self._own_backlog: deque[_Queued] = deque()  # commands without a session
+        self._backlog_bytes: dict[int, int] = {}  # by session, for both; empty if there is no backlog
         self._in_flight = 0
         self._window = InflightWindow()
         self._busy_s = 0.0  # `Engine.busy_s` when the last batch was answered
@@ -142,13 +175,13 @@ class Batcher:
     def __repr__(self) -> str:
         return (
             f"<Batcher leading={self.is_leading} in_flight={self._in_flight} "
-            f"pending_bytes={self.pending_bytes} waiting={len(self._waiting)}>"
+            f"pending_bytes={self.pending_bytes} backlogged_sessions={len(self._backlog_bytes)}>"
         )
 
     @property
     def is_at_rest(self) -> bool:
         """Whether no command is queued, in flight or still accounted for."""
-        return not (self._waiting or self._in_flight or self.pending_bytes or self._bytes_by_token)
+        return not (self._next or self._in_flight or self.pending_bytes or self._bytes_by_token)
 
     def promote(self) -> None:
         """Start accepting commands, and resume cluster time from the last applied batch."""
@@ -164,7 +197,9 @@ class Batcher:
     def demote(self) -> None:
         """Drop all pending commands. Their callbacks are never called."""
         self.is_leading = False
-        self._waiting.clear()
+        self._next, self._backlog = None, FairQueue()
+        self._own_backlog.clear()
+        self._backlog_bytes.clear()
         self._in_flight = 0
         self.pending_bytes = 0
         self._bytes_by_token.clear()
@@ -194,7 +229,8 @@ class Batcher:
         """
         parts: tuple[bytes | memoryview, ...]
         if packed is None:
-            body = _encode(command)
+            assert isinstance(command, Command)
+            session, body = command.session, _encode(command)
             parts, size_bytes = (body,), len(body)
         else:  # a command is the request's array of three with the session id prepended
             session, body = packed
@@ -204,43 +240,80 @@ class Batcher:
         free_bytes = self._pending_bytes_max - self.pending_bytes - size_bytes
         if not self.is_leading or (bounded and free_bytes < 0):
             return False
-        held_bytes = self._bytes_by_token.get(principal, 0) if principal else 0
-        if held_bytes and held_bytes + size_bytes > free_bytes:
+        held_bytes = self._bytes_by_token.get(principal) if principal else self._backlog_bytes.get(session)
+        if held_bytes and bounded and held_bytes + size_bytes > free_bytes:
             return False
         operation = command.operation
         needed = version_needed(operation) if VERSION_MARKER in body else operation.since
         if needed > version and needed > self._machine.version:
-            text = self._upgrade_needed_message(operation, needed)
-            on_result(command.sequence, int(Code.UPGRADE_NEEDED), text)
+            on_result(command.sequence, int(Code.UPGRADE_NEEDED), self._upgrade_message(operation, needed))
             return True
         self.pending_bytes += size_bytes
-        compared_bytes = operation.compared_bytes
-        batch = self._waiting[-1] if self._waiting else None
-        if principal and len(self._waiting) > 1:
-            batch = self._fair_batch_for(principal, size_bytes, compared_bytes)
-        elif batch is None or not batch.has_room(size_bytes, compared_bytes):
-            batch = self._start_batch()
-        batch.parts += parts
-        batch.submitted.append((on_result, command.sequence, type(operation)))
-        batch.size_bytes += size_bytes
-        batch.compared_bytes += compared_bytes
         if principal:
-            for counts in (batch.bytes_by_token, self._bytes_by_token):
-                counts[principal] = counts.get(principal, 0) + size_bytes
+            self._bytes_by_token[principal] = (held_bytes or 0) + size_bytes
+        if not self._backlog_bytes:  # the fast path is `_try_add`, inlined
+            batch = self._next or self._start_batch()
+            estimate = self._costs.estimators[type(operation)]
+            cost_us = estimate(operation) if estimate else 0
+            if batch.has_room(size_bytes, cost_us):
+                batch.parts += parts
+                batch.submitted.append((on_result, command.sequence, type(operation)))
+                batch.size_bytes += size_bytes
+                if cost_us:
+                    batch.cost_us += cost_us
+                    self.cost_us_by_session[session] += cost_us
+                if principal:
+                    batch.bytes_by_token[principal] = batch.bytes_by_token.get(principal, 0) + size_bytes
+                return True
+            self._costs.forget_last()
+        self._queue(_Queued(parts, size_bytes, on_result, principal, session, command.sequence, operation))
         return True
 
-    def _fair_batch_for(self, principal: str, size_bytes: int, compared_bytes: int) -> Batch:
-        """Choose a batch for this token's next command when several are queued (invariant 6)."""
-        waiting = self._waiting
-        last = next((i for i in reversed(range(len(waiting))) if principal in waiting[i].bytes_by_token), -1)
-        for index in range(max(last, 0), min(last + 2, len(waiting))):
-            if waiting[index].has_room(size_bytes, compared_bytes):
-                return waiting[index]
-        batch = Batch()
-        waiting.insert(last + 2, batch)
-        return batch
+    def _queue(self, command: _Queued) -> None:
+        session = command.session
+        self._backlog_bytes[session] = self._backlog_bytes.get(session, 0) + command.size_bytes
+        if session:
+            self._backlog.add(command.principal, session, command)
+        else:
+            self._own_backlog.append(command)
 
-    def _upgrade_needed_message(self, operation: Operation[Any], needed: int) -> str:
+    def _fill(self, batch: Batch) -> deque[_Queued] | None:
+        """Fill a batch from the backlog. If a session's next command does not fit, return its queue."""
+        while self._own_backlog:
+            if not self._try_add(batch, self._own_backlog):
+                return None
+        while batch.cost_us <= BATCH_COST_US_MAX and (commands := self._backlog.next_items()):
+            charge_us = 0
+            while commands and charge_us < _QUANTUM_US and (cost_us := self._try_add(batch, commands)):
+                charge_us += cost_us
+            if not charge_us:
+                return commands
+            self._backlog.charge(charge_us)
+        return None
+
+    def _try_add(self, batch: Batch, commands: deque[_Queued]) -> int:
+        """Move the first command into the batch, and return its whole cost; 0 if it does not fit."""
+        command = commands[0]
+        size_bytes, session, principal = command.size_bytes, command.session, command.principal
+        cost_us = self._costs.cost_us(command.operation)
+        if not batch.has_room(size_bytes, cost_us):
+            self._costs.forget_last()
+            return 0
+        commands.popleft()
+        batch.parts += command.parts
+        batch.submitted.append((command.on_result, command.sequence, type(command.operation)))
+        batch.size_bytes += size_bytes
+        if cost_us:
+            batch.cost_us += cost_us
+            self.cost_us_by_session[session] += cost_us
+        if principal:
+            batch.bytes_by_token[principal] = batch.bytes_by_token.get(principal, 0) + size_bytes
+        self._backlog_bytes[session] -= size_bytes
+        if not self._backlog_bytes[session]:
+            del self._backlog_bytes[session]
+        return COMMAND_US + cost_us + size_bytes // _LOGGED_BYTES_PER_US
+
+    def _upgrade_message(self, operation: Operation[Any], needed: int) -> str:
         subject = name_of(type(operation)) if operation.since == needed else "a value of this type"
         return (
             f"{subject} needs cluster version {needed}, but the cluster is at version "
@@ -249,25 +322,29 @@ class Batcher:
 
     def submit_time(self) -> None:
         """Make sure that an entry with the current time is proposed, even if no commands are queued."""
-        if self.is_leading and not self._waiting:
+        if self.is_leading and not self._next:
             self._start_batch()
 
     def _start_batch(self) -> Batch:
-        batch = Batch()
-        self._waiting.append(batch)
+        batch = self._next = Batch()
+        self._costs.begin_batch()
         if self._in_flight < self._window.width:  # otherwise it is proposed when an earlier batch completes
             self._wake()  # commands that arrive before the turn share the entry and its fsync
         return batch
 
     def propose(self) -> None:
         """Propose as many queued batches as the in-flight window allows. Call only during a turn."""
-        while self._waiting and self._in_flight < self._window.width:
-            batch = self._waiting[0]
+        while (batch := self._next) and self._in_flight < self._window.width:
+            left_out = self._fill(batch) if self._backlog_bytes else None
             if not self._engine.propose(batch.entry(self.now_ms()), batch):
                 return  # a leadership transfer is in progress; if it fails, a later turn retries
-            self._waiting.popleft()
+            self._next = None
             self._in_flight += 1
             batch.proposed_at = self._clock.now()
+            if self._backlog_bytes:
+                batch = self._start_batch()
+                if left_out:  # otherwise a stream of small commands could keep a large one out of every batch
+                    self._backlog.charge(self._try_add(batch, left_out))
 
     def deliver_results(self, batch: Batch, results: list[Result]) -> None:
         """Release an applied batch's share of the budget, and pass each result to its callback."""
@@ -279,7 +356,7 @@ class Batcher:
                 del self._bytes_by_token[principal]
         self._metrics.batch_commands.observe(len(batch.submitted))
         flight_s, busy_s = self._clock.now() - batch.proposed_at, self._engine.busy_s
-        if self._waiting:  # a wider window only helps while batches are queued
+        if self._next:  # a wider window only helps while commands are queued
             self._window.observe(flight_s, busy_s - self._busy_s)
         self._busy_s = busy_s
         self._metrics.commit_latency_s.observe(flight_s)

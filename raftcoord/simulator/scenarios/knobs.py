@@ -47,8 +47,8 @@ from raftcoord.server.admin import backup
 from raftcoord.server.api import deferred_watches, read_barrier, reads
 from raftcoord.server.config.settings import Limits
 from raftcoord.server.leader import session_expiry
-from raftcoord.server.net import connection
-from raftcoord.server.proposals import batcher, inflight_window
+from raftcoord.server.net import backlog, connection, usage
+from raftcoord.server.proposals import apply_cost, batcher, inflight_window
 from raftcoord.simulator.kinds import store as store_model
 from raftcoord.simulator.kinds import topic as topic_model
 from raftcoord.simulator.model import limits
@@ -70,7 +70,11 @@ BOUNDS: Final[dict[str, Bound]] = {
     # server
     "reads_pending": Bound(read_barrier, "READS_PENDING_MAX", (2, 5)),
     "batch_bytes": Bound(batcher, "BATCH_BYTES_MAX", (1, 300)),
-    "batch_compared_bytes": Bound(batcher, "BATCH_COMPARED_BYTES_MAX", (1, 100)),
+    "batch_cost_us": Bound(batcher, "BATCH_COST_US_MAX", (1, 100)),
+    "crowd_waiters": Bound(apply_cost, "CROWD_WAITERS", (0,)),
+    "backlog_slice_ms": Bound(backlog, "SLICE_MS", (0,)),  # computation takes no simulated time
+    "queued_frame_bytes": Bound(connection, "QUEUED_BYTES_MAX", (1, 100)),
+    "usage_clients": Bound(usage, "CLIENTS_MAX", (2,)),
     "read_answers_bytes": Bound(connection, "READ_ANSWERS_BYTES_MAX", (1, 100)),
     "reads_of_turn_bytes": Bound(connection, "READS_OF_TURN_BYTES_MAX", (1, 100)),
     "write_buffer_high_bytes": Bound(connection, "WRITE_BUFFER_HIGH_BYTES", (1, 1000)),

@@ -13,7 +13,7 @@ Checked invariants, for every leader process:
   4. The leader expires a session only after its full TTL has passed since the client's last bytes.
   5. The leader answers a follower's ReadIndex request only after hearing from a quorum since the request. The
      leader and the requesting follower count, as does each peer that acknowledged a later message.
-  6. Commands of the same access token are applied in the order of acceptance, whatever else is in flight.
+  6. Commands of the same session are applied in the order of acceptance, whatever else is in flight.
 """
 
 from __future__ import annotations
@@ -184,7 +184,7 @@ class WatchedConnection(Connection):
 
 
 class OrderCheckingBatcher:
-    """A proxy for the batcher that checks the order of each principal's commands (invariant 6).
+    """A proxy for the batcher that checks the order of each session's commands (invariant 6).
 
     Args:
         check: `Scheduler.check`.
@@ -193,31 +193,30 @@ class OrderCheckingBatcher:
     def __init__(self, batcher: Batcher, check: Callable[..., None]) -> None:
         self._batcher, self._check = batcher, check
         self._submitted = 0  # the number of commands submitted so far
-        self._applied: dict[str, int] = {}  # by principal: the position of its last applied command
+        self._applied: dict[int, int] = {}  # by session: the position of its last applied command
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._batcher, name)
 
-    def submit(self, on_result: OnResult, *command: Any, principal: str) -> bool:
+    def submit(self, on_result: OnResult, request: Any, packed: tuple[int, bytes], *, principal: str) -> bool:
         position = self._submitted + 1
 
         def watched_result(sequence: int, code: int, payload: Any) -> None:
             if position <= self._submitted:  # otherwise it was rejected synchronously, and not logged
-                self._check(self._check_order, principal, position)
+                self._check(self._check_order, packed[0], position)
             on_result(sequence, code, payload)
 
-        is_accepted = self._batcher.submit(watched_result, *command, principal=principal)
+        is_accepted = self._batcher.submit(watched_result, request, packed, principal=principal)
         self._submitted = position
         return is_accepted
 
-    def _check_order(self, principal: str, position: int) -> None:
-        if position <= self._applied.get(principal, 0):
+    def _check_order(self, session: int, position: int) -> None:
+        if position <= self._applied.get(session, 0):
             text = (
-                f"command {position} of token {principal!r} is applied after command "
-                f"{self._applied[principal]}"
+                f"command {position} of session {session} is applied after command {self._applied[session]}"
             )
             raise Violation("commands stay in order", text)
-        self._applied[principal] = position
+        self._applied[session] = position
 
 
 class Submitter(Protocol):

@@ -11,7 +11,6 @@ from broken.registry import patched, variant
 from raftcoord.client.core import Core
 from raftcoord.client.lease_handle import Guard
 from raftcoord.client.session.state import SessionState
-from raftcoord.machine.outcome import BEHIND
 from raftcoord.peers import transport
 from raftcoord.server.api.reads import Subscribers
 from raftcoord.server.leader.object_expiry import ObjectExpirer
@@ -66,17 +65,10 @@ def expired_with_next_command() -> Iterator[None]:
 def responses_shared_between_topics() -> Iterator[None]:
     """Subscribers that wait at the same offset of different topics all get one topic's messages."""
 
-    def broken(self: Any, names: Any) -> None:
-        answers: dict[Any, Any] = {}
-        for name in names:
-            for wait in list(self._by_name.get(name, ())):
-                question = astuple(wait.operation)[1:]
-                answer = answers.setdefault(question, self._machine.follower_query(wait.operation))
-                if answer is not None and answer is not BEHIND:
-                    self._remove(wait)
-                    self._respond(wait.connection, wait.request_id, wait.operation, answer)
+    def broken(self: Any, operation: Any) -> Any:
+        return self._results.setdefault(astuple(operation)[1:], self._machine.follower_query(operation))
 
-    with patched(Subscribers, on_changed=broken):
+    with patched(Subscribers, _shared_result=broken):
         yield
 
 

@@ -44,15 +44,15 @@ def results_go_to_newest_batch() -> Iterator[None]:
 
 @variant
 def later_batches_overtake() -> Iterator[None]:
-    """The newest batch takes the next free slot in the in-flight window."""
-    propose = Batcher.propose
+    """A session's newest queued command takes the next free slot in the in-flight window."""
+    try_add = Batcher._try_add
 
-    def broken(batcher: Any) -> None:
-        batcher._waiting.reverse()
-        propose(batcher)
-        batcher._waiting.reverse()
+    def broken(batcher: Any, batch: Any, commands: Any) -> int:
+        if commands[0].session:
+            commands.rotate()
+        return try_add(batcher, batch, commands)
 
-    with patched(Batcher, propose=broken):
+    with patched(Batcher, _try_add=broken):
         yield
 
 

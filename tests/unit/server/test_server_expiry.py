@@ -155,7 +155,7 @@ def test_cluster_time_advances_continuously_across_leaders() -> None:
     """Cluster time is the sum of all leaders' time in office, regardless of their clocks' offsets."""
     rng, led_ms = random.Random(SEED), 0
     log: Any = Log()  # implements just enough of the engine
-    state = mock.Mock(version=1)
+    state = mock.Mock(version=1, waiter_count=0)
     clocks = [SimClock() for _ in range(3)]
     for number, clock in enumerate(clocks):
         clock.time_s = 1000.0**number

@@ -279,7 +279,7 @@ def leading_batcher(proposed: list[Batch], capacity_bytes: int) -> Batcher:
         metrics=Metrics(),
         wake=lambda: None,
         pending_bytes_max=capacity_bytes,
-        machine=mock.Mock(version=2, now_ms=0),
+        machine=mock.Mock(version=2, now_ms=0, waiter_count=0),
     )
     batcher.promote()
     return batcher
@@ -328,7 +328,7 @@ def test_batcher_interleaves_other_tokens_with_flooding_token() -> None:
         def answer(sequence: int, code: int, payload: Any) -> None:
             answered.append((principal, sequence))
 
-        command: Command[Any] = Command(1, sequence, 0, variable.Set(JOB, bytes(size_bytes)))
+        command: Command[Any] = Command(ord(principal[0]), sequence, 0, variable.Set(JOB, bytes(size_bytes)))
         assert batcher.submit(answer, command, principal=principal)
 
     for sequence in range(30):

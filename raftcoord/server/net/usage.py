@@ -1,0 +1,108 @@
+"""Requests and busy time by token and by client, so that an operator can see who loads a replica.
+
+Busy time is the measured time for decoding, authorizing and reading, plus the leader's estimate for applying
+writes (`server/proposals/apply_cost.py`). The hot path only adds to two counters of its connection, which are
+collected here once a second.
+
+Invariants:
+  1. A token's totals only grow until the token is removed. They include closed connections.
+  2. At most `CLIENTS_MAX` clients are tracked. If there are more, the least busy half is forgotten.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from operator import attrgetter
+from typing import Final
+
+import msgspec
+
+from raftcoord.server.net.connection import Connection
+
+CLIENTS_MAX: Final = 1000
+CLIENTS_LISTED: Final = 20
+COLLECT_EVERY_S: Final = 1.0
+AVERAGE_S: Final = 5.0  # the time constant of the moving averages
+_IDLE_REQUESTS_PER_S: Final = 0.001  # below this rate, a client is forgotten
+_REQUEST_S: Final = 10e-6  # estimates the unmeasured part of every request, such as its socket calls
+
+_BY_LOAD: Final = attrgetter("busy_share")
+
+
+class Usage(msgspec.Struct, gc=False):
+    """The load of one token or client on this replica.
+
+    Attributes:
+        client: the client's name and host, as the client reported them; empty in a token's row.
+        busy_share: busy seconds per second. Like `requests_per_s`, it is a moving average.
+    """
+
+    token: str
+    client: str = ""
+    requests: int = 0
+    busy_s: float = 0.0
+    requests_per_s: float = 0.0
+    busy_share: float = 0.0
+
+
+class UsageTable:
+    """The usage of all tokens, and of the busiest clients.
+
+    Attributes:
+        due_at: when `refresh` should be called next.
+    """
+
+    def __init__(self, now: float) -> None:
+        self._tokens: dict[str, Usage] = {}
+        self._clients: dict[tuple[str, str], Usage] = {}
+        self.due_at = now + COLLECT_EVERY_S
+        self._weight = 1 / AVERAGE_S  # of a new amount in a moving average
+
+    def __repr__(self) -> str:
+        return f"<UsageTable tokens={len(self._tokens)} clients={len(self._clients)}>"
+
+    def tokens(self) -> list[Usage]:
+        """Return a row for each token that has sent a request, busiest first."""
+        return sorted(self._tokens.values(), key=_BY_LOAD, reverse=True)
+
+    def clients(self) -> list[Usage]:
+        """Return the `CLIENTS_LISTED` busiest clients, busiest first."""
+        return sorted(self._clients.values(), key=_BY_LOAD, reverse=True)[:CLIENTS_LISTED]
+
+    def refresh(self, now: float, connections: Iterable[Connection], exists: Callable[[str], bool]) -> None:
+        """Age the averages, collect the open connections' counters, and forget tokens unless they exist."""
+        elapsed_s, self.due_at = now - self.due_at + COLLECT_EVERY_S, now + COLLECT_EVERY_S
+        kept = math.exp(-elapsed_s / AVERAGE_S)
+        self._weight = (1 - kept) / elapsed_s
+        for row in (*self._tokens.values(), *self._clients.values()):
+            row.requests_per_s *= kept
+            row.busy_share *= kept
+        for connection in connections:
+            if connection.request_count or connection.busy_s:
+                self.collect(connection)
+        self._tokens = {token: row for token, row in self._tokens.items() if exists(token)}
+        self._clients = {
+            key: row
+            for key, row in self._clients.items()
+            if row.token in self._tokens and row.requests_per_s > _IDLE_REQUESTS_PER_S
+        }
+
+    def collect(self, connection: Connection) -> None:
+        """Move a connection's counters into the table. Nothing is kept of a client that was not admitted."""
+        requests, busy_s = connection.take_usage()
+        if not connection.was_admitted:
+            return
+        busy_s += requests * _REQUEST_S
+        token, _ = key = connection.principal, connection.client_label
+        if key not in self._clients:
+            if len(self._clients) >= CLIENTS_MAX:
+                for row in sorted(self._clients.values(), key=_BY_LOAD)[: CLIENTS_MAX // 2]:
+                    del self._clients[row.token, row.client]
+            self._clients[key] = Usage(*key)
+            self._tokens.setdefault(token, Usage(token))
+        for row in (self._tokens[token], self._clients[key]):
+            row.requests += requests
+            row.busy_s += busy_s
+            row.requests_per_s += requests * self._weight
+            row.busy_share += busy_s * self._weight
