@@ -21,6 +21,7 @@ PUBLISHED: Final = {  # oldest first
     "0.2.0": "8725c7db4ec4446d9a4e57df2ff144c8610c8f90",
     "0.3.0": "44f7fc9098b9e61cdea976add9652f607ae33eba",
     "0.4.0": "09269e680481acfe3467aedf09ad8d644600c2de",
+    "0.5.0": "5c72166dcc6253dcd895817dff012a2b35b9a26d",
 }
 
 
@@ -30,12 +31,12 @@ def is_in_git_history(release: str) -> bool:
     return subprocess.run(command, capture_output=True).returncode == 0
 
 
-def unpack(release: str, directory: Path) -> Path:
-    """Extract a published release under `directory` if needed, and return its import path."""
+def unpack(release: str, directory: Path, path: str = "raftcoord") -> Path:
+    """Extract `path` of a published release under `directory` if needed, and return its import path."""
     code = directory / f"raftcoord-{release}"
     if not code.exists():
         code.mkdir()
-        command = ["git", "-C", str(ROOT), "archive", PUBLISHED[release], "raftcoord"]
+        command = ["git", "-C", str(ROOT), "archive", PUBLISHED[release], path]
         archive = subprocess.run(command, capture_output=True, check=True).stdout
         subprocess.run(["tar", "-x", "-C", str(code)], input=archive, check=True)
     return code

@@ -18,10 +18,12 @@ import yaml
 from control_plane import WAIT_S, ControlPlane, control_plane
 from waiting import eventually
 
+from jepsen_tests.releases import PUBLISHED
+
 pytestmark = pytest.mark.skipif("RAFTCOORD_TEST_KUBERNETES" not in os.environ, reason="make test-kubernetes")
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-PREVIOUS_RELEASE: Final = "09269e68"  # 0.4.0
+OLD_RELEASE: Final = PUBLISHED["0.4.0"]
 GATEWAYS: Final = "http.replicas=1,http.behindProxy=true"
 REPLICAS: Final = {f"raftcoord-{number}" for number in range(3)}
 
@@ -32,7 +34,7 @@ def plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
     folder = tmp_path_factory.mktemp("kubernetes")
     with control_plane(folder) as plane:
         shutil.copytree(ROOT / "cluster" / "chart", folder / "chart")
-        plane.run(f"mkdir old; git -C '{ROOT}' archive {PREVIOUS_RELEASE}:cluster/chart | tar x -C old")
+        plane.run(f"mkdir old; git -C '{ROOT}' archive {OLD_RELEASE}:cluster/chart | tar x -C old")
         for chart in ("chart", "old"):
             shutil.copytree(folder / chart, folder / f"shop-{chart}" / "charts" / "raftcoord")
             dependency = {"name": "raftcoord", "version": "*", "condition": "raftcoord.enabled"}

@@ -16,12 +16,13 @@ from loopback import free_addresses
 from processes import CLI
 from waiting import eventually
 
+from jepsen_tests.releases import PUBLISHED
 from raftcoord import Admin, AuthenticationFailed, Client, Variable
 from raftcoord.cli.app import run
 from raftcoord.client import follower_reads
 
 ROOT: Final = Path(__file__).parents[2]
-FIRST_RELEASE: Final = "d775e5939333b322016d91706570721d1f639a0c"
+FIRST_RELEASE: Final = PUBLISHED["0.1.0"]
 SECRET: Final = "a secret that nobody guesses"
 
 WORK: Final = """

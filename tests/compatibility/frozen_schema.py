@@ -1,0 +1,91 @@
+"""Describes the wire and log format of the imported raftcoord, which may be any release."""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Iterator
+from typing import Any, Final
+
+import msgspec
+from msgspec import inspect
+
+from raftcoord import protocol
+from raftcoord.protocol import extensions
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.operation import Operation, name_of
+
+CONSTRAINTS: Final = ("ge", "gt", "le", "lt", "multiple_of", "min_length", "max_length", "pattern", "values")
+
+
+def operations() -> dict[int, Any]:
+    """Return the operations of the package by tag, without the operations that tests define."""
+    for module in ("raftcoord.machine", "raftcoord.objects.kinds"):
+        importlib.import_module(module)
+    found, pending = {}, [Operation]
+    while pending:
+        pending += (operation := pending.pop()).__subclasses__()
+        tag = operation.__struct_config__.tag
+        if tag is not None and operation.__module__.startswith(("raftcoord.objects.", "raftcoord.protocol.")):
+            found[tag] = operation
+    return dict(sorted(found.items()))
+
+
+def describe_type(kind: inspect.Type) -> str:
+    """Return a type with its bounds and nested records, but no class names, which are not on the wire."""
+    parts = []
+    match kind:
+        case inspect.UnionType(types=types):
+            return " | ".join(sorted(map(describe_type, types)))
+        case inspect.StructType(cls=nested) if issubclass(nested, Operation):
+            return f"operation {kind.tag}"
+        case inspect.StructType():
+            return f"{describe_layout(kind)}({', '.join(map(describe_field, kind.fields))})"
+        case inspect.EnumType(cls=members):
+            parts = [repr(member.value) for member in members]
+        case inspect.CollectionType(item_type=item):
+            parts = [describe_type(item)]
+        case inspect.TupleType(item_types=items):
+            parts = [*map(describe_type, items)]
+        case inspect.DictType(key_type=key, value_type=value):
+            parts = [describe_type(key), describe_type(value)]
+    parts += [f"{name}={bound}" for name in CONSTRAINTS if (bound := getattr(kind, name, None)) is not None]
+    name = type(kind).__name__.removesuffix("Type").lower().replace("vartuple", "list")
+    return f"{name}({', '.join(parts)})" if parts else name
+
+
+def describe_layout(record: inspect.StructType) -> str:
+    layout = ("" if record.forbid_unknown_fields else "open ") + ("array" if record.array_like else "map")
+    return layout if record.tag is None else f"{layout} {record.tag}"
+
+
+def describe_field(field: inspect.Field) -> str:
+    text = f"{field.encode_name}: {describe_type(field.type)}"
+    if field.required:
+        return text
+    default = field.default_factory() if field.default is msgspec.NODEFAULT else field.default
+    return f"{text} = {msgspec.json.encode(default).decode()}"
+
+
+def describe_operation(operation: Any) -> Iterator[tuple[str, Any]]:
+    record = inspect.type_info(operation)
+    key = f"operation {record.tag}"
+    yield key, f"{name_of(operation)}: {describe_layout(record)} of {len(record.fields)} fields"
+    yield f"{key} since", operation.since
+    for position, field in enumerate(record.fields, 1):
+        yield f"{key} field {position}", describe_field(field)
+
+
+def schema() -> dict[str, Any]:
+    facts = dict(fact for operation in operations().values() for fact in describe_operation(operation))
+    for kind, extension in [*extensions.EXTENSIONS.items(), *getattr(extensions, "ZONED", {}).items()]:
+        facts[f"value type {extension.code}"] = kind.__name__
+        facts[f"value type {extension.code} since"] = getattr(extension, "since", 1)
+    facts |= {f"response code {code.value}": code.name for code in Code}
+    versions = vars(protocol.versions) if hasattr(protocol, "versions") else {}  # early releases lack it
+    gates = {name: value for name, value in versions.items() if name.endswith("_SINCE")}
+    return facts | {f"gate {name.removesuffix('_SINCE')} since": value for name, value in gates.items()}
+
+
+def cluster_version(facts: dict[str, Any]) -> int:
+    """Return the newest cluster version that a schema uses."""
+    return max(version for key, version in facts.items() if key.endswith(" since"))

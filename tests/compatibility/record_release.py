@@ -1,0 +1,59 @@
+"""Records the schema, logs and public surface of each published release that lacks them.
+
+Usage: python tests/compatibility/record_release.py
+
+Invariants:
+  1. A record comes from the release's own commit, never from the working tree.
+  2. An existing record is never overwritten.
+"""
+
+from __future__ import annotations
+
+import json
+import lzma
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from release_records import RECORDS
+
+from jepsen_tests.releases import PUBLISHED, unpack
+
+RECORDERS: Final = {
+    "schema.json": "frozen_schema:schema",
+    "logs.msgpack.xz": "stored_logs:logs",
+}
+IN_RELEASE: Final = """
+import os, pkgutil, sys, msgspec, raftcoord
+assert os.path.samefile(raftcoord.__path__[0], "raftcoord"), f"imported {raftcoord.__file__}"
+sys.stdout.buffer.write(msgspec.msgpack.encode(pkgutil.resolve_name(sys.argv[1])()))
+"""
+
+
+def record(release: str, name: str) -> bytes:
+    """Return the contents of one record, as the release's own code produces it."""
+    with tempfile.TemporaryDirectory() as directory:
+        code = unpack(release, Path(directory), ".")
+        environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(code), str(RECORDS.parent)])}
+        command = [sys.executable, "-c", IN_RELEASE, RECORDERS[name]]
+        packed = subprocess.check_output(command, cwd=code, env=environment)
+    if name.endswith(".xz"):
+        return lzma.compress(packed)
+    return (json.dumps(msgspec.msgpack.decode(packed), indent=0) + "\n").encode()
+
+
+def main() -> None:
+    for release in PUBLISHED:
+        for name in RECORDERS:
+            if not (file := RECORDS / release / name).exists():
+                file.parent.mkdir(parents=True, exist_ok=True)
+                file.write_bytes(record(release, name))
+                print(f"Recorded {file}")
+
+
+if __name__ == "__main__":
+    main()

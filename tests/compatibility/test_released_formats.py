@@ -1,0 +1,93 @@
+"""The current code keeps the wire and log formats of every published release."""
+
+import re
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+import pytest
+from frozen_schema import cluster_version, describe_type, schema
+from msgspec import Meta, inspect
+from release_records import breaks, read_facts, read_logs
+from stored_logs import THEMES, first_difference
+
+import raftcoord
+from jepsen_tests.releases import PUBLISHED
+from raftcoord.machine import Machine
+
+ADVICE = 'See "Changing a released operation" in CONTRIBUTING.md.'
+PREVIOUS = list(PUBLISHED)[-1]
+
+
+@pytest.fixture(scope="module")
+def current():
+    return schema()
+
+
+def test_every_earlier_release_is_listed_as_published():
+    changelog = (Path(__file__).parents[2] / "CHANGELOG.md").read_text("utf-8")
+    earlier = set(re.findall(r"^## (\d\S+)", changelog, re.MULTILINE)) - {raftcoord.__version__}
+    assert earlier <= set(PUBLISHED), 'See "Releasing" in CONTRIBUTING.md.'
+
+
+@pytest.mark.parametrize("release", PUBLISHED)
+def test_released_schema_is_unchanged(release, current):
+    found = breaks(release, read_facts(release, "schema"), current)
+    assert not found, "\n".join([*found, ADVICE])
+
+
+def test_additions_wait_for_unreleased_cluster_version(current):
+    recorded = read_facts(PREVIOUS, "schema")
+    released = cluster_version(recorded)
+    added = [key for key in current if key.endswith(" since") and key not in recorded]
+    early = [key for key in added if current[key] <= released]
+    assert not early, f"{PREVIOUS} does not know these, so each must be above {released}. {ADVICE}"
+
+
+SMALL = Annotated[int, Meta(le=9)]
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        pytest.param([("a", SMALL, 0), ("b", SMALL, 0), ("c", SMALL, 0)], id="appended"),
+        pytest.param([("b", SMALL, 0), ("a", SMALL, 0)], id="swapped"),
+        pytest.param([("a", SMALL, 0), ("b", Annotated[int, Meta(le=10)], 0)], id="bound"),
+        pytest.param([("a", SMALL, 0), ("b", SMALL | None, 0)], id="type"),
+        pytest.param([("a", SMALL, 0), ("b", SMALL, 1)], id="default"),
+    ],
+)
+def test_schema_notices_change_in_nested_record(fields):
+    def facts(name, fields):
+        nested = msgspec.defstruct(name, fields, array_like=True)
+        return {"field": describe_type(inspect.type_info(list[nested | None]))}
+
+    released = [("a", SMALL, 0), ("b", SMALL, 0)]
+    assert not breaks(PREVIOUS, facts("Options", released), facts("Renamed", released))
+    assert breaks(PREVIOUS, facts("Options", released), facts("Options", fields))
+
+
+@pytest.mark.parametrize(
+    "part",
+    [
+        pytest.param(slice(len(THEMES)), id="first"),
+        pytest.param(slice(len(THEMES), None), id="rest", marks=pytest.mark.slow),
+    ],
+)
+@pytest.mark.parametrize("release", PUBLISHED)
+def test_stored_logs_replay_to_same_results_and_snapshots(release, part):
+    for number, log in list(enumerate(read_logs(release)))[part]:
+        if difference := first_difference(log):
+            pytest.fail(f"log {number} of {release}, {difference}\n{ADVICE}", pytrace=False)
+
+
+@pytest.mark.parametrize("moved_to", [1, 3])
+def test_replay_notices_moved_version_gate(monkeypatch, moved_to):
+    monkeypatch.setattr("raftcoord.objects.variable.state.DELETE_REVISION_SINCE", moved_to)
+    assert any(map(first_difference, read_logs("0.1.0" if moved_to == 1 else "0.2.0")))
+
+
+def test_replay_notices_changed_snapshot_bytes(monkeypatch):
+    begin_snapshot = Machine.begin_snapshot
+    monkeypatch.setattr(Machine, "begin_snapshot", lambda machine: [*begin_snapshot(machine), b"\xc0"])
+    assert first_difference(read_logs(PREVIOUS)[0])
