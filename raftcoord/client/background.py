@@ -20,7 +20,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any, Final, Generic, TypeVar
 
-from raftcoord.client import forking
+from raftcoord.client import fencing, forking
 from raftcoord.client.callbacks import ignore_error
 from raftcoord.client.logs import get_logger
 from raftcoord.client.net.backoff import Backoff
@@ -86,7 +86,7 @@ class BackgroundTasks:
 
     def start(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
         """Start a task that is cancelled when the client closes. Awaiting it is optional."""
-        task = asyncio.get_running_loop().create_task(work)
+        task = asyncio.get_running_loop().create_task(work, context=fencing.background_context())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         task.add_done_callback(ignore_error)

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
 from raftcoord.client.current.scopes import bind_current_scopes
+from raftcoord.client.fencing import callback_context
 
 Callback: TypeAlias = Callable[..., None]
 
@@ -42,9 +43,10 @@ def wrap_callback(function: Callable[..., object], what: str) -> Callback:
 
 def _run_callback(function: Callable[..., object], *arguments: object) -> None:
     """Call `function`. If it returns a coroutine, run the coroutine in a new task."""
-    result = function(*arguments)
+    context = callback_context()
+    result = context.run(function, *arguments)
     if inspect.iscoroutine(result):
-        task = asyncio.get_running_loop().create_task(result)
+        task = asyncio.get_running_loop().create_task(result, context=context)
         _running.add(task)
         task.add_done_callback(_running.discard)
 

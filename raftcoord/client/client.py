@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from types import TracebackType
 from typing import Any, Literal, Protocol, Self
 
-from raftcoord.client import forking, green
+from raftcoord.client import fencing, forking, green
 from raftcoord.client.addresses import (
     ADDRESSES_MAX,
     NOTHING_LEARNED,
@@ -275,6 +275,8 @@ class AsyncClientBase:
         """Send one request, and return the response code and payload. `Dispatcher.request` has the
         details.
         """
+        if fencing.in_force and fencing.is_write(operation) and (fences := fencing.for_write()):
+            return fencing.request(fences, self._open, operation, timeout_s, session)
         core = self._own_core
         if (
             core is None

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+from typing import Any, ClassVar
 
 from msgspec import Struct
 
@@ -25,6 +25,7 @@ from raftcoord.client.call_owner import Owner, current_owner, is_running, parent
 from raftcoord.client.callbacks import wrap_callback
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.core import Core
+from raftcoord.client.fencing import Fence, Sender
 from raftcoord.client.logs import get_logger
 from raftcoord.client.session.state import ClientSession
 from raftcoord.protocol.errors import LockLost, NotHolder
@@ -60,7 +61,15 @@ class Holdings:
     Args:
         what: the object's kind and name, for messages.
         on_lost: called when a hold is lost before it was released.
+
+    Attributes:
+        warns_of_writes: whether the first write under a lost hold logs a warning.
+        fences: the fence of each hold that has one; None until the first.
     """
+
+    is_fenced: ClassVar[bool] = False
+    warns_of_writes: ClassVar[bool] = False
+    fences: dict[Hold, Fence] | None = None
 
     def __init__(self, what: str, on_lost: Callable[[], object] | None) -> None:
         self._what = what
@@ -116,6 +125,8 @@ class Holdings:
             if hold not in self._holds:  # another thread has dropped it
                 continue
             del self._holds[hold]
+            if self.fences and (fence := self.fences.pop(hold, None)) is not None:
+                fence.leave(hold.owner)
             if hold is self._unindexed:
                 self._unindexed = None
             elif (owned := self._by_owner[hold.owner]) == [hold]:
@@ -133,12 +144,16 @@ class Holdings:
 
     def forget_all(self) -> None:
         """Drop all holds without releasing them, because they are no longer valid."""
-        holds = self._holds
-        self._holds = {}
-        self._by_owner = {}
-        self._unindexed = None
-        for hold in holds:
-            hold.core.forget(hold)
+        for hold in reversed(tuple(self._holds)):
+            self.forget(hold)
+
+    def _add_fence(self, hold: Hold, fence: Fence) -> None:
+        vars(self).setdefault("fences", {})[hold] = fence  # atomic (invariant 4)
+        fence.enforce(hold.owner, hold.fence, hold.session, hold.core)
+
+    def expect(self, owner: Owner) -> Fence:
+        """Return the fence for the acquisition that `owner` is starting. Only if `is_fenced`."""
+        raise NotImplementedError
 
     def newest_of(self, owner: Owner) -> Hold | None:
         """Return the newest hold of `owner`, even a lost one, or None if it has none."""
@@ -203,6 +218,8 @@ class Holdings:
         )
 
     def _on_hold_lost(self, hold: Hold) -> None:
+        if self.warns_of_writes and hold in self._holds:
+            self._add_fence(hold, Fence(self._what, only_warns=True))
         if hold not in self._holds or self._reported_session is hold.session:
             return
         if hold.core.is_closing and hold.owner is current_owner():
@@ -215,3 +232,31 @@ class Holdings:
                 self._on_lost()
             except Exception:  # one failing callback must not stop the others
                 logger.exception("on_lost_failed object=%s", self._what)
+
+
+class UnfencedHoldings(Holdings):
+    """The holds of a lock or semaphore that was created without `fenced=True`."""
+
+    warns_of_writes: ClassVar[bool] = True
+
+
+class FencedHoldings(Holdings):
+    """The holds of a lock or semaphore that fences the writes of its holders (`fencing.py`)."""
+
+    is_fenced: ClassVar[bool] = True
+
+    def __init__(self, what: str, on_lost: Callable[[], object] | None, sender: Sender | None) -> None:
+        super().__init__(what, on_lost)
+        self._sender = sender
+
+    def expect(self, owner: Owner) -> Fence:
+        return Fence.pending(self, owner, self._what, self._sender)
+
+    def add(self, hold: Hold) -> Hold:
+        self._add_fence(hold, self.expect(hold.owner))
+        return super().add(hold)
+
+    def forget_all(self) -> None:
+        """Drop only the caller's holds. The other holders must stay fenced until they release."""
+        for hold in tuple(self._owned_by(current_owner())):
+            self.forget(hold)

@@ -9,6 +9,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import inspect
 from collections.abc import Callable, Coroutine
@@ -23,18 +24,27 @@ from raftcoord.client.call_owner import (
     owned_by_caller,
 )
 from raftcoord.client.client import AsyncClientBase
+from raftcoord.client.fencing import Fence, Sender
 from raftcoord.client.handle import Handle
-from raftcoord.client.holdings import Hold, Holdings, new_hold
+from raftcoord.client.holdings import FencedHoldings, Hold, Holdings, UnfencedHoldings, new_hold
 from raftcoord.client.logs import get_logger
 from raftcoord.client.releases import releases
 from raftcoord.client.session.pending_grants import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, check_blocking, parse_timeout
-from raftcoord.protocol.errors import CallTimeout, Code, RaftcoordError, SessionLost
+from raftcoord.protocol.errors import (
+    CallTimeout,
+    ClientClosed,
+    Code,
+    OutcomeUnknown,
+    RaftcoordError,
+    SessionLost,
+)
 from raftcoord.protocol.operation import Operation, ResultT, without_waiting
 from raftcoord.protocol.values import Name
 
 logger = get_logger(__name__)
 
+SESSION_BOUND_TIMEOUT_S: Final = 86_400.0  # effectively until the session ends, so that the outcome is known
 _NOT_GRANTED: Final = frozenset({Code.HELD, Code.CANCELLED})
 
 
@@ -45,6 +55,8 @@ class LeaseHandle(Handle):
         name: a str, int, bytes or a tuple of these. None generates a random name.
         client: the client to use. None uses the current client.
         on_lost: called without arguments when a grant is lost; it must not block.
+        fenced: apply the holder's raftcoord writes only while it is the holder; otherwise they raise
+            `LockLost`.
     """
 
     def __init__(
@@ -53,9 +65,22 @@ class LeaseHandle(Handle):
         client: AsyncClientBase | None = None,
         *,
         on_lost: Callable[[], object] | None = None,
+        fenced: bool = False,
     ) -> None:
         super().__init__(name, client)
-        self._holdings = Holdings(self._what, on_lost)
+        self._holdings: Holdings = (
+            FencedHoldings(self._what, on_lost, self._fenced_sender())
+            if fenced
+            else UnfencedHoldings(self._what, on_lost)
+        )
+
+    def _fenced_sender(self) -> Sender | None:
+        """Return what sends the fenced writes, if a grant of this kind can end before its session."""
+        return None
+
+    def _options(self) -> dict[str, Any]:
+        # A subclass with its own constructor may not accept the option.
+        return super()._options() | ({"fenced": True} if self._holdings.is_fenced else {})
 
     @property
     def fence(self) -> int:
@@ -115,7 +140,12 @@ class LeaseHandle(Handle):
             operation_for: builds the release operation from the fencing token.
         """
         timeout_s = self._release_timeout_s(timeout)
+        fence = self._fence_of(hold) if self._holdings.is_fenced else None
         hold = self._holdings.remove(hold)
+        if fence is not None and fence.flushes:
+            release = functools.partial(self._send_release, hold, operation_for(hold.fence))
+            await self._release_in_background(hold, fence, release, timeout_s)
+            return
         try:
             operation = operation_for(hold.fence)
             code, payload = await self._client.request(operation, timeout_s, session=hold.session)
@@ -123,6 +153,46 @@ class LeaseHandle(Handle):
             raise self._holdings.lost_error(hold) from None
         if code:
             self._raise_for_code(code, payload)
+        if fence is not None:
+            fence.lift()
+
+    def _fence_of(self, hold: Hold | None) -> Fence | None:
+        """Return the fence of `hold`, or by default of the caller's current hold, if there is one."""
+        hold, fences = hold or self._holdings.newest(), self._holdings.fences
+        return fences.get(hold) if fences and hold else None
+
+    async def _send_release(self, hold: Hold, operation: Operation[None]) -> None:
+        code, payload = await self._client.request(operation, SESSION_BOUND_TIMEOUT_S, session=hold.session)
+        if code:
+            self._raise_for_code(code, payload)
+
+    async def _release_in_background(
+        self,
+        hold: Hold,
+        fence: Fence | None,
+        release: Callable[[], Coroutine[Any, Any, None]],
+        timeout_s: float | None,
+    ) -> None:
+        """Flush the fenced writes and call `release`, in a task that goes on if the caller is cancelled."""
+
+        async def flush_and_release() -> None:
+            for flush in () if fence is None else tuple(fence.flushes):
+                with contextlib.suppress(Exception):  # the buffer reports its own errors
+                    await flush()
+            await release()
+            if fence is not None:
+                fence.lift()
+
+        task = hold.core.background.start(flush_and_release())
+        await asyncio.wait({task}, timeout=timeout_s or self._client._timeout_s)
+        if not task.done():
+            raise OutcomeUnknown(
+                f"{self._what}: the release timed out, and is being retried in the background"
+            )
+        try:
+            task.result()
+        except (SessionLost, ClientClosed, asyncio.CancelledError):
+            raise self._holdings.lost_error(hold) from None
 
     def _release_timeout_s(self, timeout: Timeout) -> float | None:
         """Validate a release, and return its timeout in seconds. An invalid call raises before the hold is
@@ -214,7 +284,21 @@ def acquires(
     async def acquire(self: _H, /, *args: _P.args, **kwargs: _P.kwargs) -> bool:
         return Acquired.by(self, await method(self, *args, **kwargs))
 
-    return acquire
+    @owned_by_caller
+    @functools.wraps(method)
+    async def acquire_fenced(self: _H, fence: Fence, /, *args: _P.args, **kwargs: _P.kwargs) -> bool:
+        try:
+            return Acquired.by(self, await method(self, *args, **kwargs))
+        finally:
+            fence.pending_for = None
+
+    @functools.wraps(method)
+    def call(self: _H, /, *args: _P.args, **kwargs: _P.kwargs) -> Coroutine[Any, Any, bool]:
+        if self._holdings.is_fenced:  # now, because another task may run the coroutine
+            return acquire_fenced(self, self._holdings.expect(current_owner()), *args, **kwargs)
+        return acquire(self, *args, **kwargs)
+
+    return call
 
 
 class Block(Generic[_H]):

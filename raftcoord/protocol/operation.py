@@ -79,6 +79,7 @@ class Operation(Struct, Generic[ResultT], array_like=True, forbid_unknown_fields
         waits: the operation blocks if it cannot succeed immediately.
         gives_back: the operation releases a grant. The client retries it until it gets a response, even if
             the caller is gone, because the grant would otherwise be held until the session ends.
+        acquires_lock: the grant is a lock or a semaphore lease. Fenced locks do not count that as a write.
         hint: what the client logs when a wait without a timeout lasts long, for waits that are often a
             mistake.
         since: the first cluster version in which the operation may be logged (`versions.py`). Only the leader
@@ -94,6 +95,7 @@ class Operation(Struct, Generic[ResultT], array_like=True, forbid_unknown_fields
     lends: ClassVar[bool] = False
     waits: ClassVar[bool] = False
     gives_back: ClassVar[bool] = False
+    acquires_lock: ClassVar[bool] = False
     hint: ClassVar[str] = ""
     since: ClassVar[int] = 1
     stores: ClassVar[Stores] = Stores.NOTHING

@@ -99,6 +99,8 @@ class SyncBlock(Generic[_S]):
         return f"<Block of {self._handle!r}>"
 
     def __enter__(self) -> _S:
+        if self._handle._aio._holdings.is_fenced:
+            self._handle._aio._holdings.expect(green.current_thread())
         self._handle._client.run(self._aio.__aenter__())
         return self._handle
 
@@ -137,6 +139,8 @@ class SyncAcquirableHandle(SyncLeaseHandle):
     _aio: AcquirableHandle
 
     def __enter__(self) -> Self:
+        if self._aio._holdings.is_fenced:
+            self._aio._holdings.expect(green.current_thread())
         self._client.run(self._aio.__aenter__())
         return self
 

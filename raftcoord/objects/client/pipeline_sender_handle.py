@@ -24,7 +24,7 @@ from typing import Any, Final, get_args
 import msgspec
 from msgspec.structs import replace
 
-from raftcoord.client import forking
+from raftcoord.client import fencing, forking
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Handle
 from raftcoord.objects.queue.handle import Queue
@@ -51,12 +51,14 @@ class Write(msgspec.Struct):
     Attributes:
         operation: the operation to send, with waiting disabled.
         until_bytes: the cumulative size of the pipeline's writes, up to and including this write.
+        fences: the fenced locks that the caller held.
     """
 
     operation: Any
     handle: Handle
     size_bytes: int = 0
     until_bytes: int = 0
+    fences: fencing.Fences = ()
 
 
 class Backlog:
@@ -115,6 +117,8 @@ class Backlog:
             self._raise_if_failed()
         if self._is_full():
             return False
+        if fencing.in_force:
+            write.fences = fencing.for_buffered_write(self._client._core, self.flush)
         write.size_bytes = len(_encode(write.operation))
         write.until_bytes = self._added_bytes = self._added_bytes + write.size_bytes
         self._writes.append(write)
@@ -189,7 +193,9 @@ class Backlog:
                 # Access by index: a deque iterator raises if another thread appends.
                 writes = map(self._writes.__getitem__, range(min(count_max, len(self._writes))))
                 operation, count = _coalesce(writes, self._client.cluster_version or 1)
-                if await self._send(operation, self._writes[0], is_alone=count == 1):
+                with fencing.fenced_by(self._writes[0].fences):
+                    is_applied = await self._send(operation, self._writes[0], is_alone=count == 1)
+                if is_applied:
                     self._mark_done(count)
                     count_max = min(2 * count_max, REQUEST_WRITES_MAX)
                 else:
@@ -227,11 +233,13 @@ def _coalesce(writes: Iterable[Write], version: int) -> tuple[Operation[Any], in
     runs: list[list[Any]] = []  # each run of mergeable writes becomes one change
     objects = set()
     size_bytes = 0
+    fences: fencing.Fences = ()
     for write in writes:
         operation = write.operation
         size_bytes += write.size_bytes
-        if runs and size_bytes > REQUEST_BYTES_MAX:
+        if runs and (size_bytes > REQUEST_BYTES_MAX or write.fences != fences):
             break
+        fences = write.fences
         if runs and _can_merge(runs[-1][0], operation):
             runs[-1].append(operation)
             continue

@@ -24,6 +24,7 @@ from typing import Any, Final
 from raftcoord.client.background import BACKOFF_MAX_S, RETRYABLE_ERRORS, BackgroundRetry
 from raftcoord.client.handle import Handle
 from raftcoord.client.holdings import Hold
+from raftcoord.client.lease_handle import SESSION_BOUND_TIMEOUT_S
 from raftcoord.client.logs import get_logger
 from raftcoord.objects.schedule.operations import Look
 from raftcoord.objects.store.operations import Commit, Entry, Find, Holds, Is, find_entry
@@ -34,7 +35,6 @@ from raftcoord.protocol.values import pack_value
 
 logger = get_logger(__name__)
 
-SESSION_BOUND_TIMEOUT_S: Final = 86_400.0  # effectively until the session ends, so that the outcome is known
 PREDECESSOR_GRACE_S: Final = 1.0  # how long to wait for the previous leader to delete its value
 
 

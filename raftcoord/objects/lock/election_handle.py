@@ -16,17 +16,11 @@ from raftcoord.client.lease_handle import acquires
 from raftcoord.client.releases import releases
 from raftcoord.client.session.pending_grants import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, check_blocking
-from raftcoord.objects.lock.announcement_handle import SESSION_BOUND_TIMEOUT_S, Announcement, leader_value
+from raftcoord.objects.lock.announcement_handle import Announcement, leader_value
 from raftcoord.objects.lock.handle import Lock
 from raftcoord.objects.lock.operations import Acquire, Grant, Release
 from raftcoord.objects.store.operations import Find
-from raftcoord.protocol.errors import (
-    CallTimeout,
-    ClientClosed,
-    OutcomeUnknown,
-    SessionLost,
-    UnsupportedVersion,
-)
+from raftcoord.protocol.errors import CallTimeout, SessionLost, UnsupportedVersion
 from raftcoord.protocol.operation import Operation, without_waiting
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name, pack_value, unpack_value
@@ -38,8 +32,8 @@ class Election(Lock):
 
     The leader holds the `Lock` with this name, and publishes its value in the `Variable` with this name,
     which any client can read and `watch`. When the leader's session ends, both are released and the next
-    candidate takes over. A deposed leader may not have noticed yet, so send the fencing token (`fence`) with
-    its writes.
+    candidate takes over. A deposed leader may not have noticed yet, so pass `fenced=True` to protect data in
+    raftcoord, and send the fencing token (`fence`) with writes to other systems.
 
     If the variable is used for something else, or the store is full, the leader is elected without being
     announced.
@@ -49,6 +43,8 @@ class Election(Lock):
         value: what to publish while this client is the leader, such as its address; None for the client name.
         client: the client to use; defaults to the current client.
         on_lost: called with no arguments if leadership is lost; it must not block.
+        fenced: apply the holder's raftcoord writes only while it is the holder; otherwise they raise
+            `LockLost`.
     """
 
     KIND: ClassVar[str] = "election"
@@ -60,9 +56,10 @@ class Election(Lock):
         client: AsyncClientBase | None = None,
         *,
         on_lost: Callable[[], object] | None = None,
+        fenced: bool = False,
     ) -> None:
         reject_misplaced_client(value=value)
-        super().__init__(name, client, on_lost=on_lost)
+        super().__init__(name, client, on_lost=on_lost, fenced=fenced)
         self._value, self._blob = value, pack_value(self._client.name if value is None else value)
         self._announcements: dict[int, Announcement] = {}  # by fencing token
 
@@ -128,10 +125,7 @@ class Election(Lock):
     async def _retract_and_release(self, hold: Hold) -> None:
         """Delete the published value, then release the lock, so that the next leader finds it unset."""
         await self._retract(hold)
-        release = Release(hold.fence)
-        code, payload = await self._client.request(release, SESSION_BOUND_TIMEOUT_S, session=hold.session)
-        if code:
-            self._raise_for_code(code, payload)
+        await self._send_release(hold, Release(hold.fence))
 
     @releases(skip_at_exit=False)
     async def resign(self, timeout: Timeout = None) -> None:
@@ -159,16 +153,6 @@ class Election(Lock):
 
     async def _release(self, hold: Hold | None, timeout: Timeout) -> None:
         timeout_s = self._release_timeout_s(timeout)
-        hold = self._holdings.remove(hold)
-        release_task = hold.core.background.start(
-            self._retract_and_release(hold)
-        )  # completes even if this task is cancelled
-        await asyncio.wait({release_task}, timeout=timeout_s or self._client._timeout_s)
-        if not release_task.done():
-            raise OutcomeUnknown(
-                f"{self._what}: the release timed out, and is being retried in the background"
-            )
-        try:
-            release_task.result()
-        except (SessionLost, ClientClosed, asyncio.CancelledError):
-            raise self._holdings.lost_error(hold) from None
+        fence = self._fence_of(hold)
+        held = self._holdings.remove(hold)
+        await self._release_in_background(held, fence, lambda: self._retract_and_release(held), timeout_s)

@@ -29,8 +29,8 @@ class Lock(AcquirableHandle):
 
     The lock is held only as long as the client's session. If the client crashes, or is partitioned for longer
     than the session TTL, the next waiter gets the lock. A running client learns of the loss before that
-    happens, through `on_lost` and `LockLost`. A paused process cannot, so send the fencing token (`fence`)
-    with every write to the resource that the lock protects.
+    happens, through `on_lost` and `LockLost`. A paused process cannot, so pass `fenced=True` to protect data
+    in raftcoord, and send the fencing token (`fence`) with every write to an external resource.
 
     The lock is not reentrant (see `RLock`). Handles with the same name exclude each other, even within one
     client.
@@ -39,6 +39,8 @@ class Lock(AcquirableHandle):
         name: a str, int, bytes or a tuple of these; None generates a random name.
         client: the client to use; defaults to the current client.
         on_lost: called with no arguments if the held lock is lost; it must not block.
+        fenced: apply the holder's raftcoord writes only while it is the holder; otherwise they raise
+            `LockLost`.
     """
 
     KIND: ClassVar[str] = "lock"
@@ -146,6 +148,8 @@ class RLock(Lock):
         name: a str, int, bytes or a tuple of these; None generates a random name.
         client: the client to use; defaults to the current client.
         on_lost: called with no arguments if the held lock is lost; it must not block.
+        fenced: apply the holder's raftcoord writes only while it is the holder; otherwise they raise
+            `LockLost`.
     """
 
     def __init__(
@@ -154,8 +158,9 @@ class RLock(Lock):
         client: AsyncClientBase | None = None,
         *,
         on_lost: Callable[[], object] | None = None,
+        fenced: bool = False,
     ) -> None:
-        super().__init__(name, client, on_lost=on_lost)
+        super().__init__(name, client, on_lost=on_lost, fenced=fenced)
         self._depth_by_hold: dict[Hold, int] = {}
 
     @acquires
@@ -244,6 +249,8 @@ class MultiLock(AcquirableHandle):
         names: up to 1000 lock names, each a str, int, bytes or a tuple of these. Duplicates are ignored.
         client: the client to use; defaults to the current client.
         on_lost: called with no arguments if held locks are lost; it must not block.
+        fenced: apply the holder's raftcoord writes only while it is the holder; otherwise they raise
+            `LockLost`.
     """
 
     KIND: ClassVar[str] = "multilock"
@@ -254,17 +261,19 @@ class MultiLock(AcquirableHandle):
         client: AsyncClientBase | None = None,
         *,
         on_lost: Callable[[], object] | None = None,
+        fenced: bool = False,
     ) -> None:
         reject_misplaced_client(names=names)
         distinct = tuple(check_names(names).values())
-        super().__init__(distinct, client, on_lost=on_lost)
+        super().__init__(distinct, client, on_lost=on_lost, fenced=fenced)
         self._name_by_key = {self._client.key_of(name): name for name in distinct}
 
     def _key_of(self, name: Name, client: AsyncClientBase | None) -> bytes:
         return b""  # there is one key per name instead
 
     def _options(self) -> dict[str, Any]:
-        return {"names": self.names}
+        options = super()._options()
+        return {"names": options.pop("name"), **options}
 
     @property
     def names(self) -> tuple[Name, ...]:
@@ -370,6 +379,8 @@ class RWLock(LeaseHandle):
         name: a str, int, bytes or a tuple of these; None generates a random name.
         client: the client to use; defaults to the current client.
         on_lost: called with no arguments if the held lock is lost; it must not block.
+        fenced: apply the holder's raftcoord writes only while it is the holder; otherwise they raise
+            `LockLost`.
     """
 
     KIND: ClassVar[str] = "rwlock"
@@ -430,9 +441,11 @@ class RWLock(LeaseHandle):
         return RWLockStatus(0, len(holders), waiting) if shared else RWLockStatus(1, 0, waiting)
 
     async def _enter(self, shared: bool, timeout: Timeout) -> Hold:
-        hold = await self._acquire(shared, True, timeout)
-        if hold is None:
+        acquire = self.acquire_read if shared else self.acquire_write
+        if not await acquire(timeout=timeout):
             raise self._timeout_error("was not acquired", timeout)
+        hold = self._holdings.newest()
+        assert hold is not None
         return hold
 
     async def _acquire(self, shared: bool, blocking: bool, timeout: Timeout) -> Hold | None:

@@ -32,6 +32,8 @@ class RWLock(SyncLeaseHandle):
         name: a str, int, bytes or a tuple of these; None generates a random name.
         client: the client to use; defaults to the current client.
         on_lost: called with no arguments if the held lock is lost; it has its own thread.
+        fenced: apply the holder's raftcoord writes only while it is the holder; otherwise they raise
+            `LockLost`.
     """
 
     _aio: handle.RWLock
@@ -42,9 +44,10 @@ class RWLock(SyncLeaseHandle):
         client: SyncClientBase | None = None,
         *,
         on_lost: Callable[[], object] | None = None,
+        fenced: bool = False,
     ) -> None:
         client = given_or_current(client, name=name)
-        aio = handle.RWLock(name, client.aio, on_lost=on_callback_thread(on_lost))
+        aio = handle.RWLock(name, client.aio, on_lost=on_callback_thread(on_lost), fenced=fenced)
         SyncHandle.__init__(self, client, aio)
 
     def acquire_read(self, blocking: bool = True, timeout: Timeout = None) -> bool:
@@ -90,8 +93,8 @@ class Lock(SyncAcquirableHandle):
 
     The lock is held only as long as the client's session. If the client crashes, or is partitioned for longer
     than the session TTL, the next waiter gets the lock. A running client learns of the loss before that
-    happens, through `on_lost` and `LockLost`. A paused process cannot, so send the fencing token (`fence`)
-    with every write to the resource that the lock protects.
+    happens, through `on_lost` and `LockLost`. A paused process cannot, so pass `fenced=True` to protect data
+    in raftcoord, and send the fencing token (`fence`) with every write to an external resource.
 
     The lock is not reentrant (see `RLock`). Handles with the same name exclude each other, even within one
     client.
@@ -100,6 +103,8 @@ class Lock(SyncAcquirableHandle):
         name: a str, int, bytes or a tuple of these; None generates a random name.
         client: the client to use; defaults to the current client.
         on_lost: called with no arguments if the held lock is lost; it has its own thread.
+        fenced: apply the holder's raftcoord writes only while it is the holder; otherwise they raise
+            `LockLost`.
     """
 
     _aio: handle.Lock
@@ -110,9 +115,10 @@ class Lock(SyncAcquirableHandle):
         client: SyncClientBase | None = None,
         *,
         on_lost: Callable[[], object] | None = None,
+        fenced: bool = False,
     ) -> None:
         client = given_or_current(client, name=name)
-        aio = handle.Lock(name, client.aio, on_lost=on_callback_thread(on_lost))
+        aio = handle.Lock(name, client.aio, on_lost=on_callback_thread(on_lost), fenced=fenced)
         SyncHandle.__init__(self, client, aio)
 
     def acquire(self, blocking: bool = True, timeout: Timeout = None) -> bool:
@@ -163,6 +169,8 @@ class MultiLock(SyncAcquirableHandle):
         names: up to 1000 lock names, each a str, int, bytes or a tuple of these. Duplicates are ignored.
         client: the client to use; defaults to the current client.
         on_lost: called with no arguments if held locks are lost; it has its own thread.
+        fenced: apply the holder's raftcoord writes only while it is the holder; otherwise they raise
+            `LockLost`.
     """
 
     _aio: handle.MultiLock
@@ -173,9 +181,10 @@ class MultiLock(SyncAcquirableHandle):
         client: SyncClientBase | None = None,
         *,
         on_lost: Callable[[], object] | None = None,
+        fenced: bool = False,
     ) -> None:
         client = given_or_current(client, names=names)
-        aio = handle.MultiLock(names, client.aio, on_lost=on_callback_thread(on_lost))
+        aio = handle.MultiLock(names, client.aio, on_lost=on_callback_thread(on_lost), fenced=fenced)
         SyncHandle.__init__(self, client, aio)
 
     @property
@@ -226,8 +235,8 @@ class Election(Lock):
 
     The leader holds the `Lock` with this name, and publishes its value in the `Variable` with this name,
     which any client can read and `watch`. When the leader's session ends, both are released and the next
-    candidate takes over. A deposed leader may not have noticed yet, so send the fencing token (`fence`) with
-    its writes.
+    candidate takes over. A deposed leader may not have noticed yet, so pass `fenced=True` to protect data in
+    raftcoord, and send the fencing token (`fence`) with writes to other systems.
 
     If the variable is used for something else, or the store is full, the leader is elected without being
     announced.
@@ -237,6 +246,8 @@ class Election(Lock):
         value: what to publish while this client is the leader, such as its address; None for the client name.
         client: the client to use; defaults to the current client.
         on_lost: called with no arguments if leadership is lost; it has its own thread.
+        fenced: apply the holder's raftcoord writes only while it is the holder; otherwise they raise
+            `LockLost`.
     """
 
     _aio: election_handle.Election
@@ -248,9 +259,12 @@ class Election(Lock):
         client: SyncClientBase | None = None,
         *,
         on_lost: Callable[[], object] | None = None,
+        fenced: bool = False,
     ) -> None:
         client = given_or_current(client, name=name, value=value)
-        aio = election_handle.Election(name, value, client.aio, on_lost=on_callback_thread(on_lost))
+        aio = election_handle.Election(
+            name, value, client.aio, on_lost=on_callback_thread(on_lost), fenced=fenced
+        )
         SyncHandle.__init__(self, client, aio)
 
     def acquire(self, blocking: bool = True, timeout: Timeout = None) -> bool:
@@ -289,6 +303,8 @@ class RLock(Lock):
         name: a str, int, bytes or a tuple of these; None generates a random name.
         client: the client to use; defaults to the current client.
         on_lost: called with no arguments if the held lock is lost; it has its own thread.
+        fenced: apply the holder's raftcoord writes only while it is the holder; otherwise they raise
+            `LockLost`.
     """
 
     _aio: handle.RLock
@@ -299,9 +315,10 @@ class RLock(Lock):
         client: SyncClientBase | None = None,
         *,
         on_lost: Callable[[], object] | None = None,
+        fenced: bool = False,
     ) -> None:
         client = given_or_current(client, name=name)
-        aio = handle.RLock(name, client.aio, on_lost=on_callback_thread(on_lost))
+        aio = handle.RLock(name, client.aio, on_lost=on_callback_thread(on_lost), fenced=fenced)
         SyncHandle.__init__(self, client, aio)
 
     def acquire(self, blocking: bool = True, timeout: Timeout = None) -> bool:

@@ -9,11 +9,13 @@ from typing import Any, ClassVar, NamedTuple
 
 from raftcoord.client.call_owner import owned_by_caller
 from raftcoord.client.client import AsyncClientBase
+from raftcoord.client.fencing import Sender
 from raftcoord.client.handle import Errors, checked_count, count_and_name, reject_misplaced_client
 from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import AcquirableHandle, acquires
 from raftcoord.client.releases import releases
 from raftcoord.client.timeouts import Timeout
+from raftcoord.objects.semaphore.fencing_handle import send_if_held
 from raftcoord.objects.semaphore.operations import Acquire, Close, Release, Status
 from raftcoord.protocol.errors import Code, Conflict, LockLost, NotHolder, OutcomeUnknown, Rejected
 from raftcoord.protocol.operation import HOLDERS_MAX
@@ -63,6 +65,8 @@ class Semaphore(AcquirableHandle):
         name: a str, int, bytes or a tuple of these; None generates a random name.
         client: the client to use; defaults to the current client.
         on_lost: called with no arguments if held leases are lost; it must not block.
+        fenced: apply the holder's raftcoord writes only while it is the holder; otherwise they raise
+            `LockLost`.
     """
 
     KIND: ClassVar[str] = "semaphore"
@@ -83,13 +87,17 @@ class Semaphore(AcquirableHandle):
         client: AsyncClientBase | None = None,
         *,
         on_lost: Callable[[], object] | None = None,
+        fenced: bool = False,
     ) -> None:
         reject_misplaced_client(max_leases=max_leases, name=name)
         number, name = count_and_name(max_leases, name)
         self._max_leases = check_max_leases(number)
-        super().__init__(name, client, on_lost=on_lost)
+        super().__init__(name, client, on_lost=on_lost, fenced=fenced)
         self._is_closed = False
         self._closes_in_flight = 0
+
+    def _fenced_sender(self) -> Sender:
+        return send_if_held
 
     def _options(self) -> dict[str, Any]:
         return {**super()._options(), "max_leases": self._max_leases}

@@ -28,6 +28,7 @@ class Acquire(WaitOperation[int], tag=80):
     label: ClassVar[str] = "semaphore_acquire"
     needs: ClassVar[Needs] = Needs.WRITE
     grants: ClassVar[bool] = True
+    acquires_lock: ClassVar[bool] = True
     name: Name
     max_leases: MaxLeases
     stays: bool = True  # keep the semaphore when it is unused; False for generated names

@@ -29,6 +29,8 @@ class Semaphore(SyncAcquirableHandle):
         name: a str, int, bytes or a tuple of these; None generates a random name.
         client: the client to use; defaults to the current client.
         on_lost: called with no arguments if held leases are lost; it has its own thread.
+        fenced: apply the holder's raftcoord writes only while it is the holder; otherwise they raise
+            `LockLost`.
     """
 
     _aio: handle.Semaphore
@@ -40,9 +42,12 @@ class Semaphore(SyncAcquirableHandle):
         client: SyncClientBase | None = None,
         *,
         on_lost: Callable[[], object] | None = None,
+        fenced: bool = False,
     ) -> None:
         client = given_or_current(client, max_leases=max_leases, name=name)
-        aio = handle.Semaphore(max_leases, name, client.aio, on_lost=on_callback_thread(on_lost))
+        aio = handle.Semaphore(
+            max_leases, name, client.aio, on_lost=on_callback_thread(on_lost), fenced=fenced
+        )
         SyncHandle.__init__(self, client, aio)
 
     @property

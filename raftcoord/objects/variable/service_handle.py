@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 from raftcoord.client.background import BackgroundRetry, LoopLocal, ProcessLocal
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.deadline import Deadline
+from raftcoord.client.fencing import fenced_by
 from raftcoord.client.handle import Handle, reject_misplaced_client
 from raftcoord.client.logs import get_logger
 from raftcoord.client.releases import releases
@@ -112,7 +113,8 @@ class Service(Handle):
         """Deregister this handle's address. Does nothing if none is registered."""
         variable = self._clear_registration()
         if variable is not None:
-            await variable.delete(timeout)
+            with fenced_by(()):  # like a release, this must work after a lock is lost
+                await variable.delete(timeout)
 
     def _leave_soon(self) -> None:
         if (variable := self._clear_registration()) is not None:
