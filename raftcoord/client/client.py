@@ -202,6 +202,7 @@ class AsyncClientBase:
         self._closed = True
         registry.forget(self)
         unclosed_clients.discard(self)
+        fencing.leave_all(self._core)
         core = self._own_core
         try:
             if core is not None and core.is_inherited:

@@ -17,7 +17,7 @@ import contextlib
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
-from raftcoord.client import forking, green
+from raftcoord.client import fencing, forking, green
 from raftcoord.client.addresses import KnownReplicas
 from raftcoord.client.background import BackgroundTasks
 from raftcoord.client.call_owner import Owner
@@ -174,7 +174,9 @@ class Core:
     def start(self) -> None:
         """Start the task that keeps the client connected, unless it is running already."""
         if self._connection_task is None and not self.is_closing:
-            self._connection_task = self.loop.create_task(self._stay_attached(), name="raftcoord-link")
+            self._connection_task = self.loop.create_task(
+                self._stay_attached(), name="raftcoord-link", context=fencing.callback_context()
+            )
             self._connection_task.add_done_callback(self._on_connection_task_done)
 
     def _on_connection_task_done(self, link: asyncio.Task[None]) -> None:

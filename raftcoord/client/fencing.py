@@ -7,8 +7,8 @@ can also end earlier, and adds a `Sender` that checks for that.
 Invariants:
   1. A fence applies to the task or thread that owns the hold, from the grant until the release, even after
      the lock is lost.
-  2. It also applies to the contexts that are copied from the owner's meanwhile, such as child tasks. They stay
-     fenced if the lock is lost, provided that the fence can be removed from the owner's own context.
+  2. It also applies to the contexts that are copied from the owner's meanwhile, such as child tasks. They
+     stay fenced if the lock is lost, provided that the fence can be removed from the owner's own context.
   3. A buffered write keeps the fences of its call, and a release waits for it.
   4. No fence applies to the client's background work, to callbacks, or in a forked child.
   5. While `in_force` is empty, no call needs to look for fences.
@@ -199,6 +199,14 @@ def fenced_by(fences: Fences) -> Iterator[None]:
     finally:
         in_force.discard(marker)
         _override.set(previous)  # `reset` fails if the garbage collector closes the coroutine
+
+
+def leave_all(core: object) -> None:
+    """Stop fencing the caller with the locks of `core`. Closing the client is a deliberate release."""
+    owner = current_owner()
+    for fence in getattr(owner, _OWNED, ()):
+        if fence.core is core:
+            fence.leave(owner)
 
 
 def background_context() -> Context:

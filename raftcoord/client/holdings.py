@@ -218,7 +218,7 @@ class Holdings:
         )
 
     def _on_hold_lost(self, hold: Hold) -> None:
-        if self.warns_of_writes and hold in self._holds:
+        if self.warns_of_writes and hold in self._holds and not hold.core.is_closing:
             self._add_fence(hold, Fence(self._what, only_warns=True))
         if hold not in self._holds or self._reported_session is hold.session:
             return

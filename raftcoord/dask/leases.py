@@ -11,7 +11,14 @@ from typing import Any, ClassVar, TypeVar
 from distributed import Client
 
 from raftcoord import aio
-from raftcoord.client.call_owner import owned_by_block_opener, owned_by_caller
+from raftcoord.client import green
+from raftcoord.client.call_owner import (
+    Owner,
+    current_owner,
+    on_behalf_of,
+    owned_by_block_opener,
+    owned_by_caller,
+)
 from raftcoord.client.lease_handle import AcquirableHandle
 from raftcoord.client.releases import releases
 from raftcoord.client.timeouts import Timeout, check_blocking
@@ -41,10 +48,60 @@ class NotAcquired(NotHolder, ValueError):
 class DaskLease(DaskHandle[_H]):
     """Base class for primitives with `acquire` and `release`, which also support `with` and `async with`."""
 
+    _is_fenced = False
+    _fenced_objects: tuple[_H, ...] = ()
+
     @functools.cached_property
     def id(self) -> str:
         """A unique identifier for this handle."""
         return uuid.uuid4().hex
+
+    @property
+    def fence(self) -> int:
+        """The grant's fencing token, which is greater than the token of every earlier grant in the cluster.
+
+        Raises:
+            NotHolder: the caller holds no grant through this handle.
+            LockLost: the caller has lost its grant.
+        """
+        with on_behalf_of(self._owner):
+            return self._holding_object.fence
+
+    @property
+    def _owner(self) -> Owner:
+        """The caller's task, or its thread if the calls block or the task has not used `async with`."""
+        owner = current_owner()
+        if self._asynchronous or self._holding_object._hold_count(owner):
+            return owner
+        return green.current_thread()
+
+    @property
+    def _holding_object(self) -> _H:
+        """Like `_object`, but keeps a handle whose client was closed, so that its holds can be released."""
+        for held in self._fenced_objects:
+            if held._hold_count(current_owner()) or held._hold_count(green.current_thread()):
+                return held
+        return self._object
+
+    @property
+    def _fenced_option(self) -> dict[str, Any]:
+        return {"fenced": True} if self._is_fenced else {}  # older releases reject the option
+
+    def _options(self) -> dict[str, Any]:
+        return super()._options() | self._fenced_option
+
+    def _expect_fence(self, owner: Owner) -> None:
+        """Pass the fence on to child tasks. The grant arrives on the loop thread, in another context."""
+        if self._is_fenced:
+            current = self._object
+            current._holdings.expect(owner)
+            earlier = (held for held in self._fenced_objects if held is not current and any(held._holdings))
+            self._fenced_objects = (current, *earlier)
+
+    def _leave_fence(self) -> None:
+        """Before a release, take the fence out of the caller's context. Child tasks keep the fence."""
+        if self._is_fenced and (fence := self._holding_object._fence_of(None)) is not None:
+            fence.leave_context()
 
     def _acquire(self, timeout_s: float | None, **options: Any) -> Any:
         """Run `acquire` on the loop thread. Return False on timeout.
@@ -55,7 +112,9 @@ class DaskLease(DaskHandle[_H]):
         acquire = functools.partial(self._object.acquire, **options)
         attempt = bridge.with_deadline(timeout_s, repr(self), lambda left_s: acquire(timeout=left_s))
         if self._asynchronous:
+            self._expect_fence(current_owner())
             return self._acquire_async(attempt, timeout_s)
+        self._expect_fence(green.current_thread())
         try:
             # Convert inside `call`: an interrupt during a later conversion would leak the grant.
             return bridge.call(bridge.retry_on_session_loss(attempt), bool)
@@ -81,6 +140,7 @@ class DaskLease(DaskHandle[_H]):
 
     def _release(self) -> Any:
         self._check_held("Released too often")
+        self._leave_fence()
         return self._run(self._release_on_loop())
 
     def _check_held(self, what: str) -> None:
@@ -88,14 +148,14 @@ class DaskLease(DaskHandle[_H]):
 
         Raises immediately, even for asynchronous callers.
         """
-        if self._store is None or not tuple(self._object._holdings):
+        if self._store is None or not tuple(self._holding_object._holdings):
             raise NotAcquired(f"{what}: {self!r} is not held by this handle")
 
     @releases(skip_at_exit=False)
     async def _release_on_loop(self) -> bool:
         """Release the grant and return True. Runs on the loop thread."""
         try:
-            await self._object._release(None, None)
+            await self._holding_object._release(None, None)
         except LockLost:
             raise
         except NotHolder as error:
@@ -104,27 +164,30 @@ class DaskLease(DaskHandle[_H]):
 
     def __enter__(self: _B) -> _B:
         self._reject_sync_with()
+        self._expect_fence(green.current_thread())
         bridge.call(bridge.retry_on_session_loss(self._object.acquire))
         return self
 
     def _entered(self) -> _H:
-        return self._object
+        return self._holding_object
 
     def _still_holds(self) -> Callable[[], bool]:
         return make_held_check(self._object)
 
     @interrupt_safe_exit
     def __exit__(self, *error: Any) -> None:
-        bridge.call(self._object.__aexit__(*error))
+        bridge.call(self._holding_object.__aexit__(*error))
 
     async def __aenter__(self: _B) -> _B:
+        self._expect_fence(current_owner())
         acquire = self._object.acquire
         await bridge.call_undoable(lambda: bridge.retry_on_session_loss(acquire), self._release_on_loop)
         return self
 
     @owned_by_block_opener
     async def __aexit__(self, *error: Any) -> None:
-        await bridge.call_async(self._object.__aexit__(*error))
+        self._leave_fence()
+        await bridge.call_async(self._holding_object.__aexit__(*error))
 
 
 def blocking_seconds(blocking: bool, timeout: Timeout) -> float | None:
@@ -148,6 +211,8 @@ class Lock(DaskLease[aio.Lock]):
         loop: ignored; accepted for compatibility with Dask.
         client: the Dask client. Defaults to the current task's or process's client.
         address: the replica addresses. Defaults to those from the plugin or the Dask configuration.
+        fenced: apply the holder's raftcoord writes only while it is the holder; otherwise they raise
+            `LockLost`.
     """
 
     KIND: ClassVar[str] = "lock"
@@ -160,13 +225,15 @@ class Lock(DaskLease[aio.Lock]):
         *,
         client: Client | None = None,
         address: str | Iterable[str] | None = None,
+        fenced: bool = False,
     ) -> None:
         if client is None and isinstance(scheduler_rpc, Client):
             client = scheduler_rpc
         super().__init__(name, client, address)
+        self._is_fenced = fenced
 
     def _make(self, client: SyncClientBase) -> aio.Lock:
-        return aio.Lock(self._store_name, client.aio)
+        return aio.Lock(self._store_name, client.aio, fenced=self._is_fenced)
 
     def acquire(self, blocking: bool = True, timeout: Timeout = None) -> Any:
         """Acquire the lock. Return True, or False on timeout.
@@ -208,6 +275,8 @@ class MultiLock(DaskLease[aio.MultiLock]):
         names: the lock names. Acquiring requires at least one.
         client: the Dask client. Defaults to the current task's or process's client.
         address: the replica addresses. Defaults to those from the plugin or the Dask configuration.
+        fenced: apply the holder's raftcoord writes only while it is the holder; otherwise they raise
+            `LockLost`.
     """
 
     KIND: ClassVar[str] = "multilock"
@@ -218,6 +287,7 @@ class MultiLock(DaskLease[aio.MultiLock]):
         client: Client | None = None,
         *,
         address: str | Iterable[str] | None = None,
+        fenced: bool = False,
     ) -> None:
         self.names = names or []
         if isinstance(self.names, str | bytes):
@@ -225,15 +295,16 @@ class MultiLock(DaskLease[aio.MultiLock]):
         # In Dask, MultiLock(["a"]) and Lock("a") are independent. Tag the names to keep them so.
         self._store_names = [(TAG, self.KIND, store_name(name, self.KIND)[1]) for name in self.names]
         self._init_state(client, address)
+        self._is_fenced = fenced
 
     def __repr__(self) -> str:
         return f"<MultiLock {self.names!r}>"
 
     def _options(self) -> dict[str, Any]:
-        return {"names": self.names}
+        return {"names": self.names, **self._fenced_option}
 
     def _make(self, client: SyncClientBase) -> aio.MultiLock:
-        return aio.MultiLock(self._store_names, client.aio)
+        return aio.MultiLock(self._store_names, client.aio, fenced=self._is_fenced)
 
     def acquire(self, blocking: bool = True, timeout: Timeout = None, num_locks: int | None = None) -> Any:
         """Acquire the locks atomically. Otherwise identical to `Lock.acquire`.
@@ -252,6 +323,7 @@ class MultiLock(DaskLease[aio.MultiLock]):
     def release(self) -> Any:
         """Release the locks. Raises the same errors as `Lock.release`."""
         self._check_held("not acquired")
+        self._leave_fence()
         return self._run(self._release_all())
 
     @releases(skip_at_exit=False)
@@ -277,6 +349,8 @@ class Semaphore(DaskLease[aio.Semaphore]):
         loop: ignored; accepted for compatibility with Dask.
         client: the Dask client. Defaults to the current task's or process's client.
         address: the replica addresses. Defaults to those from the plugin or the Dask configuration.
+        fenced: apply the holder's raftcoord writes only while it is the holder; otherwise they raise
+            `LockLost`.
     """
 
     KIND: ClassVar[str] = "semaphore"
@@ -290,17 +364,19 @@ class Semaphore(DaskLease[aio.Semaphore]):
         *,
         client: Client | None = None,
         address: str | Iterable[str] | None = None,
+        fenced: bool = False,
     ) -> None:
         self.max_leases = check_max_leases(max_leases)
         if client is None and isinstance(scheduler_rpc, Client):
             client = scheduler_rpc
         super().__init__(name, client, address)
+        self._is_fenced = fenced
 
     def _options(self) -> dict[str, Any]:
-        return {"name": self.name, "max_leases": self.max_leases}
+        return {**super()._options(), "max_leases": self.max_leases}
 
     def _make(self, client: SyncClientBase) -> aio.Semaphore:
-        return aio.Semaphore(self.max_leases, self._store_name, client.aio)
+        return aio.Semaphore(self.max_leases, self._store_name, client.aio, fenced=self._is_fenced)
 
     def __await__(self) -> Generator[Any, None, Semaphore]:
         yield from bridge.call_async(_register(self._object)).__await__()

@@ -13,10 +13,11 @@ import concurrent.futures
 import contextlib
 import weakref
 from collections import deque
+from collections.abc import Callable
 from typing import Final
 
 from raftcoord import aio
-from raftcoord.client import forking, green
+from raftcoord.client import fencing, forking, green
 from raftcoord.client.background import RETRYABLE_ERRORS, BackgroundRetry
 from raftcoord.client.logs import get_logger
 from raftcoord.objects.topic.operations import Publish
@@ -60,7 +61,8 @@ class Outbox:
         Called after a fork, because the parent publishes them (invariant 3).
         """
         self._lock = green.native_lock()
-        self._blobs: deque[bytes] = deque()
+        self._blobs: deque[tuple[bytes, fencing.Fences]] = deque()
+        self._added = self._done = 0  # messages; done means published or failed
         self._publishing = False
         self._subscribing: set[concurrent.futures.Future[None]] = set()
         self._waiters: list[asyncio.Future[None]] = []  # used only on the loop thread
@@ -73,15 +75,19 @@ class Outbox:
         return len(self._blobs) >= OUTBOX_MESSAGES_MAX
 
     def add(self, blob: bytes) -> None:
-        """Buffer a message for publishing. Raise Overloaded if the buffer is full."""
+        """Buffer a message for publishing. Raise Overloaded if the buffer is full, or LockLost."""
         forking.notice_fork()
         if self.is_full:
             raise Overloaded(
                 f"the publish buffer of {self._topic!r} is full ({OUTBOX_MESSAGES_MAX} messages); "
                 "call flush() first"
             )
+        fences = fencing.for_buffered_write(self._topic.client._core, self._flush) if fencing.in_force else ()
+        for fence in fences:
+            fence.check()
         with self._lock:
-            self._blobs.append(blob)
+            self._blobs.append((blob, fences))
+            self._added += 1
             if self._publishing:
                 return
             self._publishing = True
@@ -101,26 +107,35 @@ class Outbox:
     async def _publish(self) -> None:
         while True:
             with self._lock:
-                batch = self._next_batch()
+                batch, fences = self._next_batch()
                 subscribing = list(self._subscribing)
                 if not batch:
                     self._publishing = False
                     break
             for subscribed in subscribing:
                 await _until_done(subscribed)
-            await self._publish_batch(batch)
+            with fencing.fenced_by(fences):
+                await self._publish_batch(batch)
+            self._done += len(batch)
+            self._wake_waiters()
+        self._wake_waiters()
+
+    def _wake_waiters(self) -> None:
         waiters, self._waiters = self._waiters, []
         for waiter in waiters:
             if not waiter.done():
                 waiter.set_result(None)
 
-    def _next_batch(self) -> list[bytes]:
+    def _next_batch(self) -> tuple[list[bytes], fencing.Fences]:
         batch: list[bytes] = []
         size = 0
+        fences = self._blobs[0][1] if self._blobs else ()
         while self._blobs and len(batch) < BATCH_MESSAGES and size < BATCH_BYTES:
-            batch.append(self._blobs.popleft())
+            if self._blobs[0][1] != fences:
+                break
+            batch.append(self._blobs.popleft()[0])
             size += len(batch[-1])
-        return batch
+        return batch, fences
 
     async def _publish_batch(self, batch: list[bytes]) -> None:
         retry = BackgroundRetry(repr(self._topic.name), self._topic.client.rng)
@@ -141,7 +156,15 @@ class Outbox:
 
     async def drain(self) -> None:
         """Wait until all buffered messages are published. Runs on the loop thread."""
-        while self._publishing:
+        await self._wait_while(lambda: self._publishing)
+
+    async def _flush(self) -> None:
+        """Like `drain`, but do not wait for messages that other threads add meanwhile."""
+        added = self._added
+        await self._wait_while(lambda: self._done < added)
+
+    async def _wait_while(self, condition: Callable[[], bool]) -> None:
+        while condition():
             waiter = asyncio.get_running_loop().create_future()
             self._waiters.append(waiter)
             await waiter

@@ -1,0 +1,272 @@
+"""Fenced locks: which writes they reject after a loss, and which they leave alone."""
+
+import asyncio
+import contextlib
+import gc
+import pickle
+from functools import partial
+
+import pytest
+from autojump_loop import LoopClock, let_pass, until
+
+from raftcoord import aio
+from raftcoord.client import fencing
+from raftcoord.objects.semaphore.handle import SemaphoreClosed
+from raftcoord.protocol.errors import LockLost, OutcomeUnknown, RaftcoordError
+from raftcoord.protocol.sessions import CloseSession
+from raftcoord.runtime import Runtime
+
+BLOCKS = {
+    "lock": partial(aio.Lock, "l"),
+    "rlock": partial(aio.RLock, "l"),
+    "multilock": partial(aio.MultiLock, ["l", "m"]),
+    "semaphore": partial(aio.Semaphore, 1, "l"),
+    "election": partial(aio.Election, "l"),
+    "read": lambda **options: aio.RWLock("l", **options).read(),
+    "write": lambda **options: aio.RWLock("l", **options).write(),
+}
+every_block = pytest.mark.parametrize("block", BLOCKS.values(), ids=BLOCKS)
+
+
+def client_of(server):
+    return aio.Client(server.config.listen, runtime=Runtime(clock=LoopClock()))
+
+
+async def lose_session(client):
+    """End the session in the cluster, and wait for the next session."""
+    session = client.session_id
+    client.core.dispatcher._start_internal(CloseSession(), None)
+    await let_pass(4)
+    await until(lambda: client.session_id not in (None, session))
+
+
+async def outcome(call):
+    try:
+        return await call
+    except RaftcoordError as error:
+        return type(error)
+
+
+async def write_everything(client, name="x"):
+    variable, queue = aio.Variable(name, client), aio.Queue(name, 2, client)
+
+    async def change(transaction):
+        transaction.set(variable, "text")
+
+    async def overfill(transaction):
+        transaction.put(queue, 1)
+
+    async def piped():
+        async with client.pipeline() as pipeline:
+            await pipeline.set(variable, 1)
+            await pipeline.add(variable)
+
+    writes = [
+        lambda: variable.set(1),
+        lambda: variable.add(2),
+        lambda: variable.compare_and_set(3, 4),
+        lambda: client.transact(change),
+        variable.add,
+        variable.delete,
+        variable.delete,
+        piped,
+        lambda: queue.put(1, key="k"),
+        lambda: queue.put(1, key="k"),
+        lambda: queue.put(2),
+        lambda: queue.put(3, timeout=1),
+        lambda: client.transact(overfill),
+        lambda: queue.get(timeout=1),
+        aio.Event(name, client).set,
+        lambda: aio.Pub(name, client).put(1),
+    ]
+    return [await outcome(write()) for write in writes]
+
+
+@every_block
+async def test_fenced_block_rejects_every_write_from_loss_until_release(server, block):
+    async with client_of(server) as client:
+        with contextlib.suppress(LockLost):
+            async with block(fenced=True):
+                await lose_session(client)
+                outcomes = await write_everything(client)
+                read = await aio.Variable("x").get(default=None)
+        assert (set(outcomes), read) == ({LockLost}, None)
+        assert LockLost not in await write_everything(client)
+        await asyncio.gather(aio.Variable("x").set(1))
+
+
+@pytest.mark.parametrize("kind", ["lock", "semaphore"])
+async def test_fenced_writes_have_their_usual_results_while_lock_is_held(server, kind):
+    async with client_of(server) as client:
+        expected = await write_everything(client, "plain")
+        async with BLOCKS[kind](fenced=True):
+            assert await write_everything(client) == expected
+
+
+@every_block
+async def test_fenced_set_takes_one_request_and_block_leaves_no_fence(server, block):
+    before = set(fencing.in_force)
+    async with client_of(server) as client:
+        for _ in range(3):
+            async with block(fenced=True):
+                sent = client.core.session.state.last_sequence
+                await aio.Variable("x").set(1)
+                assert client.core.session.state.last_sequence == sent + 1
+        assert fencing.in_force <= before
+
+
+async def test_fenced_write_queued_before_loss_is_not_sent_in_next_session(server):
+    async with client_of(server) as client:
+        await aio.Lock("l", fenced=True).acquire()
+        client.core.disconnect("test")
+        asyncio.get_running_loop().call_soon(client.core.on_session_lost, client.core.session, "test")
+        assert await outcome(aio.Variable("x").set(1)) is LockLost
+        assert await aio.Variable("x").get(default=None) is None
+    async with client_of(server):  # closing the client has released the lock
+        await aio.Variable("x").set(1)
+
+
+@every_block
+@pytest.mark.parametrize("is_lost", [False, True])
+async def test_child_task_stays_fenced_only_if_lock_was_lost(server, block, is_lost):
+    resume = asyncio.Event()
+
+    async def child():
+        await resume.wait()
+        return await outcome(asyncio.create_task(aio.Variable("x").add()))
+
+    async with client_of(server) as client:
+        with contextlib.suppress(LockLost):
+            async with block(fenced=True):
+                task = asyncio.create_task(child())
+                if is_lost:
+                    await lose_session(client)
+        await lose_session(client)
+        resume.set()
+        assert await task == (LockLost if is_lost else 1)
+
+
+async def test_fence_follows_caller_when_other_tasks_run_its_calls(server):
+    async with client_of(server) as client:
+        lock, variable = aio.Lock("l", fenced=True), aio.Variable("x")
+        await asyncio.gather(lock.acquire())
+        await lose_session(client)
+        assert await outcome(asyncio.gather(variable.add())) is LockLost
+        assert await outcome(asyncio.gather(lock.release())) is LockLost
+        assert await asyncio.gather(variable.add()) == [1]
+
+
+async def test_lost_lock_fences_without_its_handle_and_inside_newer_lock(server):
+    async with client_of(server) as client:
+        await aio.Lock("l", fenced=True).acquire()
+        await lose_session(client)
+        gc.collect()
+        async with aio.Lock("m", fenced=True):
+            with pytest.raises(LockLost, match="fenced lock 'l'"):
+                await aio.Variable("x").set(1)
+
+
+async def test_reacquiring_lost_fenced_lock_allows_writes_again(server):
+    async with client_of(server) as client:
+        election = aio.Election("l", fenced=True)
+        await election.acquire()
+        await lose_session(client)
+        await election.acquire()
+        assert await aio.Variable("x").add() == 1
+        assert await election.leader() == client.name
+
+
+async def test_fence_spares_earlier_tasks_callbacks_and_service_registration(server):
+    async with client_of(server) as client:
+        variable, service, resume = aio.Variable("x"), aio.Service("web"), asyncio.Event()
+
+        async def bystander():
+            await resume.wait()
+            return await variable.add()
+
+        lock = aio.Lock("l", fenced=True, on_lost=variable.add)
+        async with aio.Lock("l"):
+            assert not await lock.acquire(timeout=0)
+        task = asyncio.create_task(bystander())
+        await lock.acquire()
+        await service.register("here")
+        await lose_session(client)
+        await let_pass(1)
+        resume.set()
+        assert await task == 2
+        assert await service.addresses() == ["here"]
+        await service.leave()
+        assert await service.addresses() == []
+
+
+@pytest.mark.parametrize("is_same_handle", [False, True])
+async def test_closing_fenced_semaphore_rejects_writes_of_its_holders(server, is_same_handle):
+    async with client_of(server) as client:
+        semaphore = aio.Semaphore(1, "l", fenced=True)
+        with contextlib.suppress(SemaphoreClosed):
+            async with semaphore:
+                await asyncio.create_task((semaphore if is_same_handle else aio.Semaphore(1, "l")).close())
+                outcomes = await write_everything(client)
+        assert set(outcomes) == {LockLost}
+        assert await aio.Variable("x").add() == 1
+
+
+@pytest.mark.parametrize("kind", ["lock", "election"])
+async def test_release_of_fenced_lock_waits_for_pipelined_writes(server, kind):
+    async with client_of(server) as client, client.pipeline() as pipeline:
+        lock, queue = BLOCKS[kind](fenced=True), aio.Queue("q", 1)
+        await lock.acquire()
+        for number in range(2):
+            await pipeline.put(queue, number)
+        released, was_locked = await outcome(lock.release(timeout=1)), await lock.locked()
+        await queue.get()
+        await let_pass(1)
+        assert (released, was_locked) == (OutcomeUnknown, True)
+        assert (pipeline.done, await lock.locked()) == (2, False)
+
+
+async def test_pipelined_write_keeps_fences_of_its_own_call(server):
+    async with client_of(server) as client:
+        lock, variable, pipeline = aio.Lock("l", fenced=True), aio.Variable("x"), client.pipeline()
+        await lock.acquire()
+        await lose_session(client)
+        with fencing.fenced_by(()):  # as another task would
+            await pipeline.set(variable, 1)
+            await pipeline.set(variable, 2)
+        await pipeline.set(variable, 3)
+        await outcome(asyncio.gather(lock.release()))
+        assert await outcome(pipeline.flush()) is LockLost
+        assert await variable.get() == 2
+
+
+async def test_write_through_other_client_warns_and_fails_once_loss_is_known(server, caplog):
+    async with client_of(server) as other, client_of(server) as client:
+        variable = aio.Variable("x", other)
+        await aio.Lock("l", client, fenced=True).acquire()
+        assert [await variable.add(), await variable.add()] == [1, 2]
+        assert caplog.text.count("write_not_fenced") == 1
+        await lose_session(client)
+        assert await outcome(variable.add()) is LockLost
+
+
+@every_block
+@pytest.mark.parametrize("writes", [0, 2])
+async def test_first_write_under_lost_unfenced_lock_warns(server, caplog, block, writes):
+    async with client_of(server) as client:
+        variable = aio.Variable("x")
+        with contextlib.suppress(LockLost):
+            async with block():
+                await variable.add()
+                await lose_session(client)
+                await variable.get()
+                for _ in range(writes):
+                    await variable.add()
+        assert await variable.add() == writes + 2
+        assert caplog.text.count("fenced=True") == min(writes, 1)
+
+
+@pytest.mark.parametrize("kind", ["lock", "rlock", "multilock", "semaphore", "election"])
+async def test_fenced_option_is_pickled_only_if_set(server, kind):
+    async with client_of(server):
+        assert b"fenced" not in pickle.dumps(BLOCKS[kind]())
+        assert pickle.loads(pickle.dumps(BLOCKS[kind](fenced=True)))._holdings.is_fenced
