@@ -34,6 +34,15 @@ def test_every_jepsen_workload_has_planted_bug() -> None:
     assert {settings.workload for settings in planted_runs()} == WORKLOADS.keys()
 
 
+@pytest.mark.parametrize(
+    ("second", "total", "problem"), [(2, 2, None), (2, 3, None), (1, 1, "two increments"), (2, 1, "ended at 1")]
+)
+def test_fenced_checker_finds_lost_updates(second: int, total: int, problem: str | None) -> None:
+    history = History().call("increment", None, 1).call("increment", None, second)
+    history.call("increment", None, kind="info", process=2)
+    assert_problem("fenced", history.call("read_total", None, total), problem)
+
+
 WRITES = [["a", 1], ["counter", 20], ["b", 3], ["variable", 4], ["a", 5], ["variable", 6]]
 ALL_WRITTEN = {"a": [1, 5], "b": [3], "counter": 20, "variable": 6}
 

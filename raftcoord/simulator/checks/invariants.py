@@ -173,6 +173,7 @@ INVARIANTS: Final[dict[str, str]] = {
     "changes in order": "a prefix watch reports the changes of each variable in order",
     "changes are whole": "a prefix watch soon converges on what a new listing returns",
     "transactions are whole": "all changes of a transaction take effect atomically, or none does",
+    "no lost update": "a read and a write under a fenced lock never overwrite the update of another holder",
     "pipelines have no gaps": (
         "the calls of a pipeline that take effect are a prefix of its calls, applied once and in order. The "
         "prefix includes every call that the pipeline reported as done"

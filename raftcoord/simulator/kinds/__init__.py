@@ -25,6 +25,7 @@ from raftcoord.simulator.kinds import (
     cli_commands,
     dask_objects,
     election,
+    fenced,
     multi_change,
     outages,
     pipelines,
@@ -44,6 +45,7 @@ KINDS: Final[tuple[Kind, ...]] = (
     *(import_module(f"{__name__}.{folder}").KIND for folder in _PACKAGES),
     services.KIND,
     pipelines.KIND,
+    fenced.KIND,
 )
 MODELS: Final[tuple[type[ObjectKind], ...]] = tuple(model for kind in KINDS for model in kind.models)
 THEMES: Final[tuple[Theme, ...]] = tuple(theme for kind in KINDS for theme in kind.themes)
@@ -56,6 +58,7 @@ EXTRA_CALL_MODULES: Final = (
     stale_reads,
     outages,
     election,
+    fenced,
     schedule,
     services,
     multi_change,

@@ -33,6 +33,7 @@ from raftcoord.simulator.scenarios.directed_clients import (
     unread_responses,
     writer,
 )
+from raftcoord.simulator.scenarios.directed_fenced import paused_holders
 from raftcoord.simulator.scenarios.directed_pipelines import busy_pipelines
 from raftcoord.simulator.scenarios.directed_queues import dead_letters
 from raftcoord.simulator.scenarios.directed_quota import lost_internal_entries, reserve_writes
@@ -747,6 +748,7 @@ DIRECTED: Final[dict[str, Callable[[int], Scenario]]] = {
     "old_looks": stale_read_ages,
     "changes_together": multi_change_transactions,
     "pipelines": busy_pipelines,
+    "paused_holders": paused_holders,
     "dead_letters": dead_letters,
     "old_messages": old_messages,
     "looks_at_nobody": stale_reads_during_outage,

@@ -1,4 +1,4 @@
-"""Planted bugs in the lock table that `Lock`, `RLock`, `RWLock` and `MultiLock` share."""
+"""Planted bugs in the lock table that `Lock`, `RLock`, `RWLock` and `MultiLock` share, and in fenced writes."""
 
 from __future__ import annotations
 
@@ -9,9 +9,40 @@ from typing import Any
 import msgspec
 
 from broken.registry import patched, variant
+from raftcoord.client import fencing
 from raftcoord.machine.outcome import OK, Result
 from raftcoord.objects.lock.operations import Acquire, Release
 from raftcoord.objects.lock.state import Lock, Locks
+
+# Fenced writes.
+
+
+@variant
+def fencing_is_off() -> Iterator[None]:
+    """A client ignores `fenced=True`, and sends a lost holder's write in its next session."""
+    with patched(fencing, for_write=tuple):
+        yield
+
+
+@variant
+def fence_checked_only_by_client() -> Iterator[None]:
+    """A client checks a fenced lock before a write, but does not bind the write to the lock's session."""
+
+    async def broken(fences: Any, open_core: Any, *arguments: Any) -> Any:
+        for fence in fences:
+            fence.check()
+        return await (await open_core()).dispatcher.request(*arguments)
+
+    with patched(fencing, request=broken):
+        yield
+
+
+@variant
+def release_overtakes_pipeline() -> Iterator[None]:
+    """A fenced lock is released before the holder's pipelined writes are sent."""
+    with patched(fencing, for_buffered_write=lambda core, flush: fencing.for_write()):
+        yield
+
 
 # Immediate grants.
 

@@ -61,6 +61,9 @@ async def write_everything(client, name="x"):
             await pipeline.set(variable, 1)
             await pipeline.add(variable)
 
+    async def publish():
+        return await aio.Pub(name, client).put(1) > 0
+
     writes = [
         lambda: variable.set(1),
         lambda: variable.add(2),
@@ -77,7 +80,7 @@ async def write_everything(client, name="x"):
         lambda: client.transact(overfill),
         lambda: queue.get(timeout=1),
         aio.Event(name, client).set,
-        lambda: aio.Pub(name, client).put(1),
+        publish,
     ]
     return [await outcome(write()) for write in writes]
 
@@ -269,4 +272,4 @@ async def test_first_write_under_lost_unfenced_lock_warns(server, caplog, block,
 async def test_fenced_option_is_pickled_only_if_set(server, kind):
     async with client_of(server):
         assert b"fenced" not in pickle.dumps(BLOCKS[kind]())
-        assert pickle.loads(pickle.dumps(BLOCKS[kind](fenced=True)))._holdings.is_fenced
+        assert pickle.loads(pickle.dumps(BLOCKS[kind](fenced=True)))._holdings.is_fenced  # noqa: S301
