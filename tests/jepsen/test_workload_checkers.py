@@ -35,7 +35,8 @@ def test_every_jepsen_workload_has_planted_bug() -> None:
 
 
 @pytest.mark.parametrize(
-    ("second", "total", "problem"), [(2, 2, None), (2, 3, None), (1, 1, "two increments"), (2, 1, "ended at 1")]
+    ("second", "total", "problem"),
+    [(2, 2, None), (2, 3, None), (1, 1, "two increments"), (2, 1, "ended at 1")],
 )
 def test_fenced_checker_finds_lost_updates(second: int, total: int, problem: str | None) -> None:
     history = History().call("increment", None, 1).call("increment", None, second)

@@ -29,6 +29,7 @@ BLOCKS: Final[dict[str, Callable[[aio.Client], Any]]] = {
     "fenced election": lambda client: aio.Election("fenced", None, client, fenced=True).hold,
     "fenced semaphore": lambda client: aio.Semaphore(1, "fenced", client, fenced=True).hold,
 }
+_WORK_STEPS: Final = 5
 _DIRECT, _CHILD_TASK, _PIPELINE = range(1, 4)
 WRITE_STYLES: Final = (_DIRECT, _CHILD_TASK, _PIPELINE)  # the values of `Step.count`
 
@@ -42,8 +43,11 @@ async def _append(caller: Caller, step: Step, value: str) -> None:
         # The pipeline outlives the lock, so the release has to flush it.
         async with client.pipeline() as pipeline, BLOCKS[step.name](client)(step_timeout_s(step)):
             values = [*await variable.get(default=[]), value]
-            await asyncio.sleep(step.hold_ms / 1000)
+            for _ in range(_WORK_STEPS):  # a single sleep would be over as soon as a pause ends
+                await asyncio.sleep(step.hold_ms / 1000 / _WORK_STEPS)
             if step.count == _PIPELINE:
+                for _ in range(_WORK_STEPS):  # each takes its own request, and delays the set
+                    await pipeline.add(aio.Variable("fenced steps", client))
                 await pipeline.set(variable, values)
             else:
                 write = variable.set(values)

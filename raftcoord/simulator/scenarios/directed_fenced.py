@@ -21,15 +21,17 @@ def paused_holders(seed: int) -> Scenario:
             timeout_ms=3000,
             cancel_ms=rng.randrange(5, 400) if rng.random() < 0.1 else None,
             count=rng.choice(WRITE_STYLES),
-            hold_ms=rng.choice((0, 30, 150, 300)),
+            hold_ms=rng.choice((0, 30, 150, 500)),
         )
 
     def fault(at_ms: int) -> Fault:
         if rng.random() < 0.2:
             kind = rng.choice(("crash", "partition", "pause"))
             return Fault(at_ms=at_ms, kind=kind, target="leader", last_ms=300)
-        kind = rng.choice(("pause_client", "pause_client", "cut_client"))
-        return Fault(at_ms=at_ms, kind=kind, target=f"c{rng.randint(1, 3)}", last_ms=rng.choice((550, 1300)))
+        kind = rng.choice(("pause_client", "cut_client"))
+        return Fault(
+            at_ms=at_ms, kind=kind, target=f"c{rng.randint(1, 3)}", last_ms=rng.choice((550, 1300, 1600))
+        )
 
     return Scenario(
         seed=seed,
