@@ -43,10 +43,8 @@ def summarize(results: dict[str, dict[str, Any] | ObserveError]) -> dict[str, An
     leader_name = leader["name"] if leader else None
     if leader is None:
         leader_name, leader_address = _leader_seen_by_peers(statuses.values(), term)
-    most_advanced = leader or max(statuses.values(), key=lambda status: status["applied_index"], default={})
-    is_applied = leader is not None or (bool(most_advanced) and _has_applied(most_advanced))
-    if not is_applied:
-        most_advanced = {}  # its figures would predate the entries in its log
+    most_advanced = leader or _most_advanced(statuses.values())
+    is_applied = bool(most_advanced)
     is_formed = any(status["formed"] for status in statuses.values())
     commit = max((status["commit_index"] for status in statuses.values()), default=0)
     versions = [status["cluster_version"] for status in statuses.values() if is_applied]
@@ -88,10 +86,18 @@ def summarize(results: dict[str, dict[str, Any] | ObserveError]) -> dict[str, An
     }
 
 
-def _has_applied(status: dict[str, Any]) -> bool:
-    """Whether a replica has applied its log. After a restart without a leader, it has only its snapshot."""
-    applied: int = status["applied_index"]
-    return applied > max(status["snapshot_index"], 1) or applied == status["last_index"]
+def _most_advanced(statuses: Collection[dict[str, Any]]) -> dict[str, Any]:
+    """Return the status that best describes a leaderless store, or {} if no replica has applied its log.
+
+    A replica that has lost its data has only the placeholder entry 1. After a restart or a log repair, a
+    replica has only its snapshot, which is outdated if any log goes further.
+    """
+    with_data = [status for status in statuses if status["applied_index"] > 1]
+    if not with_data:
+        return {}
+    best = max(with_data, key=lambda status: status["applied_index"])
+    applied, last = best["applied_index"], max(status["last_index"] for status in statuses)
+    return best if applied > best["snapshot_index"] or applied == last else {}
 
 
 def _leader_seen_by_peers(statuses: Collection[dict[str, Any]], term: int) -> tuple[str | None, str | None]:

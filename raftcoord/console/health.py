@@ -14,10 +14,10 @@ _LAG_MAX: Final = 10_000  # log entries; a replica this far behind needs seconds
 
 
 _QUORUM_LOSS_TEXT: Final = (
-    "Quorum loss: most replicas have lost or discarded their data. Stop all replicas and compare "
-    "their data directories"
+    "Quorum loss: most replicas have lost or discarded their data. Stop all replicas, and compare "
+    "every replica's data directory on one machine"
 )
-_RECOVER_COMMAND: Final = "raftcoord recover --data-dir DIR --data-dir DIR"
+_RECOVER_COMMAND: Final = "raftcoord recover --data-dir DIR1 --data-dir DIR2 ..."
 _LOCAL_RESTART_HINT: Final = ". `raftcoord up` restarts it automatically; with a `LocalCluster`, call `heal`"
 _PERMISSIVE_TEXT: Final = "Authentication is permissive: clients without a token are admitted and recorded."
 _CONFIG_PATH: Final = "/etc/raftcoord.toml"  # the path that the manual uses
@@ -214,7 +214,7 @@ def _iter_problems(summary: dict[str, Any], commands: CommandFormatter) -> Itera
         )
     elif summary["store_bytes_max"] and summary["store_bytes"] > 0.8 * summary["store_bytes_max"]:
         yield Problem("The store is more than 80 % full", False, commands("ls"))
-    if summary["upgrade"] and _support_same_version(rows):
+    if summary["upgrade"] and summary["leader"] is not None and _support_same_version(rows):
         text = "All replicas run a new release. Finalize the upgrade"
         yield Problem(text, False, commands("upgrade"), is_advisory=True)
 

@@ -261,6 +261,20 @@ async def lone_restarted_replica(
             yield alone, token
 
 
+async def test_status_during_quorum_loss_ignores_replicas_without_data(tmp_path: Path) -> None:
+    async with lone_restarted_replica(tmp_path, has_snapshot=False) as (alone, _):
+        address = alone.config.listen
+        intact = (await asyncio.to_thread(Admin(address, secret=SECRET).statuses))[address]
+    wiped = {**intact, "last_index": 1, "formed": False}
+    repaired = {**intact, "last_index": 1}
+    with_old_snapshot = {**intact, "last_index": 2, "applied_index": 2, "snapshot_index": 2}
+    for statuses in ([wiped, intact], [repaired, intact], [with_old_snapshot, intact], [repaired, wiped]):
+        answers = {f"host{number}:7400": each for number, each in enumerate(statuses)}
+        summary = summarize_all(answers)
+        assert (summary["is_applied"], summary["cluster_version"], summary["upgrade"]) == (False, None, None)
+        assert not any("Finalize" in text for text in problem_texts(answers))
+
+
 async def test_leaderless_replica_shows_missing_peers_only_with_cluster_secret(tmp_path: Path) -> None:
     async with lone_restarted_replica(tmp_path, has_snapshot=False) as (alone, token):
         address, name = alone.config.listen, alone.config.name
