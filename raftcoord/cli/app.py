@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import sys
 from collections.abc import Iterator, Mapping
 from importlib import import_module
@@ -13,10 +12,9 @@ import click
 
 from raftcoord.cli import resume_gc
 from raftcoord.cli.exits import EXPECTED_ERRORS, report_error
-from raftcoord.cli.options import AliasedGroup
+from raftcoord.cli.options import AliasedGroup, token_file_option
 from raftcoord.cli.output import escape_unencodable_output, replace_closed_streams
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT, NAMESPACE_ENVIRONMENT
-from raftcoord.client.token_source import TOKEN_ENVIRONMENT, TOKEN_FILE_ENVIRONMENT
 from raftcoord.version import __version__
 
 EPILOG = """\b
@@ -125,18 +123,11 @@ class _SectionedGroup(AliasedGroup):
 @click.option(
     "--namespace", metavar="TEXT", help=f"Namespace for object names. Overrides {NAMESPACE_ENVIRONMENT}."
 )
-@click.option(
-    "--token-file",
-    metavar="FILE",
-    help=f"Read the access token from FILE.  [env: {TOKEN_FILE_ENVIRONMENT}]",
-)
+@token_file_option(hidden=False)
 @click.version_option(__version__, message="raftcoord %(version)s")
-def cli(address: str | None, namespace: str | None, token_file: str | None) -> None:
+def cli(address: str | None, namespace: str | None) -> None:
     """Distributed locks, work queues, pub/sub and shared state, replicated with Raft."""
     resume_gc()  # click imports the subcommand before it calls this function
-    if token_file is not None:  # through the environment, so that child processes inherit it
-        os.environ[TOKEN_FILE_ENVIRONMENT] = token_file
-        os.environ.pop(TOKEN_ENVIRONMENT, None)
 
 
 def run(arguments: list[str]) -> int:

@@ -12,6 +12,7 @@ Invariants:
      terminal. They are killed when the grace period ends.
   6. A signal that arrives after the command has exited does not affect what happens to the grant.
   7. Everything written to a captured standard error is passed through, even after this process has exited.
+  8. Capturing neither takes a terminal from the command, nor reorders two streams that go to the same file.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ class Grant(NamedTuple):
         release: called with the command's exit status. Raises LockLost if the grant was already lost.
         stdin: the command's standard input, or None to inherit it.
         stderr_tail: receives the end of the command's standard error before `release` is called. With None,
-            the command inherits standard error.
+            or on a terminal, the command inherits standard error.
     """
 
     environment: dict[str, str | bytes]
@@ -190,8 +191,8 @@ def run_while_held(
             # Keep handling signals during the release (invariant 6). An interrupted ack would requeue an item
             # that was already processed.
             with _handle_signals(guarded.forward_signal):
-                with _captured_stderr(grant.stderr_tail) as stderr:
-                    status = guarded.run(lost, kill_after, stderr)
+                with _captured_stderr(grant.stderr_tail) as output:
+                    status = guarded.run(lost, kill_after, output)
                 try:
                     grant.release(status)
                 except LockLost:
@@ -235,26 +236,43 @@ def _stdin_file(content: bytes | None) -> Iterator[IO[bytes] | None]:
         yield file
 
 
+class _Output(NamedTuple):
+    """The command's output descriptors. With None, it inherits the stream."""
+
+    stdout: int | None = None
+    stderr: int | None = None
+
+
+_INHERITED: Final = _Output()
+
+
 @contextlib.contextmanager
-def _captured_stderr(tail: bytearray | None) -> Iterator[int | None]:
-    """Yield a descriptor whose data is copied to standard error, and keep the end of that data in `tail`."""
-    if tail is None:
-        yield None
+def _captured_stderr(tail: bytearray | None) -> Iterator[_Output]:
+    """Yield descriptors whose data is copied to standard error, and keep the end of that data in `tail`."""
+    if tail is None or os.isatty(2):
+        yield _INHERITED
         return
+    is_merged = os.path.sameopenfile(1, 2) and not os.path.samestat(os.fstat(2), os.stat(os.devnull))
     (source, sink), (stopped, stop) = os.pipe(), os.pipe()
-    copier = threading.Thread(target=_copy_stderr, args=(source, stopped, tail), daemon=True)
+
+    def copy() -> None:
+        try:
+            _copy_stderr(source, stopped, tail, is_merged=is_merged)
+        finally:
+            os.close(source)
+
+    copier = threading.Thread(target=copy, daemon=True)
     copier.start()
     try:
-        yield sink
+        yield _Output(sink if is_merged else None, sink)
     finally:
         os.close(sink)
         os.close(stop)
         copier.join()
-        os.close(source)
         os.close(stopped)
 
 
-def _copy_stderr(source: int, stopped: int, tail: bytearray) -> None:
+def _copy_stderr(source: int, stopped: int, tail: bytearray, *, is_merged: bool) -> None:
     """Copy `source` to standard error until it ends, or until it is drained after `stopped` ends."""
     reads_left = 2  # after the stop: one for the remaining data, and one for the end of the file
     while reads_left:
@@ -265,10 +283,13 @@ def _copy_stderr(source: int, stopped: int, tail: bytearray) -> None:
             if not data:
                 return
             tail[:] = (tail + data)[-_STDERR_TAIL_BYTES:]
-            with contextlib.suppress(OSError):  # nothing reads it, which must not block the command
+            try:
                 while data:
                     select.select([], [2], [])  # the descriptor may be non-blocking
                     data = data[os.write(2, data) :]
+            except OSError:  # nothing reads it, which must not block the command
+                if is_merged:  # the command must notice that its standard output fails, as in `2>&1 | head`
+                    return
     # A descendant outlives the command. Without a reader, its next write would kill it with SIGPIPE.
     if sys.platform != "win32":
         actions = [(os.POSIX_SPAWN_DUP2, source, 0), (os.POSIX_SPAWN_DUP2, 2, 1)]
@@ -304,11 +325,11 @@ class _GuardedProcess:
         self._early_signals: list[int] = []
         self._was_signalled = False
 
-    def run(self, lost: _LossFlag, kill_after_s: float, stderr: int | None = None) -> int:
+    def run(self, lost: _LossFlag, kill_after_s: float, output: _Output = _INHERITED) -> int:
         """Run the command and return its exit status. Terminate it if the grant is lost."""
         lifeline = Lifeline(None)
         try:
-            process = self._start(lifeline, stderr)
+            process = self._start(lifeline, output)
             threading.Thread(target=self._wait_for_exit, args=(process, lost.changed), daemon=True).start()
             lost.changed.wait()
             if process.poll() is None:
@@ -335,12 +356,13 @@ class _GuardedProcess:
         self._was_signalled = True
         self._send_signal(signum)
 
-    def _start(self, lifeline: Lifeline, stderr: int | None) -> subprocess.Popen[bytes]:
+    def _start(self, lifeline: Lifeline, output: _Output) -> subprocess.Popen[bytes]:
         process = lifeline.start(
             self._command,
             env=self._environment,
             stdin=self._stdin,
-            stderr=stderr,
+            stdout=output.stdout,
+            stderr=output.stderr,
             process_group=0 if self._own_group else None,
         )
         self._process = process

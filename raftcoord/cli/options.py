@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -13,6 +14,7 @@ from raftcoord import Client
 from raftcoord.cli.exits import CommandError, Exit
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT, address_from_environment, parse_addresses
 from raftcoord.client.timeouts import parse_timeout
+from raftcoord.client.token_source import TOKEN_ENVIRONMENT, TOKEN_FILE_ENVIRONMENT
 
 CONNECT_TIMEOUT_S: Final = 5.0
 _NUMBER: Final = re.compile(r"-[0-9]+(\.[0-9]+)?([eE][+-]?[0-9]+)?")  # a negative JSON number
@@ -107,12 +109,33 @@ def _override_address(context: click.Context, parameter: click.Parameter, addres
         context.find_root().params["address"] = address
 
 
-address_option: Final = click.option(  # read by `cluster_addresses`
-    "--address",
-    metavar="HOST:PORT,…",
-    help=f"Comma-separated replica addresses.  [env: {ADDRESS_ENVIRONMENT}]",
-    expose_value=False,
-    callback=_override_address,
+def _use_token_file(context: click.Context, parameter: click.Parameter, file: str | None) -> None:
+    if file is not None:  # through the environment, so that child processes inherit it
+        os.environ[TOKEN_FILE_ENVIRONMENT] = file
+        os.environ.pop(TOKEN_ENVIRONMENT, None)
+
+
+def token_file_option(*, hidden: bool) -> Callable[[_F], _F]:
+    """Return the --token-file option. A subcommand's overrides the root command's."""
+    return click.option(
+        "--token-file",
+        metavar="FILE",
+        help=f"Read the access token from FILE.  [env: {TOKEN_FILE_ENVIRONMENT}]",
+        hidden=hidden,
+        expose_value=False,
+        callback=_use_token_file,
+    )
+
+
+address_option: Final = combine_options(  # for every command that connects to a cluster
+    click.option(  # read by `cluster_addresses`
+        "--address",
+        metavar="HOST:PORT,…",
+        help=f"Comma-separated replica addresses.  [env: {ADDRESS_ENVIRONMENT}]",
+        expose_value=False,
+        callback=_override_address,
+    ),
+    token_file_option(hidden=True),
 )
 wait_options: Final = combine_options(  # with neither option, a command does not wait
     click.option(

@@ -13,13 +13,22 @@ import codecs
 import os
 import select
 import sys
+from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import click
 
 from raftcoord.cli.options import combine_options
-from raftcoord.cli.values import BrokenJson, is_meant_as_json, open_brackets, parse_document, parse_value
+from raftcoord.cli.values import (
+    BrokenJson,
+    is_comment,
+    is_meant_as_json,
+    json_or_text,
+    open_brackets,
+    parse_document,
+    warn_about_text,
+)
 from raftcoord.protocol.errors import ValueTooLarge
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX
 from raftcoord.protocol.values import VALUE_BYTES_MAX, pack_value
@@ -29,6 +38,7 @@ STDIN: Final = 0
 _BOM: Final = "\ufeff"
 _CHUNK_BYTES: Final = 1024 * 1024
 _BURST_BYTES: Final = 3 * VALUE_BYTES_MAX  # may double when serialized, and must fit in a frame
+_WARNINGS_MAX: Final = 10  # further lines that are not valid JSON get no warning
 _PAUSE_S: Final = 0.1  # a pause of this length ends a burst
 
 
@@ -121,59 +131,92 @@ def put_lines(
 
 
 class _ValueParser:
-    """Turns lines into values. A JSON document may span lines and bursts."""
+    """Turns lines into values. A JSON document may span lines and bursts; a broken one is read by line."""
 
     def __init__(self, *, raw: bool) -> None:
         self._raw = raw
-        self._document: list[str] = []  # the lines of an unfinished document
-        self._first_line = 0
+        self._unread: deque[tuple[int, str]] = deque()
+        self._document: list[tuple[int, str]] = []  # the lines of an unfinished document
         self._depth = 0
+        self._comment_line = 0  # the number of the previous line, if that is a comment
         self._is_after_document = False
+        self._warnings = 0
 
     def parse(self, lines: list[tuple[int, str]], *, is_last: bool) -> list[tuple[int, Any]]:
         """Return the values that end in this burst, each with the number of its last line."""
-        values = [(number, value) for number, line in lines for value in self._add_line(line, number)]
-        if self._document:
-            self._check_unfinished(is_last=is_last)
-        return values
+        if self._raw:
+            return [(number, _storable(line, number)) for number, line in lines]
+        values: list[tuple[int, Any]] = []
+        self._unread.extend(lines)
+        while True:
+            while self._unread:
+                values += self._add_line(*self._unread.popleft())
+            if self._document:  # its brackets may never close, and a stream may never end
+                values += self._read_document(may_continue=not is_last)
+            if not self._unread:
+                return values
 
-    def _add_line(self, line: str, number: int) -> Iterator[Any]:
+    def _add_line(self, number: int, line: str) -> list[tuple[int, Any]]:
         if not self._document:
-            if not (self._raw or line.strip()):
-                return
+            if not line.strip():
+                return []
             is_stray_bracket = self._is_after_document and line.strip() in ("}", "]")
-            self._first_line, self._depth, self._is_after_document = number, 0, False
-            if self._raw or not (is_meant_as_json(line) or is_stray_bracket):
-                yield self._storable(parse_value(line, raw=self._raw))
-                return
-        self._document.append(line)
+            self._depth, self._is_after_document = 0, False
+            if not (is_meant_as_json(line) or is_stray_bracket):
+                self._comment_line = number if is_comment(line) else 0
+                return [(number, _storable(json_or_text(line), number))]
+            if self._comment_line:
+                where, self._comment_line = f"line {self._comment_line} of standard input", 0
+                self._warn(f"{where} is a comment, which JSON does not allow", "it is a value of its own")
+        self._document.append((number, line))
         self._depth += open_brackets(line)
-        if self._depth <= 0:
-            yield self._storable(self._parse_document())
-            self._document, self._is_after_document = [], number > self._first_line
+        # Checking whenever the length doubles keeps the work linear, however many brackets stay open.
+        if self._depth <= 0 or len(self._document).bit_count() == 1:
+            return self._read_document(may_continue=self._depth > 0)
+        return []
 
-    def _parse_document(self) -> Any:
-        return parse_document("\n".join(self._document), "standard input", self._first_line)
-
-    def _check_unfinished(self, *, is_last: bool) -> None:
-        """Refuse a broken document now: its brackets may never close, and a stream may never end."""
+    def _read_document(self, *, may_continue: bool) -> list[tuple[int, Any]]:
+        """Return the document, nothing if it is unfinished, or its lines up to the error if it is broken."""
+        lines, first = self._document, self._document[0][0]
+        text = "\n".join(line for _, line in lines)
         try:
-            self._parse_document()
+            value = parse_document(text, "standard input", first)
         except BrokenJson as error:
-            if is_last or not error.is_incomplete:
-                raise
-        if sum(map(len, self._document)) > _BURST_BYTES:
-            raise click.UsageError(
-                f"the JSON document on line {self._first_line} of standard input exceeds the limit of "
-                f"{_BURST_BYTES:,} characters; to split an array into values, use `jq -c '.[]'`"
-            )
+            if not (may_continue and error.is_incomplete):
+                return self._split_document(error)
+            if len(text) > _BURST_BYTES + len(lines):
+                raise click.UsageError(
+                    f"the JSON document on line {first} of standard input exceeds the limit of "
+                    f"{_BURST_BYTES:,} characters; to split an array into values, use `jq -c '.[]'`"
+                ) from None
+            return []
+        self._document, self._is_after_document = [], len(lines) > 1
+        return [(lines[-1][0], _storable(value, first))]
 
-    def _storable(self, value: Any) -> Any:
-        try:
-            pack_value(value)
-        except (TypeError, ValueError) as error:
-            raise click.UsageError(f"line {self._first_line} of standard input: {error}") from None
-        return value
+    def _split_document(self, error: BrokenJson) -> list[tuple[int, Any]]:
+        lines, self._document = self._document, []
+        first = lines[0][0]
+        self._warn(str(error), f"line {first} is read as text")
+        count = max(1, error.line - first)  # the line with the error may start the next document
+        self._unread.extendleft(reversed(lines[count:]))
+        return [
+            (number, _storable(json_or_text(line), number)) for number, line in lines[:count] if line.strip()
+        ]
+
+    def _warn(self, problem: str, result: str) -> None:
+        self._warnings += 1
+        if self._warnings < _WARNINGS_MAX:
+            warn_about_text(problem, result)
+        elif self._warnings == _WARNINGS_MAX:
+            warn_about_text(problem, f"{result} (further warnings are omitted)")
+
+
+def _storable(value: Any, line_number: int) -> Any:
+    try:
+        pack_value(value)
+    except (TypeError, ValueError) as error:
+        raise click.UsageError(f"line {line_number} of standard input: {error}") from None
+    return value
 
 
 def _read_lines(encoding: str | None) -> Iterator[tuple[list[tuple[int, str]], bool]]:

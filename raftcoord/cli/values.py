@@ -1,9 +1,9 @@
 """Converts between stored values and CLI text: JSON by default, plain text with --raw.
 
 Invariants:
-  1. Text that starts with `{"` or `[{`, or with a bracket alone on its line, is never stored as a string
-     unless --raw is given.
-  2. Any other text may be a string, such as `[INFO] up`, `["draft"] a.txt` or `[1, 2) is a range`.
+  1. Text that is not valid JSON is a string. Without --raw, there is a warning if it starts with `{"` or
+     `[{`, or with a bracket alone on its line, even after comments, and if it is empty.
+  2. Other text gets no warning, such as `[INFO] up`, `["draft"] a.txt` or `[1, 2) is a range`.
 """
 
 from __future__ import annotations
@@ -13,29 +13,36 @@ import re
 import sys
 from typing import Any, Final
 
-import click
-
+from raftcoord.cli.output import echo_best_effort
 from raftcoord.console.texts import json_text, parse_json
 
 _START: Final = re.compile(r'\s*(?:\{\s*"|\[\s*\{|[{\[][ \t]*(?:[\r\n]|\Z))')
+_COMMENTS: Final = re.compile(r"(?:\s*+(?:(?://|#)[^\r\n]*|/\*.*?\*/))++", re.DOTALL)
 _STRING: Final = r'"[^"\\]*(?:\\.[^"\\]*)*"?'
 _STRINGS: Final = re.compile(_STRING)
 _TOKENS: Final = re.compile(_STRING + r"|(?P<word>[-+.\w]+)")
 
 
-class BrokenJson(click.UsageError):
+class BrokenJson(ValueError):
     """Input that is meant as JSON cannot be parsed.
 
     Attributes:
         is_incomplete: whether more input could make it valid.
+        line: the number of the line with the error.
     """
 
     is_incomplete = False
+    line = 0
 
 
 def is_meant_as_json(text: str) -> bool:
-    """Return whether `text` must be valid JSON (invariant 1)."""
+    """Return whether `text` starts like a JSON document (invariant 1)."""
     return _START.match(text) is not None
+
+
+def is_comment(line: str) -> bool:
+    """Return whether a line is a comment, or the end of one, in a dialect of JSON."""
+    return _COMMENTS.match(line) is not None or line.rstrip().endswith("*/")
 
 
 def open_brackets(line: str) -> int:
@@ -58,15 +65,13 @@ def parse_document(text: str, source: str, first_line: int = 1) -> Any:
     except ValueError as error:
         reason, offset = str(error), _offset_of_bad_number(text)
     except RecursionError:
-        reason, offset = "Nested too deeply", 0
+        reason, offset = "Nested too deeply", len(text.rstrip()) - 1
     end = len(text.rstrip())
     if offset >= end:
         reason, offset = f"the document that starts on line {first_line} is incomplete", end
     line, column = first_line + text.count("\n", 0, offset), offset - text.rfind("\n", 0, offset)
-    broken = BrokenJson(
-        f"{source} is not valid JSON at line {line}, column {column} ({reason}); fix it, or pass --raw to "
-        "read it as text"
-    )
+    broken = BrokenJson(f"{source} is not valid JSON at line {line}, column {column} ({reason})")
+    broken.line = line
     broken.is_incomplete = offset == end
     raise broken
 
@@ -81,20 +86,41 @@ def _offset_of_bad_number(text: str) -> int:
     return 0
 
 
-def parse_value(text: str, *, raw: bool, source: str = "the value") -> Any:
-    """Parse an argument as JSON. Return it unchanged if `raw` is set, or if it is not meant as JSON.
-
-    Raises:
-        BrokenJson: the text is plainly meant as JSON, but is invalid. The message calls it `source`.
-    """
-    if raw:
-        return text
-    if is_meant_as_json(text):
-        return parse_document(text, source)
+def json_or_text(text: str) -> Any:
+    """Parse text as JSON. Return it unchanged if it is not valid JSON."""
     try:
         return parse_json(text)
     except (ValueError, RecursionError):
         return text
+
+
+def text_problem(text: str, source: str) -> str:
+    """Return why text that is not valid JSON looks like a mistake, or "" if it does not (invariant 1)."""
+    if not text.strip():
+        return f"{source} is empty"
+    if (comments := _COMMENTS.match(text)) and is_meant_as_json(text[comments.end() :]):
+        return f"{source} starts with a comment, which JSON does not allow"
+    if is_meant_as_json(text):
+        try:
+            parse_document(text, source)
+        except BrokenJson as error:
+            return str(error)
+    return ""
+
+
+def warn_about_text(problem: str, result: str = "it is read as text") -> None:
+    """Warn that input is not read as the JSON that it seems to be."""
+    echo_best_effort(f"warning: {problem}, so {result}. If you mean text, pass --raw", sys.stderr)
+
+
+def parse_value(text: str, *, raw: bool) -> Any:
+    """Parse an argument as JSON. Return it unchanged if `raw` is set, or if it is not valid JSON."""
+    if raw:
+        return text
+    value = json_or_text(text)
+    if value == text and (problem := text_problem(text, "the value")):
+        warn_about_text(problem)
+    return value
 
 
 def format_value(value: Any, *, raw: bool) -> str | bytes:

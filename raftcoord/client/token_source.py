@@ -82,13 +82,18 @@ class TokenSource:
 def _read_token_file(path: str) -> str:
     try:
         with open(path, "rb") as file:
-            return decode_text(file.read(_TOKEN_BYTES_MAX))
+            text = decode_text(file.read(_TOKEN_BYTES_MAX))
     except OSError as error:
         raise ValueError(
             f"cannot read the token file {redact_tokens(repr(path))}: {error.strerror}"
         ) from None
     except ValueError as error:
         raise ValueError(f"cannot read a token from {redact_tokens(repr(path))}: the file {error}") from None
+    if not text.strip(_STRIP_CHARS):
+        raise ValueError(
+            f"the token file {redact_tokens(repr(path))} is empty: check the command that wrote it"
+        )
+    return text
 
 
 def _parse_from_source(source: str, text: str) -> Credential:

@@ -88,6 +88,33 @@ def test_cli_claim_records_exit_code_and_stderr_tail_of_failure(cli: Run, client
         assert claim.last_failure.details == "…" + stderr[-1022:-1]
 
 
+def test_cli_claim_keeps_merged_output_in_order_and_records_its_end(cluster, client, tmp_path):
+    jobs = Queue("merged", client=client, retry_delay=0)
+    jobs.put("item")
+    claim = [*CLI, "--address", cluster.address, "queue", "claim", "merged", "--"]
+    script = "for i in $(seq 50); do echo out $i; echo err $i >&2; done; exit 3"
+    with open(tmp_path / "log", "a") as log:
+        assert subprocess.call([*claim, "sh", "-c", script], stdout=log, stderr=log) == 3
+    assert (tmp_path / "log").read_text() == "".join(f"out {i}\nerr {i}\n" for i in range(1, 51))
+    assert str(next(jobs.items()).last_failure) == "exit code 3: err 50"
+    with subprocess.Popen(
+        [*claim, "seq", "5000000"], stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+    ) as process:
+        process.stdout.close()
+        assert process.wait(60) == 128 + signal.SIGPIPE
+
+
+def test_cli_claim_leaves_terminal_to_command_and_items_shows_failure_there(cluster, client):
+    Queue("terminal", client=client, retry_delay=0).put("item")
+    queue = [*CLI, "--address", cluster.address, "queue"]
+    master, slave = os.openpty()
+    with open(master, "rb") as screen, open(slave, "wb") as terminal:
+        claim = [*queue, "claim", "terminal", "--", "sh", "-c", "test -t 1 && test -t 2 && exit 7"]
+        assert subprocess.call(claim, stdout=terminal, stderr=terminal) == 7
+        subprocess.check_call([*queue, "items", "terminal"], stdout=terminal)
+        assert screen.readline().endswith(b": exit code 7\r\n")
+
+
 def test_cli_claim_keeps_stderr_open_for_background_descendant(
     cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:

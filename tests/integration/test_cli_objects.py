@@ -96,7 +96,8 @@ def test_cli_queue_items_lists_without_consuming(cli: Run, client: Client) -> No
         claim.nack(0, reason="two\nlines\x1b[31m")
     source.put("later", delay="10m")
     assert cli("queue", "items", "shown").out == '"bad"\n"a\\u001b[31m"\n"later"  due in 9 min\n'
-    letters = cli("queue", "items", "shown", "--dead-letters")
+    assert "failed" not in cli("queue", "items", "shown", "--dead-letters").out
+    letters = cli("queue", "items", "shown", "--dead-letters", "--details")
     value, _, failure = letters.out.partition("  failed ")
     assert value == '"urgent"  priority 2  headers {"from": "web"}'
     assert failure.endswith(" ago on tester: two\\nlines\\u001b[31m\n")

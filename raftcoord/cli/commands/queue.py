@@ -102,8 +102,7 @@ To see why items failed, and to retry them:
 def queue() -> None:
     """Enqueue, consume and manage work queue items.
 
-    Values are parsed as JSON. Broken JSON that starts with {", [{ or a bracket on its own line is
-    refused. Anything else is text.
+    Values are parsed as JSON. Anything else is text, with a warning if it looks like broken JSON.
     """
 
 
@@ -251,7 +250,8 @@ def claim(
     so the command should be idempotent.
 
     A failed item remembers the exit code and the end of the command's standard error, which `raftcoord queue
-    items` shows. Standard error is passed through a pipe, unless RAFTCOORD_RECORD_FAILURES=0 turns this off.
+    items` shows. After 2>&1, that includes standard output. Nothing is captured from a terminal, or with
+    RAFTCOORD_RECORD_FAILURES=0.
 
     --retry-delay, --max-deliveries and --dead-letters are stored with the queue. The first client to pass one
     sets it; change it with `raftcoord queue configure`.
@@ -359,7 +359,7 @@ Examples:
 @click.option("--limit", type=click.IntRange(min=1), help="Maximum number of items to list.")
 @click.option("--dead-letters", is_flag=True, help="List the queue's dead letters instead.")
 @click.option("--delayed", is_flag=True, help="List only delayed items.")
-@click.option("--details", is_flag=True, help="Also print each failure's traceback or standard error.")
+@click.option("--details", is_flag=True, help="Print each failure, with its traceback or standard error.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 @address_option
 def items(
@@ -368,7 +368,7 @@ def items(
     """List waiting items or dead letters, and why they failed.
 
     Items are listed in delivery order, with delayed items last, and are not removed. Claimed items are not
-    listed.
+    listed. Failures are shown on a terminal, and with --details or --json.
     """
     with connected_client() as client:
         source = _dead_letters_of(client, name) if dead_letters else Queue(name, client=client)
@@ -384,7 +384,7 @@ def items(
 
 def _item_text(item: QueueItem, *, details: bool) -> str:
     line, failure = "  ".join([json_text(item.plain), *item_notes(item)]), item.last_failure
-    if failure is None:
+    if failure is None or not (details or sys.stdout.isatty()):
         return line
     line += f"  {failure_origin(failure)}: {escape_controls(str(failure))}"
     return f"{line}\n{textwrap.indent(failure.details, '    ')}" if details and failure.details else line

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Any
 
 import click
@@ -17,10 +16,10 @@ from raftcoord.cli.options import (
     connected_client,
     wait_options,
 )
-from raftcoord.cli.output import echo, echo_best_effort
+from raftcoord.cli.output import echo
 from raftcoord.cli.pipe_reader import PipeReader
 from raftcoord.cli.stdin_lines import encoding_option, read_text
-from raftcoord.cli.values import parse_value, print_value
+from raftcoord.cli.values import is_meant_as_json, json_or_text, print_value, text_problem, warn_about_text
 from raftcoord.console.texts import json_text
 from raftcoord.objects.variable.handle import UNSET, Versioned
 from raftcoord.objects.variable.handle import Variable as AsyncVariable
@@ -33,8 +32,7 @@ _RAW_IN = click.option("--raw", is_flag=True, help="Store the value as text, wit
 def variable() -> None:
     """Read, write and watch shared variables.
 
-    Values are parsed as JSON. Broken JSON that starts with {", [{ or a bracket on its own line is
-    refused. Anything else is text.
+    Values are parsed as JSON. Anything else is text, with a warning if it looks like broken JSON.
     """
 
 
@@ -73,19 +71,27 @@ def set_(name: str, value: str | None, ttl: float | None, raw: bool, encoding: s
     """Set a variable.
 
     If VALUE is -, it is read from standard input. The next write, by any client, cancels --ttl.
+    Broken JSON replaces a stored dict or list only with --raw.
     """
     text = read_text(encoding) if value is None else value
-    parsed = parse_value(text, raw=raw, source="standard input" if value is None else "the value")
+    parsed = text if raw else json_or_text(text)
     with connected_client() as client:
         handle = Variable[Any](name, client=client)
-        replaced = _container_type(handle) if parsed == text and not raw else None
+        if parsed == text and not raw:
+            _check_text(handle, text, "standard input" if value is None else "the value")
         handle.set(parsed, ttl=ttl)
-    if replaced:
-        echo_best_effort(
-            f"warning: variable {name!r} was a {replaced} and is now a string, because the value is not "
-            "valid JSON. If that is intended, --raw silences this warning",
-            sys.stderr,
-        )
+
+
+def _check_text(handle: Variable[Any], text: str, source: str) -> None:
+    """Warn about text that looks like a mistake. Refuse broken JSON that would replace a dict or list."""
+    problem, stored = text_problem(text, source), _container_type(handle)
+    replaced = f"the {stored} in variable {handle.name!r}"
+    if stored and is_meant_as_json(text):
+        raise click.UsageError(f"{problem}; fix it, or pass --raw to replace {replaced} with text")
+    if stored:
+        warn_about_text(problem or f"{source} is not valid JSON", f"a string replaces {replaced}")
+    elif problem:
+        warn_about_text(problem)
 
 
 def _container_type(handle: Variable[Any]) -> str | None:
@@ -109,7 +115,7 @@ def add(name: str, value: str | None, ttl: float | None) -> None:
 
     An unset variable counts as 0.
     """
-    number = parse_value(value or "", raw=False)
+    number = json_or_text(value or "")
     with connected_client() as client:
         print_value(Variable(name, client=client).add(number, ttl=ttl), raw=False)
 

@@ -48,6 +48,11 @@ _FOREIGN_ENVIRONMENT: Final = (  # used by clients, or set for commands that the
     *(f"RAFTCOORD_{kind}_" for kind in ("LOCK", "MULTILOCK", "QUEUE", "RWLOCK", "SEMAPHORE")),
 )
 _MAY_BE_EMPTY: Final = ("ops_listen",)
+_SECRET_FILE_MISTAKES: Final = {
+    "quotes": r"""\A["'`\u201c\u2018].*["'`\u201d\u2019]\Z""",
+    "a comment": r"(?:\A|\s)#",
+    "a NAME= prefix": r"(?:\A|\n)(?:export\s+)?[A-Za-z_]\w*\s*=\s*[^=\s]",  # not the padding of Base64
+}
 _FILE_SUFFIX: Final = "_FILE"  # RAFTCOORD_X_FILE names a file that contains the value of X
 _VALUE_BYTES_MAX: Final = 64 * 1024
 _ANY_PORT: Final = ":0"
@@ -257,7 +262,7 @@ def _allocate_free_ports(config: ServerConfig) -> dict[str, str]:
 
 
 def _merge_environment(values: dict[str, Any], environment: Mapping[str, str]) -> list[str]:
-    """Merge environment variables into `values`, and return warnings about ignored variables."""
+    """Merge environment variables into `values`, and return warnings about likely mistakes."""
     by_name = {ENVIRONMENT_PREFIX + "_".join(path).upper(): path for path in _TEXT_SETTINGS}
     warnings = []
     for name, text in environment.items():
@@ -265,7 +270,10 @@ def _merge_environment(values: dict[str, Any], environment: Mapping[str, str]) -
             continue
         path = by_name.get(name)
         if path is None and (path := by_name.get(name.removesuffix(_FILE_SUFFIX))):
-            text = _read_value_file(name, text, is_secret=path[-1].startswith("secret"))
+            is_secret = path[-1].startswith("secret")
+            text = _read_value_file(name, text, is_secret=is_secret)
+            if is_secret:
+                warnings += _secret_file_warnings(name, text.removeprefix(BOM))
         if _is_empty(text) and (path or name == _PEERS_VARIABLE) and path != _MAY_BE_EMPTY:
             warnings.append(f"{name}: ignored because it is empty")
             continue
@@ -276,6 +284,16 @@ def _merge_environment(values: dict[str, Any], environment: Mapping[str, str]) -
         else:
             warnings.append(f"{name}: ignored because there is no such setting")
     return warnings
+
+
+def _secret_file_warnings(name: str, secret: str) -> list[str]:
+    """Warn about text around a secret. Stripping it would lock out the replicas that use all of it."""
+    return [
+        f"{name}: the file seems to contain {what}, but all of its text is the secret. Give every replica "
+        "the same text, or rotate the secret with `secret_old`"
+        for what, pattern in _SECRET_FILE_MISTAKES.items()
+        if re.search(pattern, secret)
+    ]
 
 
 def _read_value_file(name: str, path: str, *, is_secret: bool) -> str:

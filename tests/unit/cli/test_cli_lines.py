@@ -80,16 +80,6 @@ def test_stdin_lines_decode_any_encoding_and_line_ending(
             r"line 3 .* not valid utf-8: byte 0xe9 after 'caf'; .* --encoding latin-1",
         ),
         (b"1\r2\rcaf\xe9\r", None, "line 3 .* after 'caf'"),
-        (b'1\n\n{"id": 7},\n', None, r"not valid JSON at line 3, column 10 \(Extra data\).* --raw"),
-        (b"1\r [ {}, 2\r", None, "line 2, column 9 .* incomplete"),
-        (b'{"unfinished\n', None, r"line 1, column 2 \(Unterminated string\)"),
-        (b'{"a": NaN}\n', None, r"line 1, column 7 \(NaN"),
-        (b'1\n{\n  "NaN": 1,\n  "b": 1e999\n}\n', None, "line 4, column 8 .* out of range"),
-        (b'1\n{\n  "a": 1\n  "b": 2\n}\n', None, "line 4, column 3"),
-        (b"1\n[\n  1,\n\n", None, "line 3, column 5 .* starts on line 2 is incomplete"),
-        (b'{\n  "a": 1\n}\n}\n', None, "line 4, column 1"),
-        (b"{\n", None, "line 1, column 2 .* incomplete"),
-        (b'{"a":' * 100_000, None, "not valid JSON at line 1"),
         (b"1\ncaf\xc3", None, "line 2 .* not valid utf-8"),
         ("1\n2\n".encode("utf-16-le"), None, "line 1 .* NUL byte; .* --encoding utf-16-le"),
         (b"1\n\xe9", "ascii", r"line 2 .* not valid ascii: byte 0xe9 after ''$"),
@@ -197,16 +187,51 @@ def test_multiline_json_on_stdin_is_parsed_as_one_value(
     assert values_of(raw=True) == text.splitlines()
 
 
-def test_truncated_json_on_stdin_is_rejected_without_waiting_for_eof(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("burst_bytes", [1, 1000])
+@pytest.mark.parametrize(
+    ("data", "values", "warning"),
+    [
+        (b"{\n", ["{"], "line 1, column 2"),
+        (b'1\n\n{"id": 7},\n', [1, '{"id": 7},'], "line 3, column 10"),
+        (b'{"a": NaN}\n', ['{"a": NaN}'], "line 1, column 7"),
+        (b"up\n{\n\nadmin off\n}\n2", ["up", "{", "admin off", "}", 2], "line 4, column 1"),
+        (b'{\n{\n"a": 1\n}\n', ["{", {"a": 1}], "line 2, column 1"),
+        (b'{"a":\n{"a": 2}\n{"a": 3}\n', ['{"a":', {"a": 2}, {"a": 3}], "line 1 is read as text"),
+        (b"[\n1,\n\n", ["[", "1,"], "incomplete"),
+        (b'{\n"a": 1\n}\n}\n', [{"a": 1}, "}"], "line 4, column 1"),
+        (b'// export\n{"a": 1}\n{"a": 2}', ["// export", {"a": 1}, {"a": 2}], "is a comment"),
+    ],
+)
+def test_broken_json_on_stdin_is_read_by_line_with_warning(
+    monkeypatch, capsys, burst_bytes, data, values, warning
+):
+    bursts = [(data[at : at + burst_bytes], False) for at in range(0, len(data), burst_bytes)]
+    monkeypatch.setattr(stdin_lines, "_read_bursts", lambda: iter([*bursts, (b"", True)]))
+    assert values_of() == values
+    [line] = capsys.readouterr().err.splitlines()
+    assert warning in line
+
+
+@pytest.mark.parametrize("line", ["{", "[", '{"a":'])
+def test_unclosed_brackets_on_stdin_cost_linear_work_and_few_warnings(feed, monkeypatch, capsys, line):
+    scanned = []
+    monkeypatch.setattr(stdin_lines, "open_brackets", lambda line: scanned.append(line) or 1)
+    feed(f"{line}\n".encode() * 3000)
+    assert values_of() == [line] * 3000
+    assert len(scanned) <= 3 * 3000
+    assert 1 <= len(capsys.readouterr().err.splitlines()) <= 10
+
+
+def test_truncated_json_on_stdin_does_not_hold_back_later_lines(monkeypatch: pytest.MonkeyPatch) -> None:
     def bursts() -> Iterator[tuple[bytes, bool]]:
         yield b'{\n"id": 1\n}\n{"id": 2\n', False
         yield b'{"id": 3}\n', False
-        pytest.fail("the command waited for more input")
+        assert put == [{"id": 1}, '{"id": 2', {"id": 3}]
+        yield b"", True
 
+    put: list[Any] = []
     monkeypatch.setattr(stdin_lines, "_read_bursts", bursts)
-    with pytest.raises(click.UsageError, match="line 5, column 1") as raised:
-        values_of()
-    assert raised.value.__notes__ == ["The first 3 lines were written"]
+    put_lines(put.extend, None, raw=False)
 
 
 def test_unterminated_json_on_stdin_is_rejected_at_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:

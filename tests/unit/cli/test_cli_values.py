@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import json
+import re
 import tomllib
 from decimal import Decimal
 from typing import Any
@@ -11,7 +12,7 @@ from uuid import UUID
 
 import pytest
 
-from raftcoord.cli.values import BrokenJson, parse_value
+from raftcoord.cli.values import parse_value
 from raftcoord.console.texts import jsonable
 from raftcoord.local.toml_text import toml_text
 
@@ -55,10 +56,26 @@ def test_cli_value_is_parsed_as_json_or_else_text(text: str, value: Any) -> None
         ("[{'a': 1}]", "line 1, column 3"),
     ],
 )
-def test_cli_rejects_malformed_json_value_with_position(text: str, place: str) -> None:
-    with pytest.raises(BrokenJson, match=f"the value is not valid JSON at {place} .* --raw"):
-        parse_value(text, raw=False)
+def test_cli_reads_malformed_json_as_text_and_warns_with_position(text, place, capsys):
     assert parse_value(text, raw=True) == text
+    assert not capsys.readouterr().err
+    assert parse_value(text, raw=False) == text
+    assert re.match(f"warning: the value is not valid JSON at {place} .* --raw", capsys.readouterr().err)
+
+
+@pytest.mark.parametrize(
+    ("text", "warns"),
+    [
+        ("", True),
+        ('// a\n# b\n{"a": 1}', True),
+        ("/* a\nb */ [\n1]", True),
+        ("# Title\ntext", False),
+        ('""', False),
+    ],
+)
+def test_cli_warns_about_empty_value_and_json_after_comment(text, warns, capsys):
+    parse_value(text, raw=False)
+    assert bool(capsys.readouterr().err) == warns
 
 
 @pytest.mark.parametrize(

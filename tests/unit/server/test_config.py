@@ -296,6 +296,25 @@ def test_secret_file_variable_reads_secret_from_file(tmp_path: Path) -> None:
     assert loaded.warnings == ("RAFTCOORD_SECRET_FILE: ignored because it is empty",)
 
 
+@pytest.mark.parametrize(
+    ("text", "mistake"),
+    [
+        ('"0f3a9c1d7e5b2468"', "quotes"),
+        ("# production\n0f3a9c1d7e5b2468", "a comment"),
+        ("0f3a9c1d7e5b2468 # production", "a comment"),
+        ("export RAFTCOORD_SECRET=0f3a9c1d7e5b2468", "NAME="),
+        ("a0f3a9c1d7e5b2468Q==", None),
+        ("0f3a9c#1d7e'5b2468", None),
+    ],
+)
+def test_secret_file_with_surrounding_text_warns_and_keeps_its_meaning(tmp_path, text, mistake):
+    (tmp_path / "secret").write_text(f"{text}\n")
+    loaded = parse(MINIMAL, {"RAFTCOORD_SECRET_FILE": str(tmp_path / "secret")})
+    assert loaded.config.secret == text
+    assert [mistake in warning for warning in loaded.warnings] == ([True] if mistake else [])
+    assert "0f3a9c" not in str(loaded.warnings)
+
+
 def test_repeated_join_flags_accumulate() -> None:
     flags = [*MINIMAL, "--peer", "a=host:7401", "--join", "h1:7401", "--join", "h2:7401, h3:7401"]
     assert parse(flags, {}).config.engine_config().join == ("h1:7401", "h2:7401", "h3:7401")
