@@ -20,7 +20,6 @@ from raftcoord import aio
 from raftcoord.client import fencing, forking, green
 from raftcoord.client.background import RETRYABLE_ERRORS, BackgroundRetry
 from raftcoord.client.logs import get_logger
-from raftcoord.objects.topic.operations import Publish
 from raftcoord.protocol.errors import ClientClosed, Overloaded, RaftcoordError
 from raftcoord.sync.exits import call_at_exit
 from raftcoord.sync.loop_thread import call, submit
@@ -38,7 +37,7 @@ class StoredPub(aio.Pub):
     """A publisher for messages that are already serialized."""
 
     async def publish(self, blobs: list[bytes]) -> None:
-        await self._call(Publish(self._key, *self._retention, blobs), None)
+        await self._publish(blobs, None)
 
 
 async def _until_done(future: concurrent.futures.Future[None]) -> None:

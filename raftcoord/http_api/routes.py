@@ -27,7 +27,7 @@ from raftcoord.objects.queue.options_handle import put_operation
 from raftcoord.objects.semaphore import operations as semaphore
 from raftcoord.objects.store import operations as store
 from raftcoord.objects.topic import operations as topic
-from raftcoord.objects.topic.handle import RETENTION_BYTES, RETENTION_COUNT
+from raftcoord.objects.topic.operations import RETENTION_BYTES, RETENTION_COUNT
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Duration, Operation

@@ -30,7 +30,7 @@ NOT_HERE = {
     *(ClaimLabelled, ClaimMany, Items),  # sent only to clusters before version 5
     TimeOfDay,  # sent only by clients that run a schedule in an older cluster, or beside a newer client
     ClientNames,  # sent only if an object has a holder or waiter at the moment it is listed
-    *(Append, CommitWithAppend),  # sent only by the HTTP gateway
+    *(Append, CommitWithAppend),  # sent only by the HTTP gateway, and to clusters of version 5
 }
 
 

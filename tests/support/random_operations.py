@@ -184,6 +184,8 @@ def any_value(kind: inspect.Type, choose: Choose) -> Any:
             return any_value(choose(types), choose)
         case inspect.StrType(min_length=length):
             return choose(["every 1000", "every 2000", "cron UTC 0 * * * *"]) if length else ""
+        case inspect.LiteralType(values=values):
+            return choose(values)
         case inspect.NoneType():
             return None
     raise AssertionError(f"unsupported field type: {kind}")

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import heapq
+import shlex
 import sys
 from collections import Counter
-from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeAlias
+from collections.abc import Iterable
+from itertools import compress
+from typing import Final
 
 import click
 
@@ -15,24 +19,17 @@ from raftcoord.admin.admin import Admin
 from raftcoord.cli.exits import CommandError
 from raftcoord.cli.operator import make_admin, operator_client, operator_options
 from raftcoord.cli.options import CONNECT_TIMEOUT_S, address_option, cluster_addresses, connected_client
-from raftcoord.cli.output import echo
+from raftcoord.cli.output import echo, echo_best_effort
+from raftcoord.cli.removal import DELETABLE_KINDS, delete_all, is_in_use, needs_upgrade
 from raftcoord.client.client_info import client_infos
 from raftcoord.client.deadline import Deadline
 from raftcoord.console.rows import clients_text, object_row
 from raftcoord.console.texts import count_text, duration_text, json_text, name_text, size_text
 from raftcoord.console.viewer import Viewer
-from raftcoord.objects.client.names_handle import KINDS
+from raftcoord.objects.client.names_handle import KINDS, NameListing, NameScope
 
-_DELETE_BATCH_SIZE: Final = 200
+_NAMES_SHOWN_MAX: Final = 10
 _CONTENTS: Final = {"queue": "item", "topic": "message"}
-_Delete: TypeAlias = "Callable[[Any, aio.Client], Coroutine[Any, Any, Any]]"
-_DELETE: Final[dict[str, _Delete]] = {  # locks and barriers end with their clients' sessions
-    "variable": lambda name, client: aio.Variable(name, client=client).delete(),
-    "queue": lambda name, client: aio.Queue(name, client=client).close(),
-    "topic": lambda name, client: aio.Pub(name, client=client).delete(),
-    "event": lambda name, client: aio.Event(name, client=client).clear(),
-    "schedule": lambda name, client: aio.Schedule(name, client=client).stop(),
-}
 
 
 @click.command(epilog="\b\nExamples:\n  raftcoord ls\n  raftcoord ls workers/ --json | jq -r .name")
@@ -49,13 +46,32 @@ def ls(prefix: str, kind: str | None, values: bool, as_json: bool) -> None:
     """
     is_terminal = sys.stdout.isatty()  # scripts read the plain columns
     with connected_client() as client:
-        for number, info in enumerate(client.names(prefix, kind=kind, values=values)):
+        number = 0
+        for number, info in enumerate(client.names(prefix, kind=kind, values=values), 1):
             if as_json:
                 echo(json_text(object_row(info, values=values)))
                 continue
-            if is_terminal and not number:
+            if is_terminal and number == 1:
                 echo(f"{'kind':<9} {'size':>9}  name")
             echo(_format_object(info, values=values, is_terminal=is_terminal))
+        if not number and (hint := client.run(_namespace_hint(prefix, client.aio))):
+            echo_best_effort(f"raftcoord: found no objects with the prefix {prefix}; {hint}", sys.stderr)
+
+
+async def _namespace_hint(path: str, client: aio.Client) -> str:
+    """Return advice if `path` starts with a namespace that has matching objects, and otherwise ""."""
+    parts = path.split("/") if client.namespace is None else []
+    for count in range(1, len(parts) + 1):
+        namespace, rest = "/".join(parts[:count]), "/".join(parts[count:])
+        with contextlib.suppress(AccessDenied):
+            if (
+                namespace
+                and await NameListing(client, NameScope(namespace, rest), page_names_max=1).next_page()
+            ):
+                prefix = rest[: rest.rfind("/") + 1]
+                command = shlex.join(["raftcoord", "--namespace", namespace, "ls", *filter(None, [prefix])])
+                return f"{namespace} is a namespace, so list its objects with `{command}`"
+    return ""
 
 
 def _format_object(info: ObjectInfo, *, values: bool, is_terminal: bool) -> str:
@@ -84,14 +100,21 @@ Examples:
 )
 @click.argument("name", default="")
 @click.option("--prefix", default="", help="Delete all objects with this name prefix, such as workers/.")
-@click.option("--kind", type=click.Choice(list(_DELETE)), help="Delete only objects of this kind.")
+@click.option("--kind", type=click.Choice(DELETABLE_KINDS), help="Delete only objects of this kind.")
+@click.option(
+    "--force", is_flag=True, help="Also delete objects that are in use, which disrupts their clients."
+)
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @address_option
-def rm(name: str, prefix: str, kind: str | None, yes: bool) -> None:
+def rm(name: str, prefix: str, kind: str | None, force: bool, yes: bool) -> None:
     """Delete objects by name or prefix.
 
-    Deletes variables, queues, topics, events and schedules, after asking for confirmation. Other kinds of
-    objects are not affected: they are removed when their clients' sessions end, or through the Python API.
+    Deletes variables, queues, topics, events, schedules, semaphores and latches, after asking for
+    confirmation. Locks, barriers and rate limits are not affected.
+
+    Objects that are in use are kept and reported: service registrations, election values and other ephemeral
+    variables, semaphores with a lease, and latches with a waiter. Exits with 1 if nothing matches, or if the
+    object NAME was kept.
     """
     if bool(name) == bool(prefix):
         raise click.UsageError("pass either a NAME or a non-empty --prefix")
@@ -103,15 +126,64 @@ def rm(name: str, prefix: str, kind: str | None, yes: bool) -> None:
             if name
             else client.names(prefix, kind=kind)
         )
-        infos = [info for info in found if info.kind in _DELETE and kind in (None, info.kind)]
+        infos = [info for info in found if info.kind in DELETABLE_KINDS and kind in (None, info.kind)]
         if not infos:
-            raise CommandError(f"found no deletable objects {selection}; list objects with `raftcoord ls`")
-        counts = Counter(info.kind for info in infos)
-        what = ", ".join(count_text(count, object_kind) for object_kind, count in counts.items())
-        if not yes:
-            _confirm(f"Delete {what} {selection}?")
-        client.run(_delete_all(infos, client.aio))
-    echo(f"deleted {what}")
+            hint = (
+                client.run(_namespace_hint(name or prefix, client.aio)) or "list objects with `raftcoord ls`"
+            )
+            raise CommandError(f"found no deletable objects {selection}; {hint}")
+        chosen: list[ObjectInfo] = []
+        in_use: list[ObjectInfo] = []
+        unsupported: list[ObjectInfo] = []
+        for info in infos:
+            if not force and is_in_use(info):
+                in_use.append(info)
+            elif not force and needs_upgrade(info, client.aio):
+                unsupported.append(info)
+            else:
+                chosen.append(info)
+        if chosen and not yes:
+            _show_names(chosen)
+            _confirm(f"Delete {_kinds_text(chosen)} {selection}{_contents_text(chosen)}?")
+        gone = client.run(delete_all(chosen, client.aio, force=force))
+    in_use += [info for info, is_gone in zip(chosen, gone, strict=True) if not is_gone]
+    echo(f"deleted {_kinds_text(compress(chosen, gone)) or 'nothing'}")
+    _report_kept(in_use, "in use; stop the clients first, or pass --force")
+    _report_kept(
+        unsupported, "a safe delete needs cluster version 6; run `raftcoord upgrade`, or pass --force"
+    )
+    if name and not any(gone):
+        raise CommandError(f"{name} was not deleted")
+
+
+def _kinds_text(infos: Iterable[ObjectInfo]) -> str:
+    return ", ".join(count_text(count, kind) for kind, count in Counter(info.kind for info in infos).items())
+
+
+def _contents_text(infos: list[ObjectInfo]) -> str:
+    """Describe the items and messages that the objects contain, such as ", including 5 queue items"."""
+    totals = {kind: sum(info.length or 0 for info in infos if info.kind == kind) for kind in _CONTENTS}
+    texts = [count_text(total, f"{kind} {_CONTENTS[kind]}") for kind, total in totals.items() if total]
+    return f", including {' and '.join(texts)}" if texts else ""
+
+
+def _show_names(infos: list[ObjectInfo]) -> None:
+    """List a few objects on standard error, starting with the objects whose deletion does the most harm."""
+    for info in heapq.nlargest(_NAMES_SHOWN_MAX, infos, key=lambda info: (is_in_use(info), info.length or 0)):
+        line = f"  {info.kind:<9}  {name_text(info.name)}"
+        if info.kind in _CONTENTS:
+            line += f"  {count_text(info.length or 0, _CONTENTS[info.kind])}"
+        if clients := info.holders or info.waiters:
+            line += f"  used by {clients_text(clients)}"
+        echo_best_effort(line, sys.stderr)
+    if len(infos) > _NAMES_SHOWN_MAX:
+        echo_best_effort(f"  and {len(infos) - _NAMES_SHOWN_MAX:,} more", sys.stderr)
+
+
+def _report_kept(infos: list[ObjectInfo], reason: str) -> None:
+    if infos:
+        echo_best_effort(f"kept {_kinds_text(infos)}: {reason}", sys.stderr)
+        _show_names(infos)
 
 
 def _confirm(question: str) -> None:
@@ -124,12 +196,6 @@ def _confirm(question: str) -> None:
         raise CommandError(
             "nothing was deleted because it was not confirmed; pass --yes to skip the confirmation"
         ) from None
-
-
-async def _delete_all(infos: list[ObjectInfo], client: aio.Client) -> None:
-    for start in range(0, len(infos), _DELETE_BATCH_SIZE):
-        batch = infos[start : start + _DELETE_BATCH_SIZE]
-        await asyncio.gather(*(_DELETE[info.kind](info.name, client) for info in batch))
 
 
 @click.command(

@@ -22,8 +22,10 @@ from raftcoord.cli.pipe_reader import PipeReader
 from raftcoord.cli.stdin_lines import check_source, put_lines, stdin_options
 from raftcoord.cli.values import parse_value, print_value
 from raftcoord.console.texts import json_text
-from raftcoord.objects.topic.handle import RETENTION_BYTES, RETENTION_COUNT, START
+from raftcoord.objects.topic.handle import START
 from raftcoord.objects.topic.handle import Sub as AsyncSub
+from raftcoord.objects.topic.operations import RETENTION_BYTES, RETENTION_COUNT
+from raftcoord.objects.variable.handle import NOT_GIVEN
 
 
 @click.group(
@@ -59,26 +61,28 @@ Examples:
 @click.option(
     "--retain-count",
     type=click.IntRange(min=1),
-    default=RETENTION_COUNT,
-    show_default=True,
-    help="Maximum number of messages to retain.",
+    metavar="COUNT",
+    help=f"Maximum number of messages to retain.  [default: {RETENTION_COUNT}; only for a new topic]",
 )
 @click.option(
     "--retain-bytes",
     type=click.IntRange(min=1),
-    default=RETENTION_BYTES,
-    show_default=True,
-    help="Maximum total size of retained messages, in bytes.",
+    metavar="BYTES",
+    help=f"Maximum total size of retained messages.  [default: {RETENTION_BYTES}; only for a new topic]",
 )
-@click.option("--retain-for", type=Duration(), help="Maximum age of retained messages.  [default: no limit]")
+@click.option(
+    "--retain-for",
+    type=Duration(),
+    help="Maximum age of retained messages; 0 removes the limit.  [default: no limit; only for a new topic]",
+)
 @address_option
 def publish(
     name: str,
     messages: tuple[str, ...],
     stdin: bool,
     raw: bool,
-    retain_count: int,
-    retain_bytes: int,
+    retain_count: int | None,
+    retain_bytes: int | None,
     retain_for: float | None,
     encoding: str | None,
 ) -> None:
@@ -86,6 +90,8 @@ def publish(
 
     With --stdin, each line or indented JSON document is a message. Messages are published as they arrive, in
     atomic batches of up to 10,000.
+
+    The --retain options change the topic's limits for all publishers. An omitted limit stays unchanged.
     """
     check_source(messages, stdin)
     values = [parse_value(message, raw=raw) for message in messages]
@@ -95,7 +101,7 @@ def publish(
             client=client,
             retention_count=retain_count,
             retention_bytes=retain_bytes,
-            retention_age=retain_for,
+            retention_age=NOT_GIVEN if retain_for is None else retain_for or None,
         )
         if stdin:
             offsets: list[int] = []

@@ -14,7 +14,6 @@ from raftcoord.objects.client.transaction_handle import check_handle_type
 from raftcoord.objects.queue.handle import Queue
 from raftcoord.objects.queue.options_handle import ItemOptions, put_operation
 from raftcoord.objects.topic.handle import Pub
-from raftcoord.objects.topic.operations import Publish
 from raftcoord.objects.variable.handle import Variable, checked_number, parse_ttl_ms, set_operation
 from raftcoord.objects.variable.operations import Add, Delete
 from raftcoord.protocol.errors import RaftcoordError
@@ -107,7 +106,7 @@ def put_write(queue: Queue[T], value: T, item: ItemOptions) -> Write:
 
 
 def publish_write(topic: Pub[T], message: T) -> Write:
-    return Write(Publish(topic._key, *topic._retention, [topic._pack(message)]), topic)
+    return Write(topic._operation([topic._pack(message)]), topic)
 
 
 def add_write(variable: Variable[T], n: float, ttl: Timeout) -> Write:

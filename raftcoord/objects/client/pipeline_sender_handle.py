@@ -29,8 +29,15 @@ from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Handle
 from raftcoord.objects.queue.handle import Queue
 from raftcoord.objects.queue.operations import Put
-from raftcoord.objects.store.operations import PARTS_MAX, Change, Commit, CommitInOrder, target_of
-from raftcoord.objects.topic.operations import Publish
+from raftcoord.objects.store.operations import (
+    PARTS_MAX,
+    Change,
+    Commit,
+    CommitInOrder,
+    commit_type,
+    target_of,
+)
+from raftcoord.objects.topic.operations import Publish, PublishPartial, for_version
 from raftcoord.objects.variable.operations import Set
 from raftcoord.protocol.errors import Code, OutcomeUnknown
 from raftcoord.protocol.operation import Operation
@@ -192,25 +199,29 @@ class Backlog:
             while self._writes and self._error is None:
                 # Access by index: a deque iterator raises if another thread appends.
                 writes = map(self._writes.__getitem__, range(min(count_max, len(self._writes))))
-                operation, count = _coalesce(writes, self._client.cluster_version or 1)
+                operation, count = _coalesce(writes, self._client.cluster_version)
                 with fencing.fenced_by(self._writes[0].fences):
                     is_applied = await self._send(operation, self._writes[0], is_alone=count == 1)
                 if is_applied:
                     self._mark_done(count)
                     count_max = min(2 * count_max, REQUEST_WRITES_MAX)
                 else:
-                    count_max = count // 2
+                    count_max = max(1, count // 2)
         except Exception as error:
             self._error = self._error or error
 
     async def _send(self, operation: Operation[Any], first: Write, *, is_alone: bool) -> bool:
-        """Send one request. Return False if it is a batch that was rejected and must be split."""
+        """Send one request. Return False if it was rejected, and must be split or sent in an older format."""
         code, payload = await self._client.request(operation, self._timeout_s or None)
         if not code:
             return True
         # After STALE the outcome is unknown, so a resend could apply it twice.
         if not is_alone and code != Code.STALE:
             return False
+        if code in (Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION) and (
+            isinstance(operation, PublishPartial) and self._client._is_unsupported(PublishPartial)
+        ):
+            return False  # connecting has revealed the cluster version
         if code != Code.FULL:
             first.handle._raise_for_code(code, payload)
         await first.handle._call(replace(operation, wait=True), self._timeout_s)
@@ -228,8 +239,9 @@ class Backlog:
         self._notify_progress()
 
 
-def _coalesce(writes: Iterable[Write], version: int) -> tuple[Operation[Any], int]:
+def _coalesce(writes: Iterable[Write], known_version: int | None) -> tuple[Operation[Any], int]:
     """Batch as many leading writes as the cluster version allows. Return the operation and their count."""
+    version = known_version or 1
     runs: list[list[Any]] = []  # each run of mergeable writes becomes one change
     objects = set()
     size_bytes = 0
@@ -256,10 +268,12 @@ def _coalesce(writes: Iterable[Write], version: int) -> tuple[Operation[Any], in
             break
         objects.add(target_of(operation))
         runs.append([operation])
-    changes, count = [_merge(run) for run in runs], sum(map(len, runs))
+    changes, count = [for_version(_merge(run), known_version) for run in runs], sum(map(len, runs))
     if len(changes) == 1:
         return changes[0], count
-    return (CommitInOrder if version >= COMMIT_IN_ORDER_SINCE else Commit)([], changes), count
+    return commit_type(changes, CommitInOrder if version >= COMMIT_IN_ORDER_SINCE else Commit)(
+        [], changes
+    ), count
 
 
 def _can_merge(first: Any, operation: Any) -> bool:
@@ -278,6 +292,8 @@ def _merge(run: list[Any]) -> Any:
 
 
 def _fits_commit(operation: Any, version: int) -> bool:
+    if isinstance(operation, Publish):  # every version has a form of it
+        return version >= Commit.since
     if version < max(Commit.since, operation.since) or type(operation) not in _CHANGES:
         return False
     # On cluster version 2, a put that sets `maxsize` below the queue's length would be silently dropped.

@@ -43,11 +43,12 @@ from raftcoord.objects.store.operations import (
     Holds,
     Is,
     ReadTogether,
+    commit_type,
     has_duplicate_targets,
     target_of,
 )
 from raftcoord.objects.topic.handle import Pub
-from raftcoord.objects.topic.operations import Publish
+from raftcoord.objects.topic.operations import for_version
 from raftcoord.objects.variable import operations as variable_operations
 from raftcoord.objects.variable.handle import NOT_GIVEN, UNSET, Unset, Variable, checked_number, parse_ttl_ms
 from raftcoord.protocol.arithmetic import add_blobs
@@ -287,7 +288,7 @@ class Transaction:
     def publish(self, topic: Pub[T], message: T) -> None:
         """Publish a message to a topic."""
         check_handle_type(topic, "publish")
-        self._add_change(Publish(topic._key, *topic._retention, [topic._pack(message)]), topic)
+        self._add_change(topic._operation([topic._pack(message)]), topic)
 
     def set_event(self, occasion: Event) -> None:
         """Set an event."""
@@ -362,22 +363,22 @@ class Transaction:
         return False
 
     async def _send(self, session: ClientSession | None) -> tuple[int, Any]:
-        """Send the commit, falling back to the format of cluster version 2, and return the response."""
-        is_legacy = self._client._is_unsupported(CommitInOrder)
+        """Send the commit in a format that the cluster version has, and return the response."""
         conditions: list[Any] = [part.operation for part in self._conditions]
         while True:
-            if is_legacy:
+            version = self._client.cluster_version
+            self._changes = [
+                part._replace(operation=for_version(part.operation, version)) for part in self._changes
+            ]
+            if self._client._is_unsupported(CommitInOrder):
                 self._changes = _coalesce(self._changes)
             changes: list[Any] = [part.operation for part in self._changes]
-            needs_ordered_commit = has_duplicate_targets(changes) or any(
-                change.since > Commit.since for change in changes
-            )
-            operation = (CommitInOrder if needs_ordered_commit else Commit)(conditions, changes)
+            commit = commit_type(changes, CommitInOrder if has_duplicate_targets(changes) else Commit)
             timeout_s = self._deadline.left_s() or None
-            response = await self._client.request(operation, timeout_s, session=session)
-            if is_legacy or response[0] not in (Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION):
+            response = await self._client.request(commit(conditions, changes), timeout_s, session=session)
+            is_too_new = response[0] in (Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION)
+            if not is_too_new or version == self._client.cluster_version:
                 return response
-            is_legacy = True
 
     async def validate_reads(self) -> bool:
         """Return whether the reads were a consistent snapshot, so that the function's error stands."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Annotated, Any, ClassVar, Final, NamedTuple, TypeAlias
+from typing import Annotated, Any, ClassVar, Final, Literal, NamedTuple, TypeAlias
 
 from msgspec import Meta, Struct
 
@@ -207,6 +207,34 @@ class CommitWithAppend(CommitInOrder, tag=183):
     label: ClassVar[str] = "store_commit_with_append"
     since: ClassVar[int] = 5
     changes: Annotated[list[Change | topic.Append], Meta(max_length=PARTS_MAX)]
+
+
+class CommitWithPartial(Commit, tag=187):
+    """Like `store_commit_with_append`, but a publish may also omit some of the retention limits."""
+
+    since: ClassVar[int] = 6
+    repeated: ClassVar[tuple[type[Any], ...]] = CommitInOrder.repeated
+    changes: Annotated[list[Change | topic.Append | topic.PublishPartial], Meta(max_length=PARTS_MAX)]
+
+
+def commit_type(changes: Sequence[Change], oldest: type[Commit]) -> type[Commit]:
+    """Return the first commit operation, from `oldest` on, that allows the types of all these changes."""
+    since = max([oldest.since, *(change.since for change in changes)])
+    variants = Commit, CommitInOrder, CommitWithAppend, CommitWithPartial
+    return next(variant for variant in variants if variant.since >= since)
+
+
+class DeleteIdle(WriteOperation[bool], tag=188):
+    """Delete a variable, semaphore or latch unless it is in use. Returns whether it existed.
+
+    Fails with HELD if the variable is ephemeral, the semaphore has a lease, or the latch has a waiter.
+    """
+
+    label: ClassVar[str] = "store_delete_idle"
+    needs: ClassVar[Needs] = Needs.WRITE
+    since: ClassVar[int] = 6
+    name: Name
+    kind: Literal["variables", "semaphores", "latches"]
 
 
 ReserveWrite: TypeAlias = (

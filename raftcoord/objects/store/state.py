@@ -21,12 +21,14 @@ from typing import Any, Final, NoReturn
 
 from raftcoord.machine.context import TOO_MANY_HOLDS, Context
 from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, ObjectView
-from raftcoord.machine.outcome import BEHIND, OK, UPGRADE_NEEDED, Result
+from raftcoord.machine.outcome import BEHIND, HELD, OK, UPGRADE_NEEDED, Result
 from raftcoord.machine.revision_times import RevisionTimes
 from raftcoord.machine.session import Session
 from raftcoord.machine.snapshot import SnapshotObject
 from raftcoord.machine.wait_queue import Waiter
+from raftcoord.objects.latch import operations as latch
 from raftcoord.objects.queue.operations import Put
+from raftcoord.objects.semaphore import operations as semaphore
 from raftcoord.objects.store.listing import names_in_order
 from raftcoord.objects.store.operations import (
     PAGE_NAMES_MAX,
@@ -36,7 +38,9 @@ from raftcoord.objects.store.operations import (
     Commit,
     CommitInOrder,
     CommitWithAppend,
+    CommitWithPartial,
     Condition,
+    DeleteIdle,
     Entry,
     Find,
     Holds,
@@ -46,7 +50,7 @@ from raftcoord.objects.store.operations import (
     UseReserve,
 )
 from raftcoord.objects.topic.operations import Publish
-from raftcoord.objects.variable.operations import Set
+from raftcoord.objects.variable.operations import Delete, Set
 from raftcoord.objects.variable.packed import ValueComparator
 from raftcoord.objects.variable.state import Variables
 from raftcoord.protocol.errors import Code
@@ -56,6 +60,7 @@ from raftcoord.protocol.versions import DEFERRED_WAKEUPS_SINCE, TRANSACTION_VALU
 _ENTRIES_MAX: Final = 300  # per page, even if the request asks for more
 _PAGE_BYTES_MAX: Final = 1024 * 1024  # a page ends with the value that exceeds this
 _CHANGES_BYTES_MAX: Final = 1024 * 1024  # the same for a response to `Changes`
+_DELETES: Final = {"variables": Delete, "semaphores": semaphore.Close, "latches": latch.Delete}
 _TOO_MANY_VALUES: Final[Result] = (
     int(Code.LIMIT),
     "a transaction puts and publishes at most 10,000 values; make several of it",
@@ -80,6 +85,8 @@ class Store(ObjectKind[Any]):
         self.on(Commit, self._commit)
         self.on(CommitInOrder, self._commit)
         self.on(CommitWithAppend, self._commit)
+        self.on(CommitWithPartial, self._commit)
+        self.on(DeleteIdle, self._delete_idle)
         self.on(UseReserve, self._use_reserve)
 
     def _list(self, operation: List) -> Result:
@@ -149,6 +156,14 @@ class Store(ObjectKind[Any]):
         """Pair each session with its client's name, or with "" if the session has ended."""
         by_id = self.context.sessions
         return [(entry, by_id[entry].client_name if entry in by_id else "") for entry in sessions]
+
+    def _delete_idle(self, session: Session, sequence: int, operation: DeleteIdle) -> Result:
+        kind, delete = self.context.kinds[operation.kind], _DELETES[operation.kind]
+        view = kind.view(operation.name) if operation.name in kind.table else None
+        # A variable's waiters are watches, which only observe the deletion.
+        if view is not None and (view.holders or (delete is not Delete and any(view.wait_queues))):
+            return HELD
+        return kind.handlers[delete](session, sequence, delete(operation.name))
 
     # Prefix watches.
 

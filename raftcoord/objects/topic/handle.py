@@ -27,7 +27,17 @@ from raftcoord.client.timeouts import Timeout, parse_duration_ms
 from raftcoord.client.typed_handle import TypedHandle
 from raftcoord.client.typed_values import T
 from raftcoord.client.watches import unpack_at
-from raftcoord.objects.topic.operations import BYTES_MAX, MESSAGES_MAX, Delete, Publish, Read, Status
+from raftcoord.objects.topic.operations import (
+    BYTES_MAX,
+    MESSAGES_MAX,
+    Delete,
+    Publish,
+    PublishPartial,
+    Read,
+    Status,
+    for_version,
+)
+from raftcoord.objects.variable.handle import NOT_GIVEN
 from raftcoord.protocol.errors import CallTimeout, Code, RaftcoordError, Rejected, SessionLost
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX, SEQUENCE_MAX
 from raftcoord.protocol.public import public
@@ -36,8 +46,6 @@ from raftcoord.protocol.values import Name
 logger = get_logger(__name__)
 
 
-RETENTION_COUNT: Final = 10_000
-RETENTION_BYTES: Final = 64 * 1024 * 1024
 PREFETCH: Final = 100
 START: Final = "start"
 SKIPPED: Final[Any] = object()  # in place of an invalid message
@@ -75,15 +83,16 @@ class TopicStatus(NamedTuple):
 class Pub(TypedHandle[T]):
     """A publisher for a pub/sub topic, which is a replicated log of messages.
 
-    The topic drops its oldest messages as soon as any retention limit is exceeded. The limits of the latest
-    publish apply.
+    The topic drops its oldest messages as soon as any retention limit is exceeded. The limits are stored
+    with the topic. Each publish sets the limits that you pass here, and leaves omitted limits unchanged.
 
     Args:
         name: the topic name: a str, int, bytes or a tuple of these.
         client: the client to use; defaults to the current client.
-        retention_count: the maximum number of retained messages.
-        retention_bytes: the maximum total size of the retained messages, after serialization.
-        retention_age: the maximum age of a retained message; None for no limit.
+        retention_count: the maximum number of retained messages; 10,000 for a new topic.
+        retention_bytes: the maximum serialized size of all retained messages; 64 MiB for a new topic.
+        retention_age: the maximum age of a retained message; unlimited for a new topic. None removes the
+            topic's age limit.
         type: the message type, such as `str` or a dataclass. See `Variable`.
     """
 
@@ -95,9 +104,9 @@ class Pub(TypedHandle[T]):
         name: Name,
         client: AsyncClientBase | None = None,
         *,
-        retention_count: int = RETENTION_COUNT,
-        retention_bytes: int = RETENTION_BYTES,
-        retention_age: Timeout = None,
+        retention_count: int | None = None,
+        retention_bytes: int | None = None,
+        retention_age: Timeout = NOT_GIVEN,
         type: type[T] | UnionType | None = None,
     ) -> None:
         self._retention = check_retention(retention_count, retention_bytes, retention_age)
@@ -111,6 +120,25 @@ class Pub(TypedHandle[T]):
     def _options(self) -> dict[str, Any]:
         return {**super()._options(), **self._retention_options}
 
+    def _operation(self, blobs: list[bytes]) -> Publish:
+        """Return the operation that publishes these serialized messages at the newest cluster version."""
+        count, size_bytes, age_ms = self._retention
+        if count is None or size_bytes is None or age_ms is None:
+            return PublishPartial(self._key, count, size_bytes, age_ms, blobs)
+        return Publish(self._key, count, size_bytes, age_ms, blobs)
+
+    async def _publish(self, blobs: list[bytes], timeout: Timeout) -> range:
+        operation, version = self._operation(blobs), self._client.cluster_version
+        if version is not None:
+            return range(*await self._call(for_version(operation, version), timeout))
+        deadline = self._deadline(timeout)
+        code, payload = await self._client.request(operation, deadline.left_s() or None)
+        if code in (Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION):  # connecting has revealed the version
+            payload = await self._call(for_version(operation, self._client.cluster_version), deadline)
+        elif code:
+            self._raise_for_code(code, payload)
+        return range(*payload)
+
     async def put(self, message: T, timeout: Timeout = None) -> int:
         """Publish a message and return its offset.
 
@@ -123,8 +151,7 @@ class Pub(TypedHandle[T]):
             CallTimeout: the call timed out and had no effect.
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
         """
-        first, _ = await self._call(Publish(self._key, *self._retention, [self._pack(message)]), timeout)
-        return first
+        return (await self._publish([self._pack(message)], timeout)).start
 
     async def put_many(self, messages: Iterable[T], timeout: Timeout = None) -> range:
         """Publish several messages atomically, and return their consecutive offsets.
@@ -132,10 +159,7 @@ class Pub(TypedHandle[T]):
         Raises the same errors as `put`, and `ValueTooLarge` for more than 10,000 messages or 8 MiB in total.
         """
         blobs = pack_items(messages, self._pack)
-        if not blobs:
-            return range(0)
-        first, next_offset = await self._call(Publish(self._key, *self._retention, blobs), timeout)
-        return range(first, next_offset)
+        return await self._publish(blobs, timeout) if blobs else range(0)
 
     async def status(self, timeout: Timeout = None) -> TopicStatus:
         """Return the offsets and the total size of the retained messages."""
@@ -382,12 +406,16 @@ class Sub(TypedHandle[T]):
                 logger.exception("on_missed_failed topic=%r", self._name)
 
 
-def check_retention(count: int, size_bytes: int, age: Timeout) -> tuple[int, int, int]:
-    """Validate retention limits and return (messages, bytes, milliseconds). Raises TypeError or
-    ValueError.
-    """
-    checked_count(count, MESSAGES_MAX, "retention_count")
-    checked_count(size_bytes, BYTES_MAX, "retention_bytes")
+def check_retention(
+    count: int | None, size_bytes: int | None, age: Timeout
+) -> tuple[int | None, int | None, int | None]:
+    """Return (messages, bytes, milliseconds), with None if omitted. Raises TypeError or ValueError."""
+    if count is not None:
+        checked_count(count, MESSAGES_MAX, "retention_count")
+    if size_bytes is not None:
+        checked_count(size_bytes, BYTES_MAX, "retention_bytes")
+    if age is NOT_GIVEN:
+        return count, size_bytes, None
     return count, size_bytes, 0 if age is None else parse_duration_ms(age, what="retention_age")
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar, Final, TypeAlias
+from typing import Annotated, ClassVar, Final, TypeAlias, TypeVar
 
 from msgspec import Meta
 
@@ -21,7 +21,11 @@ from raftcoord.protocol.operation import (
 
 MESSAGES_MAX: Final = 1_000_000  # the highest allowed retention count
 BYTES_MAX: Final = 2**30
+# The limits of a new topic. Replicas apply them, so a change needs a new cluster version.
+RETENTION_COUNT: Final = 10_000
+RETENTION_BYTES: Final = 64 * 1024 * 1024
 
+_Change = TypeVar("_Change")
 MessagesMax: TypeAlias = Annotated[int, Meta(ge=1, le=MESSAGES_MAX)]
 BytesMax: TypeAlias = Annotated[int, Meta(ge=1, le=BYTES_MAX)]
 
@@ -47,6 +51,33 @@ class Append(Publish, tag=132):
 
     label: ClassVar[str] = "topic_append"
     since: ClassVar[int] = 5
+
+
+class PublishPartial(Publish, tag=133):
+    """Like `topic_publish`, but a limit of None keeps the topic's limit.
+
+    A new topic starts with 10,000 messages, 64 MiB and no age limit.
+    """
+
+    since: ClassVar[int] = 6
+    count_max: MessagesMax | None  # type: ignore[assignment]
+    bytes_max: BytesMax | None  # type: ignore[assignment]
+    age_ms_max: Duration | None  # type: ignore[assignment]
+
+
+def for_version(change: _Change, version: int | None) -> _Change | Publish:
+    """Replace a `PublishPartial` that this cluster version lacks with the closest older operation.
+
+    Version 5 can keep all limits or none of them. Earlier versions always set all three. An unknown version
+    counts as the newest, because guessing too low would drop messages.
+    """
+    if not isinstance(change, PublishPartial) or version is None or version >= change.since:
+        return change
+    count, size_bytes, age_ms = limits = change.count_max, change.bytes_max, change.age_ms_max
+    older = Append if limits == (None, None, None) and version >= Append.since else Publish
+    return older(
+        change.name, count or RETENTION_COUNT, size_bytes or RETENTION_BYTES, age_ms or 0, change.values
+    )
 
 
 class Read(ReadOrWaitOperation[tuple[int, int, list[bytes]]], tag=129):

@@ -31,7 +31,16 @@ from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import SLOT_BYTES, size_of
 from raftcoord.machine.wait_queue import Waiters, encode_waiters
 from raftcoord.objects.topic.messages import Messages
-from raftcoord.objects.topic.operations import Append, Delete, Publish, Read, Status
+from raftcoord.objects.topic.operations import (
+    RETENTION_BYTES,
+    RETENTION_COUNT,
+    Append,
+    Delete,
+    Publish,
+    PublishPartial,
+    Read,
+    Status,
+)
 from raftcoord.protocol.errors import Code
 
 _LEADER_ONLY_OFFSET: Final[Result] = (int(Code.MALFORMED), "only the leader knows where a topic begins")
@@ -165,6 +174,7 @@ class Topics(ObjectKind[Topic]):
         super().__init__(context)
         self.on(Publish, self._publish)
         self.on(Append, self._publish)
+        self.on(PublishPartial, self._publish)
         self.on(Read, self._read)
         self.on(Delete, self._delete)
         self.on_read(Read, self._query_read)
@@ -179,8 +189,10 @@ class Topics(ObjectKind[Topic]):
         if topic is None:
             return TOO_MANY_OBJECTS
         if not (topic.start and isinstance(operation, Append)):
-            topic.count_max, topic.bytes_max = operation.count_max, operation.bytes_max
-            topic.age_ms_max = operation.age_ms_max
+            topic.count_max = operation.count_max or topic.count_max or RETENTION_COUNT
+            topic.bytes_max = operation.bytes_max or topic.bytes_max or RETENTION_BYTES
+            if operation.age_ms_max is not None:
+                topic.age_ms_max = operation.age_ms_max
         if not topic.start:
             topic.start = topic.next_offset = self.context.next_number()
             topic.values, topic.stamps = Messages(), deque()

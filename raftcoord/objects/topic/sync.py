@@ -11,8 +11,9 @@ from raftcoord.client.call_owner import on_behalf_of_this_thread
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import T
 from raftcoord.objects.topic import handle
-from raftcoord.objects.topic.handle import PREFETCH, RETENTION_BYTES, RETENTION_COUNT, TopicStatus
+from raftcoord.objects.topic.handle import PREFETCH, TopicStatus
 from raftcoord.objects.topic.sync_base import SyncSub
+from raftcoord.objects.variable.handle import NOT_GIVEN
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 from raftcoord.sync.client import SyncClientBase
@@ -23,15 +24,16 @@ from raftcoord.sync.handle import SyncTypedHandle, given_or_current, on_callback
 class Pub(SyncTypedHandle, Generic[T]):
     """A publisher for a pub/sub topic, which is a replicated log of messages.
 
-    The topic drops its oldest messages as soon as any retention limit is exceeded. The limits of the latest
-    publish apply.
+    The topic drops its oldest messages as soon as any retention limit is exceeded. The limits are stored
+    with the topic. Each publish sets the limits that you pass here, and leaves omitted limits unchanged.
 
     Args:
         name: the topic name: a str, int, bytes or a tuple of these.
         client: the client to use; defaults to the current client.
-        retention_count: the maximum number of retained messages.
-        retention_bytes: the maximum total size of the retained messages, after serialization.
-        retention_age: the maximum age of a retained message; None for no limit.
+        retention_count: the maximum number of retained messages; 10,000 for a new topic.
+        retention_bytes: the maximum serialized size of all retained messages; 64 MiB for a new topic.
+        retention_age: the maximum age of a retained message; unlimited for a new topic. None removes the
+            topic's age limit.
         type: the message type, such as `str` or a dataclass. See `Variable`.
     """
 
@@ -42,9 +44,9 @@ class Pub(SyncTypedHandle, Generic[T]):
         name: Name,
         client: SyncClientBase | None = None,
         *,
-        retention_count: int = RETENTION_COUNT,
-        retention_bytes: int = RETENTION_BYTES,
-        retention_age: Timeout = None,
+        retention_count: int | None = None,
+        retention_bytes: int | None = None,
+        retention_age: Timeout = NOT_GIVEN,
         type: type[T] | UnionType | None = None,
     ) -> None:
         client = given_or_current(client, name=name)

@@ -53,7 +53,14 @@ _WAKES_ALL: Final[Mapping[str, tuple[type[Operation[Any]], ...]]] = {
     "schedules": (schedule.Remove,),
     "semaphores": (semaphore.Close,),
     "topics": (topic.Publish, topic.Delete),
-    "variables": (variable.Set, variable.CompareAndSet, variable.Add, variable.Delete, variable.Reserve),
+    "variables": (
+        store.DeleteIdle,
+        variable.Set,
+        variable.CompareAndSet,
+        variable.Add,
+        variable.Delete,
+        variable.Reserve,
+    ),
 }
 
 
@@ -205,8 +212,8 @@ class ApplyCosts:
 
     def _publish(self, operation: topic.Publish) -> int:
         """A publish that lowers the retention limit also drops the messages beyond it."""
-        is_append = isinstance(operation, topic.Append)
-        dropped = 0 if is_append else max(0, self._topic_length(operation.name) - operation.count_max)
+        keeps_limit = isinstance(operation, topic.Append) or not operation.count_max
+        dropped = 0 if keeps_limit else max(0, self._topic_length(operation.name) - operation.count_max)
         return len(operation.values) - 1 + dropped
 
     def _topic_length(self, name: bytes) -> int:

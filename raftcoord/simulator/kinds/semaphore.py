@@ -13,6 +13,7 @@ from typing import Any, Final
 from raftcoord import aio
 from raftcoord.objects.semaphore import operations as ops
 from raftcoord.objects.semaphore.handle import SemaphoreClosed
+from raftcoord.objects.store.operations import DeleteIdle
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.simulator.caller import Caller, step_timeout_s
@@ -139,12 +140,20 @@ async def _close(caller: Caller, step: Step, value: str) -> None:
     await query_handle(caller, step, "close_semaphore", semaphore, semaphore.close())
 
 
+async def _delete_idle(caller: Caller, step: Step, value: str) -> None:
+    """Delete the semaphore as `raftcoord rm` does. No holder or waiter may notice."""
+    semaphore = _handle(caller, step.name)
+    work = caller.objects.client.request(DeleteIdle(semaphore._key, "semaphores"), None)
+    await query_handle(caller, step, "delete_idle_semaphore", semaphore, work)
+
+
 _THEME: Final = Theme(
     "semaphore",
     ("s2", "anonymous1", "s1", "anonymous2", "s3"),
     (
         Call("semaphore", 9, _acquire, waits=True, hold_ms=HOLDS_MS),
         Call("semaphore_value", 2, _value),
+        Call("delete_idle_semaphore", 1, _delete_idle),
         Call("close_semaphore", 1, _close, closes=True),
     ),
     changes=("semaphore",),

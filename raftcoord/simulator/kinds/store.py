@@ -12,7 +12,10 @@ import msgspec
 from raftcoord import aio
 from raftcoord.objects.client.names_handle import NameListing
 from raftcoord.objects.client.watch_handle import Watch
+from raftcoord.objects.latch.operations import Delete as DeleteLatch
+from raftcoord.objects.semaphore.operations import Close as CloseSemaphore
 from raftcoord.objects.store import operations as ops
+from raftcoord.objects.variable.operations import Delete as DeleteVariable
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.values import pack_name, unpack_value
@@ -123,6 +126,21 @@ class Store(ObjectKind):
         self, session_id: int, sequence: int, operation: ops.UseReserve
     ) -> OperationResult | None:
         return self.store.attempt(session_id, sequence, operation.write)
+
+    def do_delete_idle(
+        self, session_id: int, sequence: int, operation: ops.DeleteIdle
+    ) -> OperationResult | None:
+        name = operation.name
+        kind: Any = next(kind for kind in self.store.kinds.values() if kind.tag == operation.kind)
+        found = kind.table.get(name)
+        delete: Operation[bool]
+        if operation.kind == "variables":
+            is_in_use, delete = found and found.owner is not None, DeleteVariable(name)
+        elif operation.kind == "semaphores":
+            is_in_use, delete = (found and found.leases) or kind.wait_queue(name), CloseSemaphore(name)
+        else:
+            is_in_use, delete = kind.wait_queue(name), DeleteLatch(name)
+        return (Code.HELD, None) if is_in_use else self.store.attempt(session_id, sequence, delete)
 
     def do_commit(self, session_id: int, sequence: int, operation: ops.Commit) -> OperationResult:
         held = {

@@ -44,7 +44,7 @@ from raftcoord.testing.world.violation import Violation
 class Topic:
     """A topic, from its first message until its deletion."""
 
-    newest: ops.Publish  # the latest publish, which sets the retention
+    newest: ops.Publish  # the latest publish, with the retention limits in force after it
     start: Number = field(default_factory=Number)
     # every (value, time in ms) ever published
     messages: list[tuple[bytes, int]] = field(default_factory=list)
@@ -105,12 +105,13 @@ class Topics(ObjectKind):
     def do_publish(self, session_id: int, sequence: int, operation: ops.Publish) -> OperationResult:
         name = operation.name
         if name not in self.table:
-            self.table[name] = Topic(operation)
+            self.table[name] = Topic(ops.Publish(name, 10_000, 64 * 2**20, 0, operation.values))
             self.history.setdefault(name, []).append(self.table[name])
         topic = self.table[name]
         first = len(topic.messages)
         topic.messages += [(value, self.store.now_ms) for value in operation.values]
-        topic.newest = operation
+        given = {key: value for key, value in msgspec.structs.asdict(operation).items() if value is not None}
+        topic.newest = msgspec.structs.replace(topic.newest, **given)
         topic.trim(self.store.now_ms)
         return Code.OK, [Offset(topic.start, first), Offset(topic.start, len(topic.messages))]
 
@@ -157,20 +158,18 @@ PREFETCH: Final = 3  # more than one, and less than some topics retain
 
 def _publisher(caller: Caller, name: str) -> aio.Pub:
     count, age_ms = numeric_suffix(name, "last"), numeric_suffix(name, "aged")
+    limits: dict[str, Any] = {"retention_count": count or None, "retention_age": age_ms / 1000 or None}
+    if name in _IN_STEP.names:  # a publish with all three limits is a different operation
+        limits |= {"retention_count": 10_000, "retention_bytes": 2**20}
     return caller.objects.get_or_create(
-        ("publisher", name),
-        lambda: caller.objects.new(
-            aio.Pub,
-            name,
-            retention_count=count or 10_000,
-            retention_age=age_ms / 1000 if age_ms else None,
-        ),
+        ("publisher", name), lambda: caller.objects.new(aio.Pub, name, **limits)
     )
 
 
 async def _publish(caller: Caller, step: Step, value: str) -> None:
-    work = _published_one(_publisher(caller, step.name), value)
-    await caller.call(step, "publish", [value], work)
+    """Publish one message, sometimes without naming the topic's limits."""
+    publisher = _publisher(caller, step.name) if step.count < 3 else caller.objects.new(aio.Pub, step.name)
+    await caller.call(step, "publish", [value], _published_one(publisher, value))
 
 
 async def _published_one(publisher: aio.Pub, value: str) -> range:

@@ -14,6 +14,8 @@ from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.queue import operations as queue
+from raftcoord.objects.store.operations import CommitWithPartial
+from raftcoord.objects.topic.operations import PublishPartial
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol import operation as operation_types
 from raftcoord.protocol.errors import Code
@@ -60,6 +62,7 @@ def test_operation_tags_are_unique() -> None:
 def test_every_operation_declares_unique_label() -> None:
     assert Mark in defined()  # imported here, so that the result does not depend on which other tests run
     variants = {queue.ClaimExplained, queue.ClaimManyExplained, queue.NackExplained, queue.ItemsExplained}
+    variants |= {PublishPartial, CommitWithPartial}
     labels = [vars(operation)["label"] for operation in defined() if operation not in variants]
     assert len(set(labels)) == len(labels)
 
@@ -145,6 +148,8 @@ def edges(kind: inspect.Type) -> tuple[list[Any], list[Any]]:
         case inspect.StructType(fields=fields):
             smallest, largest = ([edges(field.type)[0][place] for field in fields] for place in (0, -1))
             return [smallest, largest], [None, 1, [1.5], [*smallest, None]]
+        case inspect.LiteralType(values=values):
+            return list(values), [1, None]
         case inspect.NoneType():
             return [None], [0]
     raise AssertionError(f"unbounded or unknown type: {kind}")

@@ -1,0 +1,83 @@
+"""Deletes listed objects for `raftcoord rm`.
+
+Invariants:
+  1. Unless forced, a deletion never takes an ephemeral variable, a lease or a latch from a live client. The
+     state machine checks this, because an object can be acquired after it was listed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, Literal
+
+from raftcoord import ObjectInfo, aio
+from raftcoord.objects.store.operations import DeleteIdle, Find, find_entry
+from raftcoord.objects.variable.operations import Delete
+from raftcoord.protocol.errors import Code, exception_for
+from raftcoord.protocol.operation import Operation
+
+_BATCH_SIZE: Final = 200
+_ATTEMPTS_MAX: Final = 20  # a variable that changes during every attempt counts as in use
+_DELETE: Final[dict[str, Callable[[Any, aio.Client], Awaitable[Any]]]] = {
+    "variable": lambda name, client: aio.Variable(name, client=client).delete(),
+    "queue": lambda name, client: aio.Queue(name, client=client).close(),
+    "topic": lambda name, client: aio.Pub(name, client=client).delete(),
+    "event": lambda name, client: aio.Event(name, client=client).clear(),
+    "schedule": lambda name, client: aio.Schedule(name, client=client).stop(),
+    "semaphore": lambda name, client: aio.Semaphore(1, name, client=client).close(),
+    "latch": lambda name, client: aio.Latch(1, name, client=client).delete(),
+}
+_GUARDED: Final[dict[str, Literal["variables", "semaphores", "latches"]]] = {
+    "variable": "variables",
+    "semaphore": "semaphores",
+    "latch": "latches",
+}
+DELETABLE_KINDS: Final = tuple(_DELETE)  # locks and barriers end with their clients' sessions
+
+
+def is_in_use(info: ObjectInfo) -> bool:
+    """Whether a live client depended on the object when it was listed."""
+    return info.kind in _GUARDED and bool(info.holders or (info.waiting and info.kind != "variable"))
+
+
+def needs_upgrade(info: ObjectInfo, client: aio.Client) -> bool:
+    """Whether the cluster version is too old to delete the object only while it is idle."""
+    return info.kind in ("semaphore", "latch") and client._is_unsupported(DeleteIdle)
+
+
+async def delete_all(infos: Sequence[ObjectInfo], client: aio.Client, *, force: bool) -> list[bool]:
+    """Delete the objects. Return for each object whether it is gone; the others are in use."""
+    gone: list[bool] = []
+    for start in range(0, len(infos), _BATCH_SIZE):
+        batch = infos[start : start + _BATCH_SIZE]
+        gone += await asyncio.gather(*(_delete(info, client, force=force) for info in batch))
+    return gone
+
+
+async def _delete(info: ObjectInfo, client: aio.Client, *, force: bool) -> bool:
+    if force or info.kind not in _GUARDED:
+        await _DELETE[info.kind](info.name, client)
+        return True
+    key = client.key_of(info.name)
+
+    async def send(operation: Operation[Any]) -> Any:
+        """Return the result, or None if the operation's condition does not hold."""
+        code, payload = await client.request(operation, None)
+        if code not in (Code.OK, Code.HELD, Code.CONFLICT):
+            raise exception_for(code, f"cannot delete {info.kind} {info.name!r:.200}: {payload}")
+        return None if code else payload
+
+    if info.kind != "variable" or not client._is_unsupported(DeleteIdle):
+        return await send(DeleteIdle(key, _GUARDED[info.kind])) is not None
+    # An older cluster can only compare revisions. That is enough, because an owner belongs to a revision.
+    revision, is_held = info.revision, bool(info.holders)
+    for _ in range(_ATTEMPTS_MAX):
+        if is_held:
+            break
+        if await send(Delete(key, revision)) is not None:
+            return True
+        if (entry := find_entry("variables", await send(Find([key])))) is None:
+            return True
+        revision, is_held = entry.revision, bool(entry.holders)
+    return False

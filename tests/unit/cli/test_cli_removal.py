@@ -1,0 +1,44 @@
+"""`raftcoord rm` never takes an object from a live client, even if the listing is outdated."""
+
+from __future__ import annotations
+
+import pytest
+from fake_replica import Peer, unconnected
+from machine_replica import harness_at, serve
+
+from raftcoord.cli.removal import delete_all, is_in_use, needs_upgrade
+from raftcoord.objects.latch.operations import CountDown, Wait
+from raftcoord.objects.semaphore.operations import Acquire, Release
+from raftcoord.objects.variable.operations import Set, Watch
+from raftcoord.protocol.values import pack_name
+
+KEY = pack_name("a/1")
+
+
+@pytest.mark.parametrize("force", [False, True])
+@pytest.mark.parametrize(
+    ("version", "meanwhile", "kept"),
+    [
+        (6, Acquire(KEY, 2), ["semaphore"]),
+        (6, Wait(KEY, 2), ["latch"]),
+        *((version, Set(KEY, b"\x02", ephemeral=True), ["variable"]) for version in (5, 6)),
+        *((version, Set(KEY, b"\x02"), []) for version in (5, 6)),
+    ],
+)
+@unconnected()
+async def test_rm_keeps_object_that_was_acquired_after_listing(
+    peer: Peer, client, version, meanwhile, kept, force
+):
+    other = serve(peer, harness_at(version)).open()
+    other.send(Watch(KEY, other.send(Set(KEY, b"\x01"))[1]))
+    other.send(Release(KEY, other.send(Acquire(KEY, 2))[1]))
+    other.send(CountDown(KEY, 2, 1))
+    infos = [info async for info in client.names("a/") if not needs_upgrade(info, client)]
+    assert len(infos) == (3 if version == 6 else 1)
+    assert not any(map(is_in_use, infos))
+    other.send(meanwhile)
+    gone = await delete_all(infos, client, force=force)
+    left = [info async for info in client.names("a/") if not needs_upgrade(info, client)]
+    assert [info.kind for info in left] == ([] if force else kept)
+    assert gone.count(False) == len(left)
+    assert all(map(is_in_use, left))
