@@ -1,6 +1,6 @@
 """Records the schema, logs and public surface of each published release that lacks them.
 
-Usage: python tests/compatibility/record_release.py
+Usage: make record-release
 
 Invariants:
   1. A record comes from the release's own commit, never from the working tree.
@@ -26,6 +26,8 @@ from jepsen_tests.releases import PUBLISHED, unpack
 RECORDERS: Final = {
     "schema.json": "frozen_schema:schema",
     "logs.msgpack.xz": "stored_logs:logs",
+    "surface.json": "public_surface:surface",
+    "openapi.msgpack.xz": "public_surface:openapi",
 }
 IN_RELEASE: Final = """
 import os, pkgutil, sys, msgspec, raftcoord
@@ -34,13 +36,17 @@ sys.stdout.buffer.write(msgspec.msgpack.encode(pkgutil.resolve_name(sys.argv[1])
 """
 
 
+def run_recorder(tree: Path, name: str) -> bytes:
+    """Run a recorder on the source tree of any release, and return its result as MessagePack."""
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(tree), str(RECORDS.parent)])}
+    command = [sys.executable, "-c", IN_RELEASE, RECORDERS[name]]
+    return subprocess.check_output(command, cwd=tree, env=environment)
+
+
 def record(release: str, name: str) -> bytes:
     """Return the contents of one record, as the release's own code produces it."""
     with tempfile.TemporaryDirectory() as directory:
-        code = unpack(release, Path(directory), ".")
-        environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(code), str(RECORDS.parent)])}
-        command = [sys.executable, "-c", IN_RELEASE, RECORDERS[name]]
-        packed = subprocess.check_output(command, cwd=code, env=environment)
+        packed = run_recorder(unpack(release, Path(directory), "."), name)
     if name.endswith(".xz"):
         return lzma.compress(packed)
     return (json.dumps(msgspec.msgpack.decode(packed), indent=0) + "\n").encode()

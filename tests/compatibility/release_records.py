@@ -35,9 +35,15 @@ def matches(name: str, patterns: list[str]) -> bool:
 
 def is_accepted(release: str, key: str, now: Any) -> bool:
     return any(
-        release in entry["releases"] and entry["now"] == now and matches(key, entry["keys"])
+        release in entry["releases"] and entry.get("now", now) == now and matches(key, entry["keys"])
         for entry in ACCEPTED["fact"]
     )
+
+
+def holds(key: str, was: Any, now: Any) -> bool:
+    if key.endswith(" requires"):  # a required parameter may become optional
+        return set(now.split()) <= set(was.split())
+    return now == was
 
 
 def breaks(release: str, recorded: dict[str, Any], current: dict[str, Any]) -> list[str]:
@@ -45,5 +51,5 @@ def breaks(release: str, recorded: dict[str, Any], current: dict[str, Any]) -> l
     return [
         f"{key}: was {was!r} in {release}, is now {now!r}"
         for key, was in recorded.items()
-        if (now := current.get(key, GONE)) != was and not is_accepted(release, key, now)
+        if not holds(key, was, now := current.get(key, GONE)) and not is_accepted(release, key, now)
     ]

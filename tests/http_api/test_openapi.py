@@ -1,24 +1,24 @@
 """The OpenAPI document is complete, and stays compatible with the clients generated from earlier ones.
 
-`openapi_baseline.jsonl` has the API contract, one entry per line. Before a release, add the new routes and
-fields with `pytest tests/http_api/test_openapi.py --rewrite`, which refuses to drop an entry.
+The document of each release is in `tests/compatibility/records`.
 """
 
 from __future__ import annotations
 
 import json
+import lzma
 import math
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from raftcoord.http_api.decoding import decode_call
-from raftcoord.http_api.errors import ERROR_CODES
 from raftcoord.http_api.leases import Lease, LeaseKind, idempotency_nonce, parse_lease
 from raftcoord.http_api.openapi import document, document_text
 from raftcoord.http_api.routes import ROUTES, LockAcquire, VariableSet
 
-BASELINE = Path(__file__).with_name("openapi_baseline.jsonl")
+RECORDS = Path(__file__).parents[1] / "compatibility/records"
 LOWER_BOUNDS = ("minimum", "minLength", "minItems")
 UPPER_BOUNDS = ("maximum", "maxLength", "maxItems")
 ANY_TYPE = ["array", "boolean", "integer", "null", "number", "object", "string"]
@@ -102,15 +102,14 @@ def incompatibilities(old, new):
             yield f"newly required: {place}"
 
 
-def test_openapi_document_is_backward_compatible_with_baseline(rewrite):
-    current = contract_of(document())
-    current |= {f"error:{code}": {"name": status} for code, (status, _) in ERROR_CODES.items()}
-    baseline = dict(map(json.loads, BASELINE.read_text().splitlines()))
-    assert not list(incompatibilities(baseline, current))
-    if rewrite:
-        BASELINE.write_text("".join(f"{json.dumps(entry)}\n" for entry in sorted(current.items())))
-    else:
-        assert "post /v1/variable/get request.name" in baseline
+def test_openapi_document_is_backward_compatible_with_every_release():
+    files = RECORDS.glob("*/openapi.msgpack.xz")
+    released = [
+        spec for file in files if (spec := msgspec.msgpack.decode(lzma.decompress(file.read_bytes())))
+    ]
+    assert released
+    for spec in released:
+        assert not list(incompatibilities(contract_of(spec), contract_of(document())))
 
 
 def changed(path, value):

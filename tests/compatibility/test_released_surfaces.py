@@ -1,0 +1,70 @@
+"""The current code keeps the public interfaces of every published release."""
+
+import click
+import msgspec
+import pytest
+from public_surface import LISTED, ROOT, command_facts, python_facts
+from record_release import run_recorder
+from release_records import ACCEPTED, breaks, read_facts
+
+from jepsen_tests.releases import PUBLISHED
+
+
+@pytest.fixture(scope="module")
+def current():
+    """The surface comes from a subprocess, because importing the integrations patches their libraries."""
+    return msgspec.msgpack.decode(run_recorder(ROOT, "surface.json"))
+
+
+@pytest.mark.parametrize("release", PUBLISHED)
+def test_released_surface_is_unchanged(release, current):
+    if found := breaks(release, read_facts(release, "surface"), current):
+        pytest.fail("\n".join([*found, 'See "Compatibility" in CONTRIBUTING.md.']), pytrace=False)
+
+
+def test_every_text_pattern_finds_names(current):
+    assert current["setting --listen default"] == "127.0.0.1:7400"
+    assert not [kind for kind, *_ in LISTED if not any(key.startswith(f"{kind} ") for key in current)]
+
+
+def test_every_accepted_difference_has_one_reason():
+    for entries in ACCEPTED.values():
+        for entry in entries:
+            assert bool(entry.get("corrects")) != bool(entry.get("internal")), entry
+            assert set(entry["releases"]) <= set(PUBLISHED), entry
+
+
+@pytest.mark.parametrize(
+    ("method", "is_break"),
+    [
+        pytest.param(lambda self, a, b=1, c=2: 0, False, id="new optional"),
+        pytest.param(lambda self, a=0, b=1: 0, False, id="now optional"),
+        pytest.param(lambda self, a, b=1, *, c: 0, True, id="new required"),
+        pytest.param(lambda self, a, c=2, b=1: 0, True, id="moved"),
+        pytest.param(lambda self, a, *, b=1: 0, True, id="keyword only"),
+        pytest.param(lambda self, a, c=1: 0, True, id="renamed"),
+        pytest.param(lambda self, a, b=2: 0, True, id="default"),
+        pytest.param(property(), True, id="property"),
+    ],
+)
+def test_surface_tells_python_breaks_from_additions(method, is_break):
+    def facts(put):
+        return dict(python_facts("Queue", type("Queue", (), {"put": put, "__module__": "raftcoord"})))
+
+    assert bool(breaks("0.1.0", facts(lambda self, a, b=1: 0), facts(method))) == is_break
+
+
+@pytest.mark.parametrize(
+    ("option", "is_break"),
+    [
+        pytest.param(click.Option(["--ttl", "-t"]), False, id="synonym"),
+        pytest.param(click.Option(["--expiry"]), True, id="renamed"),
+        pytest.param(click.Option(["--ttl"], is_flag=True), True, id="flag"),
+        pytest.param(click.Option(["--ttl"], required=True), True, id="required"),
+    ],
+)
+def test_surface_tells_cli_breaks_from_additions(option, is_break):
+    def facts(option):
+        return dict(command_facts("cli", click.Group(commands=[click.Command("set", params=[option])])))
+
+    assert bool(breaks("0.1.0", facts(click.Option(["--ttl"])), facts(option))) == is_break
