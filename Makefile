@@ -17,7 +17,7 @@ MUTATE_ARGS ?=
 SWEEP_ARGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check unit-tests test test-slow test-all test-go test-typescript test-kubernetes compatible bytecodes package release pins simulate disk-sweep gateway-limits jepsen model-check mutate coverage docs generate screenshot lint lint-workflow format bench bench-dask celery-suites clean
+.PHONY: help demo check unit-tests test test-slow test-all test-previous record-release test-go test-typescript test-kubernetes compatible bytecodes package release pins simulate disk-sweep gateway-limits jepsen model-check mutate coverage docs generate screenshot lint lint-workflow format bench bench-dask celery-suites clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -25,12 +25,12 @@ help: ## List the targets
 demo: $(VENV)/.installed-demo ## Run ten workers on an embedded cluster and kill its leader
 	$(BIN)/raftcoord demo
 
-demo check test test-slow unit-tests jepsen: export PYTHONDONTWRITEBYTECODE = # cached bytecode halves process start-up time
+demo check test test-slow test-previous unit-tests jepsen: export PYTHONDONTWRITEBYTECODE = # cached bytecode halves process start-up time
 check: $(VENV)/.installed ## Lint, type checks, the quick unit tests and transcripts
 	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target lint unit-tests
 
 unit-tests: $(VENV)/.installed
-	$(BIN)/python -m pytest --quiet $(IN_PARALLEL) -m "not slow" tests/unit tests/transcripts
+	$(BIN)/python -m pytest --quiet $(IN_PARALLEL) -m "not slow" tests/unit tests/transcripts tests/compatibility
 
 test: $(VENV)/.installed ## The quick suite, including real processes and a killed leader (TEST_ARGS="tests/unit -k frames" selects)
 	$(BIN)/python -m pytest $(or $(TEST_ARGS),$(IN_PARALLEL) -m "not slow")
@@ -39,6 +39,9 @@ test-slow: $(VENV)/.installed $(VENV)/.installed-schemathesis $(VENV)/.installed
 	$(BIN)/python -m pytest $(IN_PARALLEL) -m slow
 
 test-all: test test-slow ## The quick suite, then broken variants, Jepsen-style runs, runbooks and other slow suites
+
+test-previous: $(VENV)/.installed $(VENV)/.installed-schemathesis ## Run the previous release's own tests on this package, and list what differs (TEST_ARGS selects)
+	$(BIN)/python tests/compatibility/previous_release.py $(TEST_ARGS)
 
 test-go: $(VENV)/.installed ## Check the Go client: gofmt, go vet, and its tests with the race detector on a real gateway
 	@diff="$$(gofmt -d clients/go examples/http/go)" && [ -z "$$diff" ] || { echo "$$diff"; exit 1; }
@@ -65,6 +68,9 @@ release: $(VENV)/.installed clients/typescript/node_modules ## Check versions, t
 	@$(MAKE) --no-print-directory package
 	.ci/release $(BIN)/python $(VENV)/package
 	@$(BIN)/python tools/release.py
+
+record-release: $(VENV)/.installed ## Record the formats and interfaces of a newly published release in tests/compatibility
+	$(BIN)/python tests/compatibility/record_release.py
 
 pins: $(VENV)/.created ## Update the pinned dependencies of the container image
 	.ci/pins $(BIN)/python $(VENV)/package
