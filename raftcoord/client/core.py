@@ -29,6 +29,7 @@ from raftcoord.client.net.standby import Attachment, StandbyConnections
 from raftcoord.client.session.dispatcher import Dispatcher
 from raftcoord.client.session.keepalive import Heartbeat
 from raftcoord.client.session.leader_discovery import LeaderDiscovery, Welcome
+from raftcoord.client.session.shared_timer import Scheduled, SharedTimer
 from raftcoord.client.session.state import ClientSession
 from raftcoord.client.states import ClientState
 from raftcoord.client.token_source import TokenSource
@@ -53,7 +54,8 @@ CLOSE_TIMEOUT_S: Final = 1.0
 LIFETIME_MIN_S: Final = 0.1  # a shorter-lived connection counts as a failed attempt
 _TIMER_SLACK_S: Final = 0.001  # some event loops fire timers up to a millisecond early
 _EXPIRY_CHECK_INTERVAL_S: Final = 1.0
-_STALL_TTL_FRACTION: Final = 0.3  # an expiry check that is this late means the loop has stalled
+_STALL_TTL_FRACTION: Final = 0.3  # stalls that add up to this are reported as the cause of an expiry
+_STALL_MIN_S: Final = 0.1  # an expiry check that is this late means the loop has stalled
 _NOT_RENEWED: Final = "it was not renewed within its TTL"
 _FOLLOWER_READ_TIMEOUT_MIN_S: Final = 2.0  # a shorter timeout leaves no time to try a follower first
 WARN_AFTER_S: Final = 5.0  # how long leader discovery may fail before a warning is logged
@@ -111,8 +113,10 @@ class Core:
         self._next_start: asyncio.TimerHandle | None = None
         self._needs_connection = asyncio.Event()  # set when the connection is closed or suspect
         self._heartbeat: Heartbeat | None = None
-        self._session_timer: asyncio.TimerHandle | None = None
-        self._checked_at = self._next_check_at = 0.0  # the last and next run of the session timer
+        self._timer = SharedTimer()
+        self._session_timer: Scheduled | None = None
+        self._next_check_at = 0.0  # when the session timer is due
+        self._stalls: list[tuple[float, float]] = []  # replaced, never changed: other threads read it
         self._on_lost: dict[object, tuple[Callable[[Any], None], Owner | None]] = {}
         self._on_close: dict[object, Callable[[], Operation[Any] | None]] = {}
         self._attach_waiters: list[asyncio.Future[None]] = []
@@ -318,15 +322,29 @@ class Core:
         return session.loss_reason or self._stall_reason() or _NOT_RENEWED
 
     def _stall_reason(self) -> str:
-        """Describe the stall if the event loop is late by a large part of the TTL. Otherwise return ""."""
+        """Describe the event loop's recent stalls, or return "" unless they took a large part of the TTL."""
         now = self._runtime.clock.now()
-        if not self._next_check_at or now - self._next_check_at < _STALL_TTL_FRACTION * self.session.ttl_s:
+        stalled_s = sum(stall_s for _, stall_s in self._recent_stalls(now))
+        if stalled_s < _STALL_TTL_FRACTION * self.session.ttl_s:
             return ""
         return (
-            f"the client's event loop was stalled for {now - self._checked_at:.1f} s, and the session TTL is "
-            f"{self.session.ttl_s:g} s: the process was paused, or a call blocked the loop or held the GIL. "
+            f"the client's event loop was stalled for at least {stalled_s:.1f} s, and session_ttl is "
+            f"{self.session.ttl_s:g} s: the process was paused, a call blocked the loop, or threads held the "
+            "GIL. Set session_ttl well above such stalls. "
             "In asyncio, run blocking calls with `await asyncio.to_thread(function)`"
         )
+
+    def _recent_stalls(self, now: float) -> list[tuple[float, float]]:
+        """Return the end and duration of each stall within the last TTL, including the current stall.
+
+        Threads that compete for the GIL cause several stalls in a row, of which the last may be short.
+        """
+        if not self._next_check_at:
+            return []
+        stalls = [stall for stall in self._stalls if now - stall[0] < self.session.ttl_s]
+        if now - self._next_check_at >= _STALL_MIN_S:
+            stalls.append((now, now - self._next_check_at))
+        return stalls
 
     def _end_session(self, reason: str, error: SessionLost) -> None:
         self.session.lost, self.session.loss_reason = True, reason
@@ -353,9 +371,10 @@ class Core:
         """
         remaining_s = self.session.expires_at - self._runtime.clock.now()
         delay_s = min(max(0.0, remaining_s), _EXPIRY_CHECK_INTERVAL_S) + _TIMER_SLACK_S
-        self._checked_at = self._runtime.clock.now()
-        self._next_check_at = self._checked_at + delay_s
-        self._session_timer = self.loop.call_later(delay_s, self._on_session_timer)
+        now = self._runtime.clock.now()
+        self._stalls = self._recent_stalls(now)
+        self._next_check_at = now + delay_s
+        self._session_timer = self._timer.call_later(delay_s, self._on_session_timer)
 
     def _on_session_timer(self) -> None:
         self._end_if_expired()
@@ -438,6 +457,7 @@ class Core:
             connection,
             session,
             self._runtime.clock,
+            self._timer,
             cluster_version=lambda: self.cluster_version or welcome.version,
             on_suspect=self._on_suspect,
             on_silent=self._on_silent,

@@ -17,12 +17,12 @@ Invariants:
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Callable
 from typing import Final
 
 from raftcoord.client.net.connection import ClientLink
+from raftcoord.client.session.shared_timer import SharedTimer
 from raftcoord.client.session.state import ClientSession
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import encode_frame
@@ -58,6 +58,7 @@ class Heartbeat:
         connection: ClientLink,
         session: ClientSession,
         clock: Clock,
+        timer: SharedTimer,
         *,
         cluster_version: Callable[[], int],
         on_suspect: Callable[[], None],
@@ -69,7 +70,7 @@ class Heartbeat:
         self._cluster_version = cluster_version
         self._on_suspect = on_suspect
         self._on_silent = on_silent
-        self._loop = asyncio.get_running_loop()
+        self._timer = timer
         # The hello renewed the session as of its send time, which gives the duration of the handshake.
         hello_s = max(0.0, clock.now() - (session.expires_at - session.ttl_s))
         self._timeout_s = min(max(silence_timeout_s(session.ttl_s), 2 * hello_s), session.ttl_s)
@@ -80,8 +81,8 @@ class Heartbeat:
         # Consecutive ticks without any data: in all, with a response outstanding, and with a keepalive's.
         self._idle_ticks = self._quiet_ticks = self._probed_ticks = 0
         first_s = max(0.0, self._keep_alive_every_s - hello_s)
-        self._keep_alive_timer = self._loop.call_later(first_s, self._keep_alive)
-        self._tick_timer = self._loop.call_later(self._tick_every_s, self._tick)
+        self._keep_alive_timer = self._timer.call_later(first_s, self._keep_alive)
+        self._tick_timer = self._timer.call_later(self._tick_every_s, self._tick)
 
     def __repr__(self) -> str:
         return (
@@ -116,10 +117,10 @@ class Heartbeat:
             self._session.renew(sent_at, self._clock.now())
         elif code == Code.BUSY:  # retry soon, or a client's own load could expire its session
             self._keep_alive_timer.cancel()
-            self._keep_alive_timer = self._loop.call_later(BUSY_PAUSE_S, self._keep_alive)
+            self._keep_alive_timer = self._timer.call_later(BUSY_PAUSE_S, self._keep_alive)
 
     def _keep_alive(self) -> None:
-        self._keep_alive_timer = self._loop.call_later(self._keep_alive_every_s, self._keep_alive)
+        self._keep_alive_timer = self._timer.call_later(self._keep_alive_every_s, self._keep_alive)
         if len(self._sent_at) >= _KEEP_ALIVES_OPEN_MAX:  # the replica responds, but not to keepalives
             self._sent_at.pop(next(iter(self._sent_at)))
         self._last_id -= 1
@@ -129,7 +130,7 @@ class Heartbeat:
     def _tick(self) -> None:
         # Count ticks rather than time. If this process was paused, the replica's responses are waiting in the
         # socket, and the replica was not silent.
-        self._tick_timer = self._loop.call_later(self._tick_every_s, self._tick)
+        self._tick_timer = self._timer.call_later(self._tick_every_s, self._tick)
         is_idle, self._connection.has_received = not self._connection.has_received, False
         state = self._session.state
         is_quiet = is_idle and (bool(self._sent_at) or state.has_unanswered)

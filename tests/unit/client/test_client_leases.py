@@ -330,10 +330,20 @@ async def lose_replicas(peer: Peer) -> None:
     await let_pass(11)
 
 
+async def stall_repeatedly(peer: Peer) -> None:
+    """No single stall is long, and the last one is over when the session expires."""
+    outage = asyncio.create_task(lose_replicas(peer))
+    for _ in range(3):
+        await let_pass(0.01)
+        jumping_loop().stall(2.9)
+    await outage
+
+
 @pytest.mark.parametrize(
     ("work", "reason"),
     [
-        (block_loop, r"event loop was stalled for 1[12]\.\d s, and the session TTL is 10 s.*to_thread"),
+        (block_loop, r"event loop was stalled for at least 10\.\d s, and session_ttl is 10 s.*to_thread"),
+        (stall_repeatedly, r"stalled for at least [3-9]\.\d s, and session_ttl is 10 s"),
         (lose_replicas, "it was not renewed within its TTL"),
     ],
 )
