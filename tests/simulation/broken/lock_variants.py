@@ -1,4 +1,4 @@
-"""Planted bugs in the lock table that `Lock`, `RLock`, `RWLock` and `MultiLock` share, and in fenced writes."""
+"""Planted bugs in fencing, and in the lock table that `Lock`, `RLock`, `RWLock` and `MultiLock` share."""
 
 from __future__ import annotations
 

@@ -1,0 +1,149 @@
+"""Fenced locks in threads, Dask tasks and a process that really stalls."""
+
+import asyncio
+import contextlib
+import os
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from distributed import Client
+
+import raftcoord
+from raftcoord import LockLost, NotHolder
+from raftcoord.dask import Lock, MultiLock, Pub, Queue, Semaphore, Sub, Variable
+
+pytest_plugins = ["dask_fixtures"]
+
+every_lock = pytest.mark.parametrize(
+    "make",
+    [
+        lambda name: Lock(name, fenced=True),
+        lambda name: MultiLock([name], fenced=True),
+        lambda name: Semaphore(1, name, fenced=True),
+    ],
+    ids=["lock", "multi", "lease"],
+)
+
+STALLED_TASK = """
+import contextlib, ctypes, sys
+from raftcoord import LockLost
+from raftcoord.dask import Lock, Variable
+total = Variable(sys.argv[1])
+with contextlib.suppress(LockLost), Lock(sys.argv[1], fenced=sys.argv[2] == "True"):
+    value = total.get()
+    print("read", flush=True)
+    ctypes.PyDLL(None).read(0, ctypes.create_string_buffer(1), 1)  # holds the GIL
+    total.get()  # waits for the next session
+    total.set(value + 1)
+"""
+
+
+def lose_session(store):
+    async def lose():
+        store.aio.core.on_session_lost(store.aio.core.session, "test")
+
+    store.run(lose())
+
+
+def is_rejected(write, *arguments):
+    try:
+        write(*arguments)
+    except LockLost:
+        return True
+    return False
+
+
+@pytest.mark.parametrize("fenced", [True, False])
+def test_stalled_holder_overwrites_update_only_without_fencing(raftcoord_cluster, name, fenced):
+    settings = {"DASK_RAFTCOORD__ADDRESSES": raftcoord_cluster.address, "DASK_RAFTCOORD__SESSION_TTL": "2s"}
+    pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
+    command = [sys.executable, "-c", STALLED_TASK, name, str(fenced)]
+    with raftcoord.Client(raftcoord_cluster.address):
+        total = raftcoord.Variable(name)
+        total.set(0)
+        with subprocess.Popen(command, env=os.environ | settings, **pipes) as task:
+            assert task.stdout.readline()
+            with raftcoord.Lock(name).hold(timeout=60):
+                total.set(total.get() + 100)
+            _, log = task.communicate(b"x", timeout=60)
+        assert (task.returncode, total.get()) == (0, 100 if fenced else 1)
+        assert (b"fenced=True" in log) != fenced
+
+
+def test_lost_synchronous_lock_fences_only_its_thread(raftcoord_cluster, name):
+    with raftcoord.Client(raftcoord_cluster.address) as store, ThreadPoolExecutor(1) as pool:
+        total, pipeline = raftcoord.Variable(name), store.pipeline()
+        pool.submit(total.set, 0).result()
+        with contextlib.suppress(LockLost), raftcoord.Lock(name, fenced=True):
+            lose_session(store)
+            rejected = [is_rejected(total.add), pool.submit(is_rejected, total.add).result()]
+            pipeline.add(total)
+        assert rejected == [True, False]
+        assert is_rejected(pipeline.flush)
+        assert total.add() == 2
+
+
+@every_lock
+def test_fenced_dask_lock_rejects_writes_after_loss(client, name, make):
+    variable, future = Variable(name), client.submit(abs, -1)
+    with contextlib.suppress(LockLost), make(name) as lock:
+        variable.set(0)
+        lose_session(lock._store[0])
+        rejected = [
+            is_rejected(put, value) for put in (variable.set, Queue(name).put) for value in (1, future)
+        ]
+        rejected += [is_rejected(Pub(name).put, 1), is_rejected(getattr, lock, "fence")]
+    assert rejected == [True] * 6
+    assert variable.get() == 0
+    variable.set(2)
+
+
+@every_lock
+def test_fenced_dask_lock_travels_to_task_and_flushes_its_messages(client, name, make):
+    def task(lock):
+        with lock:
+            Pub(name).put(lock.fence)
+            return lock.fence, lock._object._holdings.is_fenced
+
+    lock, sub = make(name), Sub(name)
+    with lock:
+        Pub(name).put(first := lock.fence)
+    assert sub.get(timeout=30) == first
+    fence, is_fenced = client.submit(task, lock).result()
+    assert is_fenced
+    assert sub.get(timeout=30) == fence > first
+    with pytest.raises(NotHolder):
+        _ = lock.fence
+
+
+def test_fenced_dask_lock_can_be_left_after_its_client_was_closed(client, name):
+    with contextlib.suppress(LockLost), ThreadPoolExecutor(1) as pool, Lock(name, fenced=True) as lock:
+        pool.submit(lock._store[0].close).result()
+        lock.locked()  # opens a new client
+        rejected = is_rejected(Variable(name).set, 1)
+    assert rejected
+    Variable(name).set(2)
+
+
+def test_asynchronous_dask_lock_fences_its_child_tasks(client, name):
+    async def main():
+        async with Client(client.scheduler.address, asynchronous=True):
+            variable, resume = Variable(name), asyncio.Event()
+
+            async def child():
+                await resume.wait()
+                await variable.set(0)
+
+            with contextlib.suppress(LockLost):
+                async with Lock(name, fenced=True) as lock:
+                    await variable.set(lock.fence)
+                    task = asyncio.create_task(child())
+                    lose_session(lock._store[0])
+            resume.set()
+            with pytest.raises(LockLost):
+                await task
+            await asyncio.gather(variable.set(2))
+
+    asyncio.run(main())
