@@ -86,6 +86,6 @@ FAMILY: Final = FaultFamily(
     description="a cluster of the first release is upgraded to each later one, during membership changes",
     faults={"one after the other": _upgrade_through_releases},
     seconds=(0.5, 1.0),
-    script=Script(replicas=REPLICAS, seconds=100.0),  # so that the clients outlast the last upgrade
+    script=Script(replicas=REPLICAS, seconds=20.0 * (len(PUBLISHED) + 1)),  # clients outlast every upgrade
     initial_release=_FIRST,
 )
