@@ -12,6 +12,7 @@ Invariants:
      time, and waits for no backlog.
   4. A charge is remembered until the others have caught up, or the queue is empty. Otherwise a client that
      sends one costly request at a time would always be a newcomer.
+  5. Serving a newcomer makes later newcomers start higher, so a stream of new clients starves no client.
 """
 
 from __future__ import annotations
@@ -46,8 +47,9 @@ class _Level(dict[Hashable, _T]):
         return self[self._heap[0][3]]
 
     def charge(self, cost: float) -> None:
-        _, _, total, key = self._heap[0]
-        self._served_cost = max(self._served_cost, total)
+        finish, _, total, key = self._heap[0]
+        is_newcomer = finish == total
+        self._served_cost = max(self._served_cost, total + cost / 4 if is_newcomer else total)  # invariant 5
         self._arrivals += 1
         heapq.heapreplace(self._heap, (total + 2 * cost, self._arrivals, total + cost, key))
 

@@ -17,7 +17,8 @@ Invariants:
   6. While a request arrives slowly, its client gets an acknowledgement every `UPLOAD_ACK_INTERVAL_S`. Its
      keep-alives are stuck behind the request, so it could not otherwise tell a slow link from a dropped one.
   7. Frames beyond the intake's time slice wait undecoded, in order (`backlog.py`). Only a keep-alive
-     overtakes them. The wait never counts as the client's silence.
+     overtakes them. The wait never counts as the client's silence. The first hello never waits, because it
+     has a deadline, and the listener already limits the rate of new connections.
   8. Beyond the time slice, a connection gets one large socket read each time that the backlog serves it. It
      gets none while `in_flight_max` of its frames wait, or its frames are among `QUEUED_BYTES_MAX` in total.
 """
@@ -312,13 +313,15 @@ class Connection(asyncio.Protocol):
         self.busy_s += took_s
         self._frames += frames
         shared.queued_bytes += sum(map(len, frames))
-        if not self._is_queued:
+        while self._frames and self.state is ConnectionState.HELLO:
+            self._handle(self._frames.popleft())
+        if not self._is_queued and self.state is not ConnectionState.HELLO:
             self._is_queued = True
             intake.run(Connection._handle_next, self, None)
             frames = list(self._frames)
         if self._is_queued:
             if self.state is ConnectionState.SESSION:
-                self._handle_keep_alive_in(frames)
+                self._handle_keep_alive_in(frames if _KEEP_ALIVE_NAME in data else frames[:1])
             self._is_throttled = len(data) >= _LARGE_READ_BYTES or self._has_too_many_frames
             self._apply_backpressure()
         if self._decoder.buffered_bytes != self.buffered_bytes and not self.closed:
@@ -364,7 +367,7 @@ class Connection(asyncio.Protocol):
     @property
     def _has_too_many_frames(self) -> bool:
         count, shared = len(self._frames), self._shared
-        if count and (shared.queued_bytes > QUEUED_BYTES_MAX or not self.was_admitted):
+        if count and shared.queued_bytes > QUEUED_BYTES_MAX:
             return True
         return count >= shared.limits.in_flight_max
 
@@ -593,7 +596,7 @@ class Connection(asyncio.Protocol):
 
     def renew_if_backlogged(self) -> bool:
         """Return whether the client is waiting for this replica to read. If so, reset its idle time."""
-        is_waiting = self.is_backlogged or (self._is_queued and self.state is not ConnectionState.HELLO)
+        is_waiting = self.is_backlogged or self._is_queued
         if is_waiting:
             self.last_received_at = self._shared.clock.now()
         return is_waiting
