@@ -5,6 +5,7 @@ a call. Steps are measured in CPU time, which other processes do not affect.
 
 `python -m benchmarks.scenarios.longest_step variable store` measures only the requests for those kinds of
 object. Measuring all requests takes minutes; `python -m benchmarks.scenarios.longest_step work` skips them.
+With `windows` as the first argument, it measures only full client windows of requests (`windows.py`).
 
 Invariants:
   1. The log is not empty when the work starts, because log compaction is part of every snapshot.
@@ -26,6 +27,7 @@ from unittest import mock
 from benchmarks.harness import report
 from benchmarks.harness.admin_actions import TIMEOUT_S, Operator
 from benchmarks.harness.figures import Figure
+from benchmarks.scenarios import windows
 from benchmarks.scenarios.big_state import VARIABLES
 from benchmarks.scenarios.requests import worst
 from raftcoord import aio
@@ -192,12 +194,27 @@ def _longest_requests(kinds: list[str]) -> Iterator[Figure]:
         yield Figure(name=name, unit="ms", section="requests", values=(row.ms,))
 
 
+def _longest_windows(kinds: list[str]) -> Iterator[Figure]:
+    rows = sorted(windows.rows(kinds))
+    print(f"the longest turns in {len(rows)} scenarios with full client windows:")
+    for row in sorted({row.operation: row for row in rows}.values(), reverse=True)[:SHOWN]:
+        print(f"{row.ms:8.1f} ms  {row.operation:26} {row.circumstances}")
+        yield Figure(
+            name=f"`{row.operation}`: {row.circumstances}", unit="ms", section="windows", values=(row.ms,)
+        )
+
+
 def main() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
     kinds = sys.argv[1:]
-    figures = [] if kinds == ["work"] else list(_longest_requests(kinds))
+    if kinds[:1] == ["windows"]:
+        figures = list(_longest_windows(kinds[1:]))
+        if not kinds[1:]:
+            report.save_and_announce(figures, "windows")
+        return
+    figures = [] if kinds == ["work"] else [*_longest_requests(kinds), *_longest_windows(kinds)]
     has_work = kinds in ([], ["work"])
     if has_work or "queue" in kinds:
         figures.append(_longest("one put that serves all claims waiting on 256 queues", _serve_groups()))

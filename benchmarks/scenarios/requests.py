@@ -70,7 +70,7 @@ FILLED: Final = [_value_of(part, 1) for part in _PARTS]
 ASKED: Final = [_value_of(part, 1.0) for part in _PARTS]  # equal to FILLED, but encoded differently
 
 
-def _names() -> Iterator[bytes]:
+def object_names() -> Iterator[bytes]:
     for number in itertools.count():
         yield pack_value(f"{number:0{NAME_BYTES_MAX - 3}}")
 
@@ -123,10 +123,10 @@ def largest(operation: type[Operation[Any]], value: bytes, room: int = _ROOM) ->
     """Return the largest valid instance of `operation`. All instances use the same sequence of names."""
     described = inspect.type_info(operation)
     assert isinstance(described, inspect.StructType)
-    return next(_made(operation, described.fields, value, _names, room))
+    return next(_made(operation, described.fields, value, object_names, room))
 
 
-def _waiting(operation: type[Operation[Any]]) -> Iterator[tuple[Operation[Any], Operation[Any]]]:
+def waiting_pairs(operation: type[Operation[Any]]) -> Iterator[tuple[Operation[Any], Operation[Any]]]:
     """Yield pairs of small operations in which the first may make the second wait."""
     one = largest(operation, _SMALL, VALUE_BYTES_MAX)
     fields = {name: getattr(one, name) for name in one.__struct_fields__}
@@ -215,7 +215,7 @@ def _after(earlier: type[Operation[Any]] | None, operation: type[Operation[Any]]
 
 
 def _while_many_wait(waiting: type[Operation[Any]], operation: type[Operation[Any]]) -> float:
-    for first, then in _waiting(waiting):
+    for first, then in waiting_pairs(waiting):
         replica = _Replica()
         replica.send(first, is_same=True)  # it may acquire what the others then wait for
         if replica.send(then) == Code.WAITING:
@@ -227,8 +227,8 @@ def _while_many_wait(waiting: type[Operation[Any]], operation: type[Operation[An
 
 def _measure_with_max_waiters(waiting: type[Operation[Any]], change: type[Operation[Any]]) -> float:
     """Measure a transaction that wakes the maximum number of waiters."""
-    replica, names = _Replica(), list(itertools.islice(_names(), PARTS_MAX))
-    _, wait = next(_waiting(waiting))
+    replica, names = _Replica(), list(itertools.islice(object_names(), PARTS_MAX))
+    _, wait = next(waiting_pairs(waiting))
     waits = [msgspec.structs.replace(wait, name=name) for name in names]
     for _ in range(WAITS // len(names)):
         replica.send(*waits)
@@ -260,7 +260,7 @@ def _refused_as_malformed(operation: type[Operation[Any]], end: bytes) -> float:
     return _took_ms(refuse)
 
 
-def _of_kinds() -> dict[str, list[type[Operation[Any]]]]:
+def operations_by_kind() -> dict[str, list[type[Operation[Any]]]]:
     by_kind: dict[str, list[type[Operation[Any]]]] = {}
     for operation in sorted(Machine(KINDS).requests, key=tag_of):
         by_kind.setdefault(name_of(operation).partition("_")[0], []).append(operation)
@@ -269,7 +269,7 @@ def _of_kinds() -> dict[str, list[type[Operation[Any]]]]:
 
 def rows(kinds: Collection[str] = ()) -> Iterator[Row]:
     """Measure every client operation, or only the operations of `kinds`."""
-    by_kind = _of_kinds()
+    by_kind = operations_by_kind()
     for kind, operations in by_kind.items():
         if kinds and kind not in kinds:
             continue

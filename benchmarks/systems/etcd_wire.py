@@ -58,6 +58,11 @@ class EtcdConnection:
         response: bytes = await self._range(encode({1: key}))
         return response
 
+    async def get_prefix(self, prefix: bytes, *, keys_only: bool) -> bytes:
+        end = prefix[:-1] + bytes([prefix[-1] + 1])
+        response: bytes = await self._range(encode({1: prefix, 2: end, 8: int(keys_only)}))
+        return response
+
     async def set_all(self, keys: Iterable[bytes], value: bytes) -> None:
         """Set several keys in one transaction."""
         await self._txn(b"".join(encode({2: encode({2: encode({1: key, 2: value})})}) for key in keys))

@@ -54,7 +54,7 @@ class ClientPool:
         *,
         first: int = 0,
     ) -> None:
-        self._settings, self._cluster = settings, cluster
+        self.settings, self._cluster = settings, cluster
         self._directory, self._scratch = directory, scratch
         self._lifeline = lifeline
         self._start_time_file = scratch / "begin"  # tells all clients when the run started
@@ -76,10 +76,10 @@ class ClientPool:
         Raises:
             NotConnected: a client did not connect in time.
         """
-        for slot in range(self._settings.clients):
+        for slot in range(self.settings.clients):
             self._start(slot, "calls")
         deadline = time.monotonic() + CONNECT_WAIT_S
-        while len(self.histories()) < self._settings.clients:
+        while len(self.histories()) < self.settings.clients:
             if time.monotonic() > deadline:
                 raise NotConnected("not all clients connected")
             await asyncio.sleep(0.01)
@@ -156,7 +156,7 @@ class ClientPool:
         number, self._count = self._count, self._count + 1
         name = f"client-{number}"
         spec = {
-            "settings": asdict(self._settings),
+            "settings": asdict(self.settings),
             "number": number,
             "phase": phase,
             "address": self._cluster.address,
@@ -165,7 +165,7 @@ class ClientPool:
             "begin": str(self._start_time_file),
             **more,
         }
-        if self._settings.has_http and phase != FINAL and slot % 2 == 0:
+        if self.settings.has_http and phase != FINAL and slot % 2 == 0:
             spec["gateways"] = [gateway.address for gateway in self._cluster.gateways]
         plan = self._directory / f"{name}.json"
         plan.write_text(json.dumps(spec), encoding="utf-8")
