@@ -10,7 +10,9 @@ from pathlib import Path
 VACUOUS = Path(__file__).with_name("vacuous.py")
 WARNINGS = [
     "the test never calls `run`",
-    "consumer never completed a call",
+    "the test opens a socket, .* the call at vacuous.py.* the test went on",
+    "best_effort opens a socket, .* the test went on: stub it",
+    "consumer .* never completed a call",
     "`until=` was already true",
     "rejected items of queue 'jobs' and acknowledged none",
     r"crash_loop .* crashed with WrongType at vacuous.py:\d+ without any fault",
@@ -31,17 +33,18 @@ def run_pytest(selection: str, *options: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
 
-def test_unsimulated_call_fails_chaos_test_even_if_caught() -> None:
+def test_unsimulated_call_that_is_caught_fails_chaos_test_if_no_work_is_completed() -> None:
     output = run_pytest("catches_refusal")
-    assert "2 failed" in output, output
-    for actor in ("worker", "the test"):
+    assert "3 failed" in output, output
+    assert "the workers completed no work" in output
+    for actor in ("worker", "call_webhook"):
         pattern = rf"in call_webhook(\n.*){{4}}{actor} opens a socket, which is not simulated: stub it"
         assert re.search(pattern, output), output
 
 
 def test_vacuous_chaos_tests_warn_once_each_and_sound_test_does_not() -> None:
     output = run_pytest("not catches_refusal")
-    assert f"3 passed, 2 deselected, {len(WARNINGS)} warnings" in output, output
+    assert f"3 passed, 3 deselected, {len(WARNINGS)} warnings" in output, output
     assert [text for text in WARNINGS if not re.search(f"ChaosWarning: .*{text}", output)] == [], output
     # The search runs without any seeds.
     assert "::test_sound_run_does_not_warn: runs: 3, faults injected: 2" in output

@@ -37,9 +37,22 @@ def test_worker_catches_refusal(raftcoord_chaos: Any) -> None:
     raftcoord_chaos.run(worker)
 
 
-def test_test_catches_refusal(raftcoord_chaos: Any) -> None:
+def test_idle_worker_catches_refusal(raftcoord_chaos: Any) -> None:
+    raftcoord_chaos.run(call_webhook)
+
+
+def test_every_job_catches_refusal(raftcoord_chaos: Any) -> None:
+    def worker() -> None:
+        with contextlib.suppress(Exception), Queue("jobs").claim():
+            socket.socket()
+
+    Queue("jobs").put("order")
+    raftcoord_chaos.run(worker, kinds=())
+
+
+def best_effort() -> None:
     call_webhook()
-    raftcoord_chaos.run(count)
+    count()
 
 
 def test_missing_chaos_run_warns(raftcoord_chaos: Any) -> None:
@@ -95,6 +108,9 @@ def test_vacuous_workers_and_conditions_warn(
     Variable("text").set("not a number")
     raftcoord_chaos.cause("kill", after="never matches")
     run = functools.partial(raftcoord_chaos.run, kinds=["partition"])  # which the search does not inject
+    call_webhook()
+    run(best_effort)
+    Variable("n").delete()
     run(count, consumer, until=lambda: Variable("n").get(default=0))
     run(count, until=lambda: not Queue("typo").unfinished())
     run(failing_jobs, until=lambda: not Queue("jobs").unfinished())

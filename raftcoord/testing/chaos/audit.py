@@ -21,15 +21,10 @@ _NOT_APPLICATION: Final = re.compile(r"raftcoord\.|(asyncio|threading|socket|sub
 
 
 class Audit:
-    """Collects the warnings and doubts of one run of a test.
-
-    Attributes:
-        refusal: the first refused call that no worker made, such as a call by the test or a fixture.
-    """
+    """Collects the warnings and doubts of one run of a test."""
 
     def __init__(self) -> None:
         self.warnings: list[str] = []
-        self.refusal: NotSimulated | None = None
         self._doubts: list[str] = []
         self._active_roles: set[str] = set()
         self._queues: dict[str, set[str]] = {"ack": set(), "nack": set()}
@@ -65,6 +60,19 @@ class Audit:
         self.warnings.append(
             f"during an import{_place(error)}, {what}: import it at the top of the test file"
         )
+
+    def note_refusal(self, error: NotSimulated) -> None:
+        """Record a refused call whose error did not fail the test."""
+        what, _, advice = str(error).partition(": ")
+        warning = f"{what}; the call{_place(error)} failed, and the test went on: {advice}"
+        if warning not in self.warnings:
+            self.warnings.append(warning)
+
+    @property
+    def has_completed_work(self) -> bool:
+        """Whether a worker has completed a call, unless the workers have rejected all their queue items."""
+        has_acknowledged = bool(self._queues["ack"]) or self._may_have_acknowledged
+        return bool(self._active_roles) and (has_acknowledged or not self._queues["nack"])
 
     def end_run(
         self,

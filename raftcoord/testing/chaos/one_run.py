@@ -115,11 +115,7 @@ def _run_test(item: Any, world: World[ReplicaHost], chaos: Chaos, timeline: Time
             return Outcome(failure=str(violation), kind="raftcoord", lines=timeline.as_data())
     if test.error is not None:
         raise test.error
-    outcome, refusal = _outcome_from_reports(reports, timeline), chaos.audit.refusal
-    if refusal is None or outcome.failure:
-        return outcome
-    failure = f"{''.join(traceback.format_exception(refusal))}\nThe error was caught, but the call never ran."
-    return Outcome(failure=failure, kind=type(refusal).__name__, lines=timeline.as_data())
+    return _outcome_from_reports(reports, timeline)
 
 
 def _hang_outcome(test: ProgramHost, timeline: Timeline) -> Outcome:

@@ -29,6 +29,7 @@ from raftcoord.testing.world.world import World
 
 RESTART_S: Final = (0.1, 1.0)
 SESSION_TTL_S: Final = 10.0  # the default, assumed until the worker receives a response
+_CAUSES_MAX: Final = 10  # the depth to which wrapped errors are followed
 
 EventLogger = Callable[[str, str, bool], None]
 
@@ -142,7 +143,7 @@ class ProgramHost:
                 self._log_event(self.name, f"exits with {system_exit.code!r}", True)
                 self._note_crash(system_exit)
         except BaseException as error:
-            if self._has_faults() and getattr(error, "sqlite_errorname", "").startswith("SQLITE_BUSY"):
+            if self._has_faults() and _is_database_locked(error):
                 # Not logged as a fault, which would extend the run for as long as the lock is held.
                 self._log_event(self.name, f"raises {type(error).__name__}: {error}", False)
             else:
@@ -190,3 +191,16 @@ class ProgramHost:
 def _belongs_to(thread: threading.Thread, program: UserLoop) -> bool:
     simulated: SimThread | None = vars(thread).get("_simulated")
     return simulated is not None and simulated.process is program.process
+
+
+def _is_database_locked(error: BaseException | None, depth: int = 0) -> bool:
+    """Whether an error is SQLite's "database is locked", or wraps it as ORMs and task groups do."""
+    if error is None or depth > _CAUSES_MAX:
+        return False
+    if isinstance(error, BaseExceptionGroup):
+        return all(_is_database_locked(each, depth + 1) for each in error.exceptions)
+    if getattr(error, "sqlite_errorname", "").startswith("SQLITE_BUSY"):
+        return True
+    # peewee raises without `from`. But so does a bug in an exception handler, which must fail the test.
+    context = error.__context__ if "database is locked" in str(error) else None
+    return _is_database_locked(error.__cause__ or context, depth + 1)

@@ -29,6 +29,7 @@ POLL_INTERVAL_S: Final = 0.1  # between calls of `until`
 DEFAULT_TIMEOUT: Final = "60s"
 PAUSE_TTL_RATIO: Final = 1.5  # a systematic pause lasts this many session TTLs, plus `TAKEOVER_S`
 TAKEOVER_S: Final = 1.0  # the time that a worker gets to act after a session expires or a pause ends
+REFUSALS_AT_ONCE_MAX: Final = 10_000  # without any simulated time in between; more end the worker
 
 
 class NotEnded(AssertionError):
@@ -88,6 +89,8 @@ class Chaos:
         self._is_evaluating_until = False  # calls that `until` makes are left out of the trace
         self._last_fault_s = 0.0
         self._runs = 0
+        self._refusal: NotSimulated | None = None  # the first refused call of a worker in this `run`
+        self._refused_at_s, self._refusals_at_once = 0.0, 0
         self.table = Table(seeded_rng(world.seed, "table"), self.on_response)
 
     def __repr__(self) -> str:
@@ -149,7 +152,8 @@ class Chaos:
 
         Raises:
             NotEnded: the workers did not finish within `timeout`.
-            NotSimulated: a worker opened a socket or started a process, even if it catches the error.
+            NotSimulated: a worker opened a socket or started a process. If it catches the error, there is
+                only a warning, unless the workers complete no work.
             Exception: any other exception that a worker raised.
         """
         __tracebackhide__ = True
@@ -160,6 +164,7 @@ class Chaos:
         for manual_fault in manual_faults:
             _validate_target(manual_fault, programs)
         self._runs += 1
+        self._refusal = None
         self._create_workers(programs)
         self._plan = [] if self._task.fault else self._draw_plan()
         self._injector = FaultInjector(self._world, self._workers, self.log_event)
@@ -215,7 +220,7 @@ class Chaos:
         )
         while not (is_met and self._world.scheduler.now >= self._recovered_at_s):
             if not is_met and self._world.scheduler.now > self._last_fault_s + timeout_s:
-                raise NotEnded(self._timeout_message(until, timeout_s))
+                raise NotEnded(self._timeout_message(until, timeout_s)) from self._refusal
             pause(POLL_INTERVAL_S if until is not None else timeout_s / 10, self._register)
             if all(host.is_done for host in self._workers) or any(
                 host.error is not None for host in self._workers
@@ -259,6 +264,11 @@ class Chaos:
     # Runs that test nothing.
 
     def _audit_run(self, *, was_met_at_once: bool) -> None:
+        if self._refusal is not None:
+            if not (self.fault_count or self.audit.has_completed_work):
+                self._refusal.add_note("The error was caught, but the workers completed no work.")
+                raise self._refusal
+            self.audit.note_refusal(self._refusal)
         for host, role in self._roles.items():
             if host.crash is not None:
                 self.audit.note_crash(role, host.crash)
@@ -279,16 +289,23 @@ class Chaos:
         )
 
     def on_refusal(self, process: Process, error: NotSimulated) -> None:
-        """Fail the run for a call that is not simulated. A worker ends here, so it cannot catch the error."""
+        """Record a call that is not simulated, because the caller may catch the error."""
         host = self._host_of(process)
         if is_import(error):
             self.audit.note_probe(error)
         elif host is None:
-            self.audit.refusal = self.audit.refusal or error
+            self.audit.note_refusal(error)
         else:
-            host.error = error
-            host.end()
-            block_if_paused_or_killed(process)
+            if self._refusal is None:
+                self._refusal = error
+                self.log_event(host.name, str(error).removeprefix(f"{host.name} ").partition(": ")[0])
+            now_s = self._world.scheduler.now
+            self._refusals_at_once = self._refusals_at_once + 1 if now_s == self._refused_at_s else 1
+            self._refused_at_s = now_s
+            if self._refusals_at_once > REFUSALS_AT_ONCE_MAX:  # a busy retry loop would hang the simulation
+                host.error = error
+                host.end()
+                block_if_paused_or_killed(process)
 
     def on_uncaught(self, process: Process, what: str, error: BaseException) -> None:
         """Record an exception that ended a thread or task of a worker."""
