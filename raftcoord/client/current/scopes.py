@@ -151,6 +151,9 @@ def _patch_threads() -> None:
 def _wrap_submit(submit: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(submit)
     def submit_in_scopes(pool: Any, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        interpreters = sys.modules.get("concurrent.futures.interpreter")  # since Python 3.14
+        if isinstance(pool, getattr(interpreters, "InterpreterPoolExecutor", ())):
+            return submit(pool, function, *args, **kwargs)  # it pickles the job for another interpreter
         # Bind even if no scope is active: the pool's thread may have been started inside one.
         return submit(pool, bind_current_scopes(function), *args, **kwargs)
 

@@ -11,6 +11,7 @@ import functools
 import gc
 import multiprocessing.pool
 import pickle
+import sys
 import threading
 import time
 import weakref
@@ -710,3 +711,15 @@ def test_scope_propagation_respects_explicit_thread_context() -> None:
         return seen[0]
 
     assert in_thread(functools.partial(used_in_the_block, work)) == "main"
+
+
+if sys.version_info >= (3, 14):
+
+    def test_scope_propagation_leaves_interpreter_pool_jobs_alone() -> None:
+        from concurrent.futures import InterpreterPoolExecutor
+
+        def work() -> int:
+            with client("inner"), InterpreterPoolExecutor(1) as pool:
+                return pool.submit(pow, 2, 10).result(60)
+
+        assert in_thread(work) == 1024
