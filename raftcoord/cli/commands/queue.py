@@ -397,7 +397,7 @@ def _print_dead_letter_hint(client: Client, name: str, *, are_listed: bool, has_
     if count and are_listed:
         hint = f"{count_text(count, 'dead letter')}. To requeue: {_suggest('requeue', name)}"
     elif count:
-        listing = _suggest("items", name, "--dead-letters")
+        listing = _suggest("items", name, "--dead-letters", *(() if sys.stdout.isatty() else ("--details",)))
         hint = f"Queue {name!r} also has {count_text(count, 'dead letter')}. To see why: {listing}"
     elif dead is None and has_failures and (sources := _queues_using(client, name)):
         hint = f"These are dead letters. To requeue: {_suggest('requeue', sources[0])}"

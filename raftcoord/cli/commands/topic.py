@@ -41,8 +41,7 @@ from raftcoord.objects.variable.handle import NOT_GIVEN
 def topic() -> None:
     """Publish and subscribe to topics.
 
-    Messages are parsed as JSON. Broken JSON that starts with {", [{ or a bracket on its own line is
-    refused. Anything else is text.
+    Messages are parsed as JSON. Anything else is text, with a warning if it looks like broken JSON.
     """
 
 
