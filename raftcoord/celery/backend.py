@@ -127,7 +127,10 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
             return next(pauses_s)
 
         result: _T = retry_over_time(
-            lambda: outlast_for_state(attempt), ConnectionError, errback=pause_s, **self._retry_policy
+            lambda: outlast_for_state(attempt, self.client),
+            ConnectionError,
+            errback=pause_s,
+            **self._retry_policy,
         )
         return result
 
@@ -154,7 +157,7 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
 
     def mget(self, keys: Iterable[str]) -> list[Any]:
         read = functools.partial(self._read, list(keys))
-        return [stored and stored.encoded for stored in outlast_for_state(read)]
+        return [stored and stored.encoded for stored in outlast_for_state(read, self.client)]
 
     def set(self, key: str, value: Any) -> None:
         self._write(lambda: self.variable(key).set([None, value], ttl=self.expires or None))
@@ -191,7 +194,7 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
         # If storing a result fails, Celery stores that failure after it has cleared the current task.
         request: Any = kwargs.get("request")
         is_running = getattr(request, "called_directly", True) is False and not request.is_eager
-        with quota.finishing_task() if is_running else contextlib.nullcontext():
+        with quota.finishing_task(self) if is_running else contextlib.nullcontext():
             super().mark_as_failure(task_id, *args, **kwargs)
 
     def _store_result(

@@ -76,10 +76,11 @@ def _is_deferred(backend: Any) -> bool:
     return quota.is_main_loop() and (isinstance(backend, Backend) or _has_our_broker(backend.app))
 
 
-def _run_for_task(app: Any, task_id: str | None, job: Callable[[], object]) -> None:
+def _run_for_task(app: Any, backend: Any, task_id: str | None, job: Callable[[], object]) -> None:
     def run() -> None:
         app.set_current()  # errbacks and signal handlers expect it
-        job()
+        with quota.finishing_task(backend):
+            job()
 
     task_states.run(run, task_id)
 
@@ -98,7 +99,7 @@ def _mark(mark: Callable[..., Any], backend: Any, task_id: str, *args: Any, **kw
     if (to_revoke := _to_revoke.get()) is not None:
         to_revoke.append((backend, task_id))
     else:
-        _run_for_task(backend.app, task_id, call)
+        _run_for_task(backend.app, backend, task_id, call)
     return None
 
 
@@ -125,7 +126,7 @@ def _revoke(revoke: Callable[..., Any], state: Any, *args: Any, **kwargs: Any) -
     finally:
         _to_revoke.reset(token)
         if to_revoke:
-            _run_for_task(state.app, None, store)
+            _run_for_task(state.app, state.app.backend, None, store)
 
 
 def _terminate(terminate: Callable[..., Any], request: Any, *args: Any, **kwargs: Any) -> Any:
@@ -152,7 +153,7 @@ def _on_failure(on_failure: Callable[..., Any], request: Any, info: Any, *args: 
     error = getattr(info.exception, "exc", info.exception)  # billiard wraps some exceptions
     is_lost = isinstance(error, WorkerLostError | SystemExit | KeyboardInterrupt)
     if is_lost and (_has_our_broker(request.app) or isinstance(request.task.backend, Backend)):
-        return _run_for_task(request.app, request.id, call)
+        return _run_for_task(request.app, request.task.backend, request.id, call)
     with quota.as_main_loop():
         return call()
 
@@ -170,7 +171,7 @@ def _check_redelivered_task(request: Any, **_: Any) -> None:
     is_redelivered = (request.delivery_info or {}).get("redelivered")
     may_be_skipped = is_redelivered and request.app.conf.worker_deduplicate_successful_tasks
     if may_be_skipped and isinstance(request.task.backend, Backend) and request.chord:
-        _run_for_task(request.app, request.id, lambda: _report_success(request))
+        _run_for_task(request.app, request.task.backend, request.id, lambda: _report_success(request))
 
 
 def _report_success(request: Any) -> Any:

@@ -33,7 +33,7 @@ from raftcoord.celery.messages import (
     put_options,
     task_stub,
 )
-from raftcoord.celery.outages import outlast
+from raftcoord.celery.outages import is_needed_by_task, outlast
 from raftcoord.celery.routing import Binding, Target, iter_bindings, queue_handle
 from raftcoord.client import forking, green
 from raftcoord.client.timeouts import Timeout
@@ -57,11 +57,11 @@ class _TaskPipeline:
         self._writes = client.pipeline(timeout)
         self._unconfirmed: deque[OutgoingMessage] = deque()  # bounded by the pipeline's backlog
         self._confirmed = 0  # the messages of `_writes` that have left `_unconfirmed`
-        self._is_resumable, self._is_stopped = quota.is_in_task(), False
+        self._is_resumable, self._is_stopped = is_needed_by_task(client), False
 
     def put(self, messages: list[OutgoingMessage]) -> None:
         for message in messages:
-            outlast(functools.partial(self._resume_and, functools.partial(self._put, message)))
+            outlast(self._client, functools.partial(self._resume_and, functools.partial(self._put, message)))
 
     def _put(self, message: OutgoingMessage) -> None:
         self._writes.put(message.queue, message.item, **message.options)
@@ -100,7 +100,7 @@ class _TaskPipeline:
     ) -> None:
         if self._unconfirmed and (error is None or isinstance(error, Exception)):
             with contextlib.suppress(RaftcoordError):  # the pipeline raises it again, or adds it to `error`
-                outlast(lambda: self._resume_and(self._flush))
+                outlast(self._client, lambda: self._resume_and(self._flush))
         self._writes.__exit__(kind, error, trace)
 
 
@@ -114,7 +114,7 @@ class Publisher:
     def send(self, client: Client, messages: list[OutgoingMessage], timeout: Timeout) -> None:
         """Enqueue the copies of a message, one per target queue."""
         if len(messages) == 1:
-            outlast(lambda: messages[0].queue.put(messages[0].item, timeout, **messages[0].options))
+            outlast(client, lambda: messages[0].queue.put(messages[0].item, timeout, **messages[0].options))
         elif messages:
             with _TaskPipeline(client, timeout) as writes:
                 writes.put(messages)
@@ -248,7 +248,7 @@ def publish(client: Client, payload: Payload, targets: list[Target], timeout: Ti
             queue_handle(client, target),
             encode_message(payload)
             if stub is None
-            else outlast(lambda: encode_in_chunks(client, payload, stub)),
+            else outlast(client, lambda: encode_in_chunks(client, payload, stub)),
             put_options(payload, target.message_ttl_ms),
         )
         for target in targets

@@ -14,7 +14,7 @@ import contextlib
 from collections.abc import Iterator
 from contextvars import ContextVar
 from enum import Enum, auto
-from typing import Final
+from typing import Any, Final
 
 from celery._state import _task_stack
 from kombu.exceptions import OperationalError
@@ -33,6 +33,7 @@ class _Role(Enum):
 
 
 _role: Final[ContextVar[_Role | None]] = ContextVar("raftcoord_role", default=None)
+_finishing_backend: Final[ContextVar[Any]] = ContextVar("raftcoord_finishing_backend", default=None)
 
 
 def _forget_role() -> None:
@@ -65,17 +66,33 @@ def as_main_loop() -> contextlib.AbstractContextManager[None]:
     return _in_role(_Role.MAIN_LOOP)
 
 
-def finishing_task() -> contextlib.AbstractContextManager[None]:
-    """Treat this block as part of an accepted task, although Celery has no current task."""
-    return _in_role(_Role.FINISHING_TASK)
+@contextlib.contextmanager
+def finishing_task(backend: Any = None) -> Iterator[None]:
+    """Treat this block as part of an accepted task with this backend, although Celery has no current task."""
+    token = _finishing_backend.set(backend)
+    try:
+        with _in_role(_Role.FINISHING_TASK):
+            yield
+    finally:
+        _finishing_backend.reset(token)
+
+
+def accepted_task() -> Any:
+    """Return the task that the current thread runs for a worker, or None."""
+    for task in _task_stack.stack:  # a task may call others, directly or eagerly
+        if not (task.request.called_directly or task.request.is_eager):
+            return task
+    return None
+
+
+def finishing_backend() -> Any:
+    """Return the backend that was passed to `finishing_task`, or None."""
+    return _finishing_backend.get()
 
 
 def is_in_task() -> bool:
     """Return whether the current thread runs or finishes a task that a worker has accepted."""
-    for task in _task_stack.stack:  # a task may call others, directly or eagerly
-        if not (task.request.called_directly or task.request.is_eager):
-            return True
-    return _role.get() is _Role.FINISHING_TASK
+    return accepted_task() is not None or _role.get() is _Role.FINISHING_TASK
 
 
 def is_main_loop() -> bool:

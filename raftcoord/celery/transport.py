@@ -41,7 +41,7 @@ from raftcoord.celery.background import task_states
 from raftcoord.celery.chunks import Chunks
 from raftcoord.celery.key_prefix import check_key_prefix
 from raftcoord.celery.messages import Payload, delivered_payload, is_task, restore_body, task_id_of
-from raftcoord.celery.outages import outlast
+from raftcoord.celery.outages import is_needed_by_task, outlast
 from raftcoord.celery.routing import QUEUES, TEMPORARY_MS, Binding, Target, queue_handle
 from raftcoord.celery.settings import connection_config, warn_about_ignored
 from raftcoord.client import forking
@@ -96,8 +96,11 @@ class Channel(virtual.Channel):
         with raise_outages_as():
             if target.unused_ttl_ms is not None and not passive:
                 with quota.control_writes():
-                    outlast(functools.partial(handle.configure, unused_ttl=target.unused_ttl_ms / 1000))
-            return queue_declare_ok_t(name, outlast(handle.qsize), 0)
+                    outlast(
+                        self._client,
+                        functools.partial(handle.configure, unused_ttl=target.unused_ttl_ms / 1000),
+                    )
+            return queue_declare_ok_t(name, outlast(self._client, handle.qsize), 0)
 
     def queue_bind(self, queue: str, exchange: str | None = None, routing_key: str = "", **_: Any) -> None:
         exchange = exchange or "amq.direct"
@@ -151,12 +154,13 @@ class Channel(virtual.Channel):
         with raise_outages_as(), quota.message_writes(exchange or "", is_task=is_task(message)):
             if exchange:
                 targets = outlast(
-                    lambda: publishing.matching_targets(self._client, exchange, routing_key or "")
+                    self._client,
+                    lambda: publishing.matching_targets(self._client, exchange, routing_key or ""),
                 )
             else:
                 targets = [self._transport.declared(routing_key)]
             config = self._transport.config
-            timeout = config.worker_timeout_s if quota.is_in_task() else config.timeout
+            timeout = config.worker_timeout_s if is_needed_by_task(self._client) else config.timeout
             publishing.publish(self._client, message, targets, timeout)
 
     def create_publish_batch(self, max_size: int) -> _Batch:
@@ -362,7 +366,7 @@ class Transport(virtual.Transport):
         self.config = connection_config(self.client)
         self.raftcoord = client_for_config(self.config)
         with raise_outages_as():
-            outlast(self._connect)
+            outlast(self.raftcoord, self._connect)
         return super().establish_connection()
 
     def _connect(self) -> None:
@@ -421,7 +425,8 @@ class Transport(virtual.Transport):
             if is_temporary:
                 self.listen()
             variable = outlast(
-                lambda: routing.bind(self.raftcoord, binding, self._id if is_temporary else None)
+                self.raftcoord,
+                lambda: routing.bind(self.raftcoord, binding, self._id if is_temporary else None),
             )
         publishing.invalidate_bindings()
         if is_temporary:

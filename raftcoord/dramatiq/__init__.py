@@ -113,6 +113,13 @@ class Broker(dramatiq.Broker):
 
         def put(client: Client, timeout_s: float | None) -> None:
             queue = Queue[bytes](_QUEUE_PREFIX + message.queue_name, client=client)
+            delivery = _current_delivery.get()
+            if (
+                delivery is not None
+                and not delivery.is_processed
+                and delivery._claim.client is not client.aio
+            ):
+                timeout_s = None  # an actor sends to another broker, whose own timeout applies
             queue.put(message.encode(), timeout_s or self._config.timeout, delay=max(delay or 0, 0) / 1000)
 
         self._write(put)

@@ -1,18 +1,20 @@
 """What an accepted Celery task or Dramatiq message publishes or stores outlasts an outage."""
 
+import contextlib
 import threading
 from types import SimpleNamespace
 
 import pytest
-from celery import group, states
+from celery import Celery, group, states
 from celery.app.trace import build_tracer
 from celery.result import GroupResult
 from celery_apps import app_at, make_shop
+from kombu.exceptions import OperationalError
 from waiting import eventually
 
 from benchmarks.tasks import outages
 from benchmarks.tasks.outages import Outage
-from raftcoord import Queue
+from raftcoord import LocalCluster, Queue
 from raftcoord.celery import pipeline, quota
 from raftcoord.celery.messages import decode_message
 
@@ -128,3 +130,32 @@ def test_eager_celery_task_inside_worker_task_waits_out_outage(app, pause_until,
     pause_until(lambda: "job_will_retry" in caplog.text)
     build_tracer("outer", outer, app=app)("id", (), {}, {"id": "id"})
     assert app.AsyncResult("id").result == states.PENDING
+
+
+def test_celery_task_gets_errors_from_another_apps_cluster_in_outage(app, monkeypatch):
+    def call_other():
+        for call in (
+            lambda: other.send_task("track", retry=False, ignore_result=True),
+            lambda: other.AsyncResult("id").state,
+        ):
+            with pytest.raises((ConnectionError, OperationalError)):
+                call()
+        return "finished"
+
+    monkeypatch.setattr("raftcoord.brokers.outages.logger.warning", lambda *_: pytest.fail("it waits"))
+    with LocalCluster(1) as cluster:
+        other = Celery(
+            broker=f"raftcoord://{cluster.address}/{app.backend.client.namespace}",
+            backend="raftcoord://",
+            set_as_current=False,
+        )
+        other.conf.broker_transport_options = {"timeout": 0.2}
+        with other, contextlib.closing(other.backend.client):
+            with other.producer_or_acquire() as producer:
+                producer.connection.connect()
+            cluster.kill(0)
+            order = app.task(call_other, name="order", shared=False)
+            build_tracer("order", order, app=app)("id", (), {}, {"id": "id"})
+            with quota.finishing_task(app.backend):  # as for an errback
+                call_other()
+    assert app.AsyncResult("id").result == "finished"

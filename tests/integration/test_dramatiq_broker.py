@@ -267,3 +267,13 @@ def test_dramatiq_send_raises_connection_closed_during_outage(refused_address):
     broker = Broker(f"raftcoord://{refused_address}", timeout=0.05, middleware=[])
     with contextlib.closing(broker.client), pytest.raises(dramatiq.ConnectionClosed, match=refused_address):
         dramatiq.actor(print, broker=broker).send()
+
+
+def test_dramatiq_actor_sends_to_another_broker_with_that_brokers_timeout(broker, url, monkeypatch):
+    other, timeouts = Broker(f"{url}-other", middleware=[], timeout=2), []
+    track = dramatiq.actor(lambda: None, actor_name="track", broker=other)
+    order = dramatiq.actor(lambda: (track.send(), order.send()), actor_name="order", broker=broker)
+    order.send()
+    monkeypatch.setattr(Queue, "put", lambda queue, item, timeout, **_: timeouts.append(timeout))
+    with working(broker), contextlib.closing(other.client):
+        assert eventually(lambda: timeouts == [2, 30])
