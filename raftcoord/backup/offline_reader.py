@@ -11,17 +11,20 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 
+from raftcoord.backup.log_join import Position
 from raftcoord.backup.predecessor import PredecessorCluster
 from raftcoord.members.membership import Membership
 from raftcoord.members.membership_log import decode_membership
 from raftcoord.runtime import Disk, File
+from raftcoord.storage.boot_history import read_peers_met
 from raftcoord.storage.data_directory import QUARANTINE_FILE, Owner, read_owner
 from raftcoord.storage.errors import FatalError, os_error_text
 from raftcoord.storage.journal.memory_log import COMMAND, MEMBERS, NO_OP, Entry
+from raftcoord.storage.journal.owner_tag import find_foreign_segment
 from raftcoord.storage.journal.salvage import JournalRuns
 from raftcoord.storage.journal.synced_mark import SyncedMark
 from raftcoord.storage.rejoin import ARCHIVE_DIRECTORY, has_archive
@@ -42,6 +45,10 @@ class OfflineReplica:
         owner: the identity file, or None if it is missing or corrupt.
         entries: the log entries after the snapshot.
         has_diverged: the replica stopped because its state differed from the quorum's.
+        runs: all readable sequences of consecutive entries, including those beyond a gap.
+        reached: the last entry that any file shows the log to have had.
+        peers_met: the ids of the replicas that have connected to this replica.
+        other_copy: after a rejoin, the less up-to-date of the archive and the current files.
     """
 
     path: str
@@ -51,6 +58,10 @@ class OfflineReplica:
     entries: tuple[Entry, ...]
     defects: tuple[str, ...]
     has_diverged: bool = False
+    runs: tuple[Sequence[Entry], ...] = ()
+    reached: Position = (0, 0)
+    peers_met: frozenset[str] = frozenset()
+    other_copy: OfflineReplica | None = None
 
     @property
     def id(self) -> str:
@@ -75,6 +86,27 @@ class OfflineReplica:
         """The ids of the voters according to this log; empty if they are unknown."""
         return self._membership.voters or sorted(self._founders)
 
+    def possible_voters(self, replicas: Sequence[OfflineReplica]) -> set[str]:
+        """Return this log's voters, and the replicas that its lost part may have added.
+
+        Args:
+            replicas: the directories whose files may name further replicas.
+        """
+        known, named, last = self._membership, set(self.voters), self.last
+        for replica in replicas:
+            named.update(replica.peers_met, [replica.id] if replica.owner else ())
+        named -= {member.id for member in known.members if member.standing == "learner"}
+        for run in (run for replica in replicas for run in replica.runs):
+            for command, index, term in run:
+                if (term, index) > last and command[:1] == bytes([MEMBERS]):
+                    named.update(decode_membership(command[1:]).voters)
+        return named - {former.id for former in known.removed}
+
+    @property
+    def is_blank(self) -> bool:
+        """Whether the replica started with an empty directory, and has not joined a cluster since."""
+        return self.owner is not None and self.owner.members is None and not self.has_data
+
     @property
     def cluster(self) -> PredecessorCluster:
         """The cluster that the directory belongs to."""
@@ -87,12 +119,15 @@ class OfflineReplica:
         return 0 if self.snapshots.latest is None else self.snapshots.latest.index
 
     @property
-    def last(self) -> tuple[int, int]:
-        """The (term, index) of the last entry. The larger value is the more up-to-date log (Raft, 5.4.1)."""
-        if self.entries:
-            return self.entries[-1][2], self.entries[-1][1]
+    def snapshot_position(self) -> Position:
+        """The (term, index) of the last entry that the snapshot covers."""
         latest = self.snapshots.latest
         return (0, 0) if latest is None else (latest.term, latest.index)
+
+    @property
+    def last(self) -> tuple[int, int]:
+        """The (term, index) of the last entry. The larger value is the more up-to-date log (Raft, 5.4.1)."""
+        return _last_of(self.entries) if self.entries else self.snapshot_position
 
     @property
     def has_data(self) -> bool:
@@ -139,12 +174,14 @@ def _best_of(current: OfflineReplica, disk: Disk) -> OfflineReplica:
     archived = read_data_directory(disk, f"{current.path}/{ARCHIVE_DIRECTORY}")
     founders = None if current.owner is None else current.owner.members
     is_same_cluster = founders is None or archived.owner is None or founders == archived.owner.members
-    if not is_same_cluster or archived.last < current.last or (founders and archived.last == current.last):
+    if not is_same_cluster:
         return current
+    if archived.last <= current.last and (founders or current.has_data):
+        return replace(current, other_copy=archived)
     reason = (
         "the replica set this data aside as corrupt or rolled back, so acknowledged entries may be missing"
     )
-    return replace(archived, defects=archived.defects or (reason,))
+    return replace(archived, defects=archived.defects or (reason,), other_copy=current)
 
 
 def _lock(disk: Disk, path: str) -> File:
@@ -180,22 +217,59 @@ def read_data_directory(disk: Disk, path: str) -> OfflineReplica:
         defects += problems
     runs = JournalRuns(disk, f"{path}/journal")
     runs.read()
-    defects += runs.gaps
     latest = snapshots.latest
     base = (0, 0) if latest is None else (latest.index, latest.term)
+    is_covered = bool(runs.logs) and runs.logs[-1].first_index <= base[0] <= runs.logs[-1].last_index
+    defects += runs.gaps[runs.gaps_before_last_run if is_covered else 0 :]
     entries = _entries_after_snapshot(runs, base, defects)
-    last = (entries[-1][2], entries[-1][1]) if entries else (base[1], base[0])
+    last = _last_of(entries) if entries else (base[1], base[0])
     if not repair_defects:
         defects += _log_end_defects(disk, path, owner, runs, last)
-    # The log from before the repair may reach further. A later rejoin leaves it in place.
-    elif disk.exists(damaged := f"{path.removesuffix(f'/{ARCHIVE_DIRECTORY}')}/{DAMAGED_DIRECTORY}"):
-        old_runs = JournalRuns(disk, damaged)
-        old_runs.read()
+    entry_runs = runs.entry_runs
+    if defects and (old_runs := _runs_before_repair(disk, path, owner)) is not None:
+        entry_runs += old_runs.entry_runs
         old = _entries_after_snapshot(old_runs, base, [])
-        if old and (old[-1][2], old[-1][1]) > last:
+        if repair_defects and old and _last_of(old) > last:
             entries = old
-    term = max([run.term for run in runs.logs] + [base[1]])
-    return OfflineReplica(path, owner, term, snapshots, tuple(entries), tuple(defects), has_diverged)
+    return OfflineReplica(
+        path=path,
+        owner=owner,
+        term=max([run.term for run in runs.logs] + [base[1]]),
+        snapshots=snapshots,
+        entries=tuple(entries),
+        defects=tuple(defects),
+        has_diverged=has_diverged,
+        runs=tuple(entry_runs),
+        reached=max(last, _recorded_end(disk, path, runs), *map(_last_of, entry_runs)) if defects else last,
+        peers_met=read_peers_met(disk, path) or frozenset(),
+    )
+
+
+def _last_of(entries: Sequence[Entry]) -> Position:
+    return entries[-1][2], entries[-1][1]
+
+
+def _runs_before_repair(disk: Disk, path: str, owner: Owner | None) -> JournalRuns | None:
+    """Read the log that a repair has archived. A later rejoin leaves it in place."""
+    damaged = f"{path.removesuffix(f'/{ARCHIVE_DIRECTORY}')}/{DAMAGED_DIRECTORY}"
+    if not disk.exists(damaged):
+        return None
+    # Unless the repair is still pending, the files may be left over from a member of another cluster.
+    is_own = owner is not None and find_foreign_segment(disk, damaged, owner.identity) is None
+    if not (is_own or _vote_floor_defects(disk, path)):
+        return None
+    runs = JournalRuns(disk, damaged)
+    runs.read()
+    return runs
+
+
+def _recorded_end(disk: Disk, path: str, runs: JournalRuns) -> Position:
+    """Return the last entry that the synced mark, the last batch header or the vote floor names."""
+    synced = SyncedMark(disk, path).read()
+    marks = [runs.last_mark, None if synced is None else synced.durable_mark]
+    with suppress(FatalError):
+        marks.append(VoteFloor(disk, path).durable_mark)
+    return max((mark.last_entry for mark in marks if mark is not None), default=(0, 0))
 
 
 def _log_end_defects(
@@ -245,7 +319,7 @@ def _entries_after_snapshot(runs: JournalRuns, snapshot: tuple[int, int], defect
     last_index = entries[-1][1] if entries else index
     defects += [
         f"entries {last_index + 1} to {run.first_index - 1} are missing, so entries {run.first_index} to "
-        f"{run.last_index} cannot be used"
+        f"{run.last_index} cannot be used without another copy"
         for run in runs.logs
         if run.first_index > last_index + 1
     ]

@@ -7,6 +7,7 @@ Invariants:
   1. The surviving directories are never modified, and their replicas cannot start meanwhile.
   2. The result says what may be missing. The most up-to-date log is certain to hold every acknowledged write
      only if a majority of the directories was compared, and these are free of defects.
+  3. A damaged log is never the only source of the membership, because the lost part may have added voters.
 """
 
 from __future__ import annotations
@@ -14,10 +15,11 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import combinations
 
 from raftcoord.backup.backup_file import BackupError
+from raftcoord.backup.log_join import join_runs
 from raftcoord.backup.offline_reader import OfflineReplica, open_offline_replica
 from raftcoord.backup.restore import NewCluster, bootstrap_from_state, copy_ownership
 from raftcoord.machine import Machine, MachineError
@@ -26,25 +28,58 @@ from raftcoord.objects.kinds import KINDS
 from raftcoord.runtime import ReadOnlyDisk
 from raftcoord.runtime.clock import wall_clock_ms
 from raftcoord.storage.errors import FatalError
+from raftcoord.storage.journal.memory_log import COMMAND, Entry
+from raftcoord.storage.snapshot.store import SnapshotStore
 
 
 @dataclass(frozen=True, slots=True)
 class LogComparison:
-    """The surviving data directories, and the one with the most up-to-date log."""
+    """The surviving data directories, and the most up-to-date log in them.
+
+    Attributes:
+        most_up_to_date: one of `replicas`, or the best of them with a log that was joined from several.
+    """
 
     replicas: tuple[OfflineReplica, ...]
     most_up_to_date: OfflineReplica
 
     @property
+    def is_joined(self) -> bool:
+        """Whether the log goes further than the intact part of any single directory."""
+        return all(replica is not self.most_up_to_date for replica in self.replicas)
+
+    @property
+    def _members(self) -> list[OfflineReplica]:
+        return [replica for replica in self.replicas if not replica.is_blank]
+
+    @property
+    def _reached(self) -> tuple[int, int]:
+        return max((each.reached for each in self._members if not each.has_diverged), default=(0, 0))
+
+    @property
+    def _is_damaged(self) -> bool:
+        """Whether corruption has, or may have, cut the log short."""
+        return bool(self.most_up_to_date.defects) or self._reached > self.most_up_to_date.last
+
+    @property
     def voters(self) -> list[str]:
-        """The ids of the old cluster's voters, from the most recent log that has them."""
-        by_age = sorted(self.replicas, key=lambda replica: replica.last)
-        return next((replica.voters for replica in reversed(by_age) if replica.voters), [])
+        """The ids of the old cluster's voters. After corruption, of all that may be voters (invariant 3)."""
+        by_age = sorted((*self._members, self.most_up_to_date), key=lambda replica: replica.last)
+        newest = next((replica for replica in reversed(by_age) if replica.voters), self.most_up_to_date)
+        return sorted(newest.possible_voters(self._members)) if self._is_damaged else newest.voters
 
     @property
     def absent(self) -> list[str]:
         """The ids of the voters whose data directory was not given."""
-        return sorted(set(self.voters) - {replica.id for replica in self.replicas})
+        copies = (copy for each in self._members for copy in (each, each.other_copy) if copy is not None)
+        return sorted(set(self.voters) - {copy.id for copy in copies})
+
+    @property
+    def _are_members_unknown(self) -> bool:
+        """Whether there may be other members that no readable file names."""
+        may_have_peers = any(each.owner is None or each.owner.has_met_peers for each in self._members)
+        has_names = len(self.voters) > 1 or any(each.peers_met for each in self._members)
+        return self._is_damaged and may_have_peers and not has_names
 
     @property
     def has_all_acknowledged_writes(self) -> bool:
@@ -53,25 +88,49 @@ class LogComparison:
         An intact majority intersects every commit quorum, so its most up-to-date log has all committed
         entries (Raft, 5.4.1).
         """
-        intact = {replica.id for replica in self.replicas if not replica.defects}
+        intact, voters = {replica.id for replica in self._members if not replica.defects}, self.voters
+        return 2 * len(intact.intersection(voters)) > len(voters) and not self.most_up_to_date.defects
+
+    @property
+    def avoidable_loss(self) -> str:
+        """A warning if the log is damaged and a directory that was not given may complete it; else ""."""
+        if not self._is_damaged or self.has_all_acknowledged_writes:
+            return ""
+        if not (self.absent or self._are_members_unknown):
+            return ""
+        others = self._absent_names or "another replica"
         return (
-            2 * len(intact.intersection(self.voters)) > len(self.voters) and not self.most_up_to_date.defects
+            f"{self._known_loss or 'The log is damaged.'} The data directory of {others} may have the rest."
+        )
+
+    @property
+    def _absent_names(self) -> str:
+        return " or ".join(dict.fromkeys(map(name_of, self.absent)))
+
+    @property
+    def _known_loss(self) -> str:
+        last, reached = self.most_up_to_date.last, self._reached
+        if reached <= last:
+            return ""
+        return (
+            f"Entries are missing: the log had reached entry {reached[1]} of term {reached[0]}, but is "
+            f"readable only up to entry {last[1]} of term {last[0]}."
         )
 
     @property
     def verdict(self) -> str:
         """A statement for the operator about which writes may be lost."""
-        found = {replica.id for replica in self.replicas}.intersection(self.voters)
-        compared = f"the data directories of {len(found)} of {len(self.voters)} members were compared"
+        count, absent = len(self.voters), self._absent_names
+        compared = f"the data directories of {count - len(self.absent)} of {count} members were compared"
         if self.has_all_acknowledged_writes:
             return (
                 f"No acknowledged write was lost: {compared}, and they are intact. This holds only "
                 "for directories as their replicas left them, not for earlier copies."
             )
-        absent = " or ".join(name_of(identifier) for identifier in self.absent)
+        if self._are_members_unknown:
+            compared = "the damage hides which replicas were members"
         advice = f" If you have the data directory of {absent}, add it." if absent else ""
-        last = self.most_up_to_date.last[1]
-        lost = f"Any writes after entry {last} are lost."
+        lost = f"Any writes after entry {self.most_up_to_date.last[1]} are lost."
         return f"Writes may be missing: {compared}. {lost}{advice}"
 
 
@@ -91,12 +150,57 @@ def compare_data_directories(paths: Sequence[str]) -> Iterator[LogComparison]:
             )
         except FatalError as error:
             raise BackupError(str(error)) from None
-        _check_same_cluster(replicas)
-        # A diverged replica is the last resort, however long its log is.
-        most_up_to_date = max(replicas, key=lambda replica: (not replica.has_diverged, replica.last))
-        if not most_up_to_date.has_data:
-            raise BackupError(f"there is no data in {', '.join(paths)}")
-        yield LogComparison(replicas, most_up_to_date)
+        comparison = compare_replicas(replicas)
+        if not comparison.most_up_to_date.has_data:
+            raise BackupError(f"there is no data in {', '.join(paths)}: pass every replica's data directory")
+        yield comparison
+
+
+def compare_replicas(replicas: tuple[OfflineReplica, ...]) -> LogComparison:
+    """Find the most up-to-date log. Raises BackupError if the replicas belong to different clusters."""
+    _check_same_cluster(replicas)
+    # A diverged replica is the last resort, however long its log is.
+    best = max(
+        replicas,
+        key=lambda each: (
+            each.has_data,
+            not each.has_diverged,
+            not each.is_blank,
+            each.last,
+            not each.defects,
+        ),
+    )
+    comparison = LogComparison(replicas, best)
+    if comparison.has_all_acknowledged_writes or not any(replica.defects for replica in replicas):
+        return comparison
+    return LogComparison(replicas, _extended(best, replicas))
+
+
+def _extended(best: OfflineReplica, replicas: Sequence[OfflineReplica]) -> OfflineReplica:
+    """Return `best`, with a joined log if the intact parts of all directories reach further."""
+    trusted = [replica for replica in replicas if not replica.has_diverged]
+    copies = [*trusted, *(each.other_copy for each in trusted if each.other_copy is not None)]
+    sources = [copy for copy in copies if copy.owner is not None] or [best]
+    # Log matching holds only within one cluster. Without an identity file, a shared command must show that.
+    for copy in copies:
+        if copy.owner is None and not set(_commands([copy])).isdisjoint(_commands(sources)):
+            sources.append(copy)
+    stores = {each.snapshot_position: each.snapshots for each in sources}
+    joined = join_runs((run for each in sources for run in each.runs), stores)
+    if joined is None:
+        return best
+    base, entries = joined
+    result = replace(
+        best,
+        snapshots=stores.get(base) or SnapshotStore(disk=ReadOnlyDisk(), directory="", latest=None),
+        entries=tuple(entries),
+        defects=("the log was joined from damaged copies",),
+    )
+    return result if result.last > best.last else best
+
+
+def _commands(replicas: Sequence[OfflineReplica]) -> Iterator[Entry]:
+    return (entry for each in replicas for run in each.runs for entry in run if entry[0][:1] == COMMAND)
 
 
 def _check_same_cluster(replicas: tuple[OfflineReplica, ...]) -> None:
@@ -104,7 +208,7 @@ def _check_same_cluster(replicas: tuple[OfflineReplica, ...]) -> None:
     known = {
         replica.path: replica.owner.members or {replica.owner.name: replica.owner.identity}
         for replica in replicas
-        if replica.owner is not None
+        if replica.owner is not None and not replica.is_blank
     }
     for (path, members), (other_path, others) in combinations(known.items(), 2):
         common = members.keys() & others.keys()

@@ -31,6 +31,7 @@ from raftcoord.machine import Machine
 from raftcoord.members.membership import restored_membership
 from raftcoord.objects.kinds import KINDS
 from raftcoord.protocol.values import Name, unpack_value
+from raftcoord.raft.interface import NUMBERS_PER_MS
 from raftcoord.runtime import Disk, Runtime
 from raftcoord.runtime.clock import wall_clock_ms
 from raftcoord.storage.data_directory import DataDirectory
@@ -39,7 +40,6 @@ from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.owner_tag import tagged_salt
 from raftcoord.storage.snapshot.store import SnapshotStore
 
-NUMBERS_PER_MS: Final = 1000
 SCHEDULES_SHOWN: Final = 5
 SEGMENT_BYTES: Final = 16 * 1024 * 1024
 

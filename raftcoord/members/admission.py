@@ -23,7 +23,7 @@ from raftcoord.members.membership_log import MembershipLog
 from raftcoord.members.peer_hello import NAMES_MAX, PeerHello, PeerRejected
 from raftcoord.protocol.versions import GUARDED_SINCE
 from raftcoord.storage.data_directory import DataDirectory
-from raftcoord.storage.eligibility import Condition, Diagnosis, without_fallback
+from raftcoord.storage.eligibility import CHECK_OWN_ADDRESS, Condition, Diagnosis, without_fallback
 
 
 def _wiped_advice(name: str, address: str, *, rejoins: bool) -> str:
@@ -240,7 +240,7 @@ class Admission:
         # A wiped replica has forgotten its hard state and log. Under its old id it could vote twice in a
         # term, or help elect a leader that lacks an entry which it had acknowledged.
         if not hello.joins and known is not None and known != hello.identity:
-            advice = _wiped_advice(
+            advice = self._replacement_advice(hello) or _wiped_advice(
                 hello.name, hello.peer_address, rejoins=self._may_heal and bool(hello.folder)
             )
             return (
@@ -299,12 +299,30 @@ class Admission:
             return None
         return self.join_instructions(hello)
 
+    def _replacement_advice(self, hello: PeerHello) -> str:
+        """Say how to configure the sender if its member is to be replaced at a new address; else ""."""
+        membership, name = self._membership_log.latest, hello.name
+        approval = next((each for each in membership.expected if each.name == name), None)
+        old = None if approval is None else membership.find(approval.replaces)
+        if approval is None or old is None or is_same_host(old.peer_address, approval.peer_address):
+            return ""
+        address, steps = approval.peer_address, []
+        if is_same_host(hello.peer_address, old.peer_address):
+            steps.append(f"set {name} to {address} in its `peers`, instead of {hello.peer_address}")
+        if not hello.joins:
+            steps.append("set `join` to a member's peer address")
+        expectation = f"the cluster expects the replacement of {name!r} at {address}"
+        return f"{expectation}: {', '.join(steps)}, and restart it" if steps else ""
+
     def join_instructions(self, hello: PeerHello) -> str:
-        """Return a message with the command that would let the sender join."""
-        is_taken = any(member.name == hello.name for member in self._membership_log.latest.members)
-        verb = "replace" if is_taken else "add"
-        taken = f"the name {hello.name!r} belongs to another replica. " if is_taken else ""
-        return (
-            f"{taken}To let this replica join, run: raftcoord member {verb} {hello.name} --peer "
-            f"{hello.peer_address}"
-        )
+        """Return a message that says what would let the sender join."""
+        # `member replace` with the lost machine's address would cancel the approval of the right address.
+        if advice := self._replacement_advice(hello):
+            return advice
+        name, address = hello.name, hello.peer_address
+        namesakes = [member for member in self._membership_log.latest.members if member.name == name]
+        has_old_address = any(is_same_host(member.peer_address, address) for member in namesakes)
+        taken = f"the name {name!r} belongs to another replica. " if namesakes else ""
+        check = f"{CHECK_OWN_ADDRESS.format(address=address)}. Otherwise" if has_old_address else ""
+        command = f"raftcoord member {'replace' if namesakes else 'add'} {name} --peer {address}"
+        return f"{taken}{check or 'To let this replica join,'} run: {command}"

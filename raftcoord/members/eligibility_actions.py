@@ -14,14 +14,16 @@ from raftcoord.storage.data_directory import DataDirectory, DataDirectoryError, 
 from raftcoord.storage.eligibility import Action, Condition, Diagnosis
 from raftcoord.storage.errors import FatalError, os_error_text
 from raftcoord.storage.journal.owner_tag import tagged_salt
-from raftcoord.storage.journal.synced_mark import SyncedMark
 from raftcoord.storage.rejoin import mark_for_rejoin
 from raftcoord.storage.repair import repair_log
 from raftcoord.storage.space_reserve import is_out_of_space
 
 logger = logging.getLogger(__name__)
 
-_LOSS_ACCEPTED = "the latest writes may be lost, and no other replica has a copy; continuing without them"
+_LOSS_ACCEPTED = (
+    "the latest writes may be lost, and no other replica has a copy; continuing without them, and ending all "
+    "sessions"
+)
 _REJOINS = "this replica rejoins as a new member, automatically if a quorum of the others is running"
 
 
@@ -50,8 +52,7 @@ def apply_policy(
             match action:
                 case Action.CONTINUE:
                     pass
-                case Action.ACCEPT_LOSS:
-                    SyncedMark(disk, diagnosis.path).reset()
+                case Action.ACCEPT_LOSS:  # needs the state machine, so `raft/lost_tail.py` does the work
                     logger.error("end_of_log_lost folder=%s text=%r", diagnosis.path, _LOSS_ACCEPTED)
                 case Action.REPAIR_LOG:
                     _repair(diagnosis, disk)

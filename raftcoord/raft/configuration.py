@@ -15,7 +15,6 @@ Invariants:
 from __future__ import annotations
 
 from math import ceil
-from shlex import quote
 
 from raftcoord.members.address_book import AddressBook
 from raftcoord.members.membership import Member, has_quorum
@@ -28,7 +27,7 @@ from raftcoord.raft.outbox import Outbox
 from raftcoord.raft.replication import Replication
 from raftcoord.raft.startup import RecoveredState
 from raftcoord.runtime import Clock
-from raftcoord.storage.eligibility import Condition
+from raftcoord.storage.eligibility import RECOVER_ALL, Condition
 from raftcoord.storage.rejoin import has_archive
 from raftcoord.storage.snapshot.store import SnapshotMeta
 
@@ -61,7 +60,7 @@ class Configuration:
         self._admission = recovered.admission
         self._boot_history = recovered.boot_history
         self._membership_log = recovered.membership_log
-        self._directory, self._vote_floor = recovered.directory, recovered.vote_floor
+        self._vote_floor = recovered.vote_floor
         self._has_archive = has_archive(recovered.directory.disk, recovered.directory.path)
         self.address_book = address_book
         self._transport = transport
@@ -293,11 +292,7 @@ class Configuration:
             source = "a quorum of intact replicas, because this replica's data was corrupt or rolled back"
         else:
             return needs
-        command = f"raftcoord recover --data-dir {quote(self._directory.path)}"
-        return [
-            *needs,
-            f"{source}. Start the other replicas. If no leader is elected, stop them all and run: {command}",
-        ]
+        return [*needs, f"{source}. Start the other replicas. If no leader is elected, {RECOVER_ALL}"]
 
     def _describe_needs(self, *, has_leader: bool) -> list[str]:
         bootstrap = self._bootstrap

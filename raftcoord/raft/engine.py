@@ -197,7 +197,7 @@ class RaftEngine:
             snapshot_in_use=self._replication.snapshot_in_use,
             spawn=spawn,
         )
-        self._mark = MarkWriter(runtime.disk, clock, recovered.directory.path, journal, spawn)
+        self._mark = MarkWriter(recovered.directory.disk, clock, recovered.directory.path, journal, spawn)
         self._scrubber = Scrubber(config, runtime, recovered, self._compaction, self._mark, spawn)
         self._applier = Applier(journal, machine, clock, self._compaction)
 
@@ -325,7 +325,7 @@ class RaftEngine:
             return
         if isinstance(error, Excluded) and Condition.ROLLED_BACK in error.conditions and self.config.heal:
             membership, directory = self._recovered.membership_log.newest, self._recovered.directory
-            disk = self._runtime.disk
+            disk = directory.disk
             diagnosis = diagnose_rollback(disk, directory.path, membership, directory.id, self._own_contact)
             error = apply_policy(diagnosis, disk) or error
         self._failure = error

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -30,6 +30,8 @@ from raftcoord.members.membership import MembershipChange, Suffrage
 from raftcoord.runtime.histogram import LATENCY_S_BOUNDS, Histogram
 from raftcoord.runtime.tls import NO_FILES, TlsFiles
 from raftcoord.storage.errors import ConsensusError
+
+NUMBERS_PER_MS: Final = 1000  # restored counters continue from the Unix time at this rate
 
 
 class Role(Enum):
@@ -71,6 +73,9 @@ class StateMachine(Protocol):
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace the whole state with a snapshot. Raises ValueError if the snapshot is corrupt."""
+
+    def reset_for_restore(self, number: int) -> None:
+        """End all sessions, and advance all counters to `number`. Raises ValueError if one has reached it."""
 
     def clear(self) -> None:
         """Discard all state, including a partially restored one."""

@@ -22,6 +22,7 @@ from raftcoord.members.eligibility_actions import apply_policy
 from raftcoord.members.membership import Contact
 from raftcoord.members.membership_log import MembershipLog
 from raftcoord.raft.interface import EngineConfig, StateMachine
+from raftcoord.raft.lost_tail import continue_without_tail
 from raftcoord.runtime import Disk, Runtime
 from raftcoord.storage.boot_history import BootHistory
 from raftcoord.storage.data_directory import DataDirectory, MetadataFileDamaged, RestartRequired
@@ -97,7 +98,7 @@ def _open_or_mark_for_rejoin(
                         joins=bool(config.join),
                     )
                     opened.callback(directory.close)
-                recovered = _load_state(config, runtime, state_machine, directory, reserves)
+                recovered = _load_state(config, runtime, state_machine, directory, reserves, has_lost_log_end)
                 opened.pop_all()
                 return msgspec.structs.replace(recovered, has_lost_log_end=has_lost_log_end)
             except DataDirectoryDamaged as corruption:
@@ -131,6 +132,7 @@ def _load_state(
     state_machine: StateMachine,
     directory: DataDirectory,
     reserves: Reserves,
+    has_lost_log_end: bool,
 ) -> RecoveredState:
     """Load the directory's contents. On FatalError, close them and clear the state machine."""
     disk = ReservedDisk(runtime.disk, reserves.journal)
@@ -143,8 +145,12 @@ def _load_state(
             directory=directory.snapshot_directory,
             restore=state_machine.restore,
         )
-        snapshot = store.latest
         salt = tagged_salt(directory.identity, runtime.rng.token(16))
+        if has_lost_log_end:
+            continue_without_tail(
+                directory, store, state_machine, segment_bytes=config.segment_bytes, salt=salt
+            )
+        snapshot = store.latest
         journal = _open_journal(config, disk, directory, snapshot, vote_floor, salt)
         undo.callback(journal.close)
         boot_history = BootHistory(disk, directory, runtime.rng)

@@ -15,6 +15,7 @@ from typing import Any
 
 from raftcoord.simulator.checked_world import CheckedWorld
 from raftcoord.simulator.faults.disaster_recovery import RecoveryWorld
+from raftcoord.simulator.faults.lost_tail import LostTailWorld
 from raftcoord.simulator.faults.nemesis import ALL_MOMENTS, FAULTS
 from raftcoord.simulator.kinds import CALLS
 from raftcoord.simulator.kinds.election import with_host_clocks
@@ -91,16 +92,20 @@ def _violation_of(run: Callable[[], None]) -> Violation | None:
 
 
 def _with_recovery(result: Result, on_event: Callable[[float, str, Any], None] | None) -> Result:
-    """Run the seed's disaster recovery simulation and merge its outcome into `result`."""
-    with _without_gc_and_logging(), with_host_clocks():
-        world = RecoveryWorld(result.seed, on_event)
-        try:
-            violation = _violation_of(world.run)
-        finally:
-            combined_hash = hash((result.hash, world.scheduler.hash))
-            world.close()
-        del world
-    return replace(result, violation=violation, hash=combined_hash)
+    """Run the seed's disaster recovery simulations and merge their outcomes into `result`."""
+    for make_world in (RecoveryWorld, LostTailWorld):
+        with _without_gc_and_logging(), with_host_clocks():
+            world = make_world(result.seed, on_event)
+            try:
+                violation = _violation_of(world.run)
+            finally:
+                combined_hash = hash((result.hash, world.scheduler.hash))
+                world.close()
+            del world
+        result = replace(result, violation=violation, hash=combined_hash)
+        if violation is not None:
+            break
+    return result
 
 
 def validate_scenario(scenario: Scenario) -> Scenario:

@@ -69,7 +69,14 @@ class Action(Enum):
 
 
 _REPLACE: Final = "raftcoord member replace {name} --peer {address}"
-_RECOVER: Final = "To see what can be recovered, run: raftcoord recover --data-dir {quoted_path}"
+# No path is filled in: a copied command would recover this damaged directory and ignore an intact one.
+RECOVER_ALL: Final = (
+    "stop all replicas, copy every replica's data directory to one machine, and run: "
+    "raftcoord recover --data-dir DIR1 --data-dir DIR2 ..."
+)
+# A replacement that was started with the old configuration advertises the lost machine's address.
+CHECK_OWN_ADDRESS: Final = "If {address} is not where it runs now, correct its `peers` and restart it"
+_RECOVER_ALONE: Final = "To see what can be recovered, run: raftcoord recover --data-dir {quoted_path}"
 _CORRUPT: Final = "Then replace this replica with a new member that has an empty data directory: " + _REPLACE
 _ROLLED_BACK: Final = (
     "data directory {path} was rolled back: it is older than what {name} acknowledged; put the "
@@ -87,7 +94,9 @@ _IF_IT_PERSISTS: Final = "; if this persists, "
 _AWAITING_REJOIN: Final = (
     "admission to the cluster of {others}, which knows {name!r} by a different data directory"
     + _IF_IT_PERSISTS
-    + "put that directory back, or run: "
+    + "put that directory back, or replace the member. "
+    + CHECK_OWN_ADDRESS
+    + ". Otherwise run: "
     + _REPLACE
 )
 # `Action.EXCLUDE` stores the next two messages in the identity file (`Owner.second`), to show them again at
@@ -125,7 +134,12 @@ POLICY: Final = (
         Action.ACCEPT_LOSS,
         "",
     ),
-    (Condition.CORRUPT | Condition.FEW_VOTERS, Action.STOP, _RECOVER),
+    (Condition.CORRUPT | Condition.ALWAYS_ALONE, Action.STOP, _RECOVER_ALONE),
+    (
+        Condition.CORRUPT | Condition.FEW_VOTERS,
+        Action.STOP,
+        f"Unless the cluster has a leader, {RECOVER_ALL}",
+    ),
     (Condition.CORRUPT, Action.STOP, _CORRUPT),
     (Condition.ROLLED_BACK | Condition.CATCHING_UP, Action.CONTINUE, ""),
     (

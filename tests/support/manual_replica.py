@@ -108,6 +108,9 @@ class Values:
     def restore(self, chunks: Iterable[bytes]) -> None:
         self.applied = [bytes(chunk[1:]) for chunk in chunks]
 
+    def reset_for_restore(self, number: int) -> None:
+        self.applied.append(b"reset")
+
     def clear(self) -> None:
         self.applied = []
 

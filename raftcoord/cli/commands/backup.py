@@ -242,16 +242,16 @@ def _print_schedules(new_cluster: NewCluster) -> None:
     "--data-dir", "folders", multiple=True, required=True, type=click.Path(exists=True, file_okay=False),
     help="A surviving data directory. Repeat for each directory.",
 )  # fmt: skip
-@click.option("--yes", is_flag=True, help="Create a new cluster from the most up-to-date directory.")
+@click.option("--yes", is_flag=True, help="Create a new cluster from the most up-to-date log.")
 @click.option("--to", type=click.Path(file_okay=False), help="With --yes: data directory to create.")
 @click.option("--name", help="With --yes: name of the first replica.  [default: the old name]")
 @without_options
 def recover(folders: tuple[str, ...], yes: bool, to: str | None, name: str | None, **without: bool) -> None:
     """Recover a cluster that has permanently lost a majority of its replicas.
 
-    Compares the surviving data directories, and reports which is the most up to date and whether writes may
-    be missing. With --yes, creates a new cluster from that directory. The old directories are never modified.
-    Stop their replicas first.
+    Pass every replica's data directory, including corrupt ones: their intact parts are joined. Reports the
+    most up-to-date log and whether writes may be missing. With --yes, creates a new cluster from that log.
+    The old directories are never modified. Stop their replicas first.
     """
     reject_on_windows("replicas run")
     if yes != (to is not None):
@@ -264,11 +264,7 @@ def recover(folders: tuple[str, ...], yes: bool, to: str | None, name: str | Non
         _print_comparison(comparison)
         most_up_to_date = comparison.most_up_to_date
         if to is None:
-            options = " ".join(f"--data-dir {shlex.quote(data_dir)}" for data_dir in folders)
-            echo(
-                f"create a new cluster from {most_up_to_date.path}: raftcoord recover {options} "
-                "--yes --to NEW_DIR"
-            )
+            echo(_next_step(comparison, folders))
             return
         name = name or (None if most_up_to_date.owner is None else most_up_to_date.owner.name)
         if name is None:
@@ -278,12 +274,31 @@ def recover(folders: tuple[str, ...], yes: bool, to: str | None, name: str | Non
     _print_next_steps(new_cluster)
 
 
+def _next_step(comparison: LogComparison, directories: tuple[str, ...]) -> str:
+    if comparison.avoidable_loss:
+        return (
+            "Run this command again with --data-dir for every replica. Only if the other directories are "
+            "permanently lost, accept the loss with the options --yes and --to."
+        )
+    source = "the joined log" if comparison.is_joined else comparison.most_up_to_date.path
+    options = " ".join(f"--data-dir {shlex.quote(directory)}" for directory in directories)
+    return f"create a new cluster from {source}: raftcoord recover {options} --yes --to NEW_DIR"
+
+
 def _print_comparison(comparison: LogComparison) -> None:
+    if warning := comparison.avoidable_loss:
+        echo(f"WARNING: {warning}")
     for replica in comparison.replicas:
+        if replica.is_blank:
+            echo(f"{replica.path}: replica {replica.id}, no data")
+            continue
         term, index = replica.last
         snapshot = f"snapshot up to {replica.snapshot_index}" if replica.snapshot_index else "no snapshot"
         mark = ", most up to date" if replica is comparison.most_up_to_date else ""
         echo(f"{replica.path}: replica {replica.id}, last entry {index} of term {term}, {snapshot}{mark}")
         for defect in replica.defects:
             echo(f"  corrupt or missing: {defect}")
+    if comparison.is_joined:
+        term, index = comparison.most_up_to_date.last
+        echo(f"joined the intact parts of the logs: last entry {index} of term {term}")
     echo(comparison.verdict)

@@ -84,6 +84,14 @@ INVARIANTS: Final[dict[str, str]] = {
     "recover reports losses": (
         "`raftcoord recover` finds every entry that a replica had synced, or reports a defect"
     ),
+    "recover keeps intact entries": (
+        "`raftcoord recover` keeps every entry that is intact on some disk, as far as log matching connects "
+        "the entries"
+    ),
+    "a lost tail reissues nothing": (
+        "a single replica that has lost its log tail serves again, without its old sessions and with larger "
+        "fencing tokens"
+    ),
     "no snapshot in a replay": (
         "a restarted replica takes no snapshot until it has applied all entries that it knows to be committed"
     ),

@@ -41,6 +41,11 @@ class LockContenders:
         self._newest = ("", 0)  # the client that acquired the lock last, and its fencing token
         self.grants = 0
 
+    @property
+    def fence(self) -> int:
+        """The fencing token of the latest grant, or 0."""
+        return self._newest[1]
+
     def start(self) -> None:
         """Start the clients, in place of any that ran before."""
         self.kill()

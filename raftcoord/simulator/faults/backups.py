@@ -15,7 +15,6 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from raftcoord.backup.restore import NUMBERS_PER_MS
 from raftcoord.client.net.connection import ClientLink
 from raftcoord.client.net.handshake import connect_and_handshake, is_hello
 from raftcoord.client.net.resolver import Resolver
@@ -30,6 +29,7 @@ from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import OpenSession
 from raftcoord.protocol.tokens import ANONYMOUS, SECRET_PRINCIPAL
+from raftcoord.raft.interface import NUMBERS_PER_MS
 from raftcoord.runtime import Runtime
 from raftcoord.simulator.checks.oracle import Oracle
 from raftcoord.simulator.faults.mixed_versions import NEXT_RELEASE, machine_of

@@ -45,10 +45,12 @@ def draw_damage(
 ) -> list[Corruption]:
     """Choose the fault's damage, outside the manual's exclusions. Returns [] if no such damage is found."""
     place, shape = str(fault.options.get("what", "journal")), str(fault.options.get("how", "flip"))
-    # Manual: a single replica continues without any lost log tail, because no other copy exists.
+    # A single replica without its log tail or synced mark starts a new history: `lost_tail.py` covers that.
     marked = 0 if is_only_copy else marked_batch(disk)
     for _ in range(DRAWS_MAX):
         damage = choose_damage(disk, place, shape, rng, earlier)
+        if is_only_copy and any(each.path == SYNCED_MARK_PATH for each in damage):
+            continue
         if damage and fault.options.get("with_synced") and SYNCED_MARK_PATH in disk.files:
             return [*damage, Replacement(SYNCED_MARK_PATH, None, disk.contents()[SYNCED_MARK_PATH])]
         if damage and not hides_recent_writes(disk, damage, shape, marked):

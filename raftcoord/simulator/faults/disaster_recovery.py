@@ -2,6 +2,7 @@
 
 In some runs the same data is restored twice, and the replicas that return belong to the first restore.
 In some, the survivor's disk is damaged, which `recover` must report if it costs an entry.
+In all, `recover` must also make the best of damaged copies of every disk (`checks/log_join.py`).
 
 Checked invariants:
   1. Exactly one cluster eventually serves, whatever the order in which the old and new replicas start and
@@ -26,7 +27,9 @@ from raftcoord.runtime import Runtime
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.simulator.checks.disk import check_recover_reports_loss
 from raftcoord.simulator.checks.lock_contenders import LockContenders
+from raftcoord.simulator.checks.log_join import check_recover_keeps_intact_entries
 from raftcoord.simulator.faults.corruption import draw_damage
+from raftcoord.simulator.faults.damage import choose_damage
 from raftcoord.simulator.faults.images import copy_of
 from raftcoord.simulator.scenarios.disks import random_rot
 from raftcoord.storage.data_directory import Excluded
@@ -49,6 +52,7 @@ SEGMENT_BYTES = 1 << 16
 RESTORE_NUMBER: Final = 10**15  # how far each restore advances the counters
 RESTORED_TWICE_SHARE: Final = 0.4
 DAMAGED_SHARE: Final = 0.5
+JOIN_TRIALS: Final = 8
 REACHABLE_SHARE: Final = 0.6
 FAR_LATENCY_S: Final = (
     0.025  # slower than an election nearby, but a reply arrives within the election timeout
@@ -146,6 +150,7 @@ class RecoveryWorld(World[_Host]):
         self.scheduler.run(self.scheduler.now + 2 * rng.random())
         for host in initial:
             host.crash(power=True, down_s=LOST_S)
+        _check_damaged_copies([host.disk.store for host in initial], seeded_rng(self.seed, "damaged copies"))
         if (damaging := seeded_rng(self.seed, "damaged survivor")).random() < DAMAGED_SHARE:
             self._damage_survivor(damaging)
         first, second = (
@@ -233,6 +238,16 @@ class RecoveryWorld(World[_Host]):
                 "one cluster serves",
                 f"timed out after {limit_s:g} s waiting until {what}; serving: {self._serving()}",
             )
+
+
+def _check_damaged_copies(disks: Sequence[FaultyDisk], rng: random.Random) -> None:
+    intact = [copy_of(disk) for disk in disks]
+    for _ in range(JOIN_TRIALS):
+        damaged = [copy_of(disk) for disk in intact]
+        for disk in damaged:
+            for each in choose_damage(disk, "journal", rng.choice(("flip", "flip", "noise", "cut")), rng):
+                each.inject(disk)
+        check_recover_keeps_intact_entries(intact, damaged)
 
 
 async def _add_voter(name: str, leader: ReplicaServer) -> None:

@@ -20,6 +20,7 @@ from raftcoord.objects.store.operations import Commit, Holds
 from raftcoord.objects.variable.operations import Delete, Set
 from raftcoord.protocol.errors import SessionLost
 from raftcoord.protocol.values import pack_value
+from raftcoord.raft import lost_tail
 from raftcoord.server import frontend
 from raftcoord.server.ops import http_server
 from raftcoord.simulator.caller import Caller, step_timeout_s
@@ -57,7 +58,8 @@ def with_host_clocks() -> Iterator[None]:
     """Make schedules and replicas use the simulated wall clocks for the duration of the block."""
     leaders_clock = mock.patch.object(frontend, "wall_clock_ms", HostTime.time_ms)
     http_clock = mock.patch.object(http_server, "wall_clock_ms", HostTime.time_ms)
-    with mock.patch.object(compat_handle, "time", HostTime), leaders_clock, http_clock:
+    startup_clock = mock.patch.object(lost_tail, "wall_clock_ms", HostTime.time_ms)
+    with mock.patch.object(compat_handle, "time", HostTime), leaders_clock, http_clock, startup_clock:
         yield
 
 

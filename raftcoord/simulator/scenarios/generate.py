@@ -445,7 +445,8 @@ def _fail_disk(rng: random.Random, settings: Settings, clients: int) -> tuple[st
 
 
 def _fill_disk(rng: random.Random, settings: Settings, clients: int) -> tuple[str, dict[str, Any]]:
-    return _target(rng, settings), {"left_bytes": rng.choice((0, 100, 5000, 20_000))}
+    target, left_bytes = _target(rng, settings), rng.choice((0, 100, 5000, 20_000))
+    return target, {"left_bytes": left_bytes, "copy_on_write": left_bytes == 0}
 
 
 def _rot(rng: random.Random, settings: Settings, clients: int) -> tuple[str, dict[str, Any]]:

@@ -133,7 +133,8 @@ class Journal:
             raise ValueError(f"segment_bytes={segment_bytes} not in {SEGMENT_BYTES_MIN}..{SEGMENT_BYTES_MAX}")
         if len(salt) > SALT_BYTES:
             raise ValueError(f"salt is too long: {len(salt)} bytes (limit {SALT_BYTES})")
-        recovered = recover(disk, directory, synced, has_vote_floor=floor > (0, 0))
+        covered = 0 if snapshot is None else snapshot[0]
+        recovered = recover(disk, directory, synced, snapshot_index=covered, has_vote_floor=floor > (0, 0))
         if recovered is None:
             # A new WAL would forget the vote, and the replica could vote twice in one term.
             if snapshot is not None or must_exist:
@@ -151,8 +152,7 @@ class Journal:
             closed=recovered.closed,
             next_batch=recovered.next_batch,
         )
-        commit = 1 if snapshot is None else snapshot[0]
-        journal = cls(directory=directory, files=files, recovered=recovered, commit=commit, floor=floor)
+        journal = cls(directory=directory, files=files, recovered=recovered, commit=covered or 1, floor=floor)
         try:
             journal._check_reaches_mark(snapshot)
             journal._align_to_snapshot(snapshot)

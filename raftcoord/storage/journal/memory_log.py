@@ -51,6 +51,17 @@ def resets_log(body: bytes) -> bool:
     return False
 
 
+def first_entry_index(body: bytes) -> int | None:
+    """Return the index of the first entry in a verified batch, or None if it has no entries."""
+    at = 0
+    while at + RECORD.size <= len(body):
+        kind, length, index, _ = RECORD.unpack_from(body, at)
+        if kind == ENTRY:
+            return int(index)
+        at += RECORD.size + length
+    return None
+
+
 class MemoryLog:
     """The log entries and hard state after the records so far. `last_index` is 0 if the log is empty."""
 

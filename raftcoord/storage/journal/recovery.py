@@ -16,8 +16,8 @@ Invariants:
      or an invalid segment header, is corruption.
   4. The first batch of every segment starts with the hard state, so deleting older segments never loses the
      term or the vote.
-  5. If that batch goes on to rewrite the whole log, corruption in older segments is harmless: they were about
-     to be deleted.
+  5. If that batch goes on to rewrite the whole log, or the snapshot covers the segment's first entry, older
+     segments are obsolete. Gaps and corruption in them are harmless: they could have been deleted.
   6. If the synced mark (`synced_mark.py`) names a batch after b, or describes its batch differently, the tail
      was lost. That is corruption too.
 """
@@ -41,7 +41,7 @@ from raftcoord.storage.errors import (
     journal_failed,
     newer_format,
 )
-from raftcoord.storage.journal.memory_log import HARD_STATE, MemoryLog, resets_log
+from raftcoord.storage.journal.memory_log import HARD_STATE, MemoryLog, first_entry_index, resets_log
 from raftcoord.storage.journal.segment import (
     HEADER_BYTES,
     TEMPORARY_SUFFIX,
@@ -73,12 +73,18 @@ class RecoveredJournal(msgspec.Struct, frozen=True):
 
 
 def recover(
-    disk: Disk, directory: str, synced: SyncedBatch | None = None, *, has_vote_floor: bool = False
+    disk: Disk,
+    directory: str,
+    synced: SyncedBatch | None = None,
+    *,
+    snapshot_index: int = 0,
+    has_vote_floor: bool = False,
 ) -> RecoveredJournal | None:
     """Replay and verify all segments, and truncate a torn tail. Return None if there are no segments.
 
     Args:
         synced: the synced mark, if there is one.
+        snapshot_index: the last entry that a verified snapshot covers, or 0.
         has_vote_floor: a log repair may have been interrupted. Corrupt older segments are then reported, so
             that the repair archives them: they may hold the only copy of entries or of the membership.
 
@@ -95,8 +101,8 @@ def recover(
             return _recover(disk, directory, (), numbers, synced)
         except JournalDamaged as error:
             # The replica may have found this corruption already, rewritten its log, and crashed before
-            # removing the corrupt segment (invariant 5).
-            first = 0 if has_vote_floor else _last_rewrite_position(disk, directory, numbers)
+            # removing the corrupt segment. Or the directory was copied over an older copy (invariant 5).
+            first = 0 if has_vote_floor else _count_obsolete(disk, directory, numbers, snapshot_index)
             if not first:
                 raise
             recovered = _recover(disk, directory, numbers[:first], numbers[first:], synced)
@@ -110,6 +116,10 @@ def _recover(
     disk: Disk, directory: str, obsolete: Sequence[int], numbers: Sequence[int], synced: SyncedBatch | None
 ) -> RecoveredJournal:
     """Replay the segments in `numbers`. Those in `obsolete` are not read, and are deleted later."""
+    for before, number in pairwise(numbers):
+        # Segments are deleted oldest first, so no crash can leave a gap (invariant 3).
+        if number != before + 1:
+            raise journal_damaged(f"{directory}/{segment_name(before + 1)}", "the file is missing")
     replay = _WalReplay(obsolete, synced)
     try:
         for number in numbers:
@@ -121,17 +131,29 @@ def _recover(
         raise
 
 
-def _last_rewrite_position(disk: Disk, directory: str, numbers: Sequence[int]) -> int:
-    """Return the position in `numbers` of the last segment that starts by clearing the log, or 0."""
+def _count_obsolete(disk: Disk, directory: str, numbers: Sequence[int], snapshot_index: int) -> int:
+    """Return how many segments at the start of `numbers` are obsolete (invariant 5)."""
     for position in range(len(numbers) - 1, 0, -1):
         with (
             contextlib.suppress(JournalDamaged),
             contextlib.closing(_read_segment(disk, directory, numbers[position])) as stored,
         ):
-            batch = stored.batch_at(HEADER_BYTES)
-            if batch is not None and resets_log(batch.body):
+            if _supersedes_older(stored, snapshot_index):
                 return position
     return 0
+
+
+def _supersedes_older(stored: StoredSegment, snapshot_index: int) -> bool:
+    batch = stored.batch_at(HEADER_BYTES)
+    if batch is not None and resets_log(batch.body):
+        return True
+    while batch is not None:
+        # Starting right after the snapshot is not enough. Only the term of the entry at the snapshot's index
+        # shows whether the later entries are a deposed leader's (Raft, 7).
+        if (index := first_entry_index(batch.body)) is not None:
+            return index <= snapshot_index
+        batch = stored.batch_at(batch.end)
+    return False
 
 
 def _segment_numbers(disk: Disk, directory: str) -> list[int]:
@@ -141,12 +163,7 @@ def _segment_numbers(disk: Disk, directory: str) -> list[int]:
     for name in disk.list_directory(directory):
         if name.endswith(TEMPORARY_SUFFIX):
             disk.remove(f"{directory}/{name}")
-    numbers = segment_numbers(disk, directory)
-    for before, number in pairwise(numbers):
-        # Segments are deleted oldest first, so no crash can leave a gap (invariant 3).
-        if number != before + 1:
-            raise journal_damaged(f"{directory}/{segment_name(before + 1)}", "the file is missing")
-    return numbers
+    return segment_numbers(disk, directory)
 
 
 def _read_segment(disk: Disk, directory: str, number: int) -> StoredSegment:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftcoord.runtime import Disk
 from raftcoord.storage.errors import DurableMark
 from raftcoord.storage.journal.batch_format import Batch
-from raftcoord.storage.journal.memory_log import MemoryLog
+from raftcoord.storage.journal.memory_log import Entry, MemoryLog
 from raftcoord.storage.journal.segment import HEADER_BYTES, StoredSegment, segment_name, segment_numbers
 
 
@@ -15,6 +15,7 @@ class JournalRuns:
     Attributes:
         logs: the entries and hard state of each run, oldest first.
         gaps: a description of each missing or corrupt part.
+        gaps_before_last_run: how many of the gaps precede the last run.
         last_batch: the number of the last valid batch, or 0.
         last_mark: the durable mark in that batch's header; None in format 1.
         last_membership: the term, index and command of the latest membership entry, even if a log repair has
@@ -26,12 +27,19 @@ class JournalRuns:
         self._expected: int | None = None  # the next batch number; None at the start of a run
         self.logs: list[MemoryLog] = []
         self.gaps: list[str] = []
+        self.gaps_before_last_run = 0
+        self._cleared: list[list[Entry]] = []
         self.last_batch = 0
         self.last_mark: DurableMark | None = None
         self.last_membership = (0, 0, b"")
 
     def __repr__(self) -> str:
         return f"<JournalRuns {self.logs!r} gaps={self.gaps}>"
+
+    @property
+    def entry_runs(self) -> list[list[Entry]]:
+        """Every sequence of consecutive entries, including those that a later batch has cleared."""
+        return [run for run in (*self._cleared, *(log.entries for log in self.logs)) if run]
 
     def read(self) -> None:
         """Read all segments, and fill in `logs` and `gaps`."""
@@ -81,12 +89,16 @@ class JournalRuns:
             if self._expected is not None:
                 self._record_gap(segment_name(stored.number), f"batch {self._expected} is missing")
             self.logs.append(MemoryLog())
+            self.gaps_before_last_run = len(self.gaps)
         self.last_batch, self._expected = number, number + 1
         log = self.logs[-1]
+        entries = log.entries
         try:
             log.replay(batch.body, stored.number)
         except ValueError as error:
             self._record_gap(segment_name(stored.number), f"batch {number}: {error}")
+        if log.entries is not entries:
+            self._cleared.append(entries)
         if log.members:
             index, term = log.members[-1]
             self.last_membership = (term, index, log.entries[index - log.first_index][0])

@@ -102,7 +102,7 @@ class SyncedMark:
         return synced
 
     def write(self, synced: SyncedBatch) -> None:
-        """Durably record a batch: in place, which needs no free space, or else in a new file."""
+        """Durably record a batch: in place, which most file systems allow when full, or in a new file."""
         data = _encode(synced)
         try:
             with contextlib.closing(self._disk.open(self.path)) as file:

@@ -197,6 +197,22 @@ class SnapshotStore:
                 close_slices()
             self._remove_quietly(path)
 
+    def write_blocking(self, index: int, term: int, slices: Iterable[bytes], members: bytes) -> None:
+        """Write a snapshot beyond the latest, during startup. Raises SnapshotFailed."""
+        path, header = self._temporary_path("write"), SnapshotHeader(index, term, members)
+        try:
+            with contextlib.closing(_SnapshotWriter(self._disk.open(path, create=True), header)) as output:
+                for data in filter(None, slices):
+                    output.put([data])
+                meta = SnapshotMeta(index, term, output.finish([]), self._path(index, term), members)
+            self._commit(path, meta)
+            self._latest = meta
+            self._remove_older(index)
+        except OSError as error:
+            raise snapshot_failed("writing", path, error) from error
+        finally:
+            self._remove_quietly(path)
+
     def receive(self, *, index: int, term: int, size_bytes: int) -> SnapshotReceiver:
         """Start receiving a snapshot from the leader. Raises SnapshotFailed on I/O errors."""
         path = self._temporary_path("receive")

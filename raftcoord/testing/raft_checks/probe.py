@@ -94,6 +94,9 @@ class WatchedMachine:
         if self.snapshot_index is not None:
             self.restored(self.snapshot_index())
 
+    def reset_for_restore(self, number: int) -> None:
+        self._inner.reset_for_restore(number)
+
     def clear(self) -> None:
         self._inner.clear()
 

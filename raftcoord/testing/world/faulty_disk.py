@@ -133,7 +133,8 @@ class FaultyFile:
             self._disk.on_write(data, offset)
         try:
             self._disk.operation("pwrite", self._inode.path)
-            self._disk.allocate(offset + len(data) - len(self._inode.current))
+            growth = offset + len(data) - len(self._inode.current)
+            self._disk.allocate(max(growth, len(data)) if self._disk.is_copy_on_write else growth)
         except OSError:
             self._inode.write(data[: len(data) // 2], offset)
             raise
@@ -200,6 +201,7 @@ class FaultyDisk:
         self.boot = 0
         self.full_count = 0  # writes that failed with ENOSPC
         self.capacity_bytes: int | None = None
+        self.is_copy_on_write = False  # like btrfs and ZFS, on which an overwrite needs free space too
         self.operations: list[tuple[str, str]] = []
         self.on_operation: Callable[[str, str], None] | None = None  # (kind, path), before the operation
         self.on_done: Callable[[str, str], None] | None = None  # (kind, path), after the operation

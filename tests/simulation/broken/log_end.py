@@ -10,8 +10,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from broken.registry import patched, variant
-from raftcoord.backup import offline_reader
+from raftcoord.backup import offline_reader, recover
 from raftcoord.members import diagnosis, eligibility_actions
+from raftcoord.raft import lost_tail
 from raftcoord.raft.mark_writer import DELAY_S, MarkWriter
 from raftcoord.storage.journal import recovery
 from raftcoord.storage.journal.journal import Journal
@@ -143,4 +144,31 @@ def sync_mark_waits_for_idle_journal() -> Iterator[None]:
 def recover_ignores_lost_tail() -> Iterator[None]:
     """`recover` takes a log that has lost its tail for complete."""
     with patched(offline_reader, _log_end_defects=lambda *arguments: []):
+        yield
+
+
+@variant
+def recover_uses_one_directory() -> Iterator[None]:
+    """`recover` stops at the first corrupt entry of the best log, although another disk has that entry."""
+    with patched(recover, join_runs=lambda runs, snapshots: None):
+        yield
+
+
+@variant
+def lost_tail_keeps_counters() -> Iterator[None]:
+    """A single replica that has lost its log tail continues with the old sessions and counters."""
+    with patched(lost_tail, _end_sessions_and_advance_counters=lambda machine: None):
+        yield
+
+
+@variant
+def lost_tail_resets_mark_first() -> Iterator[None]:
+    """A single replica forgets its lost log tail if the power fails before it has advanced its counters."""
+    remaining_log = lost_tail._remaining_log
+
+    def broken(disk: Any, path: str, snapshot_index: int) -> Any:
+        SyncedMark(disk, path.removesuffix("/journal")).reset()
+        return remaining_log(disk, path, snapshot_index)
+
+    with patched(lost_tail, _remaining_log=broken):
         yield

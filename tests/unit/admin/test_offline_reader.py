@@ -161,7 +161,7 @@ def test_offline_reader_reports_each_corruption_and_keeps_intact_prefix() -> Non
     assert 40 < known < 100
     assert defects[0] == f"{files[2]}: the file is missing"
     assert re.fullmatch(
-        rf"entries {known + 1} to (\d+) are missing, so entries \d+ to 100 cannot be used", defects[1]
+        rf"entries {known + 1} to (\d+) are missing, so entries \d+ to 100 cannot be used .*", defects[1]
     )
     known, defects = flipped(files[2], 5000)
     assert 40 < known < 100

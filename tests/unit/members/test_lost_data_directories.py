@@ -104,7 +104,10 @@ async def test_corrupt_boot_history_or_last_write_forces_rejoin_as_new_member(
 
 @pytest.mark.parametrize(
     ("names", "command"),
-    [("a", "raftcoord recover --data-dir /data"), ("abc", "raftcoord member replace {0} --peer {1}")],
+    [
+        ("a", "raftcoord recover --data-dir DIR1 --data-dir DIR2 ..."),
+        ("abc", "raftcoord member replace {0} --peer {1}"),
+    ],
 )
 async def test_corruption_error_names_recovery_command_when_healing_is_disabled(
     names: str, command: str

@@ -73,6 +73,19 @@ async def test_restart_on_full_disk_replays_deletes_before_snapshot(monkeypatch:
         assert not member.user.failures
 
 
+async def test_synced_mark_uses_reserve_on_full_copy_on_write_disk() -> None:
+    async with cluster("a") as one:
+        await one.write(b"first")
+        await let_pass(1)
+        await one.write(b"not marked yet")
+        disk = one["a"].disk
+        disk.is_copy_on_write, disk.capacity_bytes = True, sum(map(len, disk.contents().values()))
+        await let_pass(1)
+        assert disk.full_count
+        assert not one["a"].user.failures
+        await one.write(b"after")
+
+
 async def test_snapshot_space_reserve_grows_with_store() -> None:
     async with cluster("a", trailing_log_bytes=0) as one:
         engine = (await one.leader()).engine

@@ -17,7 +17,7 @@ from raftcoord.backup.offline_reader import read_data_directory
 from raftcoord.members import eligibility_actions
 from raftcoord.members.membership import add_member, remove_member
 from raftcoord.peers import messages as m
-from raftcoord.simulator.faults.bit_rot import JOURNAL, _journal_ranges, find_bit_flip
+from raftcoord.simulator.faults.bit_rot import JOURNAL, _journal_ranges, find_bit_flip, stored_batches
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import JournalDamaged
 from raftcoord.storage.journal.segment import HEADER_BYTES
@@ -96,11 +96,51 @@ async def test_single_replica_starts_and_warns_after_losing_log_tail(
         await members["a"].start()
         members.acked.clear()
         await members.write(b"later")
+        assert members["a"].values.applied == [b"first", b"reset", b"later"]
         assert members["a"].engine.status().has_lost_log_end
         await members["a"].kill()
         await members["a"].start()
         assert not members["a"].engine.status().has_lost_log_end
     assert "end_of_log_lost" in caplog.text
+
+
+async def test_single_replica_refuses_to_start_after_losing_every_command() -> None:
+    async with cluster("a") as members:
+        await members.write(b"bootstrap")
+        await let_pass(1)
+        await members["a"].kill()
+        disk = members["a"].disk
+        first = stored_batches(disk)[0]
+        for batch in stored_batches(disk)[1:]:
+            data = disk.contents()[batch.path]
+            disk.put_file(batch.path, data[: batch.start].ljust(len(data), b"\0"))
+        assert stored_batches(disk) == [first]
+        for _ in range(2):
+            with pytest.raises(FatalError, match="has lost the whole log"):
+                await members["a"].start()
+
+
+@pytest.mark.parametrize("writes", [8, 30], ids=["outdated segment", "missing segments"])
+async def test_directory_copied_over_older_copy_ignores_obsolete_segments(writes: int) -> None:
+    async with cluster("a", trailing_log_bytes=0) as members:
+        member = members["a"]
+        await members.write(b"first")
+        await let_pass(1)
+        await members.write(b"second")
+        first_pass = member.disk.contents()
+        for _ in range(writes):
+            await members.write(b"." * 10_000)
+        await member.engine.snapshot()
+        await members.write(b"last")
+        await let_pass(1)
+        await member.engine.stop()
+        obsolete = first_pass.keys() - member.disk.files.keys()
+        assert obsolete
+        member.disk.put(first_pass | member.disk.contents())
+        assert read_data_directory(member.disk, "/data").defects == ()
+        await member.start()
+        await members.agree()
+        await until(lambda: obsolete.isdisjoint(member.disk.files))
 
 
 @pytest.mark.parametrize("what", ["journal", "snapshot"])

@@ -88,7 +88,9 @@ async def assert_write_survives(members: Cluster, leader: Member, holder: Member
     await absent.start()
     await let_pass(5)
     assert not any(member.engine.is_ready_leader for member in members.running)
-    assert holder.engine.status().missing[-1].endswith("raftcoord recover --data-dir /data")
+    assert (
+        holder.engine.status().missing[-1].endswith("raftcoord recover --data-dir DIR1 --data-dir DIR2 ...")
+    )
     await leader.start()
     await until(lambda: bool(holder.user.failures) or b"acknowledged" in holder.values.applied)
     if holder.user.failures:
@@ -234,7 +236,7 @@ async def test_lost_log_tails_on_all_replicas_block_cluster_and_suggest_recover(
     await let_pass(30)
     for member in running.members.values():
         assert not member.engine.status().formed
-        assert "raftcoord recover --data-dir /data" in member.engine.status().missing[-1]
+        assert "raftcoord recover --data-dir DIR1 --data-dir DIR2 ..." in member.engine.status().missing[-1]
         await member.kill()
         with open_offline_replica(member.disk, "/data") as replica:
             assert replica.path == "/data/given_up"

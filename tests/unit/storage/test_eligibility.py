@@ -57,7 +57,7 @@ def test_recovery_policy_lets_rolled_back_replica_continue_only_while_catching_u
 
 def test_recovery_advice_shell_quotes_data_directory_path() -> None:
     found = Diagnosis(
-        conditions=Condition.CORRUPT | Condition.FEW_VOTERS, name="a", path="/my data", address="h:1"
+        conditions=Condition.CORRUPT | Condition.ALWAYS_ALONE, name="a", path="/my data", address="h:1"
     )
     assert found.advice.endswith("raftcoord recover --data-dir '/my data'")
 
