@@ -242,7 +242,8 @@ def test_stream_of_new_clients_starves_no_client():
         items.add("", "old", ("old", 1))
     for number in range(200):
         items.add("", number, ("new", 1))
-        served[serve(items)[0]] += 1
+        while serve(items)[0] == "old":
+            served["old"] += 1
     assert served["old"] == 10
 
 
