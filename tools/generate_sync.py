@@ -199,7 +199,7 @@ class {name}({base}{parameters and f", Generic{parameters}"}):
             node
             for base in self.lineage(name)
             for node in self.classes[base].body
-            if isinstance(node, ast.FunctionDef) and node.name == "__init__"
+            if isinstance(node, ast.FunctionDef) and node.name == "__init__" and not is_overload(node)
         )
         signature = sync_types(ast.unparse(method.args))
         if "client: SyncClientBase | None" not in signature:
@@ -208,7 +208,9 @@ class {name}({base}{parameters and f", Generic{parameters}"}):
         takes_twins = any(re.search(rf"\b{twin}\[", signature) for twin in self.homes)
         note = "  # type: ignore[arg-type]  # it unwraps them" if takes_twins else ""
         others = "".join(f", {one.arg}={one.arg}" for one in method.args.args[1:] if one.arg != "client")
-        return f"""
+        above = "".join(map(self.homes[name].overload, self.overloads(name, "__init__")))
+        above += "".join(f"\n    @{ast.unparse(decorator)}" for decorator in method.decorator_list)
+        return f"""{above}
     def __init__({signature}) -> None:
         client = given_or_current(client{others})
         aio = {self.homes[name].path.stem}.{name}({arguments(method)}){note}

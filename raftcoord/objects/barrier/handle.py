@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from threading import BrokenBarrierError
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, overload
 
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Errors, Handle, checked_count, count_and_name, reject_misplaced_client
+from raftcoord.client.name_first import accepts_name_first
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.barrier.operations import Arrive, Break, Reset, Status
 from raftcoord.protocol.errors import Code, Conflict, Rejected
@@ -69,6 +70,15 @@ class Barrier(Handle):
         ),
     }
 
+    @overload
+    def __init__(
+        self, parties: int | str, name: Name | None = None, client: AsyncClientBase | None = None
+    ) -> None: ...
+    @overload
+    def __init__(
+        self, name: str | bytes | tuple[Any, ...], /, *, parties: int, client: AsyncClientBase | None = None
+    ) -> None: ...
+    @accepts_name_first
     def __init__(
         self, parties: int | str, name: Name | None = None, client: AsyncClientBase | None = None
     ) -> None:

@@ -3,7 +3,10 @@
 
 from __future__ import annotations
 
+from typing import Any, overload
+
 from raftcoord.client.call_owner import on_behalf_of_this_thread
+from raftcoord.client.name_first import accepts_name_first
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.barrier import handle
 from raftcoord.objects.barrier.handle import BarrierStatus
@@ -30,6 +33,17 @@ class Barrier(SyncHandle):
 
     _aio: handle.Barrier
 
+    @overload
+    def __init__(
+        self, parties: int | str, name: Name | None = None, client: SyncClientBase | None = None
+    ) -> None: ...
+
+    @overload
+    def __init__(
+        self, name: str | bytes | tuple[Any, ...], /, *, parties: int, client: SyncClientBase | None = None
+    ) -> None: ...
+
+    @accepts_name_first
     def __init__(
         self, parties: int | str, name: Name | None = None, client: SyncClientBase | None = None
     ) -> None:

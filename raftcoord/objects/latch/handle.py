@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any, ClassVar
+from typing import Any, ClassVar, overload
 
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Errors, Handle, checked_count, count_and_name, reject_misplaced_client
+from raftcoord.client.name_first import accepts_name_first
 from raftcoord.client.timeouts import Timeout, parse_timeout
 from raftcoord.objects.latch.operations import COUNT_MAX, CountDown, Delete, Left, Wait
 from raftcoord.protocol.errors import CallTimeout, Code, Conflict, Rejected
@@ -55,6 +56,15 @@ class Latch(Handle):
         Code.CLOSED: (LatchDeleted, "was deleted"),
     }
 
+    @overload
+    def __init__(
+        self, count: int | str, name: Name | None = None, client: AsyncClientBase | None = None
+    ) -> None: ...
+    @overload
+    def __init__(
+        self, name: str | bytes | tuple[Any, ...], /, *, count: int, client: AsyncClientBase | None = None
+    ) -> None: ...
+    @accepts_name_first
     def __init__(
         self, count: int | str, name: Name | None = None, client: AsyncClientBase | None = None
     ) -> None:

@@ -3,6 +3,9 @@
 
 from __future__ import annotations
 
+from typing import Any, overload
+
+from raftcoord.client.name_first import accepts_name_first
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.latch import handle
 from raftcoord.protocol.public import public
@@ -25,6 +28,17 @@ class Latch(SyncHandle):
 
     _aio: handle.Latch
 
+    @overload
+    def __init__(
+        self, count: int | str, name: Name | None = None, client: SyncClientBase | None = None
+    ) -> None: ...
+
+    @overload
+    def __init__(
+        self, name: str | bytes | tuple[Any, ...], /, *, count: int, client: SyncClientBase | None = None
+    ) -> None: ...
+
+    @accepts_name_first
     def __init__(
         self, count: int | str, name: Name | None = None, client: SyncClientBase | None = None
     ) -> None:

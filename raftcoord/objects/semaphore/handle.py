@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from functools import partial
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, overload
 
 from raftcoord.client.call_owner import owned_by_caller
 from raftcoord.client.client import AsyncClientBase
@@ -13,6 +13,7 @@ from raftcoord.client.fencing import Sender
 from raftcoord.client.handle import Errors, checked_count, count_and_name, reject_misplaced_client
 from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import AcquirableHandle, acquires
+from raftcoord.client.name_first import accepts_name_first
 from raftcoord.client.releases import releases
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.semaphore.fencing_handle import send_if_held
@@ -80,6 +81,28 @@ class Semaphore(AcquirableHandle):
         Code.NOT_HOLDER: (SemaphoreClosed, "was closed, and its leases are invalid"),
     }
 
+    @overload
+    def __init__(
+        self,
+        max_leases: int | str = 1,
+        name: Name | None = None,
+        client: AsyncClientBase | None = None,
+        *,
+        on_lost: Callable[[], object] | None = None,
+        fenced: bool = False,
+    ) -> None: ...
+    @overload
+    def __init__(
+        self,
+        name: str | bytes | tuple[Any, ...],
+        /,
+        *,
+        max_leases: int,
+        client: AsyncClientBase | None = None,
+        on_lost: Callable[[], object] | None = None,
+        fenced: bool = False,
+    ) -> None: ...
+    @accepts_name_first
     def __init__(
         self,
         max_leases: int | str = 1,

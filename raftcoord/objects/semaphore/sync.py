@@ -4,8 +4,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any, overload
 
 from raftcoord.client.call_owner import on_behalf_of_this_thread
+from raftcoord.client.name_first import accepts_name_first
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.semaphore import handle
 from raftcoord.objects.semaphore.handle import SemaphoreStatus
@@ -35,6 +37,30 @@ class Semaphore(SyncAcquirableHandle):
 
     _aio: handle.Semaphore
 
+    @overload
+    def __init__(
+        self,
+        max_leases: int | str = 1,
+        name: Name | None = None,
+        client: SyncClientBase | None = None,
+        *,
+        on_lost: Callable[[], object] | None = None,
+        fenced: bool = False,
+    ) -> None: ...
+
+    @overload
+    def __init__(
+        self,
+        name: str | bytes | tuple[Any, ...],
+        /,
+        *,
+        max_leases: int,
+        client: SyncClientBase | None = None,
+        on_lost: Callable[[], object] | None = None,
+        fenced: bool = False,
+    ) -> None: ...
+
+    @accepts_name_first
     def __init__(
         self,
         max_leases: int | str = 1,

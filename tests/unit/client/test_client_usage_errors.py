@@ -330,3 +330,20 @@ def test_client_passed_in_wrong_position_error_suggests_keyword(
         for given in (client, client.aio):
             with pytest.raises(TypeError, match=f"a client was passed as `{parameter}`: .* client="):
                 kind(*arguments, given)
+
+
+@pytest.mark.parametrize("api", [raftcoord, aio])
+@pytest.mark.parametrize(
+    ("kind", "count"), [("Semaphore", "max_leases"), ("Barrier", "parties"), ("Latch", "count")]
+)
+def test_counted_objects_accept_name_followed_by_keyword_count(api, kind, count):
+    with contextlib.closing(
+        raftcoord.Client("127.0.0.1:1", set_as_default=False)
+    ) as client:  # never connects
+        options = {count: 3, "client": client.aio if api is aio else client}
+        for name in ("seats", "12", ("hall", 1)):
+            handle = getattr(api, kind)(name, **options)
+            assert handle.name == name
+            assert (handle if api is aio else handle._aio)._options()[count] == 3
+        with pytest.raises(TypeError, match="multiple values"):
+            getattr(api, kind)(2, **options)
