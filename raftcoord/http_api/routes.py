@@ -350,24 +350,28 @@ class TopicPublish(Call):
     """Publish a message to a topic.
 
     Without `keep_retention`, each publish sets the topic's retention limits, also if it leaves them at their
-    defaults. That drops messages which another publisher chose to keep.
+    defaults. That drops messages which another publisher chose to keep. A limit of null stays unchanged.
     """
 
     path, returns = "topic/publish", responses.PublishResult
     example: ClassVar = {"name": "events", "value": {"deployed": "v2"}}
     name: Name
     value: Value
-    retention_count: Annotated[topic.MessagesMax, Meta(description="Messages to keep.")] = RETENTION_COUNT
-    retention_bytes: Annotated[topic.BytesMax, Meta(description="Bytes to keep.")] = RETENTION_BYTES
-    retention_age_ms: Annotated[Duration, Meta(description="Drop older messages; 0 keeps them.")] = 0
+    retention_count: Annotated[topic.MessagesMax | None, Meta(description="Messages to keep.")] = (
+        RETENTION_COUNT
+    )
+    retention_bytes: Annotated[topic.BytesMax | None, Meta(description="Bytes to keep.")] = RETENTION_BYTES
+    retention_age_ms: Annotated[Duration | None, Meta(description="Drop older messages; 0 keeps them.")] = 0
     keep_retention: Annotated[
         bool, Meta(description="Set the retention limits only if this publish creates the topic.")
     ] = False
 
     def operation(self, namespace: Namespace) -> Operation[Any]:
-        publish = topic.Append if self.keep_retention else topic.Publish
-        retention = self.retention_count, self.retention_bytes, self.retention_age_ms
-        return publish(namespace.pack(self.name), *retention, [pack_value(self.value)])
+        limits = self.retention_count, self.retention_bytes, self.retention_age_ms
+        publish = topic.PublishPartial(namespace.pack(self.name), *limits, [pack_value(self.value)])
+        if self.keep_retention:
+            return publish.with_defaults(topic.Append)
+        return publish if None in limits else publish.with_defaults(topic.Publish)
 
     def result(self, payload: Any) -> Struct:
         return responses.PublishResult(payload[0])
@@ -755,8 +759,7 @@ class Transaction(Call):
         for what, parts in (("conditions", conditions), ("changes", changes)):
             if len(parts) > store.PARTS_MAX:
                 raise ValueError(f"the transaction has {len(parts)} {what}; the limit is {store.PARTS_MAX}")
-        appends = any(each.keep_retention for each in self.publish)
-        return (store.CommitWithAppend if appends else store.CommitInOrder)(conditions, changes)
+        return store.commit_type(changes, store.CommitInOrder)(conditions, changes)
 
     def result(self, payload: Any) -> Struct:
         results = iter(payload)

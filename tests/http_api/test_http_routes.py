@@ -351,6 +351,8 @@ def test_http_keep_retention_sets_limits_only_for_new_topic(gateway, client, nam
     Pub(name, retention_count=3).put_many([3, 4])
     assert publish(5, keep_retention=True, retention_count=1) == [3, 4, 5]
     assert publish(6, retention_count=1) == [6]
+    assert publish(7, retention_count=None, retention_age_ms=3_600_000) == [7]
+    assert publish(8) == [7, 8]
 
 
 @pytest.mark.parametrize("code", [Code.UNKNOWN_OPERATION, Code.UPGRADE_NEEDED])

@@ -385,7 +385,7 @@ def test_cli_ls_and_rm_list_and_delete_objects(
     assert re.fullmatch(r"lock +\d+  old/b  held by tester for \d+ s", lines[2])
     monkeypatch.setattr("sys.stdin", io.StringIO())  # as in an unattended job
     asked = cli("rm", "--prefix", "old/")
-    assert (asked.code, "Delete 1 variable, 1 queue with the prefix old/?" in asked.err) == (1, True)
+    assert (asked.code, "Delete 1 variable, 1 queue with the prefix old/" in asked.err) == (1, True)
     assert "pass --yes to skip the confirmation" in asked.err
     assert cli("rm", "--prefix", "old/", "--yes").out == "deleted 1 variable, 1 queue\n"
     assert [json.loads(line)["kind"] for line in cli("ls", "old/", "--json").out.splitlines()] == ["lock"]

@@ -1,7 +1,8 @@
+import { hasCode } from "./errors.js";
 import type { Abortable } from "./signals.js";
 import { type Body, toFields, type Transport, WAIT_MS } from "./transport.js";
 
-/** A topic's retention limits. Giving any of them sets all three; giving none leaves them unchanged. */
+/** A topic's retention limits. An omitted limit stays unchanged. */
 export interface Retention {
   retentionCount?: number;
   retentionBytes?: number;
@@ -26,8 +27,10 @@ export class Topic<T> {
 
   /** Publishes a message, and returns its offset. */
   async publish(value: T, options: Retention & Abortable = {}): Promise<number> {
-    const body = publishFields({ ...options, name: this.name, value });
-    return (await this.transport.write<{ offset: number }>("topic/publish", body, options.signal)).offset;
+    const message = publishFields({ ...options, name: this.name, value });
+    const send = ([body = message]: Body[]) =>
+      this.transport.write<{ offset: number }>("topic/publish", body, options.signal);
+    return (await keepingOmittedLimits([message], send)).offset;
   }
 
   /**
@@ -59,4 +62,27 @@ export class Topic<T> {
 export function publishFields(message: { name: string; value: unknown } & Retention): Body {
   const limit = message.retentionCount ?? message.retentionBytes ?? message.retentionAgeMs;
   return { ...toFields(message), keep_retention: limit === undefined };
+}
+
+/**
+ * Calls `send` with null for the limits that a message omits beside the limits that it sets. Gateways before
+ * 0.6.0 and clusters before version 6 refuse null, and can only reset those limits to their defaults.
+ */
+export async function keepingOmittedLimits<T>(
+  messages: Body[],
+  send: (messages: Body[]) => Promise<T>,
+): Promise<T> {
+  if (messages.every((message) => message.keep_retention)) return send(messages);
+  const withNulls = (message: Body) => ({
+    ...message,
+    retention_count: message.retention_count ?? null,
+    retention_bytes: message.retention_bytes ?? null,
+    retention_age_ms: message.retention_age_ms ?? null,
+  });
+  try {
+    return await send(messages.map(withNulls));
+  } catch (error) {
+    if (!hasCode(error, "bad_request", "upgrade_needed") || error.applied !== "no") throw error;
+    return send(messages);
+  }
 }

@@ -1,5 +1,5 @@
 import type { PutOptions } from "./queue.js";
-import { publishFields, type Retention } from "./topic.js";
+import { keepingOmittedLimits, publishFields, type Retention } from "./topic.js";
 import { type Body, toFields, type Transport } from "./transport.js";
 import type { SetOptions } from "./variable.js";
 
@@ -34,10 +34,11 @@ export async function commit(
     set: changes.set?.map(toFields),
     add: changes.add?.map(toFields),
     put: changes.put?.map(toFields),
-    publish: changes.publish?.map(publishFields),
     ...guard,
   };
-  const result = await transport.write<TransactionResult>("transaction", body, signal);
+  const result = await keepingOmittedLimits(changes.publish?.map(publishFields) ?? [], (publish) =>
+    transport.write<TransactionResult>("transaction", { ...body, publish }, signal),
+  );
   return {
     set: result.set,
     add: result.add,

@@ -115,7 +115,7 @@ test("topics", async () => {
   const topic = newClient().topic("a");
   await topic.publish("dropped", { retentionCount: 2 });
   const offset = await topic.publish("b");
-  await topic.publish("c");
+  await topic.publish("c", { retentionAgeMs: 3_600_000 });
   const messages = topic.subscribe({ offset: 0 });
   assert.deepEqual(await next(messages), { value: "b", offset, missed: 1 });
   assert.deepEqual(await next(messages), { value: "c", offset: offset + 1, missed: 0 });

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from itertools import islice
 from typing import Any, Final
 
@@ -97,7 +98,10 @@ def add(
     item: str | None,
     raw: bool,
 ) -> None:
-    """Create or update a schedule that the cluster runs."""
+    """Create or replace a schedule that the cluster runs.
+
+    This replaces the whole definition of an existing schedule, so repeat every option that should stay.
+    """
     if (cron is None) == (every is None):
         raise click.UsageError(
             "pass exactly one of --cron and --every, as in --cron '0 6 * * *' or --every 5m"
@@ -110,9 +114,15 @@ def add(
             handle = Schedule(
                 name, into, cron=cron, tz=tz, every=every, missed=missed, item=value, client=client.aio
             )
+            before = client.run(handle.status())
             client.run(handle.start())
         except (TypeError, ValueError) as error:
             raise click.UsageError(str(error)) from None
+        if before is not None and before.is_kept:
+            echo(
+                f"replaced the previous definition ({before.times}); omitted options have their defaults",
+                sys.stderr,
+            )
         echo(f"next run: {time_text(handle.next_due())}")
 
 

@@ -64,6 +64,11 @@ class PublishPartial(Publish, tag=133):
     bytes_max: BytesMax | None  # type: ignore[assignment]
     age_ms_max: Duration | None  # type: ignore[assignment]
 
+    def with_defaults(self, older: type[Publish]) -> Publish:
+        """Convert to an operation that needs all three limits. Omitted limits get their defaults."""
+        count, size_bytes = self.count_max or RETENTION_COUNT, self.bytes_max or RETENTION_BYTES
+        return older(self.name, count, size_bytes, self.age_ms_max or 0, self.values)
+
 
 def for_version(change: _Change, version: int | None) -> _Change | Publish:
     """Replace a `PublishPartial` that this cluster version lacks with the closest older operation.
@@ -73,11 +78,8 @@ def for_version(change: _Change, version: int | None) -> _Change | Publish:
     """
     if not isinstance(change, PublishPartial) or version is None or version >= change.since:
         return change
-    count, size_bytes, age_ms = limits = change.count_max, change.bytes_max, change.age_ms_max
-    older = Append if limits == (None, None, None) and version >= Append.since else Publish
-    return older(
-        change.name, count or RETENTION_COUNT, size_bytes or RETENTION_BYTES, age_ms or 0, change.values
-    )
+    keeps_all = change.count_max is change.bytes_max is change.age_ms_max is None
+    return change.with_defaults(Append if keeps_all and version >= Append.since else Publish)
 
 
 class Read(ReadOrWaitOperation[tuple[int, int, list[bytes]]], tag=129):

@@ -24,6 +24,7 @@ from raftcoord.objects.latch.state import Latches
 from raftcoord.objects.semaphore.operations import Acquire
 from raftcoord.objects.semaphore.state import Semaphores
 from raftcoord.objects.store import state as store_state
+from raftcoord.objects.topic.operations import for_version
 from raftcoord.objects.topic.state import Topics
 from raftcoord.objects.variable.history import RecentChanges
 from raftcoord.objects.variable.state import Lifetime, Variables
@@ -102,6 +103,28 @@ def anonymous_semaphores_stay() -> Iterator[None]:
         return acquire(self, session, sequence, msgspec.structs.replace(operation, stays=True))
 
     with patched(Semaphores, _acquire=broken):
+        yield
+
+
+@variant
+def held_semaphore_deleted_as_idle() -> Iterator[None]:
+    """`raftcoord rm` deletes a semaphore that has a lease."""
+    with patched(Semaphores, view=lambda self, name: ObjectView(self.table[name].size_bytes)):
+        yield
+
+
+# Topics.
+
+
+@variant
+def omitted_limits_are_reset() -> Iterator[None]:
+    """A publish resets the retention limits that it omits."""
+    publish = Topics._publish
+
+    def broken(self: Any, session: Any, sequence: int, operation: Any) -> Result:
+        return publish(self, session, sequence, for_version(operation, 4))
+
+    with patched(Topics, _publish=broken):
         yield
 
 
