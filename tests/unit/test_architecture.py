@@ -80,7 +80,9 @@ MAY_IMPORT: dict[str, frozenset[str]] = {
     HANDLE: frozenset({OPERATIONS, "client", "protocol"}),
     "sync": frozenset({"client", "protocol"}),
     SYNC_HANDLE: frozenset({HANDLE, OPERATIONS, "sync", "client", "protocol"}),
-    "backup": frozenset({KINDS, "raft", "members", "storage", "machine", "protocol", "runtime"}),
+    "backup": frozenset(
+        {KINDS, STATE, OPERATIONS, "raft", "members", "storage", "machine", "protocol", "runtime"}
+    ),
     "admin": frozenset({"backup", "client", "protocol", "runtime"}),
     "local": frozenset({"admin", "client", "protocol", "runtime"}),
     "dask": frozenset({"client", "sync", HANDLE, SYNC_HANDLE, OPERATIONS, "protocol", TOP}),

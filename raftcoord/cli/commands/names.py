@@ -115,6 +115,8 @@ def rm(name: str, prefix: str, kind: str | None, force: bool, yes: bool) -> None
     Objects that are in use are kept and reported: service registrations, election values and other ephemeral
     variables, semaphores with a lease, and latches with a waiter. Exits with 1 if nothing matches, or if the
     object NAME was kept.
+
+    To undo a deletion, use `raftcoord copy-from-backup`.
     """
     if bool(name) == bool(prefix):
         raise click.UsageError("pass either a NAME or a non-empty --prefix")

@@ -1,0 +1,88 @@
+"""Converts the variables, queues and topics in a backup to JSON records.
+
+Invariants:
+  1. No value is lost: if JSON cannot represent a value exactly, the record also has its stored bytes.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Callable, Iterator
+from typing import Any, Final, TypeAlias
+
+from raftcoord.backup.contents import BackupContents, SavedItem, split_key
+from raftcoord.console.texts import jsonable
+from raftcoord.objects.queue.operations import OPTION_NAMES
+from raftcoord.protocol.errors import RaftcoordError
+from raftcoord.protocol.values import pack_value, unpack_value
+
+_Record: TypeAlias = dict[str, Any]
+
+
+def _variable(contents: BackupContents, key: bytes) -> Iterator[_Record]:
+    saved = contents.variable(key)
+    lifetime = _present(expires_at_ms=saved.expires_at_ms, ephemeral=saved.is_ephemeral)
+    yield {"kind": "variable", **_name(key), **_value("value", saved.value), **lifetime}
+
+
+def _queue(contents: BackupContents, key: bytes) -> Iterator[_Record]:
+    name = _name(key)
+    options = {
+        option: _name(value) if isinstance(value, bytes) else value
+        for option, value in zip(OPTION_NAMES, contents.queue(key).options.values, strict=True)
+        if value is not None
+    }
+    yield {"kind": "queue", **name, "options": options}
+    for item in contents.items(key):
+        yield {"kind": "item", **name, **_item(item)}
+
+
+def _item(item: SavedItem) -> _Record:
+    record = _value("value", item.value) | _value("key", item.key) | _value("headers", item.headers)
+    if item.failure is not None:
+        texts = {name: part for name, part in item.failure._asdict().items() if isinstance(part, bytes)}
+        decoded = {name: part.decode(errors="replace") for name, part in texts.items()}
+        record["last_failure"] = _present(cause=item.failure.cause, **decoded)
+    return record | _present(
+        priority=item.priority,
+        deliveries=item.deliveries,
+        once_for_ms=item.once_for_ms,
+        due_at_ms=item.due_at_ms,
+        expires_at_ms=item.expires_at_ms,
+    )
+
+
+def _topic(contents: BackupContents, key: bytes) -> Iterator[_Record]:
+    name = _name(key)
+    yield {"kind": "topic", **name}
+    for offset, value in contents.messages(key):
+        yield {"kind": "message", **name, "offset": offset, **_value("value", value)}
+
+
+def _name(key: bytes) -> _Record:
+    namespace, name = split_key(key)
+    return {**_present(namespace=namespace), "name": jsonable(name)}
+
+
+def _value(field: str, blob: bytes | None) -> _Record:
+    record: _Record = {}
+    if blob is None:
+        return record
+    try:
+        record[field] = jsonable(unpack_value(blob), quotes_non_finite=True)
+        is_exact = pack_value(record[field]) == blob
+    except (RaftcoordError, ValueError, RecursionError):
+        is_exact = False
+    return record if is_exact else {**record, f"{field}_msgpack": base64.b64encode(blob).decode()}
+
+
+def _present(**fields: Any) -> _Record:
+    return {name: value for name, value in fields.items() if value}
+
+
+# By kind tag: the function that yields the records of one object.
+EXPORTERS: Final[dict[str, Callable[[BackupContents, bytes], Iterator[_Record]]]] = {
+    "variables": _variable,
+    "queues": _queue,
+    "topics": _topic,
+}

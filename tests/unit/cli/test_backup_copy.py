@@ -1,0 +1,222 @@
+"""Copying from a backup into a running cluster: what arrives, what is kept, and crashes at every request."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import itertools
+
+import pytest
+from backup_helpers import TAKEN_AT_MS, write_backup
+from machine_harness import snapshot
+from machine_replica import harness_at
+
+from raftcoord import Conflict
+from raftcoord.backup.contents import BackupContents, Selection
+from raftcoord.cli import backup_copy
+from raftcoord.cli.backup_copy import FULL, Copier, checkpoint_key
+from raftcoord.cli.backup_export import EXPORTERS
+from raftcoord.objects.queue.operations import (
+    ALL,
+    Claim,
+    Close,
+    ConfigureTimed,
+    Get,
+    Items,
+    Put,
+    PutTimed,
+    TimedOptions,
+)
+from raftcoord.objects.topic.operations import Publish
+from raftcoord.objects.variable.operations import Set, Ttl
+from raftcoord.protocol.values import NAME_BYTES_MAX, pack_name, pack_value, unpack_value
+
+JOBS = pack_name("a/jobs")
+NUMBERS = [pack_value(number) for number in range(7)]
+
+
+class Crash(Exception):
+    pass
+
+
+class Cluster:
+    """A state machine that also stands in for the copier's client."""
+
+    def __init__(self, path, version=6):
+        self.harness, self.path = harness_at(version), path
+        self.harness.let_pass(5000)
+        self.send = self.harness.open().send
+        self.after_request = lambda: None
+
+    def _is_unsupported(self, operation):
+        return operation.since > self.harness.machine.version
+
+    async def request(self, operation, timeout_s):
+        assert not self._is_unsupported(operation)
+        await asyncio.sleep(0)
+        response = self.harness.ask(operation) if operation.is_read else self.send(operation)
+        self.after_request()
+        return response
+
+    def back_up(self, *operations, deletes=True, **facts):
+        for operation in operations:
+            assert not self.send(operation)[0]
+        write_backup(self.path, self.harness.machine, **facts)
+        self.contents = BackupContents(str(self.path))
+        if deletes:
+            self.send(Close(JOBS))
+
+    async def copying(self, **options):
+        copier = Copier(self.contents, self, lambda: TAKEN_AT_MS + 1000, **options)
+        await copier.copy(self.contents.select(Selection(prefix="a/")))
+        return copier.report
+
+    def copy(self, **options):
+        report = asyncio.run(self.copying(**options))
+        return report.copied, {why: counts.total() for why, counts in report.left_out.items()}
+
+    def drain(self):
+        return self.send(Get(JOBS, ALL, wait=False))[1] or []
+
+    @property
+    def options(self):
+        return self.harness.machine.kind("queues").table[JOBS].options.values
+
+
+@pytest.fixture
+def cluster(tmp_path, monkeypatch):
+    monkeypatch.setattr(backup_copy, "BATCH_ITEMS_MAX", 3)
+    return Cluster(tmp_path / "store.backup")
+
+
+def test_copy_keeps_newer_variables_and_dry_run_predicts_it(cluster):
+    ttls = {"a/gone": 0, "a/newer": 0, "a/short": 1000, "a/long": 3000, "b/other": 0, ("a", "x"): 0}
+    cluster.back_up(
+        *(Set(pack_name(name), b"\x01", ttl_ms) for name, ttl_ms in ttls.items()),
+        Set(pack_name("a/live"), b"\x01", ephemeral=True),
+        Publish(pack_name("a/news"), 9, 99, 0, NUMBERS),
+        PutTimed(JOBS, NUMBERS, TimedOptions(maxsize=9)),
+    )
+    target = Cluster(cluster.path)
+    target.contents = cluster.contents
+    target.send(Set(pack_name("a/newer"), b"\x02"))
+    before, predicted = snapshot(target.harness.machine), target.copy(is_dry_run=True)
+    assert snapshot(target.harness.machine) == before
+    assert target.copy() == predicted
+    assert predicted[0] == {"variable": 2, "queue": 1, "queue item": 7}
+    assert sorted(noun for noun, _ in predicted[1]) == ["topic", *["variable"] * 3]
+    table = target.harness.machine.kind("variables").table
+    values = {unpack_value(key): table[key].value for key in table if key != checkpoint_key(JOBS)}
+    assert values == {"a/gone": b"\x01", "a/long": b"\x01", "a/newer": b"\x02"}
+    assert target.harness.ask(Ttl(pack_name("a/long")))[1] == 2000
+
+
+@pytest.mark.parametrize("version", [3, 6])
+def test_copy_restores_options_labels_and_unacknowledged_items(tmp_path, version):
+    cluster = Cluster(tmp_path / "store.backup", version)
+    options = TimedOptions(4, 10, 1, pack_name("dead"), unused_ttl_ms=60_000)
+    cluster.back_up(
+        PutTimed(JOBS, NUMBERS[:3], options),
+        Get(JOBS, 1),
+        Claim(JOBS),
+        PutTimed(JOBS, [b"\x03"], key=b"\xa1k", priority=5, headers=b"\x80", once_for_ms=9, ttl_ms=4000),
+        PutTimed(JOBS, [b"\x04"], delay_ms=3000, ttl_ms=500),
+        PutTimed(JOBS, [b"\x05"], ttl_ms=500),
+    )
+    assert cluster.copy() == ({"queue": 1, "queue item": 5}, {("queue item", "the TTL has run out"): 1})
+    assert cluster.options == options.values
+    assert cluster.harness.ask(Items(JOBS, 9))[1][1] == [
+        (b"\x03", 5, b"\x80", b"\xa1k", 0, None, 3000),
+        *((value, 0, None, None, 0, None, None) for value in NUMBERS[:3]),
+        (b"\x04", 0, None, None, 0, 2000, 2500),
+    ]
+
+
+def check_crash_at_every_request(path):
+    for crash_at in itertools.count():
+        cluster, consumed, requests = Cluster(path), [], itertools.count()
+        cluster.back_up(PutTimed(JOBS, NUMBERS, TimedOptions(9, 10)))
+
+        def consume_and_crash(cluster=cluster, consumed=consumed, requests=requests, crash_at=crash_at):
+            consumed += cluster.drain()
+            if next(requests) == crash_at:
+                raise Crash
+
+        cluster.after_request = consume_and_crash
+        with contextlib.suppress(Crash):
+            cluster.copy()
+            return crash_at
+        cluster.copy()
+        assert (consumed, cluster.options[:2]) == (NUMBERS, (9, 10))
+    raise AssertionError
+
+
+def test_rerun_after_crash_delivers_each_item_once_while_workers_consume(cluster):
+    assert check_crash_at_every_request(cluster.path) > 5
+
+
+def test_crash_check_rejects_copy_that_forgets_its_checkpoint(cluster, monkeypatch):
+    read = Copier._read_checkpoint
+
+    async def forgetful(self, key):
+        return (await read(self, key))._replace(done=0)
+
+    monkeypatch.setattr(Copier, "_read_checkpoint", forgetful)
+    with pytest.raises(AssertionError):
+        check_crash_at_every_request(cluster.path)
+
+
+def test_concurrent_copies_enqueue_each_item_once(cluster):
+    async def both():
+        return await asyncio.gather(cluster.copying(), cluster.copying(), return_exceptions=True)
+
+    cluster.back_up(Put(JOBS, NUMBERS))
+    assert sum(isinstance(result, Conflict) for result in asyncio.run(both())) == 1
+    assert cluster.drain() == NUMBERS
+
+
+def test_copy_keeps_newer_options_and_resumes_after_full_queue(cluster):
+    cluster.back_up(PutTimed(JOBS, NUMBERS, TimedOptions(9, 10)))
+    cluster.send(PutTimed(JOBS, [b"\x63"], TimedOptions(maxsize=5)))
+    assert cluster.copy()[1]["queue item", FULL] == 3
+    assert (cluster.drain(), cluster.options[:2]) == ([b"\x63", *NUMBERS[:4]], (5, 10))
+    cluster.copy()
+    assert cluster.drain() == NUMBERS[4:]
+
+
+@pytest.mark.parametrize("labels", [{}, {"priority": 9}, {"ttl_ms": 9000}, {"delay_ms": 9000}])
+def test_copy_leaves_surviving_queue_alone(cluster, labels):
+    cluster.back_up(PutTimed(JOBS, NUMBERS[:1], **labels), deletes=False)
+    assert not cluster.copy(attempt=2)[0]
+
+
+def test_only_higher_attempt_copies_items_again(cluster):
+    cluster.back_up(Put(JOBS, NUMBERS))
+    cluster.copy()
+    cluster.back_up(index=71)
+    for attempt, expected in ((1, []), (2, NUMBERS), (2, []), (1, [])):
+        cluster.copy(attempt=attempt)
+        assert cluster.drain() == expected
+
+
+def test_copy_splits_items_that_exceed_one_transaction(tmp_path):
+    cluster = Cluster(tmp_path / "store.backup")
+    cluster.back_up(*(Put(JOBS, [b"\x01"], key=pack_name(number)) for number in range(70)))
+    cluster.send(Put(JOBS, [b"\x02"], key=pack_name(0)))
+    assert cluster.copy()[0]["queue item"] == 69
+    assert len(cluster.drain()) == 70
+
+
+def test_checkpoints_of_long_names_are_valid_and_distinct():
+    names = ("ü" * (NAME_BYTES_MAX // 2 - 2) + end for end in "ab")
+    assert len({checkpoint_key(pack_name(name)) for name in names}) == 2
+
+
+@pytest.mark.parametrize("blob", [*map(pack_value, (b"x", (1,), {1: 2}, float("nan"))), b"\x92"])
+def test_export_adds_stored_bytes_if_json_is_inexact(cluster, blob):
+    cluster.back_up(ConfigureTimed(JOBS, TimedOptions(maxsize=9)), Put(JOBS, [b"\x01", blob]))
+    queue, exact, inexact = EXPORTERS["queues"](cluster.contents, JOBS)
+    assert queue == {"kind": "queue", "name": "a/jobs", "options": {"maxsize": 9}}
+    assert exact == {"kind": "item", "name": "a/jobs", "value": 1}
+    assert base64.b64decode(inexact["value_msgpack"]) == blob
