@@ -92,6 +92,8 @@ def _choices(kind: inspect.Type, value: bytes, names: Iterator[bytes], room: int
                 yield from _choices(one, value, names, room)
         case inspect.StructType(cls=made, fields=fields):
             yield from _made(made, fields, value, lambda: names, room)
+        case inspect.LiteralType(values=values):
+            yield from values
         case inspect.BoolType():
             yield from (False, True)
         case inspect.StrType():

@@ -36,6 +36,7 @@ from benchmarks.scenarios.requests import (
 from raftcoord.client.session.send_queue import IN_FLIGHT_MAX
 from raftcoord.local.ports import reserve
 from raftcoord.machine import Machine
+from raftcoord.machine.context import LARGE_ANSWER_BYTES
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.queue import operations as queue
@@ -195,6 +196,13 @@ def _on_waiters(
     return [_named(operation, name) for name in names]
 
 
+def _on_one_crowd(operation: Operation[Any], state: _Store) -> list[Operation[Any]]:
+    """Make the connected clients wait for the variable, so that the replica must send its value to them."""
+    for session in state.sessions:
+        state.apply([variable.Get(_NAME)] * ((WAITS - 1) // len(state.sessions)), session)
+    return [operation]
+
+
 def _long_poll(operation: Operation[Any], state: _Store) -> list[Operation[Any]]:
     if isinstance(operation, store.Changes):
         return [replace(operation, seen=state.machine.lineage[1])]
@@ -223,6 +231,9 @@ def windows(operation: type[Operation[Any]], of_kind: list[type[Operation[Any]]]
     is_taking = operation.is_read or operation.grants or operation.lends
     if waiting and not is_taking and (hasattr(small, "name") or operation is lock.Release):
         yield Window("objects with waiters", partial(_on_waiters, waiting[0], small))
+        if operation is variable.Set:
+            sent = replace(small, value=bytes(LARGE_ANSWER_BYTES - 100))  # waiters read a larger one again
+            yield Window("a large value for many waiters", partial(_on_one_crowd, sent))
 
 
 def _stream(bodies: list[bytes], control: str) -> Iterator[bytes]:

@@ -6,7 +6,8 @@ can consume.
 
 Invariants:
   1. At most `ListenerLimits.pending_max` connections are pending, and none waits longer than
-     `PENDING_TIMEOUT_S` for its client. Further connections wait in the kernel's backlog.
+     `PENDING_TIMEOUT_S` for its client. Further connections wait in the kernel's backlog. Time in the
+     handshake queue does not count, or a long queue would waste each handshake just after it has started.
   2. If all slots are taken and some clients are idle, the host with the most of them loses its oldest
      connections. A client that has sent data is not idle, even if this process was too busy to read it.
   3. No handshake starts for a client that has already disconnected. Otherwise, in the reconnect storm after a
@@ -89,7 +90,6 @@ class _PendingConnection(msgspec.Struct, eq=False):
     socket: socket.socket
     host: str
     last_progress_at: float
-    accepted_at: float
     is_queued: bool = False  # waiting for us, not for the client
     task: asyncio.Task[None] | None = None
     has_transport: bool = False  # a transport owns the socket
@@ -210,7 +210,7 @@ class Listener(asyncio.AbstractServer):
             with contextlib.suppress(OSError):  # fails on macOS if the client has already disconnected
                 accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             now = self._loop.time()
-            pending = _PendingConnection(accepted, str(address[0]), now, now)
+            pending = _PendingConnection(accepted, str(address[0]), now)
             self._pending[pending] = None
             self._loop.add_reader(accepted.fileno(), self._on_readable, pending)
             if self._timer is None:
@@ -277,12 +277,12 @@ class Listener(asyncio.AbstractServer):
         for pending in [
             connection
             for connection in self._pending
-            if connection.accepted_at + PENDING_TIMEOUT_S <= now and not connection.is_queued
+            if connection.last_progress_at + PENDING_TIMEOUT_S <= now and not connection.is_queued
         ]:
             if not _has_unread_data(pending):
                 self._drop(pending)
         if self._pending:
-            oldest = min(connection.accepted_at for connection in self._pending)
+            oldest = min(connection.last_progress_at for connection in self._pending)
             self._timer = self._loop.call_later(
                 max(GRACE_S, oldest + PENDING_TIMEOUT_S - now), self._drop_timed_out
             )

@@ -253,6 +253,7 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_HIGH_BYTES)
+        self.connected_at = self._shared.clock.now()  # the TLS handshake had its own deadline
         self.greeted = asyncio.get_running_loop().create_future()
         address = transport.get_extra_info("peername")
         if isinstance(address, tuple) and len(address) >= 2:

@@ -4,11 +4,13 @@ Work takes virtual time here, so the bounds are exact. Each check also runs with
 """
 
 import asyncio
+import random
 from collections import Counter
 from unittest import mock
 
 import pytest
 from autojump_loop import jumping_loop, let_pass, until
+from random_operations import any_operation, weighted
 from server_harness import NAME, VALUE, RawClient
 
 from raftcoord.machine import Machine
@@ -21,6 +23,7 @@ from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import encode_frame
 from raftcoord.protocol.requests import Command
+from raftcoord.protocol.sessions import CloseSession
 from raftcoord.protocol.values import pack_name
 from raftcoord.server.fair_queue import FairQueue
 from raftcoord.server.net import backlog, connection, usage
@@ -204,6 +207,19 @@ async def test_stream_of_small_writes_does_not_starve_large_ones(server, monkeyp
         submit(lambda *_: done.append("large"), Command(2, 1, 0, queue.Put(NAME, [VALUE] * 1000)))
     await until(lambda: server.frontend.batcher.is_at_rest)
     assert done[:20].count("large") == 5
+
+
+@pytest.mark.parametrize("crowd_waiters", [-1, 1000])
+async def test_every_operation_has_an_estimate_in_every_state(server, monkeypatch, crowd_waiters):
+    """An estimate that raised would block the write backlog."""
+    monkeypatch.setattr(apply_cost, "CROWD_WAITERS", crowd_waiters)
+    [client], machine, rng = await sessions(server, 1), server._machine, random.Random(1)
+    costs, operations = apply_cost.ApplyCosts(machine), weighted(machine.logged_operations - {CloseSession})
+    for sequence in range(1, 1500):
+        operation = any_operation(operations, rng.choice).made(max(1, machine.lineage[1] - rng.randrange(5)))
+        costs.begin_batch()
+        assert costs.cost_us(operation) >= 0, operation
+        machine.apply(0, [Command(client.session, sequence, 0, operation)])
 
 
 def serve(items):

@@ -261,6 +261,29 @@ async def test_stalled_pending_connection_times_out(sent: bytes) -> None:
         writer.close()
 
 
+@pytest.mark.usefixtures("threads_take_no_time")
+async def test_handshake_queue_and_tls_do_not_use_up_later_deadlines(server, monkeypatch):
+    """In a reconnect storm, every phase is slow. A dropped client would start over, and prolong the storm."""
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    tls = client_context().wrap_bio(incoming, outgoing)
+    async with listening(server.frontend.new_connection) as (accepting, host, port):
+        with monkeypatch.context() as queue_is_long:
+            queue_is_long.setattr(listener, "AWAITING_HELLO_MAX", 0)
+            reader, writer = await asyncio.open_connection(host, port)
+            with pytest.raises(ssl.SSLWantReadError):
+                tls.do_handshake()
+            writer.write(outgoing.read())
+            await let_pass(2 * PENDING_TIMEOUT_S)
+        accepting._schedule_handshakes()
+        incoming.write(await reader.read(100_000))
+        tls.do_handshake()
+        await let_pass(0.8 * PENDING_TIMEOUT_S)
+        writer.write(outgoing.read())
+        await let_pass(0.8 * connection_table.HELLO_TIMEOUT_S)
+        assert len(server.frontend.connections) == 1
+        writer.close()
+
+
 async def test_established_connection_survives_event_loop_stall() -> None:
     class Late(Echo):
         def connection_made(self, transport: Any) -> None:
