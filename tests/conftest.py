@@ -50,6 +50,7 @@ SLOW: Final = frozenset(
         "property/test_machine_snapshots.py",
         "unit/admin/test_admin_clusters.py",
         "unit/admin/test_discovery.py",
+        "unit/admin/test_printed_advice.py",
         "unit/client/test_client_balancer.py",
         "unit/client/test_client_interrupted.py",
         "unit/client/test_client_pipelines.py",

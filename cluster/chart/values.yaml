@@ -39,6 +39,9 @@ prometheusRule: # the rules of alerts.yml, limited to this cluster; they need th
 settings: {}
 # A replica name, such as raftcoord-0. Stops all replicas and mounts that replica's volume in the pod NAME-maintenance.
 maintenance: ""
+# `helm upgrade` refuses to restart a replica that the quorum needs while another is unready. Its error names the
+# release revision to set here to proceed anyway, so the override never carries over to a later upgrade.
+acceptDowntimeInRevision: 0
 # Passed through to the pod spec.
 imagePullSecrets: []
 nodeSelector: {}

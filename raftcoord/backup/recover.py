@@ -99,9 +99,7 @@ class LogComparison:
         if not (self.absent or self._are_members_unknown):
             return ""
         others = self._absent_names or "another replica"
-        return (
-            f"{self._known_loss or 'The log is damaged.'} The data directory of {others} may have the rest."
-        )
+        return f"{self._known_loss or 'The log is damaged.'} The data directory of {others} may have more."
 
     @property
     def _absent_names(self) -> str:

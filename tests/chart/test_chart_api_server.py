@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import base64
+import json
 import os
 import re
 import shutil
@@ -183,3 +184,38 @@ def test_documented_disk_enlargement_resizes_claims_and_keeps_pods(plane: Contro
         lambda: plane.get("statefulsets")["raftcoord"]["status"].get("updatedReplicas") == 3, WAIT_S
     )
     assert uids(plane.get("pods")) == pods
+
+
+def set_readiness(plane: ControlPlane, pattern: str) -> None:
+    """Report each pod as ready (+) or unready (-), as a kubelet would."""
+    admitted(plane, len(pattern))
+    for number, sign in enumerate(pattern):
+        status = {"phase": "Running", "conditions": [{"type": "Ready", "status": str(sign == "+")}]}
+        plane.run(
+            f"kubectl patch pod raftcoord-{number} --subresource=status -p '{json.dumps({'status': status})}'"
+        )
+    assert eventually(
+        lambda: plane.get("statefulsets")["raftcoord"]["status"].get("readyReplicas") == pattern.count("+"),
+        WAIT_S,
+    )
+
+
+def test_upgrade_that_would_lose_quorum_is_refused(plane: ControlPlane) -> None:
+    upgrade = "helm upgrade raftcoord chart --reuse-values"
+    plane.run(f"helm install raftcoord chart --set image=raftcoord; {upgrade}")
+    set_readiness(plane, "-++")
+    plane.run(f"{upgrade} --set monitoring=prometheus")  # restarts nothing
+    plane.run(f"{upgrade} --set maintenance=raftcoord-0 --dry-run=server")
+    refusal = plane.attempt(f"{upgrade} --set image=new").stderr
+    assert "raftcoord-0 is not ready" in refusal
+    (override,) = re.findall(r"set (\S+),", refusal)
+    plane.run(f"{upgrade} --set image=new,{override} --dry-run=server")
+    plane.run(f"{upgrade} --set {override}")
+    assert "would lose the quorum" in plane.attempt(f"{upgrade} --set image=new").stderr
+
+
+@pytest.mark.parametrize(("pattern", "replicas"), [("++-", 3), ("-++++", 5), ("+++--", 3)])
+def test_upgrade_that_keeps_quorum_is_allowed(plane: ControlPlane, pattern: str, replicas: int) -> None:
+    plane.run(f"helm install raftcoord chart --set image=raftcoord,replicas={len(pattern)}")
+    set_readiness(plane, pattern)
+    plane.run(f"helm upgrade raftcoord chart --set image=new,replicas={replicas}")

@@ -103,18 +103,19 @@ def blocks_with(text: str) -> list[Block]:
 
 
 def test_kubernetes_guide_commands_keep_voters_and_data(tmp_path: Path) -> None:
-    blocks = [block for block in BLOCKS if block not in blocks_with("raftcoord recover")]
+    blocks = [block for block in BLOCKS if name_of(block) != "Disaster recovery"]
     found = follow(blocks, tmp_path)
     assert found == {
         name_of(block): f"{5 if 'replicas=5' in block.text else 3} voters, data" for block in blocks
     }
 
 
-def test_kubernetes_guide_recovers_cluster_from_one_volume(tmp_path: Path) -> None:
+def test_kubernetes_guide_recovers_cluster_from_surviving_volumes(tmp_path: Path) -> None:
     (restore,), (recover,) = blocks_with("raftcoord restore"), blocks_with("raftcoord recover")
     # The page says: "instead of `raftcoord restore`".
     text = re.sub(r"^.* (raftcoord restore|ls) .*\n", "", restore.text, flags=re.MULTILINE)
     text = text.replace("pod/raftcoord-maintenance\n", f"pod/raftcoord-maintenance\n{recover.text}")
-    again = Block(recover.kind, recover.title, text, recover.notes, recover.line)
+    (download,) = blocks_with("tar c")
+    again = Block(recover.kind, recover.title, download.text + text, recover.notes, recover.line)
     found = follow([*blocks_with("helm install"), again], tmp_path)
     assert found == {"Install": "3 voters, data", name_of(recover): "3 voters, data"}

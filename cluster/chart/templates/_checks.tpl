@@ -30,4 +30,32 @@ A parent may have several clusters, which the annotation raftcoord/templates tel
 {{- fail (printf "storage: a StatefulSet cannot change from %s to %s. Enlarge its PersistentVolumeClaims, run `kubectl delete statefulset %s --cascade=orphan`, and upgrade again: see \"Enlarge the disks\" in the manual" $size $.Values.storage $name) }}
 {{- end }}
 {{- end }}
+
+{{- /* A StatefulSet replaces its pods from the highest ordinal down, and ignores both unready pods below and the
+PodDisruptionBudget. An unready pod above all ready pods is replaced first, which is how a bad rollout is fixed. */}}
+{{- $count := min (dig "spec" "replicas" 0 $current) .Values.replicas | int }}
+{{- $restarts := ne (dig "metadata" "annotations" "raftcoord/pod-values" "" $current) (include "raftcoord.podValuesHash" .) }}
+{{- $isAccepted := eq (int .Values.acceptDowntimeInRevision) (int .Release.Revision) }}
+{{- $isDegraded := lt (int (dig "status" "readyReplicas" 0 $current)) (int (dig "spec" "replicas" 0 $current)) }}
+{{- if and $restarts $isDegraded (not .Values.maintenance) (not $isAccepted) }}
+{{- $unready := list }}
+{{- $isReady := false }}
+{{- range until $count }}
+{{- $pod := printf "%s-%d" $name . }}
+{{- $isReady = false }}
+{{- range dig "status" "conditions" list (lookup "v1" "Pod" $.Release.Namespace $pod) }}
+{{- if and (eq .type "Ready") (eq .status "True") }}{{ $isReady = true }}{{ end }}
+{{- end }}
+{{- if not $isReady }}{{ $unready = append $unready $pod }}{{ end }}
+{{- end }}
+{{- if and $unready $isReady (eq (sub $count (len $unready)) (add1 (div $count 2))) }}
+{{- fail (printf "restarting another replica would lose the quorum, because %s is not ready. Repair it first: `kubectl exec %s-%d -- raftcoord status`. If this upgrade is the repair, set acceptDowntimeInRevision=%d, and delete the unready pods right after it" (join " and " $unready) $name (sub $count 1) (int .Release.Revision)) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- /* Changes whenever the replicas' pods may change. */}}
+{{- define "raftcoord.podValuesHash" -}}
+{{- $values := omit .Values "acceptDowntimeInRevision" "global" "http" "monitoring" "prometheusRule" "serviceMonitor" -}}
+{{ list .Chart.Version $values | toJson | sha256sum | trunc 8 }}
 {{- end }}

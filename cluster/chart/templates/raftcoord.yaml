@@ -61,8 +61,12 @@ kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels: {{ $labels }}
-  {{- if not .Chart.IsRoot }}
-  annotations: {raftcoord/templates: {{ quote .Template.BasePath }}} # for the rename check in _checks.tpl
+  {{- if or .Release.IsUpgrade (not .Chart.IsRoot) }}
+  annotations: # for _checks.tpl
+    raftcoord/pod-values: {{ include "raftcoord.podValuesHash" . | quote }}
+    {{- if not .Chart.IsRoot }}
+    raftcoord/templates: {{ quote .Template.BasePath }}
+    {{- end }}
   {{- end }}
 spec:
   replicas: {{ if .Values.maintenance }}0{{ else }}{{ .Values.replicas }}{{ end }}
