@@ -28,9 +28,12 @@ from raftcoord.protocol.errors import (
     RaftcoordError,
     RequestImpossible,
 )
+from raftcoord.protocol.operation import SEQUENCE_MAX
 from raftcoord.protocol.permissions import Permissions, check_pattern
 from raftcoord.protocol.public import public
+from raftcoord.protocol.quota import PrefixUsage, check_prefix
 from raftcoord.protocol.tokens import SECRET_BYTES, Token
+from raftcoord.runtime.units import parse_value
 
 if TYPE_CHECKING:
     from raftcoord.backup.backup_file import BackupInfo
@@ -277,6 +280,36 @@ class Admin:
     def _change_membership(self, request: str, *arguments: Any, timeout: float) -> list[str]:
         request_id = secrets.token_hex(8)  # lets the leader recognize a retry
         return [str(text) for text in self.ask_leader(request, *arguments, request_id, timeout=timeout) or []]
+
+    # Prefix quotas.
+
+    def quotas(self, timeout: float = TIMEOUT_S) -> list[PrefixUsage]:
+        """Return every prefix that has a quota, and the 20 largest prefixes, in descending order of size.
+
+        Each has the attributes `prefix` ("" for names without a prefix), `used_bytes`, `quota_bytes` (None
+        without a quota) and `state` ("ok", "full" or "overfull").
+        """
+        return [PrefixUsage(*row) for row in self.ask_leader("quota_list", timeout=timeout)]
+
+    def set_quota(self, prefix: str, size: int | str, timeout: float = TIMEOUT_S) -> None:
+        """Limit the bytes under a prefix. Over its quota, writes to the prefix raise `StoreFull`.
+
+        Args:
+            prefix: a namespace or the first segment of a name, with its slash, such as "crawler/".
+            size: a number of bytes, or a size with a unit, such as "500MB" or "2GiB".
+
+        Raises:
+            ValueError: the prefix or the size is invalid.
+            RequestImpossible: the cluster version is below 6, or there are already 1,000 quotas.
+        """
+        size_bytes = parse_value("bytes", int, str(size))
+        if not 0 < size_bytes <= SEQUENCE_MAX:
+            raise ValueError(f"a quota must be between 1 byte and 4 EiB, not {size}; for no limit, remove it")
+        self.ask_leader("quota_set", check_prefix(prefix), size_bytes, timeout=timeout)
+
+    def remove_quota(self, prefix: str, timeout: float = TIMEOUT_S) -> bool:
+        """Remove the quota of a prefix, and return whether it had one."""
+        return bool(self.ask_leader("quota_set", check_prefix(prefix), 0, timeout=timeout))
 
     # Tokens. These methods need a token with the `admin` permission, or the cluster secret.
 

@@ -43,13 +43,17 @@ def using_reserve(should_wait: Callable[[], bool] = lambda: False) -> Iterator[N
         store_full_handler.reset(token)
 
 
-async def _resend(should_wait: Callable[[], bool], operation: Operation[Any], send: Send) -> tuple[int, Any]:
+async def _resend(
+    should_wait: Callable[[], bool], operation: Operation[Any], reason: str | None, send: Send
+) -> tuple[int, Any]:
     delay_s = BACKOFF_INITIAL_S
     while (response := await _send_to_reserve(operation, send)) is None:
         if not should_wait():
-            return Code.STORE_FULL, None
+            return Code.STORE_FULL, reason
         if delay_s == BACKOFF_INITIAL_S:
-            logger.warning("waiting_for_quota call=%s reason='the store is full'", name_of(type(operation)))
+            logger.warning(
+                "waiting_for_quota call=%s reason=%r", name_of(type(operation)), reason or "the store is full"
+            )
         await asyncio.sleep(delay_s)
         delay_s = min(2 * delay_s, BACKOFF_MAX_S)
         if (response := await send(operation))[0] != Code.STORE_FULL:

@@ -57,6 +57,7 @@ _SECTIONS: Final = {
         "top": "top",
         "ui": "ui",
         "member": "member",
+        "quota": "quota",
         "end-session": "names",
         "upgrade": "maintenance",
         "verify": "maintenance",

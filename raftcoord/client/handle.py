@@ -34,7 +34,6 @@ _TEXT_BY_CODE = {
     Code.NOT_HOLDER: "is not held by this handle",
     Code.WRONG_TYPE: "does not contain a number",
     Code.OVERFLOW: "was not changed: the result does not fit in 64 bits",
-    Code.STORE_FULL: "was not changed: the store is full; delete data, or have the quota raised",
     Code.UNKNOWN_OPERATION: "needs newer replicas: upgrade them, then run `raftcoord upgrade`",
     Code.STALE: "may have been changed: the cluster treated this call as a late duplicate",
 }
@@ -158,6 +157,9 @@ class Handle:
         if entry is not None:
             kind, text = entry
             raise kind(f"{self._what} {text.format(handle=self, answer=payload)}")
+        if code == Code.STORE_FULL:
+            cause, cure = payload or "the store is full", "delete data, or have the quota raised"
+            raise exception_for(code, f"{self._what} was not changed: {cause}; {cure}")
         if code in _TEXT_BY_CODE:
             raise exception_for(code, f"{self._what} {_TEXT_BY_CODE[Code(code)]}")
         reason = payload[:400] if isinstance(payload, str) else f"the cluster responded with code {code}"

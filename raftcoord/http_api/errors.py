@@ -121,6 +121,8 @@ def from_exception(error: Exception) -> ApiError:
 
 def from_status(code: int, payload: Any) -> ApiError:
     """Convert a replica's response whose status is not OK."""
+    if code == Code.STORE_FULL and isinstance(payload, str):  # it names the prefix
+        return ApiError("store_full", payload)
     if code in _CODE_BY_STATUS:
         return ApiError(_CODE_BY_STATUS[code])
     return from_exception(errors.exception_for(code, explain_limit(str(payload))))

@@ -14,11 +14,13 @@ Invariants:
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sized
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from raftcoord.machine.deadlines import Deadlines, Expiring
 from raftcoord.machine.outcome import CANCELLED, OK, STALE, Applied, Completed, Result
+from raftcoord.machine.prefix_quotas import PrefixQuotas
 from raftcoord.machine.reader_quota import ReaderQuota
 from raftcoord.machine.revision_times import RevisionTimes
 from raftcoord.machine.session import Hold, Loan, Session
@@ -41,7 +43,8 @@ from raftcoord.machine.wait_queue import (
     Waiters,
 )
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.operation import Operation
+from raftcoord.protocol.operation import Operation, Stores
+from raftcoord.protocol.quota import QUOTA_STATE_KEY
 from raftcoord.protocol.versions import (
     BOUNDED_WAIT_QUEUES_SINCE,
     REVISION_TIMES_SINCE,
@@ -50,10 +53,17 @@ from raftcoord.protocol.versions import (
 
 HOLDS_PER_SESSION_MAX: Final = 50_000  # grants, plus waits that may become grants
 LARGE_ANSWER_BYTES: Final = 16 * 1024
+_DATA: Final = Stores.DATA
 _READ_AGAIN: Final[Result] = (int(Code.READ_AGAIN), None)
 TOO_MANY_WAITERS: Result = (int(Code.LIMIT), "too many waiters on this object")
 TOO_MANY_BROADCAST_WAITERS: Result = (int(Code.LIMIT), "too many calls wait for events, variables and topics")
 TOO_MANY_HOLDS: Result = (int(Code.LIMIT), "too many locks, leases and claims in this session")
+
+
+class NamedObject(SnapshotObject, Protocol):
+    """An object whose size counts towards the prefix of its name."""
+
+    name: bytes
 
 
 class Context:
@@ -64,6 +74,8 @@ class Context:
         store_bytes: the size of the store.
         overhead_bytes: the memory that empty objects take beyond `OBJECT_BYTES`. Only the quota counts it,
             so a read-only session must not be able to raise it.
+        charges: recent size changes by object name, which `prefixes` sums up.
+        prefixes: the usage and the quota of each top-level prefix.
         number: the global counter.
         deadlines: when objects expire, in cluster time.
         delays: when delays end, in cluster time plus `outages_ms`. Recording an outage thus shortens all
@@ -91,10 +103,12 @@ class Context:
         self.kinds: dict[str, Any] = {}
         self.deferred_wakeups: dict[Any, Callable[[Any], None]] | None = None
         self.store_bytes = self.overhead_bytes = 0
+        self.charges: defaultdict[bytes, int] = defaultdict(int)
+        self.prefixes = PrefixQuotas(self.metadata, self.charges)
         self.number = 0
         self.now_ms = 0
-        self.deadlines = Deadlines()
-        self.delays = Deadlines()
+        self.deadlines = Deadlines(self.charges)
+        self.delays = Deadlines(self.charges)
         self.waiter_count = 0
         self.broadcast_waiters = 0
         self.applied = Applied()
@@ -157,7 +171,9 @@ class Context:
         if self.version >= REVISION_TIMES_SINCE:
             self.touch(self.revision_times)
             self.revision_times.record(self.number, self.now_ms)
-            self.grow(self.revision_times, self.revision_times.stored_bytes - self.revision_times.size_bytes)
+            self.grow_unnamed(
+                self.revision_times, self.revision_times.stored_bytes - self.revision_times.size_bytes
+            )
 
     def ago_ms(self, time_ms: int | None) -> int | None:
         """Return the age of a cluster time, or None if `time_ms` is None. For the results of reads only."""
@@ -168,25 +184,41 @@ class Context:
         """The start time to record for a new wait; 0 (unknown) before cluster version 2."""
         return self.now_ms if self.version >= WAIT_START_TIMES_SINCE else 0
 
-    def grow(self, item: SnapshotObject, by_bytes: int) -> None:
-        """Account for a change in the size of a session or object. `by_bytes` may be negative."""
+    def is_over_quota(self, name: bytes) -> bool:
+        """Whether the store, or the prefix of this object, refuses new data."""
+        if self.metadata.get(QUOTA_STATE_KEY):
+            return True
+        return bool(self.prefixes.full) and self.prefixes.rejects(name, _DATA)
+
+    def grow(self, item: NamedObject, by_bytes: int) -> None:
+        """Account for a change in the size of an object. `by_bytes` may be negative."""
+        item.size_bytes += by_bytes
+        self.store_bytes += by_bytes
+        self.charges[item.name] += by_bytes
+
+    def grow_unnamed(self, item: SnapshotObject, by_bytes: int) -> None:
+        """Like `grow`, but charge no prefix."""
         item.size_bytes += by_bytes
         self.store_bytes += by_bytes
 
     def grow_session(self, session: Session, by_bytes: int) -> None:
         """Account for a change in a session's size, including its share of the reader quota."""
-        self.grow(session, by_bytes)
+        session.size_bytes += by_bytes
+        self.store_bytes += by_bytes
         if session.is_reader:
             self.reader_quota.charge(session.token, by_bytes)
 
-    def load(self, decode: Callable[[list[Any]], SnapshotObject], stored: Iterable[list[Any]]) -> None:
+    def load(self, decode: Callable[[list[Any]], SnapshotObject], stored: Iterable[list[Any]]) -> list[Any]:
         """Decode sessions or objects from a snapshot and account for them. `decode` counts only waiters."""
+        items = []
         for fields in stored:
             bytes_before = self.store_bytes
             item = decode(fields)
             size_bytes = size_of_stored(fields)
             item.size_bytes += size_bytes - (self.store_bytes - bytes_before)
             self.store_bytes = bytes_before + size_bytes
+            items.append(item)
+        return items
 
     # The result cache, for request deduplication.
 
@@ -340,6 +372,8 @@ class Context:
     def _account_wait(self, session: Session, waiter: Waiter, sign: int) -> None:
         self.waiter_count += sign
         self.store_bytes += sign * waiter.size_bytes
+        if waiter.operation.stores is _DATA:
+            self.charges[waiter.name] += sign * waiter.size_bytes
         if session.token:
             # the wait may have created the object
             held_bytes = sign * (waiter.size_bytes + OBJECT_BYTES + len(waiter.name))

@@ -9,11 +9,13 @@ Invariants:
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping
 from typing import Any, Protocol, TypeAlias
 from zlib import crc32
 
 from raftcoord.machine.sharded_dict import BUCKET_MASK, make_shards
+from raftcoord.machine.sizes import DEADLINE_BYTES
 from raftcoord.machine.sorted_list import SortedList
 
 _ObjectKey: TypeAlias = "tuple[str, bytes]"  # kind tag, object name
@@ -36,14 +38,18 @@ class Expiring(Protocol):
 class Deadlines:
     """The deadlines of all objects.
 
+    Args:
+        charges: where to charge each object for its entry; see `Context.charges`.
+
     Attributes:
         count: the number of objects that have a deadline.
     """
 
-    __slots__ = ("_entries", "_kinds", "_shards", "count")
+    __slots__ = ("_charges", "_entries", "_kinds", "_shards", "count")
 
-    def __init__(self) -> None:
+    def __init__(self, charges: defaultdict[bytes, int]) -> None:
         self.count = 0
+        self._charges = charges
         self._shards: tuple[dict[_ObjectKey, _Entry], ...] = make_shards()
         self._entries: SortedList[_Entry] = SortedList()
         self._kinds: dict[str, Expiring] = {}
@@ -71,6 +77,7 @@ class Deadlines:
         previous = shard.get(key)
         if previous is None:
             self.count += 1
+            self._charges[name] += DEADLINE_BYTES
         elif previous[0] == deadline_ms and previous[1] == number:
             return
         else:
@@ -85,6 +92,7 @@ class Deadlines:
         if entry is not None:
             self._entries.discard(entry)
             self.count -= 1
+            self._charges[name] -= DEADLINE_BYTES
 
     def first(self) -> _Entry | None:
         """Return the earliest deadline with its number and key, or None if there is none."""
@@ -101,4 +109,5 @@ class Deadlines:
         tag, name = key = self._entries.pop_first()[2]
         del self._shard_of(name)[key]
         self.count -= 1
+        self._charges[name] -= DEADLINE_BYTES
         return self._kinds[tag], name

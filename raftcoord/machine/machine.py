@@ -1,6 +1,6 @@
 """The replicated state machine: applies batches of commands and returns their results and effects.
 
-`Machine._apply_command` is where request deduplication and the storage quota are enforced.
+`Machine._apply_command` is where request deduplication and the storage quotas are enforced.
 
 Invariants:
   1. Deterministic: the same batches in the same order produce the same results, effects and snapshots.
@@ -48,7 +48,7 @@ from raftcoord.protocol import quota
 from raftcoord.protocol.authorization import OpenTokenSession
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
-from raftcoord.protocol.quota import QuotaState, SetFullness, SetStoreLimit
+from raftcoord.protocol.quota import QuotaState, SetFullness, SetPrefixQuota, SetStoreLimit
 from raftcoord.protocol.requests import DECODE_ERRORS, Command, Operations, entry_decoder
 from raftcoord.protocol.sessions import (
     Cancel,
@@ -102,6 +102,7 @@ class Machine:
         wall_clock: returns the wall-clock time, under the same restriction.
         is_unreadable: whether the leader cannot parse the named schedule, under the same restriction.
         tokens: the access tokens and the authentication mode.
+        prefixes: the usage and the quota of each top-level prefix.
     """
 
     def __init__(self, kinds: Iterable[type[ObjectKind[Any]]], release: Release = THIS_RELEASE) -> None:
@@ -132,6 +133,7 @@ class Machine:
         self._kinds = tuple(kind(context) for kind in self._kind_classes)
         self._session_cleanup = SessionCleanup(context, self._kinds)
         self.tokens = Tokens(context, self._end_sessions_of)
+        self.prefixes = context.prefixes
         self._parts = context, self.tokens, *self._kinds
         context.permits = self.tokens.permits
         self._handlers: dict[type[Operation[Any]], Handler] = {
@@ -146,6 +148,7 @@ class Machine:
             ExpireSessions: self._expire_sessions,
             SetFullness: self._set_quota_state,
             SetStoreLimit: self._set_store_limit,
+            SetPrefixQuota: self.prefixes.set_quota,
             **cluster.handlers,
             **self.tokens.handlers,
         }
@@ -312,6 +315,8 @@ class Machine:
         self.commands_applied += len(commands)
         # Not `map`: a handler that raised StopIteration would silently drop the rest of the batch.
         applied.results = [self._apply_command(command) for command in commands]
+        if len(context.charges) > self.prefixes.unsettled_max:
+            self.prefixes.settle()
         return applied
 
     def _expire(self) -> None:
@@ -361,6 +366,8 @@ class Machine:
         # up would be reported as refused when it is retried.
         if context.metadata.get(quota.QUOTA_STATE_KEY) and self.quota_state.rejects(operation.stores):
             result = _STORE_FULL
+        elif self.prefixes.full and (rejection := self.prefixes.rejection(operation)):
+            result = rejection
         else:
             result = handler(session, sequence, operation)
             if operation.is_read:
@@ -583,6 +590,7 @@ class Machine:
             self.tokens.remove_all()
         self._by_nonce.clear()
         self._session_cleanup.end_all()
+        self.prefixes.settle()
 
     def _decode_session(self, fields: list[Any]) -> Session:
         context = self._context
@@ -599,7 +607,7 @@ class Machine:
         context.metadata.update(header.facts)
         if context.version > self.release.max_version:
             raise IncompatibleSnapshot(self.release.upgrade_message(header.release, context.version))
-        loaders: dict[str, Callable[[Iterable[list[Any]]], None]] = {
+        loaders: dict[str, Callable[[Iterable[list[Any]]], object]] = {
             kind.tag: kind.load for kind in self._kinds
         }
         loaders[_SESSIONS] = partial(context.load, self._decode_session)
@@ -610,6 +618,7 @@ class Machine:
                 if not part:
                     raise ValueError("the snapshot has fewer objects than its header declares")
                 loaders[tag](part)
+                self.prefixes.settle()
                 count -= len(part)
         context.number = header.number
         self.tokens.observe_mode.on_restored()
@@ -617,5 +626,6 @@ class Machine:
         self._recount_readers()
         for kind in self._kinds:
             kind.on_restored()
+        self.prefixes.on_restored()
         for _ in values:
             raise ValueError("the snapshot has data after its last object")

@@ -132,8 +132,11 @@ class ObjectKind(ABC, Generic[_Object]):
     def add(self, name: bytes, item: _Object) -> _Object:
         """Insert and return a new object, which must contain only its name and fixed-size fields."""
         self.table[name] = item
-        self.context.grow(item, OBJECT_BYTES + len(name))
-        self.context.overhead_bytes += self.overhead_bytes
+        context = self.context
+        item.size_bytes = size_bytes = OBJECT_BYTES + len(name)
+        context.store_bytes += size_bytes
+        context.overhead_bytes += self.overhead_bytes
+        context.charges[name] += self.charged_bytes(item)
         return item
 
     def get_or_create(self, name: bytes, factory: Callable[[bytes, int], _Object]) -> _Object | None:
@@ -151,8 +154,18 @@ class ObjectKind(ABC, Generic[_Object]):
 
     def drop(self, name: bytes) -> None:
         """Remove an object from the table."""
-        self.context.store_bytes -= self.table.pop(name).size_bytes
-        self.context.overhead_bytes -= self.overhead_bytes
+        context, item = self.context, self.table.pop(name)
+        context.store_bytes -= item.size_bytes
+        context.overhead_bytes -= self.overhead_bytes
+        context.charges[name] -= self.charged_bytes(item)
+
+    def charged_bytes(self, item: _Object) -> int:
+        """Return what an object counts towards its prefix when it is added, loaded or dropped.
+
+        This is 0 for a placeholder that a read can create, or a read-only client could fill a prefix. The
+        kind adds to `Context.charges` when the placeholder becomes a real object.
+        """
+        return item.size_bytes + self.overhead_bytes
 
     @property
     def is_full(self) -> bool:
@@ -259,7 +272,9 @@ class ObjectKind(ABC, Generic[_Object]):
 
     def load(self, stored: Iterable[list[Any]]) -> None:
         """Load objects from a snapshot and account for their size. Sessions have already been loaded."""
-        self.context.load(self.decode, stored)
+        for item in self.context.load(self.decode, stored):
+            if self.has_objects and (charged_bytes := self.charged_bytes(item)):
+                self.context.charges[item.name] += charged_bytes
 
     @abstractmethod
     def decode(self, fields: list[Any]) -> SnapshotObject:

@@ -254,7 +254,7 @@ class Tokens:
 
     def _on_changed(self, token: StoredToken) -> None:
         self.changes += 1
-        self._context.grow(token, size_of_stored(token.fields()) - token.size_bytes)
+        self._context.grow_unnamed(token, size_of_stored(token.fields()) - token.size_bytes)
 
     def _set_deadline(self, token: StoredToken) -> None:
         name, expiries_ms = token.name.encode(), [key.until_ms for key in token.keys if key.until_ms]

@@ -279,12 +279,13 @@ class LimitReached(Rejected):
 
 @public("raftcoord")
 class StoreFull(Rejected):
-    """The store is over its quota and refuses new data. Reads, deletes and releases still work.
+    """The store or a prefix is over its quota and refuses new data. Reads, deletes and releases still work.
 
     Cause: The data has reached `store_bytes_max`, or a quorum of the replicas lacks the disk space for a
-    snapshot.
+    snapshot. If the message names a prefix, only that prefix has reached its quota.
 
-    Cure: Delete variables, drain queues, or ask an operator to raise `store_bytes_max`.
+    Cure: Delete variables, drain queues, or ask an operator to raise `store_bytes_max` or the prefix's quota
+    (`raftcoord quota set`).
     """
 
 

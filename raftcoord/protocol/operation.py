@@ -121,6 +121,10 @@ class Operation(Struct, Generic[ResultT], array_like=True, forbid_unknown_fields
         """The number of value bytes that each replica must compare to apply the operation."""
         return 0
 
+    def additions(self) -> list[tuple[bytes, Stores]]:
+        """Return the name of each object that the operation may add to, and how much. For prefix quotas."""
+        return [(self.name, self.stores)] if self.stores else []  # type: ignore[attr-defined]
+
     def undo(self, sequence: int, result: ResultT) -> Operation[Any]:
         """Return the operation that releases the grant in `result`."""
         raise NotImplementedError(f"{type(self).__name__} grants nothing")

@@ -5,12 +5,17 @@ Each prefix has a key that cannot collide with a packed object name.
 
 from __future__ import annotations
 
+import re
 from typing import Final
+
+from raftcoord.protocol.permissions import path_of
 
 _TUPLE: Final = 1  # the tuple extension code in `protocol/values.py`
 _PAIR: Final = 0x92
 _SLASH: Final = ord("/")
 _NO_NAMESPACE: Final = b"\xc1"  # no packed name starts with this byte
+# The header of a pair whose first item is a short str, including the header of that str.
+_match_namespace: Final = re.compile(rb"(?:[\xd4-\xd8]|\xc7.|\xc8..)\x01\x92[\xa1-\xbf]", re.DOTALL).match
 
 
 def prefix_key(namespace: bytes | None, prefix: str) -> bytes:
@@ -29,6 +34,24 @@ def prefix_keys_of(name: bytes) -> list[bytes]:
     while end := text.find(_SLASH, end) + 1:
         keys.append((namespace or _NO_NAMESPACE) + b"\0" + text[:end])
     return keys
+
+
+def top_prefix_of(name: bytes) -> bytes:
+    """Return the first segment of a packed name's path with its "/", or b"" if the path has no "/".
+
+    Quotas thus cover the same names as permissions. Common names are not decoded, because loading a snapshot
+    calls this for every object.
+    """
+    if 0xA0 < name[0] <= 0xBF:
+        return name[1 : name.find(_SLASH) + 1]
+    if name[0] == 0xD9:
+        return name[2 : name.find(_SLASH, 2) + 1]
+    if pair := _match_namespace(name):
+        start = pair.end()
+        path = name[start : start + (name[start - 1] & 0x1F)] + b"/"
+    else:
+        path = (path_of(name) or "").encode(errors="backslashreplace")
+    return path[: path.find(_SLASH) + 1]
 
 
 def _split_name(name: bytes) -> tuple[bytes, bytes]:

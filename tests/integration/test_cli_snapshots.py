@@ -41,6 +41,7 @@ OBSERVERS = ("status", "top", "member list")
 OPERATORS = (*OBSERVERS, "member", "verify", "upgrade", "backup", "token list", "auth")
 SETTINGS: dict[str, Any] = {"verify_every_s": 0, "limits": {"store_bytes_max": 64 * 1024 * 1024}}
 MASKS = [
+    (r"(?<=\(no prefix\)  )[\d.]+", "NUM"),
     (r"(?<=127\.0\.0\.1:)\d+", "PORT"),
     (r"\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d(\.\d+)?( [A-Z]+| ?[+-][\d:]+)?", "TIME"),
     (r"\b(\d+m )?\d+s$|(?<!within )\b\d+ (s|min|h)\b", "AGE"),

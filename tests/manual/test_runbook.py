@@ -17,7 +17,7 @@ from raftcoord.local.lifeline import Lifeline
 pytest_plugins = ["manual_cluster"]
 
 # Pages that leave the cluster in its initial state come first, so that the next page can reuse it.
-ORDER = ("systemd", "monitoring", "sizing", "membership", "upgrades")
+ORDER = ("systemd", "monitoring", "quotas", "sizing", "membership", "upgrades")
 RUN_BY_TEST_PAGES = ("authentication", "tls")
 FILES = sorted(
     (file for file in (ROOT / "docs" / "operations").glob("*.md") if file.stem not in RUN_BY_TEST_PAGES),

@@ -6,7 +6,7 @@ import gc
 import itertools
 import random
 import sys
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterator
 
 import pytest
@@ -102,7 +102,7 @@ def test_chunked_deque_matches_deque_model(seed: int, monkeypatch: pytest.Monkey
 def test_large_sharded_dict_keeps_every_shard_small() -> None:
     count = sharded_dict.UNSHARDED_KEYS_MAX + 5000
     sharded: ShardedDict[None] = ShardedDict()
-    deadlines, kind = Deadlines(), Harness().machine._context.kinds["variables"]
+    deadlines, kind = Deadlines(defaultdict(int)), Harness().machine._context.kinds["variables"]
     for number in range(count):
         sharded.put(b"%d" % number, None)
         deadlines.set(kind, b"%d" % number, 1, number)

@@ -55,6 +55,7 @@ from raftcoord.protocol.versions import THIS_RELEASE
 from raftcoord.simulator.kinds import MODELS
 from raftcoord.simulator.kinds.queue_model import Queues
 from raftcoord.simulator.model.store import Model, OperationResult, Session, Wait, compare
+from raftcoord.testing.raft_checks.prefix_recount import counted_by_prefix, recounted_by_prefix
 from raftcoord.testing.raft_checks.probe import size_of_store
 
 QUEUE_NAMES = [b"a", b"b"]
@@ -93,6 +94,7 @@ class Comparison:
         assert self.machine.counts() == self.model.counts()
         assert self.machine.next_deadline_ms() == self.model.next_deadline_ms()
         assert self.machine.store_bytes == size_of_store(self.machine)
+        assert counted_by_prefix(self.machine) == recounted_by_prefix(self.machine)
 
     def _play(self, step: Step) -> None:
         sessions = list(self.machine.sessions())

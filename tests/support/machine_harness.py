@@ -17,6 +17,7 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import ExpireSessions, OpenSession
+from raftcoord.testing.raft_checks.prefix_recount import counted_by_prefix
 
 TTL_MS = 10_000
 WATCHED_BYTES_MAX = 5000  # limit on the store size: each batch serializes the store twice
@@ -73,7 +74,9 @@ class Harness:
     def restore(self) -> None:
         """Replace the state machine with one restored from its snapshot."""
         data = snapshot(self.machine)
+        sums = counted_by_prefix(self.machine)
         self.machine = restored(data)
+        assert counted_by_prefix(self.machine) == sums
         assert snapshot(self.machine) == data
 
     def expire(self, *clients: Client) -> Applied:

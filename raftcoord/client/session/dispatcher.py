@@ -76,10 +76,11 @@ _LIMIT: Final = int(Code.LIMIT)
 _STORE_FULL: Final = int(Code.STORE_FULL)
 _NOT_FINAL: Final = frozenset({_WAITING, _BUSY, _LIMIT})
 
+StoreFullHandler: TypeAlias = "Callable[[Operation[Any], str | None, Send], Awaitable[tuple[int, Any]]]"
 Send: TypeAlias = Callable[[Operation[Any]], Awaitable[tuple[int, Any]]]
 # Takes over a request that the quota has rejected, and returns its final response (`brokers/quota.py`).
-store_full_handler: Final[ContextVar[Callable[[Operation[Any], Send], Awaitable[tuple[int, Any]]] | None]] = (
-    ContextVar("raftcoord_store_full_handler", default=None)
+store_full_handler: Final[ContextVar[StoreFullHandler | None]] = ContextVar(
+    "raftcoord_store_full_handler", default=None
 )
 
 
@@ -191,8 +192,8 @@ class Dispatcher:
                     deadline = self._loop.time() + call.deadline - self._now()
                 grace_s = 0.0
             else:
-                if code == _STORE_FULL:
-                    return await self._on_store_full(operation, timeout_s, session)
+                if code == _STORE_FULL and (handler := store_full_handler.get()) is not None:
+                    return await self._on_store_full(handler, operation, payload, timeout_s, session)
                 if code != _READ_AGAIN:
                     return code, payload
                 grace_s = CANCEL_GRACE_S  # the wait ended in time, so the read gets a CANCEL's grace period
@@ -203,14 +204,17 @@ class Dispatcher:
                 timeout_s, is_late = max(left_s, min(left_s + grace_s, grace_s)), left_s < grace_s
 
     async def _on_store_full(
-        self, operation: Operation[Any], timeout_s: float | None, session: ClientSession | None
+        self,
+        handler: StoreFullHandler,
+        operation: Operation[Any],
+        reason: str | None,
+        timeout_s: float | None,
+        session: ClientSession | None,
     ) -> tuple[int, Any]:
         """Pass a rejected request to the caller's `store_full_handler`. Each resend gets the full timeout."""
-        if (handler := store_full_handler.get()) is None:
-            return _STORE_FULL, None
         token = store_full_handler.set(None)
         try:
-            return await handler(operation, lambda resent: self.request(resent, timeout_s, session))
+            return await handler(operation, reason, lambda resent: self.request(resent, timeout_s, session))
         finally:
             store_full_handler.reset(token)
 

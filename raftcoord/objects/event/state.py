@@ -57,6 +57,8 @@ class Events(ObjectKind[Event]):
             return TOO_MANY_OBJECTS
         was_clear = not event.is_set
         event.is_set = True
+        if was_clear:
+            self.context.charges[event.name] += self.charged_bytes(event)
         self.end_waits(event.waiters, DONE)
         return OK, was_clear
 
@@ -80,6 +82,9 @@ class Events(ObjectKind[Event]):
     def _is_set(self, operation: IsSet) -> Result:
         event = self.table.get(operation.name)
         return OK, event is not None and event.is_set
+
+    def charged_bytes(self, item: Event) -> int:
+        return item.size_bytes if item.is_set else 0
 
     def view(self, name: bytes) -> ObjectView | None:
         event = self.table[name]

@@ -10,7 +10,15 @@ from typing import Annotated, ClassVar, Final, TypeAlias
 
 from msgspec import Meta
 
-from raftcoord.protocol.operation import Counter, Name, Needs, ReadOperation, WaitOperation, WriteOperation
+from raftcoord.protocol.operation import (
+    Counter,
+    Name,
+    Needs,
+    ReadOperation,
+    Stores,
+    WaitOperation,
+    WriteOperation,
+)
 
 NAMES_MAX: Final = 1000  # per request
 
@@ -38,6 +46,9 @@ class Acquire(WaitOperation[Grant], tag=48):
             raise ValueError("names must not contain duplicates")
         if self.count > length:
             raise ValueError("count is larger than the number of names")
+
+    def additions(self) -> list[tuple[bytes, Stores]]:
+        return [(name, self.stores) for name in self.names]
 
     def undo(self, sequence: int, result: Grant) -> Release:
         return Release(result[0])

@@ -40,6 +40,7 @@ from raftcoord.protocol.operation import HOLDERS_MAX
 _GRANT, _REQUEST = 0, 1  # the first snapshot field, which gives the record type
 _NO_NAME = b""  # placeholder in waits and holds, which may cover several locks
 _LOCK_OVERHEAD_BYTES: Final = 384
+_HOLD_BYTES: Final = OBJECT_BYTES + SLOT_BYTES + _LOCK_OVERHEAD_BYTES  # charged to a lock's prefix per holder
 
 
 class Grant(Struct, eq=False):
@@ -169,13 +170,14 @@ class Locks(ObjectKind[Any]):
     def _grant(self, session: Session, names: list[bytes], shared: bool) -> list[Any]:
         fence = self.context.add_hold(session, self, _NO_NAME)
         grant = self._put_grant(Grant(fence, session.id, names, shared, self.context.cow.generation))
-        self.context.grow(grant, OBJECT_BYTES + size_of(names))
+        self.context.grow_unnamed(grant, OBJECT_BYTES + size_of(names))
         return [fence, names]
 
     def _put_grant(self, grant: Grant) -> Grant:
         self._grants[grant.fence] = grant
         for name in grant.names:
             self._get_or_create_lock(name).holders[grant.fence] = grant
+            self.context.charges[name] += _HOLD_BYTES + len(name)
         return grant
 
     def _release(self, session: Session, sequence: int, operation: Release) -> Result:
@@ -193,6 +195,7 @@ class Locks(ObjectKind[Any]):
         for name in grant.names:
             lock = self.table[name]
             del lock.holders[fence]
+            self.context.charges[name] -= _HOLD_BYTES + len(name)
             self._offer(name, lock)
 
     def _status(self, operation: Status) -> Result:
@@ -206,6 +209,9 @@ class Locks(ObjectKind[Any]):
     def _waiters(self, operation: ListWaiters) -> Result:
         lock = self.table.get(operation.name)
         return OK, [] if lock is None else [request.session for request in lock.wait_queue.values()]
+
+    def charged_bytes(self, item: Any) -> int:
+        return 0  # a grant can span prefixes, so `_put_grant` charges each of its locks
 
     def view(self, name: bytes) -> ObjectView:
         lock = self.table[name]

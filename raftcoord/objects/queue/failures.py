@@ -14,29 +14,32 @@ from raftcoord.machine.context import Context
 from raftcoord.machine.session import Session
 from raftcoord.objects.queue.items import Claim, FailedItem, Item, without_position
 from raftcoord.objects.queue.operations import NO_REASON, Cause, LastFailure, Reason
-from raftcoord.protocol.quota import QUOTA_STATE_KEY
 from raftcoord.protocol.versions import ITEM_FAILURES_SINCE
 
 
-def nacked(context: Context, claim: Claim, session: Session, reason: Reason) -> Claim:
+def nacked(context: Context, queue: bytes, claim: Claim, session: Session, reason: Reason) -> Claim:
     """Return the claim with its nack recorded in the item."""
-    return _with_failure(context, claim, "nack", session.client_name, reason)
+    return _with_failure(context, queue, claim, "nack", session.client_name, reason)
 
 
-def abandoned(context: Context, claim: Claim, session: Session | None) -> Claim:
+def abandoned(context: Context, queue: bytes, claim: Claim, session: Session | None) -> Claim:
     """Return the claim with the end of its session recorded in the item.
 
     Args:
         session: None if an earlier batch removed the session, and left some of its holds.
     """
     cause: Cause = "session_expired" if session is not None and session.has_expired else "session_ended"
-    return _with_failure(context, claim, cause, "" if session is None else session.client_name, NO_REASON)
+    return _with_failure(
+        context, queue, claim, cause, "" if session is None else session.client_name, NO_REASON
+    )
 
 
-def _with_failure(context: Context, claim: Claim, cause: Cause, worker: str, reason: Reason) -> Claim:
+def _with_failure(
+    context: Context, queue: bytes, claim: Claim, cause: Cause, worker: str, reason: Reason
+) -> Claim:
     if context.version < ITEM_FAILURES_SINCE:
         return claim
-    if context.metadata.get(QUOTA_STATE_KEY):
+    if context.is_over_quota(queue):
         return claim.with_failure(None)
     time_ms = context.now_ms + context.outages_ms
     texts = worker.encode(), reason.error_type, reason.message, reason.details

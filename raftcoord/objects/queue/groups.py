@@ -182,8 +182,7 @@ class Groups:
         for queue in others:
             self._mark_changed(queue)
             del queue.getters[key]
-            queue.size_bytes -= _WAITER_REF_BYTES
-        self._context.store_bytes -= len(others) * _WAITER_REF_BYTES
+            self._context.grow(queue, -_WAITER_REF_BYTES)
         self.slots_used -= slot_cost(waiter.operation)
         self._mark_changed(first)
         return first.getters

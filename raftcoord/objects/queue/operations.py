@@ -318,6 +318,9 @@ class Move(WriteOperation[int], tag=245):
     target: Name
     count_max: Annotated[int, Meta(ge=1, le=MOVED_MAX)]
 
+    def additions(self) -> list[tuple[bytes, Stores]]:
+        return [(self.target, self.stores)]
+
 
 class Size(ReadOperation[int], tag=34):
     """Return the number of ready and delayed items."""

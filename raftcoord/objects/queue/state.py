@@ -78,7 +78,6 @@ from raftcoord.objects.queue.operations import (
 )
 from raftcoord.objects.queue.operations import Claim as ClaimItem
 from raftcoord.objects.queue.queue import DedupKeys, Queue
-from raftcoord.protocol import quota
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import HOLDERS_MAX
 from raftcoord.protocol.versions import STABLE_ITEM_ORDER_SINCE
@@ -300,7 +299,7 @@ class Queues(ObjectKind[Queue]):
             return NOT_HOLDER
         queue = self.table[name]
         reason = operation.reason if isinstance(operation, NackExplained) else None
-        claim = failures.nacked(self.context, claim, session, reason or NO_REASON)
+        claim = failures.nacked(self.context, name, claim, session, reason or NO_REASON)
         dead_letters = self._dead_letter(queue, claim)
         if dead_letters is None:
             self._retry(queue, claim, operation.delay_ms)
@@ -465,7 +464,7 @@ class Queues(ObjectKind[Queue]):
             queue = self.add(name, Queue(name, incarnation, self.context.cow.generation))
         else:
             self.context.touch(queue)
-        if declared is not None and not self.context.metadata.get(quota.QUOTA_STATE_KEY):
+        if declared is not None and not self.context.is_over_quota(name):
             self.set_options(queue, queue.options.with_defaults(declared))
         return queue
 
@@ -750,7 +749,7 @@ class Queues(ObjectKind[Queue]):
         for fence, name in holds:
             queue = self.table[name]
             claim = self._remove_claim(queue, fence)
-            claim = failures.abandoned(self.context, claim, sessions.get(claim.session))
+            claim = failures.abandoned(self.context, name, claim, sessions.get(claim.session))
             dead_letters = self._dead_letter(queue, claim)
             if dead_letters is None:
                 requeued.append((claim.number, queue, [claim.item(claim.deliveries)], None))

@@ -46,7 +46,7 @@ _NO_PLAN: Final = (
 )  # the defaults of cron, tz, every, missed and priority
 _OBSTACLES: Final = {
     Code.OK: None,
-    Code.STORE_FULL: "the store is full",
+    Code.STORE_FULL: "the store is full, or the queue's prefix is over its quota",
     Code.FULL: "its queue is full",
     Code.LIMIT: "there are too many queues to make another one",
     Code.WRONG_TYPE: "the leader cannot read its time zone or cron expression; update tzdata on the replicas",

@@ -53,7 +53,6 @@ from raftcoord.objects.schedule.operations import (
 )
 from raftcoord.objects.store.operations import Commit, Is
 from raftcoord.objects.variable.operations import Set
-from raftcoord.protocol import quota
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.versions import (
     EXACT_FIRED_RUNS_SINCE,
@@ -317,7 +316,7 @@ class Schedules(ObjectKind[Schedule]):
     def blocking_code(self, schedule: Schedule, count: int) -> int:
         """Return the error code that prevents enqueueing `count` items now, or 0."""
         definition = schedule.definition
-        if self.context.metadata.get(quota.QUOTA_STATE_KEY):
+        if self.context.is_over_quota(definition.into):
             return int(Code.STORE_FULL)
         if not self.is_permitted(schedule):
             return int(Code.DENIED)

@@ -181,6 +181,9 @@ class Commit(WriteOperation[list[Any]], tag=177):
         """The most that any of the changes adds to the store."""
         return max((change.stores for change in self.changes), default=Stores.NOTHING)
 
+    def additions(self) -> list[tuple[bytes, Stores]]:
+        return [addition for change in self.changes for addition in change.additions()]
+
     @property
     def compared_bytes(self) -> int:
         expected = (condition.expected for condition in self.conditions if isinstance(condition, Is))
@@ -266,6 +269,9 @@ class UseReserve(WriteOperation[Any], tag=191):
     def __post_init__(self) -> None:
         if self.write.waits:
             raise ValueError("a write that uses the reserve cannot wait")
+
+    def additions(self) -> list[tuple[bytes, Stores]]:
+        return [(name, self.stores) for name, _ in self.write.additions()]
 
     @property
     def compared_bytes(self) -> int:

@@ -197,6 +197,7 @@ class Topics(ObjectKind[Topic]):
             topic.start = topic.next_offset = self.context.next_number()
             topic.values, topic.stamps = Messages(), deque()
             self.context.overhead_bytes += TOPIC_OVERHEAD_BYTES
+            self.context.charges[topic.name] += self.charged_bytes(topic)
         offset, stored_bytes = topic.next_offset, topic.stored_bytes
         now_ms = self.context.now_ms
         topic.values.extend(values)
@@ -286,6 +287,9 @@ class Topics(ObjectKind[Topic]):
         if topic is None:
             return OK, [0, 0, 0]
         return OK, [topic.first_offset, topic.next_offset, topic.message_bytes]
+
+    def charged_bytes(self, item: Topic) -> int:
+        return item.size_bytes + TOPIC_OVERHEAD_BYTES if item.start else 0
 
     def view(self, name: bytes) -> ObjectView | None:
         topic = self.table[name]

@@ -165,9 +165,12 @@ class Variables(ObjectKind[Variable]):
             context.touch(variable)
             if variable.lifetime is not None:
                 self._clear_ttl_and_owner(variable)
-        growth = len(value) - len(variable.value or b"")
-        if growth:
+        if variable.value is None:
+            context.store_bytes += len(value)
+            context.charges[name] += OBJECT_BYTES + len(name) + len(value)
+        elif growth := len(value) - len(variable.value):
             context.store_bytes += growth
+            context.charges[name] += growth
         variable.value = value
         context.number = variable.revision = context.number + 1
         self.recent.record(context.number, name)
@@ -215,6 +218,7 @@ class Variables(ObjectKind[Variable]):
         self.context.touch(variable)
         self._clear_ttl_and_owner(variable)
         self.context.store_bytes -= len(variable.value or b"")
+        self.context.charges[variable.name] -= self.charged_bytes(variable)
         variable.value, variable.revision = None, 0
         if self.context.version >= DELETE_REVISION_SINCE:
             self.context.number += 1
@@ -346,6 +350,9 @@ class Variables(ObjectKind[Variable]):
             return OK, state
         return None if operation.wait else _EMPTY
 
+    def charged_bytes(self, item: Variable) -> int:
+        return 0 if item.value is None else item.size_bytes
+
     def view(self, name: bytes) -> ObjectView | None:
         variable = self._current(name)
         if variable is None:
@@ -412,6 +419,7 @@ class Variables(ObjectKind[Variable]):
         """Load variables from a snapshot. Plain values, of which there can be millions, load in bulk."""
         mark = self.context.cow.generation
         plain: dict[bytes, Variable] = {}
+        charges = self.context.charges
         loaded_bytes = 0
         for fields in stored:
             name, value, revision, waiters, deadline_ms, owner = fields
@@ -419,10 +427,12 @@ class Variables(ObjectKind[Variable]):
                 if plain:  # the table must keep the snapshot's order
                     self.table.load(plain)
                     plain = {}
-                self.context.load(self.decode, (fields,))
+                super().load((fields,))
                 continue
             plain[name] = Variable(name, mark, value, revision)
-            loaded_bytes += OBJECT_BYTES + len(name) + len(value)
+            size_bytes = OBJECT_BYTES + len(name) + len(value)
+            charges[name] = charges.get(name, 0) + size_bytes
+            loaded_bytes += size_bytes
         self.table.load(plain)
         self.context.store_bytes += loaded_bytes
 

@@ -26,13 +26,14 @@ from raftcoord.protocol.sessions import ExpireSessions
 from raftcoord.raft.interface import Engine
 from raftcoord.server.admin.backup import Backups, Requester
 from raftcoord.server.admin.members import MemberName, MemberRequests
+from raftcoord.server.admin.quotas import QuotaRequests
 from raftcoord.server.admin.upgrade import Upgrades
 from raftcoord.server.health.reports import Reports
 from raftcoord.server.proposals.internal_proposer import InternalProposer
 
 AdminHandler: TypeAlias = Callable[..., Coroutine[Any, Any, Any]]
 READ_ONLY_REQUESTS: Final = frozenset(
-    {"backup_read", "token_list", "access_notes", "refusals"}
+    {"backup_read", "token_list", "quota_list", "access_notes", "refusals"}
 )  # not audited
 
 
@@ -71,6 +72,7 @@ class AdminApi:
             "session_end": self._end_session,
             **MemberRequests(engine).requests,
             **self._backups.requests,
+            **QuotaRequests(engine, machine, proposer).requests,
             "upgrade": upgrades.upgrade,
             "verify": verify,
             "backup_taken": self.record_backup,

@@ -15,9 +15,9 @@ from typing import Any, Final
 from raftcoord.machine import Machine
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import RequestImpossible
+from raftcoord.protocol.quota import fullness_of
 from raftcoord.raft.interface import Engine
 from raftcoord.server.health.reports import Report, Reports
-from raftcoord.server.host.store_limit import fullness_of
 from raftcoord.server.proposals.internal_proposer import InternalProposer
 
 RETRY_HINT: Final = "then run `raftcoord upgrade` again"

@@ -24,6 +24,7 @@ import msgspec
 
 from raftcoord.runtime.bom import decode_text
 from raftcoord.runtime.network import bind_any_port
+from raftcoord.runtime.units import parse_value
 from raftcoord.server.config.peers import expand_ranges, find_peer_on_host, parse_peers
 from raftcoord.server.config.settings import (
     BOM,
@@ -34,7 +35,6 @@ from raftcoord.server.config.settings import (
     validate_config,
 )
 from raftcoord.server.config.toml_file import read_file
-from raftcoord.server.config.units import parse_value
 
 ENVIRONMENT_PREFIX: Final = "RAFTCOORD_"
 _PEERS_VARIABLE: Final = f"{ENVIRONMENT_PREFIX}PEERS"

@@ -17,7 +17,6 @@ from typing import Final
 
 import msgspec
 
-from raftcoord.protocol.quota import QuotaState
 from raftcoord.server.health.reports import Report
 from raftcoord.server.host.memory_limit import machine_memory_bytes, memory_bytes
 
@@ -25,8 +24,6 @@ STORE_BYTES_MIN: Final = 16 * 1024 * 1024
 # Memory is shared with snapshots and possibly other replicas. The disk must hold the latest snapshot, the one
 # being written, and the log.
 _CAPACITY_DIVISOR: Final = 4
-# The fractions of the limit at which the store enters and leaves each state.
-_THRESHOLDS: Final = {QuotaState.FULL: (1.0, 0.9), QuotaState.OVERFULL: (1.25, 1.1)}
 _MEMORY_LIMITS: Final = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 
 
@@ -103,13 +100,3 @@ def effective_store_limit(voters: Mapping[str, Report], *, enforce_detected: boo
         tuple(sorted(member_id for member_id in limits if limits[member_id] == smallest)),
         detected_limits,
     )
-
-
-def fullness_of(store_bytes: int, store_bytes_max: int, previous: QuotaState) -> QuotaState:
-    """Return the quota state for a store of this size, with hysteresis from the `previous` state."""
-    fullness = QuotaState.HAS_ROOM
-    if store_bytes_max:
-        for candidate, (enter_ratio, exit_ratio) in _THRESHOLDS.items():
-            if store_bytes >= store_bytes_max * (exit_ratio if previous >= candidate else enter_ratio):
-                fullness = candidate
-    return fullness

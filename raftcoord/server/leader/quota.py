@@ -23,12 +23,12 @@ import msgspec
 
 from raftcoord.machine import Machine
 from raftcoord.protocol.operation import LeaderOperation
-from raftcoord.protocol.quota import QuotaState, SetFullness, SetStoreLimit
+from raftcoord.protocol.quota import QuotaState, SetFullness, SetStoreLimit, fullness_of
 from raftcoord.protocol.requests import Command
 from raftcoord.raft.interface import Engine
 from raftcoord.runtime import Clock
 from raftcoord.server.health.reports import Report, Reports
-from raftcoord.server.host.store_limit import StoreLimit, effective_store_limit, fullness_of
+from raftcoord.server.host.store_limit import StoreLimit, effective_store_limit
 from raftcoord.server.leader.bootstrap import Bootstrapper
 from raftcoord.server.proposals.batcher import Batcher
 

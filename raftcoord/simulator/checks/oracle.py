@@ -25,7 +25,7 @@ from raftcoord.protocol.authorization import OpenTokenSession
 from raftcoord.protocol.cluster import SetEpoch, SetEpochRange
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import LeaderOperation, Operation, name_of
-from raftcoord.protocol.quota import QuotaState, SetFullness, SetStoreLimit
+from raftcoord.protocol.quota import QuotaState, SetFullness, SetPrefixQuota, SetStoreLimit
 from raftcoord.protocol.requests import Command, entry_decoder
 from raftcoord.protocol.sessions import CloseSession, ExpireSessions, OpenSession
 from raftcoord.protocol.versions import READER_QUOTA_SINCE
@@ -51,7 +51,7 @@ from raftcoord.testing.world.violation import Violation
 _decode: Final = entry_decoder(
     Machine(KINDS).requests
     | {OpenSession, OpenTokenSession, ExpireSessions, SetFullness, SetStoreLimit, TakeTurns}
-    | {SetEpoch, SetEpochRange}
+    | {SetEpoch, SetEpochRange, SetPrefixQuota}
     | ClusterModel.operations
     | TokenModel.operations
 )
@@ -159,6 +159,11 @@ class Oracle:
         if isinstance(operation, SetFullness):
             self.model.effects = []
             self.model.fullness = QuotaState(operation.fullness)
+            return
+        if isinstance(operation, SetPrefixQuota):
+            self.model.effects = []
+            existed = self.model.quotas.apply(operation)
+            self._compare((Code.OK, existed), result, f"{operation} at index {self.index}")
             return
         if isinstance(operation, TakeTurns):
             self.model.effects = []

@@ -4,7 +4,7 @@ Checked invariants:
   1. Every replica applies every entry once and in order, and its state never regresses while it runs.
   2. An entry has the same payload and the same outcome on every replica.
   3. The state after an entry is byte-identical on all replicas, even after a restore from a snapshot.
-  4. The store's byte count is exact.
+  4. The store's byte count is exact, and so is the byte count of each prefix.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from raftcoord.machine import Machine
 from raftcoord.protocol.quota import QuotaState
 from raftcoord.simulator.checks.oracle import Oracle
 from raftcoord.simulator.model.store import compare
+from raftcoord.testing.raft_checks.prefix_recount import counted_by_prefix, recounted_by_prefix
 from raftcoord.testing.raft_checks.probe import size_of_store, state_of, untracked_deadlines
 from raftcoord.testing.world.violation import Violation
 
@@ -57,6 +58,8 @@ class StateChecks:
             self._indexes.append(index)
             self._outcomes.append(outcome)
             self.oracle.apply_entry(index, payload, applied)
+            if self.oracle.model.quotas.limits:
+                self.oracle.model.quotas.end_batch(recounted_by_prefix(machine))
         elif index != self._indexes[count]:
             raise Violation(
                 "applied once and in order", f"{name} applies {index}, expected {self._indexes[count]}"
@@ -92,6 +95,11 @@ class StateChecks:
             raise Violation(
                 "the store knows its size",
                 f"{name} counts {machine.store_bytes} bytes but stores {recounted_bytes}",
+            )
+        counted, recounted = counted_by_prefix(machine), recounted_by_prefix(machine)
+        if counted != recounted:
+            raise Violation(
+                "the store knows its size", f"{name} counts {dict(counted)} but stores {dict(recounted)}"
             )
         if forgotten := untracked_deadlines(machine):
             raise Violation("timely notifications", f"{name} has not scheduled the expiry of {forgotten}")

@@ -28,7 +28,7 @@ from raftcoord.simulator.faults.data_directory import roll_back_directory, start
 from raftcoord.simulator.faults.membership import change_members
 from raftcoord.simulator.faults.mixed_versions import ReleaseFaults
 from raftcoord.simulator.faults.split_brain import bootstrap_second_cluster
-from raftcoord.simulator.faults.tokens import change_tokens
+from raftcoord.simulator.faults.tokens import change_quota, change_tokens
 from raftcoord.simulator.faults.unauthenticated import UnauthenticatedFlood
 from raftcoord.simulator.scenarios.scenario import Fault
 from raftcoord.storage.journal.memory_log import COMMAND
@@ -546,4 +546,5 @@ FAULTS: Final[dict[str, Callable[[Nemesis, Fault], None]]] = {
     "upgrade": Nemesis.upgrade,
     "mark": Nemesis.mark,
     "token": change_tokens,
+    "quota": change_quota,
 }

@@ -1,6 +1,7 @@
 """Token faults: an administrator removes, revokes and rotates client tokens, and then restores them.
 
-The cluster runs in observe mode, so it also admits clients without a token.
+The cluster runs in observe mode, so it also admits clients without a token. The administrator also sets
+and removes prefix quotas.
 
 Invariants:
   1. After all faults have healed, every client's token is valid again.
@@ -26,6 +27,7 @@ from raftcoord.protocol.authorization import (
 )
 from raftcoord.protocol.operation import LeaderOperation
 from raftcoord.protocol.permissions import Permissions
+from raftcoord.protocol.quota import SetPrefixQuota
 from raftcoord.protocol.tokens import Sealer, Token
 from raftcoord.server.admin.tokens import OBSERVE_DURATION_MS
 from raftcoord.simulator.checked_host import SECRET
@@ -91,6 +93,12 @@ def change_tokens(nemesis: Nemesis, fault: Fault) -> None:
         "rotate": RotateToken(fault.target, _seals("another", fault.target), fault.last_ms),
     }
     _propose(world, operations[action])
+
+
+def change_quota(nemesis: Nemesis, fault: Fault) -> None:
+    """Set the quota of a prefix, or remove it."""
+    if nemesis.world.oracle.cluster.version >= SetPrefixQuota.since:
+        _propose(nemesis.world, SetPrefixQuota(fault.options["prefix"], fault.options["bytes_max"]))
 
 
 def _reconcile_tokens(world: CheckedWorld) -> None:

@@ -14,7 +14,6 @@ from raftcoord.objects.queue import operations as ops
 from raftcoord.protocol.cluster import SetEpoch, SetEpochRange
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import RESULT_BYTES_MAX, Operation
-from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.versions import (
     DEAD_LETTER_CHECK_SINCE,
     FIRST_DELIVERY_BATCHED_SINCE,
@@ -244,7 +243,7 @@ class Queues(ObjectKind):
 
     def _open(self, name: bytes, given: ops.Options | None, *, is_use: bool) -> None:
         queue = self.table.setdefault(name, Queue())
-        if self.store.fullness == QuotaState.HAS_ROOM:
+        if self.store.has_room(name):
             queue.options = self._explicit_options(given) | queue.options
         if is_use:
             queue.idle_since_ms = None
@@ -575,8 +574,9 @@ class Queues(ObjectKind):
     def _fail(self, claim: Delivery, cause: str, worker: str, reason: ops.Reason = ops.NO_REASON) -> None:
         """Record a claim's failure in its item."""
         (item,) = claim.items
+        name = next(name for name, queue in self.table.items() if queue is claim.queue)
         item.failure = None
-        if self.store.version >= ITEM_FAILURES_SINCE and self.store.fullness == QuotaState.HAS_ROOM:
+        if self.store.version >= ITEM_FAILURES_SINCE and self.store.has_room(name):
             texts = worker.encode(), reason.error_type, reason.message, reason.details
             item.failure = [cause, self.store.now_ms + self._outages_ms, claim.session, *texts]
 

@@ -20,7 +20,6 @@ from raftcoord.objects.store.operations import Commit, Is
 from raftcoord.objects.variable.operations import Set
 from raftcoord.protocol.errors import Code, WrongType
 from raftcoord.protocol.operation import Operation
-from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.values import pack_name, unpack_value
 from raftcoord.protocol.versions import (
     EXACT_FIRED_RUNS_SINCE,
@@ -181,7 +180,7 @@ class Schedules(ObjectKind):
 
     def _put(self, name: bytes, schedule: Schedule, times_ms: list[int]) -> Code:
         definition, queues = schedule.definition, self.store.of(Queues)
-        if self.store.fullness is not QuotaState.HAS_ROOM:
+        if not self.store.has_room(definition.into):
             return Code.STORE_FULL
         keeper = schedule.keeper
         if keeper is not None and not self.store.permits(keeper, ops.Keep(name, definition)):

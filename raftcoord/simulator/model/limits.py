@@ -77,6 +77,8 @@ def rejection(
         is_over_quota = model.fullness.rejects(operation.stores)
     if is_over_quota:
         return Code.STORE_FULL, None
+    if prefixes := model.quotas.refusing(operation):
+        return Code.STORE_FULL, f"the prefix '{prefixes[0]}' is over its quota"
     return limit if limit is not None and may_reject(model, session_id, operation) else None
 
 

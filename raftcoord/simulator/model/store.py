@@ -25,6 +25,7 @@ from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.sessions import Cancel, ClientNames, CloseSession, Confirm, Return
 from raftcoord.protocol.versions import BATCHED_CLEANUP_SINCE, ITEM_FAILURES_SINCE
 from raftcoord.simulator.model import limits
+from raftcoord.simulator.model.quotas import QuotaModel
 
 OperationResult: TypeAlias = "tuple[Code, Any]"
 ObjectKey: TypeAlias = "tuple[str, bytes]"  # kind of object, name
@@ -297,6 +298,7 @@ class Model:
         self.is_read_only: Callable[[int], bool] = lambda session: False  # has a read-only token
         self.sent_to_read: set[tuple[int, int]] = set()  # (session, sequence) that got READ_AGAIN
         self.fullness = QuotaState.HAS_ROOM
+        self.quotas = QuotaModel()
         self.voided_fences: list[Number] = []  # revoked without notifying their holders
         self.now_ms = 0
         self.version = 1  # the cluster version
@@ -309,6 +311,10 @@ class Model:
         found = self.kinds[kind.prefix]
         assert isinstance(found, kind)
         return found
+
+    def has_room(self, name: bytes) -> bool:
+        """Whether both the store and the object's prefix accept new data."""
+        return self.fullness == self.quotas.state_of(name) == QuotaState.HAS_ROOM
 
     # Commands.
 

@@ -1,4 +1,4 @@
-"""The directed scenarios for a store that crosses its quota repeatedly. `directed.py` registers them."""
+"""The directed scenarios for a store or prefix that crosses its quota often. `directed.py` registers them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftcoord.simulator.kinds import reserve
+from raftcoord.simulator.kinds import CALLS, reserve
 from raftcoord.simulator.scenarios.directed_clients import QUICK
 from raftcoord.simulator.scenarios.scenario import (
     ClientPlan,
@@ -98,5 +98,47 @@ def reserve_writes(seed: int) -> Scenario:
         ),
         clients=(ClientPlan(ttl_ms=3000, threads=(fills,)), *writers),
         faults=sort_faults(fault(at_ms + rng.randrange(300)) for at_ms in range(500, 3000, 800)),
+        heal_ms=3500,
+    )
+
+
+def prefix_quotas(seed: int) -> Scenario:
+    """Two prefixes fill and drain during failovers and restarts, while an operator changes their quotas."""
+    rng = seeded_rng(seed, "prefix quotas")
+    prefixes = "a/", "b/"
+    names = {call.name: "reserved" for call in reserve.CALLS}
+    names |= dict.fromkeys(("set", "delete", "get"), "v1")
+    names |= dict.fromkeys(("event_set", "event_clear", "event_wait"), "e1")
+    names |= {"lock": "l1", "publish": "t1", "put_work": "jobs", "claim_ack": "jobs", "claim_nack": "jobs"}
+
+    def step() -> Step:
+        kind = rng.choice([*names, "set", "delete"])
+        return Step(
+            kind=kind,
+            name=rng.choice(prefixes) + names[kind],
+            think_ms=rng.choice((0, 30, 200)),
+            timeout_ms=200 if CALLS[kind].waits else None,
+            count=rng.randrange(1, 6),
+            size=rng.choice((0, 2000, 4000)) if kind == "set" else 0,
+            hold_ms=rng.choice((0, 100)),
+        )
+
+    def quota(at_ms: int) -> Fault:
+        options = {"prefix": rng.choice(prefixes), "bytes_max": rng.choice((0, 3000, 5000, 7000, 9000))}
+        return Fault(at_ms=at_ms, kind="quota", options=options)
+
+    def fault(at_ms: int) -> Fault:
+        kind = rng.choice(("crash", "crash", "partition", "kill_client"))
+        target = f"c{rng.randint(2, 3)}" if kind == "kill_client" else "leader"
+        return Fault(at_ms=at_ms, kind=kind, target=target, last_ms=rng.choice((100, 400)))
+
+    return Scenario(
+        seed=seed,
+        settings=replace(QUICK, snapshot_log_entries=rng.choice((20, 50))),
+        clients=tuple(
+            ClientPlan(ttl_ms=1000, threads=tuple(tuple(step() for _ in range(25)) for _ in range(2)))
+            for _ in range(3)
+        ),
+        faults=sort_faults((*map(quota, range(400, 3400, 300)), *map(fault, range(900, 3000, 800)))),
         heal_ms=3500,
     )

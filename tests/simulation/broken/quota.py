@@ -9,7 +9,9 @@ from broken.registry import patched, variant
 from raftcoord.brokers import quota as broker_quota
 from raftcoord.machine import Machine
 from raftcoord.machine.object_kind import ObjectKind
-from raftcoord.objects.store.operations import UseReserve
+from raftcoord.machine.prefix_quotas import PrefixQuotas
+from raftcoord.objects.event.state import Events
+from raftcoord.objects.store.operations import Commit, UseReserve
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Stores
 from raftcoord.protocol.quota import QuotaState
@@ -206,4 +208,36 @@ def malformed_request_crashes_replica() -> Iterator[None]:
         handle(self, connection, message)
 
     with patched(Requests, _handle_other=broken):
+        yield
+
+
+@variant
+def deleted_event_stays_charged() -> Iterator[None]:
+    """A prefix keeps paying for a cleared event."""
+
+    def broken(self: Any, name: bytes) -> None:
+        self.context.store_bytes -= self.table.pop(name).size_bytes
+
+    with patched(Events, drop=broken):
+        yield
+
+
+@variant
+def transaction_bypasses_prefix_quota() -> Iterator[None]:
+    """A transaction may write to a full prefix."""
+    with patched(Commit, additions=lambda self: []):
+        yield
+
+
+@variant
+def full_prefix_blocks_other_prefixes() -> Iterator[None]:
+    """One full prefix refuses the writes of all prefixes."""
+    with patched(PrefixQuotas, rejects=lambda self, name, stores: max(self.full.values()).rejects(stores)):
+        yield
+
+
+@variant
+def prefix_quotas_forgotten_in_snapshots() -> Iterator[None]:
+    """After a snapshot restore, a replica does not enforce prefix quotas."""
+    with patched(PrefixQuotas, on_restored=PrefixQuotas.settle):
         yield

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import sys
+from collections import defaultdict
 
 import pytest
 from machine_harness import Client, Harness
@@ -67,7 +68,7 @@ def test_deadline_index_matches_sorted_dict_model(seed: int, monkeypatch: pytest
     monkeypatch.setattr(sorted_list, "BLOCK_VALUES_MAX", 2)
     rng = random.Random(seed)
     kind = Variables(Context())
-    held = Deadlines()
+    held = Deadlines(defaultdict(int))
     model: dict[bytes, tuple[int, int]] = {}
     for number in range(400):
         name = b"%d" % rng.randrange(8)
@@ -93,7 +94,7 @@ def test_deadline_index_matches_sorted_dict_model(seed: int, monkeypatch: pytest
 
 @pytest.mark.parametrize("change", ["postponed", "cleared"])
 def test_expiry_cost_is_independent_of_postponed_or_cleared_deadlines(change: str) -> None:
-    kind, held = Variables(Context()), Deadlines()
+    kind, held = Variables(Context()), Deadlines(defaultdict(int))
     for number in range(5000):
         held.set(kind, b"%d" % number, 100 + number, number)
     for number in range(1, 5000):

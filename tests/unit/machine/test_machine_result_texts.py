@@ -30,6 +30,7 @@ TEXTS = {
     "LIMIT: too many calls wait, or are unconfirmed, of this token, which permits only to read",
     "MALFORMED: not a command of a session",
     "MALFORMED: only the leader knows where a topic begins",
+    "STORE_FULL: f'the prefix {quoted} is over its quota'",
     "TOO_LARGE: more items than the queue's maxsize",
     "TOO_LARGE: these items do not fit into one answer; ask for fewer",
 }

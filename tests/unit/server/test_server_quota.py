@@ -30,13 +30,12 @@ from raftcoord.objects.topic.state import TOPIC_OVERHEAD_BYTES
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code, RequestImpossible
-from raftcoord.protocol.quota import QuotaState
+from raftcoord.protocol.quota import QuotaState, fullness_of
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.versions import THIS_RELEASE, Release
 from raftcoord.raft.interface import PeerStatus
 from raftcoord.runtime import Runtime
 from raftcoord.server.health.reports import Report
-from raftcoord.server.host.store_limit import fullness_of
 from raftcoord.server.leader.bootstrap import Bootstrapper
 from raftcoord.server.replica import ReplicaServer
 
