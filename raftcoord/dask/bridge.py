@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Generic, TypeVar
 
 from distributed import Client, get_client, get_worker
@@ -82,7 +82,7 @@ async def call_async(coroutine: Coroutine[Any, Any, _T]) -> _T:
 
 
 async def call_granting(
-    function: Callable[[], Coroutine[Any, Any, _T]], check: Callable[[_T], None] | None = None
+    function: Callable[[], Coroutine[Any, Any, _T]], check: Callable[[_T], Awaitable[None]] | None = None
 ) -> _T:
     """Run `function`, which makes a single granting call, and hand the grant to the caller (invariant 2).
 
@@ -98,7 +98,7 @@ async def call_granting(
             if offer.payload.done():
                 grant = offer.payload.result()
                 if check is not None:
-                    check(grant)
+                    await check(grant)
                 if offer.take():
                     return grant  # no further `await`: a cancellation there would lose the grant
     except BaseException:

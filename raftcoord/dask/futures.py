@@ -6,17 +6,20 @@ the result. The scheduler therefore needs no extension, and the result outlives 
 Invariants:
   1. A result is pinned from before its record is stored until after the record is removed.
   2. A reader never waits for a result that the scheduler does not know.
+  3. A result counts as lost only if the scheduler says so. A silent scheduler may merely be busy.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Coroutine
-from typing import Any, Final, TypeVar
+from collections.abc import AsyncIterator, Coroutine, Sequence
+from typing import Any, Final
 
 from distributed import Client, Future
+from distributed.client import FutureState
 
 from raftcoord.client.logs import get_logger
 from raftcoord.dask import bridge
@@ -25,10 +28,9 @@ from raftcoord.protocol.errors import Indeterminate
 
 logger = get_logger(__name__)
 
-SCHEDULER_TIMEOUT_S: Final = 10.0  # per request to the Dask scheduler
+SUBMIT_TIMEOUT_S: Final = 10.0  # how long a writer without a timeout waits for a key to reach the scheduler
+LOOKUP_TIMEOUT_MIN_S: Final = 10.0  # as in Dask, a short timeout limits only the wait for a value
 _LOST: Final = "the Dask scheduler no longer has the result"
-
-_T = TypeVar("_T")
 
 
 def client_for_future(explicit: Client | None, what: str) -> Client:
@@ -56,9 +58,8 @@ async def pin_result(
     loop = asyncio.get_running_loop()
     started_at = loop.time()
     record = Record(future.key, _new_holder())
-    limit_s = SCHEDULER_TIMEOUT_S if timeout_s is None else min(timeout_s, SCHEDULER_TIMEOUT_S)
     try:
-        await _pin(client, record, limit_s)
+        await _pin(client, record, timeout_s)
         yield record, None if timeout_s is None else max(0.001, timeout_s - (loop.time() - started_at))
     except Indeterminate:
         raise
@@ -67,10 +68,11 @@ async def pin_result(
         raise
 
 
-async def _pin(client: Client, record: Record, limit_s: float) -> None:
+async def _pin(client: Client, record: Record, timeout_s: float | None) -> None:
+    limit_s = SUBMIT_TIMEOUT_S if timeout_s is None else timeout_s
     try:
-        async with asyncio.timeout(limit_s + 1):
-            await client.scheduler.variable_set(key=record.key, name=record.holder, timeout=limit_s)
+        async with asyncio.timeout(None if timeout_s is None else timeout_s + 1):
+            await _request_pin(client, record, limit_s)
     except TimeoutError as error:
         raise TimeoutError(
             f"the Future was not stored: the Dask scheduler did not confirm it within {limit_s:g} s; check "
@@ -78,54 +80,113 @@ async def _pin(client: Client, record: Record, limit_s: float) -> None:
         ) from error
 
 
+async def _request_pin(client: Client, record: Record, wait_s: float) -> None:
+    """Pin a result. Raise TimeoutError if the scheduler reports that the key stayed unknown for `wait_s`."""
+
+    def undo(request: asyncio.Future[None]) -> None:
+        if not request.cancelled() and request.exception() is None and bridge.is_open(client):
+            unpin(client, record)
+
+    request = asyncio.ensure_future(
+        _scheduler(client).variable_set(key=record.key, name=record.holder, timeout=wait_s)
+    )
+    try:
+        await asyncio.wait([request])
+    except asyncio.CancelledError:
+        request.add_done_callback(undo)  # an immediate unpin could overtake the request at a busy scheduler
+        raise
+    request.result()
+
+
+def _scheduler(client: Client) -> Any:
+    if client.scheduler is None:
+        raise ConnectionError("the Dask client has lost its scheduler: create a new client to use Futures")
+    return client.scheduler
+
+
 def _new_holder() -> str:
     return f"raftcoord-future-{uuid.uuid4().hex}"
 
 
-async def receive(client: Client, record: Record) -> Future | None:
-    """Return a live Future for a record, or None if the scheduler no longer knows its key.
+class Lookup:
+    """Turns the records of one `get` call into Futures, within that call's timeout.
 
-    A temporary pin protects the result until the scheduler has registered the reader's interest. Dask's
-    `variable_get` is avoided because it makes the variable's deletion wait for readers that may have crashed,
-    which also blocks all later messages from the deleting client.
+    Its methods raise TimeoutError if the scheduler stays silent, and OSError if it is unreachable.
     """
-    own_record = Record(record.key, _new_holder())
-    request = asyncio.gather(
-        client.scheduler.variable_set(key=own_record.key, name=own_record.holder, timeout=0),
-        client.scheduler.get_task_status(keys=[own_record.key]),
-    )
-    responses = await _call_scheduler(request)
-    if responses is None:
-        return None
-    state = responses[1].get(own_record.key)
-    future = Future(own_record.key, client, state="memory" if state == "memory" else None)
-    client._send_to_scheduler({"op": "client-desires-keys", "keys": [own_record.key], "client": client.id})
-    unpin(client, own_record)
-    if state == "erred":
-        await _call_scheduler(future._state.wait())  # wait for the scheduler to send the error
-    elif state != "memory" and await _is_unknown(client, own_record.key):
-        return None  # cancelled before this client registered its interest
-    return future
+
+    def __init__(self, timeout_s: float | None) -> None:
+        self._ends_at = None if timeout_s is None else time.monotonic() + timeout_s
+
+    async def shared(self, client: Client, record: Record) -> Future | None:
+        """Return the Future for a record that another process may unpin, or None if the result is gone.
+
+        A temporary pin protects the result until the scheduler has registered the reader's interest. Dask's
+        `variable_get` is avoided because it makes the variable's deletion wait for readers that may have
+        crashed, which also blocks all later messages from the deleting client.
+        """
+        own_record = Record(record.key, _new_holder())
+        async with self._time_limit():
+            try:
+                await _request_pin(client, own_record, 0)
+            except TimeoutError:
+                return None
+            try:
+                return (await _receive(client, [own_record])).get(own_record)
+            finally:
+                unpin(client, own_record)
+
+    async def owned(self, client: Client, records: Sequence[Record]) -> dict[Record, Future]:
+        """Return the live or cancelled Future for each record, which only the caller may unpin."""
+        async with self._time_limit():
+            live = await _receive(client, records)
+        return {record: live.get(record) or lost_future(client, record) for record in records}
+
+    @contextlib.asynccontextmanager
+    async def _time_limit(self) -> AsyncIterator[None]:
+        ends_at = self._ends_at
+        limit_s = None if ends_at is None else max(ends_at - time.monotonic(), LOOKUP_TIMEOUT_MIN_S)
+        try:
+            async with asyncio.timeout(limit_s) as timeout:
+                yield
+        except TimeoutError:
+            if not timeout.expired():
+                raise
+            raise TimeoutError(
+                f"the Dask scheduler did not respond within {limit_s:.0f} s, so the Future was not read and "
+                "is still stored: retry, or pass a longer timeout"
+            ) from None
 
 
-async def _is_unknown(client: Client, key: Any) -> bool:
-    states = await _call_scheduler(client.scheduler.get_task_status(keys=[key]))
-    return states is None or states.get(key) is None
-
-
-async def _call_scheduler(request: Awaitable[_T]) -> _T | None:
-    """Await a scheduler request. Return None on a timeout or a connection error."""
-    try:
-        async with asyncio.timeout(SCHEDULER_TIMEOUT_S):
-            return await request
-    except (TimeoutError, OSError) as error:
-        logger.info("no_answer_about_future error=%r", error)
-        return None
+async def _receive(client: Client, records: Sequence[Record]) -> dict[Record, Future]:
+    """Return Futures for the pinned records whose keys the scheduler knows. Takes at most two requests."""
+    states = await _scheduler(client).get_task_status(keys=[record.key for record in records])
+    live = {
+        record: Future(record.key, client, state="memory" if state == "memory" else None)
+        for record in records
+        if (state := states[record.key]) is not None
+    }
+    keys = [record.key for record in live]
+    client._send_to_scheduler({"op": "client-desires-keys", "keys": keys, "client": client.id})
+    if unfinished := [key for key in keys if states[key] != "memory"]:
+        # A task may have been cancelled before this client registered its interest (invariant 2).
+        states |= await _scheduler(client).get_task_status(keys=unfinished)
+    for record, future in live.items():
+        if states[record.key] == "erred":  # wait for the scheduler to send the error
+            with contextlib.suppress(TimeoutError):
+                await future._state.wait(LOOKUP_TIMEOUT_MIN_S)
+    return {record: future for record, future in live.items() if states[record.key] is not None}
 
 
 def lost_future(client: Client, record: Record) -> Future:
-    """Return a cancelled Future for a lost result, so that `result()` raises immediately."""
-    future = Future(record.key, client)
+    """Return a cancelled Future for a lost result, so that `result()` raises immediately.
+
+    The client does not track it. Tracked Futures share one state per key, so resubmitting the task would
+    return a cancelled Future too.
+    """
+    future = Future(record.key)
+    future._client = client
+    future._cleared = True  # it holds no reference to release
+    future._state = FutureState(record.key)
     future._state.cancel(reason="lost", msg=_LOST)
     return future
 

@@ -11,7 +11,9 @@ Invariants:
 from __future__ import annotations
 
 import functools
+import sys
 import uuid
+from collections.abc import Callable
 from datetime import timedelta
 from numbers import Number
 from typing import Any, Final, NamedTuple
@@ -24,6 +26,12 @@ from raftcoord.protocol.values import DEPTH_MAX, Name, pack_name, pack_value, un
 
 TAG: Final = "\0raftcoord.dask"  # first element of tuples that encode types the store lacks
 _EXACT: Final = frozenset({type(None), bool, int, float, str, bytes})
+_CONVERSIONS: Final[dict[type, Callable[[Any], Any]]] = {
+    str: str.__str__,
+    bytes: bytes.__bytes__,
+    int: int.__int__,
+    float: float.__float__,
+}
 
 
 def store_name(name: Any, prefix: str) -> tuple[Any, Name]:
@@ -39,12 +47,11 @@ def store_name(name: Any, prefix: str) -> tuple[Any, Name]:
 
 
 def _normalize_name(name: Any, depth: int) -> Any:
+    name = _plain_scalar(name)
     if isinstance(name, str | bytes | tuple | list) and not name:
         return (TAG, type(name).__name__)
-    if isinstance(name, str):
-        return str(name)
-    if isinstance(name, bytes):
-        return bytes(name)
+    if isinstance(name, str | bytes):
+        return name
     if isinstance(name, int):  # True equals 1, as in a dict key
         return int(name)
     if isinstance(name, float):
@@ -57,7 +64,7 @@ def _normalize_name(name: Any, depth: int) -> Any:
 
 
 def plain(value: Any, depth: int = 0) -> Any:
-    """Recursively convert subclasses of built-in types to their base types, as msgpack does.
+    """Recursively convert subclasses of built-in types, and NumPy scalars, to built-in types.
 
     Other types are returned unchanged, and are rejected when the value is serialized.
     """
@@ -75,11 +82,18 @@ def plain(value: Any, depth: int = 0) -> Any:
     for container in (set, frozenset):
         if isinstance(value, container):
             return container(plain(item, depth + 1) for item in value)
-    if isinstance(value, bytes):
-        return bytes(value)
-    for base in (str, int, float):
+    return _plain_scalar(value)
+
+
+def _plain_scalar(value: Any) -> Any:
+    # Bypass the subclass's own conversion: `str()` of a `(str, Enum)` member is its name, not its value.
+    for base, convert in _CONVERSIONS.items():
         if isinstance(value, base):
-            return base(value)
+            return convert(value)
+    numpy = sys.modules.get("numpy")
+    # Booleans and real numbers only: a `datetime64` or `timedelta64` would become an int without its unit.
+    if numpy is not None and isinstance(value, numpy.generic) and value.dtype.kind in "biuf":
+        return value.item()
     return value
 
 
@@ -129,7 +143,7 @@ class Record(NamedTuple):
 def encode(value: Any) -> bytes:
     """Serialize a plain value or a record. Raise TypeError or ValueError if it cannot be stored."""
     if type(value) is Record:
-        return pack_value((TAG, _FUTURE, value.key, value.holder))
+        return pack_value((TAG, _FUTURE, plain(value.key), value.holder))
     value = plain(value)
     if type(value) is tuple and value[:1] == (TAG,):
         value = (TAG, _VALUE, value)

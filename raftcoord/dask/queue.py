@@ -3,31 +3,34 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections.abc import Callable, Coroutine, Iterable
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, ClassVar, Final, TypeAlias
 
 from distributed import Client as DaskClient
-from distributed import Future
+from distributed import Future, Status
 
 from raftcoord import aio
+from raftcoord.client import green
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.logs import get_logger
 from raftcoord.client.session.pending_grants import GrantCheck, accepted_by
 from raftcoord.client.timeouts import Timeout
 from raftcoord.dask import bridge, futures
 from raftcoord.dask.handle import DaskHandle
-from raftcoord.dask.names import Record, decode, encode, min_timeout, record_in, seconds
+from raftcoord.dask.names import Record, decode, encode, min_timeout, plain, record_in, seconds
 from raftcoord.objects.queue.handle import item_count, may_have_more
 from raftcoord.objects.queue.operations import ALL, Get
 from raftcoord.objects.queue.options_handle import ItemOptions, check_maxsize, put_operation
+from raftcoord.protocol.errors import ClientClosed
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 from raftcoord.sync.client import SyncClientBase
 
 logger = get_logger(__name__)
 
+_STOPPED: Final = (Status.closing, Status.closed)
 _Take: TypeAlias = Callable[[], Coroutine[Any, Any, list[bytes]]]
-_Check: TypeAlias = Callable[[list[bytes]], None]
 
 
 class StoredQueue(aio.Queue):
@@ -96,7 +99,7 @@ class Queue(DaskHandle[StoredQueue]):
         *,
         address: str | Iterable[str] | None = None,
     ) -> None:
-        self.maxsize = check_maxsize(maxsize)
+        self.maxsize = check_maxsize(plain(maxsize))
         super().__init__(name, client, address)
 
     def _options(self) -> dict[str, Any]:
@@ -135,7 +138,7 @@ class Queue(DaskHandle[StoredQueue]):
         """
         timeout_s = min_timeout(seconds(timeout), seconds(callback_timeout))
         is_async = self._asynchronous if asynchronous is None else asynchronous
-        labels: ItemOptions = {"priority": priority, "key": key, "once_for": seconds(once_for)}
+        labels: ItemOptions = {"priority": plain(priority), "key": plain(key), "once_for": seconds(once_for)}
         if isinstance(value, Future):
             client = value.client or bridge.dask_client(self._dask_client)
             if is_async:
@@ -171,63 +174,58 @@ class Queue(DaskHandle[StoredQueue]):
                 fetched so far are returned; if the call is canceled, they are lost.
 
         Raises:
-            TimeoutError: too few items were available; none was removed.
+            TimeoutError: too few items were available, or an item is a Future and the Dask scheduler is
+                silent; no item was removed.
             QueueClosed: the queue was closed during the wait.
             RuntimeError: the item is a Future and this process has no Dask client; the item stays queued.
             UnsupportedVersion, BadRequest: this release cannot decode an item; all items stay queued.
         """
+        worker = bridge.current_worker()
+        if worker is not None and worker.status in _STOPPED and green.native_ident() in worker.active_threads:
+            raise ClientClosed(f"{self!r} was not read: the Dask worker is closing, and discards this task")
+        batch = plain(batch)
         count = item_count(batch)
         queue = self._object
         timeout_s = min_timeout(seconds(timeout), seconds(callback_timeout))
         take = bridge.with_deadline(timeout_s, repr(self), lambda left_s: queue.take(count, left_s))
-        check = _check_readable if self._can_receive() else self._refuse_futures
+        check = _decode_all if self._can_receive() else self._refuse_futures
+        delivery = _Delivery(take, check, self._dask_client, timeout_s, is_batch=batch is not False)
         if self._asynchronous if asynchronous is None else asynchronous:
-            return self._get_async(take, check, batch)
-        checked = _with_check(take, check)
+            return self._get_async(delivery, batch)
+        take_part = functools.partial(bridge.retry_on_session_loss, delivery.take_for_thread)
+        while True:
+            try:
+                return bridge.call(self._take_parts(take_part, batch), lambda _: delivery.finish_in_thread())
+            except _Requeued:
+                continue
 
-        def received(blobs: list[bytes]) -> tuple[Any, bool]:  # a later interrupt would lose the items
-            values = [decode(blob) for blob in blobs]
-            has_futures = any(isinstance(value, Record) for value in values)
-            return values if has_futures or batch is not False else values[0], has_futures
+    async def _get_async(self, delivery: _Delivery, batch: bool | int) -> Any:
+        await self._take_parts(delivery.take_for_task, batch)
+        return delivery.finish()
 
-        values, has_futures = bridge.call(
-            self._take_parts(lambda: bridge.retry_on_session_loss(checked), batch), received
-        )
-        if not has_futures:
-            return values
-        client = bridge.dask_client(self._dask_client)
-        values = client.sync(_restore_futures, client, values)
-        return values[0] if batch is False else values
-
-    async def _get_async(self, take: _Take, check: _Check, batch: bool | int) -> Any:
-        blobs = await self._take_parts(lambda: bridge.call_granting(take, check), batch)
-        values = [decode(blob) for blob in blobs]
-        if any(isinstance(value, Record) for value in values):
-            values = await _restore_futures(bridge.dask_client(self._dask_client), values)
-        return values[0] if batch is False else values
-
-    async def _take_parts(self, take: _Take, batch: bool | int) -> list[bytes]:
+    async def _take_parts(self, take: _Take, batch: bool | int) -> None:
         """Fetch the items for one `get`. With `batch=True` this can take several requests."""
         part = await take()
-        blobs = list(part)
+        count = len(part)
         while batch is True and may_have_more(part):
             try:
                 part = await take()
             except Exception as error:
-                logger.warning("drain_incomplete queue=%r items=%d error=%r", self.name, len(blobs), error)
+                logger.warning("drain_incomplete queue=%r items=%d error=%r", self.name, count, error)
                 break  # raising would lose the items that were already dequeued
-            blobs += part
-        return blobs
+            count += len(part)
 
     def _can_receive(self) -> bool:
         return bool(bridge.is_open(self._dask_client) or bridge.current_worker() or bridge.known_client())
 
-    def _refuse_futures(self, blobs: list[bytes]) -> None:
-        if any(isinstance(decode(blob), Record) for blob in blobs):
+    def _refuse_futures(self, blobs: list[bytes]) -> list[Any]:
+        values = _decode_all(blobs)
+        if _records_in(values):
             raise RuntimeError(
                 f"the next item of {self!r} is a Future: create a dask.distributed.Client in this "
                 "process to get it"
             )
+        return values
 
     def qsize(self, *, asynchronous: bool | None = None, callback_timeout: Timeout = None) -> Any:
         """Return the number of items waiting in the queue."""
@@ -245,30 +243,86 @@ class Queue(DaskHandle[StoredQueue]):
         return futures.remove_and_unpin(self._dask_client, remove, asynchronous=self._asynchronous)
 
 
-def _check_readable(blobs: list[bytes]) -> None:
-    for blob in blobs:
-        decode(blob)
+def _decode_all(blobs: list[bytes]) -> list[Any]:
+    return [decode(blob) for blob in blobs]
 
 
-def _with_check(take: _Take, check: _Check) -> _Take:
-    """Wrap `take` so that the items stay queued if `check` raises."""
+def _records_in(values: Iterable[Any]) -> list[Record]:
+    return [value for value in values if isinstance(value, Record)]
 
-    async def accept(payload: Any, is_valid: GrantCheck) -> None:
-        check(payload)
 
-    async def checked() -> list[bytes]:
+class _Requeued(Exception):
+    """The session ended while the Dask scheduler was being asked, so the items are back in the queue."""
+
+
+class _Delivery:
+    """The items of one `get`. They stay on loan until they are decoded and their Futures are restored.
+
+    An error, a cancellation or a crash before that returns the items to the queue, with their results pinned.
+    """
+
+    def __init__(
+        self,
+        take: _Take,
+        read: Callable[[list[bytes]], list[Any]],
+        client: DaskClient | None,
+        timeout_s: float | None,
+        *,
+        is_batch: bool,
+    ) -> None:
+        self._take = take
+        self._read = read
+        self._client = client
+        self._is_batch = is_batch
+        self._lookup = futures.Lookup(timeout_s)
+        self._offered: tuple[list[Any], GrantCheck] = [], lambda: False
+        self._parts: list[tuple[list[Any], GrantCheck]] = []
+        self._futures: dict[Record, Future] = {}
+
+    async def take_for_thread(self) -> list[bytes]:
+        """Take one part, on the loop thread. Its loan lasts until `finish_in_thread` returns."""
+
+        async def accept(blobs: list[bytes], is_valid: GrantCheck) -> None:
+            self._offered = self._read(blobs), is_valid
+
         with accepted_by(accept):
-            return await take()
+            return await self._keep(self._take())
 
-    return checked
+    async def take_for_task(self) -> list[bytes]:
+        """Take one part and restore its Futures, on the Dask client's event loop."""
 
+        async def check(blobs: list[bytes]) -> None:
+            values = self._read(blobs)
+            if records := _records_in(values):
+                self._client = bridge.dask_client(self._client)
+                self._futures |= await self._lookup.owned(self._client, records)
+            self._offered = values, lambda: True  # `call_granting` checks the loan
 
-async def _restore_futures(client: DaskClient, values: list[Any]) -> list[Any]:
-    """Replace each record in `values` with a Future, and unpin the record."""
-    return [await _restore_future(client, value) if isinstance(value, Record) else value for value in values]
+        return await self._keep(bridge.call_granting(self._take, check))
 
+    async def _keep(self, taking: Coroutine[Any, Any, list[bytes]]) -> list[bytes]:
+        if blobs := await taking:
+            self._parts.append(self._offered)
+        return blobs
 
-async def _restore_future(client: DaskClient, record: Record) -> Future:
-    future = await futures.receive(client, record) or futures.lost_future(client, record)
-    futures.unpin(client, record)
-    return future
+    def finish_in_thread(self) -> Any:
+        """Restore the Futures, and return the result of `get`."""
+        if records := _records_in(self._values()):
+            client = self._client = bridge.dask_client(self._client)
+            self._futures = client.sync(self._lookup.owned, client, records)
+            # If the session has expired meanwhile, another consumer may have these items by now.
+            self._parts = [(values, is_valid) for values, is_valid in self._parts if is_valid()]
+            if not self._parts:
+                raise _Requeued
+        return self.finish()
+
+    def finish(self) -> Any:
+        """Return the result of `get`. Its Futures now keep their results alive, so the pins are removed."""
+        values = self._values()
+        if self._futures:
+            futures.unpin(self._client, *_records_in(values))
+            values = [self._futures[value] if isinstance(value, Record) else value for value in values]
+        return values if self._is_batch else values[0]
+
+    def _values(self) -> list[Any]:
+        return [value for values, _ in self._parts for value in values]

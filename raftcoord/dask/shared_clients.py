@@ -1,32 +1,44 @@
 """Resolves replica addresses, and manages the clients that all handles in a process share.
 
 Invariants:
-  1. A process has one client per address list, which it shares with plain `raftcoord` handles.
-  2. The plugin closes its client when the last worker in the process stops, unless handles outside the
-     workers also use the client.
+  1. New handles in a process share one client per address list, also with plain `raftcoord` handles.
+  2. No client is closed while user code may depend on it. The plugin closes its clients only when the last
+     worker in the process stops, with no task running, and only if nothing else uses them. Process exit
+     closes the rest.
+  3. A configured TTL or timeout takes effect, or a warning says why not. A session's TTL is fixed, so new
+     settings need a new client. The previous client stays open for its handles and its lock holders.
 """
 
 from __future__ import annotations
 
 import contextlib
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary, WeakSet
 
 import dask
 from dask import config as dask_config
 
 import raftcoord
+from raftcoord.client import client as aio_client
 from raftcoord.client import forking, green
 from raftcoord.client.addresses import (
     NOTHING_LEARNED,
     Addresses,
     Learned,
     is_address_required,
+    namespace_from_environment,
     parse_addresses,
 )
-from raftcoord.client.timeouts import Timeout
+from raftcoord.client.call_owner import current_owner
+from raftcoord.client.logs import get_logger
+from raftcoord.client.timeouts import Timeout, parse_duration
+from raftcoord.dask import bridge
+from raftcoord.objects.client.sync_shared_client import new_shared_client
 from raftcoord.sync import client as sync_client
 from raftcoord.sync.client import SyncClientBase
 from raftcoord.sync.loop_thread import stop_loop_thread
+
+logger = get_logger(__name__)
 
 DEFAULTS: dict[str, Any] = {"raftcoord": {"addresses": None, "session-ttl": "10s", "timeout": "30s"}}
 dask_config.update_defaults(DEFAULTS)
@@ -39,20 +51,46 @@ class Carried(NamedTuple):
     learned: Learned
 
 
+class WorkerSetup(NamedTuple):
+    """What the plugin has set for a worker."""
+
+    addresses: Addresses
+    session_ttl: Timeout
+
+
+class _Settings(NamedTuple):
+    """Arguments for a client, in seconds."""
+
+    session_ttl: float
+    timeout: float
+
+    @classmethod
+    def of(cls, client: aio_client.AsyncClientBase) -> _Settings:
+        return cls(client._ttl_s, client._timeout_s)
+
+
 class SharedClients:
     """This process's shared clients. Thread-safe."""
 
     def __init__(self) -> None:
         self._reset()
-        self.suggested: Addresses | None = None  # from a plugin created in this process
+        self._suggested: Addresses | None = None  # from a plugin in this process
         self._discovered: Addresses | None = None  # the local cluster that `Client()` finds
         forking.call_in_child(self._reset)
 
     def _reset(self) -> None:
-        self._lock = green.native_lock()
-        self._workers: list[Addresses] = []  # one entry per worker with the plugin, newest last
-        self._created: dict[Addresses, SyncClientBase] = {}
-        self._used_outside: set[SyncClientBase] = set()
+        self._lock = green.native_rlock()
+        self._setups: WeakKeyDictionary[Any, WorkerSetup] = WeakKeyDictionary()  # also of stopped workers
+        self._active: tuple[WorkerSetup, ...] = ()  # of running workers, newest last
+        self._created: dict[tuple[Addresses, str | None, _Settings], SyncClientBase] = {}
+        self._replaced: dict[SyncClientBase, Addresses] = {}
+        self._kept_open: WeakSet[SyncClientBase] = WeakSet()
+        self._warned: WeakSet[SyncClientBase] = WeakSet()
+
+    def _setup(self) -> WorkerSetup | None:
+        """Return the setup of the caller's worker, or else of the newest worker in this process."""
+        worker, active = bridge.current_worker(), self._active
+        return (None if worker is None else self._setups.get(worker)) or (active[-1] if active else None)
 
     def addresses(self, explicit: Addresses | None, carried: Carried | None) -> Addresses:
         """Resolve the replica addresses for a handle.
@@ -65,14 +103,14 @@ class SharedClients:
             RuntimeError: no address is known.
         """
         forking.notice_fork()
-        workers = self._workers
+        setup = self._setup()
         carried_addresses = None if carried is None else carried.addresses
         resolved = (
             explicit
-            or (workers[-1] if workers else None)
+            or (setup.addresses if setup else None)
             or configured_addresses()
             or carried_addresses
-            or self.suggested
+            or self._suggested
         )
         with contextlib.suppress(RuntimeError):  # no default client
             resolved = resolved or sync_client.get_client().addresses
@@ -114,45 +152,139 @@ class SharedClients:
             RuntimeError: no address is known.
         """
         addresses = self.addresses(explicit, carried)
-        client = sync_client.registry.for_addresses(addresses, self._make)
+        client = self._client_for(addresses, None, self._setup())
         if carried is not None and carried.addresses == addresses:
             client.aio.replicas.add(carried.learned)
         if outside:
-            self._used_outside.add(client)
+            self._kept_open.add(client)
         return client
 
-    def _make(self, addresses: Addresses, session_ttl: Timeout = None) -> SyncClientBase:
+    def _client_for(
+        self, addresses: Addresses, namespace: str | None, setup: WorkerSetup | None
+    ) -> SyncClientBase:
+        """Return a client with the configured settings (invariant 3).
+
+        Dask handles use no namespace: their pickles carry none, and must name one object on every worker.
+        """
+        with self._lock:
+            for client, its_addresses in self._replaced.items():
+                is_same_store = (its_addresses, client.namespace) == (addresses, namespace)
+                if is_same_store and current_owner() in sync_client.holders_of(client.aio):
+                    return client  # a fenced write must use the session of its lock
+            found = sync_client.registry.find(addresses, namespace)
+            if found is None:
+                return self._create(addresses, namespace, _wanted_settings(setup))
+            actual = _Settings.of(found.aio)
+            wanted = _wanted_settings(setup, None if found in self._created.values() else actual)
+            if wanted == actual:
+                return found
+            if found in sync_client.registry.clients:
+                self._warn_of_own_client(found, wanted)
+                return found
+            self._replaced[found] = addresses
+            earlier = self._created.get((addresses, namespace, wanted))
+            if earlier is None or earlier.closed:
+                return self._create(addresses, namespace, wanted)
+            sync_client.registry.share(addresses, earlier)
+            return earlier
+
+    def _create(self, addresses: Addresses, namespace: str | None, settings: _Settings) -> SyncClientBase:
+        seeds = None if addresses == self._discovered else addresses  # None finds a cluster that has moved
         client = raftcoord.Client(
-            None
-            if addresses == self._discovered
-            else addresses,  # None rediscovers a local cluster that has moved
-            namespace=False,  # pickled handles carry none, and must name the same object on every worker
-            session_ttl=session_ttl or dask_config.get("raftcoord.session-ttl"),
-            timeout=dask_config.get("raftcoord.timeout"),
-            set_as_default=False,
+            seeds, namespace=namespace or False, set_as_default=False, **settings._asdict()
         )
-        self._created[addresses] = client
+        self._created[addresses, namespace, settings] = client
+        sync_client.registry.share(addresses, client)
         return client
 
-    def enter(self, addresses: Addresses, session_ttl: Timeout) -> SyncClientBase:
-        """Register a worker that uses these addresses, and return its client."""
-        with self._lock:
-            self._workers.append(addresses)
-        return sync_client.registry.for_addresses(
-            addresses, lambda resolved: self._make(resolved, session_ttl)
-        )
+    def _warn_of_own_client(self, client: SyncClientBase, wanted: _Settings) -> None:
+        if client not in self._warned:
+            self._warned.add(client)
+            logger.warning(
+                "dask_settings_ignored session_ttl_s=%g timeout_s=%g text=%r",
+                *_Settings.of(client.aio),
+                "Dask objects use the raftcoord.Client that this process has created, with its settings: "
+                f"pass session_ttl={wanted.session_ttl:g}, timeout={wanted.timeout:g} to that client",
+            )
 
-    def leave(self, addresses: Addresses) -> SyncClientBase | None:
-        """Unregister a worker. Return the client to close, or None if it is still in use or not ours."""
+    # The plugin
+
+    def suggest(self, addresses: Addresses) -> None:
+        """Offer a plugin's cluster to all objects in this process that find no other."""
+        self._suggested = addresses
+        sync_client.registry.fallback = sync_client.registry.fallback or self._for_plain_objects
+        aio_client.registry.fallback = aio_client.registry.fallback or self._for_aio_objects
+
+    def _for_plain_objects(self) -> SyncClientBase:
+        client = self._client_for(self.addresses(None, None), namespace_from_environment(), self._setup())
+        self._kept_open.add(client)  # unlike a Dask handle, a plain handle cannot replace a closed client
+        return client
+
+    def _for_aio_objects(self) -> aio_client.AsyncClientBase:
+        return self._aio_client_for(self.addresses(None, None), self._setup())
+
+    def _aio_client_for(self, addresses: Addresses, setup: WorkerSetup | None) -> aio_client.AsyncClientBase:
+        namespace, wanted = namespace_from_environment(), _wanted_settings(setup)
         with self._lock:
-            if addresses in self._workers:
-                self._workers.remove(addresses)
-            if addresses in self._workers:
-                return None
-            client = self._created.get(addresses)
-            if client is None or client in self._used_outside:
-                return None
-            return self._created.pop(addresses)
+            client = aio_client.registry.find(addresses, namespace)
+            if client is None or _Settings.of(client) != wanted:
+                client = new_shared_client(addresses, namespace, **wanted._asdict())
+                aio_client.registry.share(addresses, client)
+            return client
+
+    def enter(self, worker: Any, setup: WorkerSetup) -> SyncClientBase:
+        """Register a worker, or replace its setup. Return its client."""
+        forking.notice_fork()
+        with self._lock:
+            client = self._client_for(setup.addresses, None, setup)
+            # Plain objects that are unpickled, or that use RAFTCOORD_ADDRESS, get the settings this way.
+            self._client_for(setup.addresses, namespace_from_environment(), setup)
+            self._aio_client_for(setup.addresses, setup)
+            self._active = (*self._active_except(worker), setup)
+            self._setups[worker] = setup
+        self.suggest(setup.addresses)
+        return client
+
+    def _active_except(self, worker: Any) -> tuple[WorkerSetup, ...]:
+        return tuple(setup for setup in self._active if setup is not self._setups.get(worker))
+
+    def forget(self, worker: Any) -> None:
+        """Drop the setup of a worker that runs on without the plugin."""
+        with self._lock:
+            self.leave(worker, may_run_tasks=True)
+            self._setups.pop(worker, None)
+
+    def leave(self, worker: Any, *, may_run_tasks: bool) -> list[SyncClientBase]:
+        """Unregister a worker that stops, and return the clients to close (invariant 2)."""
+        with self._lock:
+            self._active = self._active_except(worker)
+            if may_run_tasks:
+                self._kept_open.update(self._created.values())
+            setup = self._setups.get(worker)
+            if setup is None or self._active:
+                return []
+            return [
+                client
+                for (addresses, _, _), client in self._created.items()
+                if addresses == setup.addresses
+                and not (client in self._kept_open or sync_client.registry.was_requested(client))
+            ]
+
+
+def configured(key: str) -> Any:
+    """Return a `raftcoord.` setting from the Dask configuration, or None if it has its default value."""
+    value = dask_config.get(f"raftcoord.{key}", None)
+    return None if value == DEFAULTS["raftcoord"][key] else value
+
+
+def _wanted_settings(setup: WorkerSetup | None, base: _Settings | None = None) -> _Settings:
+    """Return the configured settings. Unset ones come from `base`, or have their default value."""
+    ttl, timeout = base or (DEFAULTS["raftcoord"]["session-ttl"], DEFAULTS["raftcoord"]["timeout"])
+    ttl = (setup.session_ttl if setup else None) or configured("session-ttl") or ttl
+    return _Settings(
+        parse_duration(ttl, what="session_ttl"),
+        parse_duration(configured("timeout") or timeout, what="timeout"),
+    )
 
 
 def configured_addresses() -> Addresses | None:

@@ -188,28 +188,31 @@ class Variable(DaskHandle[StoredVariable]):
                 not wait.
 
         Raises:
-            TimeoutError: the variable stayed unset.
+            TimeoutError: the variable stayed unset, or it holds a Future and the Dask scheduler is silent.
             RuntimeError: the value is a Future, and this process has no Dask client.
         """
-        read = self._object.read(min_timeout(seconds(timeout), seconds(callback_timeout)))
+        timeout_s = min_timeout(seconds(timeout), seconds(callback_timeout))
+        lookup = futures.Lookup(timeout_s)
+        read = self._object.read(timeout_s)
         if self._asynchronous if asynchronous is None else asynchronous:
-            return self._get_async(read)
+            return self._get_async(read, lookup)
         value = bridge.call(read)
         if not isinstance(value, Record):
             return value
         client = futures.client_for_future(self._dask_client, repr(self))
-        return client.sync(self._restore_future, client, value)
+        return client.sync(self._restore_future, client, value, lookup)
 
-    async def _get_async(self, read: Coroutine[Any, Any, Any]) -> Any:
+    async def _get_async(self, read: Coroutine[Any, Any, Any], lookup: futures.Lookup) -> Any:
         value = await bridge.call_async(read)
         if not isinstance(value, Record):
             return value
-        return await self._restore_future(futures.client_for_future(self._dask_client, repr(self)), value)
+        client = futures.client_for_future(self._dask_client, repr(self))
+        return await self._restore_future(client, value, lookup)
 
-    async def _restore_future(self, client: Client, record: Record) -> Any:
+    async def _restore_future(self, client: Client, record: Record, lookup: futures.Lookup) -> Any:
         """Return the record's Future, or the newer value if a concurrent write has unpinned the record."""
         while True:
-            future = await futures.receive(client, record)
+            future = await lookup.shared(client, record)
             if future is not None:
                 return future
             try:

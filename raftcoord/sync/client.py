@@ -3,6 +3,7 @@
 Invariants:
   1. Every method is safe to call from any thread, and in a forked child. In a child, the client opens a new
      session and never touches its parent's connection.
+  2. Process exit never releases the lock or claim of a thread that is still running application code.
 """
 
 from __future__ import annotations
@@ -13,19 +14,33 @@ import pkgutil
 import weakref
 from collections.abc import Callable, Coroutine, Iterable
 from types import CoroutineType
-from typing import Any, ClassVar, Literal, Self, TypeVar, overload
+from typing import Any, ClassVar, Final, Literal, Self, TypeVar, overload
 
 from raftcoord.client import client as aio_client
 from raftcoord.client import green
 from raftcoord.client.addresses import NOTHING_LEARNED, Addresses, Learned, parse_addresses
+from raftcoord.client.call_owner import Owner
 from raftcoord.client.callbacks import check_function
 from raftcoord.client.current.registry import Registry
 from raftcoord.client.current.scopes import leave_scope, propagate_scopes_to_threads
 from raftcoord.client.leaks import unclosed_clients
+from raftcoord.client.logs import get_logger
 from raftcoord.client.states import ClientState
 from raftcoord.client.timeouts import Timeout
 from raftcoord.sync.exits import call_at_exit, run_before_cluster_ends
-from raftcoord.sync.loop_thread import call, is_abandoned_at_exit, loop_thread, mark_exiting
+from raftcoord.sync.loop_thread import (
+    call,
+    is_abandoned_at_exit,
+    is_exiting,
+    loop_thread,
+    mark_exiting,
+    runs_user_code,
+)
+
+logger = get_logger(__name__)
+
+EXIT_GRACE_S: Final = 0.5  # how long an exit waits for daemon threads that hold locks
+_EXIT_POLL_S: Final = 0.01
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
@@ -196,11 +211,18 @@ class SyncClientBase:
 
 # Tracks the asyncio clients, not their facades: a session and its locks outlive a garbage-collected facade.
 _clients: weakref.WeakSet[aio_client.AsyncClientBase] = weakref.WeakSet()
+_left_open: weakref.WeakSet[aio_client.AsyncClientBase] = weakref.WeakSet()
 
 
 def clients_in_use() -> list[aio_client.AsyncClientBase]:
     """Return the asyncio clients behind the synchronous clients that have a session or are opening one."""
     return [client for client in list(_clients) if client._is_in_use]
+
+
+def holders_of(client: aio_client.AsyncClientBase) -> list[Owner]:
+    """Return the threads and tasks that hold a lock, lease or claim through `client`. Thread-safe."""
+    holds = client.core._on_lost.copy() if client._is_in_use else {}
+    return [owner for _, owner in holds.values() if owner is not None]
 
 
 def _close_all() -> None:
@@ -215,9 +237,29 @@ def _close_all() -> None:
 
 
 async def _close_together(clients: Iterable[aio_client.AsyncClientBase]) -> None:
-    for error in await asyncio.gather(*(client.close() for client in clients), return_exceptions=True):
+    for error in await asyncio.gather(*map(_close_unless_held, clients), return_exceptions=True):
         if error is not None:
             raise error
+
+
+async def _close_unless_held(client: aio_client.AsyncClientBase) -> None:
+    # A daemon thread, such as a Dask task or a Dramatiq actor, runs on until the last exit handler returns.
+    # If its session ended now, the next holder would enter the critical section beside it (invariant 2).
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + EXIT_GRACE_S
+    while is_exiting() and any(map(runs_user_code, set(holders_of(client)))):
+        if client in _left_open:  # exit handlers may run twice
+            return
+        if loop.time() >= deadline:
+            _left_open.add(client)
+            logger.warning(
+                "session_left_open session=%s text=%r",
+                client.session_id,
+                "a daemon thread still holds a lock or claim at exit, so the session ends only after its "
+                "TTL: stop the thread before exiting, or call client.close()",
+            )
+        await asyncio.sleep(_EXIT_POLL_S)
+    await client.close()
 
 
 call_at_exit(_close_all)

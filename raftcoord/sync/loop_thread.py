@@ -28,6 +28,7 @@ from types import FrameType
 from typing import Any, Final, TypeVar, overload
 
 from raftcoord.client import forking, green
+from raftcoord.client.call_owner import Owner, is_running
 from raftcoord.client.callbacks import callback_name
 from raftcoord.client.current.scopes import bind_current_scopes
 from raftcoord.client.event_loop import new_event_loop
@@ -241,6 +242,8 @@ def call(coroutine: Coroutine[Any, Any, Any], finish: Callable[[Any], Any] | Non
             result = finish(result)
         if pending.receipt.lends and pending.thread is not None:  # confirm now: the process may exit
             pending.thread.loop.call_soon_threadsafe(pending.thread.start_calls)
+        if _process_state.exiting_thread is not None and is_abandoned_at_exit():
+            raise green.silent_exit()  # this thread's locks are being released: see `runs_user_code`
     except RaftcoordError:
         pending.receipt.is_accepted = True  # the error is the result
         if is_abandoned_at_exit():
@@ -299,6 +302,20 @@ def _check_finalizer(coroutine: Coroutine[Any, Any, Any], finish: object) -> Non
 def is_abandoned_at_exit() -> bool:
     """Whether the interpreter is exiting without waiting for the current thread."""
     return is_exiting() and _process_state.exiting_thread is not green.current_thread()
+
+
+def runs_user_code(owner: Owner) -> bool:
+    """At exit, whether a thread or task can still run application code, concurrently with the exit handlers.
+
+    A thread that is blocked in `call` cannot, because that call never returns.
+    """
+    if isinstance(owner, asyncio.Future):
+        loop = owner.get_loop()
+        return not owner.done() and loop.is_running() and loop is not loop_thread().loop
+    if owner in (_process_state.exiting_thread, threading.main_thread()):
+        return False
+    frame = sys._current_frames().get(owner.ident or 0)  # None for a greenlet
+    return frame is not None and frame.f_code is not call.__code__ and is_running(owner)
 
 
 def is_exiting() -> bool:

@@ -81,7 +81,14 @@ class RelayPool:
     def _new_client(self) -> AsyncClientBase:
         """Return the asyncio client of a synchronous client, which is closed when the process exits."""
         owner = self._owner
-        client = self._kind(owner.addresses, name=owner.name, namespace=False, set_as_default=False).aio
+        client = self._kind(
+            owner.addresses,
+            name=owner.name,
+            namespace=False,
+            session_ttl=owner._ttl_s,
+            timeout=owner._timeout_s,
+            set_as_default=False,
+        ).aio
         client.set_token_source(owner._token)
         client.replicas.add(owner.replicas.learned)
         client.add_listener(lambda state: self._learn_from(client))

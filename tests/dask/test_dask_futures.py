@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import operator
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -14,9 +17,11 @@ from distributed import CancelledError, Client, wait, worker_client
 from distributed import LocalCluster as DaskCluster
 from waiting import eventually
 
+import raftcoord
 from raftcoord import OutcomeUnknown
-from raftcoord.dask import Event, Queue, RaftcoordPlugin, Variable, futures, names
+from raftcoord.dask import Event, Queue, RaftcoordPlugin, Variable, bridge, futures, names
 from raftcoord.local.local_cluster import LocalCluster
+from raftcoord.protocol.sessions import CloseSession
 
 pytest_plugins = ["dask_fixtures"]
 
@@ -225,9 +230,13 @@ def test_future_from_lost_dask_scheduler_is_read_back_as_cancelled(
         Variable(name).set(submit_one(client, name))
         Queue(name).put(submit_one(client, name))
         Variable((name, "plain")).set([1])
-    with start_dask(**options) as cluster, Client(cluster):
-        assert is_cancelled(Variable(name).get())
-        assert is_cancelled(Queue(name).get())
+    with start_dask(**options) as cluster, Client(cluster) as client:
+        lost = [Variable(name).get(), Queue(name).get()]
+        assert client.gather(lost, errors="skip") == []
+        again = submit_one(client, name)
+        assert all(is_cancelled(future) and future.key == again.key for future in lost)
+        del lost
+        assert again.result(timeout=60) == 2
         assert Variable((name, "plain")).get() == [1]
         Variable(name).set("new")
         assert Variable(name).get() == "new"
@@ -356,3 +365,62 @@ def test_dask_queue_put_deduplicates_by_key(client: Client, name: str) -> None:
     assert queue.get().result() == 2
     assert queue.put(2, key=("task", 2)) is True
     assert queue.get(batch=True) == [2]
+
+
+@contextlib.contextmanager
+def before_lookup(cluster, action):
+    """Make the scheduler run `action` before it reports the state of tasks."""
+
+    async def get_task_status(keys):
+        await asyncio.to_thread(action)
+        return cluster.scheduler.get_task_status(keys)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(cluster.scheduler.handlers, "get_task_status", get_task_status)
+        yield
+
+
+@pytest.fixture(params=["sync", "async"])
+def get(request, client):
+    if request.param == "sync":
+        return lambda handle, **options: handle.get(**options)
+    return lambda handle, **options: client.sync(handle.get, **options)
+
+
+@pytest.mark.parametrize("kind", [Queue, Variable])
+def test_silent_scheduler_loses_no_future(client, dask_cluster, name, kind, get, monkeypatch):
+    monkeypatch.setattr(futures, "LOOKUP_TIMEOUT_MIN_S", 0.01)
+    handle, responds = kind(name), threading.Event()
+    (handle.put if kind is Queue else handle.set)(client.scatter(name))
+    with before_lookup(dask_cluster, lambda: responds.wait(60)):
+        with pytest.raises(TimeoutError, match="is still stored"):
+            get(handle, timeout=0)
+        threading.Timer(0.1, responds.set).start()
+        assert get(handle, timeout=60).result() == name
+    Variable(name).delete()
+
+
+def test_session_loss_during_lookup_delivers_future_once(client, dask_cluster, raftcoord_cluster, name, get):
+    with raftcoord.Client(raftcoord_cluster.address) as store:
+        queue, core = Queue(name), store.aio.core
+        queue.put(client.scatter(name))
+        session = core.session
+
+        async def end_session():
+            if core.session is session:
+                with contextlib.suppress(raftcoord.SessionLost):
+                    await store.aio.request(CloseSession(), None)
+                core.on_session_lost(session, "the test ended it")
+
+        with before_lookup(dask_cluster, lambda: bridge.call(end_session())):
+            assert get(queue, timeout=60).result() == name
+        assert queue.qsize() == 0
+
+
+def test_batch_of_futures_needs_one_scheduler_request(client, dask_cluster, name, get):
+    queue, lookups = Queue(name), []
+    for future in client.scatter(list(range(20)), hash=False):
+        queue.put(future)
+    with before_lookup(dask_cluster, lambda: lookups.append(1)):
+        assert client.gather(get(queue, batch=20)) == list(range(20))
+    assert len(lookups) == 1

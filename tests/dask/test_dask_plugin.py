@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import os
 import pickle
 import subprocess
@@ -10,6 +11,7 @@ import threading
 from typing import Any
 
 import dask.config
+import numpy as np
 import psutil
 import pytest
 from dask_world import start_dask, worker_pids
@@ -17,6 +19,7 @@ from distributed import Client
 from waiting import eventually
 
 import raftcoord
+from raftcoord import aio
 from raftcoord.dask import Event, Lock, MultiLock, Queue, RaftcoordPlugin, Semaphore, Variable
 from raftcoord.local.local_cluster import LocalCluster
 from raftcoord.sync.client import client_for_address
@@ -192,3 +195,85 @@ def test_dask_workers_start_even_if_plugin_cluster_is_unreachable(name: str, ref
     with start_dask(workers=1, processes=False) as cluster, Client(cluster) as client:
         client.register_plugin(RaftcoordPlugin(refused_address))
         assert client.submit(sum, [1, 2]).result() == 3
+
+
+def session_ttl_s():
+    with Lock() as lock:
+        return lock._object.client.core.session.ttl_s
+
+
+def hold_until_told(name):
+    with Lock(name):
+        Event((name, "inside")).set()
+        Event((name, "leave")).wait(120)
+        return session_ttl_s()
+
+
+def use_plain_objects(name):
+    with raftcoord.Queue(name).claim(timeout=60):
+        return raftcoord.RateLimit(name, 1, per="1h").acquire(timeout=0)
+
+
+async def use_aio_objects(name):
+    variable = aio.Variable(name)
+    await variable.set(1)
+    return variable.client.core.session.ttl_s
+
+
+def test_plugin_serves_all_objects_and_can_change_under_running_task(raftcoord_cluster, name):
+    with start_dask(workers=1, processes=True) as cluster, Client(cluster) as client:
+        client.register_plugin(RaftcoordPlugin(raftcoord_cluster.address, session_ttl=40))
+        holder = client.submit(hold_until_told, name)
+        assert Event((name, "inside")).wait(60)
+        with dask.config.set({"raftcoord.session-ttl": "50s"}):
+            client.register_plugin(RaftcoordPlugin(raftcoord_cluster.address))
+        assert client.submit(session_ttl_s).result() == 50
+        assert client.submit(use_aio_objects, name).result() == 50
+        raftcoord.Queue(name).put(1)
+        assert client.submit(use_plain_objects, name).result()
+        assert not raftcoord.RateLimit(name, 1, per="1h").acquire(timeout=0)
+        client.unregister_worker_plugin("raftcoord")
+        assert Lock(name).locked()
+        Event((name, "leave")).set()
+        assert holder.result() == 40, "a lock holder stays in the session of its lock"
+
+
+def test_configured_session_ttl_applies_or_warns(raftcoord_cluster):
+    script = """
+import raftcoord, raftcoord.dask
+def show():
+    with raftcoord.dask.Lock() as lock:
+        print(lock._object.client.core.session.ttl_s)
+with raftcoord.Lock():
+    pass
+show()
+with raftcoord.Client(session_ttl=20):
+    show(), show()
+"""
+    settings = {"RAFTCOORD_ADDRESS": raftcoord_cluster.address, "DASK_RAFTCOORD__SESSION_TTL": "2m"}
+    command = [sys.executable, "-c", script]
+    output = subprocess.run(command, capture_output=True, check=True, env=os.environ | settings, text=True)
+    assert output.stdout.split() == ["120.0", "20.0", "20.0"]
+    assert output.stderr.count("pass session_ttl=120") == 1
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        (enum.Enum("Stage", {"DONE": "done"}, type=str).DONE, "done"),
+        (enum.Enum("Stage", {"NONE": ""}, type=str).NONE, ""),
+        (np.str_("a"), "a"),
+        (np.bytes_(b"a"), b"a"),
+        (np.int64(3), 3),
+        (np.float32(0.5), 0.5),
+        (np.True_, True),
+    ],
+)
+def test_enum_members_and_numpy_scalars_act_as_their_values(client, name, given, expected):
+    Variable((name, given)).set({given: [given]})
+    assert repr(Variable((name, expected)).get(timeout=0)) == repr({expected: [expected]})
+
+
+def test_numpy_duration_is_rejected_instead_of_losing_its_unit(client, name):
+    with pytest.raises(TypeError):
+        Variable(name).set(np.timedelta64(1, "ns"))

@@ -276,3 +276,40 @@ asyncio.run(main())
     )
     out, error = process.communicate(timeout=120)
     assert (process.returncode, out, error) == (0, "", "")
+
+
+@pytest.mark.parametrize("holder", ["in_thread", "in_task"])
+def test_exit_keeps_lock_of_running_daemon_thread(
+    cluster: LocalCluster, client: raftcoord.Client, holder: str
+) -> None:
+    process = script(
+        """
+import asyncio, atexit, os, sys, threading, time
+atexit.register(lambda: (print("exiting", flush=True), sys.stdin.read()))  # runs after raftcoord's handlers
+import raftcoord.aio
+os.environ["RAFTCOORD_ADDRESS"] = sys.argv[1]
+inside = threading.Event()
+
+def in_thread():
+    with raftcoord.Lock(sys.argv[2]):
+        inside.set()
+        time.sleep(600)
+
+def in_task():
+    async def hold():
+        async with raftcoord.aio.Lock(sys.argv[2]):
+            inside.set()
+            await asyncio.sleep(600)
+    asyncio.run(hold())
+
+threading.Thread(target=globals()[sys.argv[2]], daemon=True).start()
+inside.wait()
+""",
+        cluster.address,
+        holder,
+    )
+    assert process.stdout.readline() == "exiting\n"
+    was_free = raftcoord.Lock(holder).acquire(timeout=0)
+    _, error = process.communicate(timeout=120)
+    assert not was_free
+    assert error.count("session_left_open") == 1

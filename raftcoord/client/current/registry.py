@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from typing import Any, Final, Generic, Protocol, TypeVar
 
@@ -88,6 +89,7 @@ class Registry(Generic[_C]):
         self._scopes: tuple[Scope, ...] = ()  # newest last
         self._undecided: dict[_C, tuple[int, float]] = {}  # the creating thread, and the deadline
         self._shared: dict[tuple[Addresses, str | None], _C] = {}
+        self._requested: weakref.WeakSet[_C] = weakref.WeakSet()  # returned by `for_addresses`
         self.fallback: Callable[[], _C] | None = None
 
     def __repr__(self) -> str:
@@ -222,27 +224,25 @@ class Registry(Generic[_C]):
         shared = self._shared.get((addresses, namespace))
         return None if shared is None or shared.closed else shared
 
-    def for_addresses(
-        self,
-        addresses: Addresses,
-        make: Callable[[Addresses], _C] | None = None,
-        *,
-        namespace: str | None = None,
-    ) -> _C:
-        """Return the client that `find` returns, or create a shared client if there is none.
-
-        Args:
-            make: overrides how the client is created. It must not make the client current.
-        """
+    def for_addresses(self, addresses: Addresses, *, namespace: str | None = None) -> _C:
+        """Return the client that `find` returns, or create a shared client if there is none."""
         client = self.find(addresses, namespace)
-        if client is not None:
-            return client
+        if client is None:
+            with self._lock:
+                client = self._shared.get((addresses, namespace))
+                if client is None or client.closed:
+                    client = self._shared[addresses, namespace] = self._make(addresses, namespace)
+        self._requested.add(client)
+        return client
+
+    def share(self, addresses: Addresses, client: _C) -> None:
+        """Make `client` the shared client for new handles. Existing handles keep the previous client."""
         with self._lock:
-            client = self._shared.get((addresses, namespace))
-            if client is None or client.closed:
-                client = self._make(addresses, namespace) if make is None else make(addresses)
-                self._shared[addresses, namespace] = client
-            return client
+            self._shared[addresses, client.namespace] = client
+
+    def was_requested(self, client: _C) -> bool:
+        """Whether `for_addresses` has returned `client`, so that unknown handles may depend on it."""
+        return client in self._requested
 
     def _after_fork(self) -> None:
         # Another thread of the parent may have held the lock when the process forked.

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import threading
 from asyncio.events import _get_running_loop
-from typing import cast
+from typing import Any, cast
 
 from raftcoord.client import forking, green
 from raftcoord.client.addresses import Addresses
@@ -24,9 +24,9 @@ from raftcoord.objects.client.sync_client import Client as SyncClient
 from raftcoord.sync.relay_pool import RelayPool
 
 
-def new_shared_client(addresses: Addresses, namespace: str | None) -> Client:
+def new_shared_client(addresses: Addresses, namespace: str | None, **options: Any) -> Client:
     """Create a client that serves any number of event loops."""
-    client = Client(addresses, namespace=namespace or False, set_as_default=False)
+    client = Client(addresses, namespace=namespace or False, set_as_default=False, **options)
     client._loops = PooledLoops(client)
     return client
 
