@@ -15,9 +15,10 @@ SIMULATE_ARGS ?=
 JEPSEN_ARGS ?=
 MUTATE_ARGS ?=
 SWEEP_ARGS ?=
+LIFECYCLE_ARGS ?= --seeds 30
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check unit-tests test test-slow test-all test-previous record-release test-go test-typescript test-kubernetes compatible bytecodes package release pins simulate disk-sweep gateway-limits jepsen model-check mutate coverage docs generate screenshot lint lint-workflow format bench bench-dask celery-suites clean
+.PHONY: help demo check unit-tests test test-slow test-all test-previous record-release test-go test-typescript test-kubernetes compatible bytecodes package release pins simulate disk-sweep dask-lifecycle gateway-limits jepsen model-check mutate coverage docs generate screenshot lint lint-workflow format bench bench-dask celery-suites clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -80,6 +81,9 @@ simulate: $(VENV)/.installed ## Deterministic simulation with fresh seeds and al
 
 disk-sweep: $(VENV)/.installed ## Every disk fault in every state of one replica (SWEEP_ARGS="at_rest/busy" selects)
 	PYTHONPATH=tests/disk_faults:tests/support $(BIN)/python -m disk_sweep $(SWEEP_ARGS)
+
+dask-lifecycle: $(VENV)/.installed ## Compare with Dask's own objects through scaling, restarts and crashes (LIFECYCLE_ARGS="--seeds 3")
+	PYTHONPATH=tests/support $(BIN)/python tests/dask/lifecycle.py $(LIFECYCLE_ARGS)
 
 gateway-limits: $(VENV)/.installed ## An HTTP gateway at all its limits within 1 GiB, and 50 s waits through proxies
 	RAFTCOORD_TEST_FULL_SIZE=1 $(BIN)/pytest -s tests/http_api/test_http_memory.py tests/http_api/test_http_proxies.py
