@@ -141,11 +141,6 @@ class DaskObjects(SyncObjects):
             return await super().make_handle(kind, *arguments, needs=needs, **options)
         return await self.invoke(found, *arguments, address=self._client.address)
 
-    async def get_attribute(self, handle: Any, attribute: str) -> Any:
-        if not hasattr(type(handle), attribute):
-            handle = handle._object  # Dask locks expose no fencing token, but the wrapped handle does
-        return await super().get_attribute(handle, attribute)
-
 
 class ClientSession(NamedTuple):
     """A client process's open session. `objects` creates the adapter for one worker."""

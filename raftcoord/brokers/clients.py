@@ -14,6 +14,7 @@ from urllib.parse import unquote
 from raftcoord import Client
 from raftcoord.brokers.outages import OUTAGES
 from raftcoord.client.addresses import address_from_environment, is_address_required, parse_addresses
+from raftcoord.client.fencing import FencedLockLost
 from raftcoord.client.timeouts import Timeout, parse_duration
 
 SCHEME: Final = "raftcoord://"
@@ -129,5 +130,5 @@ class raise_outages_as:  # noqa: N801  # like `contextlib.suppress`; cheaper tha
         pass
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if isinstance(error, OUTAGES):
+        if isinstance(error, OUTAGES) and not isinstance(error, FencedLockLost):
             raise self._kind(str(error)) from error

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 from typing import Final, TypeVar
 
+from raftcoord.client.fencing import FencedLockLost
 from raftcoord.client.logs import get_logger
 from raftcoord.protocol.errors import ClientClosed, Indeterminate, NotApplied, RaftcoordError
 
@@ -31,7 +32,7 @@ def keep_trying(call: Callable[[], _T], errors: tuple[type[RaftcoordError], ...]
             return call()
         except Exception as error:
             cause = _raftcoord_cause(error)
-            if not isinstance(cause, errors) or isinstance(cause, ClientClosed):
+            if not isinstance(cause, errors) or isinstance(cause, ClientClosed | FencedLockLost):
                 raise
             logger.warning("job_will_retry error=%r", error)
         time.sleep(pause_s)

@@ -36,6 +36,7 @@ from raftcoord.celery.messages import (
 from raftcoord.celery.outages import is_needed_by_task, outlast
 from raftcoord.celery.routing import Binding, Target, iter_bindings, queue_handle
 from raftcoord.client import forking, green
+from raftcoord.client.fencing import FencedLockLost
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.queue.options_handle import ItemOptions
 
@@ -82,6 +83,8 @@ class _TaskPipeline:
             if self._is_stopped:
                 self._resume()
             call()
+        except FencedLockLost:  # resuming after the release would send the rejected messages
+            raise
         except OUTAGES:
             self._is_stopped = self._is_resumable
             raise

@@ -46,6 +46,10 @@ _warned_cores: Final[weakref.WeakSet[_Core]] = weakref.WeakSet()
 in_force: Final[set[object]] = set()
 
 
+class FencedLockLost(LockLost):
+    """The error of a fenced write. Unlike an outage, it recurs on every retry, so retry loops must stop."""
+
+
 class _Core(Protocol):
     """The part of `Core` that this module needs. `core.py` depends on this module."""
 
@@ -142,7 +146,7 @@ class Fence:
             raise self.lost_error("the write was not sent")
 
     def lost_error(self, outcome: str) -> LockLost:
-        return LockLost(
+        return FencedLockLost(
             f"{outcome}: the fenced {self.what} (fence {self.token}) was lost because the client's session "
             f"ended: {self.core.loss_reason(self.session)}. Release it before writing again"
         )

@@ -12,6 +12,8 @@ from distributed import Client
 
 import raftcoord
 from raftcoord import LockLost, NotHolder
+from raftcoord.brokers.clients import raise_outages_as
+from raftcoord.brokers.outages import keep_trying
 from raftcoord.dask import Lock, MultiLock, Pub, Queue, Semaphore, Sub, Variable
 
 pytest_plugins = ["dask_fixtures"]
@@ -83,6 +85,18 @@ def test_lost_synchronous_lock_fences_only_its_thread(raftcoord_cluster, name):
         assert rejected == [True, False]
         assert is_rejected(pipeline.flush)
         assert total.add() == 2
+
+
+def test_brokers_do_not_take_fenced_write_for_outage(raftcoord_cluster, name):
+    def publish():
+        with raise_outages_as():
+            attempts.pop()(1)
+
+    with raftcoord.Client(raftcoord_cluster.address) as store:
+        attempts = [raftcoord.Queue(name).put]
+        raftcoord.Lock(name, fenced=True).acquire()
+        lose_session(store)
+        assert is_rejected(keep_trying, publish)
 
 
 @every_lock

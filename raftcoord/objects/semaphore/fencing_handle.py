@@ -14,9 +14,9 @@ from typing import Any, Final, get_args
 
 from msgspec.structs import replace
 
-from raftcoord.client.fencing import Fence, Send
+from raftcoord.client.fencing import Fence, FencedLockLost, Send
 from raftcoord.objects.store.operations import PARTS_MAX, Change, Commit, CommitInOrder, Holds
-from raftcoord.protocol.errors import Code, LockLost
+from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation, without_waiting
 from raftcoord.protocol.versions import INITIAL_VERSION
 
@@ -50,7 +50,7 @@ async def _commit_if_held(fence: Fence, send: Send, commit: Commit) -> tuple[int
         return code, payload
     index, reason = payload
     if code == Code.CONFLICT and index == 0:
-        raise LockLost(
+        raise FencedLockLost(
             f"the write had no effect: the fenced {fence.what} was closed, or its lease "
             f"(fence {fence.token}) was released"
         )

@@ -43,6 +43,8 @@ async def lose_session(client):
 async def outcome(call):
     try:
         return await call
+    except LockLost:
+        return LockLost
     except RaftcoordError as error:
         return type(error)
 
