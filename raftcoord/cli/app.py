@@ -65,6 +65,7 @@ _SECTIONS: Final = {
         "backup": "backup",
         "restore": "backup",
         "recover": "backup",
+        "copy-from-backup": "copy_from_backup",
     },
     "Security commands": {
         "auth": "token",

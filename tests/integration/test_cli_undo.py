@@ -1,0 +1,63 @@
+"""The obvious commands lose no data: `topic publish`, `rm`, and `copy-from-backup` after a wrong `rm`."""
+
+import io
+import json
+from contextlib import closing
+
+from raftcoord import Admin, Client, Election, Latch, Pub, Queue, Semaphore, Service, Variable
+from raftcoord.cli.app import run
+
+pytest_plugins = ["cluster_fixtures"]
+
+
+def test_cli_publish_keeps_omitted_limits(cli, client):
+    pub = Pub("orders", client, retention_count=2)
+    pub.put_many(["a", "b"])
+    for options in ((), ("--retain-for", "1h"), ("--retain-for", "0")):
+        assert cli("topic", "publish", "orders", "c", *options).code == 0
+        assert len(range(*pub.status()[:2])) == 2
+
+
+def test_cli_rm_keeps_and_reports_objects_in_use(cli, client, monkeypatch):
+    Queue("team/jobs", client=client).put_many(range(3))
+    Latch(1, "team/done", client).count_down()
+    with Semaphore(1, "team/idle", client):
+        pass
+    service, election = Service("team/web", client=client), Election("team/leader", client=client)
+    with service.register("h:80"), election, Semaphore(1, "team/busy", client):
+        monkeypatch.setattr("sys.stdin", io.StringIO("y\n"))
+        done = cli("rm", "--prefix", "team/")
+        assert done.out.endswith("deleted 1 latch, 1 semaphore, 1 queue\n")
+        assert "team/jobs  3 items" in done.err
+        assert "including 3 queue items?" in done.err
+        assert "kept 1 semaphore, 2 variables: in use" in done.err
+        assert len(service.addresses()) == 1
+        assert cli("rm", "team/busy", "--yes").code == 1
+
+
+def test_cli_copy_from_backup_undoes_rm(cli, cluster, client, tmp_path):
+    file = str(tmp_path / "store.backup")
+    Variable("shop/price", client).set(7)
+    Queue("shop/jobs", client=client).put_many(range(3))
+    offset = Pub("shop/news", client).put("hello")
+    Admin(cluster.address, secret=cluster.secret).backup(file)
+    cli("rm", "--prefix", "shop/", "--yes")
+    copy = ("copy-from-backup", file, "--prefix", "shop/")
+    assert cli(*copy, "--dry-run").out.startswith("would copy 1 queue, 3 queue items, 1 variable from")
+    assert cli(*copy).out.endswith("left out 1 topic: only variables and queues are copied\n  shop/news\n")
+    assert cli(*copy).out.startswith("copied nothing")
+    assert [info.name for info in client.names("shop/")] == ["shop/jobs", "shop/price"]
+    assert Queue("shop/jobs", client=client).get(batch=True) == [0, 1, 2]
+    records = [json.loads(line) for line in cli(*copy, "--jsonl").out.splitlines()]
+    assert [record["value"] for record in records if "value" in record] == [7, 0, 1, 2, "hello"]
+    assert records[-1]["offset"] == offset
+
+
+def test_cli_says_when_prefix_is_namespace(cluster, tmp_path, capsys):
+    file = str(tmp_path / "store.backup")
+    with closing(Client(cluster.address, namespace="billing", set_as_default=False)) as client:
+        Variable("x", client).set(1)
+    Admin(cluster.address, secret=cluster.secret).backup(file)
+    for command in (["ls"], ["rm", "--prefix"], ["copy-from-backup", file, "--prefix"]):
+        assert run(["--address", cluster.address, *command, "billing/"]) == int(command != ["ls"])
+        assert "--namespace billing" in capsys.readouterr().err
