@@ -28,7 +28,7 @@ def check_recover_keeps_intact_entries(before: Sequence[FaultyDisk], after: Sequ
     found = compare_replicas(tuple(read_data_directory(disk, "/data") for disk in after)).most_up_to_date
     copies = [list(_surviving_entries(*disks)) for disks in zip(before, after, strict=True)]
     best = max(_last_provable(log, copies) for log in logs)
-    if found.has_data and found.last < best:
+    if found.last < best:
         text = f"the disks hold the log up to {best}, but recover stops at {found.last}"
         raise Violation("recover keeps intact entries", text)
     links = {link for disk in before for link in pairwise(_surviving_entries(disk, disk))}

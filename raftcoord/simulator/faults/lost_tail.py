@@ -75,8 +75,8 @@ class LostTailWorld(World[ReplicaHost]):
 
     def _lose_tail_after(self, kept: int) -> None:
         store = self._host.disk.store
-        # The first batch of a segment may hold the only hard state. Its loss is more than a lost tail.
         batches = [each for each in stored_batches(store) if each.number > kept]
+        # The first batch of a segment may hold the only hard state. Its loss is more than a lost tail.
         first = self._rng.choice([each for each in batches if each.start > HEADER_BYTES])
         for batch in batches[batches.index(first) :]:
             data = store.contents()[batch.path]
@@ -97,6 +97,7 @@ class LostTailWorld(World[ReplicaHost]):
         host.start_soon()
         self._wait_until(lambda: host.leads, "the replica serves")
         host.disk.on_operation = None
+        self.scheduler.run(self.scheduler.now + INTERVAL_S)  # far less than a session's TTL
         if host.server is not None and host.server.counts()["sessions"]:
             raise Violation("a lost tail reissues nothing", "a session has outlived the loss of its writes")
 

@@ -405,6 +405,7 @@ class Nemesis(ActiveFaults, ReleaseFaults):
         store = host.disk.store
         used = sum(len(inode.current) for inode in store.files.values())
         store.capacity_bytes = used + int(fault.options.get("left_bytes", 0))
+        store.is_copy_on_write = bool(fault.options.get("copy_on_write"))
 
         def free() -> None:
             store.capacity_bytes = None
