@@ -177,7 +177,8 @@ class LockLost(Indeterminate):
     Cause: The same as for `SessionLost`: a pause or a network partition outlasted `session_ttl`.
 
     Cure: Stop the work that the lock protects, then reacquire it. Send the fencing token (`fence`) with every
-    write, so that the protected resource can reject a stale holder.
+    write, so that the protected resource can reject a stale holder. For data in raftcoord, create the lock
+    with `fenced=True`.
     """
 
 

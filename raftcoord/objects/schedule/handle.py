@@ -12,6 +12,7 @@ import msgspec
 
 from raftcoord.client.background import RETRYABLE_ERRORS, BackgroundRetry
 from raftcoord.client.client import AsyncClientBase
+from raftcoord.client.fencing import FencedLockLost
 from raftcoord.client.handle import Handle, reject_misplaced_client
 from raftcoord.client.timeouts import Timeout, parse_duration_ms
 from raftcoord.objects.client.names_handle import strip_namespace
@@ -264,6 +265,8 @@ class Schedule(Handle):
             except (*RETRYABLE_ERRORS, Indeterminate) as error:
                 if self._client.closed:
                     return
+                if isinstance(error, FencedLockLost):
+                    raise
                 pause_s = refusals.next_delay_s(error)
             except UnsupportedVersion:  # the first call reveals the cluster version; retry in legacy mode
                 if is_legacy or not self._client._is_unsupported(Run):

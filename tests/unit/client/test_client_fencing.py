@@ -244,6 +244,15 @@ async def test_pipelined_write_keeps_fences_of_its_own_call(server):
         assert await variable.get() == 2
 
 
+async def test_schedule_run_ends_with_fenced_lock(server):
+    async with client_of(server) as client:
+        await aio.Election("l", fenced=True).acquire()
+        running = asyncio.create_task(aio.Schedule("s", into="q", every="1h").run())
+        await let_pass(1)
+        await lose_session(client)
+        assert await asyncio.wait_for(outcome(running), 10) is LockLost
+
+
 async def test_write_through_other_client_warns_and_fails_once_loss_is_known(server, caplog):
     async with client_of(server) as other, client_of(server) as client:
         variable = aio.Variable("x", other)
