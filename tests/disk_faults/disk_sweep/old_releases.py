@@ -42,6 +42,8 @@ from raftcoord.testing.world.hosts import SimServerConfig
 
 RELEASES: Final = tuple(PUBLISHED)
 FIRST_RELEASE: Final = RELEASES[0]  # has neither `synced` nor healing
+# These write `synced` only when idle. In later releases a missing file is a fault, which `idle` trials cover.
+LATE_SYNCED: Final = ("0.2.0", "0.3.0", "0.4.0")
 _NAMES: Final = ("r1", "r2", "r3")
 _SETTINGS: Final = {"ops_listen": "", "segment_bytes": SEGMENT_BYTES, "snapshot_log_entries": 100}
 _SEED: Final = 2
@@ -212,7 +214,8 @@ def without_synced(release: str) -> State:
 @functools.cache
 def upgraded(release: str) -> State:
     """This release has run on the release's directories, at the old cluster version."""
-    with running(replace(without_synced(release), release=""), _SEED) as cluster:
+    state = without_synced(release) if release in (FIRST_RELEASE, *LATE_SYNCED) else idle(release)
+    with running(replace(state, release=""), _SEED) as cluster:
         cluster.start(*cluster.hosts)
         cluster.settle()
         cluster.idle()

@@ -200,9 +200,10 @@ def _groups() -> Iterator[tuple[str, Callable[[], Iterator[Trial]]]]:
             yield f"crash_and_fault/{name}", partial(crashes_and_faults, STATES[state], damage)
     for release in old_releases.RELEASES:
         yield f"{release}/idle", partial(at_rest, partial(old_releases.idle, release))
-        if release != old_releases.FIRST_RELEASE:
+        if release in old_releases.LATE_SYNCED:
             build = partial(old_releases.without_synced, release)
             yield f"{release}/without_synced", partial(at_rest, build, coarse_faults)
+        if release != old_releases.FIRST_RELEASE:
             yield f"{release}/repair", partial(old_healing, release, corrupt_log)
             yield f"{release}/rejoin", partial(old_healing, release, emptied_starts)
         faults = all_faults if release == old_releases.FIRST_RELEASE else coarse_faults
