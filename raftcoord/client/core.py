@@ -122,7 +122,13 @@ class Core:
         self._attach_waiters: list[asyncio.Future[None]] = []
         self._closing_task: asyncio.Task[None] | None = None  # the loop keeps only a weak reference
         self.dispatcher = Dispatcher(
-            self._new_session(), timeout_s, runtime, self.start, self.timeout_reason, self._end_if_expired
+            self._new_session(),
+            timeout_s,
+            runtime,
+            self.start,
+            self.timeout_reason,
+            self._end_if_expired,
+            lambda: bool(self._on_lost),
         )
         self.follower_reads = FollowerReads(
             self._replicas, self._resolver, token, runtime, lambda: self._leader_name

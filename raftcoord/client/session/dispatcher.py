@@ -18,6 +18,8 @@ Invariants:
      Anything granted to the old session ended with it.
   8. A caller that lost a hold with the session gets `SessionLost` instead of a retried wait. In `with a: with
      b:`, it must not acquire `b` and continue without `a`.
+  9. A new call is not sent in an expired session that holds nothing. An event loop that only runs now and
+     then starts its next call before the expiry timer fires.
 """
 
 from __future__ import annotations
@@ -93,6 +95,7 @@ class Dispatcher:
         timeout_reason: explains in one line why a call got no response, given the keyword argument
             `was_sent`.
         end_if_expired: replaces the session if it has expired by the clock.
+        has_holds: returns whether the session holds a lock, lease or claim.
     """
 
     def __init__(
@@ -103,12 +106,14 @@ class Dispatcher:
         connect: Callable[[], None],
         timeout_reason: Callable[..., str],
         end_if_expired: Callable[[], None],
+        has_holds: Callable[[], bool] = lambda: False,
     ) -> None:
         self.send_queue = SendQueue(session, runtime, connect, self._fail)
         self._timeout_s = timeout_s
         self._now = runtime.clock.now
         self._timeout_reason = timeout_reason
         self._end_if_expired = end_if_expired
+        self._has_holds = has_holds
         self._loop = asyncio.get_running_loop()
         self._closed = False
         self._is_ending = False  # `CloseSession` was sent
@@ -248,9 +253,12 @@ class Dispatcher:
     ) -> Call:
         wait = operation.waits
         current = self.send_queue.session
-        loop = self._loop
         if self._closed:
             raise ClientClosed("the client is closed")
+        # With a hold, the call fails with its session: a stalled holder's write must not succeed in the next.
+        if (now := self._now()) >= current.expires_at and not self._has_holds():  # invariant 9
+            self._end_if_expired()
+            current = self.send_queue.session
         if session is not None and session is not current:
             raise SessionLost("the session that this call belongs to has ended")
         if wait and len(current.state.registered) >= REGISTERED_MAX:
@@ -258,14 +266,14 @@ class Dispatcher:
                 f"this client already has {REGISTERED_MAX} waiting calls, which is the limit; use "
                 "several clients"
             )
-        call = Call(operation, wait, loop.create_future(), session)
+        call = Call(operation, wait, self._loop.create_future(), session)
         self.send_queue.add(call)
         if timeout_s is not None:
-            call.timer = loop.call_later(timeout_s, self._expire, call, is_late)
+            call.timer = self._loop.call_later(timeout_s, self._expire, call, is_late)
         elif not (wait and self._had_session):
-            call.deadline = self._now() + self._timeout_s
+            call.deadline = now + self._timeout_s
             if self._sweep_timer is None:
-                self._sweep_timer = loop.call_later(self._timeout_s, self._sweep_deadlines)
+                self._sweep_timer = self._loop.call_later(self._timeout_s, self._sweep_deadlines)
         return call
 
     def _start_internal(self, operation: Operation[Any], target: Call | None) -> Call:

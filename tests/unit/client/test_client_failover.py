@@ -596,3 +596,23 @@ async def test_connect_outcome_is_consistent_when_handshake_races_timeout(reply:
                 outcomes.add("connected")
             await client.close()
     assert outcomes == {"NotConnected", "connected" if reply[2] == Code.OK else "AuthenticationFailed"}
+
+
+@pytest.mark.parametrize("is_holding", [False, True])
+@unconnected()
+async def test_first_write_after_idle_period_uses_new_session_unless_lock_was_lost(
+    client: aio.Client, peer: Peer, clock: LoopClock, is_holding: bool
+):
+    await client.connect()
+    if is_holding:
+        await aio.Lock("l", client).acquire()
+    peer.answers = lambda request: (
+        ok(request, 1) if len(peer.hellos) > 1 else answer(request, Code.SESSION_LOST)
+    )
+    clock.suspended_s = 14  # no timer has fired, as on an event loop that was not running
+    if is_holding:
+        with pytest.raises(SessionLost):
+            await aio.Variable("v", client).set(1)
+    else:
+        await aio.Variable("v", client).set(1)
+    assert len(peer.of(variables.Set)) == 1
