@@ -145,12 +145,14 @@ class AsyncClientBase:
     def state(self) -> ClientState:
         if self._closed:
             return ClientState.LOST
-        return self.core.state if self._is_in_use else ClientState.NEW
+        core = self._core  # look it up once: its event loop may be ending on another thread
+        return ClientState.NEW if core is None or core.is_inherited else core.state
 
     @property
     def session_id(self) -> int | None:
         """The id of the current session, or None if there is no session."""
-        return (self.core.session.id or None) if self._is_in_use else None
+        core = self._core
+        return None if core is None or self._closed or core.is_inherited else core.session.id or None
 
     @property
     def _is_in_use(self) -> bool:

@@ -186,6 +186,17 @@ class RelayedCore:
         """Whether the session may still own a grant or an ephemeral variable of the borrowing loop."""
         return bool(self._on_lost) or self._has_set_ephemeral or self.background.was_used
 
+    @property
+    def is_dormant(self) -> bool:
+        """Whether the borrowing loop is stopped, and would not miss this session if it ran again."""
+        return not (
+            self.loop.is_running()
+            or self._on_lost
+            or self._has_set_ephemeral
+            or asyncio.all_tasks(self.loop)
+            or self.loop.is_running()  # it may have started meanwhile, and finished a task
+        )
+
     def start(self) -> None:
         _post(self.borrowed.loop, self.borrowed.start)
 
@@ -256,7 +267,7 @@ class RelayedCore:
             self._on_state(state)
 
     def detach(self) -> None:
-        """Give up the calls of a borrowing loop that was closed. Call this on the loop thread."""
+        """Give up the calls of a borrowing loop that is closed or dormant. Call this on the loop thread."""
         self.client.remove_listener(self._forward_state)
         for call in tuple(self.open_calls):
             call.abandon()

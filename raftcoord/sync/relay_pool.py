@@ -7,6 +7,8 @@ Invariants:
   1. A session serves one event loop at a time. The next loop gets it only if it holds nothing. Otherwise the
      session is closed, which releases what the previous loop left behind.
   2. Only the loop thread changes the pool.
+  3. A loop that was dropped without `close` looks like a loop that will run again. So the pool keeps only the
+     newest dormant loops, and lets Python collect the others. If one of those runs, it borrows again.
 """
 
 from __future__ import annotations
@@ -15,7 +17,9 @@ import asyncio
 import contextvars
 from collections import deque
 from typing import Final
+from weakref import WeakSet
 
+from raftcoord.client import green
 from raftcoord.client.background import BackgroundTasks
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.protocol.errors import ClientClosed, LimitReached
@@ -24,6 +28,7 @@ from raftcoord.sync.loop_thread import call, loop_thread, submit
 from raftcoord.sync.relay import RelayedCore
 
 LOOPS_MAX: Final = 1000  # open event loops; calls on further loops raise LimitReached
+DORMANT_LOOPS_MAX: Final = 16  # older ones give up their sessions when another loop needs one
 SWEEP_INTERVAL_S: Final = 0.5  # asyncio does not announce that a loop was closed, so the pool polls
 IDLE_S_MAX: Final = 60.0  # an unused session is closed after this time
 
@@ -36,7 +41,7 @@ class RelayPool:
         kind: the synchronous client class, which is in a higher layer.
 
     Attributes:
-        relays: the stand-in core of each borrowing loop. Any thread may look one up.
+        relays: the stand-in core of each borrowing loop. A loop looks up its own with `relay_of`.
         cluster_version: as reported to the latest session that connected; None before that.
     """
 
@@ -45,11 +50,28 @@ class RelayPool:
         self.relays: dict[asyncio.AbstractEventLoop, RelayedCore] = {}
         self.cluster_version: int | None = None
         self._idle: deque[tuple[AsyncClientBase, float]] = deque()  # with the time of return, newest last
+        self._evicted: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
+        self._eviction = green.native_rlock()
         self._closing = BackgroundTasks()
         self._sweep_timer: asyncio.TimerHandle | None = None
 
     def __repr__(self) -> str:
         return f"<RelayPool lent={len(self.relays)} idle={len(self._idle)}>"
+
+    def relay_of(self, loop: asyncio.AbstractEventLoop) -> RelayedCore | None:
+        """Return the running loop's stand-in core, or None if the loop has never borrowed one."""
+        # Without the lock, a loop could start and get its relay just after the pool has found it dormant.
+        with self._eviction:
+            relay = self.relays.get(loop)
+        if relay is None and loop in self._evicted and not self._owner.closed:
+            call(self._lend(loop))
+            return self.relays[loop]
+        return relay
+
+    def oldest_relay(self) -> RelayedCore | None:
+        """Return the stand-in core of the oldest running loop, or else of the oldest open loop."""
+        relays = [relay for relay in self.relays.copy().values() if not relay.loop.is_closed()]
+        return max(relays, key=lambda relay: relay.loop.is_running(), default=None)
 
     async def borrow(self) -> None:
         """Add the running loop to `relays`. This needs no network round trip.
@@ -64,6 +86,7 @@ class RelayPool:
 
     async def _lend(self, loop: asyncio.AbstractEventLoop) -> None:
         self._take_back()
+        self._evict_dormant()
         if self._owner.closed:
             raise ClientClosed("the client is closed")
         if len(self.relays) >= LOOPS_MAX:
@@ -101,12 +124,26 @@ class RelayPool:
     def _take_back(self) -> None:
         """Take back the sessions of closed loops."""
         for loop in [loop for loop in self.relays if loop.is_closed()]:
-            relay = self.relays.pop(loop)
-            relay.detach()
-            if relay.may_hold_something:
-                self._closing.start(relay.client.close())
-            else:
-                self._idle.append((relay.client, asyncio.get_running_loop().time()))
+            self._recycle(self.relays.pop(loop))
+
+    def _evict_dormant(self) -> None:
+        """Take back the session of the oldest dormant loop, unless few loops are stopped (invariant 3)."""
+        stopped = [relay for loop, relay in self.relays.items() if not loop.is_running()]
+        for relay in stopped[:-DORMANT_LOOPS_MAX]:
+            with self._eviction:
+                if not relay.is_dormant:
+                    continue
+                self._evicted.add(relay.loop)
+                del self.relays[relay.loop]
+            self._recycle(relay)
+            return
+
+    def _recycle(self, relay: RelayedCore) -> None:
+        relay.detach()
+        if relay.may_hold_something:
+            self._closing.start(relay.client.close())
+        else:
+            self._idle.append((relay.client, asyncio.get_running_loop().time()))
 
     def _schedule_sweep(self) -> None:
         if self._sweep_timer is None and (self.relays or self._idle):

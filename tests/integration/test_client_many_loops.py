@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import subprocess
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -298,6 +300,48 @@ def test_abruptly_closed_event_loop_cancels_its_queue_wait() -> None:
         server.submit(abandon).result()
     serve(lambda: aio.Queue("jobs").put("job"))
     assert raftcoord.Queue("jobs").get(timeout=5) == "job"
+
+
+def test_shared_client_state_is_visible_outside_its_event_loop() -> None:
+    async def view() -> None:
+        client, session = aio.get_client(), await session_of_loop()
+        seen = await asyncio.to_thread(lambda: (client.state, client.session_id))
+        assert seen == (raftcoord.ClientState.CONNECTED, session)
+
+    serve(view)
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_dropped_event_loops_are_collected_and_kept_loops_keep_working(monkeypatch) -> None:
+    async def state():
+        return aio.get_client().state
+
+    def work() -> None:
+        with asyncio.Runner() as idle, asyncio.Runner() as holder, asyncio.Runner() as waiter:
+            idle.run(session_of_loop())
+            lock = aio.Lock("stock")
+            holder.run(lock.acquire())
+            waiting = waiter.get_loop().create_task(aio.Queue("jobs").get())
+            busy = {runner.run(session_of_loop()) for runner in (holder, waiter)}
+            for _ in range(40):
+                dropped.add(loop := asyncio.new_event_loop())
+                used.add(loop.run_until_complete(session_of_loop()))
+            assert busy.isdisjoint(used)
+            assert idle.run(state()) is raftcoord.ClientState.CONNECTED
+            idle.run(aio.Queue("jobs").put("job"))
+            assert waiter.run(asyncio.wait_for(waiting, 30)) == "job"
+            holder.run(lock.release())
+
+    dropped, used = weakref.WeakSet(), set()
+    monkeypatch.setattr(relay_pool, "DORMANT_LOOPS_MAX", 2)
+    with ThreadPoolExecutor(1) as server:
+        server.submit(work).result()
+    gc.collect()
+    remaining = list(dropped)
+    for loop in remaining:
+        loop.close()
+    assert len(used) <= 3
+    assert len(remaining) <= 10
 
 
 def test_loop_thread_can_borrow_pooled_session(observer: Client) -> None:

@@ -6,6 +6,7 @@ Invariants:
      typical asyncio application. Every other loop borrows a session from a `RelayPool`.
   3. A listener that was added on an open loop hears only about that loop's session. Otherwise a `Service`
      would move its registration to the session of an unrelated request.
+  4. Code outside any loop, such as a health check on another thread, sees the session of the oldest loop.
 """
 
 from __future__ import annotations
@@ -53,9 +54,15 @@ class PooledLoops:
 
     def current_core(self, own: Core | None) -> Core | None:
         loop = _get_running_loop()
-        if loop is None or (own is not None and own.loop is loop):
+        if own is not None and own.loop is loop:
             return own
-        return None if (pool := self._pool) is None else cast("Core | None", pool.relays.get(loop))
+        if (pool := self._pool) is None:
+            return own if loop is None else None
+        if loop is not None:
+            return cast("Core | None", pool.relay_of(loop))
+        if own is not None and own.loop.is_running():
+            return own
+        return cast("Core | None", pool.oldest_relay()) or own
 
     def for_running_loop(self, notify: Callback) -> Callback:
         loop = _get_running_loop()
