@@ -65,7 +65,7 @@ _SECTIONS: Final = {
         "backup": "backup",
         "restore": "backup",
         "recover": "backup",
-        "copy-from-backup": "copy_from_backup",
+        "copy-from": "copy_from",
     },
     "Security commands": {
         "auth": "token",

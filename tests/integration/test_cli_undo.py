@@ -1,4 +1,4 @@
-"""The obvious commands lose no data: `topic publish`, `rm`, and `copy-from-backup` after a wrong `rm`."""
+"""The obvious commands lose no data: `topic publish`, `rm`, and `copy-from` after a wrong `rm`."""
 
 import io
 import json
@@ -35,14 +35,14 @@ def test_cli_rm_keeps_and_reports_objects_in_use(cli, client, monkeypatch):
         assert cli("rm", "team/busy", "--yes").code == 1
 
 
-def test_cli_copy_from_backup_undoes_rm(cli, cluster, client, tmp_path):
+def test_cli_copy_from_undoes_rm(cli, cluster, client, tmp_path):
     file = str(tmp_path / "store.backup")
     Variable("shop/price", client).set(7)
     Queue("shop/jobs", client=client).put_many(range(3))
     offset = Pub("shop/news", client).put("hello")
     Admin(cluster.address, secret=cluster.secret).backup(file)
     cli("rm", "--prefix", "shop/", "--yes")
-    copy = ("copy-from-backup", file, "--prefix", "shop/")
+    copy = ("copy-from", file, "--prefix", "shop/")
     assert cli(*copy, "--dry-run").out.startswith("would copy 1 queue, 3 queue items, 1 variable from")
     assert cli(*copy).out.endswith("left out 1 topic: only variables and queues are copied\n  shop/news\n")
     assert cli(*copy).out.startswith("copied nothing")
@@ -58,6 +58,6 @@ def test_cli_says_when_prefix_is_namespace(cluster, tmp_path, capsys):
     with closing(Client(cluster.address, namespace="billing", set_as_default=False)) as client:
         Variable("x", client).set(1)
     Admin(cluster.address, secret=cluster.secret).backup(file)
-    for command in (["ls"], ["rm", "--prefix"], ["copy-from-backup", file, "--prefix"]):
+    for command in (["ls"], ["rm", "--prefix"], ["copy-from", file, "--prefix"]):
         assert run(["--address", cluster.address, *command, "billing/"]) == int(command != ["ls"])
         assert "--namespace billing" in capsys.readouterr().err

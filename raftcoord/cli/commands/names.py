@@ -116,7 +116,7 @@ def rm(name: str, prefix: str, kind: str | None, force: bool, yes: bool) -> None
     variables, semaphores with a lease, and latches with a waiter. Exits with 1 if nothing matches, or if the
     object NAME was kept.
 
-    To undo a deletion, use `raftcoord copy-from-backup`.
+    To undo a deletion, use `raftcoord copy-from`.
     """
     if bool(name) == bool(prefix):
         raise click.UsageError("pass either a NAME or a non-empty --prefix")

@@ -1,4 +1,4 @@
-"""`raftcoord copy-from-backup`: restores part of a backup into the running cluster, or exports it."""
+"""`raftcoord copy-from`: restores part of a backup into the running cluster, or exports it."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ _NAMES_SHOWN_MAX: Final = 10
 
 
 @click.command(
-    "copy-from-backup",
+    "copy-from",
     short_help="Restore or export part of a backup.",
     epilog="""\b
 Examples:
-  raftcoord copy-from-backup store.backup --prefix billing/ --dry-run
-  raftcoord copy-from-backup store.backup --namespace billing
-  raftcoord copy-from-backup store.backup --jsonl > store.jsonl""",
+  raftcoord copy-from store.backup --prefix billing/ --dry-run
+  raftcoord copy-from store.backup --namespace billing
+  raftcoord copy-from store.backup --jsonl > store.jsonl""",
 )
 @click.argument("file", type=click.Path(exists=True, dir_okay=False))
 @click.argument("name", default="")
@@ -57,7 +57,7 @@ Examples:
 )
 @click.option("--verbose", is_flag=True, help="List every object that is left out, not only the first ten.")
 @address_option
-def copy_from_backup(
+def copy_from(
     file: str,
     name: str,
     prefix: str,
