@@ -115,6 +115,11 @@ def parse_delay_ms(delay: Timeout, *, what: str) -> int:
     return parse_duration_ms(delay, what=what)
 
 
+def parse_unused_ttl_ms(unused_ttl: Timeout) -> int | None:
+    """Convert the option `unused_ttl` to milliseconds: 0 removes an object's TTL, and None keeps it."""
+    return None if unused_ttl is None else parse_delay_ms(unused_ttl, what="unused_ttl")
+
+
 @functools.lru_cache(maxsize=64)  # most callers pass the same few constants on every call
 def _parse_text(text: str) -> float:
     match = _DURATION_PATTERN.fullmatch(text)

@@ -272,9 +272,13 @@ class ObjectKind(ABC, Generic[_Object]):
 
     def load(self, stored: Iterable[list[Any]]) -> None:
         """Load objects from a snapshot and account for their size. Sessions have already been loaded."""
-        for item in self.context.load(self.decode, stored):
+        for item in self.context.load(self.decode_stored, stored):
             if self.has_objects and (charged_bytes := self.charged_bytes(item)):
                 self.context.charges[item.name] += charged_bytes
+
+    def decode_stored(self, fields: list[Any]) -> SnapshotObject:
+        """Call `decode`. A base class of several kinds overrides this to handle the fields that it adds."""
+        return self.decode(fields)
 
     @abstractmethod
     def decode(self, fields: list[Any]) -> SnapshotObject:

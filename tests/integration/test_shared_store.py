@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 
 import raftcoord
@@ -48,6 +50,23 @@ def test_producer_without_consumer_fills_only_its_own_prefix(shared, admin):
     rows = [(row.prefix, row.quota_bytes, row.state) for row in admin.quotas()]
     assert rows == [("crawler/", 1_000_000, "overfull"), ("billing/", None, "ok")]
     assert [admin.remove_quota("crawler/") for _ in range(2)] == [True, False]
+
+
+def test_objects_per_request_take_no_space_once_idle(shared, admin):
+    with raftcoord.Client(shared.address, token=admin.add_token("shop", write=["shop/"])) as client:
+        raftcoord.Event("shop/open", unused_ttl="1h").set()
+        for name in (f"shop/{number}" for number in range(20)):
+            raftcoord.Pub(name, retention_age="100ms", unused_ttl="300ms").put("done")
+            raftcoord.Event(name, unused_ttl="300ms").set()
+            raftcoord.Latch(name, 1, unused_ttl="300ms").count_down()
+            with raftcoord.Semaphore(name, 2, unused_ttl="300ms"), raftcoord.Lock(name):
+                pass
+        deadline = time.monotonic() + 30
+        while (left := [info.name for info in client.names("shop/")]) != ["shop/open"]:
+            assert time.monotonic() < deadline, left
+            time.sleep(0.1)
+        raftcoord.Event("shop/open").clear()
+    assert "shop/" not in [row.prefix for row in admin.quotas()]
 
 
 @pytest.mark.parametrize(

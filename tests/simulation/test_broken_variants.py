@@ -133,6 +133,7 @@ SOON = {  # by profile: the first seed that catches each variant
         "full_prefix_blocks_other_prefixes": 1,
         "prefix_quotas_forgotten_in_snapshots": 1,
     },
+    "unused_objects": {"held_semaphore_expires": 1, "topic_expires_under_subscriber": 1},
     "crowded_endings": {"older_cleanups_use_up_batch_budget": 2},
     "silent_leaders": {"silent_replica_not_detected": 1},
     "odd_strangers": {"identity_revealed_before_authentication": 3},

@@ -74,6 +74,7 @@ def test_simulated_clients_send_every_operation(monkeypatch: pytest.MonkeyPatch)
         PROFILES["changes_together"](1),
         PROFILES["reserve_writes"](1),
         PROFILES["dead_letters"](1),
+        PROFILES["unused_objects"](1),
     ):
         assert simulate(scenario).violation is None
     assert sent | NOT_HERE == Machine(KINDS).requests

@@ -219,7 +219,7 @@ class Backlog:
         if not is_alone and code != Code.STALE:
             return False
         if code in (Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION) and (
-            isinstance(operation, PublishPartial) and self._client._is_unsupported(PublishPartial)
+            type(operation) is PublishPartial and self._client._is_unsupported(PublishPartial)
         ):
             return False  # connecting has revealed the cluster version
         if code != Code.FULL:

@@ -293,7 +293,7 @@ class Transaction:
     def set_event(self, occasion: Event) -> None:
         """Set an event."""
         check_handle_type(occasion, "set_event")
-        self._add_change(event.Set(occasion._key), occasion)
+        self._add_change(occasion._set_operation(), occasion)
 
     def clear_event(self, occasion: Event) -> None:
         """Clear an event."""
@@ -453,7 +453,8 @@ def _coalesce(changes: Iterable[_Part]) -> list[_Part]:
         change: Any = part.operation
         if change.since > Commit.since:
             raise UnsupportedVersion(
-                f"{part.handle._what}: ttl and unused_ttl require cluster version 3; run `raftcoord upgrade`"
+                f"{part.handle._what}: ttl and unused_ttl require cluster version {change.since}; "
+                "run `raftcoord upgrade`"
             )
         if isinstance(change, queue_operations.Put) and change.options is not None:
             # If the put set `maxsize` below the queue's length, the cluster would silently drop the item.

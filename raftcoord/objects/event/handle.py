@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import Any, ClassVar
 
+from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Handle
-from raftcoord.client.timeouts import Timeout, parse_timeout
-from raftcoord.objects.event.operations import Clear, IsSet, Set, Wait
+from raftcoord.client.timeouts import Timeout, parse_timeout, parse_unused_ttl_ms
+from raftcoord.objects.event.operations import Clear, IsSet, Set, SetTimed, Wait
 from raftcoord.protocol.errors import CallTimeout
 from raftcoord.protocol.public import public
+from raftcoord.protocol.values import Name
 
 
 @public("raftcoord.aio")
@@ -21,9 +23,23 @@ class Event(Handle):
     Args:
         name: a str, int, bytes or a tuple of these; None generates a random name.
         client: the client to use; defaults to the current client.
+        unused_ttl: clear the event, which frees its space, this long after the last `set`. 0 removes the
+            stored TTL, and None keeps it.
     """
 
     KIND: ClassVar[str] = "event"
+
+    def __init__(
+        self, name: Name | None = None, client: AsyncClientBase | None = None, *, unused_ttl: Timeout = None
+    ) -> None:
+        self._unused_ttl, self._unused_ttl_ms = unused_ttl, parse_unused_ttl_ms(unused_ttl)
+        super().__init__(name, client)
+
+    def _options(self) -> dict[str, Any]:
+        return {**super()._options(), "unused_ttl": self._unused_ttl}
+
+    def _set_operation(self) -> Set:
+        return Set(self._key) if self._unused_ttl_ms is None else SetTimed(self._key, self._unused_ttl_ms)
 
     async def wait(self, timeout: Timeout = None) -> bool:
         """Block until the event is set. Return True, or False on timeout.
@@ -49,7 +65,7 @@ class Event(Handle):
             CallTimeout: the call timed out and had no effect.
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
         """
-        return await self._call(Set(self._key), timeout)
+        return await self._call(self._set_operation(), timeout)
 
     async def clear(self, timeout: Timeout = None) -> bool:
         """Clear the event. Return whether it was previously set. Raises the same errors as `set`."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from raftcoord.protocol.operation import (
+    Duration,
     Name,
     Needs,
     ReadOperation,
@@ -21,6 +22,13 @@ class Set(WriteOperation[bool], tag=64):
     needs: ClassVar[Needs] = Needs.WRITE
     stores: ClassVar[Stores] = Stores.LITTLE
     name: Name
+
+
+class SetTimed(Set, tag=68):
+    """Like `event_set`, and also set the idle time after which the event is deleted; 0 for never."""
+
+    since: ClassVar[int] = 6
+    unused_ttl_ms: Duration
 
 
 class Clear(WriteOperation[bool], tag=65):

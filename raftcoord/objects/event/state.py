@@ -13,11 +13,12 @@ from typing import Any
 from msgspec import Struct, field
 
 from raftcoord.machine.context import Context
-from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, ObjectView
+from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectView
 from raftcoord.machine.outcome import DONE, OK, Result
 from raftcoord.machine.session import Session
+from raftcoord.machine.unused_ttl import IdleTimer, KindWithUnusedTtl
 from raftcoord.machine.wait_queue import Waiters, encode_waiters
-from raftcoord.objects.event.operations import Clear, IsSet, Set, Wait
+from raftcoord.objects.event.operations import Clear, IsSet, Set, SetTimed, Wait
 from raftcoord.protocol.errors import Code
 
 _UNSET: Result = (int(Code.UNSET), None)
@@ -31,13 +32,14 @@ class Event(Struct, eq=False):
     is_set: bool = False
     waiters: Waiters = field(default_factory=OrderedDict)
     size_bytes: int = 0
+    idle_timer: IdleTimer | None = None
 
     def fields(self) -> list[Any]:
         """Return the snapshot fields."""
-        return [self.name, self.is_set, encode_waiters(self.waiters)]
+        return [self.name, self.is_set, encode_waiters(self.waiters), *(self.idle_timer or ())]
 
 
-class Events(ObjectKind[Event]):
+class Events(KindWithUnusedTtl[Event]):
     """The table of events, and their operation handlers."""
 
     tag = "events"
@@ -46,6 +48,7 @@ class Events(ObjectKind[Event]):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.on(Set, self._set)
+        self.on(SetTimed, self._set)
         self.on(Clear, self._clear)
         self.on(Wait, self._wait)
         self.on_read(Wait, self._query_wait)
@@ -60,14 +63,14 @@ class Events(ObjectKind[Event]):
         if was_clear:
             self.context.charges[event.name] += self.charged_bytes(event)
         self.end_waits(event.waiters, DONE)
+        self.mark_used(event, operation)
         return OK, was_clear
 
     def _clear(self, session: Session, sequence: int, operation: Clear) -> Result:
         event = self.table.get(operation.name)
         if event is None or not event.is_set:
             return OK, False
-        self.context.touch(event)
-        self.drop(operation.name)
+        self.delete(operation.name)
         return OK, True
 
     def _wait(self, session: Session, sequence: int, operation: Wait) -> Result:

@@ -21,13 +21,17 @@ class Event(SyncHandle):
     Args:
         name: a str, int, bytes or a tuple of these; None generates a random name.
         client: the client to use; defaults to the current client.
+        unused_ttl: clear the event, which frees its space, this long after the last `set`. 0 removes the
+            stored TTL, and None keeps it.
     """
 
     _aio: handle.Event
 
-    def __init__(self, name: Name | None = None, client: SyncClientBase | None = None) -> None:
+    def __init__(
+        self, name: Name | None = None, client: SyncClientBase | None = None, *, unused_ttl: Timeout = None
+    ) -> None:
         client = given_or_current(client, name=name)
-        aio = handle.Event(name, client.aio)
+        aio = handle.Event(name, client.aio, unused_ttl=unused_ttl)
         SyncHandle.__init__(self, client, aio)
 
     def wait(self, timeout: Timeout = None) -> bool:

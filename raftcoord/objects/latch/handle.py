@@ -7,8 +7,8 @@ from typing import Any, ClassVar, overload
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Errors, Handle, checked_count, count_and_name, reject_misplaced_client
 from raftcoord.client.name_first import accepts_name_first
-from raftcoord.client.timeouts import Timeout, parse_timeout
-from raftcoord.objects.latch.operations import COUNT_MAX, CountDown, Delete, Left, Wait
+from raftcoord.client.timeouts import Timeout, parse_timeout, parse_unused_ttl_ms
+from raftcoord.objects.latch.operations import COUNT_MAX, CountDown, CountDownTimed, Delete, Left, Wait
 from raftcoord.protocol.errors import CallTimeout, Code, Conflict, Rejected
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
@@ -44,6 +44,8 @@ class Latch(Handle):
         count: the initial count. All handles for the latch must use the same count.
         name: a str, int, bytes or a tuple of these; None generates a random name.
         client: the client to use; defaults to the current client.
+        unused_ttl: delete the latch, which resets its count, after this long without a `count_down` or a
+            blocked `wait`. 0 removes the stored TTL, and None keeps it.
     """
 
     KIND: ClassVar[str] = "latch"
@@ -58,23 +60,40 @@ class Latch(Handle):
 
     @overload
     def __init__(
-        self, count: int | str, name: Name | None = None, client: AsyncClientBase | None = None
+        self,
+        count: int | str,
+        name: Name | None = None,
+        client: AsyncClientBase | None = None,
+        *,
+        unused_ttl: Timeout = None,
     ) -> None: ...
     @overload
     def __init__(
-        self, name: str | bytes | tuple[Any, ...], /, *, count: int, client: AsyncClientBase | None = None
+        self,
+        name: str | bytes | tuple[Any, ...],
+        /,
+        *,
+        count: int,
+        client: AsyncClientBase | None = None,
+        unused_ttl: Timeout = None,
     ) -> None: ...
     @accepts_name_first
     def __init__(
-        self, count: int | str, name: Name | None = None, client: AsyncClientBase | None = None
+        self,
+        count: int | str,
+        name: Name | None = None,
+        client: AsyncClientBase | None = None,
+        *,
+        unused_ttl: Timeout = None,
     ) -> None:
         reject_misplaced_client(count=count, name=name)
         number, name = count_and_name(count, name)
         self._begins_at = checked_count(number, COUNT_MAX, "count", "Latch")
+        self._unused_ttl, self._unused_ttl_ms = unused_ttl, parse_unused_ttl_ms(unused_ttl)
         super().__init__(name, client)
 
     def _options(self) -> dict[str, Any]:
-        return {**super()._options(), "count": self._begins_at}
+        return {**super()._options(), "count": self._begins_at, "unused_ttl": self._unused_ttl}
 
     async def count_down(self, n: int = 1, timeout: Timeout = None) -> int:
         """Decrease the count by `n`, stopping at zero, and return the new count.
@@ -88,6 +107,10 @@ class Latch(Handle):
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
         """
         n = checked_count(n, COUNT_MAX, "n")
+        if self._unused_ttl_ms is not None:
+            return await self._call(
+                CountDownTimed(self._key, self._begins_at, n, self._unused_ttl_ms), timeout
+            )
         return await self._call(CountDown(self._key, self._begins_at, n), timeout)
 
     async def wait(self, timeout: Timeout = None) -> bool:
@@ -115,6 +138,6 @@ class Latch(Handle):
     async def delete(self, timeout: Timeout = None) -> bool:
         """Delete the latch so that its name can be reused. Return whether it existed.
 
-        Blocked `wait` calls raise `LatchDeleted`. A latch stays in the store until you delete it.
+        Blocked `wait` calls raise `LatchDeleted`. Without `unused_ttl`, a latch stays until you delete it.
         """
         return await self._call(Delete(self._key), timeout)

@@ -10,6 +10,7 @@ from typing import Annotated, ClassVar, Final, TypeAlias
 from msgspec import Meta
 
 from raftcoord.protocol.operation import (
+    Duration,
     Name,
     Needs,
     ReadOperation,
@@ -32,6 +33,13 @@ class CountDown(WriteOperation[int], tag=144):
     name: Name
     begins_at: Count
     by: Count
+
+
+class CountDownTimed(CountDown, tag=148):
+    """Like `latch_count_down`, and also set the idle time after which the latch is deleted; 0 for never."""
+
+    since: ClassVar[int] = 6
+    unused_ttl_ms: Duration
 
 
 class Wait(ReadOrWaitOperation[None], tag=145):

@@ -14,11 +14,12 @@ from typing import Any
 from msgspec import Struct, field
 
 from raftcoord.machine.context import Context
-from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, ObjectView
+from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectView
 from raftcoord.machine.outcome import DONE, OK, Result
 from raftcoord.machine.session import Session
+from raftcoord.machine.unused_ttl import IdleTimer, KindWithUnusedTtl
 from raftcoord.machine.wait_queue import Waiters, encode_waiters
-from raftcoord.objects.latch.operations import CountDown, Delete, Left, Wait
+from raftcoord.objects.latch.operations import CountDown, CountDownTimed, Delete, Left, Wait
 from raftcoord.protocol.errors import Code
 
 _UNSET: Result = (int(Code.UNSET), None)
@@ -33,13 +34,20 @@ class Latch(Struct, eq=False):
     mark: int
     waiters: Waiters = field(default_factory=OrderedDict)
     size_bytes: int = 0
+    idle_timer: IdleTimer | None = None
 
     def fields(self) -> list[Any]:
         """Return the snapshot fields."""
-        return [self.name, self.initial_count, self.remaining, encode_waiters(self.waiters)]
+        return [
+            self.name,
+            self.initial_count,
+            self.remaining,
+            encode_waiters(self.waiters),
+            *(self.idle_timer or ()),
+        ]
 
 
-class Latches(ObjectKind[Latch]):
+class Latches(KindWithUnusedTtl[Latch]):
     """The table of latches, and their operation handlers."""
 
     tag = "latches"
@@ -47,6 +55,7 @@ class Latches(ObjectKind[Latch]):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.on(CountDown, self._count_down)
+        self.on(CountDownTimed, self._count_down)
         self.on(Wait, self._wait)
         self.on(Delete, self._delete)
         self.on_read(Wait, self._query_wait)
@@ -73,6 +82,7 @@ class Latches(ObjectKind[Latch]):
         latch.remaining = max(latch.remaining - operation.by, 0)
         if not latch.remaining:
             self.end_waits(latch.waiters, DONE)
+        self.mark_used(latch, operation)
         return OK, latch.remaining
 
     def _wait(self, session: Session, sequence: int, operation: Wait) -> Result:
@@ -83,8 +93,7 @@ class Latches(ObjectKind[Latch]):
         latch = self.table.get(operation.name)
         if latch is None:
             return OK, False
-        self.context.touch(latch)
-        self.drop(operation.name)
+        self.delete(operation.name)
         self.end_waits(latch.waiters, (int(Code.CLOSED), None))
         return OK, True
 
@@ -109,6 +118,8 @@ class Latches(ObjectKind[Latch]):
         latch = self.table.get(name)
         if latch is not None and latch.remaining == latch.initial_count and not latch.waiters:
             self.drop(name)
+        elif latch is not None:
+            self.update_timer(latch)
 
     def decode(self, fields: list[Any]) -> Latch:
         name, begins_at, left, waiters = fields

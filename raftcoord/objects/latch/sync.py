@@ -24,26 +24,44 @@ class Latch(SyncHandle):
         count: the initial count. All handles for the latch must use the same count.
         name: a str, int, bytes or a tuple of these; None generates a random name.
         client: the client to use; defaults to the current client.
+        unused_ttl: delete the latch, which resets its count, after this long without a `count_down` or a
+            blocked `wait`. 0 removes the stored TTL, and None keeps it.
     """
 
     _aio: handle.Latch
 
     @overload
     def __init__(
-        self, count: int | str, name: Name | None = None, client: SyncClientBase | None = None
+        self,
+        count: int | str,
+        name: Name | None = None,
+        client: SyncClientBase | None = None,
+        *,
+        unused_ttl: Timeout = None,
     ) -> None: ...
 
     @overload
     def __init__(
-        self, name: str | bytes | tuple[Any, ...], /, *, count: int, client: SyncClientBase | None = None
+        self,
+        name: str | bytes | tuple[Any, ...],
+        /,
+        *,
+        count: int,
+        client: SyncClientBase | None = None,
+        unused_ttl: Timeout = None,
     ) -> None: ...
 
     @accepts_name_first
     def __init__(
-        self, count: int | str, name: Name | None = None, client: SyncClientBase | None = None
+        self,
+        count: int | str,
+        name: Name | None = None,
+        client: SyncClientBase | None = None,
+        *,
+        unused_ttl: Timeout = None,
     ) -> None:
         client = given_or_current(client, count=count, name=name)
-        aio = handle.Latch(count, name, client.aio)
+        aio = handle.Latch(count, name, client.aio, unused_ttl=unused_ttl)
         SyncHandle.__init__(self, client, aio)
 
     def count_down(self, n: int = 1, timeout: Timeout = None) -> int:
@@ -78,6 +96,6 @@ class Latch(SyncHandle):
     def delete(self, timeout: Timeout = None) -> bool:
         """Delete the latch so that its name can be reused. Return whether it existed.
 
-        Blocked `wait` calls raise `LatchDeleted`. A latch stays in the store until you delete it.
+        Blocked `wait` calls raise `LatchDeleted`. Without `unused_ttl`, a latch stays until you delete it.
         """
         return self._client.run(self._aio.delete(timeout))

@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 from msgspec.structs import replace
 
 from raftcoord.client.client import AsyncClientBase
-from raftcoord.client.timeouts import Timeout, parse_delay_ms, parse_duration_ms
+from raftcoord.client.timeouts import Timeout, parse_delay_ms, parse_duration_ms, parse_unused_ttl_ms
 from raftcoord.objects.queue.operations import (
     DELIVERIES_MAX,
     HEADERS_BYTES_MAX,
@@ -163,7 +163,7 @@ def parse_options(
         None if retry_delay is None else parse_delay_ms(retry_delay, what="retry_delay"),
         check_count(deliveries_max, DELIVERIES_MAX, "deliveries_max"),
         None if dead_letter is None else pack_name(dead_letter),
-        None if unused_ttl is None else parse_delay_ms(unused_ttl, what="unused_ttl"),
+        parse_unused_ttl_ms(unused_ttl),
     )
 
 

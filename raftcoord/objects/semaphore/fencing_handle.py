@@ -15,12 +15,12 @@ from typing import Any, Final, get_args
 from msgspec.structs import replace
 
 from raftcoord.client.fencing import Fence, FencedLockLost, Send
-from raftcoord.objects.store.operations import PARTS_MAX, Change, Commit, CommitInOrder, Holds
+from raftcoord.objects.store.operations import PARTS_MAX, Change, Commit, CommitInOrder, Holds, commit_type
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation, without_waiting
 from raftcoord.protocol.versions import INITIAL_VERSION
 
-_CHANGES: Final = frozenset(get_args(Change))
+_CHANGES: Final = get_args(Change)  # their newer variants are subclasses, and fit into newer commits
 
 
 async def send_if_held(fence: Fence, send: Send, operation: Operation[Any]) -> tuple[int, Any]:
@@ -28,9 +28,9 @@ async def send_if_held(fence: Fence, send: Send, operation: Operation[Any]) -> t
     version = fence.core.cluster_version or INITIAL_VERSION
     if isinstance(operation, Commit) and len(operation.conditions) < PARTS_MAX:
         return await _commit_if_held(fence, send, operation)
-    if type(operation) in _CHANGES and version >= max(CommitInOrder.since, operation.since):
+    if isinstance(operation, _CHANGES) and version >= max(CommitInOrder.since, operation.since):
         change: Any = without_waiting(operation)
-        code, payload = await _commit_if_held(fence, send, CommitInOrder([], [change]))
+        code, payload = await _commit_if_held(fence, send, commit_type([change], CommitInOrder)([], [change]))
         if not code:
             return code, payload[0]
         if type(payload) is not list:

@@ -15,9 +15,9 @@ from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import AcquirableHandle, acquires
 from raftcoord.client.name_first import accepts_name_first
 from raftcoord.client.releases import releases
-from raftcoord.client.timeouts import Timeout
+from raftcoord.client.timeouts import Timeout, parse_unused_ttl_ms
 from raftcoord.objects.semaphore.fencing_handle import send_if_held
-from raftcoord.objects.semaphore.operations import Acquire, Close, Release, Status
+from raftcoord.objects.semaphore.operations import Acquire, AcquireTimed, Close, Release, Status
 from raftcoord.protocol.errors import Code, Conflict, LockLost, NotHolder, OutcomeUnknown, Rejected
 from raftcoord.protocol.operation import HOLDERS_MAX
 from raftcoord.protocol.public import public
@@ -68,6 +68,8 @@ class Semaphore(AcquirableHandle):
         on_lost: called with no arguments if held leases are lost; it must not block.
         fenced: apply the holder's raftcoord writes only while it is the holder; otherwise they raise
             `LockLost`.
+        unused_ttl: delete the semaphore after this long without a lease. 0 removes the stored TTL, and None
+            keeps it.
     """
 
     KIND: ClassVar[str] = "semaphore"
@@ -90,6 +92,7 @@ class Semaphore(AcquirableHandle):
         *,
         on_lost: Callable[[], object] | None = None,
         fenced: bool = False,
+        unused_ttl: Timeout = None,
     ) -> None: ...
     @overload
     def __init__(
@@ -101,6 +104,7 @@ class Semaphore(AcquirableHandle):
         client: AsyncClientBase | None = None,
         on_lost: Callable[[], object] | None = None,
         fenced: bool = False,
+        unused_ttl: Timeout = None,
     ) -> None: ...
     @accepts_name_first
     def __init__(
@@ -111,10 +115,12 @@ class Semaphore(AcquirableHandle):
         *,
         on_lost: Callable[[], object] | None = None,
         fenced: bool = False,
+        unused_ttl: Timeout = None,
     ) -> None:
         reject_misplaced_client(max_leases=max_leases, name=name)
         number, name = count_and_name(max_leases, name)
         self._max_leases = check_max_leases(number)
+        self._unused_ttl, self._unused_ttl_ms = unused_ttl, parse_unused_ttl_ms(unused_ttl)
         super().__init__(name, client, on_lost=on_lost, fenced=fenced)
         self._is_closed = False
         self._closes_in_flight = 0
@@ -123,7 +129,12 @@ class Semaphore(AcquirableHandle):
         return send_if_held
 
     def _options(self) -> dict[str, Any]:
-        return {**super()._options(), "max_leases": self._max_leases}
+        return {**super()._options(), "max_leases": self._max_leases, "unused_ttl": self._unused_ttl}
+
+    def _acquire_operation(self) -> Acquire:
+        if self._unused_ttl_ms is None:
+            return Acquire(self._key, self._max_leases, self.is_named)
+        return AcquireTimed(self._key, self._max_leases, self.is_named, self._unused_ttl_ms)
 
     @property
     def max_leases(self) -> int:
@@ -145,9 +156,7 @@ class Semaphore(AcquirableHandle):
         if self._is_closing_or_closed:
             raise SemaphoreClosed(f"{self._what} is closed")
         try:
-            fence = await self._request_grant(
-                Acquire(self._key, self._max_leases, self.is_named), True, timeout
-            )
+            fence = await self._request_grant(self._acquire_operation(), True, timeout)
         except SemaphoreClosed:
             self._is_closed = True
             raise

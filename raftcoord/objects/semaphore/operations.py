@@ -9,6 +9,7 @@ from msgspec import Meta
 from raftcoord.protocol.operation import (
     HOLDERS_MAX,
     Counter,
+    Duration,
     Name,
     Needs,
     ReadOperation,
@@ -35,6 +36,13 @@ class Acquire(WaitOperation[int], tag=80):
 
     def undo(self, sequence: int, result: int) -> Release:
         return Release(self.name, result)
+
+
+class AcquireTimed(Acquire, tag=84):
+    """Like `semaphore_acquire`, but the grant also sets the idle time until deletion; 0 for never."""
+
+    since: ClassVar[int] = 6
+    unused_ttl_ms: Duration = 0
 
 
 class Release(WriteOperation[None], tag=81):

@@ -18,12 +18,13 @@ from typing import Any, Final
 from msgspec import Struct, field
 
 from raftcoord.machine.context import TOO_MANY_HOLDS, Context
-from raftcoord.machine.object_kind import HOLDERS_SHOWN_MAX, TOO_MANY_OBJECTS, ObjectKind, ObjectView
+from raftcoord.machine.object_kind import HOLDERS_SHOWN_MAX, TOO_MANY_OBJECTS, ObjectView
 from raftcoord.machine.outcome import DONE, HELD, NOT_HOLDER, OK, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import SLOT_BYTES
+from raftcoord.machine.unused_ttl import IdleTimer, KindWithUnusedTtl
 from raftcoord.machine.wait_queue import Waiters, encode_waiters
-from raftcoord.objects.semaphore.operations import Acquire, Close, Release, Status
+from raftcoord.objects.semaphore.operations import Acquire, AcquireTimed, Close, Release, Status
 from raftcoord.protocol.errors import Code
 
 _LEASE_BYTES: Final = 2 * SLOT_BYTES  # a fencing token and a session id
@@ -39,6 +40,7 @@ class Semaphore(Struct, eq=False):
     leases: dict[int, int] = {}  # fencing token -> session id, in grant order
     waiters: Waiters = field(default_factory=OrderedDict)
     size_bytes: int = 0
+    idle_timer: IdleTimer | None = None
 
     def fields(self) -> list[Any]:
         """Return the snapshot fields."""
@@ -49,10 +51,11 @@ class Semaphore(Struct, eq=False):
             list(self.leases),
             list(self.leases.values()),
             encode_waiters(self.waiters),
+            *(self.idle_timer or ()),
         ]
 
 
-class Semaphores(ObjectKind[Semaphore]):
+class Semaphores(KindWithUnusedTtl[Semaphore]):
     """The table of semaphores, and their operation handlers."""
 
     tag = "semaphores"
@@ -61,6 +64,7 @@ class Semaphores(ObjectKind[Semaphore]):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.on(Acquire, self._acquire)
+        self.on(AcquireTimed, self._acquire)
         self.on(Release, self._release)
         self.on(Close, self._close)
         self.on_read(Status, self._status)
@@ -83,7 +87,9 @@ class Semaphores(ObjectKind[Semaphore]):
             self.context.touch(semaphore)
             return self.register_wait(semaphore.waiters, name, session, sequence, operation)
         self.context.touch(semaphore)
-        return OK, self._grant(semaphore, session)
+        fence = self._grant(semaphore, session)
+        self.mark_used(semaphore, operation)
+        return OK, fence
 
     def _grant(self, semaphore: Semaphore, session: Session) -> int:
         fence = self.context.add_hold(session, self, semaphore.name)
@@ -115,8 +121,7 @@ class Semaphores(ObjectKind[Semaphore]):
         semaphore = self.table.get(operation.name)
         if semaphore is None:
             return OK, False
-        self.context.touch(semaphore)
-        self.drop(operation.name)
+        self.delete(operation.name)
         for fence, holder in semaphore.leases.items():
             self.context.remove_hold(holder, fence)
         self.end_waits(semaphore.waiters, (int(Code.CLOSED), None))
@@ -136,8 +141,14 @@ class Semaphores(ObjectKind[Semaphore]):
             waiter = next(iter(semaphore.waiters.values()))
             fence = self._grant(semaphore, self.context.sessions[waiter.session])
             self.context.complete_wait(semaphore.waiters, waiter, OK, fence)
+            self.mark_used(semaphore, waiter.operation)
         if not (semaphore.is_persistent or semaphore.leases or semaphore.waiters):
             self.drop(name)
+        else:
+            self.update_timer(semaphore)
+
+    def is_in_use(self, item: Semaphore) -> bool:
+        return bool(item.leases or item.waiters)
 
     def release(self, sessions: Sequence[Session], holds: Sequence[tuple[int, bytes]]) -> Iterable[bytes]:
         for fence, name in holds:

@@ -33,6 +33,8 @@ class Semaphore(SyncAcquirableHandle):
         on_lost: called with no arguments if held leases are lost; it has its own thread.
         fenced: apply the holder's raftcoord writes only while it is the holder; otherwise they raise
             `LockLost`.
+        unused_ttl: delete the semaphore after this long without a lease. 0 removes the stored TTL, and None
+            keeps it.
     """
 
     _aio: handle.Semaphore
@@ -46,6 +48,7 @@ class Semaphore(SyncAcquirableHandle):
         *,
         on_lost: Callable[[], object] | None = None,
         fenced: bool = False,
+        unused_ttl: Timeout = None,
     ) -> None: ...
 
     @overload
@@ -58,6 +61,7 @@ class Semaphore(SyncAcquirableHandle):
         client: SyncClientBase | None = None,
         on_lost: Callable[[], object] | None = None,
         fenced: bool = False,
+        unused_ttl: Timeout = None,
     ) -> None: ...
 
     @accepts_name_first
@@ -69,10 +73,16 @@ class Semaphore(SyncAcquirableHandle):
         *,
         on_lost: Callable[[], object] | None = None,
         fenced: bool = False,
+        unused_ttl: Timeout = None,
     ) -> None:
         client = given_or_current(client, max_leases=max_leases, name=name)
         aio = handle.Semaphore(
-            max_leases, name, client.aio, on_lost=on_callback_thread(on_lost), fenced=fenced
+            max_leases,
+            name,
+            client.aio,
+            on_lost=on_callback_thread(on_lost),
+            fenced=fenced,
+            unused_ttl=unused_ttl,
         )
         SyncHandle.__init__(self, client, aio)
 

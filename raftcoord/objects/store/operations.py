@@ -213,11 +213,14 @@ class CommitWithAppend(CommitInOrder, tag=183):
 
 
 class CommitWithPartial(Commit, tag=187):
-    """Like `store_commit_with_append`, but a publish may also omit some of the retention limits."""
+    """Like `store_commit_with_append`, but a change may also omit retention limits or set an idle time."""
 
     since: ClassVar[int] = 6
     repeated: ClassVar[tuple[type[Any], ...]] = CommitInOrder.repeated
-    changes: Annotated[list[Change | topic.Append | topic.PublishPartial], Meta(max_length=PARTS_MAX)]
+    changes: Annotated[
+        list[Change | topic.Append | topic.PublishPartial | topic.PublishTimed | event.SetTimed],
+        Meta(max_length=PARTS_MAX),
+    ]
 
 
 def commit_type(changes: Sequence[Change], oldest: type[Commit]) -> type[Commit]:

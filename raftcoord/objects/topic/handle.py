@@ -23,7 +23,7 @@ from raftcoord.client.follower_reads import PendingRead
 from raftcoord.client.handle import Errors, TimeoutMessages, checked_count, reject_misplaced_client
 from raftcoord.client.logs import get_logger
 from raftcoord.client.session.pending_grants import undo_unless_accepted
-from raftcoord.client.timeouts import Timeout, parse_duration_ms
+from raftcoord.client.timeouts import Timeout, parse_duration_ms, parse_unused_ttl_ms
 from raftcoord.client.typed_handle import TypedHandle
 from raftcoord.client.typed_values import T
 from raftcoord.client.watches import unpack_at
@@ -33,6 +33,7 @@ from raftcoord.objects.topic.operations import (
     Delete,
     Publish,
     PublishPartial,
+    PublishTimed,
     Read,
     Status,
     for_version,
@@ -55,7 +56,8 @@ SKIPPED: Final[Any] = object()  # in place of an invalid message
 class TopicDeleted(Rejected):
     """The topic was deleted.
 
-    Cause: Another client called `delete`, or `from_offset` belongs to a deleted topic.
+    Cause: Another client called `delete`, the topic's `unused_ttl` ran out, or `from_offset` belongs to a
+    deleted topic.
 
     Cure: Create a new subscription, which reads the new topic with that name.
     """
@@ -93,6 +95,9 @@ class Pub(TypedHandle[T]):
         retention_bytes: the maximum serialized size of all retained messages; 64 MiB for a new topic.
         retention_age: the maximum age of a retained message; unlimited for a new topic. None removes the
             topic's age limit.
+        unused_ttl: delete the topic and its messages after this long without a publish or a blocked
+            subscriber. Subscribers with `read_from_followers` do not count. 0 removes the stored TTL, and
+            None keeps it.
         type: the message type, such as `str` or a dataclass. See `Variable`.
     """
 
@@ -107,6 +112,7 @@ class Pub(TypedHandle[T]):
         retention_count: int | None = None,
         retention_bytes: int | None = None,
         retention_age: Timeout = NOT_GIVEN,
+        unused_ttl: Timeout = None,
         type: type[T] | UnionType | None = None,
     ) -> None:
         self._retention = check_retention(retention_count, retention_bytes, retention_age)
@@ -115,14 +121,17 @@ class Pub(TypedHandle[T]):
             "retention_bytes": retention_bytes,
             "retention_age": retention_age,
         }
+        self._unused_ttl, self._unused_ttl_ms = unused_ttl, parse_unused_ttl_ms(unused_ttl)
         super().__init__(name, client, type=type)
 
     def _options(self) -> dict[str, Any]:
-        return {**super()._options(), **self._retention_options}
+        return {**super()._options(), **self._retention_options, "unused_ttl": self._unused_ttl}
 
     def _operation(self, blobs: list[bytes]) -> Publish:
         """Return the operation that publishes these serialized messages at the newest cluster version."""
         count, size_bytes, age_ms = self._retention
+        if self._unused_ttl_ms is not None:
+            return PublishTimed(self._key, count, size_bytes, age_ms, blobs, self._unused_ttl_ms)
         if count is None or size_bytes is None or age_ms is None:
             return PublishPartial(self._key, count, size_bytes, age_ms, blobs)
         return Publish(self._key, count, size_bytes, age_ms, blobs)

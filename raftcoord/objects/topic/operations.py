@@ -70,13 +70,20 @@ class PublishPartial(Publish, tag=133):
         return older(self.name, count, size_bytes, self.age_ms_max or 0, self.values)
 
 
+class PublishTimed(PublishPartial, tag=134):
+    """Publish with optional limits, and set the idle time after which the topic is deleted; 0 for never."""
+
+    since: ClassVar[int] = 6
+    unused_ttl_ms: Duration
+
+
 def for_version(change: _Change, version: int | None) -> _Change | Publish:
     """Replace a `PublishPartial` that this cluster version lacks with the closest older operation.
 
     Version 5 can keep all limits or none of them. Earlier versions always set all three. An unknown version
     counts as the newest, because guessing too low would drop messages.
     """
-    if not isinstance(change, PublishPartial) or version is None or version >= change.since:
+    if type(change) is not PublishPartial or version is None or version >= change.since:
         return change
     keeps_all = change.count_max is change.bytes_max is change.age_ms_max is None
     return change.with_defaults(Append if keeps_all and version >= Append.since else Publish)

@@ -25,10 +25,11 @@ from typing import Any, Final
 from msgspec import Struct, field
 
 from raftcoord.machine.context import LARGE_ANSWER_BYTES, Context
-from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, ObjectView
+from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectView
 from raftcoord.machine.outcome import BEHIND, OK, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import SLOT_BYTES, size_of
+from raftcoord.machine.unused_ttl import IdleTimer, KindWithUnusedTtl
 from raftcoord.machine.wait_queue import Waiters, encode_waiters
 from raftcoord.objects.topic.messages import Messages
 from raftcoord.objects.topic.operations import (
@@ -38,6 +39,7 @@ from raftcoord.objects.topic.operations import (
     Delete,
     Publish,
     PublishPartial,
+    PublishTimed,
     Read,
     Status,
 )
@@ -80,6 +82,7 @@ class Topic(Struct, eq=False):
     gaps: list[tuple[int, int]] = []
     waiters: Waiters = field(default_factory=OrderedDict)
     size_bytes: int = 0
+    idle_timer: IdleTimer | None = None
 
     def fields(self) -> list[Any]:
         """Return the snapshot fields."""
@@ -94,6 +97,7 @@ class Topic(Struct, eq=False):
             list(self.stamps),
             encode_waiters(self.waiters),
             *([list(self.gaps)] if self.gaps else []),
+            *(self.idle_timer or ()),
         ]
 
     @property
@@ -164,7 +168,7 @@ class Topic(Struct, eq=False):
         self._trim_gaps()
 
 
-class Topics(ObjectKind[Topic]):
+class Topics(KindWithUnusedTtl[Topic]):
     """The table of topics, and their operation handlers."""
 
     tag = "topics"
@@ -175,6 +179,7 @@ class Topics(ObjectKind[Topic]):
         self.on(Publish, self._publish)
         self.on(Append, self._publish)
         self.on(PublishPartial, self._publish)
+        self.on(PublishTimed, self._publish)
         self.on(Read, self._read)
         self.on(Delete, self._delete)
         self.on_read(Read, self._query_read)
@@ -208,6 +213,7 @@ class Topics(ObjectKind[Topic]):
         self.context.grow(topic, topic.stored_bytes - stored_bytes)
         self._set_deadline(topic)
         self.context.applied.changed.append(operation.name)
+        self.mark_used(topic, operation)
         if topic.waiters:
             if self.context.deferred_wakeups is None:
                 self._serve(topic)
@@ -238,24 +244,27 @@ class Topics(ObjectKind[Topic]):
             result = results[key]
             if result is not None:
                 self.context.complete_wait(topic.waiters, waiter, OK, *result)
+        self.update_timer(topic)
 
     def _read(self, session: Session, sequence: int, operation: Read) -> Result:
         return self._query_read(operation) or self.wait_for(Topic, session, sequence, operation)
 
     def _delete(self, session: Session, sequence: int, operation: Delete) -> Result:
-        name = operation.name
-        topic = self.table.get(name)
+        topic = self.table.get(operation.name)
         if topic is None:
             return OK, False
-        self.context.touch(topic)
-        self.drop(name)
+        self.delete(operation.name)
+        return OK, topic.start > 0
+
+    def delete(self, name: bytes) -> None:
+        topic = self.table[name]
+        super().delete(name)
         if topic.start:
             self.context.overhead_bytes -= TOPIC_OVERHEAD_BYTES
         self.context.deadlines.clear(self, name)
         self.context.number = max(self.context.number, topic.next_offset)
         self.context.applied.changed.append(name)
         self.end_waits(topic.waiters, _CLOSED)
-        return OK, topic.start > 0
 
     # Queries.
 
@@ -311,6 +320,8 @@ class Topics(ObjectKind[Topic]):
         topic = self.table.get(name)
         if topic is not None and not topic.start and not topic.waiters:
             self.drop(name)
+        elif topic is not None:
+            self.update_timer(topic)
 
     def advance_counters(self, number: int) -> None:
         for topic in self.table.values():

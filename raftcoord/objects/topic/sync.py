@@ -34,6 +34,9 @@ class Pub(SyncTypedHandle, Generic[T]):
         retention_bytes: the maximum serialized size of all retained messages; 64 MiB for a new topic.
         retention_age: the maximum age of a retained message; unlimited for a new topic. None removes the
             topic's age limit.
+        unused_ttl: delete the topic and its messages after this long without a publish or a blocked
+            subscriber. Subscribers with `read_from_followers` do not count. 0 removes the stored TTL, and
+            None keeps it.
         type: the message type, such as `str` or a dataclass. See `Variable`.
     """
 
@@ -47,6 +50,7 @@ class Pub(SyncTypedHandle, Generic[T]):
         retention_count: int | None = None,
         retention_bytes: int | None = None,
         retention_age: Timeout = NOT_GIVEN,
+        unused_ttl: Timeout = None,
         type: type[T] | UnionType | None = None,
     ) -> None:
         client = given_or_current(client, name=name)
@@ -56,6 +60,7 @@ class Pub(SyncTypedHandle, Generic[T]):
             retention_count=retention_count,
             retention_bytes=retention_bytes,
             retention_age=retention_age,
+            unused_ttl=unused_ttl,
             type=type,
         )
         SyncTypedHandle.__init__(self, client, aio)

@@ -36,6 +36,7 @@ from raftcoord.simulator.kinds import (
     services,
     stale_reads,
     sync_blocks,
+    unused_ttl,
 )
 from raftcoord.simulator.model.store import ObjectKind
 
@@ -45,6 +46,7 @@ KINDS: Final[tuple[Kind, ...]] = (
     *(import_module(f"{__name__}.{folder}").KIND for folder in _PACKAGES),
     services.KIND,
     pipelines.KIND,
+    unused_ttl.KIND,
     fenced.KIND,
 )
 MODELS: Final[tuple[type[ObjectKind], ...]] = tuple(model for kind in KINDS for model in kind.models)
@@ -65,6 +67,7 @@ EXTRA_CALL_MODULES: Final = (
     pipelines,
     queue,
     reserve,
+    unused_ttl,
 )
 CALLS: Final[dict[str, Call]] = {
     call.name: call

@@ -111,6 +111,7 @@ class Topics(ObjectKind):
         first = len(topic.messages)
         topic.messages += [(value, self.store.now_ms) for value in operation.values]
         given = {key: value for key, value in msgspec.structs.asdict(operation).items() if value is not None}
+        given.pop("unused_ttl_ms", None)  # `unused_ttl.py` models it
         topic.newest = msgspec.structs.replace(topic.newest, **given)
         topic.trim(self.store.now_ms)
         return Code.OK, [Offset(topic.start, first), Offset(topic.start, len(topic.messages))]

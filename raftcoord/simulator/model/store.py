@@ -225,6 +225,9 @@ class ObjectKind:
         """Return the sort key for serving waits: the priority, then a tiebreaker that precedes log order."""
         return self.wait_priority(wait), b""
 
+    def on_written(self, operation: Operation[Any]) -> None:
+        """Handle a successful write to an object of any kind."""
+
     def on_wait_abandoned(self, wait: Wait) -> None:
         """Handle a wait that was cancelled, or whose session ended."""
 
@@ -368,6 +371,9 @@ class Model:
             is_sent = result is not None and (session_id, sequence) in self.sent_to_read
             return (Code.READ_AGAIN, None) if is_sent and self.is_read_only(session_id) else result
         done: OperationResult | None = self._method("do", operation)(session_id, sequence, operation)
+        if done is not None and done[0] == Code.OK:
+            for kind in self.kinds.values():
+                kind.on_written(operation)
         return done
 
     def _method(self, verb: str, operation: Operation[Any]) -> Callable[..., Any]:

@@ -36,7 +36,12 @@ from raftcoord.simulator.scenarios.directed_clients import (
 from raftcoord.simulator.scenarios.directed_fenced import paused_holders
 from raftcoord.simulator.scenarios.directed_pipelines import busy_pipelines
 from raftcoord.simulator.scenarios.directed_queues import dead_letters
-from raftcoord.simulator.scenarios.directed_quota import lost_internal_entries, prefix_quotas, reserve_writes
+from raftcoord.simulator.scenarios.directed_quota import (
+    lost_internal_entries,
+    prefix_quotas,
+    reserve_writes,
+    unused_objects,
+)
 from raftcoord.simulator.scenarios.directed_readers import (
     followers_read,
     many_names,
@@ -768,6 +773,7 @@ DIRECTED: Final[dict[str, Callable[[int], Scenario]]] = {
     "guests": read_only_clients,
     "punctual": punctual,
     "prefix_quotas": prefix_quotas,
+    "unused_objects": unused_objects,
     "reserve_writes": reserve_writes,
     "broken_handshakes": broken_handshakes,
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from msgspec.structs import replace
@@ -127,6 +128,31 @@ def prefix_quotas(seed: int) -> Scenario:
         options = {"prefix": rng.choice(prefixes), "bytes_max": rng.choice((0, 3000, 5000, 7000, 9000))}
         return Fault(at_ms=at_ms, kind="quota", options=options)
 
+    return _with_restarts(seed, rng, step, map(quota, range(400, 3400, 300)))
+
+
+def unused_objects(seed: int) -> Scenario:
+    """Topics, semaphores, events and latches with short idle TTLs expire during failovers and restarts."""
+    rng = seeded_rng(seed, "unused objects")
+
+    def step() -> Step:
+        return Step(
+            kind="use_briefly",
+            name=rng.choice(("a/brief", "b/brief")),
+            think_ms=rng.choice((0, 30, 200)),
+            timeout_ms=rng.choice((50, 200)),
+            count=rng.randrange(1000),
+            hold_ms=rng.choice((20, 150)),
+        )
+
+    return _with_restarts(seed, rng, step, ())
+
+
+def _with_restarts(
+    seed: int, rng: random.Random, step: Callable[[], Step], faults: Iterable[Fault]
+) -> Scenario:
+    """Return a scenario in which three clients take random steps, and replicas restart from snapshots."""
+
     def fault(at_ms: int) -> Fault:
         kind = rng.choice(("crash", "crash", "partition", "kill_client"))
         target = f"c{rng.randint(2, 3)}" if kind == "kill_client" else "leader"
@@ -139,6 +165,6 @@ def prefix_quotas(seed: int) -> Scenario:
             ClientPlan(ttl_ms=1000, threads=tuple(tuple(step() for _ in range(25)) for _ in range(2)))
             for _ in range(3)
         ),
-        faults=sort_faults((*map(quota, range(400, 3400, 300)), *map(fault, range(900, 3000, 800)))),
+        faults=sort_faults((*faults, *map(fault, range(900, 3000, 800)))),
         heal_ms=3500,
     )

@@ -11,7 +11,9 @@ from raftcoord.machine import Machine
 from raftcoord.machine.object_kind import ObjectKind
 from raftcoord.machine.prefix_quotas import PrefixQuotas
 from raftcoord.objects.event.state import Events
+from raftcoord.objects.semaphore.state import Semaphores
 from raftcoord.objects.store.operations import Commit, UseReserve
+from raftcoord.objects.topic.state import Topics
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Stores
 from raftcoord.protocol.quota import QuotaState
@@ -240,4 +242,18 @@ def full_prefix_blocks_other_prefixes() -> Iterator[None]:
 def prefix_quotas_forgotten_in_snapshots() -> Iterator[None]:
     """After a snapshot restore, a replica does not enforce prefix quotas."""
     with patched(PrefixQuotas, on_restored=PrefixQuotas.settle):
+        yield
+
+
+@variant
+def held_semaphore_expires() -> Iterator[None]:
+    """A semaphore's `unused_ttl` runs while it has leases."""
+    with patched(Semaphores, is_in_use=lambda self, item: bool(item.waiters)):
+        yield
+
+
+@variant
+def topic_expires_under_subscriber() -> Iterator[None]:
+    """A blocked subscriber does not stop its topic's idle timer."""
+    with patched(Topics, register_wait=ObjectKind.register_wait):
         yield

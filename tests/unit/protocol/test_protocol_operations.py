@@ -11,11 +11,14 @@ import pytest
 from msgspec import inspect
 
 from raftcoord.machine import Machine
+from raftcoord.objects.event.operations import SetTimed
 from raftcoord.objects.kinds import KINDS
+from raftcoord.objects.latch.operations import CountDownTimed
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.queue import operations as queue
+from raftcoord.objects.semaphore.operations import AcquireTimed
 from raftcoord.objects.store.operations import CommitWithPartial
-from raftcoord.objects.topic.operations import PublishPartial
+from raftcoord.objects.topic.operations import PublishPartial, PublishTimed
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol import operation as operation_types
 from raftcoord.protocol.errors import Code
@@ -62,7 +65,7 @@ def test_operation_tags_are_unique() -> None:
 def test_every_operation_declares_unique_label() -> None:
     assert Mark in defined()  # imported here, so that the result does not depend on which other tests run
     variants = {queue.ClaimExplained, queue.ClaimManyExplained, queue.NackExplained, queue.ItemsExplained}
-    variants |= {PublishPartial, CommitWithPartial}
+    variants |= {PublishPartial, CommitWithPartial, PublishTimed, SetTimed, CountDownTimed, AcquireTimed}
     labels = [vars(operation)["label"] for operation in defined() if operation not in variants]
     assert len(set(labels)) == len(labels)
 
