@@ -210,12 +210,17 @@ def remove_and_unpin(
 
 def unpin(client: Client | None, *records: Record | None) -> None:
     """Tell the scheduler to release the results of removed records. Thread-safe and non-blocking."""
-    for record in records:
-        if record is None:
-            continue
-        try:
-            client = bridge.dask_client(client)
-        except ValueError:
-            logger.warning("future_still_held key=%r reason=no Dask client in this process", record.key)
-            return
-        client._send_to_scheduler({"op": "variable_delete", "name": record.holder})
+    removed = [record for record in records if record is not None]
+    if not removed:
+        return
+    try:
+        sender = bridge.dask_client(client)
+    except ValueError:
+        logger.warning("future_still_held key=%r reason=no Dask client in this process", removed[0].key)
+        return
+
+    def send() -> None:
+        for record in removed:
+            sender._send_to_scheduler_safe({"op": "variable_delete", "name": record.holder})
+
+    sender.loop.add_callback(send)  # one wake-up of Dask's event loop for the whole batch

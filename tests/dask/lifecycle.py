@@ -9,7 +9,6 @@ raftcoord must keep every invariant, except those in `EXCUSED` when Dask breaks 
 from __future__ import annotations
 
 import argparse
-import asyncio
 import contextlib
 import logging
 import os
@@ -19,17 +18,18 @@ import sys
 import tempfile
 import threading
 import time
+import traceback
 from pathlib import Path
 
 import dask.config
 import distributed
+from closing_plugin import ClosingPlugin
 from dask_world import kill_worker, worker_pids
 from lifecycle_workload import DASKS, OURS, WITHIN_S, Workload
 from waiting import eventually
 
 import raftcoord
 from raftcoord.dask import RaftcoordPlugin
-from raftcoord.dask.shared_clients import close, shared_clients
 
 STEPS = 6
 TTL = "5s"
@@ -52,20 +52,13 @@ EVENTS = (
 # Dask drops all results at a restart.
 EXCUSED = {(event, "queue keeps order and results") for event in ("restart_workers", "restart_scheduler")}
 CONFIG = {
+    "distributed.deploy.lost-worker-timeout": "1h",  # or the cluster closes a worker that restarts slowly
     "distributed.scheduler.locks.lease-timeout": TTL,
     "distributed.scheduler.locks.lease-validation-interval": "500ms",
     "distributed.scheduler.work-stealing": False,  # tasks must start on the worker that the event hits
     "distributed.worker.profile.enabled": False,
     "distributed.admin.tick.interval": "500ms",
 }
-
-
-class ClosingPlugin(RaftcoordPlugin):
-    """A broken variant, which closes the client under running tasks."""
-
-    async def teardown(self, worker):
-        for client in shared_clients.leave(worker, may_run_tasks=False):
-            await asyncio.to_thread(close, client)
 
 
 class World:
@@ -110,6 +103,7 @@ class World:
         for workload in self.workloads:
             workload.wake_waiters()
         violations = {workload.module: workload.violations(self.client) for workload in self.workloads}
+        self.cluster.sync(self.cluster.scale_down, [])  # drop a retired worker before its name is reused
         self.scale(max(2, len(self.cluster.worker_spec)))
         return violations
 
@@ -187,11 +181,13 @@ class World:
 def run_seed(seed, events, plugin_class):
     """Print each step's outcome, and return whether raftcoord kept its invariants."""
     rng, is_clean = random.Random(seed), True
+    # Spawned and forked workers exit differently. Spawning is the default, but takes much more CPU time.
+    start_method = "forkserver" if seed % 4 else "spawn"
     with (
         tempfile.TemporaryDirectory() as directory,
         raftcoord.LocalCluster(replicas=1) as store,
         raftcoord.Client(store.address),
-        dask.config.set(CONFIG),
+        dask.config.set(CONFIG | {"distributed.worker.multiprocessing-method": start_method}),
     ):
         world = World(lambda **options: plugin_class(store.address, **options))
         with world.running:
@@ -223,7 +219,10 @@ def main():
     clean = 0
     for seed in range(options.first_seed, options.first_seed + options.seeds):
         print(f'seed {seed}; replay: make dask-lifecycle LIFECYCLE_ARGS="--first-seed {seed}"', flush=True)
-        clean += run_seed(seed, options.events, ClosingPlugin if options.broken else RaftcoordPlugin)
+        try:
+            clean += run_seed(seed, options.events, ClosingPlugin if options.broken else RaftcoordPlugin)
+        except Exception:  # the seed counts as failed
+            traceback.print_exc(file=sys.stdout)
     print(f"{clean} of {options.seeds} seeds are clean")
     return int(clean < options.seeds)
 
