@@ -21,6 +21,7 @@ from msgspec import Struct, inspect
 
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
+from raftcoord.objects.store.operations import Condition
 from raftcoord.protocol.operation import SEQUENCE_MAX, Operation, WaitOperation, name_of
 from raftcoord.protocol.requests import Operations, tag_of
 from raftcoord.protocol.sessions import CloseSession
@@ -79,6 +80,7 @@ _VALUES: Final = [
     b"\x91" * 300,  # nested too deeply
 ]
 _COUNTERS: Final = [*[Answered(0)] * 6, Answered(1), Answered(2), Answered(0, -1), Answered(0, 1), 0, 1]
+_CONDITION: Final = inspect.type_info(Condition)
 _TRIES_MAX: Final = 50
 
 _MACHINE: Final = Machine(KINDS)
@@ -173,6 +175,9 @@ def any_value(kind: inspect.Type, choose: Choose) -> Any:
             return choose([each for each in values if length is None or len(each) <= length])
         case inspect.ListType(item_type=inspect.BytesType(max_length=length)) if length == NAME_BYTES_MAX:
             return list(dict.fromkeys(choose(_MANY_NAMES) for _ in range(choose([1, 2, 2, 3, 4]))))
+        case inspect.ListType(item_type=item) if item == _CONDITION:
+            # A random condition rarely holds, so most transactions would never reach their changes.
+            return [any_value(item, choose) for _ in range(choose([0, 0, 0, 1, 1, 2, 3]))]
         case inspect.ListType(item_type=item):
             return [any_value(item, choose) for _ in range(choose([1, 1, 2, 3]))]
         case inspect.StructType(cls=made, fields=fields):
