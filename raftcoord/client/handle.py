@@ -8,7 +8,7 @@ import functools
 import inspect
 import re
 import uuid
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeAlias, TypeVar
 
 from raftcoord.client.client import AsyncClientBase, client_for_address, get_client
@@ -285,3 +285,16 @@ def _defaults_of(kind: type) -> dict[str, Any]:
 
 def _restore(kind: type[Handle], options: dict[str, Any], *client_args: Any) -> Handle:
     return kind(client=client_for_address(*client_args), **options)
+
+
+def accepts_name_first(constructor: Callable[..., None]) -> Callable[..., None]:
+    """Decorate `__init__(self, count, name, …)`, so that `Semaphore("db", max_leases=5)` works too."""
+    count = constructor.__code__.co_varnames[1]
+
+    @functools.wraps(constructor)
+    def init(self: object, *args: Any, **options: Any) -> None:
+        if count in options and args and isinstance(args[0], str | bytes | tuple):
+            args = (options.pop(count), *args)
+        constructor(self, *args, **options)
+
+    return init

@@ -6,8 +6,14 @@ from threading import BrokenBarrierError
 from typing import Any, ClassVar, NamedTuple, overload
 
 from raftcoord.client.client import AsyncClientBase
-from raftcoord.client.handle import Errors, Handle, checked_count, count_and_name, reject_misplaced_client
-from raftcoord.client.name_first import accepts_name_first
+from raftcoord.client.handle import (
+    Errors,
+    Handle,
+    accepts_name_first,
+    checked_count,
+    count_and_name,
+    reject_misplaced_client,
+)
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.barrier.operations import Arrive, Break, Reset, Status
 from raftcoord.protocol.errors import Code, Conflict, Rejected

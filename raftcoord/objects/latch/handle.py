@@ -5,8 +5,14 @@ from __future__ import annotations
 from typing import Any, ClassVar, overload
 
 from raftcoord.client.client import AsyncClientBase
-from raftcoord.client.handle import Errors, Handle, checked_count, count_and_name, reject_misplaced_client
-from raftcoord.client.name_first import accepts_name_first
+from raftcoord.client.handle import (
+    Errors,
+    Handle,
+    accepts_name_first,
+    checked_count,
+    count_and_name,
+    reject_misplaced_client,
+)
 from raftcoord.client.timeouts import Timeout, parse_timeout, parse_unused_ttl_ms
 from raftcoord.objects.latch.operations import COUNT_MAX, CountDown, CountDownTimed, Delete, Left, Wait
 from raftcoord.protocol.errors import CallTimeout, Code, Conflict, Rejected

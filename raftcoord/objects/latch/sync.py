@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from typing import Any, overload
 
-from raftcoord.client.name_first import accepts_name_first
+from raftcoord.client.handle import accepts_name_first
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.latch import handle
 from raftcoord.protocol.public import public

@@ -10,10 +10,15 @@ from typing import Any, ClassVar, NamedTuple, overload
 from raftcoord.client.call_owner import owned_by_caller
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.fencing import Sender
-from raftcoord.client.handle import Errors, checked_count, count_and_name, reject_misplaced_client
+from raftcoord.client.handle import (
+    Errors,
+    accepts_name_first,
+    checked_count,
+    count_and_name,
+    reject_misplaced_client,
+)
 from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import AcquirableHandle, acquires
-from raftcoord.client.name_first import accepts_name_first
 from raftcoord.client.releases import releases
 from raftcoord.client.timeouts import Timeout, parse_unused_ttl_ms
 from raftcoord.objects.semaphore.fencing_handle import send_if_held
