@@ -6,6 +6,8 @@ Each prefix has a key that cannot collide with a packed object name.
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
+from itertools import repeat
 from typing import Final
 
 from raftcoord.protocol.permissions import path_of
@@ -39,19 +41,40 @@ def prefix_keys_of(name: bytes) -> list[bytes]:
 def top_prefix_of(name: bytes) -> bytes:
     """Return the first segment of a packed name's path with its "/", or b"" if the path has no "/".
 
-    Quotas thus cover the same names as permissions. Common names are not decoded, because loading a snapshot
-    calls this for every object.
+    Quotas thus cover the same names as permissions. Common names are not decoded, because this runs for
+    every changed object.
     """
     if 0xA0 < name[0] <= 0xBF:
         return name[1 : name.find(_SLASH) + 1]
     if name[0] == 0xD9:
         return name[2 : name.find(_SLASH, 2) + 1]
+    if name[0] < 0x80 or 0xCC <= name[0] <= 0xD3:  # an integer
+        return b""
     if pair := _match_namespace(name):
         start = pair.end()
         path = name[start : start + (name[start - 1] & 0x1F)] + b"/"
     else:
         path = (path_of(name) or "").encode(errors="backslashreplace")
     return path[: path.find(_SLASH) + 1]
+
+
+def share_top_prefix(names: Collection[bytes]) -> bool:
+    """Whether packed names certainly have the same `top_prefix_of`. Faster than calling it for each name."""
+    low, high = min(names), max(names)
+    if low[0] > 0xA0 and high[0] <= 0xBF:
+        start, head = 1, top_prefix_of(low)
+    elif low[0] == high[0] == 0xD9:
+        start, head = 2, top_prefix_of(low)
+    elif low[0] == high[0] and (pair := _match_namespace(low)):
+        start, end = pair.end() - 3, pair.end() + (low[pair.end() - 1] & 0x1F)
+        if end > len(low):  # a truncated namespace is only the beginning of the other namespaces
+            return False
+        head = low[start:end]
+    else:
+        return False
+    if not head:
+        return _SLASH not in b"".join(names)
+    return all(map(bytes.startswith, names, repeat(head), repeat(start)))
 
 
 def _split_name(name: bytes) -> tuple[bytes, bytes]:

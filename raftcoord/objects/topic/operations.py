@@ -83,7 +83,9 @@ def for_version(change: _Change, version: int | None) -> _Change | Publish:
     Version 5 can keep all limits or none of them. Earlier versions always set all three. An unknown version
     counts as the newest, because guessing too low would drop messages.
     """
-    if type(change) is not PublishPartial or version is None or version >= change.since:
+    if not isinstance(change, PublishPartial) or isinstance(change, PublishTimed):
+        return change  # no older operation can set a TTL
+    if version is None or version >= change.since:
         return change
     keeps_all = change.count_max is change.bytes_max is change.age_ms_max is None
     return change.with_defaults(Append if keeps_all and version >= Append.since else Publish)

@@ -41,6 +41,7 @@ from raftcoord.objects.variable.packed import ValueComparator
 from raftcoord.protocol.arithmetic import add_blobs, unpack_number
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import SEQUENCE_MAX
+from raftcoord.protocol.prefixes import share_top_prefix
 from raftcoord.protocol.values import pack_value
 from raftcoord.protocol.versions import DELETE_REVISION_SINCE, LAZY_MARKER_SINCE
 
@@ -419,22 +420,28 @@ class Variables(ObjectKind[Variable]):
         """Load variables from a snapshot. Plain values, of which there can be millions, load in bulk."""
         mark = self.context.cow.generation
         plain: dict[bytes, Variable] = {}
-        charges = self.context.charges
         loaded_bytes = 0
         for fields in stored:
             name, value, revision, waiters, deadline_ms, owner = fields
             if value is None or waiters or deadline_ms or owner:
                 if plain:  # the table must keep the snapshot's order
-                    self.table.load(plain)
-                    plain = {}
+                    self._load_plain(plain, loaded_bytes)
+                    plain, loaded_bytes = {}, 0
                 super().load((fields,))
                 continue
             plain[name] = Variable(name, mark, value, revision)
-            size_bytes = OBJECT_BYTES + len(name) + len(value)
-            charges[name] = charges.get(name, 0) + size_bytes
-            loaded_bytes += size_bytes
-        self.table.load(plain)
-        self.context.store_bytes += loaded_bytes
+            loaded_bytes += OBJECT_BYTES + len(name) + len(value)
+        self._load_plain(plain, loaded_bytes)
+
+    def _load_plain(self, variables: dict[bytes, Variable], size_bytes: int) -> None:
+        self.table.load(variables)
+        self.context.store_bytes += size_bytes
+        charges = self.context.charges
+        if variables and share_top_prefix(variables):  # only the sum per prefix matters
+            charges[next(iter(variables))] += size_bytes
+        else:
+            for name, variable in variables.items():
+                charges[name] = charges.get(name, 0) + variable.size_bytes
 
     def decode(self, fields: list[Any]) -> Variable:
         name, value, revision, waiters, deadline_ms, owner = fields

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import combinations
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -18,7 +20,7 @@ from raftcoord.objects.variable.operations import Delete, Get, Set
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
-from raftcoord.protocol.prefixes import top_prefix_of
+from raftcoord.protocol.prefixes import share_top_prefix, top_prefix_of
 from raftcoord.protocol.quota import SetPrefixQuota
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.values import pack_name
@@ -185,3 +187,15 @@ def test_malformed_names_have_some_prefix():
     for first in range(256):
         for rest in (b"", b"/", b"\x01\x92", b"\x01\x92\xbf", b"\x03\x01\x92\xa1\xff", b"\x91" * 500):
             assert top_prefix_of(bytes([first]) + rest)[-1:] in (b"", b"/")
+
+
+def test_bulk_load_never_merges_different_prefixes():
+    texts = ["a", "b", "a/", "a/1", "a/22", "ab/1", "b/1", "/", "b/a/"]
+    texts += [text.ljust(length) for text in texts[:6] for length in (40, 47)]
+    pairs = [
+        (namespace, text) for namespace in ("a", "ab", "a/b", "b") for text in ("x", "xy", "xyz", "wxyz")
+    ]
+    names = [*map(pack_name, (*texts, *pairs, 1, b"a/")), pack_name(("ab", "x"))[:-3]]
+    shared = [group for group in combinations(names, 3) if share_top_prefix(group)]
+    assert {group[0][0] for group in shared} >= {0xA2, 0xD9, 0xC7}
+    assert [group for group in shared if len(set(map(top_prefix_of, group))) > 1] == []
