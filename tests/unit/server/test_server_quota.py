@@ -255,6 +255,23 @@ async def test_upgrade_is_rejected_if_ttl_overhead_would_exceed_quota(tmp_path: 
     await server.stop()
 
 
+async def test_prefix_quota_waits_for_the_upgrade_and_counts_older_data(tmp_path: Path) -> None:
+    server = ReplicaServer(make_config(tmp_path), Runtime(clock=LoopClock()))
+    with mock.patch.object(Bootstrapper, "_common_version", return_value=5):
+        await server.start()
+        await until(lambda: server.frontend.is_serving)
+    caller, requests = Caller(await RawClient.with_session(server)), server.frontend.admin.requests
+    write = variable.Set(b"\xa3a/x", VALUE)
+    assert (await caller.call(write))[0] == Code.OK
+    with pytest.raises(RequestImpossible, match="need cluster version 6"):
+        await requests["quota_set"]("a/", 100)
+    await requests["upgrade"](False)
+    await requests["quota_set"]("a/", 100)
+    caller = Caller(await RawClient.with_session(server, nonce=b"m" * 16))  # the first has an unread notice
+    assert (await caller.call(write))[0] == Code.STORE_FULL
+    await server.stop()
+
+
 def newest_version() -> Harness:
     harness = Harness()
     harness.apply(by_leader(RaiseVersion(THIS_RELEASE.max_version, THIS_RELEASE.name)))
