@@ -116,6 +116,7 @@ async def _main(system: str, address: str, load: str) -> None:
     async with asyncio.TaskGroup() as tasks:
         for _ in range(CALLS):
             tasks.create_task(repeat())
+        await asyncio.sleep(0)  # serializing the first calls takes a while
         print("ready", flush=True)
         await asyncio.to_thread(sys.stdin.readline)  # also returns if the parent has died
         try:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import sys
 import tempfile
 import time
@@ -75,8 +76,8 @@ async def _beside_raftcoord(
         variable, lock = aio.Variable("quiet/variable"), aio.Lock("quiet/lock")
         await variable.set(0)
         await lock.acquire()
+        began = time.monotonic()
         async with noise(OWN, address, load, tokens[1]) as progress:
-            began = time.monotonic()
             p99_ms = await _p99_ms([partial(variable.set, 1), variable.get], seconds)
         lines = (await asyncio.to_thread(steps.read_text, "ascii")).splitlines()
         outcome = Outcome(p99_ms, progress.calls, longest_step_ms(lines, began, time.monotonic()))
@@ -107,13 +108,18 @@ def measure_raftcoord(load: str, seconds: float, folder: Path, *, has_tokens: bo
 
 
 async def _beside_etcd(address: str, load: str, seconds: float) -> Outcome:
-    from benchmarks.systems.etcd_wire import EtcdConnection
+    from benchmarks.systems.etcd_wire import EtcdConnection, RpcError
+
+    async def attempt(call: Callable[..., Awaitable[object]], *arguments: bytes) -> None:
+        with contextlib.suppress(RpcError):  # in etcd's favor, a failure counts as a response
+            await call(*arguments)
 
     connection = EtcdConnection(address.partition(",")[0])
     await connection.set(b"quiet", b"0")
     async with noise("etcd", address, load) as progress:
         p99_ms = await _p99_ms(
-            [partial(connection.set, b"quiet", b"1"), partial(connection.get, b"quiet")], seconds
+            [partial(attempt, connection.set, b"quiet", b"1"), partial(attempt, connection.get, b"quiet")],
+            seconds,
         )
     await connection.close()
     return Outcome(p99_ms, progress.calls)

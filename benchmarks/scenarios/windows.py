@@ -145,10 +145,12 @@ class Window(NamedTuple):
 def _largest(operation: type[Operation[Any]], value: bytes) -> Operation[Any]:
     """Like `largest`, but without the filters and options that would leave a request nothing to do."""
     one = largest(operation, value, 2 * VALUE_BYTES_MAX)
-    plain = {"namespace": None, "after": None, "offset": 0, "prefix": "key", "target": pack_name("target")}
+    plain: dict[str, Any] = {"namespace": None, "after": None, "offset": 0, "prefix": "key", "target": pack_name("target")}
     fields = {name: plain[name] for name in one.__struct_fields__ if name in plain}
     if not isinstance(one, queue.Move):
         fields.pop("target", None)
+    if hasattr(one, "definition"):
+        fields["definition"] = replace(one.definition, times="cron UTC 0 6 * * *")
     return replace(one, **fields)
 
 

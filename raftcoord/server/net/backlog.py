@@ -47,12 +47,13 @@ class Backlog:
         left_s: the time left for work that runs immediately. Hot paths deduct their time themselves.
     """
 
-    __slots__ = ("_handle", "_jobs", "left_s", "now")
+    __slots__ = ("_handle", "_jobs", "_prepaid_s", "left_s", "now")
 
     def __init__(self, now: Callable[[], float]) -> None:
         self.now = now
         self.left_s = SLICE_MS / 1000
         self._jobs: FairQueue[_Job] = FairQueue()
+        self._prepaid_s = 0.0  # in the current slice
         self._handle: asyncio.Handle | None = None
 
     def __repr__(self) -> str:
@@ -90,6 +91,10 @@ class Backlog:
             self.left_s = 0.0
             self._handle = asyncio.get_running_loop().call_soon(self._run_slice)
 
+    def prepay(self, seconds: float) -> None:
+        """Charge the running queued job for work that it causes outside the backlog."""
+        self._prepaid_s += seconds
+
     def clear(self) -> None:
         """Drop all queued jobs."""
         self._jobs = FairQueue()
@@ -98,7 +103,7 @@ class Backlog:
             self._handle = None
 
     def _run_slice(self) -> None:
-        now = self.now()
+        now, self._prepaid_s = self.now(), 0.0
         end_at = now + SLICE_MS / 1000
         try:
             while jobs := self._jobs.next_items():
@@ -120,6 +125,6 @@ class Backlog:
             step, connection, argument = job = jobs.popleft()
             if step(connection, argument):
                 jobs.appendleft(job)
-            now = self.now()
+            now = self.now() + self._prepaid_s
             if not jobs or now >= end_at or connection.is_turn_full:
                 return now

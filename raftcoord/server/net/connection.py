@@ -72,6 +72,7 @@ _FREE_SPACE_DIVISOR: Final = 16
 BUFFERED_BYTES_MAX: Final = 512 * 1024 * 1024
 BUFFERED_BYTES_FREE: Final = 64 * 1024
 QUEUED_BYTES_MAX: Final = 64 * 1024 * 1024  # complete frames of all connections that wait to be decoded
+_LARGE_READ_S: Final = 0.0004  # an estimate for receiving and decrypting a full read buffer
 _LARGE_READ_BYTES: Final = 16 * 1024
 TOO_MANY_REQUESTS: Final = "too many requests are in flight; wait for responses"
 TOO_MUCH_WORK: Final = "this replica is overloaded; try again later"
@@ -345,6 +346,7 @@ class Connection(asyncio.Protocol):
             self._handle(frames.popleft())
         if self._is_throttled and not self._has_too_many_frames:
             self._is_throttled = False
+            self._shared.intake.prepay(_LARGE_READ_S)  # or one slice could resume every connection
             self._apply_backpressure()
         if frames:
             return True
