@@ -67,10 +67,10 @@ async def _raftcoord_call(address: str, load: str, stack: contextlib.AsyncExitSt
     async def list_names() -> object:
         return [info async for info in client.names(f"{PREFIX}keys/")]
 
-    async def put() -> object:
+    async def put() -> None:
         if next(numbers) % _PUTS_KEPT == 0:
             await aio.Queue(f"{PREFIX}jobs").close()
-        return await jobs.put_many([0xC1] * ITEMS, delay="1h")  # this byte makes the leader inspect each item
+        await jobs.put_many([0xC1] * ITEMS, delay="1h")  # this byte makes the leader inspect each item
 
     if load == "listings":
         await asyncio.gather(*(aio.Variable(f"{PREFIX}keys/{number}").set(number) for number in range(KEYS)))
@@ -90,11 +90,12 @@ async def _etcd_call(address: str, load: str) -> _Call:
     keys = [f"{PREFIX}{number}".encode() for number in range(KEYS)]
     await asyncio.gather(*(connection.set(key, b"server") for key in keys))
 
-    async def call() -> object:
+    async def call() -> None:
         try:
             if load == "bulk puts":
-                return await connection.set_all(keys[:ETCD_ITEMS], b"1")
-            return await connection.get_prefix(PREFIX.encode(), keys_only=load == "listings")
+                await connection.set_all(keys[:ETCD_ITEMS], b"1")
+            else:
+                await connection.get_prefix(PREFIX.encode(), keys_only=load == "listings")
         except RpcError as error:
             raise ConnectionError from error
 

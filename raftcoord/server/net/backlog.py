@@ -31,6 +31,8 @@ class Owner(Protocol):
     principal: str
     busy_s: float
 
+    def __hash__(self) -> int: ...
+
     @property
     def is_turn_full(self) -> bool: ...
 

@@ -77,10 +77,12 @@ class ApplyCosts:
 
     Attributes:
         estimators: for each operation type, the function that estimates its cost, or None if it is simple.
+        is_crowded: whether the estimates include waking waiters.
     """
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
+        self.is_crowded = False
         self._woken: set[Hashable] = set()
         self.estimators = self._uncrowded = _ByType(
             {
@@ -111,12 +113,13 @@ class ApplyCosts:
                 self._crowded[operation] = self._with_waiters(tag, self._uncrowded[operation])
 
     def __repr__(self) -> str:
-        return f"<ApplyCosts crowded={self.estimators is self._crowded}>"
+        return f"<ApplyCosts crowded={self.is_crowded}>"
 
     def begin_batch(self) -> None:
-        """Forget the previous batch."""
+        """Forget the previous batch. Needed only if the store has waiters, or `is_crowded` is set."""
         self._woken.clear()
-        self.estimators = self._crowded if self._machine.waiter_count > CROWD_WAITERS else self._uncrowded
+        self.is_crowded = self._machine.waiter_count > CROWD_WAITERS
+        self.estimators = self._crowded if self.is_crowded else self._uncrowded
 
     def forget_last(self) -> None:
         """Call when an estimated command did not join the batch, so that its waiters count again."""

@@ -327,7 +327,8 @@ class Batcher:
 
     def _start_batch(self) -> Batch:
         batch = self._next = Batch()
-        self._costs.begin_batch()
+        if self._machine.waiter_count or self._costs.is_crowded:
+            self._costs.begin_batch()
         if self._in_flight < self._window.width:  # otherwise it is proposed when an earlier batch completes
             self._wake()  # commands that arrive before the turn share the entry and its fsync
         return batch
