@@ -145,7 +145,13 @@ class Window(NamedTuple):
 def _largest(operation: type[Operation[Any]], value: bytes) -> Operation[Any]:
     """Like `largest`, but without the filters and options that would leave a request nothing to do."""
     one = largest(operation, value, 2 * VALUE_BYTES_MAX)
-    plain: dict[str, Any] = {"namespace": None, "after": None, "offset": 0, "prefix": "key", "target": pack_name("target")}
+    plain: dict[str, Any] = {
+        "namespace": None,
+        "after": None,
+        "offset": 0,
+        "prefix": "key",
+        "target": pack_name("target"),
+    }
     fields = {name: plain[name] for name in one.__struct_fields__ if name in plain}
     if not isinstance(one, queue.Move):
         fields.pop("target", None)
