@@ -37,7 +37,6 @@ SOON = {  # by profile: the first seed that catches each variant
         "zeroed_segment_treated_as_spare": 24,
         "voters_counted_from_corrupt_log": 67,
         "sync_mark_used_as_log_end": 2,
-        "repair_reuses_batch_numbers": 98,
         "missing_floor_means_no_repair": 29,
         "missing_mark_skips_the_check": 2,
     },
@@ -80,6 +79,7 @@ SOON = {  # by profile: the first seed that catches each variant
         "synced_mark_ignored": 3,
     },
     "bad_disks": {
+        "repair_reuses_batch_numbers": 7,
         "unproven_log_end_stops_replica": 2,
         "recover_ignores_lost_tail": 2,
         "sync_mark_waits_for_idle_journal": 1,
