@@ -77,7 +77,11 @@ RECOVER_ALL: Final = (
 # A replacement that was started with the old configuration advertises the lost machine's address.
 CHECK_OWN_ADDRESS: Final = "If {address} is not where it runs now, correct its `peers` and restart it"
 _RECOVER_ALONE: Final = "To see what can be recovered, run: raftcoord recover --data-dir {quoted_path}"
-_CORRUPT: Final = "Then replace this replica with a new member that has an empty data directory: " + _REPLACE
+# Without a quorum, the corrupt directory may hold the only copy of acknowledged writes.
+_CORRUPT: Final = (
+    "If the cluster has a leader, replace this replica with a new member that has an empty data directory: "
+    f"`{_REPLACE}`. Otherwise, start the other replicas. If no leader is elected, {RECOVER_ALL}"
+)
 _ROLLED_BACK: Final = (
     "data directory {path} was rolled back: it is older than what {name} acknowledged; put the "
     "latest copy back, or run: " + _REPLACE

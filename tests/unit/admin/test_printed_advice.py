@@ -47,10 +47,10 @@ def damage(disk, how, number=None):
         disk.put_file(batch.path, bytes(data))
 
 
-async def live_through(names, faults, root, advice):
+async def live_through(names, faults, root, advice, **settings):
     """Write, damage and restart the replicas in `faults`; the others are lost. Collect their advice."""
     founders, _, joiners = names.partition("+")
-    async with cluster(founders) as running:
+    async with cluster(founders, **settings) as running:
         members, batches = dict(running.members), {}
         await running.leader()
         for number in range(WRITES):
@@ -126,6 +126,16 @@ def test_printed_recover_commands_keep_all_that_the_disks_allow(names, faults, b
         output, kept = follow(hasty, tmp_path / "hasty", capsys)
         assert (output.startswith("WARNING: "), "1 of 1" in output, kept) == (True, False, None)
         assert follow(f"{hasty} --yes --to NEW_DIR", tmp_path / "hasty", capsys)[1] == 3
+
+
+@pytest.mark.parametrize("fault", ["cut 3", "flip 3"])
+def test_replica_that_may_not_heal_is_not_told_to_discard_the_last_copy(fault, tmp_path, capsys):
+    advice, faults = {}, {"a": [fault], "b": ["flip 1"]}
+    run(partial(live_through, "abc", faults, tmp_path, advice, heal=False))
+    for name, printed in advice.items():
+        assert re.search("If the cluster has a leader, .*member replace.* Otherwise, ", printed)
+        text = printed.replace("--data-dir DIR1 --data-dir DIR2 ...", f"{options(tmp_path, faults)} --yes")
+        assert follow(f"{text} --to NEW_DIR", tmp_path / f"new {name}", capsys)[1] == WRITES
 
 
 @pytest.mark.parametrize("has_join", [False, True])
