@@ -264,7 +264,10 @@ def recover(folders: tuple[str, ...], yes: bool, to: str | None, name: str | Non
         _print_comparison(comparison)
         most_up_to_date = comparison.most_up_to_date
         if to is None:
-            echo(_next_step(comparison, folders))
+            options = [part for folder in folders for part in ("--data-dir", folder)]
+            options += ["--name", name] if name else []
+            options += [f"--{flag.replace('_', '-')}" for flag, is_set in without.items() if is_set]
+            echo(_next_step(comparison, options))
             return
         name = name or (None if most_up_to_date.owner is None else most_up_to_date.owner.name)
         if name is None:
@@ -274,15 +277,14 @@ def recover(folders: tuple[str, ...], yes: bool, to: str | None, name: str | Non
     _print_next_steps(new_cluster)
 
 
-def _next_step(comparison: LogComparison, directories: tuple[str, ...]) -> str:
+def _next_step(comparison: LogComparison, options: list[str]) -> str:
     if comparison.avoidable_loss:
         return (
             "Run this command again with --data-dir for every replica. Only if the other directories are "
             "permanently lost, accept the loss with the options --yes and --to."
         )
     source = "the joined log" if comparison.is_joined else comparison.most_up_to_date.path
-    options = " ".join(f"--data-dir {shlex.quote(directory)}" for directory in directories)
-    return f"create a new cluster from {source}: raftcoord recover {options} --yes --to NEW_DIR"
+    return f"create a new cluster from {source}: raftcoord recover {shlex.join(options)} --yes --to NEW_DIR"
 
 
 def _print_comparison(comparison: LogComparison) -> None:

@@ -138,6 +138,14 @@ def test_replica_that_may_not_heal_is_not_told_to_discard_the_last_copy(fault, t
         assert follow(f"{text} --to NEW_DIR", tmp_path / f"new {name}", capsys)[1] == WRITES
 
 
+def test_printed_recover_command_repeats_the_given_options(tmp_path, capsys):
+    run(partial(live_through, "a", {"a": ["flip 7"]}, tmp_path, {}))
+    for option in ("--name 'new one'", "--without-tokens", "--without-schedules"):
+        command = f"recover {options(tmp_path, 'a')} {option}"
+        assert run_command(shlex.split(command)) == 0
+        assert capsys.readouterr().out.endswith(f"raftcoord {command} --yes --to NEW_DIR\n")
+
+
 @pytest.mark.parametrize("has_join", [False, True])
 async def test_replacement_with_old_peers_is_told_to_correct_its_address(has_join):
     async with cluster() as running:
