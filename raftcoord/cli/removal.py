@@ -8,7 +8,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from typing import Any, Final, Literal
 
 from raftcoord import ObjectInfo, aio
@@ -46,12 +46,18 @@ def needs_upgrade(info: ObjectInfo, client: aio.Client) -> bool:
     return info.kind in ("semaphore", "latch") and client._is_unsupported(DeleteIdle)
 
 
-async def delete_all(infos: Sequence[ObjectInfo], client: aio.Client, *, force: bool) -> list[bool]:
-    """Delete the objects. Return for each object whether it is gone; the others are in use."""
+async def delete_all(
+    infos: Sequence[ObjectInfo], client: aio.Client, *, forced: Container[str]
+) -> list[bool]:
+    """Delete the objects. Return for each object whether it is gone; the others are in use.
+
+    Args:
+        forced: the kinds to delete even while they are in use.
+    """
     gone: list[bool] = []
     for start in range(0, len(infos), _BATCH_SIZE):
         batch = infos[start : start + _BATCH_SIZE]
-        gone += await asyncio.gather(*(_delete(info, client, force=force) for info in batch))
+        gone += await asyncio.gather(*(_delete(info, client, force=info.kind in forced) for info in batch))
     return gone
 
 

@@ -35,6 +35,15 @@ def test_cli_rm_keeps_and_reports_objects_in_use(cli, client, monkeypatch):
         assert cli("rm", "team/busy", "--yes").code == 1
 
 
+def test_cli_rm_deletes_named_ephemeral_variable_with_warning(cli, client):
+    variable = Variable("flags/draining", client)
+    variable.set(1, ephemeral=True)
+    done = cli("rm", "flags/draining", "--yes")
+    assert (done.code, done.out) == (0, "deleted 1 variable\n")
+    assert "warning: flags/draining was an ephemeral variable" in done.err
+    assert variable.get(default=None) is None
+
+
 def test_cli_copy_from_undoes_rm(cli, cluster, client, tmp_path):
     file = str(tmp_path / "store.backup")
     Variable("shop/price", client).set(7)

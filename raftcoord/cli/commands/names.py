@@ -112,8 +112,8 @@ def rm(name: str, prefix: str, kind: str | None, force: bool, yes: bool) -> None
     Deletes variables, queues, topics, events, schedules, semaphores and latches, after asking for
     confirmation. Locks, barriers and rate limits are not affected.
 
-    Objects that are in use are kept and reported: service registrations, election values and other ephemeral
-    variables, semaphores with a lease, and latches with a waiter. Exits with 1 if nothing matches, or if the
+    Semaphores with a lease and latches with a waiter are kept and reported. So are the service registrations,
+    election values and other ephemeral variables under a --prefix. Exits with 1 if nothing matches, or if the
     object NAME was kept.
 
     To undo a deletion, use `raftcoord copy-from`.
@@ -134,22 +134,28 @@ def rm(name: str, prefix: str, kind: str | None, force: bool, yes: bool) -> None
                 client.run(_namespace_hint(name or prefix, client.aio)) or "list objects with `raftcoord ls`"
             )
             raise CommandError(f"found no deletable objects {selection}; {hint}")
+        forced = DELETABLE_KINDS if force else ("variable",) if name else ()
         chosen: list[ObjectInfo] = []
         in_use: list[ObjectInfo] = []
         unsupported: list[ObjectInfo] = []
         for info in infos:
-            if not force and is_in_use(info):
+            if info.kind not in forced and is_in_use(info):
                 in_use.append(info)
-            elif not force and needs_upgrade(info, client.aio):
+            elif info.kind not in forced and needs_upgrade(info, client.aio):
                 unsupported.append(info)
             else:
                 chosen.append(info)
         if chosen and not yes:
             _show_names(chosen)
             _confirm(f"Delete {_kinds_text(chosen)} {selection}{_contents_text(chosen)}?")
-        gone = client.run(delete_all(chosen, client.aio, force=force))
+        gone = client.run(delete_all(chosen, client.aio, forced=forced))
     in_use += [info for info, is_gone in zip(chosen, gone, strict=True) if not is_gone]
     echo(f"deleted {_kinds_text(compress(chosen, gone)) or 'nothing'}")
+    if name and not force and any(map(is_in_use, chosen)):
+        echo_best_effort(
+            f"warning: {name} was an ephemeral variable of a running client, which is not notified",
+            sys.stderr,
+        )
     _report_kept(in_use, "in use; stop the clients first, or pass --force")
     _report_kept(
         unsupported, "a safe delete needs cluster version 6; run `raftcoord upgrade`, or pass --force"

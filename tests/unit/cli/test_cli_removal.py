@@ -6,7 +6,7 @@ import pytest
 from fake_replica import Peer, unconnected
 from machine_replica import harness_at, serve
 
-from raftcoord.cli.removal import delete_all, is_in_use, needs_upgrade
+from raftcoord.cli.removal import DELETABLE_KINDS, delete_all, is_in_use, needs_upgrade
 from raftcoord.objects.latch.operations import CountDown, Wait
 from raftcoord.objects.semaphore.operations import Acquire, Release
 from raftcoord.objects.variable.operations import Set, Watch
@@ -37,7 +37,7 @@ async def test_rm_keeps_object_that_was_acquired_after_listing(
     assert len(infos) == (3 if version == 6 else 1)
     assert not any(map(is_in_use, infos))
     other.send(meanwhile)
-    gone = await delete_all(infos, client, force=force)
+    gone = await delete_all(infos, client, forced=DELETABLE_KINDS if force else ())
     left = [info async for info in client.names("a/") if not needs_upgrade(info, client)]
     assert [info.kind for info in left] == ([] if force else kept)
     assert gone.count(False) == len(left)
