@@ -163,7 +163,8 @@ class Store(ObjectKind[Any]):
         # A variable's waiters are watches, which only observe the deletion.
         if view is not None and (view.holders or (delete is not Delete and any(view.wait_queues))):
             return HELD
-        return kind.handlers[delete](session, sequence, delete(operation.name))
+        result: Result = kind.handlers[delete](session, sequence, delete(operation.name))
+        return result
 
     # Prefix watches.
 
