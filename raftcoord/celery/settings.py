@@ -56,7 +56,10 @@ def connection_config(connection: Any) -> BrokerConfig:
     if "://" in url:
         config = parse_url(url, NAMESPACE)
     else:  # one of several failover URLs, which kombu has already parsed
-        address = join_address(url, connection.port or PORT_DEFAULT)
+        address, plain = join_address(url, connection.port or PORT_DEFAULT), join_address(url, PORT_DEFAULT)
+        listed = {parse_url(one, NAMESPACE).address for one in connection.alt if one.startswith(SCHEME)}
+        if address not in listed and plain in listed:  # kombu keeps the previous URL's port if this has none
+            address = plain
         namespace = connection.virtual_host.strip("/") or NAMESPACE
         config = BrokerConfig(address, namespace, connection.password or connection.userid)
     return _with_options(_with_alternates(config, connection.alt), connection.transport_options)

@@ -26,7 +26,8 @@ from raftcoord.protocol.cron import Cron
     [
         ("raftcoord://", BrokerConfig("", "celery")),
         ("raftcoord:///shop/", BrokerConfig("", "shop")),
-        ("raftcoord://a,b:7401,[::1]:7402", BrokerConfig("a:7400,b:7401,[::1]:7402", "celery")),
+        ("raftcoord://a,b:7401", BrokerConfig("a:7400,b:7401", "celery")),
+        ("raftcoord://[::1]:7402", BrokerConfig("[::1]:7402", "celery")),
         ("raftcoord://:secret@a/my%20shop", BrokerConfig("a:7400", "my shop", "secret")),
         ("raftcoord://secret@a", BrokerConfig("a:7400", "celery", "secret")),
     ],
@@ -34,6 +35,19 @@ from raftcoord.protocol.cron import Cron
 def test_broker_url_parses_hosts_namespace_and_redacted_token(url, place):
     assert parse_url(url, "celery") == place == connection_config(Connection(url))
     assert "secret" not in redact_url(url) + repr(place) + Connection(url).as_uri() + repr(Connection(url))
+
+
+def test_ipv6_replicas_are_listed_as_separate_broker_urls():
+    """kombu calls `urlparse`, which refuses brackets in a list of hosts on newer Pythons."""
+    urls = "raftcoord://[fd00::1]/shop;raftcoord://[fd00::2]:7401/shop;raftcoord://c/shop"
+    expected = BrokerConfig("[fd00::1]:7400,[fd00::2]:7401,c:7400", "shop")
+    assert parse_url("raftcoord://[fd00::1],[fd00::2]:7401,c/shop", "celery") == expected  # as in Dramatiq
+    app = Celery(broker=urls, backend="raftcoord://", set_as_current=False)
+    connection = app.connection_for_write()
+    for _ in range(4):
+        assert connection_config(connection) == app.backend._config == expected
+        assert connection.as_uri().startswith("raftcoord://")
+        connection.maybe_switch_next()
 
 
 def test_kombu_alternate_url_keeps_namespace_token_and_options():
