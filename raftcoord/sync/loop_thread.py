@@ -53,10 +53,9 @@ class LoopThread(CallLoop):
 
     def __init__(self) -> None:
         thread = green.native_thread(self._run, "raftcoord-loop")
-        super().__init__(new_event_loop(), thread)
-        if sys.platform != "win32":  # Windows has no fork
-            poll_set: Callable[[], int] = getattr(self.loop, "_get_backend_id")  # noqa: B009  # not in the stubs
-            forking.watch(self, poll_set())
+        loop, poll_descriptor = new_event_loop()
+        super().__init__(loop, thread)
+        forking.watch(self, poll_descriptor)
         self.loop.set_default_executor(LoopExecutor())
         self.native_ident: int | None = None  # unlike `thread`, this identifies the thread under gevent too
         self._callbacks = SerialRunner("raftcoord-callbacks")

@@ -69,6 +69,18 @@ def test_child_detects_fork_without_atfork_handlers_on_first_call(cluster: Local
     assert run_script(HEAD, PARENT, FIRST_USES[use], check, ADDRESS=cluster.address) == "True True True\n"
 
 
+def test_client_stays_fork_safe_without_uvloops_private_method(cluster: LocalCluster) -> None:
+    hide = "import uvloop\nuvloop.Loop._get_backend_id = None"
+    check = """
+        watched = [descriptor for descriptor, _ in forking._watched.values()]
+        selector = raftcoord.sync.loop_thread.loop_thread().loop._selector
+        print(count.get(), lock.locked(), selector.fileno() in watched)
+        """
+    assert (
+        run_script(hide, HEAD, PARENT, FIRST_USES["call"], check, ADDRESS=cluster.address) == "1 True True\n"
+    )
+
+
 def test_forked_child_exit_leaves_local_cluster_running() -> None:
     source = """
         with raftcoord.LocalCluster(1) as cluster:
