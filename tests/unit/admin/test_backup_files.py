@@ -111,7 +111,7 @@ def test_backup_on_full_disk_leaks_no_files_or_descriptors(
     path = tmp_path / "store.backup"
     info = write_backup(path, some_machine())
     path.unlink()
-    opened = os.listdir("/proc/self/fd")
+    opened = os.listdir("/dev/fd")
 
     def refuse(file: RealFile, data: bytes, offset: int) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -121,7 +121,7 @@ def test_backup_on_full_disk_leaks_no_files_or_descriptors(
         for _ in range(3):
             with pytest.raises(OSError, match="No space left"):
                 BackupWriter(str(path), info)
-    assert os.listdir("/proc/self/fd") == opened
+    assert os.listdir("/dev/fd") == opened
     assert list(tmp_path.iterdir()) == []
 
 

@@ -221,9 +221,9 @@ def test_recover_lock_error_suggests_copying_directory(
         raise OSError(errno.EBADF, os.strerror(errno.EBADF))
 
     monkeypatch.setattr(fcntl, "flock", refuse)
-    opened = os.listdir("/proc/self/fd")
+    opened = os.listdir("/dev/fd")
     assert re.search("cannot lock data directory .* pass a copy of the directory", refusal(path))
-    assert os.listdir("/proc/self/fd") == opened
+    assert os.listdir("/dev/fd") == opened
 
 
 def test_recover_uses_diverged_replica_only_as_last_resort(tmp_path: Path) -> None:

@@ -694,18 +694,22 @@ def test_scope_propagation_respects_explicit_thread_context() -> None:
     """Since Python 3.14 a thread can be given an explicit context, and some builds inherit the caller's."""
 
     class WithContext(threading.Thread):
-        context: contextvars.Context
+        """Emulates the `context` argument on older versions."""
+
+        def __init__(self, *, target, context) -> None:
+            super().__init__(target=target)
+            self.context = context
 
         def _bootstrap_inner(self) -> None:
             self.context.run(super()._bootstrap_inner)  # type: ignore[misc]
 
+    new_thread = threading.Thread if sys.version_info >= (3, 14) else WithContext
     seen: list[str | None] = []
 
     def work() -> str | None:
         context = contextvars.copy_context()
         with client("inner"):
-            thread = WithContext(target=lambda: seen.append(current()))
-            thread.context = context
+            thread = new_thread(target=lambda: seen.append(current()), context=context)
             thread.start()
             thread.join()
         return seen[0]

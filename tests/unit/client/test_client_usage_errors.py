@@ -111,7 +111,7 @@ def test_glob_pattern_as_prefix_error_suggests_plain_prefix(
 
 def defined(class_name: str, module: str = "__main__", /, **fields: Any) -> Any:
     """Return a new dataclass, as rerunning its definition would."""
-    return dataclasses.make_dataclass(class_name, fields.items(), namespace={"__module__": module})
+    return dataclasses.dataclass(type(class_name, (), {"__module__": module, "__annotations__": fields}))
 
 
 @pytest.mark.parametrize(

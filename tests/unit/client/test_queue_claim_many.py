@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import sys
 from typing import Any
 
 import pytest
@@ -286,4 +287,6 @@ async def test_held_claim_adds_few_gc_tracked_objects(peer: Peer, client: aio.Cl
     before = len(gc.get_objects())
     batch = await aio.Queue("q", client=client).claim_many(1000)
     gc.collect()
-    assert len(gc.get_objects()) - before < 10 * len(batch)
+    per_claim = (len(gc.get_objects()) - before) / len(batch)
+    await client.close()  # a failure's traceback would keep held claims alive into the next test
+    assert per_claim < (10 if sys.version_info < (3, 14) else 11), per_claim  # 3.14 tracks empty dicts too

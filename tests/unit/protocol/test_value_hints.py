@@ -66,7 +66,7 @@ def meters(number: float) -> Meters:
         (numpy.longdouble(0.5), 0.5),
         (numpy.complex64(1 + 2j), (1.0, 2.0)),
         (numpy.datetime64("2024-07-01T12:00", "ns"), NOON),
-        (numpy.datetime64("NaT"), None),
+        (numpy.datetime64("NaT", "ns"), None),
         (numpy.timedelta64(1_000_000_000, "ns"), SECOND),
         (numpy.array([1, 2]), [1, 2]),
         (numpy.array(["2024-07-01T12:00"], "datetime64[ns]"), [NOON]),

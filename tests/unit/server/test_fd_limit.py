@@ -36,7 +36,7 @@ def file_limit() -> Iterator[int]:
 
 
 def files() -> int:
-    return len(os.listdir("/proc/self/fd"))
+    return len(os.listdir("/dev/fd"))
 
 
 @pytest.mark.parametrize("said", [b"", b"\0", b"G", b"\x16\x03\x01"], ids=repr)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import sys
 from pathlib import Path
 from typing import Any
 
+import psutil
 from autojump_loop import let_pass, until
 from server_harness import NAME, VALUE, RawClient, serving
 
@@ -64,8 +66,11 @@ def restored(data: bytes, directory: Path) -> Machine:
 
 def is_at_rest(server: ReplicaServer) -> bool:
     """Whether no backup is in progress, and this process has no snapshot open."""
-    descriptors = (os.path.realpath(link) for link in Path("/proc/self/fd").iterdir())
-    return "<Control" not in repr(server.at_work()) and not any(".snap" in path for path in descriptors)
+    if sys.platform == "linux":  # where psutil omits deleted files
+        paths = [os.path.realpath(link) for link in Path("/proc/self/fd").iterdir()]
+    else:
+        paths = [file.path for file in psutil.Process().open_files()]
+    return "<Control" not in repr(server.at_work()) and not any(".snap" in path for path in paths)
 
 
 async def test_backup_contains_all_writes_acknowledged_before_start(tmp_path: Path) -> None:
