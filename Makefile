@@ -6,7 +6,10 @@ PYTHON ?= python3
 VENV := build/venv-$(shell $(PYTHON) -c 'import sys; print("%d.%d" % sys.version_info[:2])')
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check --quiet
+INSTALL := $(PIP) install --constraint tests/constraints.txt
 TEST_ARGS ?=
+HYPOTHESIS_SEED ?= 0
+PYTEST := $(BIN)/python -m pytest --hypothesis-seed=$(HYPOTHESIS_SEED)
 RULES := tests/unit/test_architecture.py tests/unit/test_generate_sync.py
 IN_PARALLEL := --numprocesses logical --dist loadgroup --no-loadscope-reorder $(RULES:%=--ignore=%)
 BENCH_ARGS ?=
@@ -18,7 +21,7 @@ SWEEP_ARGS ?=
 LIFECYCLE_ARGS ?= --seeds 30
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check unit-tests test test-slow test-all test-previous record-release test-go test-typescript test-kubernetes compatible bytecodes package release pins simulate disk-sweep dask-lifecycle gateway-limits jepsen model-check mutate coverage docs generate screenshot lint lint-workflow format bench bench-dask celery-suites clean
+.PHONY: help demo check unit-tests test test-slow test-all test-previous record-release test-go test-typescript test-kubernetes test-newcomer compatible bytecodes package release pins simulate disk-sweep dask-lifecycle gateway-limits jepsen model-check mutate coverage docs generate screenshot lint lint-workflow format bench bench-dask celery-suites clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -31,13 +34,13 @@ check: $(VENV)/.installed ## Lint, type checks, the quick unit tests and transcr
 	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target lint unit-tests
 
 unit-tests: $(VENV)/.installed
-	$(BIN)/python -m pytest --quiet $(IN_PARALLEL) -m "not slow" tests/unit tests/transcripts tests/compatibility
+	$(PYTEST) --quiet $(IN_PARALLEL) -m "not slow" tests/unit tests/transcripts tests/compatibility
 
 test: $(VENV)/.installed ## The quick suite, including real processes and a killed leader (TEST_ARGS="tests/unit -k frames" selects)
-	$(BIN)/python -m pytest $(or $(TEST_ARGS),$(IN_PARALLEL) -m "not slow")
+	$(PYTEST) $(or $(TEST_ARGS),$(IN_PARALLEL) -m "not slow")
 
 test-slow: $(VENV)/.installed $(VENV)/.installed-schemathesis $(VENV)/.installed-uwsgi
-	$(BIN)/python -m pytest $(IN_PARALLEL) -m slow
+	$(PYTEST) $(IN_PARALLEL) -m slow
 
 test-all: test test-slow ## The quick suite, then broken variants, Jepsen-style runs, runbooks and other slow suites
 
@@ -47,13 +50,16 @@ test-previous: $(VENV)/.installed $(VENV)/.installed-schemathesis ## Run the pre
 test-go: $(VENV)/.installed ## Check the Go client: gofmt, go vet, and its tests with the race detector on a real gateway
 	@diff="$$(gofmt -d clients/go examples/http/go)" && [ -z "$$diff" ] || { echo "$$diff"; exit 1; }
 	cd examples/http/go && go vet ./...
-	cd clients/go && go vet ./... && $(abspath $(BIN))/python ../../tests/support/with_gateway.py go test -race -count=1 .
+	cd clients/go && go vet ./... && "$(abspath $(BIN))/python" ../../tests/support/with_gateway.py go test -race -count=1 .
 
 test-typescript: $(VENV)/.installed clients/typescript/node_modules ## Check the TypeScript client: Prettier, ESLint, tsc --strict, and its tests
-	cd clients/typescript && npm run lint && $(abspath $(BIN))/python ../../tests/support/with_gateway.py npm test
+	cd clients/typescript && npm run lint && "$(abspath $(BIN))/python" ../../tests/support/with_gateway.py npm test
 
 test-kubernetes: $(VENV)/.installed build/kubernetes ## Install and upgrade the Helm chart on a real API server; needs micromamba
 	PATH="$(CURDIR)/build/kubernetes/bin:$$PATH" RAFTCOORD_TEST_KUBERNETES=1 $(BIN)/pytest tests/chart/test_chart_api_server.py
+
+test-newcomer: ## Run the README's two commands on the newest Python, as an ordinary user; needs micromamba
+	.ci/newcomer 3.14
 
 compatible: $(VENV)/.created ## Test with the lowest supported dependencies and with every installed Python
 	.ci/compatible $(BIN)/python $(VENV)/compatible
@@ -73,7 +79,7 @@ release: $(VENV)/.installed clients/typescript/node_modules ## Check versions, t
 record-release: $(VENV)/.installed ## Record the formats and interfaces of a newly published release in tests/compatibility
 	$(BIN)/python tests/compatibility/record_release.py
 
-pins: $(VENV)/.created ## Update the pinned dependencies of the container image
+pins: $(VENV)/.created ## Update the pinned dependencies of the container image and of the tests
 	.ci/pins $(BIN)/python $(VENV)/package
 
 simulate: $(VENV)/.installed ## Deterministic simulation with fresh seeds and all regression seeds (SEEDS=1000 runs more)
@@ -88,7 +94,7 @@ dask-lifecycle: $(VENV)/.installed ## Compare with Dask's own objects through sc
 gateway-limits: $(VENV)/.installed ## An HTTP gateway at all its limits within 1 GiB, and 50 s waits through proxies
 	RAFTCOORD_TEST_FULL_SIZE=1 $(BIN)/pytest -s tests/http_api/test_http_memory.py tests/http_api/test_http_proxies.py
 
-jepsen: $(VENV)/.installed ## Jepsen-style suite: 24 runs of about 50 s on real replicas (JEPSEN_ARGS="--time-limit 10" is quicker)
+jepsen: $(VENV)/.installed ## Jepsen-style suite: 25 runs of about 50 s on real replicas (JEPSEN_ARGS="--time-limit 10" is quicker)
 	$(BIN)/python -m jepsen_tests matrix --diagonal --time-limit 50 $(JEPSEN_ARGS)
 
 model-check: $(VENV)/.created ## Model-check the recovery design at larger bounds than the slow tests; needs Spin and gcc
@@ -151,16 +157,16 @@ $(VENV)/.created:
 
 # The demo needs only the CLI, which installs much faster than the development tools.
 # It imports a fraction of the installed modules, and compiles those as it goes.
-$(VENV)/.installed-demo: $(VENV)/.created pyproject.toml
-	$(PIP) install --no-compile --editable ".[cli]"
+$(VENV)/.installed-demo: $(VENV)/.created pyproject.toml tests/constraints.txt
+	$(INSTALL) --no-compile --editable ".[cli]"
 	@touch $@
 
-$(VENV)/.installed: $(VENV)/.created pyproject.toml
-	$(PIP) install --editable ".[dev]"
+$(VENV)/.installed: $(VENV)/.created pyproject.toml tests/constraints.txt
+	$(INSTALL) --editable ".[dev]"
 	@touch $@ $(VENV)/.installed-demo
 
 $(VENV)/.installed-docs: $(VENV)/.installed
-	$(PIP) install --editable ".[docs]"
+	$(INSTALL) --editable ".[docs]"
 	@touch $@
 
 # A separate environment: its pytest plugin would slow down every pytest process, and pins keep its cases the same.
@@ -178,12 +184,12 @@ $(VENV)/.installed-uwsgi: $(VENV)/.created
 build/actionlint: PROGRAMS = actionlint
 build/kubernetes: PROGRAMS = etcd kubernetes-client kubernetes-helm kubernetes-server
 build/actionlint build/kubernetes:
-	micromamba create --quiet --yes --prefix $(CURDIR)/$@ --channel conda-forge $(PROGRAMS)
+	micromamba create --quiet --yes --prefix "$(CURDIR)/$@" --channel conda-forge $(PROGRAMS)
 
 clients/typescript/node_modules: clients/typescript/package-lock.json
 	cd clients/typescript && npm ci --no-audit --no-fund
 	@touch $@
 
 $(VENV)/.installed-bench: $(VENV)/.installed
-	$(PIP) install --editable ".[bench]"
+	$(INSTALL) --editable ".[bench]"
 	@touch $@

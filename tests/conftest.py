@@ -15,7 +15,9 @@ from pathlib import Path
 from typing import Final
 
 import pytest
+import strict_run
 from _pytest.runner import runtestprotocol
+from neutral_environment import neutralize_environment
 
 from raftcoord.client import client
 from raftcoord.client.leaks import unclosed_clients
@@ -109,14 +111,17 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    """Set how many random examples Hypothesis tries by default."""
+    """Hide the user's environment, and set how many random examples Hypothesis tries by default."""
+    neutralize_environment(config)
+    config.pluginmanager.register(strict_run)
     if all(Path(__file__).with_name("chaos") in Path(one).resolve().parents for one in config.args):
         return  # these tests start pytest in subprocesses, and none needs Hypothesis
     from hypothesis import settings
 
-    # No deadline: a slow example on a busy machine is not a failure.
-    settings.register_profile("everyday", max_examples=10, deadline=None)
-    settings.register_profile("thorough", max_examples=100, deadline=None)
+    # No deadline: a slow example on a busy machine is not a failure. If `CI` is set, Hypothesis would
+    # otherwise derandomize, and reject `--hypothesis-seed`.
+    settings.register_profile("everyday", max_examples=10, deadline=None, derandomize=False)
+    settings.register_profile("thorough", max_examples=100, deadline=None, derandomize=False)
     settings.load_profile("everyday")
 
 

@@ -16,7 +16,11 @@ concurrency:
 jobs:
   ci:
     runs-on: ubuntu-latest
-    timeout-minutes: 120
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: [lint, test, newcomer, slow, go, typescript, compatible, release, docs, simulate]
     container: # as root on Debian, .ci/run installs what it needs; the image adds git and Node 20
       image: node:20-bookworm
       options: --init --privileged # the partition tests create network namespaces
@@ -26,4 +30,6 @@ jobs:
           fetch-depth: 0 # the upgrade tests run older releases from the history
           persist-credentials: false
       - run: git config --global --add safe.directory '*' # the checkout belongs to the runner's user
-      - run: .ci/run
+      - uses: mamba-org/setup-micromamba@v2 # for actionlint and the newest Python
+        if: matrix.stage == 'lint' || matrix.stage == 'newcomer'
+      - run: .ci/run ${{ matrix.stage }}

@@ -65,6 +65,8 @@ def run_on_machine(script: str, directory: Path) -> str:
 
     The project is mounted at /opt/source, and `raftcoord` is installed where the manual puts it.
     """
+    if not GROUPS.exists():
+        pytest.skip("needs the systemd hierarchy of cgroup v1")
     tools = ("unshare", "ip", "systemctl")
     if os.geteuid() or not all(map(shutil.which, tools)) or not os.access(GROUPS, os.W_OK):
         pytest.skip("needs root, unshare, ip, and systemd with its control groups")

@@ -1,0 +1,68 @@
+"""The suite ignores the user's environment, and CI's strict mode fails on skips and deprecations."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[3]
+CONFTEST = """
+from neutral_environment import neutralize_environment as pytest_configure
+pytest_plugins = ["strict_run"]
+"""
+FILES = {
+    "test_module.py": "import pytest\npytest.importorskip('not_installed')",
+    "test_functions.py": """
+import os, resource, tempfile, warnings, pytest
+
+@pytest.mark.skipif(True, reason="needs nft")
+def test_marked(): ...
+def test_called(): pytest.skip("needs go")
+def test_deprecated(): warnings.warn("another library's change", DeprecationWarning)
+def test_allowed(): pytest.skip("needs Porcupine")
+@pytest.mark.xfail
+def test_expected_failure(): assert False
+
+def test_environment():
+    assert not {"RAFTCOORD_ADDRESS", "http_proxy", "HTTPS_PROXY"} & set(os.environ)
+    assert os.environ["TMPDIR"] == tempfile.gettempdir() != os.getcwd()
+    assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] > 256
+""",
+}
+
+
+@pytest.mark.parametrize(
+    ("strict", "outcome"),
+    [
+        ("", "2 passed, 4 skipped, 1 xfailed, 1 warning"),
+        ("1", "2 failed, 1 passed, 1 skipped, 1 xfailed, 2 errors"),
+    ],
+)
+def test_only_strict_run_fails_on_skips_and_deprecations(tmp_path: Path, strict: str, outcome: str) -> None:
+    for name, source in {**FILES, "conftest.py": CONFTEST}.items():
+        (tmp_path / name).write_text(source, "utf-8")
+    shutil.copy(ROOT / "pyproject.toml", tmp_path)
+    environment = {
+        **os.environ,
+        **dict.fromkeys(("RAFTCOORD_ADDRESS", "http_proxy", "HTTPS_PROXY"), "unused.invalid:1"),
+        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+        "PYTHONPATH": str(ROOT / "tests" / "support"),
+        "RAFTCOORD_TEST_STRICT": strict,
+        "TMPDIR": str(tmp_path.resolve()),
+    }
+    script = 'ulimit -Sn 256 && exec "$0" -m pytest --quiet --continue-on-collection-errors .'
+    done = subprocess.run(
+        ["sh", "-c", script, sys.executable], cwd=tmp_path, env=environment, capture_output=True, text=True
+    )
+    assert done.stdout.splitlines()[-1].startswith(f"{outcome} in "), done.stdout + done.stderr
+
+
+def test_workflow_runs_every_stage() -> None:
+    stages = re.search(r"^STAGES=\((.*)\)$", (ROOT / ".ci/run").read_text("utf-8"), re.MULTILINE)[1].split()
+    assert f"stage: [{', '.join(stages)}]" in (ROOT / ".github/workflows/ci.yml").read_text("utf-8")
