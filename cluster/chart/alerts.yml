@@ -45,6 +45,17 @@ groups:
           summary: "{{ $labels.instance }} is lagging behind the leader."
           description: >-
             Its disk, CPU or network is too slow. Compare `raftcoord_sync_duration_seconds` across replicas.
+      - alert: RaftcoordReplicaPartitioned
+        expr: >-
+          (raftcoord_has_leader == 0 or raftcoord_behind > 0 and raftcoord_last_index == raftcoord_last_index offset 2m)
+          and on (job, namespace, app_kubernetes_io_instance) raftcoord_ready_leader == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is running, but receives nothing from the leader."
+          description: >-
+            Another failure may cost the quorum. Check the network from the leader to this replica for a one-way
+            firewall rule, packet loss or an MTU mismatch. `raftcoord status` shows what the replica is waiting for.
       - alert: RaftcoordReplicaSilent
         expr: >-
           up == 0 and on (job, namespace, instance) last_over_time(raftcoord_term[1d]) and on (job, namespace, app_kubernetes_io_instance) raftcoord_ready_leader == 1
@@ -92,6 +103,22 @@ groups:
           summary: "The store is over 80% of its quota."
           description: >-
             A common cause is a queue whose workers have stopped. `raftcoord status` shows what the store holds.
+      - alert: RaftcoordPrefixFull
+        expr: max by (job, namespace, app_kubernetes_io_instance) (raftcoord_prefix_quotas{state="full"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A prefix is over its quota and rejects new data."
+          description: >-
+            `raftcoord quota list` names the prefix. Other prefixes are not affected. Delete data under it, or raise its
+            quota with `raftcoord quota set`.
+      - alert: RaftcoordPrefixFillsUp
+        expr: max by (job, namespace, app_kubernetes_io_instance) (raftcoord_prefix_quotas{state="near"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A prefix is over 80% of its quota."
+          description: >-
+            `raftcoord quota list` names the prefix. A common cause is a queue whose workers have stopped.
       - alert: RaftcoordDiskFull
         expr: raftcoord_disk_has_room == 0
         for: 1m
@@ -111,15 +138,24 @@ groups:
             snapshots.
       - alert: RaftcoordDiskSlow
         expr: >-
-          histogram_quantile(0.5, rate(raftcoord_sync_duration_seconds_bucket[5m])) > 0.05
+          histogram_quantile(0.8, rate(raftcoord_sync_duration_seconds_bucket[5m])) > 0.05
           or histogram_quantile(0.99, rate(raftcoord_sync_duration_seconds_bucket[5m])) > 0.2
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has high fsync latency: over 50 ms at the median, or 200 ms at p99."
+          summary: "{{ $labels.instance }} has high fsync latency: over 50 ms at p80, or 200 ms at p99."
           description: >-
             Every write waits for a quorum of disks, so give each replica a dedicated SSD. If only one disk is slow,
             leadership moves away from it, and it may be about to fail.
+      - alert: RaftcoordCommitsSlow
+        expr: avg_over_time(raftcoord_commits_slow[5m]) > 0.5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The leader {{ $labels.instance }} has high commit latency, which slows every write."
+          description: >-
+            Look for a busy client with `raftcoord top`. If there is none, check the leader's CPU, disk and network, and
+            transfer leadership with `raftcoord member lead`.
       - alert: RaftcoordDiskDamaged
         expr: raftcoord_disk_damages_total > 0 or raftcoord_disk_set_aside > 0 or raftcoord_log_end_lost > 0
         labels: {severity: warning}

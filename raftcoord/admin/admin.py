@@ -19,6 +19,7 @@ from raftcoord.admin.clusters import require_single_cluster
 from raftcoord.admin.discovery import TIMEOUT_S, Discovery, Reached, successful_statuses
 from raftcoord.admin.member_list import find_member, list_members
 from raftcoord.admin.observer import ObserveError, resolve_addresses
+from raftcoord.admin.usage import fetch_usage, with_usage
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT, address_from_environment, parse_addresses
 from raftcoord.client.timeouts import parse_delay_ms
 from raftcoord.client.token_source import TokenSource
@@ -33,6 +34,7 @@ from raftcoord.protocol.permissions import Permissions, check_pattern
 from raftcoord.protocol.public import public
 from raftcoord.protocol.quota import PrefixUsage, check_prefix
 from raftcoord.protocol.tokens import SECRET_BYTES, Token
+from raftcoord.protocol.usage import UsageReport
 from raftcoord.runtime.units import parse_value
 
 if TYPE_CHECKING:
@@ -314,8 +316,17 @@ class Admin:
     # Tokens. These methods need a token with the `admin` permission, or the cluster secret.
 
     def tokens(self, timeout: float = TIMEOUT_S) -> list[dict[str, Any]]:
-        """Return each token's name, permissions and number of sessions."""
-        return list(self.ask_leader("token_list", timeout=timeout))
+        """Return each token's name, permissions, number of sessions and load.
+
+        The load is summed over the reachable replicas. `requests` and `busy_s` count from each replica's
+        start. `requests_per_s` and `busy_share` (busy seconds per second) are averages over about 5 s. All
+        four are None if the replicas run a release before 0.6.0.
+        """
+        return with_usage(self.ask_leader("token_list", timeout=timeout), self._usage())
+
+    def _usage(self) -> UsageReport | None:
+        """Return the load and the largest prefixes that the caller may see; None if no replica tells."""
+        return fetch_usage(successful_statuses(self.statuses()), self._discovery.token.find())
 
     def add_token(
         self,

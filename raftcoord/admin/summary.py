@@ -72,18 +72,39 @@ def summarize(results: dict[str, dict[str, Any] | ObserveError]) -> dict[str, An
         "store_limit_of": most_advanced.get("store_limit_of", []),  # absent in 0.1.0
         "store_outgrown": most_advanced.get("store_outgrown", {}),
         "fullness": most_advanced.get("fullness", "has_room"),
+        "prefixes_full": most_advanced.get("prefixes_full", 0),  # absent before 0.6.0
         "replicas": [
             _unreachable_row(address, result, statuses.values())
             if isinstance(result, ObserveError)
             else {
                 "address": address,
                 "reachable": True,
-                "lag": max(0, commit - result["applied_index"]),
+                "lag": _lag(result, leader, commit),
                 **result,
             }
             for address, result in results.items()
         ],
     }
+
+
+def _lag(status: dict[str, Any], leader: dict[str, Any] | None, commit_index: int) -> int:
+    """Return the number of committed entries that a replica has yet to apply.
+
+    Statuses are taken at different moments, so under load the difference between two of them also counts the
+    entries that were committed in between. The leader's view of a follower is from a single moment, but it is
+    too low until that follower has acknowledged an append of this term. Each gives an upper bound.
+    """
+    unapplied: int = status["commit_index"] - status["applied_index"]
+    if status is leader:
+        return unapplied
+    bounds: list[int] = [commit_index - status["applied_index"]]
+    if leader is not None:
+        bounds += (
+            max(0, leader["commit_index"] - peer["match_index"]) + unapplied
+            for peer in leader["peers"]
+            if peer["id"] == status["id"] and peer["match_index"] is not None
+        )
+    return max(0, min(bounds))
 
 
 def _most_advanced(statuses: Collection[dict[str, Any]]) -> dict[str, Any]:

@@ -32,6 +32,7 @@ from raftcoord.console.texts import (
     name_text,
     parse_json,
 )
+from raftcoord.console.usage import usage_tables
 from raftcoord.console.viewer import Cursor, Viewer
 from raftcoord.objects.client.names_handle import KINDS
 from raftcoord.objects.queue.operations import Clear
@@ -70,6 +71,7 @@ class Api:
             "queues": self._queues,
             "variables": self._variables,
             "clients": self._clients,
+            "usage": self._usage,
             "find": self._find,
             "object": self._object,
             "items": self._items,
@@ -151,6 +153,11 @@ class Api:
         found = [info for listing in listings for info in listing.objects]
         table = _client_table(await self._viewer.sessions(), found)
         return {**table, "is_whole": all(listing.next_cursor is None for listing in listings)}
+
+    async def _usage(self) -> dict[str, Any]:
+        """Return the busiest tokens and clients, and the largest prefixes."""
+        report = await self._viewer.usage()
+        return {"usage": None if report is None else usage_tables(report)}
 
     async def _find(self, begin: str, place: str) -> dict[str, Any]:
         """Return a page of objects with the prefix `begin`. `place` is the previous page's `rest` cursor."""

@@ -10,6 +10,7 @@ from raftcoord.console.texts import count_text, duration_text, size_text
 from raftcoord.protocol.addresses import is_local
 
 SCHEDULE_LATE_S: Final = 60  # tolerate a queue that is briefly full
+OUT_OF_SYNC_S: Final = 5  # tolerate a voter that catches up after an election or a restart
 _LAG_MAX: Final = 10_000  # log entries; a replica this far behind needs seconds to take over as leader
 
 
@@ -60,7 +61,7 @@ def verdict_of(summary: dict[str, Any], problems: Iterable[Problem]) -> str:
     """Return the verdict that `status`, `top` and the web UI show: Healthy, Degraded or Unavailable."""
     if all(problem.is_advisory for problem in problems):
         return "Healthy"
-    return "Unavailable" if summary["leader"] is None else "Degraded"
+    return "Unavailable" if summary["leader"] is None or _is_leader_unreachable(summary) else "Degraded"
 
 
 def verdict_line(summary: dict[str, Any], problems: Sequence[Problem]) -> str:
@@ -141,6 +142,47 @@ def _leader_row(summary: dict[str, Any]) -> dict[str, Any]:
     return next((row for row in leaders if row["name"] == summary["leader"]), {})
 
 
+def _is_leader_unreachable(summary: dict[str, Any]) -> bool:
+    """Return whether the followers have a leader that does not respond at its client address."""
+    rows = [row for row in summary["replicas"] if row["name"] == summary["leader"]]
+    responded = any(row["reachable"] or row["refused"] for row in rows)
+    return bool(summary.get("leader_address")) and not responded
+
+
+def _out_of_sync_problems(summary: dict[str, Any], commands: CommandFormatter) -> Iterator[Problem]:
+    """Diagnose the voters that respond and report no fault, but that the leader's writes do not reach."""
+    rows, leader = summary["replicas"], summary["leader"]
+    for row in rows:
+        if not row["reachable"] or row.get("ready", True) or row["standing"] != "voter":
+            continue
+        if row["missing"] or row["problem"] or not row["disk_has_room"] or row["lag"] > _LAG_MAX:
+            continue  # `_replica_problems` has the cause
+        is_silent = row["leader"] is None
+        # Releases before 0.6.0 do not report the duration, so only their silence after startup counts.
+        if row.get("out_of_sync_s", row["uptime_s"] if is_silent else 0) < OUT_OF_SYNC_S:
+            continue
+        name = replica_label(row, rows)
+        link = f"the network from {leader} to {name} for packet loss, a firewall or an MTU mismatch"
+        if is_silent:
+            text = f"{name} receives nothing from the leader. Check {link}"
+        else:
+            duration = duration_text(row["out_of_sync_s"])
+            text = f"{name} has been behind the leader for {duration}. Check its disk and CPU, and {link}"
+        yield Problem(text, False, commands("member", "list"))
+
+
+def _quota_problems(summary: dict[str, Any], commands: CommandFormatter) -> Iterator[Problem]:
+    if summary["fullness"] != "has_room":
+        yield Problem(
+            "The store is full, and rejects new data. Delete objects to free space", True, commands("ls")
+        )
+    elif summary["store_bytes_max"] and summary["store_bytes"] > 0.8 * summary["store_bytes_max"]:
+        yield Problem("The store is more than 80 % full", False, commands("ls"))
+    if count := summary.get("prefixes_full"):  # advisory, because the quota protects the other applications
+        subject = "1 prefix is over its quota" if count == 1 else f"{count:,} prefixes are over their quotas"
+        yield Problem(f"{subject}, so new data is rejected there", False, commands("top"), is_advisory=True)
+
+
 def is_stale_address(summary: dict[str, Any], row: dict[str, Any]) -> bool:
     """Return whether nothing responds at the row's address, and every voter is known by another one."""
     peers = _leader_row(summary).get("peers")
@@ -195,12 +237,21 @@ def _iter_problems(summary: dict[str, Any], commands: CommandFormatter) -> Itera
         else:
             others = ". Try other replicas with --address HOST:PORT,…" if len(rows) == 1 else ""
             yield Problem(f"Cannot tell whether there is a leader: {count}{others}", True)
+    elif _is_leader_unreachable(summary):
+        yield Problem(
+            f"The leader {summary['leader']} does not respond at {summary['leader_address']}, so clients on "
+            "this network are blocked. Check its firewall and `advertise` setting, or restart it to elect "
+            "another leader",
+            True,
+        )
     yield from _unreachable_problems(summary, unreachable, commands)
     if _has_lost_quorum(summary):
         yield Problem(_QUORUM_LOSS_TEXT, True, _RECOVER_COMMAND)
     for row in rows:
         if row["reachable"]:
             yield from _replica_problems(row, replica_label(row, rows), commands)
+    if summary["leader"] is not None:
+        yield from _out_of_sync_problems(summary, commands)
     yield from _membership_problems(summary, commands)
     for name, fits_bytes in summary["store_outgrown"].items():
         limit = size_text(fits_bytes)
@@ -208,12 +259,7 @@ def _iter_problems(summary: dict[str, Any], commands: CommandFormatter) -> Itera
         yield Problem(text, False)
     if summary["access"] == "observed":
         yield Problem(_permissive_mode_text(summary), False, commands("auth", "on"))
-    if summary["fullness"] != "has_room":
-        yield Problem(
-            "The store is full, and rejects new data. Delete objects to free space", True, commands("ls")
-        )
-    elif summary["store_bytes_max"] and summary["store_bytes"] > 0.8 * summary["store_bytes_max"]:
-        yield Problem("The store is more than 80 % full", False, commands("ls"))
+    yield from _quota_problems(summary, commands)
     if summary["upgrade"] and summary["leader"] is not None and _support_same_version(rows):
         text = "All replicas run a new release. Finalize the upgrade"
         yield Problem(text, False, commands("upgrade"), is_advisory=True)

@@ -33,6 +33,7 @@ from raftcoord.objects.store.operations import PAGE_NAMES_MAX, Entry, Find
 from raftcoord.objects.variable.operations import Ttl
 from raftcoord.protocol.errors import CallTimeout, Code, Indeterminate, NotConnected, exception_for
 from raftcoord.protocol.permissions import WILDCARD, Permissions
+from raftcoord.protocol.usage import UsageReport
 from raftcoord.protocol.values import Name, unpack_value
 
 READ_TIMEOUT_S: Final = 3.0
@@ -87,6 +88,10 @@ class Viewer:
     async def status(self) -> dict[str, Any]:
         """Return the status, as printed by `raftcoord status --json`."""
         return summarize_all(await asyncio.to_thread(self.admin.statuses))
+
+    async def usage(self) -> UsageReport | None:
+        """Return the load and the largest prefixes that the token may see; None if no replica tells."""
+        return await asyncio.to_thread(self.admin._usage)
 
     async def rights(self) -> Permissions:
         """Return the token's permissions, which are cached briefly. Raise on timeout or denial."""

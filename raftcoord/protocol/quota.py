@@ -22,6 +22,7 @@ STORE_LIMIT_KEY: Final = "store limit"
 DETECTED_LIMITS_KEY: Final = "detected limits"
 PREFIX_QUOTAS_MAX: Final = 1000
 PREFIX_LENGTH_MAX: Final = 200
+_NEAR_QUOTA_RATIO: Final = 0.8
 
 
 class QuotaState(IntEnum):
@@ -98,6 +99,11 @@ class PrefixUsage(NamedTuple):
     used_bytes: int
     quota_bytes: int | None
     state: str
+
+    @property
+    def is_near_quota(self) -> bool:
+        """Whether the prefix uses over 80% of its quota."""
+        return self.quota_bytes is not None and self.used_bytes > _NEAR_QUOTA_RATIO * self.quota_bytes
 
 
 def check_prefix(prefix: str) -> str:

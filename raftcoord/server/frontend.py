@@ -105,7 +105,7 @@ class Frontend:
         self.batcher = self._make_batcher(clock, limits)
         self.proposer = InternalProposer(self.batcher)
         self.reports = Reports(engine)
-        self.monitor = HealthMonitor(engine=engine, machine=machine, reports=self.reports, clock=clock)
+        self.monitor = self._make_monitor(clock, config.election_timeout_ms)
         self.state_hasher = StateHasher(
             machine=machine, reports=self.reports, metrics=metrics, on_divergence=on_divergence
         )
@@ -178,6 +178,16 @@ class Frontend:
             metrics=self._metrics,
             wake=self.turns.request_turn,
             pending_bytes_max=limits.pending_bytes_max,
+        )
+
+    def _make_monitor(self, clock: Clock, election_timeout_ms: int) -> HealthMonitor:
+        return HealthMonitor(
+            engine=self._engine,
+            machine=self._machine,
+            reports=self.reports,
+            clock=clock,
+            commits=self._metrics.commit_latency_s,
+            election_timeout_ms=election_timeout_ms,
         )
 
     def _make_corruption_checker(self, clock: Clock, every_s: float) -> CorruptionChecker:

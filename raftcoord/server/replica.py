@@ -22,6 +22,7 @@ from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
 from raftcoord.protocol.addresses import parse_address
 from raftcoord.protocol.cluster import BeginCluster, NoteBackup
+from raftcoord.protocol.usage import Usage
 from raftcoord.raft.engine import RaftEngine
 from raftcoord.raft.interface import EngineStatus
 from raftcoord.runtime import Runtime, busy_parts
@@ -182,8 +183,9 @@ class ReplicaServer:
 
     def observe(self) -> Observation:
         """Return a point-in-time view of this replica for status and metrics."""
+        status = self.engine_status()
         return Observation(
-            engine=self.engine_status(),
+            engine=status,
             cluster_version=self._machine.version,
             cluster_version_max=self._machine.release.max_version,
             counts=self.counts,
@@ -202,16 +204,28 @@ class ReplicaServer:
             secret_flaw=self.config.secret_flaw,
             ends_with_owner=self._ends_with_owner,
             operator_warnings=self.operator_warnings(),
+            tokens=self._watched_tokens,
+            prefix_quotas=lambda: self._machine.prefixes.usage(largest=0),
+            prefixes_full=len(self._machine.prefixes.full),
+            out_of_sync_s=self.frontend.monitor.out_of_sync_s(status.term),
         )
+
+    def _watched_tokens(self) -> list[Usage]:
+        names = {name for part in self.config.metrics_tokens.split(",") if (name := part.strip())}
+        return [row for row in self.frontend.connections.usage.tokens() if "*" in names or row.token in names]
 
     def operator_warnings(self) -> OperatorWarnings:
         """Collect the facts from which operator warnings are derived."""
         data_dir, disk, status = self.config.data_dir, self._runtime.disk, self._engine.status()
+        voters = [peer for peer in status.peers if peer.standing == "voter" and peer.connected]
+        successor = max(voters, key=lambda peer: peer.match_index or 0, default=None)
         return OperatorWarnings(
             now_s=wall_clock_ms() / 1000,
             certificates=self._tls_files.expiries(),
             tls_problem=self._tls_files.problem,
             sync_ms=self.frontend.reports.own.sync_ms,
+            slow_commits=self.frontend.monitor.commit_latency.slow if self.frontend.is_serving else None,
+            other_voter="" if successor is None else status.members()[successor.id or successor.name],
             since_backup_s=self._since_backup_s(),
             has_backup=self._machine.backup_ms is not None,
             quarantined=tuple(name for name in QUARANTINE_DIRECTORIES if disk.exists(f"{data_dir}/{name}")),

@@ -40,6 +40,8 @@ WITHOUT_SNAPSHOT = {"serve", "http", "ui", "up", "demo", "bench", "completion"}
 OBSERVERS = ("status", "top", "member list")
 OPERATORS = (*OBSERVERS, "member", "verify", "upgrade", "backup", "token list", "auth")
 SETTINGS: dict[str, Any] = {"verify_every_s": 0, "limits": {"store_bytes_max": 64 * 1024 * 1024}}
+# Whether `top` finds a client busy enough to list depends on the machine's speed.
+LOAD_TABLES = re.compile(r"^\n(client +)?token +busy +requests/s *\n(.+\n)+", re.MULTILINE)
 MASKS = [
     (r"(?<=\(no prefix\)  )[\d.]+", "NUM"),
     (r"(?<=127\.0\.0\.1:)\d+", "PORT"),
@@ -168,7 +170,10 @@ class Scene:
                 if not is_one_of(command, OBSERVERS) or self.at_rest()[compared] == before[compared]:
                     break
         self.last_output = result.out
-        lines = [*result.out.splitlines(), *(f"2> {each}" for each in result.err.splitlines())]
+        lines = [
+            *LOAD_TABLES.sub("", result.out).splitlines(),
+            *(f"2> {each}" for each in result.err.splitlines()),
+        ]
         lines += [f"[exit {result.code}]"] if result.code else []
         text = "".join(f"{mask(each.replace(str(self.directory), '.'))}\n" for each in lines)
         # Masked values decide the width of a table's columns.

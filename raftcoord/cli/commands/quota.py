@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 import click
 
 from raftcoord.cli.exits import CommandError
@@ -11,14 +9,9 @@ from raftcoord.cli.operator import make_admin, operator_options
 from raftcoord.cli.options import AliasedGroup
 from raftcoord.cli.output import echo
 from raftcoord.cli.tables import make_table, table_console
-from raftcoord.console.texts import json_text, size_text
+from raftcoord.console.texts import json_text
+from raftcoord.console.usage import PREFIX_COLUMNS, prefix_cells
 from raftcoord.protocol.quota import PrefixUsage
-
-_COLUMNS: Final = ("prefix", "used", "quota", "use", "state")
-_STATE_TEXTS: Final = {
-    "full": "full: refuses new data",
-    "overfull": "overfull: refuses new data, locks and waits",
-}
 
 
 @click.group(cls=AliasedGroup, no_args_is_help=False)
@@ -70,12 +63,4 @@ def remove(prefix: str) -> None:
 
 
 def _print_table(rows: list[PrefixUsage]) -> None:
-    table_console().print(make_table(_COLUMNS, map(_cells, rows)))
-
-
-def _cells(row: PrefixUsage) -> tuple[str, ...]:
-    usage = row.prefix or "(no prefix)", size_text(row.used_bytes)
-    if row.quota_bytes is None:
-        return *usage, "none"
-    percent = f"{100 * row.used_bytes // row.quota_bytes:,} %"
-    return *usage, size_text(row.quota_bytes), percent, _STATE_TEXTS.get(row.state, row.state)
+    table_console().print(make_table(PREFIX_COLUMNS, map(prefix_cells, rows)))

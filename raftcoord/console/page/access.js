@@ -1,6 +1,7 @@
 // The Access view: tokens and recently denied requests.
 
 import { badge, command, empty, find, listed, show, written } from "./dom.js";
+import { percent } from "./format.js";
 import { get, poller, showFailure } from "./polling.js";
 import { isShown } from "./route.js";
 import { filtered, numeric, sortable } from "./table.js";
@@ -15,6 +16,7 @@ const showTokens = filtered(
     { title: "Write", cell: (row) => listed(row.write) },
     { title: "Admin", cell: (row) => row.admin && badge("info", "admin"), sort: (row) => -row.admin },
     numeric("Sessions", (row) => row.sessions),
+    numeric("Busy time", (row) => row.busy_share, percent),
   ],
   () => (refusal ? empty("No tokens to show", refusal) : empty("No tokens", "Create one with `raftcoord token add`.")),
 );

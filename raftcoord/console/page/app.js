@@ -12,6 +12,7 @@ import { route } from "./route.js";
 import { showSchedules } from "./schedules.js";
 import "./search.js";
 import { showTopics } from "./topics.js";
+import "./usage.js";
 import { showPrefix } from "./variables.js";
 
 const sections = [...document.querySelectorAll("main > section")];

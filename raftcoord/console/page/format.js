@@ -5,6 +5,7 @@ const known = (format) => (value) => (value === null || value === undefined ? "â
 export const number = known((value) => value.toLocaleString("en", { maximumFractionDigits: value < 10 ? 1 : 0 }));
 export const plural = (count, one) => `${number(count)} ${one}${count === 1 ? "" : "s"}`;
 export const milliseconds = known((value) => `${number(value)} ms`);
+export const percent = known((value) => `${number(100 * value)} %`);
 export const clock = (time) => new Date(time).toLocaleTimeString("en-GB");
 
 export const bytes = known((value) => {

@@ -22,9 +22,10 @@ from typing import Any, Final, TypeAlias
 from raftcoord.machine import Machine
 from raftcoord.protocol.errors import Code, RequestImpossible
 from raftcoord.protocol.operation import SEQUENCE_MAX, Operation, name_of
-from raftcoord.protocol.permissions import MissingPermission
+from raftcoord.protocol.permissions import MissingPermission, Permissions
 from raftcoord.protocol.requests import Command, Operations, operation_converter, validate_operation
 from raftcoord.protocol.sessions import CloseSession
+from raftcoord.protocol.usage import UsageReport
 from raftcoord.protocol.versions import DETACH_SINCE, SESSION_LIST_SINCE
 from raftcoord.raft.interface import Engine, NotLeaderError
 from raftcoord.server.admin.dispatch import READ_ONLY_REQUESTS, AdminApi, validate_arguments
@@ -102,6 +103,7 @@ class Control:
             "rights": (self._handle_rights, 0),
             "sessions": (self._handle_sessions, 0),
             "subscribers": (self._handle_subscribers, 0),
+            "usage": (self._handle_usage, 0),
             **{name: (functools.partial(self._handle_read, name), 1) for name in self._reads},
         }
 
@@ -215,8 +217,7 @@ class Control:
             text = f"sessions needs cluster version {SESSION_LIST_SINCE}: run `raftcoord upgrade`"
             connection.respond(request_id, Code.UPGRADE_NEEDED, text)
             return
-        rights = self._authorizer.effective_permissions(connection.principal)
-        sees_all = rights.admin or "*" in (*rights.reads, *rights.writes)
+        sees_all = _sees_all_tokens(self._authorizer.effective_permissions(connection.principal))
         sessions = islice(self._machine.sessions(), SESSIONS_LISTED)
         rows = [
             (each.id, each.client_name) for each in sessions if sees_all or each.token == connection.principal
@@ -229,6 +230,20 @@ class Control:
             self._connections, self._machine, self._authorizer, connection.principal
         )
         connection.respond(request_id, Code.OK, subscriber_lags)
+
+    def _handle_usage(self, connection: Connection, request_id: int) -> None:
+        """Return this replica's busiest tokens and clients, and the largest prefixes with their quotas.
+        Unless the caller is an admin or may read everything, only its own token and prefixes are included.
+        """
+        rights = self._authorizer.effective_permissions(connection.principal)
+        token = None if _sees_all_tokens(rights) else connection.principal
+        usage, grants = self._connections.usage, {*rights.reads, *rights.writes}
+        report = UsageReport(
+            tuple(row for row in usage.tokens() if token in (None, row.token)),
+            tuple(usage.clients(token)),
+            tuple(row for row in self._machine.prefixes.usage() if token is None or row.prefix in grants),
+        )
+        connection.respond(request_id, Code.OK, report)
 
     def _handle_read(self, name: str, connection: Connection, request_id: int, read: Any) -> None:
         """Read from this replica's local state. `look` is a stale read: it works without a leader, and
@@ -377,6 +392,10 @@ class Control:
             self._authorizer.audit.record_admin_request(
                 connection.principal, connection.peer, name, arguments, outcome
             )
+
+
+def _sees_all_tokens(rights: Permissions) -> bool:
+    return rights.admin or "*" in (*rights.reads, *rights.writes)
 
 
 def _finish_detach(connection: Connection, request_id: int, sequence: int, code: int, payload: Any) -> None:

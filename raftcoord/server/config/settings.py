@@ -148,6 +148,10 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         str,
         Meta(description="comma-separated names of queues whose depth `/metrics` reports"),
     ] = ""
+    metrics_tokens: Annotated[
+        str,
+        Meta(description='comma-separated names of tokens whose load `/metrics` reports; "*" for all'),
+    ] = ""
     secret: Annotated[
         str, Meta(description="shared secret that authenticates replicas; prefer the environment or the file")
     ] = ""

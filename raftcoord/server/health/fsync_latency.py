@@ -1,4 +1,7 @@
-"""The recent median fsync latency of this replica's disk."""
+"""The recent fsync latency of this replica's disk, at the 80th percentile.
+
+The median would miss a throttled volume that stalls on every third sync, although that slows writes as much.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +13,15 @@ from raftcoord.runtime.histogram import Histogram
 
 SYNCS_MIN: Final = 10
 WINDOW_S: Final = 10.0
+STALLS_IGNORED: Final = 5  # among ten samples, three stalls would otherwise decide the percentile
 _OVERFLOW_BUCKET_MS: Final = 5000  # reported for syncs above the last bucket bound
 
 
 class FsyncLatency:
-    """The median latency over the last `WINDOW_S`, extended if necessary to cover `SYNCS_MIN` syncs.
+    """The p80 latency over the last `WINDOW_S`, extended if necessary to cover `SYNCS_MIN` syncs.
 
     Attributes:
-        sync_ms: the upper bound of the histogram bucket that holds the median; 0 until there are enough
+        sync_ms: the upper bound of the histogram bucket that holds the percentile; 0 until there are enough
             syncs.
     """
 
@@ -29,7 +33,7 @@ class FsyncLatency:
         return f"<FsyncLatency sync_ms={self.sync_ms}>"
 
     def sample(self, now: float, syncs: Histogram) -> None:
-        """Update the median from the cumulative histogram of sync durations."""
+        """Update the percentile from the cumulative histogram of sync durations."""
         samples, counts = self._samples, list(syncs.counts)
         total = sum(counts)
         if samples and total == sum(samples[-1][1]):
@@ -40,11 +44,10 @@ class FsyncLatency:
         ):
             samples.popleft()
         window_counts = [count - before for count, before in zip(counts, samples[0][1], strict=True)]
-        if sum(window_counts) >= SYNCS_MIN:
+        if (window_total := sum(window_counts)) >= SYNCS_MIN:
+            rank = window_total - max(window_total // 5, STALLS_IGNORED)
             bounds = (*(round(1000 * bound) or 1 for bound in syncs.bounds), _OVERFLOW_BUCKET_MS)
             cumulative = accumulate(window_counts)
             self.sync_ms = next(
-                bound
-                for bound, count in zip(bounds, cumulative, strict=True)
-                if 2 * count >= sum(window_counts)
+                bound for bound, count in zip(bounds, cumulative, strict=True) if count >= rank
             )

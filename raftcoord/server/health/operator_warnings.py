@@ -1,4 +1,4 @@
-"""Warnings that need an operator's attention: certificates, disks, backups and failing background work.
+"""Warnings that need an operator's attention: certificates, disks, latency, backups and background work.
 
 `cluster/alerts.yml` derives the same conditions from the metrics.
 
@@ -11,17 +11,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import shlex
 from collections.abc import Callable, Iterator
 from typing import Final
 
 import msgspec
 
 from raftcoord.runtime.tls import CertificateExpiry
+from raftcoord.server.health.commit_latency import SlowCommits
 
 DAY_S: Final = 86_400
 CERTIFICATE_WARNING_S: Final = 30 * DAY_S  # before expiry
 BACKUP_WARNING_S: Final = 2 * DAY_S
-SLOW_SYNC_MS: Final = 100  # a bucket bound: the median fsync took over 50 ms (`FsyncLatency`)
+SLOW_SYNC_MS: Final = 100  # a bucket bound: over a fifth of the fsyncs took over 50 ms (`FsyncLatency`)
 QUARANTINE_DIRECTORIES: Final = (
     "damaged",
     "given_up",
@@ -61,7 +63,9 @@ class OperatorWarnings(msgspec.Struct, frozen=True, kw_only=True):
         now_s: the current Unix time.
         certificates: the expiry times of the certificate files in use.
         tls_problem: why changed TLS files could not be loaded; empty if there is no problem.
-        sync_ms: the median fsync latency (`FsyncLatency`).
+        sync_ms: the p80 fsync latency (`FsyncLatency`).
+        slow_commits: None unless this replica is the leader and its commits are slow.
+        other_voter: the name of a connected voter that could take over as leader; empty if there is none.
         since_backup_s: the time since the last backup, or since bootstrap if there is none. None on a
             follower, and in an embedded cluster, which ends with its parent process.
         has_backup: whether a backup was ever taken.
@@ -76,6 +80,8 @@ class OperatorWarnings(msgspec.Struct, frozen=True, kw_only=True):
     certificates: tuple[CertificateExpiry, ...] = ()
     tls_problem: str = ""
     sync_ms: int = 0
+    slow_commits: SlowCommits | None = None
+    other_voter: str = ""
     since_backup_s: float | None = None
     has_backup: bool = False
     quarantined: tuple[str, ...] = ()
@@ -117,8 +123,10 @@ class OperatorWarnings(msgspec.Struct, frozen=True, kw_only=True):
         if self.tls_problem:
             yield "tls_files", f"{self.tls_problem}. The previous files stay in use until a restart"
         if self.sync_ms >= SLOW_SYNC_MS:
-            text = f"the disk is slow: the median fsync takes up to {self.sync_ms} ms"
+            text = f"the disk is slow: fsync takes up to {self.sync_ms} ms at the 80th percentile"
             yield "disk", f"{text}. Give this replica a dedicated SSD"
+        if self.slow_commits is not None:
+            yield "commits", self._slow_commits_text(self.slow_commits)
         if self.quarantined:
             directories = " and ".join(f"`{name}`" for name in self.quarantined)
             text = (
@@ -130,6 +138,16 @@ class OperatorWarnings(msgspec.Struct, frozen=True, kw_only=True):
             text = f"the audit log cannot be written ({self.audit_error})"
             yield "audit_log", f"{text}. Check the free space and permissions of the data directory"
         yield from self._backup_warnings()
+
+    def _slow_commits_text(self, slow: SlowCommits) -> str:
+        usual = "" if slow.usual_s is None else f", usually {1000 * slow.usual_s:.1f} ms"
+        text = (
+            f"commits are slow: {1000 * slow.mean_s:.0f} ms on average{usual}. Look for a busy client with "
+            "`raftcoord top`. If there is none, check this replica's CPU, disk and network"
+        )
+        if not self.other_voter:
+            return text
+        return f"{text}, and transfer leadership with `raftcoord member lead {shlex.quote(self.other_voter)}`"
 
     def _backup_warnings(self) -> Iterator[tuple[str, str]]:
         backups = self.backups

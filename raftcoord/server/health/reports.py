@@ -34,7 +34,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         store_bytes_fit: its detected store limits, smallest first (`server/host/store_limit.py`).
         behind: whether it is still applying its log, and so should not become leader.
         wall_ms: its wall clock, renewed periodically; 0 before release 0.4.0 (`agreed_clock.py`).
-        sync_ms: its median fsync latency; 0 if unknown (`fsync_latency.py`).
+        sync_ms: its p80 fsync latency, or the median before release 0.6.0; 0 if unknown (`fsync_latency.py`).
     """
 
     release: str = ""

@@ -9,7 +9,7 @@ Invariants:
      disk at least four times as fast. So leadership does not bounce back unless the two disks swap speeds.
   2. Such transfers are at least `LEADERSHIP_MIN_S` apart across the cluster, because each leader first serves
      for that long.
-  3. A single stall does not trigger a transfer: the median must be slow for `SLOW_POLLS_MIN` consecutive
+  3. A single stall does not trigger a transfer: the disk must be slow for `SLOW_POLLS_MIN` consecutive
      polls.
 """
 

@@ -16,8 +16,7 @@ from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import Final
 
-import msgspec
-
+from raftcoord.protocol.usage import Usage
 from raftcoord.server.net.connection import Connection
 
 CLIENTS_MAX: Final = 1000
@@ -28,22 +27,6 @@ _IDLE_REQUESTS_PER_S: Final = 0.001  # below this rate, a client is forgotten
 _REQUEST_S: Final = 10e-6  # estimates the unmeasured part of every request, such as its socket calls
 
 _BY_LOAD: Final = attrgetter("busy_share")
-
-
-class Usage(msgspec.Struct, gc=False):
-    """The load of one token or client on this replica.
-
-    Attributes:
-        client: the client's name and host, as the client reported them; empty in a token's row.
-        busy_share: busy seconds per second. Like `requests_per_s`, it is a moving average.
-    """
-
-    token: str
-    client: str = ""
-    requests: int = 0
-    busy_s: float = 0.0
-    requests_per_s: float = 0.0
-    busy_share: float = 0.0
 
 
 class UsageTable:
@@ -66,9 +49,10 @@ class UsageTable:
         """Return a row for each token that has sent a request, busiest first."""
         return sorted(self._tokens.values(), key=_BY_LOAD, reverse=True)
 
-    def clients(self) -> list[Usage]:
-        """Return the `CLIENTS_LISTED` busiest clients, busiest first."""
-        return sorted(self._clients.values(), key=_BY_LOAD, reverse=True)[:CLIENTS_LISTED]
+    def clients(self, token: str | None = None) -> list[Usage]:
+        """Return the `CLIENTS_LISTED` busiest clients, of all tokens or of one, busiest first."""
+        rows = (row for row in self._clients.values() if token in (None, row.token))
+        return sorted(rows, key=_BY_LOAD, reverse=True)[:CLIENTS_LISTED]
 
     def refresh(self, now: float, connections: Iterable[Connection], exists: Callable[[str], bool]) -> None:
         """Age the averages, collect the open connections' counters, and forget tokens unless they exist."""

@@ -7,6 +7,7 @@ library, because most of the code enforces limits, and because it must run on th
 
 Invariants:
   1. The endpoints need no token, and expose no object names except the queues in `metrics_queues`.
+     Token names appear only if `metrics_tokens` selects them.
   2. A request that sends a token in plaintext over a network is refused although none is needed, because the
      token may have been intercepted.
   3. At most `OPS_REQUESTS_MAX` connections are served at once. Beyond that, the oldest connection of the host

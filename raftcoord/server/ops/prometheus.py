@@ -20,6 +20,7 @@ from prometheus_client.registry import Collector
 
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import name_of
+from raftcoord.protocol.usage import NO_TOKEN_LABEL
 from raftcoord.raft.interface import EngineStatus, Role
 from raftcoord.runtime.histogram import Histogram
 from raftcoord.server.ops.status import Observation
@@ -73,6 +74,8 @@ class ReplicaCollector(Collector):
         yield from _background_families(observation)
         yield from _queue_families(observation)
         yield from _schedule_families(observation)
+        yield from _token_families(observation)
+        yield _prefix_quota_family(observation)
 
 
 def _disk_families(observation: Observation, data_dir: str) -> Iterator[Metric]:
@@ -126,6 +129,32 @@ def _queue_families(observation: Observation) -> Iterator[Metric]:
         items.add_metric([queue.name], queue.items)
         idle_s.add_metric([queue.name], queue.idle_s)
     yield from (items, idle_s)
+
+
+def _token_families(observation: Observation) -> Iterator[Metric]:
+    requests, busy_s = (
+        CounterMetricFamily(_PREFIX + name, text, labels=["token"])
+        for name, text in (
+            ("token_requests", "Requests received, for the tokens listed in `metrics_tokens`."),
+            ("token_busy_seconds", "Time spent on the token's requests; partly an estimate."),
+        )
+    )
+    for row in observation.tokens():
+        requests.add_metric([row.token or NO_TOKEN_LABEL], row.requests)
+        busy_s.add_metric([row.token or NO_TOKEN_LABEL], row.busy_s)
+    yield from (requests, busy_s)
+
+
+def _prefix_quota_family(observation: Observation) -> Metric:
+    text = "Prefixes that have a quota, by state: `ok`, `near` (over 80% used) or `full`."
+    family = GaugeMetricFamily(_PREFIX + "prefix_quotas", text, labels=["state"])
+    counts = Counter(
+        "full" if row.state != "ok" else "near" if row.is_near_quota else "ok"
+        for row in observation.prefix_quotas()
+    )
+    for state in ("ok", "near", "full"):
+        family.add_metric([state], counts[state])
+    return family
 
 
 def _schedule_families(observation: Observation) -> Iterator[Metric]:
@@ -224,6 +253,8 @@ def _frontend_families(observation: Observation) -> Iterator[Metric]:
     yield _histogram(
         "commit_latency_seconds", "Latency from proposing a batch to applying it.", metrics.commit_latency_s
     )
+    text = "1 while this replica is the leader and warns that its commits are slow."
+    yield _gauge("commits_slow", text, int(observation.operator_warnings.slow_commits is not None))
 
 
 def make_registry(observe: Callable[[], Observation], data_dir: str) -> CollectorRegistry:

@@ -7,6 +7,8 @@ from typing import Any
 
 import msgspec
 
+from raftcoord.protocol.quota import PrefixUsage
+from raftcoord.protocol.usage import Usage
 from raftcoord.raft.interface import EngineStatus, PeerStatus, Role
 from raftcoord.server.health.operator_warnings import OperatorWarnings
 from raftcoord.server.leader.quota import QuotaUsage
@@ -32,6 +34,10 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True):
         observed_for_s: the time left in permissive mode, if it has a deadline.
         secret_flaw: why the secret is weak; empty if it is not.
         ends_with_owner: whether a parent process such as `raftcoord up` runs the replica.
+        tokens: lists the load of the tokens in `metrics_tokens`.
+        prefix_quotas: lists the prefixes that have a quota.
+        prefixes_full: the number of prefixes that are over their quota.
+        out_of_sync_s: for how long in this term the replica has been lagging or has not heard from a leader.
     """
 
     engine: EngineStatus
@@ -53,6 +59,10 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True):
     secret_flaw: str = ""
     ends_with_owner: bool = False
     operator_warnings: OperatorWarnings = OperatorWarnings()
+    tokens: Callable[[], list[Usage]] = list
+    prefix_quotas: Callable[[], list[PrefixUsage]] = list
+    prefixes_full: int = 0
+    out_of_sync_s: float = 0.0
 
     @property
     def disk_has_room(self) -> bool:
@@ -86,6 +96,7 @@ def status_map(observation: Observation) -> dict[str, Any]:
         "leader": engine_status.leader,
         "leader_address": engine_status.leader_client_address,
         "ready": is_ready(engine_status),
+        "out_of_sync_s": observation.out_of_sync_s,
         "formed": engine_status.formed,
         "first_index": engine_status.first_index,
         "last_index": engine_status.last_index,
@@ -106,6 +117,7 @@ def status_map(observation: Observation) -> dict[str, Any]:
         "store_limit_of": list(usage.limiting_replicas),
         "store_outgrown": dict(usage.undersized),
         "fullness": usage.fullness.name.lower(),
+        "prefixes_full": observation.prefixes_full,
         "disk_has_room": observation.disk_has_room,
         "disk_checked_ago_s": engine_status.disk_checked_ago_s,
         "schedules_blocked": lateness.blocked,

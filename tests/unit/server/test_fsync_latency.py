@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftcoord.runtime.histogram import LATENCY_S_BOUNDS, Histogram
 from raftcoord.server.health.fsync_latency import SYNCS_MIN, WINDOW_S, FsyncLatency
 
@@ -28,3 +30,18 @@ def test_fsync_latency_estimate_uses_only_recent_samples() -> None:
     assert write(0.0001, 1, 3600 * SYNCS_MIN, every_s=3600) == 1  # very few writes
     assert write(30, 100, 2) == 5000
     assert len(pace._samples) <= SYNCS_MIN + WINDOW_S
+
+
+@pytest.mark.parametrize(
+    ("syncs_total", "stalls", "sync_ms"),
+    [(99, 33, 500), (100, 21, 500), (100, 20, 1), (10, 5, 1), (10, 6, 500)],
+)
+def test_fsync_latency_exposes_stutter_but_not_few_stalls(
+    syncs_total: int, stalls: int, sync_ms: int
+) -> None:
+    latency, syncs = FsyncLatency(), Histogram(LATENCY_S_BOUNDS)
+    latency.sample(0, syncs)
+    for number in range(syncs_total):
+        syncs.observe(0.3 if number < stalls else 0.001)
+    latency.sample(WINDOW_S, syncs)
+    assert latency.sync_ms == sync_ms

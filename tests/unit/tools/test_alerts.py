@@ -28,6 +28,12 @@ HEALTHY = {
     "raftcoord_ready_leader{@}": "1",
     'raftcoord_peer_connected{@, peer="r2"}': "1",
     "raftcoord_behind{@}": "0",
+    "raftcoord_has_leader{@}": "1",
+    "raftcoord_last_index{@}": "0+10",
+    "raftcoord_commits_slow{@}": "0",
+    'raftcoord_prefix_quotas{@, state="ok"}': "3",
+    'raftcoord_prefix_quotas{@, state="near"}': "0",
+    'raftcoord_prefix_quotas{@, state="full"}': "0",
     "raftcoord_term{@}": "7",
     "process_start_time_seconds{@}": "1000",
     "raftcoord_store_fullness{@}": "0",
@@ -77,14 +83,18 @@ FAULTS: dict[str, dict[str, str]] = {
     "RaftcoordTwoLeaders": {"raftcoord_ready_leader{@}": "2"},  # summed over the replicas
     "RaftcoordReplicaDown": {'raftcoord_peer_connected{@, peer="r2"}': "0"},
     "RaftcoordReplicaBehind": {"raftcoord_behind{@}": "3"},
+    "RaftcoordReplicaPartitioned": {"raftcoord_has_leader{@}": "0"},
     "RaftcoordReplicaSilent": {"up{@}": "0"},
     "RaftcoordLeaderChanges": {"raftcoord_term{@}": "0+1"},
     "RaftcoordRestarts": {"process_start_time_seconds{@}": "0+60"},
     "RaftcoordStoreFull": {"raftcoord_store_fullness{@}": "1"},
     "RaftcoordStoreFillsUp": {"raftcoord_store_bytes{@}": "850"},
+    "RaftcoordPrefixFull": {'raftcoord_prefix_quotas{@, state="full"}': "1"},
+    "RaftcoordPrefixFillsUp": {'raftcoord_prefix_quotas{@, state="near"}': "1"},
     "RaftcoordDiskFull": {"raftcoord_disk_has_room{@}": "0"},
     "RaftcoordDiskFillsUp": {"raftcoord_disk_free_bytes{@}": "50"},
-    "RaftcoordDiskSlow": {'raftcoord_sync_duration_seconds_bucket{@, le="0.05"}': "0+40"},
+    "RaftcoordDiskSlow": {'raftcoord_sync_duration_seconds_bucket{@, le="0.05"}': "0+70"},
+    "RaftcoordCommitsSlow": {"raftcoord_commits_slow{@}": "1"},
     "RaftcoordDiskDamaged": {"raftcoord_disk_damages_total{@}": "1"},
     "RaftcoordStatesDiffer": {'raftcoord_comparisons_total{@, outcome="different"}': "0 1"},
     "RaftcoordQueueIdle": {'raftcoord_queue_idle_seconds{@, queue="jobs"}': "1200"},
@@ -107,6 +117,7 @@ MORE_FAULTS: list[tuple[str, dict[str, str]]] = [
         "RaftcoordDiskSlow",
         {f'raftcoord_sync_duration_seconds_bucket{{@, le="{le}"}}': "0+90" for le in (0.05, 0.2)},
     ),
+    ("RaftcoordNoLeader", {"raftcoord_ready_leader{@}": "0", "raftcoord_has_leader{@}": "0"}),
     ("RaftcoordDiskDamaged", {"raftcoord_disk_set_aside{@}": "1"}),
     ("RaftcoordDiskDamaged", {"raftcoord_log_end_lost{@}": "1"}),
 ]
@@ -175,6 +186,14 @@ def test_each_prometheus_alert_fires_only_for_its_fault_per_cluster(site: str, t
 def test_no_leader_alert_fires_when_all_metrics_are_absent(tmp_path: Path) -> None:
     silent = cluster(SITES["a job for each"][0], {**dict.fromkeys(HEALTHY, GONE), "up{@}": "1x10 0"})
     check([case({}, {"RaftcoordNoLeader": 1}), case(silent, {"RaftcoordNoLeader": 1})], tmp_path)
+
+
+@needs_promtool
+def test_partition_alert_fires_if_only_heartbeats_arrive(tmp_path: Path) -> None:
+    """After an MTU fault, each new connection carries heartbeats until its first large append."""
+    stuck = {"raftcoord_behind{@}": "3", "raftcoord_last_index{@}": "50"}
+    firing = {"RaftcoordReplicaPartitioned": 1, "RaftcoordReplicaBehind": 1}
+    check([case(cluster(SITES["a job for each"][0], stuck), firing)], tmp_path)
 
 
 @needs_promtool

@@ -1,0 +1,111 @@
+"""Verdicts for partial network faults, and the lag of replicas whose statuses are from different moments."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+from autojump_loop import run, until
+from server_harness import leader_and_followers, serving_three
+
+from raftcoord.admin.observer import ObserveError, RequestRefused
+from raftcoord.admin.summary import summarize
+from raftcoord.console.commands import DEFAULT_FORMATTER
+from raftcoord.console.health import find_problems, verdict_line
+from raftcoord.protocol.errors import Code
+
+Statuses = list[dict[str, Any]]
+
+
+def verdict(leader: Any, *followers: Any) -> str:
+    address = followers[-1]["leader_address"]
+    summary = summarize({address: leader, **{f"h:{n}": each for n, each in enumerate(followers)}})
+    return verdict_line(summary, find_problems(summary, DEFAULT_FORMATTER))
+
+
+@pytest.fixture(scope="module")
+def healthy(tmp_path_factory: pytest.TempPathFactory) -> Statuses:
+    """The statuses of a leader and its two followers."""
+
+    async def scenario() -> Statuses:
+        async with serving_three(tmp_path_factory.mktemp("cluster")) as servers:
+            leader, followers = await leader_and_followers(servers)
+            await asyncio.sleep(10)
+            return [each.status() for each in (leader, *followers)]
+
+    return run(scenario())
+
+
+async def test_voter_that_receives_nothing_degrades_cluster_until_link_is_repaired(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving_three(tmp_path) as servers:
+        leader, [deaf, other] = await leader_and_followers(servers)
+
+        async def verdict_after(seconds: float) -> str:
+            await asyncio.sleep(seconds)
+            return verdict(leader.status(), deaf.status(), other.status())
+
+        assert (await verdict_after(10)).startswith("HEALTHY")
+        with monkeypatch.context() as patch:
+            patch.setattr(deaf._engine, "_receive", lambda peer, message: None)
+            await until(lambda: not deaf.status()["ready"])
+            assert (await verdict_after(1)).startswith("HEALTHY")
+            assert await verdict_after(6) == f"DEGRADED: {deaf.config.name} receives nothing from the leader"
+            assert deaf.frontend.monitor.out_of_sync_s(deaf.status()["term"] + 1) == 0  # after an election
+        assert (await verdict_after(10)).startswith("HEALTHY")
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({"out_of_sync_s": 4, "leader": None}, "HEALTHY"),
+        ({"out_of_sync_s": 60, "leader": None, "standing": "learner"}, "HEALTHY"),
+        ({"out_of_sync_s": 60, "leader": None, "standing": "joining"}, "HEALTHY"),
+        ({"out_of_sync_s": 6}, "has been behind the leader for 6 s"),
+        # Releases before 0.6.0 do not report `out_of_sync_s`.
+        ({"leader": None}, "receives nothing from the leader"),
+        ({"leader": None, "uptime_s": 1}, "HEALTHY"),
+        ({}, "HEALTHY"),
+    ],
+)
+def test_only_lastingly_unready_voter_counts(
+    healthy: Statuses, changes: dict[str, Any], expected: str
+) -> None:
+    leader, follower, other = healthy
+    old = {key: value for key, value in follower.items() if key not in ("out_of_sync_s", "prefixes_full")}
+    assert expected in verdict(leader, {**old, "ready": False, **changes}, other)
+
+
+def test_leader_that_only_peers_reach_is_unavailable(healthy: Statuses) -> None:
+    leader, *followers = healthy
+    expected = f"UNAVAILABLE: The leader {leader['name']} does not respond at {leader['leader_address']}"
+    assert verdict(ObserveError("no response"), *followers).startswith(expected)
+    assert verdict(RequestRefused(Code.UNAUTHENTICATED, "unknown token"), *followers).startswith("DEGRADED")
+    assert verdict(leader, ObserveError("no response"), followers[1]).startswith("DEGRADED")
+
+
+@pytest.mark.parametrize(
+    ("leader_commit", "match", "commit", "applied", "lag"),
+    [
+        (50_000, 50_000, 1000, 1000, 0),  # the follower responded first
+        (1000, 1000, 50_000, 50_000, 0),  # the leader responded first
+        (1000, 700, 700, 700, 300),
+        (1000, 1000, 1000, 600, 400),
+        (1000, 0, 990, 990, 10),  # a new leader has no acknowledgment yet
+    ],
+)
+def test_lag_ignores_entries_committed_between_two_statuses(
+    healthy: Statuses, leader_commit: int, match: int, commit: int, applied: int, lag: int
+) -> None:
+    leader, follower, _ = healthy
+    peers = [{**peer, "match_index": match} for peer in leader["peers"]]
+    summary = summarize(
+        {
+            "h:0": {**leader, "commit_index": leader_commit, "applied_index": leader_commit, "peers": peers},
+            "h:1": {**follower, "commit_index": commit, "applied_index": applied},
+        }
+    )
+    assert [row["lag"] for row in summary["replicas"]] == [0, lag]
