@@ -180,7 +180,8 @@ def _quota_problems(summary: dict[str, Any], commands: CommandFormatter) -> Iter
         yield Problem("The store is more than 80 % full", False, commands("ls"))
     if count := summary.get("prefixes_full"):  # advisory, because the quota protects the other applications
         subject = "1 prefix is over its quota" if count == 1 else f"{count:,} prefixes are over their quotas"
-        yield Problem(f"{subject}, so new data is rejected there", False, commands("top"), is_advisory=True)
+        text = f"{subject}, so new data is rejected there"
+        yield Problem(text, False, commands("quota", "list"), is_advisory=True)
 
 
 def is_stale_address(summary: dict[str, Any], row: dict[str, Any]) -> bool:

@@ -291,6 +291,7 @@ def test_web_ui_fits_phone_screen_with_long_lists(
             ("Variables", "phone/"),
             ("Search", "Next"),
             ("Clients", "tester"),
+            ("Load", "phone/"),
             ("Locks", "tester"),
         ):
             show_view(browser, title)
