@@ -224,7 +224,8 @@ async def test_status_reports_replica_reachable_by_peers_as_running(tmp_path: Pa
         await until(lambda: all(peer["connected"] for one in servers for peer in one.status()["peers"]))
         answers = await asyncio.to_thread(Admin(servers[1].config.listen).statuses)
         assert isinstance(answers[nowhere["r1"]], ObserveError)
-        [text] = problem_texts(answers)
+        *urgent, text = problem_texts(answers)
+        assert len(urgent) == servers[0].frontend.is_serving  # an unreachable leader also blocks clients
         assert text.startswith("r1 is running and connected to r2 and r3, but ")
 
 
