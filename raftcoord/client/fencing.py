@@ -104,7 +104,12 @@ class Fence:
                 return fence
         fence = cls(what, sender)
         fence.pending_for = key
-        kept = (other for other in inherited if other.pending_for or other.is_in_force)
+        kept = []
+        for other in inherited:
+            if other.pending_for or other.is_in_force:
+                kept.append(other)
+            else:  # its token would keep the fences of all earlier failed acquisitions alive
+                other._context_token = None
         fence._context_token = _inherited.set((*kept, fence))
         return fence
 

@@ -284,3 +284,17 @@ async def test_fenced_option_is_pickled_only_if_set(server, kind):
     async with client_of(server):
         assert b"fenced" not in pickle.dumps(BLOCKS[kind]())
         assert pickle.loads(pickle.dumps(BLOCKS[kind](fenced=True)))._holdings.is_fenced  # noqa: S301
+
+
+@pytest.mark.parametrize("kind", ["lock", "rlock"])
+async def test_failed_and_nested_acquisitions_leave_no_fences_behind(server, kind):
+    def count_fences():
+        gc.collect()
+        return sum(type(each) is fencing.Fence for each in gc.get_objects())
+
+    async with client_of(server), BLOCKS[kind](fenced=True) as lock:
+        before = count_fences()
+        for _ in range(100):
+            if await lock.acquire(timeout=0):
+                await lock.release()
+        assert count_fences() <= before + 10  # the contexts of pending timers keep a few
