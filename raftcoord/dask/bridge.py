@@ -17,7 +17,7 @@ from typing import Any, Generic, TypeVar
 
 from distributed import Client, get_client, get_worker
 
-from raftcoord.client.call_owner import current_owner, on_behalf_of, owned_by_caller
+from raftcoord.client.call_owner import current_owner, on_behalf_of, on_behalf_of_this_thread, owned_by_caller
 from raftcoord.client.callbacks import ignore_error
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.session.pending_grants import GrantCheck, accepted_by
@@ -79,6 +79,12 @@ def start(coroutine: Coroutine[Any, Any, _T]) -> concurrent.futures.Future[_T]:
 async def call_async(coroutine: Coroutine[Any, Any, _T]) -> _T:
     """Run a coroutine on the loop thread and await its result."""
     return await asyncio.wrap_future(start(coroutine))
+
+
+def call_on_dask_loop(client: Client, function: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
+    """Like `client.sync`, but the calling thread owns the raftcoord calls, so that its locks fence them."""
+    with on_behalf_of_this_thread():
+        return client.sync(function, *arguments)
 
 
 async def call_granting(

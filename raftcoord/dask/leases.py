@@ -6,7 +6,7 @@ import asyncio
 import functools
 import uuid
 from collections.abc import Callable, Coroutine, Generator, Iterable, Sequence
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar, TypeAlias, TypeVar
 
 from distributed import Client
 
@@ -24,7 +24,7 @@ from raftcoord.client.releases import releases
 from raftcoord.client.timeouts import Timeout, check_blocking
 from raftcoord.dask import bridge
 from raftcoord.dask.handle import DaskHandle
-from raftcoord.dask.names import TAG, seconds, store_name
+from raftcoord.dask.names import TAG, plain, seconds, store_name
 from raftcoord.objects.lock.handle import check_num_locks
 from raftcoord.objects.semaphore.handle import InconsistentMaxLeases, check_max_leases
 from raftcoord.protocol.errors import CallTimeout, LockLost, NotConnected, NotHolder, OutcomeUnknown
@@ -35,6 +35,7 @@ from raftcoord.sync.lease_handle import make_held_check
 
 _H = TypeVar("_H", bound=AcquirableHandle)
 _B = TypeVar("_B", bound="DaskLease[Any]")
+_Attempt: TypeAlias = Callable[[], Coroutine[Any, Any, bool]]
 
 
 @public("raftcoord.dask")
@@ -90,13 +91,23 @@ class DaskLease(DaskHandle[_H]):
     def _options(self) -> dict[str, Any]:
         return super()._options() | self._fenced_option
 
-    def _expect_fence(self, owner: Owner) -> None:
+    def _with_fence(self, owner: Owner, attempt: _Attempt) -> _Attempt:
         """Pass the fence on to child tasks. The grant arrives on the loop thread, in another context."""
-        if self._is_fenced:
-            current = self._object
-            current._holdings.expect(owner)
-            earlier = (held for held in self._fenced_objects if held is not current and any(held._holdings))
-            self._fenced_objects = (current, *earlier)
+        if not self._is_fenced:
+            return attempt
+        current = self._object
+        fence = current._holdings.expect(owner)
+        earlier = (held for held in self._fenced_objects if held is not current and any(held._holdings))
+        self._fenced_objects = (current, *earlier)
+        pending_for = fence.pending_for
+
+        def attempt_with_same_fence() -> Coroutine[Any, Any, bool]:
+            # A retry after a session loss would otherwise create a fence that the caller's context lacks.
+            if not fence.is_in_force:
+                fence.pending_for = pending_for
+            return attempt()
+
+        return attempt_with_same_fence
 
     def _leave_fence(self) -> None:
         """Before a release, take the fence out of the caller's context. Child tasks keep the fence."""
@@ -112,9 +123,8 @@ class DaskLease(DaskHandle[_H]):
         acquire = functools.partial(self._object.acquire, **options)
         attempt = bridge.with_deadline(timeout_s, repr(self), lambda left_s: acquire(timeout=left_s))
         if self._asynchronous:
-            self._expect_fence(current_owner())
-            return self._acquire_async(attempt, timeout_s)
-        self._expect_fence(green.current_thread())
+            return self._acquire_async(self._with_fence(current_owner(), attempt), timeout_s)
+        attempt = self._with_fence(green.current_thread(), attempt)
         try:
             # Convert inside `call`: an interrupt during a later conversion would leak the grant.
             return bridge.call(bridge.retry_on_session_loss(attempt), bool)
@@ -124,9 +134,7 @@ class DaskLease(DaskHandle[_H]):
             return False
 
     @owned_by_caller
-    async def _acquire_async(
-        self, attempt: Callable[[], Coroutine[Any, Any, bool]], timeout_s: float | None
-    ) -> bool:
+    async def _acquire_async(self, attempt: _Attempt, timeout_s: float | None) -> bool:
         try:
             return bool(
                 await bridge.call_undoable(
@@ -164,8 +172,8 @@ class DaskLease(DaskHandle[_H]):
 
     def __enter__(self: _B) -> _B:
         self._reject_sync_with()
-        self._expect_fence(green.current_thread())
-        bridge.call(bridge.retry_on_session_loss(self._object.acquire))
+        acquire = self._with_fence(green.current_thread(), self._object.acquire)
+        bridge.call(bridge.retry_on_session_loss(acquire))
         return self
 
     def _entered(self) -> _H:
@@ -179,8 +187,7 @@ class DaskLease(DaskHandle[_H]):
         bridge.call(self._holding_object.__aexit__(*error))
 
     async def __aenter__(self: _B) -> _B:
-        self._expect_fence(current_owner())
-        acquire = self._object.acquire
+        acquire = self._with_fence(current_owner(), self._object.acquire)
         await bridge.call_undoable(lambda: bridge.retry_on_session_loss(acquire), self._release_on_loop)
         return self
 
@@ -317,7 +324,7 @@ class MultiLock(DaskLease[aio.MultiLock]):
                 arguments.
         """
         timeout_s = blocking_seconds(blocking, timeout)
-        count = check_num_locks(num_locks or None, len(set(self._store_names)))
+        count = check_num_locks(plain(num_locks) or None, len(set(self._store_names)))
         return self._acquire(timeout_s, num_locks=count)
 
     def release(self) -> Any:
@@ -366,7 +373,7 @@ class Semaphore(DaskLease[aio.Semaphore]):
         address: str | Iterable[str] | None = None,
         fenced: bool = False,
     ) -> None:
-        self.max_leases = check_max_leases(max_leases)
+        self.max_leases = check_max_leases(plain(max_leases))
         if client is None and isinstance(scheduler_rpc, Client):
             client = scheduler_rpc
         super().__init__(name, client, address)

@@ -143,7 +143,7 @@ class Queue(DaskHandle[StoredQueue]):
             client = value.client or bridge.dask_client(self._dask_client)
             if is_async:
                 return self._put_future(client, value, timeout_s, labels)
-            return client.sync(self._put_future, client, value, timeout_s, labels)
+            return bridge.call_on_dask_loop(client, self._put_future, client, value, timeout_s, labels)
         return self._run(self._object.put_blob(encode(value), timeout_s, labels), is_async)
 
     async def _put_future(

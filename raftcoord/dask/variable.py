@@ -162,7 +162,7 @@ class Variable(DaskHandle[StoredVariable]):
             client = value.client or bridge.dask_client(self._dask_client)
             if is_async:
                 return self._set_future(client, value, timeout_s)
-            return client.sync(self._set_future, client, value, timeout_s)
+            return bridge.call_on_dask_loop(client, self._set_future, client, value, timeout_s)
         blob = encode(value)
         if is_async:
             return self._set_plain(blob, timeout_s)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import contextvars
 import os
 import subprocess
 import sys
@@ -9,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from distributed import Client
+from waiting import eventually
 
 import raftcoord
 from raftcoord import LockLost, NotHolder
@@ -114,6 +116,19 @@ def test_fenced_dask_lock_rejects_writes_after_loss(client, name, make):
     variable.set(2)
 
 
+@pytest.mark.parametrize("fenced", [True, False])
+@pytest.mark.parametrize(
+    "write", [lambda name: Variable(name).set, lambda name: Queue(name).put], ids=["set", "put"]
+)
+def test_write_of_future_is_attributed_to_its_thread(client, name, caplog, write, fenced):
+    lock, future = Lock(name, fenced=fenced), client.submit(abs, -1)
+    contextvars.copy_context().run(lock.acquire)  # as in an earlier notebook cell or actor call
+    lose_session(lock._store[0])
+    rejected = is_rejected(write(name), future)
+    assert is_rejected(lock.release)
+    assert (rejected, "write_under_lost_lock" in caplog.text) == (fenced, not fenced)
+
+
 @every_lock
 def test_fenced_dask_lock_travels_to_task_and_flushes_its_messages(client, name, make):
     def task(lock):
@@ -161,3 +176,34 @@ def test_asynchronous_dask_lock_fences_its_child_tasks(client, name):
             await asyncio.gather(variable.set(2))
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("method", ["acquire", "__aenter__"])
+def test_dask_lock_fences_child_tasks_after_session_loss_during_its_wait(client, name, method):
+    async def main(rival):
+        async with Client(client.scheduler.address, asynchronous=True):
+            outer, lock = Lock((name, "outer")), Lock(name, fenced=True)
+
+            def interrupt_wait():
+                assert eventually(rival.waiters)
+                lose_session(outer._store[0])
+                rival_thread.submit(rival.release).result()
+
+            await outer.acquire()  # its loss makes the wait fail, so that the Dask handle retries
+            interrupted = asyncio.create_task(asyncio.to_thread(interrupt_wait))
+            await getattr(lock, method)()
+            await interrupted
+            lose_session(lock._store[0])
+            [outcome] = await asyncio.gather(Variable(name).set(1), return_exceptions=True)
+            for held in (lock, outer):
+                with pytest.raises(LockLost):
+                    await held.release()
+            assert isinstance(outcome, LockLost)
+
+    addresses = Lock(name)._object.client.addresses
+    with ThreadPoolExecutor(1) as rival_thread:
+        store = raftcoord.Client(addresses, set_as_default=False)
+        with contextlib.closing(store):
+            rival = raftcoord.Lock(name, store)
+            rival_thread.submit(rival.acquire).result()
+            asyncio.run(main(rival))

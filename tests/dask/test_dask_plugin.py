@@ -277,3 +277,14 @@ def test_enum_members_and_numpy_scalars_act_as_their_values(client, name, given,
 def test_numpy_duration_is_rejected_instead_of_losing_its_unit(client, name):
     with pytest.raises(TypeError):
         Variable(name).set(np.timedelta64(1, "ns"))
+
+
+def test_numpy_integers_are_accepted_as_counts(client, name):
+    two = np.int64(2)
+    locks, queue = MultiLock([(name, number) for number in np.arange(3)]), Queue(name, maxsize=two)
+    assert locks.acquire(timeout=two, num_locks=two)
+    locks.release()
+    with Semaphore(two, name):
+        queue.put(1)
+        queue.put(2)
+    assert queue.get(batch=two) == [1, 2]
