@@ -44,6 +44,8 @@ def top_prefix_of(name: bytes) -> bytes:
     Quotas thus cover the same names as permissions. Common names are not decoded, because this runs for
     every changed object.
     """
+    if not name:  # the deadline of permissive mode
+        return b""
     if 0xA0 < name[0] <= 0xBF:
         return name[1 : name.find(_SLASH) + 1]
     if name[0] == 0xD9:

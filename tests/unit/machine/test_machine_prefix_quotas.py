@@ -17,6 +17,7 @@ from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.store.operations import Commit, UseReserve
 from raftcoord.objects.topic.operations import Read
 from raftcoord.objects.variable.operations import Delete, Get, Set
+from raftcoord.protocol.authorization import Access, ObserveAccess, SetAccess
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
@@ -157,6 +158,13 @@ def test_setting_a_quota_visits_no_existing_name(store, monkeypatch):
     monkeypatch.setattr(prefix_quotas, "top_prefix_of", lambda name: pytest.fail("visited"))
     store.set_quota(QUOTA_BYTES)
     assert store.usage.state == "overfull"
+
+
+def test_permissive_mode_with_a_time_limit_counts_for_no_prefix(store):
+    store.apply(by_leader(SetAccess(Access.CLOSED_BEYOND_LOOPBACK)))
+    store.apply(by_leader(ObserveAccess(60_000)))  # its deadline has an empty name
+    store.restore()
+    assert [row.prefix for row in store.machine.prefixes.usage() if row.used_bytes] == [""]
 
 
 def test_number_of_quotas_is_bounded(store, monkeypatch):
