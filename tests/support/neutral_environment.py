@@ -18,12 +18,14 @@ HIDDEN: Final = re.compile(
     r"RAFTCOORD_(?!TEST_).*|CELERY_.*|DASK_.*|(?i:(http|https|all|no)_proxy)"
     r"|COLUMNS|LINES|NO_COLOR|FORCE_COLOR|TTY_COMPATIBLE|TTY_INTERACTIVE"
 )
+DONE: Final = "RAFTCOORD_TEST_NEUTRAL"
 OPEN_FILES_MIN: Final = 4096  # the default is 1,024 on most Linux systems, and 256 on macOS
 
 
 def neutralize_environment(config: pytest.Config) -> None:
-    if hasattr(config, "workerinput"):
-        return  # an xdist worker inherits the result
+    if DONE in os.environ:
+        return  # an xdist worker or a chaos run inherits the result, and the settings made since
+    os.environ[DONE] = "1"
     for name in filter(HIDDEN.fullmatch, list(os.environ)):
         del os.environ[name]
     _use_private_temporary_directory(config)

@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import neutral_environment
 import pytest
 
 ROOT = Path(__file__).parents[3]
@@ -49,7 +50,7 @@ def test_only_strict_run_fails_on_skips_and_deprecations(tmp_path: Path, strict:
         (tmp_path / name).write_text(source, "utf-8")
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
     environment = {
-        **os.environ,
+        **{name: value for name, value in os.environ.items() if name != neutral_environment.DONE},
         **dict.fromkeys(("RAFTCOORD_ADDRESS", "http_proxy", "HTTPS_PROXY"), "unused.invalid:1"),
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
         "PYTHONPATH": str(ROOT / "tests" / "support"),
