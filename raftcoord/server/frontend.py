@@ -476,7 +476,8 @@ class Frontend:
             self._timekeeper.poll()
         if changed:
             self.subscribers.on_changed(changed)
-            self.deferred_watches.on_changed(changed)
+            if self.deferred_watches.by_connection:
+                self.deferred_watches.on_changed(changed)
 
     def _close_revoked_connections(self, revoked: set[str], events: TurnEvents) -> None:
         """Close connections whose credentials or permissions were revoked.

@@ -94,10 +94,9 @@ class DeferredWatches:
 
     def on_changed(self, names: Iterable[bytes]) -> None:
         """Release the watches on these objects, which have changed."""
-        if self._by_name:
-            for name in filter(self._by_name.__contains__, names):
-                for connection in self._by_name.pop(name):
-                    self._dispatch(connection, self.by_connection.pop(connection)[0])
+        for name in filter(self._by_name.__contains__, names):
+            for connection in self._by_name.pop(name):
+                self._dispatch(connection, self.by_connection.pop(connection)[0])
 
     def _release_due(self, due_at: float) -> None:
         loop, self._timer = asyncio.get_running_loop(), None
