@@ -49,7 +49,7 @@ _LINES_PER_USAGE_ROW: Final = 9  # leaves about half of the screen to the other 
 @click.option("--json", "as_json", is_flag=True, help="Print one snapshot as JSON and exit.")
 @operator_options
 def top(every: float, as_json: bool) -> int:
-    """Show a live view of the busiest clients, lock holders, waiters and queues.
+    """Show a live view of load, lock holders, waiters and queues.
 
     Tokens and clients are ranked by busy time: the share of one core that their requests took in the last few
     seconds, summed over the replicas. Idle clients are omitted. The largest prefixes follow, with their
