@@ -123,10 +123,10 @@ def test_unpickled_handles_share_client_for_their_address() -> None:
 HANDLES: dict[str, Callable[[Any, Any], Any]] = {
     "Variable": lambda api, client: api.Variable("v", client),
     "Queue": lambda api, client: api.Queue("q", 3, client, deliveries_max=2, dead_letter=("dead", 1)),
-    "RLock": lambda api, client: api.RLock("r", client),
-    "RWLock": lambda api, client: api.RWLock("rw", client),
-    "MultiLock": lambda api, client: api.MultiLock(["a", ("b", 1), "a"], client),
-    "Semaphore": lambda api, client: api.Semaphore(4, "s", client),
+    "RLock": lambda api, client: api.RLock("r", client, fenced=True),
+    "RWLock": lambda api, client: api.RWLock("rw", client, fenced=True),
+    "MultiLock": lambda api, client: api.MultiLock(["a", ("b", 1), "a"], client, fenced=True),
+    "Semaphore": lambda api, client: api.Semaphore(4, "s", client, fenced=True),
     "Event": lambda api, client: api.Event("e", client),
     "Pub": lambda api, client: api.Pub(
         "p", client, retention_count=7, retention_bytes=70, retention_age="7s"

@@ -118,7 +118,8 @@ async def test_corruption_error_names_recovery_command_when_healing_is_disabled(
         await corrupt_boot_history(victim)
         with pytest.raises(DataDirectoryDamaged) as raised:
             await victim.start()
-        assert str(raised.value).endswith(command.format(victim.name, victim.address))
+        assert command.format(victim.name, victim.address) in str(raised.value)
+        assert ("member replace" in str(raised.value)) == (len(names) > 1)
 
 
 async def test_archiving_for_rejoin_resumes_after_power_loss_at_any_step(running: Cluster) -> None:
