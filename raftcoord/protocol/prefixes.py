@@ -10,14 +10,18 @@ from collections.abc import Collection
 from itertools import repeat
 from typing import Final
 
-from raftcoord.protocol.permissions import path_of
-
 _TUPLE: Final = 1  # the tuple extension code in `protocol/values.py`
 _PAIR: Final = 0x92
 _SLASH: Final = ord("/")
 _NO_NAMESPACE: Final = b"\xc1"  # no packed name starts with this byte
 # The header of a pair whose first item is a short str, including the header of that str.
 _match_namespace: Final = re.compile(rb"(?:[\xd4-\xd8]|\xc7.|\xc8..)\x01\x92[\xa1-\xbf]", re.DOTALL).match
+# The headers of the tuples around a name's first part, which are nested at most 8 deep. The group matches if
+# any of them has a further part.
+_TUPLE_HEADER: Final = rb"(?:[\xd4-\xd8]|\xc7.|\xc8..)\x01(?:\x91|([\x92-\x9f]|\xdc..))"
+_match_tuples: Final = re.compile(rb"(?:%b){1,8}" % _TUPLE_HEADER, re.DOTALL).match
+_LENGTH_BYTES: Final = {0xC4: 1, 0xC5: 2, 0xD9: 1, 0xDA: 2}  # by the first byte of a packed bytes or str
+_BYTE_ESCAPES: Final = {0xDC00 + byte: f"\\x{byte:02x}" for byte in range(0x80, 0x100)}
 
 
 def prefix_key(namespace: bytes | None, prefix: str) -> bytes:
@@ -41,8 +45,8 @@ def prefix_keys_of(name: bytes) -> list[bytes]:
 def top_prefix_of(name: bytes) -> bytes:
     """Return the first segment of a packed name's path with its "/", or b"" if the path has no "/".
 
-    Quotas thus cover the same names as permissions. Common names are not decoded, because this runs for
-    every changed object.
+    Quotas thus cover the same names as permissions. Only the name's first part is read, because every replica
+    does this for every changed object. The result for a malformed name is arbitrary, but deterministic.
     """
     if not name:  # the deadline of permissive mode
         return b""
@@ -55,9 +59,30 @@ def top_prefix_of(name: bytes) -> bytes:
     if pair := _match_namespace(name):
         start = pair.end()
         path = name[start : start + (name[start - 1] & 0x1F)] + b"/"
+    elif tuples := _match_tuples(name):
+        path = _part_path(name[tuples.end() :]) + (b"/" if tuples[1] else b"")
     else:
-        path = (path_of(name) or "").encode(errors="backslashreplace")
+        path = _part_path(name)
     return path[: path.find(_SLASH) + 1]
+
+
+def _part_path(packed: bytes) -> bytes:
+    """Return the path of the str, bytes or int at the start of `packed`, as `permissions.path_of` does."""
+    if not packed:
+        return b""
+    first = packed[0]
+    if 0xA0 <= first <= 0xBF:
+        return packed[1 : 1 + (first & 0x1F)]
+    if first in _LENGTH_BYTES:
+        start = 1 + _LENGTH_BYTES[first]
+        text = packed[start : start + int.from_bytes(packed[1:start])]
+        if text.isascii():
+            return text
+        # The same result as errors="backslashreplace", which is much slower.
+        return text.decode(errors="surrogateescape").translate(_BYTE_ESCAPES).encode()
+    if 0xCC <= first <= 0xD3:
+        return b"%d" % int.from_bytes(packed[1 : 1 + (1 << (first & 3))], signed=first >= 0xD0)
+    return b"%d" % int.from_bytes(packed[:1], signed=True) if first < 0x80 or first >= 0xE0 else b""
 
 
 def share_top_prefix(names: Collection[bytes]) -> bool:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+from functools import reduce
 from itertools import combinations
 
 import pytest
@@ -189,6 +191,31 @@ PARTS = TEXTS | st.integers(0, 50) | st.sampled_from([b"a/b", b"\xff/", ("a", "b
 @given(PARTS | st.lists(PARTS, min_size=1, max_size=3).map(tuple) | TEXTS.map(lambda text: text + "x" * 300))
 def test_quotas_and_permissions_agree_on_the_prefix(name):
     assert top_prefix_of(pack_name(name)).decode() == prefix_of(pack_name(name))
+
+
+def test_quotas_and_permissions_agree_for_every_encoding_of_a_first_part():
+    integers = [sign * 2**bits for bits in (0, 5, 7, 8, 15, 16, 31, 32, 63) for sign in (1, -1)]
+    texts = [text.ljust(length) for text in ("a", "é/b", "/") for length in (0, 32, 256)]
+    blobs = [*map(str.encode, texts), b"\xff\\udcff\xc3", b"\xe2\x82/\xac", b"\xed\xb2\x80"]
+    for part in (*integers, *texts, *blobs):
+        deepest = reduce(lambda inner, _: (inner,), range(7), part)
+        for name in (part, (part,), (part, "/"), (part, *range(16)), ((part, 1),), (deepest,), (deepest, 1)):
+            assert top_prefix_of(pack_name(name)).decode() == prefix_of(pack_name(name)), name
+
+
+def test_finding_the_prefix_visits_only_the_first_part_of_a_name():
+    """Every replica does this for each changed name, and one request can carry 1,000 names."""
+
+    def count_calls(name):
+        packed, calls = pack_name(name), []
+        sys.setprofile(lambda *_: calls.append(None))
+        try:
+            top_prefix_of(packed)
+        finally:
+            sys.setprofile(None)
+        return len(calls)
+
+    assert count_calls(("long", *[(1,)] * 100)) == count_calls(("short", 1, 2))
 
 
 def test_malformed_names_have_some_prefix():
