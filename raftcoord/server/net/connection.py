@@ -21,6 +21,8 @@ Invariants:
      has a deadline, and the listener already limits the rate of new connections.
   8. Beyond the time slice, a connection gets one large socket read each time that the backlog serves it. It
      gets none while `in_flight_max` of its frames wait, or its frames are among `QUEUED_BYTES_MAX` in total.
+  9. If a session's client disconnects, its waiting frames are still handled, unless the replica closes the
+     connection first. The last of them may end the session, which releases its locks.
 """
 
 from __future__ import annotations
@@ -155,6 +157,7 @@ class Connection(asyncio.Protocol):
         principal: the name of the token that the client authenticated with, or `ANONYMOUS`.
         buffered_bytes: the size of the incomplete frame received so far.
         client_label: the client's name in the audit log; empty before its hello.
+        is_backlogged: whether reading is paused because too many requests are in flight.
         request_count: the number of messages handled since `take_usage`.
         busy_s: the time spent on this client since `take_usage`.
         was_admitted: whether it has ever become a session or observer connection.
@@ -169,6 +172,7 @@ class Connection(asyncio.Protocol):
         "_decoder",
         "_frames",
         "_hello_handler",
+        "_is_lost",
         "_is_queued",
         "_is_throttled",
         "_needs_flush",
@@ -191,6 +195,7 @@ class Connection(asyncio.Protocol):
         "greeted",
         "handler",
         "in_flight",
+        "is_backlogged",
         "is_over_limit",
         "is_pooled",
         "last_received_at",
@@ -211,6 +216,7 @@ class Connection(asyncio.Protocol):
         self._decode: Callable[[bytes], Any] = decode_payload
         self._frames: deque[bytes] = deque()  # received, but not yet handled
         self._is_queued = False  # whether the intake has a job for this connection
+        self._is_lost = False  # whether the transport is gone, but `on_closed` has not been called yet
         self._is_throttled = False  # whether reading is paused for invariant 8
         self.buffered_bytes = 0
         self._out: list[bytes] = []  # encoded messages not yet passed to the transport
@@ -239,6 +245,7 @@ class Connection(asyncio.Protocol):
         self.greeted: asyncio.Future[None] | None = None
         self.connected_at = self.last_received_at = shared.clock.now()
         self.in_flight: set[int] = set()  # sequences with no response yet; bounded by in_flight_max
+        self.is_backlogged = False
         self.request_count = self._answered_count = 0
         self.busy_s = 0.0
         self.was_admitted = False
@@ -286,10 +293,10 @@ class Connection(asyncio.Protocol):
             self._receive_frames(data)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._mark_closed()
         self._transport = None
-        self._account_unread()
-        self._shared.on_closed(self)
+        self._is_lost = self._write_paused = True  # further responses count as unread
+        if not (self._frames and self.state is ConnectionState.SESSION):  # invariant 9
+            self._mark_closed()
 
     def pause_writing(self) -> None:
         self._write_paused = True
@@ -351,6 +358,8 @@ class Connection(asyncio.Protocol):
         if frames:
             return True
         self._is_queued = False
+        if self._is_lost:
+            self._mark_closed()
         return False
 
     def _handle(self, frame: bytes) -> None:
@@ -592,14 +601,9 @@ class Connection(asyncio.Protocol):
 
     # --- backpressure and limits
 
-    @property
-    def is_backlogged(self) -> bool:
-        """Whether reading is paused because too many requests are in flight."""
-        return len(self.in_flight) >= self._shared.limits.in_flight_max
-
     def renew_if_backlogged(self) -> bool:
         """Return whether the client is waiting for this replica to read. If so, reset its idle time."""
-        is_waiting = self.is_backlogged or self._is_queued
+        is_waiting = (self.is_backlogged or self._is_queued) and self._transport is not None
         if is_waiting:
             self.last_received_at = self._shared.clock.now()
         return is_waiting
@@ -643,12 +647,16 @@ class Connection(asyncio.Protocol):
         self.in_flight.clear()
         self._shared.queued_bytes -= sum(map(len, self._frames))
         self._frames.clear()
+        if self._is_lost:
+            self._is_lost = False
+            self._account_unread()
+            self._shared.on_closed(self)
 
     def _account_unread(self) -> None:
         """Update the count of unread responses, and pause or disconnect a slow reader."""
         transport, unread_bytes = self._transport, 0
-        if self._write_paused and transport is not None:
-            unread_bytes = self._out_bytes + transport.get_write_buffer_size()
+        if self._write_paused:
+            unread_bytes = self._out_bytes + (0 if transport is None else transport.get_write_buffer_size())
         self._shared.unread_bytes += unread_bytes - self._unread_bytes
         self._unread_bytes = unread_bytes
         if unread_bytes > WRITE_BUFFER_BYTES_MAX:
@@ -661,9 +669,10 @@ class Connection(asyncio.Protocol):
             return
         in_flight_max = self._shared.limits.in_flight_max
         # Resume at half the limit, to avoid pausing and resuming for every request.
-        bound = in_flight_max // 2 if self._reading_paused else in_flight_max - 1
+        bound = in_flight_max // 2 if self.is_backlogged else in_flight_max - 1
+        self.is_backlogged = len(self.in_flight) > bound
         unread = len(self._out) if self._write_paused else 0
-        pause = self._is_throttled or unread > in_flight_max or len(self.in_flight) > bound
+        pause = self._is_throttled or unread > in_flight_max or self.is_backlogged
         if pause == self._reading_paused:
             return
         self._reading_paused = pause

@@ -140,7 +140,7 @@ class WatchedConnection(Connection):
     def data_received(self, data: bytes) -> None:
         if self.state is not ConnectionState.ATTACHING:
             self._arrived = self._confirmations.sent
-        if self.is_backlogged and not self.closed:
+        if len(self.in_flight) >= self._shared.limits.in_flight_max and not self.closed:
             self._check(self._fail_backpressure)
         super().data_received(data)
         if not self.closed:

@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 from autojump_loop import jumping_loop, let_pass, until
 from random_operations import any_operation, weighted
-from server_harness import NAME, VALUE, RawClient
+from server_harness import NAME, VALUE, RawClient, serving
 
 from raftcoord.machine import Machine
 from raftcoord.objects.event import operations as event
@@ -123,6 +123,50 @@ async def test_queued_frames_pause_reading_and_are_freed_on_close(server, monkey
     handled = calls.total()
     await until(lambda: shared.intake.is_at_rest)
     assert (shared.queued_bytes, calls.total()) == (0, handled)
+
+
+async def test_session_ends_when_its_client_disconnects_right_after_closing_it(server, monkeypatch):
+    """A client whose `close` has timed out sends this last request without waiting for the response."""
+    [client] = await sessions(server, 1)
+    slow_down(monkeypatch, "query")
+    send_all(client, [*stale_reads(COUNT), [1, 0, CloseSession()]])
+    await client.close()
+    await let_pass(2)
+    assert list(server._machine.sessions()) == []
+    assert len(server.frontend.connections) == 0
+
+
+@pytest.mark.parametrize("ending", ["session expiry", "shutdown"])
+async def test_queued_frames_of_a_disconnected_client_delay_nothing(server, monkeypatch, ending):
+    [client] = await sessions(server, 1, ttl_ms=1000)
+    connections, [accepted] = server.frontend.connections, server.frontend.connections
+    calls = slow_down(monkeypatch, "query", 0.02)  # four TTLs in total
+    send_all(client, stale_reads(COUNT))
+    await client.close()
+    await until(lambda: accepted._transport is None)
+    started_at = jumping_loop().time()
+    if ending == "shutdown":
+        await connections.close()
+    else:
+        await until(lambda: not list(server._machine.sessions()))
+    assert jumping_loop().time() - started_at < 1.5
+    assert calls.total() < COUNT
+    assert len(connections) == connections.shared.queued_bytes == connections.shared.unread_bytes == 0
+
+
+@pytest.mark.parametrize("count", [COUNT * 3 // 4, COUNT], ids=["below the limit", "at the limit"])
+async def test_backlog_of_reads_does_not_cost_a_client_its_session(tmp_path, monkeypatch, count):
+    monkeypatch.setattr(connection, "_LARGE_READ_BYTES", 1)
+    async with serving(tmp_path, limits={"in_flight_max": COUNT}) as server:
+        [client] = await sessions(server, 1, ttl_ms=1000)
+        slow_down(monkeypatch, "query", 0.05)
+        send_all(client, ([n, 0, LISTING] for n in range(1, count + 1)))
+        await client.receive()
+        send_all(client, stale_reads(2))  # they exceed the intake's slice, which pauses reading briefly
+        for number in range(10, count):
+            assert (await client.receive())[1] == Code.OK
+            client.send([-number, "keep_alive"])
+        assert len(list(server._machine.sessions())) == 1
 
 
 async def test_long_polls_that_are_queued_or_indexed_again_miss_no_change(server, monkeypatch):
