@@ -20,10 +20,11 @@ def new_event_loop() -> tuple[asyncio.AbstractEventLoop, int]:
     reserve_standard_descriptors()
     if sys.platform == "win32":
         return asyncio.new_event_loop(), -1
-    backend_id = getattr(uvloop.Loop, "_get_backend_id", None)
-    if backend_id is not None:
-        loop = uvloop.Loop()
-        return loop, backend_id(loop)
-    # That method is private. Without it, fork safety needs asyncio's slower loop.
-    selector = selectors.DefaultSelector()
-    return asyncio.SelectorEventLoop(selector), selector.fileno() if hasattr(selector, "fileno") else -1
+    else:  # noqa: RET505 - mypy needs it to skip uvloop on Windows
+        backend_id = getattr(uvloop.Loop, "_get_backend_id", None)
+        if backend_id is not None:
+            loop = uvloop.Loop()
+            return loop, backend_id(loop)
+        # That method is private. Without it, fork safety needs asyncio's slower loop.
+        selector = selectors.DefaultSelector()
+        return asyncio.SelectorEventLoop(selector), selector.fileno() if hasattr(selector, "fileno") else -1
