@@ -49,6 +49,8 @@ in_force: Final[set[object]] = set()
 class FencedLockLost(LockLost):
     """The error of a fenced write. Unlike an outage, it recurs on every retry, so retry loops must stop."""
 
+    was_sent = True
+
 
 class _Core(Protocol):
     """The part of `Core` that this module needs. `core.py` depends on this module."""
@@ -148,9 +150,11 @@ class Fence:
     def check(self) -> None:
         """Raise LockLost if the lock's session may have ended."""
         if not self.core.is_alive(self.session):
-            raise self.lost_error("the write was not sent")
+            error = self.lost_error("the write was not sent")
+            error.was_sent = False
+            raise error
 
-    def lost_error(self, outcome: str) -> LockLost:
+    def lost_error(self, outcome: str) -> FencedLockLost:
         return FencedLockLost(
             f"{outcome}: the fenced {self.what} (fence {self.token}) was lost because the client's session "
             f"ended: {self.core.loss_reason(self.session)}. Release it before writing again"

@@ -21,6 +21,7 @@ from typing import Any, Final
 from distributed import Client, Future
 from distributed.client import FutureState
 
+from raftcoord.client.fencing import FencedLockLost
 from raftcoord.client.logs import get_logger
 from raftcoord.dask import bridge
 from raftcoord.dask.names import Record
@@ -61,7 +62,9 @@ async def pin_result(
     try:
         await _pin(client, record, timeout_s)
         yield record, None if timeout_s is None else max(0.001, timeout_s - (loop.time() - started_at))
-    except Indeterminate:
+    except Indeterminate as error:
+        if isinstance(error, FencedLockLost) and not error.was_sent:
+            unpin(client, record)
         raise
     except BaseException:
         unpin(client, record)

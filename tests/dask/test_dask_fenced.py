@@ -116,6 +116,18 @@ def test_fenced_dask_lock_rejects_writes_after_loss(client, name, make):
     variable.set(2)
 
 
+def test_unsent_fenced_write_does_not_pin_its_future(client, name):
+    future = client.submit(abs, -1, key=name)
+    with contextlib.suppress(LockLost), Lock(name, fenced=True) as lock:
+        lose_session(lock._store[0])
+        rejected = [is_rejected(put, future) for put in (Variable(name).set, Queue(name).put)]
+    assert rejected == [True, True]
+    future.release()
+    assert eventually(
+        lambda: client.run_on_scheduler(lambda dask_scheduler: name not in dask_scheduler.tasks)
+    )
+
+
 @pytest.mark.parametrize("fenced", [True, False])
 @pytest.mark.parametrize(
     "write", [lambda name: Variable(name).set, lambda name: Queue(name).put], ids=["set", "put"]

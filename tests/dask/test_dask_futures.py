@@ -44,6 +44,14 @@ def holders(client: Client) -> list[str]:
     return found
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _no_earlier_pins(dask_cluster: DaskCluster) -> None:
+    """Release the Futures that other test files have left in variables and queues."""
+    with Client(dask_cluster, set_as_default=False) as client:
+        for holder in holders(client):
+            client.run_on_scheduler(lambda name, dask_scheduler: dask_scheduler.remove_client(name), holder)
+
+
 @pytest.fixture(autouse=True)
 def _nothing_is_left_behind(dask_cluster: DaskCluster) -> Iterator[None]:
     yield
