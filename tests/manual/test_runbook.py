@@ -39,6 +39,7 @@ EXEMPT = {  # prefixes of commands that are not run here, with the reason
     "raftcoord top": "it needs a terminal; the integration tests cover it",
     "raftcoord ui": "it opens a browser; the integration tests cover it",
     "raftcoord auth ": "it applies to a cluster created with 0.1.0",
+    "raftcoord token ": "a token would turn on authentication for all later pages; the CLI tests cover it",
     "export RAFTCOORD_TOKEN": "a token would turn on authentication for all later pages",
     "journalctl ": "there is no service manager; `runbook.Host` logs to a file",
 }
