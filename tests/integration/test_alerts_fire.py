@@ -51,7 +51,7 @@ def test_secret_rotation_fires_no_prometheus_alert(tmp_path: Path) -> None:
                 time.sleep(3 * SCRAPE_S)  # let Prometheus see the new leader
                 site.until_connected()  # or a slow start leaves `RaftcoordReplicaDown` pending
                 assert "RaftcoordLeaderChanges" not in site.firing()
-        assert site.series("changes((max(raftcoord_term))[1m:1s])")[""] > 3
+        assert site.series("changes((max(raftcoord_term))[10m:1s])")[""] > 3  # since the first restart
         site.until_firing()
         end = time.monotonic() + 5
         while time.monotonic() < end:

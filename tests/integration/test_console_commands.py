@@ -30,7 +30,7 @@ def test_cli_top_shows_lock_holders_and_waiters(cli: Run, cluster: LocalCluster,
         asked = cli("top", "--json")
         lock.release()
         waiting.join()
-    verdict, head, _, _, first, second = shown.out.splitlines()
+    verdict, head, *_, first, second = shown.out.splitlines()  # busy clients may be listed in between
     assert verdict.startswith("HEALTHY: ")
     assert "replicas: 1 of 1" in head
     assert re.sub(r"\d+ s", "… s", " ".join(first.split())) == (
