@@ -38,6 +38,7 @@ ONLY_DIRECTED = {
     "break_call",
     "cancel_tasks",
     "lose_names",
+    "quota",
     "strangers",
 }  # faults that occur only in directed scenarios
 
