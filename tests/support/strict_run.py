@@ -20,6 +20,7 @@ ALLOWED_SKIPS: Final = {
     "make test-kubernetes": "a release step, which needs a Kubernetes API server",
     "`make gateway-limits` runs it": "takes minutes; CI runs a smaller size",
     "needs Porcupine": "an optional second checker that no package manager has",
+    "because it can": "tests that a chaos test can skip",
     "RAFTCOORD_TEST_HISTORIES is not set": "Porcupine's histories are not in this repository",
 }
 if os.geteuid() != 0:
