@@ -144,6 +144,7 @@ ONE_FAULT: dict[str, Fault] = {
     "break_call": fault("break_call", "c1"),
     "lose_names": fault("lose_names", "c1"),
     "strangers": fault("strangers", "r1"),
+    "quota": fault("quota", prefix="a/", bytes_max=3000),
     "slow_disk": fault("slow_disk", factor=100),
     "fail_disk": fault("fail_disk", moment="journal_write"),
     "fill_disk": fault("fill_disk", left_bytes=0),

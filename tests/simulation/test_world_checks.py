@@ -69,7 +69,8 @@ def test_simulation_leaks_no_world_objects(fails: bool, monkeypatch: pytest.Monk
     before = {id(each) for each in gc.get_objects()}
     result = simulate(scenario())
     assert (result.violation is not None) == fails
-    left = [each for each in gc.get_objects() if isinstance(each, CheckedWorld | CheckedHost | ClientHost)]
+    kinds = CheckedWorld | CheckedHost | ClientHost
+    left = [each for each in gc.get_objects() if issubclass(type(each), kinds)]  # `isinstance` wakes proxies
     assert [each for each in left if id(each) not in before] == []
 
 
