@@ -168,9 +168,9 @@ def compare_replicas(replicas: tuple[OfflineReplica, ...]) -> LogComparison:
             not each.defects,
         ),
     )
-    comparison = LogComparison(replicas, best)
-    if comparison.has_all_acknowledged_writes or not any(replica.defects for replica in replicas):
-        return comparison
+    if not any(replica.defects for replica in replicas):
+        return LogComparison(replicas, best)
+    # Even if a majority looks intact: a corrupt last batch can pass for an unfinished write.
     return LogComparison(replicas, _extended(best, replicas))
 
 
