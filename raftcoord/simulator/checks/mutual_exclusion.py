@@ -64,6 +64,8 @@ def record_grant(granted: Record, handle: Any, grant_of: Callable[[Any], Any] = 
 async def release_grant(caller: Caller, handle: Any) -> None:
     """Release the handle's grant. Fail the run if it is not held, or was lost without notification."""
     is_lost = any(held.session.lost for held in handle._holdings)
+    if is_lost and caller.objects.is_synchronous and not caller.objects.was_notified_of_loss(handle):
+        await asyncio.sleep(0.1)  # `on_lost` runs on the callback thread, which may not have had its turn
     if is_lost and not caller.objects.was_notified_of_loss(handle):
         caller.fail("timely notifications", f"{handle!r} was lost, but its holder was not notified")
     try:
