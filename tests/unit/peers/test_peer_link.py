@@ -257,8 +257,13 @@ async def test_peer_link_closed_before_connect_closes_socket(addresses: dict[str
 
 async def test_joiner_stops_dialing_join_address_once_connected(addresses: dict[str, str]) -> None:
     a, b = await connected_pair(addresses, join=[addresses["a"]])
+    # Both sides dial at the start. If the two connections cross, one replaces the other.
+    await until(lambda: a.transport.is_at_rest and b.transport.is_at_rest)
+    await let_pass(PING_PERIOD_S)
+    settled = (list(a.events), list(b.events))
     await let_pass(10)
-    assert (a.events, b.events) == (["up b"], ["up a"])
+    assert (a.events, b.events) == settled
+    assert (a.events[-1], b.events[-1]) == ("up b", "up a")
     assert a.transport.refused_count == b.transport.refused_count == 0
 
 
