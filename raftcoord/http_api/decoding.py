@@ -10,7 +10,9 @@ from typing import Any, Final
 import msgspec
 
 from raftcoord.http_api.errors import ApiError
-from raftcoord.http_api.routes import CANCELLABLE, ROUTES, Call, Namespace, WaitCancel
+from raftcoord.http_api.routes import ROUTES
+from raftcoord.http_api.routes.base import Call, Namespace
+from raftcoord.http_api.routes.sessions import CANCELLABLE, WaitCancel
 from raftcoord.protocol.sanitize import sanitize_error
 from raftcoord.protocol.values import DEPTH_MAX
 

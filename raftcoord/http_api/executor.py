@@ -33,13 +33,19 @@ from typing import Any, Final
 import msgspec
 from msgspec import UNSET, Struct
 
-from raftcoord.http_api import responses, routes
+from raftcoord.http_api import responses
 from raftcoord.http_api.capacity import LEADER_TIMEOUT_S, WAITING_CALLS_MAX, shutting_down
 from raftcoord.http_api.decoding import decode_cancelled_call
 from raftcoord.http_api.errors import ApiError, from_status
 from raftcoord.http_api.json_values import json_value
 from raftcoord.http_api.leases import Lease, LeaseKind, idempotency_nonce, parse_lease
-from raftcoord.http_api.routes import AcquireCall, Call, GrantCall, Namespace
+from raftcoord.http_api.routes import ROUTES
+from raftcoord.http_api.routes.base import NOT_READY, AcquireCall, Call, GrantCall, LeaseCall, Namespace
+from raftcoord.http_api.routes.locks import ElectionAnnounce, LockAcquire, SemaphoreAcquire
+from raftcoord.http_api.routes.queues import ClaimAck, ClaimNack, ClaimReturn, QueueClaim
+from raftcoord.http_api.routes.sessions import LeaseRelease, LeaseRenew, WaitCancel
+from raftcoord.http_api.routes.transactions import Transaction
+from raftcoord.http_api.routes.variables import PrefixList, PrefixWatch, VariableSetEphemeral
 from raftcoord.http_api.sessions import (
     ACK,
     CALL,
@@ -138,24 +144,24 @@ class Executor:
     def __init__(self) -> None:
         self.withdrawals: set[asyncio.Task[None]] = set()
         special: dict[type[Call], Callable[[Any, Context], Awaitable[Struct]]] = {
-            routes.PrefixList: _list_prefix,
-            routes.PrefixWatch: _watch_prefix,
-            routes.LeaseRenew: _renew,
-            routes.LeaseRelease: _release,
-            routes.ClaimAck: _settle_claim,
-            routes.ClaimNack: _settle_claim,
-            routes.ClaimReturn: _settle_claim,
-            routes.ElectionAnnounce: _announce,
-            routes.VariableSetEphemeral: self._grant,
-            routes.WaitCancel: _cancel_by_key,
-            routes.Transaction: self._transaction,
-            **dict.fromkeys((routes.LockAcquire, routes.SemaphoreAcquire, routes.QueueClaim), self._grant),
+            PrefixList: _list_prefix,
+            PrefixWatch: _watch_prefix,
+            LeaseRenew: _renew,
+            LeaseRelease: _release,
+            ClaimAck: _settle_claim,
+            ClaimNack: _settle_claim,
+            ClaimReturn: _settle_claim,
+            ElectionAnnounce: _announce,
+            VariableSetEphemeral: self._grant,
+            WaitCancel: _cancel_by_key,
+            Transaction: self._transaction,
+            **dict.fromkeys((LockAcquire, SemaphoreAcquire, QueueClaim), self._grant),
         }
         self.handlers = {
-            route: special.get(route, _read if route.is_read else self._write) for route in routes.ROUTES
+            route: special.get(route, _read if route.is_read else self._write) for route in ROUTES
         }
 
-    async def _transaction(self, call: routes.Transaction, context: Context) -> Struct:
+    async def _transaction(self, call: Transaction, context: Context) -> Struct:
         if call.lease is UNSET:
             return await self._write(call, context)
         lease = parse_lease(call.lease)
@@ -174,7 +180,7 @@ class Executor:
         context.identify(call)
         if context.key is None:
             code, payload = await client.request(without_waiting(operation))
-            if not (operation.waits and code in routes.NOT_READY):
+            if not (operation.waits and code in NOT_READY):
                 return call.respond(code, payload)
         elif not (client.pool.can_detach or client.may_retain_session(IDEMPOTENCY_TTL_MS / 1000)):
             raise too_many_keys()
@@ -347,7 +353,7 @@ async def _close_unless_cancelled_by_key(session: CallerSession) -> bool:
     return True
 
 
-async def _cancel_by_key(cancel: routes.WaitCancel, context: Context) -> Struct:
+async def _cancel_by_key(cancel: WaitCancel, context: Context) -> Struct:
     """Cancel a call. Like another gateway, this takes the session from a request that still waits in it."""
     if context.key is None:
         raise ValueError("`wait/cancel` needs the Idempotency-Key header of the call to cancel")
@@ -385,7 +391,7 @@ async def _read(call: Call, context: Context) -> Struct:
     return call.respond(*await client.request(without_waiting(operation)))
 
 
-async def _list_prefix(call: routes.PrefixList, context: Context) -> Struct:
+async def _list_prefix(call: PrefixList, context: Context) -> Struct:
     operation, namespace = call.operation(context.namespace), context.namespace
     while True:
         code, payload = await context.client.request(operation)
@@ -404,7 +410,7 @@ async def _list_prefix(call: routes.PrefixList, context: Context) -> Struct:
     return responses.PrefixPage(variables, revision, None if last is None else namespace.unpack(last))
 
 
-async def _watch_prefix(call: routes.PrefixWatch, context: Context) -> Struct:
+async def _watch_prefix(call: PrefixWatch, context: Context) -> Struct:
     """Any replica reports that something has changed, and the leader then says what."""
     operation, client = call.operation(context.namespace), context.client
     while True:
@@ -468,7 +474,7 @@ async def _lease_session(
         raise ApiError("lease_lost", message, may_be_applied=writes) from None
 
 
-async def _renew(call: routes.LeaseRenew, context: Context) -> Struct:
+async def _renew(call: LeaseRenew, context: Context) -> Struct:
     lease = parse_lease(call.lease)
     async with _lease_session(lease, context, writes=False) as session:
         if lease.kind is LeaseKind.CLAIM:  # a live session does not prove the claim (invariant 4)
@@ -481,7 +487,7 @@ async def _renew(call: routes.LeaseRenew, context: Context) -> Struct:
     return responses.Renewal(context.valid_ms(session))
 
 
-async def _release(call: routes.LeaseRelease, context: Context) -> Struct:
+async def _release(call: LeaseRelease, context: Context) -> Struct:
     lease = parse_lease(call.lease)
     if lease.kind is LeaseKind.CLAIM:
         raise ValueError("this lease belongs to a claim: end it with `claim/ack` or `claim/nack`")
@@ -494,7 +500,7 @@ async def _release(call: routes.LeaseRelease, context: Context) -> Struct:
     return responses.Empty()
 
 
-async def _announce(call: routes.ElectionAnnounce, context: Context) -> Struct:
+async def _announce(call: ElectionAnnounce, context: Context) -> Struct:
     lease, client = parse_lease(call.lease), context.client
     if lease.kind is not LeaseKind.LOCK:
         raise ValueError("this lease does not belong to a lock: pass the `lease` of `lock/acquire`")
@@ -516,17 +522,17 @@ async def _announce(call: routes.ElectionAnnounce, context: Context) -> Struct:
     return call.respond(*response)
 
 
-async def _settle_claim(call: routes.LeaseCall, context: Context) -> Struct:
+async def _settle_claim(call: LeaseCall, context: Context) -> Struct:
     lease = parse_lease(call.lease)
     if lease.kind is not LeaseKind.CLAIM:
         raise ValueError("this lease does not belong to a claim: end it with `lease/release`")
     operation: Operation[Any]
-    if isinstance(call, routes.ClaimNack):
+    if isinstance(call, ClaimNack):
         delay_ms = None if call.delay_ms is UNSET else call.delay_ms
         sequence, operation = NACK, queue.Nack(lease.name, lease.fence, delay_ms)
         if call.reason and context.supports(queue.NackExplained):
             operation = queue.NackExplained(lease.name, lease.fence, delay_ms, bounded_reason(call.reason))
-    elif isinstance(call, routes.ClaimReturn):
+    elif isinstance(call, ClaimReturn):
         sequence, operation = RETURN, queue.Unclaim(lease.name, lease.fence)
     else:
         sequence, operation = ACK, queue.Ack(lease.name, lease.fence)

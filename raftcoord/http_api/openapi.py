@@ -13,7 +13,9 @@ import msgspec
 
 from raftcoord.http_api.decoding import IDEMPOTENCY_KEY_PATTERN
 from raftcoord.http_api.errors import ERROR_CODES, Error
-from raftcoord.http_api.routes import ROUTES, Call, LeaseCall, WaitCancel
+from raftcoord.http_api.routes import ROUTES
+from raftcoord.http_api.routes.base import Call, LeaseCall
+from raftcoord.http_api.routes.sessions import WaitCancel
 
 _SCHEMAS: Final = "#/components/schemas/"
 _COMMON_ERRORS: Final = (

@@ -35,7 +35,8 @@ from raftcoord.http_api.executor import Context, Executor
 from raftcoord.http_api.framing import Response, error_response, json_response
 from raftcoord.http_api.metrics import HttpMetrics
 from raftcoord.http_api.openapi import document_text
-from raftcoord.http_api.routes import ROUTES, Call
+from raftcoord.http_api.routes import ROUTES
+from raftcoord.http_api.routes.base import Call
 from raftcoord.http_api.token_clients import TokenClients
 from raftcoord.protocol.addresses import join_address
 from raftcoord.protocol.authentication import TOKEN_EXPOSED

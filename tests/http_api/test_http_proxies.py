@@ -20,7 +20,7 @@ from waiting import eventually
 from raftcoord import Admin, Client, LocalCluster, Queue
 from raftcoord.http_api.capacity import LEADER_TIMEOUT_S
 from raftcoord.http_api.connections import BODY_BYTES_MAX
-from raftcoord.http_api.routes import WAIT_MS_MAX
+from raftcoord.http_api.routes.base import WAIT_MS_MAX
 from raftcoord.runtime.tls import _generate_self_signed
 
 PAGE = Path(__file__).parents[2] / "docs/operations/http-proxies.md"

@@ -13,7 +13,9 @@ from raftcoord import Client as PythonClient
 from raftcoord import Lock, Pub, Queue, RateLimit, RWLock, Semaphore, Variable
 from raftcoord.http_api import json_values
 from raftcoord.http_api.errors import ApiError
-from raftcoord.http_api.routes import ROUTES, TopicPublish, Transaction
+from raftcoord.http_api.routes import ROUTES
+from raftcoord.http_api.routes.topics import TopicPublish
+from raftcoord.http_api.routes.transactions import Transaction
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.values import pack_value
 

@@ -13,7 +13,8 @@ from raftcoord import Admin, Client, LocalCluster
 from raftcoord.client import core
 from raftcoord.client.session.state import ClientSession
 from raftcoord.http_api.leases import idempotency_nonce
-from raftcoord.http_api.routes import ROUTES, VariableAdd
+from raftcoord.http_api.routes import ROUTES
+from raftcoord.http_api.routes.variables import VariableAdd
 from raftcoord.protocol.tokens import Token
 from raftcoord.runtime.socket_owner import supports_peer_uid
 from raftcoord.runtime.tls import _generate_self_signed

@@ -16,7 +16,9 @@ import pytest
 from raftcoord.http_api.decoding import decode_call
 from raftcoord.http_api.leases import Lease, LeaseKind, idempotency_nonce, parse_lease
 from raftcoord.http_api.openapi import document, document_text
-from raftcoord.http_api.routes import ROUTES, LockAcquire, VariableSet
+from raftcoord.http_api.routes import ROUTES
+from raftcoord.http_api.routes.locks import LockAcquire
+from raftcoord.http_api.routes.variables import VariableSet
 
 RECORDS = Path(__file__).parents[1] / "compatibility/records"
 LOWER_BOUNDS = ("minimum", "minLength", "minItems")

@@ -1,0 +1,146 @@
+"""Routes for queues and claims."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, ClassVar
+
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from raftcoord.http_api import responses
+from raftcoord.http_api.json_values import json_value
+from raftcoord.http_api.leases import Lease, LeaseKind
+from raftcoord.http_api.routes.base import (
+    AcquireCall,
+    Call,
+    LeaseCall,
+    Name,
+    Namespace,
+    Text,
+    Value,
+    Wait,
+)
+from raftcoord.objects.queue import operations as queue
+from raftcoord.objects.queue.failure_handle import decode_failure
+from raftcoord.objects.queue.options_handle import put_operation
+from raftcoord.protocol.operation import Duration, Operation
+from raftcoord.protocol.values import pack_value
+
+
+class QueueItem(Call):
+    """An item to put into the queue `name`."""
+
+    name: Name
+    value: Value
+    delay_ms: Annotated[Duration, Meta(description="Deliver the item only after this time.")] = 0
+    priority: Annotated[int, Meta(ge=0, le=queue.PRIORITY_MAX, description="Higher goes first.")] = 0
+    headers: Annotated[dict[str, str], Meta(description="Metadata that the claim returns.")] = {}
+    deduplication_key: (
+        Annotated[Text, Meta(description="Drop this item if one with the same key is waiting.")] | UnsetType
+    ) = UNSET
+    deduplication_window_ms: Annotated[
+        Duration, Meta(description="Keep the key reserved until this long after the item is acknowledged.")
+    ] = 0
+
+    def operation(self, namespace: Namespace, *, wait: bool = False) -> Operation[Any]:
+        if self.deduplication_window_ms and self.deduplication_key is UNSET:
+            raise ValueError("`deduplication_window_ms` needs a `deduplication_key`")
+        return put_operation(
+            namespace.pack(self.name),
+            [pack_value(self.value)],
+            None,
+            delay=self.delay_ms / 1000 or None,
+            key=self.deduplication_key or None,
+            priority=self.priority,
+            once_for=self.deduplication_window_ms / 1000 or None,
+            headers=self.headers,
+            wait=wait,
+        )
+
+    def result(self, payload: Any) -> Struct:
+        return responses.PutResult(payload > 0)
+
+
+class QueuePut(QueueItem):
+    """Put an item into a queue.
+
+    A `deduplication_key` with a `deduplication_window_ms` makes retries safe, and is cheaper than an
+    `Idempotency-Key`. `wait_ms` applies if the queue is full.
+    """
+
+    path, returns, not_ready, conflicts = "queue/put", responses.PutResult, "full", ("closed",)
+    example: ClassVar = {"name": "jobs", "value": {"file": "a.jpg"}}
+    wait_ms: Wait = 0
+
+    def operation(self, namespace: Namespace, *, wait: bool = False) -> Operation[Any]:
+        return super().operation(namespace, wait=self.wait_ms > 0)
+
+
+class QueueSize(Call):
+    """Count the items in a queue, except claimed items."""
+
+    path, returns, is_read = "queue/size", responses.SizeResult, True
+    example: ClassVar = {"name": "jobs"}
+    name: Name
+
+    def operation(self, namespace: Namespace) -> Operation[Any]:
+        return queue.Size(namespace.pack(self.name))
+
+    def result(self, payload: Any) -> Struct:
+        return responses.SizeResult(payload)
+
+
+class QueueClaim(AcquireCall):
+    """Claim the next item of a queue.
+
+    Delivery is at-least-once: the item is redelivered unless `claim/ack` arrives while the lease is valid.
+    """
+
+    path, returns, kind, not_ready = "queue/claim", responses.Claim, LeaseKind.CLAIM, "empty"
+    conflicts = ("waiting", "cancelled", "closed", "lease_lost")
+    example: ClassVar = {"name": "jobs", "ttl_ms": 30_000, "wait_ms": 1000}
+
+    def operation(self, namespace: Namespace) -> Operation[Any]:
+        return queue.ClaimLabelled(namespace.pack(self.name), wait=self.wait_ms > 0)
+
+    def grant(self, lease: Lease, valid_ms: int, payload: Any) -> Struct:
+        _, blob, deliveries, headers, *failure = payload
+        item = json_value(blob), deliveries, json_value(headers) or {}
+        claim = responses.Claim(lease.text, lease.fence, valid_ms, *item)
+        if last := decode_failure(*failure):
+            texts = last.worker, last.error_type, last.message, last.details
+            claim.last_failure = responses.Failure(last.cause, round(last.ago_s * 1000), *texts)
+        return claim
+
+
+class ClaimAck(LeaseCall):
+    """Acknowledge a claim, which deletes its item.
+
+    A retry within the claim's `ttl_ms` gets the same response, unless the token has very many sessions.
+    """
+
+    path = "claim/ack"
+
+
+class ClaimNack(LeaseCall):
+    """Requeue a claimed item. The delivery counts as failed.
+
+    A retry within the claim's `ttl_ms` gets the same response, unless the token has very many sessions.
+    """
+
+    path = "claim/nack"
+    delay_ms: (
+        Annotated[Duration, Meta(description="Redeliver after this time, not the queue's backoff.")]
+        | UnsetType
+    ) = UNSET
+    reason: Annotated[
+        str, Meta(description="Why it failed, for the item's `last_failure`. Truncated to 1 KiB.")
+    ] = ""
+
+
+class ClaimReturn(LeaseCall):
+    """Requeue a claimed item without counting the delivery.
+
+    Use it when a worker shuts down. Retries behave as for `claim/nack`.
+    """
+
+    path = "claim/return"

@@ -1,0 +1,72 @@
+"""Routes that manage a caller's leases and waits."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, ClassVar, Final, Literal
+
+from msgspec import Meta
+
+from raftcoord.http_api import responses
+from raftcoord.http_api.routes.base import (
+    Call,
+    LeaseCall,
+)
+from raftcoord.http_api.routes.locks import (
+    LockAcquire,
+    RateLimitAcquire,
+    SemaphoreAcquire,
+)
+from raftcoord.http_api.routes.queues import (
+    QueueClaim,
+    QueuePut,
+)
+from raftcoord.http_api.routes.variables import (
+    VariableSetEphemeral,
+)
+
+
+class LeaseRenew(LeaseCall):
+    """Extend a lease by its `ttl_ms`.
+
+    Each renewal of a claim counts as one of the 100,000 transactions that a lease allows.
+    """
+
+    path, returns = "lease/renew", responses.Renewal
+
+
+class LeaseRelease(LeaseCall):
+    """Release a lock, semaphore lease or ephemeral variable.
+
+    A retry after a successful release gets `lease_lost`. Either way, you no longer hold the lease.
+    """
+
+    path = "lease/release"
+
+
+CANCELLABLE: Final[dict[str, type[Call]]] = {
+    route.path: route
+    for route in (LockAcquire, SemaphoreAcquire, QueueClaim, QueuePut, RateLimitAcquire, VariableSetEphemeral)
+}
+
+
+class WaitCancel(Call):
+    """Cancel a waiting call by its idempotency key.
+
+    Send that call's `Idempotency-Key` and namespace. A grant that came first is not undone: the response has
+    its `lease`. Retries are safe, and the cancellation also works if it overtakes the call.
+    """
+
+    path, returns = "wait/cancel", responses.Cancellation
+    example: ClassVar = {"route": "queue/claim", "request": {"name": "jobs", "wait_ms": 1000}}
+    route: Annotated[
+        Literal[
+            "lock/acquire",
+            "semaphore/acquire",
+            "queue/claim",
+            "queue/put",
+            "rate-limit/acquire",
+            "variable/set-ephemeral",
+        ],
+        Meta(description="The route of the call."),
+    ]
+    request: Annotated[dict[str, Any], Meta(description="The body of the call.")]

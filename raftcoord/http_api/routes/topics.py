@@ -1,0 +1,99 @@
+"""Routes for topics."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, ClassVar
+
+from msgspec import Meta, Struct
+
+from raftcoord.http_api import responses
+from raftcoord.http_api.errors import from_status, upgrade_needed
+from raftcoord.http_api.json_values import json_value
+from raftcoord.http_api.routes.base import (
+    TOO_NEW,
+    Call,
+    Name,
+    Namespace,
+    Number,
+    PageSize,
+    Value,
+    Wait,
+)
+from raftcoord.objects.topic import operations as topic
+from raftcoord.objects.topic.operations import RETENTION_BYTES, RETENTION_COUNT
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.operation import Duration, Operation
+from raftcoord.protocol.values import pack_value
+
+
+class TopicPublish(Call):
+    """Publish a message to a topic.
+
+    Without `keep_retention`, each publish sets the topic's retention limits, also if it leaves them at their
+    defaults. That drops messages which another publisher chose to keep. A limit of null stays unchanged.
+    """
+
+    path, returns = "topic/publish", responses.PublishResult
+    example: ClassVar = {"name": "events", "value": {"deployed": "v2"}}
+    name: Name
+    value: Value
+    retention_count: Annotated[topic.MessagesMax | None, Meta(description="Messages to keep.")] = (
+        RETENTION_COUNT
+    )
+    retention_bytes: Annotated[topic.BytesMax | None, Meta(description="Bytes to keep.")] = RETENTION_BYTES
+    retention_age_ms: Annotated[Duration | None, Meta(description="Drop older messages; 0 keeps them.")] = 0
+    keep_retention: Annotated[
+        bool, Meta(description="Set the retention limits only if this publish creates the topic.")
+    ] = False
+
+    def operation(self, namespace: Namespace) -> Operation[Any]:
+        limits = self.retention_count, self.retention_bytes, self.retention_age_ms
+        publish = topic.PublishPartial(namespace.pack(self.name), *limits, [pack_value(self.value)])
+        if self.keep_retention:
+            return publish.with_defaults(topic.Append)
+        return publish if None in limits else publish.with_defaults(topic.Publish)
+
+    def result(self, payload: Any) -> Struct:
+        return responses.PublishResult(payload[0])
+
+    def otherwise(self, code: int, payload: Any) -> Struct:
+        if code in TOO_NEW and self.keep_retention:
+            raise upgrade_needed("`keep_retention`", topic.Append.since)
+        return super().otherwise(code, payload)
+
+
+class TopicRead(Call):
+    """Read a topic's messages from an offset."""
+
+    path, returns, is_read, conflicts = "topic/read", responses.Messages, True, ("closed",)
+    example: ClassVar = {"name": "events", "offset": 0}
+    name: Name
+    offset: Annotated[Number, Meta(description="The first offset to read; 0 is the topic's start.")] = 0
+    count: PageSize = 100
+    wait_ms: Wait = 0
+
+    def operation(self, namespace: Namespace) -> Operation[Any]:
+        return topic.Read(namespace.pack(self.name), self.offset, self.count, wait=self.wait_ms > 0)
+
+    def result(self, payload: Any) -> Struct:
+        next_offset, missed, blobs = payload
+        return responses.Messages([json_value(blob) for blob in blobs], next_offset, missed)
+
+    def otherwise(self, code: int, payload: Any) -> Struct:
+        if code == Code.EMPTY:
+            return responses.Messages([], self.offset, 0)
+        raise from_status(code, payload)
+
+
+class TopicStatus(Call):
+    """Return the offsets of a topic's retained messages."""
+
+    path, returns, is_read = "topic/status", responses.TopicRange, True
+    example: ClassVar = {"name": "events"}
+    name: Name
+
+    def operation(self, namespace: Namespace) -> Operation[Any]:
+        return topic.Status(namespace.pack(self.name))
+
+    def result(self, payload: Any) -> Struct:
+        return responses.TopicRange(payload[0], payload[1])
