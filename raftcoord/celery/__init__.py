@@ -30,6 +30,7 @@ from raftcoord.celery.control import reply_queue_ttl_ms
 from raftcoord.celery.publishing import pipeline
 from raftcoord.celery.quota import mark_main_loop
 from raftcoord.celery.routing import TEMPORARY_MS
+from raftcoord.celery.time_limits import adopt_clock
 from raftcoord.celery.waiting import throw_if_any_failed
 
 __all__ = ["pipeline"]
@@ -99,6 +100,7 @@ def _prepare_pool_process(**_: Any) -> None:
     from raftcoord.celery.worker import offer_cluster_to_tasks
 
     offer_cluster_to_tasks(current_app)  # a spawned process inherits nothing from `_prepare_worker`
+    adopt_clock()
 
 
 group.apply_async = _apply_group_in_pipeline

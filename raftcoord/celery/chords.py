@@ -41,7 +41,7 @@ from kombu.exceptions import OperationalError
 
 from raftcoord import Lock, LockLost, Queue, ValueTooLarge, Variable, aio
 from raftcoord.brokers.clients import raise_outages_as
-from raftcoord.celery import chunks
+from raftcoord.celery import chunks, time_limits
 from raftcoord.objects.queue.operations import Put
 from raftcoord.objects.store.operations import Commit, Is
 from raftcoord.objects.variable.handle import parse_ttl_ms
@@ -242,7 +242,8 @@ class Chord:
                 raise ConnectionError(str(error)) from error  # an outage: the backend retries the whole step
             logger.exception("Chord %r raised: %r", self._group_id, error)
             failure = error if isinstance(error, ChordError) else ChordError(f"Join error: {error!r}")
-            self._backend.chord_error_from_stack(callback, failure)
+            with time_limits.enforced():  # it runs the callback's errbacks
+                self._backend.chord_error_from_stack(callback, failure)
 
     def _results(self, parts: list[Any]) -> list[Any]:
         header = GroupResult.restore(self._group_id, backend=self._backend)

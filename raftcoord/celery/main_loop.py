@@ -28,6 +28,7 @@ from raftcoord.celery import quota
 from raftcoord.celery.backend import Backend
 from raftcoord.celery.background import replies, task_states
 from raftcoord.celery.outages import outlast_for_state
+from raftcoord.celery.patching import wrap
 from raftcoord.celery.transport import Channel
 
 SHUTDOWN_WAIT_S: Final = 5.0  # for task states that are not stored yet
@@ -43,29 +44,21 @@ def install() -> None:
     """Patch this process, once. Apps that use neither our broker nor our backend are not affected."""
     for backend in (Backend, RPCBackend):
         for name in ("mark_as_failure", "mark_as_retry", "mark_as_revoked"):
-            _wrap(backend, name, _mark)
-        _wrap(backend, "get_state", _get_state)
-    _wrap(RPCBackend, "store_result", _store_reply)
-    _wrap(control, "_revoke", _revoke)
-    _wrap(Request, "terminate", _terminate)
-    _wrap(Request, "on_timeout", _on_timeout)
-    _wrap(Request, "on_failure", _on_failure)
-    _wrap(Node, "dispatch", _dispatch)
-    _wrap(Node, "reply", _reply)
+            wrap(backend, name, _mark)
+        wrap(backend, "get_state", _get_state)
+    wrap(RPCBackend, "store_result", _store_reply)
+    wrap(control, "_revoke", _revoke)
+    wrap(Request, "terminate", _terminate)
+    wrap(Request, "on_timeout", _on_timeout)
+    wrap(Request, "on_failure", _on_failure)
+    wrap(Node, "dispatch", _dispatch)
+    wrap(Node, "reply", _reply)
     # Celery stores a chord member's result first, and reports to the chord afterwards. If the process dies in
     # between, two code paths acknowledge the task because its result says SUCCESS.
     if hasattr(Request, "_success_was_stored"):  # since Celery 5.7
-        _wrap(Request, "_success_was_stored", _check_lost_task)
+        wrap(Request, "_success_was_stored", _check_lost_task)
     signals.task_received.connect(_check_redelivered_task)
     signals.worker_shutdown.connect(_wait_for_task_states)
-
-
-def _wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
-    """Replace a function with `wrapper`, which receives the original as its first argument."""
-    original = getattr(owner, name)
-    setattr(
-        owner, name, functools.wraps(original)(lambda *args, **kwargs: wrapper(original, *args, **kwargs))
-    )
 
 
 def _has_our_broker(app: Any) -> bool:

@@ -20,7 +20,7 @@ from typing import Any, Final, TypeVar
 from raftcoord import Client
 from raftcoord.brokers.clients import SCHEME, BrokerConfig, client_for_config, parse_url
 from raftcoord.brokers.outages import OUTAGES, keep_trying
-from raftcoord.celery import quota
+from raftcoord.celery import quota, time_limits
 from raftcoord.celery.background import task_states
 from raftcoord.celery.settings import NAMESPACE, connection_config
 from raftcoord.protocol.errors import AccessDenied, AuthenticationFailed, LimitReached
@@ -33,7 +33,7 @@ _T = TypeVar("_T")
 
 def outlast(client: Client, call: Callable[[], _T]) -> _T:
     """Make a call with `client`. If an accepted task depends on it, retry for as long as an outage lasts."""
-    return keep_trying(call) if is_needed_by_task(client) else call()
+    return time_limits.exempt(lambda: keep_trying(call)) if is_needed_by_task(client) else call()
 
 
 def outlast_for_state(call: Callable[[], _T], client: Client | None = None) -> _T:
@@ -44,7 +44,8 @@ def outlast_for_state(call: Callable[[], _T], client: Client | None = None) -> _
     """
     if not (quota.is_in_task() if client is None else is_needed_by_task(client)):
         return call()
-    return keep_trying(call, OUTAGES + _RESOLVABLE if task_states.is_current_thread else OUTAGES)
+    errors = OUTAGES + _RESOLVABLE if task_states.is_current_thread else OUTAGES
+    return time_limits.exempt(lambda: keep_trying(call, errors))
 
 
 def is_needed_by_task(client: Client) -> bool:

@@ -15,13 +15,15 @@ from celery.worker.consumer.mingle import Mingle
 from celery.worker.request import Request
 from kombu.serialization import prepare_accept_content
 
-from raftcoord import ValueTooLarge
-from raftcoord.brokers.clients import SCHEME, client_for_config, raise_outages_as, redact_url
-from raftcoord.celery import events, main_loop
+from raftcoord import ValueTooLarge, aio
+from raftcoord.brokers.clients import SCHEME, BrokerConfig, client_for_config, raise_outages_as, redact_url
+from raftcoord.celery import events, main_loop, time_limits
 from raftcoord.celery.messages import decode_message, is_task
 from raftcoord.celery.routing import Target, queue_handle
 from raftcoord.celery.settings import connection_config
 from raftcoord.celery.transport import Transport
+from raftcoord.client.client import registry as aio_registry
+from raftcoord.objects.client.sync_shared_client import new_shared_client
 from raftcoord.sync.client import registry
 from raftcoord.sync.exits import run_handlers
 
@@ -35,6 +37,8 @@ LISTED_MAX: Final = 1000  # delayed tasks per reply
 LISTED_BYTES_MAX: Final = 256 * 1024  # the reply is itself a message of limited size
 _ETA_PRIORITY: Final = 6  # the priority that Celery's own timer gives ETA tasks
 
+_aio_clients: Final[dict[BrokerConfig, aio.Client]] = {}
+
 
 def prepare(app: Any) -> None:
     """Patch this process's worker. With another broker, its only effect is that clients close at exit."""
@@ -46,6 +50,7 @@ def prepare(app: Any) -> None:
     Mingle.compatible_transports = {*Mingle.compatible_transports, Transport.driver_type}
     control.inspect_command(name="scheduled", alias="dump_schedule")(_scheduled)
     main_loop.install()
+    time_limits.install()
     offer_cluster_to_tasks(app)
 
 
@@ -56,6 +61,19 @@ def offer_cluster_to_tasks(app: Any) -> None:
             return
         config = connection_config(connection)._replace(namespace=None)
     registry.fallback = functools.partial(client_for_config, config)
+    aio_registry.fallback = functools.partial(_aio_client_for_config, config)
+
+
+def _aio_client_for_config(config: BrokerConfig) -> aio.Client:
+    """Return this process's asyncio client for `config`, which serves the event loops of all tasks."""
+    client = _aio_clients.get(config)
+    if client is None or client.closed:
+        addresses = client_for_config(config).addresses
+        assert addresses is not None
+        client = _aio_clients[config] = new_shared_client(
+            addresses, None, token=config.token, session_ttl=config.session_ttl, timeout=config.timeout
+        )
+    return client
 
 
 def _end_pool_process(pid: int, exitcode: int) -> None:

@@ -16,6 +16,7 @@ Invariants:
   6. An outage never fails a message. The writes for it wait as long as the session lives. If one still fails,
      or the claim is lost, the message is abandoned: it is redelivered, and middleware writes nothing more.
   7. A dead letter is not redelivered, so storing its failure is retried for as long as an outage lasts.
+  8. A time limit or shutdown interrupts only the actor, never the writes that follow it.
 """
 
 from __future__ import annotations
@@ -169,6 +170,8 @@ class Broker(dramatiq.Broker):
 
     def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
         delivery = args[0] if args and isinstance(args[0], _Delivery) else None
+        if delivery is not None and signal in ("process_message", "skip_message"):
+            self._disarm_interrupts(delivery)
         if delivery is not None and signal == "process_message":
             delivery.is_processed = True
         if delivery is None or signal not in ("skip_message", "nack"):
@@ -179,6 +182,16 @@ class Broker(dramatiq.Broker):
                 super().emit_after(signal, *args, **kwargs)
             finally:
                 _current_delivery.reset(token)
+
+    def _disarm_interrupts(self, delivery: _Delivery) -> None:
+        """End the actor's time limit and shutdown notification before any middleware writes (invariant 8).
+
+        Dramatiq would end them last. An interrupt that escapes from a middleware ends the worker thread.
+        """
+        for middleware in self.middleware:
+            for kind in (dramatiq.middleware.TimeLimit, dramatiq.middleware.ShutdownNotifications):
+                if isinstance(middleware, kind):
+                    kind.after_process_message(middleware, self, delivery)  # a subclass's hook runs once
 
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 30_000) -> dramatiq.Consumer:
         """Return a consumer for one queue. `timeout` is in milliseconds."""

@@ -1,5 +1,6 @@
 """Which cluster the raftcoord objects in a Celery task use."""
 
+import asyncio
 import os
 
 import celery
@@ -7,7 +8,7 @@ import pytest
 from celery import Celery
 from celery_apps import app_at, worker_of
 
-from raftcoord import Client, LocalCluster, Lock, Variable
+from raftcoord import Client, LocalCluster, Lock, Variable, aio
 
 pytest_plugins = ["cluster_fixtures"]
 
@@ -19,6 +20,14 @@ def make_app(url):
     def count(name):
         with Lock(name):
             return Variable(name).add()
+
+    @app.task(name="count_in_loop", shared=False)
+    def count_in_loop(name):
+        async def count():
+            async with aio.Lock(name):
+                return await aio.Variable(name).add()
+
+        return asyncio.run(count())
 
     return app
 
@@ -45,6 +54,8 @@ def test_objects_in_celery_task_use_env_address_or_else_broker_address(
         }
         with worker_of(app, __name__, tmp_path / "log", "--concurrency", "1", **environment):
             assert app.tasks["count"].delay(name).get(timeout=120) == 1
+            for expected in (2, 3):  # each task has its own event loop
+                assert app.tasks["count_in_loop"].delay(name).get(timeout=120) == expected
         for address, expected in (cluster.address, not has_address), (other.address, has_address):
             with Client(address):
-                assert Variable(name).get(default=0) == expected
+                assert Variable(name).get(default=0) == 3 * expected

@@ -3,12 +3,13 @@
 import contextlib
 import subprocess
 import sys
+import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import dramatiq
 import pytest
-from dramatiq.middleware import GroupCallbacks, Pipelines, Retries
+from dramatiq.middleware import GroupCallbacks, Pipelines, Retries, TimeLimit
 from dramatiq.rate_limits import Barrier, ConcurrentRateLimiter, WindowRateLimiter
 from dramatiq.results import ResultFailure, ResultMissing, Results, ResultTimeout
 from full_store import full_store
@@ -277,3 +278,28 @@ def test_dramatiq_actor_sends_to_another_broker_with_that_brokers_timeout(broker
     monkeypatch.setattr(Queue, "put", lambda queue, item, timeout, **_: timeouts.append(timeout))
     with working(broker), contextlib.closing(other.client):
         assert eventually(lambda: timeouts == [2, 30])
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_dramatiq_time_limit_does_not_interrupt_writes_after_actor(url, cluster, fails):
+    limit, runs = TimeLimit(time_limit=2000, interval=50), []
+    broker = Broker(url, middleware=[limit, Pipelines(), Retries(min_backoff=10)], session_ttl=300)
+    limit.after_process_boot(broker)
+
+    @dramatiq.actor(broker=broker)
+    def step(name):
+        runs.append(name)
+        if len(runs) == 1:
+            cluster.pause(0)
+            if fails:
+                raise KeyError(name)
+
+    steps = [step.message("first"), step.message_with_options(args=("second",), pipe_ignore=True)]
+    dramatiq.pipeline(steps, broker=broker).run()
+    with contextlib.closing(broker.client), working(broker) as worker:
+        assert eventually(lambda: runs)
+        time.sleep(3)
+        cluster.resume(0)
+        broker.join("default", timeout=WAIT_MS)
+        assert all(thread.is_alive() for thread in worker.workers)
+    assert runs == ["first"] * (1 + fails) + ["second"]

@@ -87,7 +87,7 @@ MAY_IMPORT: dict[str, frozenset[str]] = {
     "local": frozenset({"admin", "client", "protocol", "runtime"}),
     "dask": frozenset({"client", "sync", HANDLE, SYNC_HANDLE, OPERATIONS, "protocol", TOP}),
     "brokers": frozenset({"client", "sync", OPERATIONS, "protocol", TOP}),
-    "celery": frozenset({"brokers", "client", "sync", HANDLE, OPERATIONS, "protocol", TOP}),
+    "celery": frozenset({"brokers", "client", "sync", HANDLE, SYNC_HANDLE, OPERATIONS, "protocol", TOP}),
     "dramatiq": frozenset({"brokers", "client", "protocol", TOP}),
     "console": frozenset({"admin", "client", HANDLE, OPERATIONS, "protocol", TOP}),
     "cli": frozenset({"admin", "backup", "console", "server", "client", "local", "protocol", "runtime"})
@@ -186,6 +186,7 @@ HOME_OF_LIBRARY = {
     "distributed": frozenset({"dask"}),
     "celery": frozenset({"celery"}),
     "kombu": frozenset({"celery"}),
+    "billiard": frozenset({"celery"}),
     "dramatiq": frozenset({"dramatiq"}),
     "click": frozenset({"cli", "simulator"}),
     "rich": frozenset({"cli", "demo", "simulator"}),
