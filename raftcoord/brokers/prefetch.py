@@ -10,6 +10,8 @@ Invariants:
      flight.
   4. Lingering acknowledgements are sent before a clean exit.
   5. A forked child never touches its parent's claims.
+  6. While a message that may have crashed a worker is on its last delivery, nothing else is claimed. Messages
+     that were prefetched together would otherwise crash together, and all become dead letters.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final
 
-from raftcoord import Client, aio
+from raftcoord import Client, Queue, aio
 from raftcoord.client import forking
 from raftcoord.client.background import BackgroundRetry
 from raftcoord.client.logs import get_logger
@@ -47,6 +49,8 @@ HELD_MAX: Final = 10_000  # hard limit on unsettled messages, whatever the prefe
 # entry with the next claim: for short tasks, an fsync on three replicas would cost more than the work.
 LINGER_S: Final = 0.005
 FLUSH_TIMEOUT_S: Final = 5.0  # an outage must not delay a shutdown; the calls continue in the background
+DEAD_LETTERS: Final = "dead/"  # the prefix of the dead-letter queues
+_REJECTED: Final = "rejected by the worker"
 
 Claim = aio.Claim[Any]
 SettleAction = Callable[[Claim], Coroutine[Any, Any, object]]
@@ -65,6 +69,42 @@ async def requeue_claim(claim: Claim) -> None:
     await claim._requeue()
 
 
+async def reject_claim(claim: Claim) -> None:
+    """Requeue a message that the worker could not process, with the queue's backoff if it failed before.
+
+    It returns to the head of the queue, so without a backoff a few such messages would starve all others.
+    """
+    await claim.nack(None if claim.deliveries > 1 else 0, reason=_REJECTED)
+
+
+async def return_claim(claim: Claim) -> None:
+    """Requeue a message that is not at fault, as at shutdown, without moving it toward its delivery limit.
+
+    Only a first delivery counts, which marks the message as redelivered.
+    """
+    if claim.deliveries > 1 and (item := claim._batch_item) is not None:
+        await claim._end(lambda fence: item.uncounted_requeue(), None)
+    else:
+        await requeue_claim(claim)
+
+
+def check_deliveries_max(count: int | None) -> int | None:
+    """Return a broker's `deliveries_max` option. Raise ValueError if it is invalid."""
+    if count is not None and (type(count) is not int or count < 0 or count == 1):
+        raise ValueError(
+            f"deliveries_max must be 0 (unlimited) or an integer of at least 2, not {count!r}: a message "
+            "needs a second delivery if a worker stops while the message is prefetched"
+        )
+    return count
+
+
+def limit_deliveries(queue: Queue[Any], name: str, deliveries_max: int) -> None:
+    """Store the delivery limit of the broker's queue `name`. 0 removes the limit."""
+    queue.configure(
+        deliveries_max=deliveries_max, dead_letter=DEAD_LETTERS + name if deliveries_max else None
+    )
+
+
 def is_lost(claim: Claim) -> bool:
     """Return whether a claim's session has ended, so that another worker may have its message."""
     return claim._hold is not None and not claim._hold.is_alive()
@@ -75,10 +115,11 @@ class Prefetcher:
 
     Args:
         wake: called on the loop thread when `take` has a new message or an error.
+        deliveries_max: the delivery limit of the queues, if they have one.
     """
 
-    def __init__(self, client: Client, wake: Callable[[], object]) -> None:
-        self._client, self._wake = client, wake
+    def __init__(self, client: Client, wake: Callable[[], object], deliveries_max: int | None = None) -> None:
+        self._client, self._wake, self._deliveries_max = client, wake, deliveries_max
         self._generation = forking.current_generation()
         self._buffered: deque[Claim] = deque()
         self._pending_acks: deque[Claim] = deque()  # lingering acknowledgements
@@ -87,6 +128,7 @@ class Prefetcher:
         self._failure: RaftcoordError | None = None
         # The remaining attributes are used only on the loop thread.
         self._held: set[Claim] = set()
+        self._suspect: Claim | None = None  # invariant 6
         self._timer: asyncio.TimerHandle | None = None
         self._has_room = asyncio.Event()
         self._consume_lock = asyncio.Lock()
@@ -159,10 +201,10 @@ class Prefetcher:
         if self._pending_acks or self._settle_tasks:
             self._run(self._flush())
 
-    def close(self) -> None:
+    def close(self, requeue: SettleAction = requeue_claim) -> None:
         """Stop claiming, requeue all unsettled messages, and wait as `flush` does."""
         self.consume(())
-        self._run(self._requeue_all())
+        self._run(self._requeue_all(requeue))
 
     def _run(self, coroutine: Coroutine[Any, Any, None]) -> None:
         # At exit, closing the client requeues everything.
@@ -192,7 +234,15 @@ class Prefetcher:
             return False
         return True
 
+    def _is_suspect(self, claim: Claim) -> bool:
+        """Return whether this is a message's last delivery, and the previous worker may have crashed."""
+        if not self._deliveries_max or claim.deliveries < self._deliveries_max:
+            return False
+        return claim.last_failure is None or claim.last_failure.message != _REJECTED
+
     def _free_slots(self) -> int:
+        if self._suspect in self._held:
+            return 0
         held_max = min(self._prefetch or HELD_MAX, HELD_MAX)
         return min(held_max - len(self._held), BUFFERED_MAX - len(self._buffered))
 
@@ -215,6 +265,7 @@ class Prefetcher:
                 self._fail(error)
                 return
             retry.reset()
+            self._suspect = claims[0] if self._is_suspect(claims[0]) else None  # the cluster sends it alone
             self._held.update(claims)
             self._buffered.extend(claims)
             self._wake()
@@ -263,11 +314,11 @@ class Prefetcher:
         except RaftcoordError as error:
             self._fail(error)
 
-    async def _requeue_all(self) -> None:
+    async def _requeue_all(self, requeue: SettleAction) -> None:
         self._send_pending_acks()
         for claim in list(self._held):
             self._remove_buffered(claim)
-            self._start_settling(claim, requeue_claim)
+            self._start_settling(claim, requeue)
         await self._flush()
 
     async def _flush(self) -> None:

@@ -22,7 +22,9 @@ logger = get_logger(__name__)
 NAMESPACE: Final = "celery"
 _CLIENT_OPTIONS: Final = ("session_ttl", "timeout")
 _BACKEND_OPTIONS: Final = frozenset({*_CLIENT_OPTIONS, "retry_policy", "global_keyprefix"})
-_BROKER_OPTIONS: Final = _BACKEND_OPTIONS | {  # kombu itself applies these when it connects
+_BROKER_OPTIONS: Final = _BACKEND_OPTIONS | {
+    "deliveries_max",
+    # kombu itself applies these when it connects:
     "callback",
     "connect_retries_timeout",
     "errback",
@@ -105,7 +107,9 @@ def _with_options(config: BrokerConfig, options: dict[str, Any]) -> BrokerConfig
 def _warn_about_unknown(options: Iterable[str], known: frozenset[str]) -> None:
     for name in options:
         if name not in known:
-            advice = _ADVICE.get(name, "raftcoord's options are session_ttl and timeout")
+            advice = _ADVICE.get(
+                name, "raftcoord's options are session_ttl, timeout and the broker's deliveries_max"
+            )
             warn_once("transport_option_ignored", name, advice)
 
 

@@ -5,7 +5,7 @@ is lost only when that client's session ends.
 
 Invariants:
   1. A message leaves the cluster when it is acknowledged or rejected. If its channel closes or its session
-     ends first, it is requeued.
+     ends first, it is requeued, or dead-lettered by the cluster if it has reached `deliveries_max`.
   2. If the session ends, a consuming connection raises `ConnectionError` before it delivers anything else.
      Celery then drops its reserved tasks and rebinds its temporary queues.
   3. Closing an inherited connection in a forked child has no effect on the cluster.
@@ -35,7 +35,17 @@ from raftcoord.brokers.clients import (
     raise_outages_as,
     redact_url,
 )
-from raftcoord.brokers.prefetch import FLUSH_TIMEOUT_S, Claim, Prefetcher, requeue_claim
+from raftcoord.brokers.prefetch import (
+    FLUSH_TIMEOUT_S,
+    Claim,
+    Prefetcher,
+    SettleAction,
+    check_deliveries_max,
+    limit_deliveries,
+    reject_claim,
+    requeue_claim,
+    return_claim,
+)
 from raftcoord.celery import control, events, publishing, quota, routing
 from raftcoord.celery.background import task_states
 from raftcoord.celery.chunks import Chunks
@@ -171,7 +181,9 @@ class Channel(virtual.Channel):
 
     def _prefetcher(self, *, no_ack: bool) -> Prefetcher:
         if no_ack not in self._prefetchers:
-            self._prefetchers[no_ack] = Prefetcher(self._client, self._transport.wake)
+            self._prefetchers[no_ack] = Prefetcher(
+                self._client, self._transport.wake, self._transport.deliveries_max
+            )
         return self._prefetchers[no_ack]
 
     def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
@@ -181,6 +193,7 @@ class Channel(virtual.Channel):
         self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **options: Any
     ) -> None:
         self._transport.listen()
+        self._transport.limit_deliveries(queue)
         self._by_tag[consumer_tag] = _Consumer(self._transport.declared(queue).name, bool(no_ack), callback)
         if options.get("nowait"):  # defer: a queue that is added next may hold a higher priority
             self._dirty_prefetchers.add(bool(no_ack))
@@ -269,20 +282,26 @@ class Channel(virtual.Channel):
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
         if not requeue:
             self.basic_ack(delivery_tag)
-        elif (delivery := self._unacknowledged.pop(delivery_tag, None)) is not None:
+        else:
+            self._requeue(delivery_tag, return_claim if quota.is_stopping() else reject_claim)
+
+    def _requeue(self, delivery_tag: int, action: SettleAction) -> None:
+        if (delivery := self._unacknowledged.pop(delivery_tag, None)) is not None:
             prefetcher = self._prefetcher(no_ack=False)
             settle = prefetcher.settle_soon if quota.is_main_loop() else prefetcher.settle
-            task_states.after(delivery.task_id, functools.partial(settle, delivery.claim, requeue_claim))
+            task_states.after(delivery.task_id, functools.partial(settle, delivery.claim, action))
 
     def basic_recover(self, requeue: bool = False) -> None:
         for tag in list(self._unacknowledged):
-            self.basic_reject(tag, requeue=True)
+            self._requeue(tag, requeue_claim)
 
     def close(self) -> None:
         self._by_tag.clear()
+        # A worker that was not told to stop may be crashing because of a task, so its deliveries count.
+        requeue = return_claim if self._unacknowledged and quota.is_stopping() else requeue_claim
         self._unacknowledged.clear()
         for prefetcher in self._prefetchers.values():
-            prefetcher.close()
+            prefetcher.close(requeue)
         for sender in self._event_senders.values():
             sender.flush()
         super().close()
@@ -320,6 +339,7 @@ class Transport(virtual.Transport):
 
     Attributes:
         raftcoord: this process's client, set once the connection is established.
+        deliveries_max: the transport option, or None.
     """
 
     Channel = Channel
@@ -336,6 +356,7 @@ class Transport(virtual.Transport):
 
     raftcoord: Client
     config: BrokerConfig
+    deliveries_max: int | None
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
@@ -364,6 +385,7 @@ class Transport(virtual.Transport):
     def establish_connection(self) -> Any:
         warn_about_ignored(self.client)
         self.config = connection_config(self.client)
+        self.deliveries_max = check_deliveries_max(self.client.transport_options.get("deliveries_max"))
         self.raftcoord = client_for_config(self.config)
         with raise_outages_as():
             outlast(self.raftcoord, self._connect)
@@ -412,6 +434,13 @@ class Transport(virtual.Transport):
     def declared(self, queue: str) -> Target:
         """Return this connection's declaration of a queue, or the defaults if it has none."""
         return self._declared.get(queue) or Target(queue, unused_ttl_ms=control.reply_queue_ttl_ms.get())
+
+    def limit_deliveries(self, queue: str) -> None:
+        """Store `deliveries_max` in a queue that this connection consumes, unless the queue is temporary."""
+        target = self.declared(queue)
+        if self.deliveries_max is not None and target.name not in self._temporary:
+            with raise_outages_as(), quota.control_writes():
+                limit_deliveries(queue_handle(self.raftcoord, target), target.name, self.deliveries_max)
 
     def forget(self, queue: str) -> None:
         """Discard the declaration of a deleted queue."""

@@ -5,7 +5,7 @@ cluster holds delayed messages itself, so there are no delay queues.
 
 Invariants:
   1. A delivered message is a claim of the worker's session. If the worker crashes, the message is
-     redelivered.
+     redelivered, or dead-lettered by the cluster if it has reached `deliveries_max`.
   2. One transaction acknowledges a failed message and adds it to the dead-letter queue.
   3. If the cluster rejects a message's retry, result or next pipeline step, the message fails. It is never
      silently acknowledged.
@@ -46,7 +46,17 @@ from raftcoord import (
 )
 from raftcoord.brokers.clients import SCHEME, client_for_config, parse_url, raise_outages_as
 from raftcoord.brokers.outages import OUTAGES, keep_trying
-from raftcoord.brokers.prefetch import Claim, Prefetcher, SettleAction, acknowledge, is_lost, requeue_claim
+from raftcoord.brokers.prefetch import (
+    DEAD_LETTERS,
+    Claim,
+    Prefetcher,
+    SettleAction,
+    acknowledge,
+    check_deliveries_max,
+    is_lost,
+    limit_deliveries,
+    return_claim,
+)
 from raftcoord.brokers.quota import using_reserve
 from raftcoord.client import green
 from raftcoord.client.logs import get_logger
@@ -58,7 +68,6 @@ __all__ = ["Broker", "RateLimiterBackend", "ResultBackend"]
 logger = get_logger(__name__)
 
 _QUEUE_PREFIX: Final = "queues/"
-_DEAD_LETTER_PREFIX: Final = "dead/"
 _translate_outages: Final = functools.partial(raise_outages_as, errors.ConnectionClosed)
 _current_delivery: Final[ContextVar[_Delivery | None]] = ContextVar("raftcoord_delivery", default=None)
 
@@ -75,6 +84,8 @@ class Broker(dramatiq.Broker):
         session_ttl: how long after a worker crash its messages are redelivered.
         timeout: how long a call keeps trying to reach the cluster.
         dead_letter_ttl: how long failed messages are retained.
+        deliveries_max: dead-letter a message after this many deliveries that did not finish, as when it
+            crashes its worker. Workers store it in their queues. 0 removes the limit, and None keeps it.
     """
 
     def __init__(
@@ -85,9 +96,11 @@ class Broker(dramatiq.Broker):
         session_ttl: Timeout = "10s",
         timeout: Timeout = "30s",
         dead_letter_ttl: Timeout = "7d",
+        deliveries_max: int | None = None,
     ) -> None:
         self._config = parse_url(url, "dramatiq")._replace(session_ttl=session_ttl, timeout=timeout)
         self._dead_letter_ttl_s = parse_duration(dead_letter_ttl, what="dead_letter_ttl")
+        self._deliveries_max = check_deliveries_max(deliveries_max)
         super().__init__(middleware=middleware)
 
     @property
@@ -200,7 +213,7 @@ class Broker(dramatiq.Broker):
     def flush(self, queue_name: str) -> None:
         """Delete a queue's waiting and delayed messages, and its dead letters."""
         with _translate_outages():
-            for prefix in (_QUEUE_PREFIX, _DEAD_LETTER_PREFIX):
+            for prefix in (_QUEUE_PREFIX, DEAD_LETTERS):
                 self._queue(prefix, queue_name).clear()
 
     def flush_all(self) -> None:
@@ -224,13 +237,13 @@ class Broker(dramatiq.Broker):
     def dead_letters(self, queue_name: str = "default") -> Iterator[dramatiq.Message[Any]]:
         """Iterate over a queue's permanently failed messages, oldest first."""
         with _translate_outages():
-            for item in self._queue(_DEAD_LETTER_PREFIX, queue_name).items():
+            for item in self._queue(DEAD_LETTERS, queue_name).items():
                 if (message := _decode_message(item.value)) is not None:
                     yield message
 
     def retry_dead_letters(self, queue_name: str = "default") -> int:
         """Requeue a queue's dead letters with their retry counts reset. Return the number requeued."""
-        dead, moved = self._queue(_DEAD_LETTER_PREFIX, queue_name), 0
+        dead, moved = self._queue(DEAD_LETTERS, queue_name), 0
         with _translate_outages():
             # Stop at the initial count, because requeued messages may fail again.
             for _, letter in zip(range(dead.qsize()), dead.claims(timeout=0), strict=False):
@@ -274,17 +287,20 @@ class _Delivery(dramatiq.MessageProxy):
 
     def settle(self, action: SettleAction) -> None:
         _current_delivery.set(None)
-        self._prefetcher.settle(self._claim, requeue_claim if self.is_abandoned else action)
+        self._prefetcher.settle(self._claim, return_claim if self.is_abandoned else action)
 
 
 class _Consumer(dramatiq.Consumer):
     def __init__(self, broker: Broker, queue_name: str, prefetch: int, timeout_s: float) -> None:
         client = broker.client
-        self._dead_letters = aio.Queue[bytes](_DEAD_LETTER_PREFIX + queue_name, client=client.aio)
+        if broker._deliveries_max is not None:
+            with _translate_outages(), using_reserve():
+                limit_deliveries(broker._queue(_QUEUE_PREFIX, queue_name), queue_name, broker._deliveries_max)
+        self._dead_letters = aio.Queue[bytes](DEAD_LETTERS + queue_name, client=client.aio)
         self._timeout_s, self._dead_letter_ttl_s = timeout_s, broker._dead_letter_ttl_s
         self._write_timeout_s = broker._config.worker_timeout_s
         self._wakeup = threading.Event()
-        self._prefetcher = Prefetcher(client, lambda: green.notify(self._wakeup.set))
+        self._prefetcher = Prefetcher(client, lambda: green.notify(self._wakeup.set), broker._deliveries_max)
         self._prefetcher.set_prefetch(prefetch)
         self._prefetcher.consume([_QUEUE_PREFIX + queue_name])
 
@@ -339,7 +355,7 @@ class _Consumer(dramatiq.Consumer):
     def requeue(self, messages: Iterable[Any]) -> None:
         self.close()  # a worker requeues only on shutdown; stop first, or the messages are claimed again
         for message in messages:
-            message.settle(requeue_claim)
+            message.settle(return_claim)
 
     def close(self) -> None:
         self._prefetcher.consume(())  # keep taken messages: threads may still be processing them

@@ -303,3 +303,35 @@ def test_dramatiq_time_limit_does_not_interrupt_writes_after_actor(url, cluster,
         broker.join("default", timeout=WAIT_MS)
         assert all(thread.is_alive() for thread in worker.workers)
     assert runs == ["first"] * (1 + fails) + ["second"]
+
+
+_POISONED = """
+import os, sys, dramatiq, raftcoord.dramatiq
+broker = raftcoord.dramatiq.Broker(sys.argv[1], session_ttl="2s", deliveries_max=2)
+dramatiq.actor(lambda name: os._exit(9), actor_name="work", broker=broker)
+dramatiq.Worker(broker, worker_threads=2).start()
+sys.stdin.read()
+"""
+
+
+def test_dramatiq_dead_letters_only_the_message_that_crashes_its_worker(broker, url):
+    work = dramatiq.actor(lambda name: None, actor_name="work", broker=broker)
+    queue = Queue("queues/default", client=broker.client)
+    for name in ("first", "second"):
+        work.send(name)
+    for _ in range(2):
+        with subprocess.Popen([sys.executable, "-c", _POISONED, url], stdin=subprocess.PIPE) as crashing:
+            assert crashing.wait(60) == 9
+        assert eventually(lambda: queue.unfinished() == queue.qsize())
+    assert ([letter.args for letter in broker.dead_letters()], queue.qsize()) == ([("first",)], 1)
+    assert broker.retry_dead_letters() == 1
+
+
+def test_dramatiq_deployments_do_not_dead_letter_a_message(url):
+    broker = Broker(url, middleware=[], deliveries_max=2)
+    with contextlib.closing(broker.client):
+        dramatiq.actor(lambda: None, actor_name="note", broker=broker).send()
+        for _ in range(3):
+            consumer = broker.consume("default", timeout=WAIT_MS)
+            consumer.requeue([next(consumer)])
+            assert list(broker.dead_letters()) == []
