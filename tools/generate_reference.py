@@ -41,6 +41,7 @@ from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.requests import tag_of
+from raftcoord.protocol.sessions import InSession
 from raftcoord.runtime import Runtime
 from raftcoord.server.config.settings import Limits, ServerConfig, validate_config
 from raftcoord.server.ops.prometheus import _ENGINE_COUNTERS as ENGINE_COUNTERS
@@ -162,7 +163,7 @@ def _commands(command: click.Command, path: str, parent: click.Context | None) -
 def operations() -> str:
     """Return the protocol reference for state machine operations, grouped by object kind."""
     groups: dict[str, list[type[Operation[Any]]]] = {}
-    for operation in sorted(Machine(KINDS).requests, key=tag_of):
+    for operation in sorted(Machine(KINDS).requests | {InSession}, key=tag_of):
         groups.setdefault(operation.__module__, []).append(operation)
     lines = []
     for module, members in groups.items():

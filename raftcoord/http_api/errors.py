@@ -45,6 +45,7 @@ ERROR_CODES: Final = {
     "idempotency_key_in_use": ErrorCode(409, "another token has taken this idempotency key"),
     "upgrade_needed": ErrorCode(409, "the cluster version is too old for this route"),
     "lease_lost": ErrorCode(410, "the lease has ended"),
+    "session_lost": ErrorCode(410, "the session of `once` has ended, or has acknowledged this write"),
     "too_large": ErrorCode(413, "the body, a value or a name exceeds its size limit"),
     "unsupported_encoding": ErrorCode(415, "the body is compressed"),
     "rate_limited": ErrorCode(429, "the rate limit has too few permits"),
@@ -63,7 +64,7 @@ class Error(Struct):
     message: Annotated[str, Meta(description="An explanation for people. Its wording may change.")]
     applied: Annotated[
         Literal["no", "unknown"],
-        Meta(description="Whether this request took effect. After `unknown`, retry with the same key."),
+        Meta(description="Whether this request took effect. After `unknown`, retry it unchanged."),
     ]
     revision: Annotated[int, Meta(description="The variable's revision, after a conflict.")] | UnsetType = (
         UNSET

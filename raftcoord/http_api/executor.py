@@ -3,6 +3,7 @@
 | call | session |
 |---|---|
 | reads, and writes without an idempotency key | the token's shared session |
+| a numbered write (`once`) | the caller's session from `session/open` |
 | a write that has to wait | a new session, so that its wait can be cancelled exactly |
 | a write with an idempotency key | the session whose nonce is derived from the key |
 | acquire or claim | a new session, or the key's. That session is the lease |
@@ -16,7 +17,8 @@ Invariants:
      A wait for a lease ends when its caller disconnects, unless the call has `keep_position`.
   4. A claim's session outlives its ack or nack, to answer retries, but without the item. A release ends the
      session.
-  5. Requests at one gateway use a session one after the other, except for `wait/cancel`.
+  5. Requests at one gateway attach to a session one after the other, except for `wait/cancel`. Relayed
+     writes do not attach, so they never delay a renewal.
   6. A session that `wait/cancel` has cancelled is kept, so that late duplicates of the call have no effect.
   7. While a call is suspended, it keeps the caller's values only in packed form.
 """
@@ -36,14 +38,29 @@ from msgspec import UNSET, Struct
 from raftcoord.http_api import responses
 from raftcoord.http_api.capacity import LEADER_TIMEOUT_S, WAITING_CALLS_MAX, shutting_down
 from raftcoord.http_api.decoding import decode_cancelled_call
-from raftcoord.http_api.errors import ApiError, from_status
+from raftcoord.http_api.errors import ApiError, from_status, upgrade_needed
 from raftcoord.http_api.json_values import json_value
-from raftcoord.http_api.leases import Lease, LeaseKind, idempotency_nonce, parse_lease
+from raftcoord.http_api.leases import (
+    Lease,
+    LeaseKind,
+    WriteSession,
+    idempotency_nonce,
+    parse_lease,
+    parse_once,
+)
 from raftcoord.http_api.routes import ROUTES
-from raftcoord.http_api.routes.base import NOT_READY, AcquireCall, Call, GrantCall, LeaseCall, Namespace
+from raftcoord.http_api.routes.base import (
+    NOT_READY,
+    AcquireCall,
+    Call,
+    GrantCall,
+    LeaseCall,
+    Namespace,
+    WriteCall,
+)
 from raftcoord.http_api.routes.locks import ElectionAnnounce, LockAcquire, SemaphoreAcquire
 from raftcoord.http_api.routes.queues import ClaimAck, ClaimNack, ClaimReturn, QueueClaim
-from raftcoord.http_api.routes.sessions import LeaseRelease, LeaseRenew, WaitCancel
+from raftcoord.http_api.routes.sessions import LeaseRelease, LeaseRenew, SessionOpen, WaitCancel
 from raftcoord.http_api.routes.transactions import Transaction
 from raftcoord.http_api.routes.variables import PrefixList, PrefixWatch, VariableSetEphemeral
 from raftcoord.http_api.sessions import (
@@ -57,8 +74,10 @@ from raftcoord.http_api.sessions import (
     RETURN,
     UNDO,
     CallerSession,
+    RelayedSession,
     Response,
     SessionEnded,
+    relay,
     too_many_keys,
 )
 from raftcoord.http_api.token_clients import TokenClient
@@ -69,7 +88,7 @@ from raftcoord.objects.store import operations as store
 from raftcoord.objects.variable.operations import Watch
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation, without_waiting
-from raftcoord.protocol.sessions import IDEMPOTENCY_TTL_MS, NONCE_BYTES, Cancel
+from raftcoord.protocol.sessions import IDEMPOTENCY_TTL_MS, NONCE_BYTES, Cancel, InSession
 
 WAIT_TTL_MS: Final = 10_000  # the session of a waiting write without a key
 WITHDRAWALS_MAX: Final = WAITING_CALLS_MAX  # concurrent; further abandoned grants end with their TTL
@@ -118,9 +137,6 @@ class Context(Struct, gc=False):
         name, fence = self.namespace.pack(call.name), call.fence(payload)
         return Lease(call.kind, self.client.replicas.cluster, session.id, session.nonce, fence, name)
 
-    def supports(self, operation: type[Operation[Any]]) -> bool:
-        return (self.client.core.cluster_version or 0) >= operation.since
-
     def wait_ends_at(self, call: Call) -> float:
         wait_ms: int = getattr(call, "wait_ms", 0)
         return self.started_at + wait_ms / 1000
@@ -154,6 +170,7 @@ class Executor:
             ElectionAnnounce: _announce,
             VariableSetEphemeral: self._grant,
             WaitCancel: _cancel_by_key,
+            SessionOpen: _open_session,
             Transaction: self._transaction,
             **dict.fromkeys((LockAcquire, SemaphoreAcquire, QueueClaim), self._grant),
         }
@@ -164,6 +181,8 @@ class Executor:
     async def _transaction(self, call: Transaction, context: Context) -> Struct:
         if call.lease is UNSET:
             return await self._write(call, context)
+        if call.once is not UNSET:
+            raise ValueError("a transaction with a `lease` takes an Idempotency-Key header, not `once`")
         lease = parse_lease(call.lease)
         operation = call.operation(context.namespace, lease)
         context.identify(call)
@@ -176,6 +195,8 @@ class Executor:
         return call.respond(code, payload)
 
     async def _write(self, call: Call, context: Context) -> Struct:
+        if isinstance(call, WriteCall) and call.once is not UNSET:
+            return await _numbered_write(call, call.once, context)
         operation, client = call.operation(context.namespace), context.client
         context.identify(call)
         if context.key is None:
@@ -195,7 +216,7 @@ class Executor:
         if isinstance(call, AcquireCall) and call.keep_position and context.key is None:
             raise ValueError("`keep_position` needs an Idempotency-Key header")
         operation, client = call.operation(context.namespace), context.client
-        if isinstance(operation, queue.Claim) and context.supports(queue.ClaimExplained):
+        if isinstance(operation, queue.Claim) and client.supports(queue.ClaimExplained):
             operation = queue.ClaimExplained(operation.name, wait=operation.wait)
         context.identify(call)
         session = context.call_session(call)
@@ -358,6 +379,8 @@ async def _cancel_by_key(cancel: WaitCancel, context: Context) -> Struct:
     if context.key is None:
         raise ValueError("`wait/cancel` needs the Idempotency-Key header of the call to cancel")
     call = decode_cancelled_call(cancel)
+    if isinstance(call, WriteCall) and call.once is not UNSET:
+        raise ValueError("a write with `once` does not wait, and cannot be cancelled")
     context.identify(call)
     cancel.forget_values()
     for _ in range(_CANCEL_ATTEMPTS):
@@ -374,6 +397,39 @@ async def _cancel_by_key(cancel: WaitCancel, context: Context) -> Struct:
             return responses.Cancellation(False, context.lease(call, session, payload).text)
         return responses.Cancellation(code not in _WAS_GRANTED)
     raise ApiError("unavailable", "other requests with this key are still in progress: retry the request")
+
+
+# Numbered writes
+
+
+async def _open_session(call: SessionOpen, context: Context) -> Struct:
+    client, nonce = context.client, os.urandom(NONCE_BYTES)
+    if not client.pool.can_relay:
+        raise upgrade_needed("`session/open`", InSession.since)
+    session = CallerSession(client, nonce, ttl_ms=IDEMPOTENCY_TTL_MS, name=call.holder, is_optional=True)
+    try:
+        async with _exclusive(session):
+            await session.renew()
+    except SessionEnded:
+        raise ApiError("unavailable", "the new session has already ended: retry the request") from None
+    text = WriteSession(client.replicas.cluster, session.id, nonce).text
+    return responses.Session(text, round(session.ttl_s * 1000))
+
+
+async def _numbered_write(call: WriteCall, once: str, context: Context) -> Struct:
+    session, sequence, acked = parse_once(once)
+    operation, client = call.operation(context.namespace), context.client
+    if operation.waits or context.key is not None:
+        raise ValueError("`once` cannot be combined with `wait_ms` or an Idempotency-Key header")
+    if session.cluster != client.replicas.cluster:
+        raise ApiError("session_lost", "the session is from another cluster", may_be_applied=True)
+    call.forget_values()
+    code, payload, _, _ = await relay(client, session.session, session.nonce, (sequence, acked, operation))
+    if code in (Code.SESSION_LOST, Code.STALE):  # an earlier copy may have taken effect
+        raise ApiError("session_lost", may_be_applied=True)
+    if code == Code.LIMIT and payload == _SESSION_FULL:
+        raise ApiError("limit_reached", "this session has 100,000 writes above ACKED: acknowledge some")
+    return call.respond(code, payload)
 
 
 # Reads
@@ -449,7 +505,8 @@ async def _request_under_lease(
     code, payload = await session.request(sequence, operation, ends_claim=ends_claim)
     if code == Code.LIMIT and payload == _SESSION_FULL:
         message = "this lease has had its 100,000 transactions and claim renewals: end it, and get a new one"
-        raise ApiError("limit_reached", message)
+        # The session stays open: the holder counts on its `valid_ms`, and must stop before others can start.
+        raise ApiError("lease_lost", message)
     return code, payload
 
 
@@ -461,14 +518,18 @@ async def _lease_session(
 
     Args:
         writes: an earlier copy of the request may have taken effect, and its stored response is gone once
-            the session has ended.
+            the session has ended. Only a claim's renewal goes through the log without writing.
     """
     if lease.cluster != context.client.replicas.cluster:
         raise ApiError("lease_lost", "the lease is from another cluster")
-    session = CallerSession(context.client, lease.nonce, lease.session)
+    client = context.client
     try:
-        async with _exclusive(session):
-            yield session
+        if (writes or lease.kind is LeaseKind.CLAIM) and client.pool.can_relay:
+            yield RelayedSession(client, lease.nonce, lease.session)
+        else:
+            session = CallerSession(client, lease.nonce, lease.session)
+            async with _exclusive(session):
+                yield session
     except SessionEnded:
         message = "the lease has expired, was released, or belongs to another token"
         raise ApiError("lease_lost", message, may_be_applied=writes) from None
@@ -530,7 +591,7 @@ async def _settle_claim(call: LeaseCall, context: Context) -> Struct:
     if isinstance(call, ClaimNack):
         delay_ms = None if call.delay_ms is UNSET else call.delay_ms
         sequence, operation = NACK, queue.Nack(lease.name, lease.fence, delay_ms)
-        if call.reason and context.supports(queue.NackExplained):
+        if call.reason and context.client.supports(queue.NackExplained):
             operation = queue.NackExplained(lease.name, lease.fence, delay_ms, bounded_reason(call.reason))
     elif isinstance(call, ClaimReturn):
         sequence, operation = RETURN, queue.Unclaim(lease.name, lease.fence)

@@ -1,4 +1,4 @@
-"""Leases and idempotency keys: how a request names a session on the replicas.
+"""Leases, numbered writes and idempotency keys: how a request names a session on the replicas.
 
 Invariants:
   1. A lease needs no signature. Replicas attach a session only for its nonce and its token, so a caller who
@@ -13,7 +13,7 @@ import base64
 import functools
 import hashlib
 from enum import IntEnum
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
 from msgspec import Meta
@@ -24,6 +24,8 @@ from raftcoord.protocol.sessions import NONCE_BYTES, Nonce
 
 # A retry may wait for a different time, or give up its position.
 _RETRY_FIELDS: Final = frozenset({"wait_ms", "keep_position"})
+
+SessionId: TypeAlias = Annotated[int, Meta(ge=1, le=SEQUENCE_MAX)]  # 0 would open a new session
 
 
 class LeaseKind(IntEnum):
@@ -43,7 +45,7 @@ class Lease(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
 
     kind: LeaseKind
     cluster: str
-    session: Annotated[int, Meta(ge=1, le=SEQUENCE_MAX)]  # 0 would open a new session
+    session: SessionId
     nonce: Nonce
     fence: Counter
     name: Name
@@ -51,18 +53,58 @@ class Lease(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
     @property
     def text(self) -> str:
         """The opaque string that the caller gets."""
-        return base64.urlsafe_b64encode(msgspec.msgpack.encode(self)).rstrip(b"=").decode()
+        return _to_text(self)
+
+
+class WriteSession(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
+    """A session that holds nothing, and deduplicates a caller's numbered writes.
+
+    A lease never parses as one: acknowledgements would pass the fixed sequence numbers of a lease's session.
+    """
+
+    cluster: str
+    session: SessionId
+    nonce: Nonce
+
+    @property
+    def text(self) -> str:
+        """The opaque string that the caller gets."""
+        return _to_text(self)
 
 
 _decode_lease: Final = msgspec.msgpack.Decoder(Lease).decode
+_decode_write_session: Final = msgspec.msgpack.Decoder(WriteSession).decode
+
+
+def _to_text(handle: Lease | WriteSession) -> str:
+    return base64.urlsafe_b64encode(msgspec.msgpack.encode(handle)).rstrip(b"=").decode()
+
+
+def _from_text(text: str) -> bytes:
+    return base64.b64decode(text + "=" * (-len(text) % 4), b"-_", validate=True)
 
 
 def parse_lease(text: str) -> Lease:
     """Parse `Lease.text`. Raises ApiError."""
     try:
-        return _decode_lease(base64.b64decode(text + "=" * (-len(text) % 4), b"-_", validate=True))
+        return _decode_lease(_from_text(text))
     except ValueError:
         raise ApiError("bad_request", "invalid lease: pass the `lease` of a response unchanged") from None
+
+
+def parse_once(text: str) -> tuple[WriteSession, int, int]:
+    """Parse SESSION.SEQUENCE.ACKED. Raises ApiError."""
+    try:
+        encoded, first, second = text.split(".")
+        session, sequence, acked = _decode_write_session(_from_text(encoded)), int(first), int(second)
+        if 0 <= acked < sequence <= SEQUENCE_MAX:
+            return session, sequence, acked
+    except ValueError:
+        pass
+    raise ApiError(
+        "bad_request",
+        "invalid `once`: use SESSION.SEQUENCE.ACKED, with SESSION from `session/open` and ACKED < SEQUENCE",
+    )
 
 
 def idempotency_nonce(

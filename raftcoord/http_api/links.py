@@ -30,7 +30,7 @@ from raftcoord.objects.store.operations import TimeOfDay
 from raftcoord.protocol.addresses import parse_address
 from raftcoord.protocol.errors import Code, RaftcoordError
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION, encode_frame
-from raftcoord.protocol.versions import DETACH_SINCE
+from raftcoord.protocol.versions import DETACH_SINCE, RELAY_SINCE
 from raftcoord.runtime import Runtime
 
 TICK_S: Final = 0.25
@@ -128,6 +128,11 @@ class LinkPool:
     def can_detach(self) -> bool:
         """Whether links can be reused (invariant 4)."""
         return (self._core.cluster_version or 0) >= DETACH_SINCE
+
+    @property
+    def can_relay(self) -> bool:
+        """Whether a write in a caller's session can do without a link."""
+        return self.can_detach and (self._core.cluster_version or 0) >= RELAY_SINCE
 
     async def hello(self, options: dict[str, Any]) -> tuple[Link, Any] | None:
         """Send a session hello to the leader. Return the link and the response, or None if that failed.

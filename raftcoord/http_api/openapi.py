@@ -14,8 +14,8 @@ import msgspec
 from raftcoord.http_api.decoding import IDEMPOTENCY_KEY_PATTERN
 from raftcoord.http_api.errors import ERROR_CODES, Error
 from raftcoord.http_api.routes import ROUTES
-from raftcoord.http_api.routes.base import Call, LeaseCall
-from raftcoord.http_api.routes.sessions import WaitCancel
+from raftcoord.http_api.routes.base import Call, LeaseCall, WriteCall
+from raftcoord.http_api.routes.sessions import SessionOpen, WaitCancel
 
 _SCHEMAS: Final = "#/components/schemas/"
 _COMMON_ERRORS: Final = (
@@ -79,11 +79,13 @@ def document_text() -> str:
 
 def _operation(route: type[Call]) -> dict[str, Any]:
     summary, _, details = inspect.cleandoc(route.__doc__ or "").partition("\n\n")
-    takes_key = not (route.is_read or issubclass(route, LeaseCall))
+    takes_key = not (route.is_read or issubclass(route, LeaseCall | SessionOpen))
     parameters = ["Namespace", *["CancelledKey" if route is WaitCancel else "IdempotencyKey"] * takes_key]
     codes = {*_COMMON_ERRORS, *route.conflicts, route.not_ready, *(() if route.is_read else _WRITE_ERRORS)}
     if takes_key:
         codes.add("idempotency_key_in_use")
+    if issubclass(route, WriteCall):
+        codes.add("session_lost")
     meanings: dict[int, list[str]] = {}
     for code, (status, meaning) in ERROR_CODES.items():
         if code in codes:

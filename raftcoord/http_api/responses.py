@@ -164,3 +164,10 @@ class TransactionResult(Struct):
     delete: list[DeleteResult]
     put: list[PutResult]
     publish: list[PublishResult]
+
+
+class Session(Struct):
+    """A session for numbered writes."""
+
+    session: Annotated[str, Meta(description="The first part of `once`. It contains no dot.")]
+    ttl_ms: Annotated[int, Meta(description="The session ends this long after its last write.")]

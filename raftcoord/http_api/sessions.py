@@ -1,8 +1,9 @@
 """One request's use of a session that belongs to the caller, which any gateway can attach to.
 
 Replicas keep a session for its TTL after its last message, with its holds, its waits and its unacknowledged
-responses. So a gateway attaches, sends a request, and detaches. A retry under the same sequence number gets
-the stored response. Only a claim's response, which has the item, is ever acknowledged.
+responses. So a gateway attaches, sends a request, and detaches; since cluster version 6, it relays writes
+without attaching. A retry under the same sequence number gets the stored response. In a lease's session, only
+a claim's response, which has the item, is ever acknowledged.
 
 Invariants:
   1. A session is renewed only while a request of its caller is in progress.
@@ -18,6 +19,8 @@ import asyncio
 import contextlib
 from typing import Any, Final, TypeAlias
 
+import msgspec
+
 from raftcoord.client.net.handshake import is_hello
 from raftcoord.client.session.keepalive import KEEP_ALIVES_PER_TTL
 from raftcoord.client.states import ClientState
@@ -29,7 +32,7 @@ from raftcoord.objects.store.operations import TimeOfDay
 from raftcoord.protocol.errors import Code, NotConnected, RaftcoordError
 from raftcoord.protocol.frames import HEADER_BYTES, encode_frame
 from raftcoord.protocol.operation import Operation
-from raftcoord.protocol.sessions import CloseSession
+from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, CloseSession, InSession
 
 # Sequence numbers in a caller's session. Gateways of different releases must agree on them.
 CALL, CANCEL, UNDO, CLOSE, ACK, NACK, RETURN = range(1, 8)
@@ -47,6 +50,7 @@ _CLOSE: Final = encode_frame([CLOSE, 0, CloseSession()])
 _CALL_RESPONSES: Final = [UNDO, CALL]  # as `acked`: the call's response, and its copies in cancellations
 _WRONG_REPLICA: Final = frozenset({Code.NOT_LEADER, Code.SHUTTING_DOWN, Code.OTHER_CLUSTER})
 _KEEPS_LINK: Final = frozenset({Code.BUSY, Code.SESSION_LOST, Code.LIMIT})
+_encode: Final = msgspec.msgpack.Encoder().encode
 
 Response: TypeAlias = tuple[int, Any]  # code, payload
 
@@ -87,6 +91,7 @@ class CallerSession:
         self.ttl_s = ttl_ms / 1000
         self.valid_until = 0.0
         self.may_be_open = self.was_sent = self.is_crowded = False
+        name = name.encode()[:CLIENT_NAME_BYTES_MAX].decode(errors="ignore")
         self._options = {"nonce": nonce, "ttl_ms": ttl_ms, "name": name}
         self._ttl_ms, self._is_optional = ttl_ms, is_optional
         self._now = client.runtime.clock.now
@@ -265,6 +270,43 @@ class CallerSession:
                 return code, payload
 
 
+class RelayedSession(CallerSession):
+    """An open session whose writes travel on the token's shared connection. Needs cluster version 6.
+
+    It takes no connection from other requests, so any number of them can use the session at once.
+    """
+
+    async def request(
+        self, sequence: int, operation: Operation[Any], *, ends_claim: bool = False
+    ) -> Response:
+        acked = _CALL_RESPONSES if ends_claim else 0
+        client, sent_at = self.client, self._now()
+        connection = client.core.dispatcher.connection
+        code, payload, ttl_ms, self.is_crowded = await relay(
+            client, self.id, self.nonce, (sequence, acked, operation)
+        )
+        if code == Code.SESSION_LOST:
+            # On a new connection the request was resent, and its first copy may have ended the session.
+            self.was_sent |= connection is not client.core.dispatcher.connection
+            raise SessionEnded
+        self.was_sent, self.ttl_s = True, ttl_ms / 1000
+        self.valid_until = sent_at + self.ttl_s
+        return code, payload
+
+    async def close(self) -> None:
+        code, payload = await self.request(CLOSE, CloseSession())
+        if code != Code.OK:
+            raise from_status(code, payload)
+
+
+async def relay(
+    client: TokenClient, session: int, nonce: bytes, request: tuple[int, int | list[int], Operation[Any]]
+) -> tuple[int, Any, int, bool]:
+    """Run a request in a caller's session, and return the result of `InSession`. Raises ApiError."""
+    code, payload = await client.request(InSession(session, nonce, _encode(request)))
+    return (code, payload, 0, False) if code else payload
+
+
 def _key_too_short(granted_ms: int, promised_ms: int) -> ApiError:
     return ApiError(
         "upgrade_needed",
@@ -277,5 +319,5 @@ def too_many_keys() -> ApiError:
     """Return the error for a token that has used up the sessions that idempotency keys may take."""
     return ApiError(
         "limit_reached",
-        "this token has too many recent idempotency keys: retry later, or use `deduplication_key` for puts",
+        "this token has too many recent idempotency keys and sessions: retry later, or use `once`",
     )

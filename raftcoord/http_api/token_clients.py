@@ -105,6 +105,9 @@ class TokenClient:
             failure = ApiError("unavailable", failure.body.message)
         raise failure.after_sending() if may_be_applied else failure
 
+    def supports(self, operation: type[Operation[Any]]) -> bool:
+        return (self.core.cluster_version or 0) >= operation.since
+
     def note_leader_address(self) -> None:
         connection = self.core.dispatcher.connection
         self.is_local = connection is None or is_local(connection.address)

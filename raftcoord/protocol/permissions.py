@@ -225,3 +225,8 @@ def prefix_path(namespace: bytes | None, prefix: str) -> str:
         return prefix
     path = path_of(namespace)
     return "" if path is None else f"{path}/{prefix}"
+
+
+def changes_objects(operation: Operation[Any]) -> bool:
+    """Whether the operation needs write permission for some object."""
+    return any(needed.needs is Needs.WRITE for needed in required_permissions(operation))

@@ -6,14 +6,17 @@ from typing import Annotated, Any, ClassVar, Final, TypeAlias
 
 from msgspec import Meta
 
+from raftcoord.protocol.frames import FRAME_BYTES_MAX
 from raftcoord.protocol.operation import (
     BATCH_ITEMS_MAX,
     Counter,
     LeaderOperation,
     Needs,
+    Operation,
     ReadOperation,
     WriteOperation,
 )
+from raftcoord.protocol.versions import RELAY_SINCE
 
 CLIENT_NAME_BYTES_MAX: Final = 128
 SESSION_TTL_MS_MIN: Final = 500
@@ -73,6 +76,20 @@ class Return(WriteOperation[int], tag=6):
     needs: ClassVar[Needs] = Needs.OWN_SESSION
     gives_back: ClassVar[bool] = True
     target: Counter
+
+
+class InSession(Operation[list[Any]], tag=7):
+    """Run a packed request, which must be a write that does not wait, in another session of the same token.
+
+    Returns [code, payload, the session's ttl_ms, crowded]. Only the inner request is logged.
+    """
+
+    label: ClassVar[str] = "session_in_session"
+    needs: ClassVar[Needs] = Needs.OWN_SESSION
+    since: ClassVar[int] = RELAY_SINCE
+    session: Counter
+    nonce: Nonce
+    request: Annotated[bytes, Meta(max_length=FRAME_BYTES_MAX)]
 
 
 class ClientNames(ReadOperation[list[str]], tag=8):

@@ -33,6 +33,7 @@ from raftcoord.server.admin.tokens import TokenRequests
 from raftcoord.server.api.control import Control
 from raftcoord.server.api.dispatch import Requests
 from raftcoord.server.api.handshake import HelloHandler, Phase
+from raftcoord.server.api.in_session import SessionRelay
 from raftcoord.server.api.read_barrier import ReadBarrier
 from raftcoord.server.api.reads import Reads, Subscribers
 from raftcoord.server.auth.authenticator import Authenticator
@@ -284,6 +285,14 @@ class Frontend:
             metrics=self._metrics,
             authorizer=self._authorizer,
             reads=self.reads,
+            relay=SessionRelay(
+                batcher=self.batcher,
+                barrier=self.barrier,
+                machine=self._machine,
+                metrics=self._metrics,
+                authorizer=self._authorizer,
+                session_expirer=self.session_expirer,
+            ),
         )
 
     def _make_hello(self, config: ServerConfig, rng: Rng, requests: Requests) -> HelloHandler:

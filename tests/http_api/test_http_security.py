@@ -14,12 +14,14 @@ from raftcoord.client import core
 from raftcoord.client.session.state import ClientSession
 from raftcoord.http_api.leases import idempotency_nonce
 from raftcoord.http_api.routes import ROUTES
+from raftcoord.http_api.routes.base import WriteCall
 from raftcoord.http_api.routes.variables import VariableAdd
 from raftcoord.protocol.tokens import Token
 from raftcoord.runtime.socket_owner import supports_peer_uid
 from raftcoord.runtime.tls import _generate_self_signed
 
 GET = "variable/get", {"name": "a/1"}
+NUMBERED = {route.path for route in ROUTES if issubclass(route, WriteCall)}
 A, B = {"name": "a/1"}, {"name": "b/2"}
 # Every route with its required permissions: "own" if the caller needs only its lease, otherwise `r` or `w`.
 NEEDED = [
@@ -92,7 +94,9 @@ def unknown_token():
 
 
 def test_permission_table_covers_every_http_route():
-    assert {route for route, _, _ in NEEDED} | {"wait/cancel"} == {route.path for route in ROUTES}
+    assert {route for route, _, _ in NEEDED} | {"wait/cancel", "session/open"} == {
+        route.path for route in ROUTES
+    }
 
 
 def test_http_call_can_be_cancelled_only_with_same_token(gateway, tokens):
@@ -125,6 +129,28 @@ def test_each_http_route_requires_its_token_permission(gateway, tokens, route, b
     else:
         assert gateway.post(route, body, token=tokens[needed[0]]).status in (200, 409)
         assert gateway.post(f"{route}?namespace=b", body, token=tokens[needed[0]]).status == 403
+
+
+@pytest.mark.parametrize(
+    ("route", "body", "needed"), [row for row in NEEDED if row[0] in NUMBERED and row[1]]
+)
+def test_numbered_write_requires_same_permission(gateway, tokens, route, body, needed):
+    for name, token in tokens.items():
+        once = gateway.ok("session/open", {}, token=token)["session"] + ".1.0"
+        reply = gateway.post(route, {**body, "once": once}, token=token)
+        if name in ("w", "all", needed[0]):
+            assert reply.status in (200, 409)
+        else:
+            assert reply.error == (403, "permission_denied", "no")
+
+
+def test_session_for_numbered_writes_belongs_to_its_token(gateway, tokens, name):
+    assert gateway.post("session/open", {}).error == (401, "unauthenticated", "no")
+    session = gateway.ok("session/open", {}, token=tokens["w"])["session"]
+    body = {"name": f"a/{name}", "once": f"{session}.1.0"}
+    assert gateway.post("variable/add", body, token=tokens["all"]).error[:2] == (410, "session_lost")
+    assert gateway.ok("variable/get", {"name": f"a/{name}"}, token=tokens["all"])["revision"] == 0
+    assert gateway.ok("variable/add", body, token=tokens["w"])["value"] == 1
 
 
 def test_http_lease_grants_no_extra_permission(gateway, tokens):

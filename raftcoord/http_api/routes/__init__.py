@@ -11,36 +11,60 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftcoord.http_api.routes import locks, queues, sessions, topics, transactions, variables
+from raftcoord.http_api.routes.base import WAIT_MS_MAX as WAIT_MS_MAX
 from raftcoord.http_api.routes.base import Call
+from raftcoord.http_api.routes.locks import (
+    ElectionAnnounce,
+    ElectionLeader,
+    LockAcquire,
+    LockHolders,
+    RateLimitAcquire,
+    SemaphoreAcquire,
+)
+from raftcoord.http_api.routes.queues import ClaimAck, ClaimNack, ClaimReturn, QueueClaim, QueuePut, QueueSize
+from raftcoord.http_api.routes.sessions import LeaseRelease, LeaseRenew, SessionOpen, WaitCancel
+from raftcoord.http_api.routes.topics import TopicPublish, TopicRead, TopicStatus
+from raftcoord.http_api.routes.transactions import Transaction
+from raftcoord.http_api.routes.variables import (
+    PrefixList,
+    PrefixWatch,
+    VariableAdd,
+    VariableCompareAndSet,
+    VariableDelete,
+    VariableGet,
+    VariableSet,
+    VariableSetEphemeral,
+    VariableWatch,
+)
 
 ROUTES: Final[tuple[type[Call], ...]] = (
-    variables.VariableGet,
-    variables.VariableSet,
-    variables.VariableCompareAndSet,
-    variables.VariableAdd,
-    variables.VariableDelete,
-    variables.VariableWatch,
-    variables.VariableSetEphemeral,
-    variables.PrefixList,
-    variables.PrefixWatch,
-    queues.QueuePut,
-    queues.QueueSize,
-    queues.QueueClaim,
-    queues.ClaimAck,
-    queues.ClaimNack,
-    queues.ClaimReturn,
-    locks.LockAcquire,
-    locks.LockHolders,
-    locks.ElectionAnnounce,
-    locks.ElectionLeader,
-    locks.SemaphoreAcquire,
-    sessions.LeaseRenew,
-    sessions.LeaseRelease,
-    transactions.Transaction,
-    topics.TopicPublish,
-    topics.TopicRead,
-    topics.TopicStatus,
-    locks.RateLimitAcquire,
-    sessions.WaitCancel,
+    VariableGet,
+    VariableSet,
+    VariableCompareAndSet,
+    VariableAdd,
+    VariableDelete,
+    VariableWatch,
+    VariableSetEphemeral,
+    PrefixList,
+    PrefixWatch,
+    QueuePut,
+    QueueSize,
+    QueueClaim,
+    ClaimAck,
+    ClaimNack,
+    ClaimReturn,
+    LockAcquire,
+    LockHolders,
+    ElectionAnnounce,
+    ElectionLeader,
+    SemaphoreAcquire,
+    LeaseRenew,
+    LeaseRelease,
+    Transaction,
+    TopicPublish,
+    TopicRead,
+    TopicStatus,
+    RateLimitAcquire,
+    WaitCancel,
+    SessionOpen,
 )

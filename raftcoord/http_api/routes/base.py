@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, ClassVar, Final, TypeAlias
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from raftcoord.http_api import responses
 from raftcoord.http_api.errors import ApiError, from_status
@@ -12,7 +12,7 @@ from raftcoord.http_api.leases import Lease, LeaseKind
 from raftcoord.objects.client.names_handle import strip_namespace
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Duration, Operation
-from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, SESSION_TTL_MS_MAX
+from raftcoord.protocol.sessions import SESSION_TTL_MS_MAX
 from raftcoord.protocol.values import NAME_BYTES_MAX, pack_name
 
 WAIT_MS_MAX: Final = 50_000  # load balancers commonly cut a silent request after 60 s
@@ -35,6 +35,19 @@ Expected: TypeAlias = Annotated[Number, Meta(description="The revision to expect
 PageSize: TypeAlias = Annotated[int, Meta(ge=1, le=PAGE_SIZE_MAX, description="The most to return.")]
 Ttl: TypeAlias = Annotated[Duration, Meta(description="Delete the variable after this time; 0 keeps it.")]
 Wait: TypeAlias = Annotated[int, Meta(ge=0, le=WAIT_MS_MAX, description="How long to wait; 0 does not wait.")]
+Holder: TypeAlias = Annotated[
+    str, Meta(max_length=1024, description="The client name that others see. Truncated to 128 bytes.")
+]
+Once: TypeAlias = Annotated[
+    str,
+    Meta(
+        min_length=1,
+        max_length=256,
+        description="Makes retries safe, in place of an `Idempotency-Key`: `SESSION.SEQUENCE.ACKED`. SESSION "
+        "comes from `session/open`, SEQUENCE counts its writes from 1, and no write up to ACKED will be "
+        "retried. Not allowed with `wait_ms` or `lease`, or in the parts of a transaction.",
+    ),
+]
 LeaseText: TypeAlias = Annotated[
     str, Meta(min_length=1, max_length=1024, description="The `lease` of an earlier response.")
 ]
@@ -107,6 +120,12 @@ class Call(Body):
         raise from_status(code, payload)
 
 
+class WriteCall(Call, kw_only=True):
+    """A write that neither grants nor needs a lease, and can therefore be numbered."""
+
+    once: Once | UnsetType = UNSET
+
+
 class GrantCall(Call, kw_only=True):
     """A call that grants a lease, which a session of its own holds."""
 
@@ -119,9 +138,7 @@ class GrantCall(Call, kw_only=True):
             ge=LEASE_TTL_MS_MIN, le=SESSION_TTL_MS_MAX, description="The lease ends unless renewed in time."
         ),
     ] = 30_000
-    holder: Annotated[
-        str, Meta(max_length=CLIENT_NAME_BYTES_MAX // 4, description="The client name that others see.")
-    ] = "http"
+    holder: Holder = "http"
 
     def fence(self, payload: Any) -> int:
         return int(payload[0])

@@ -19,6 +19,7 @@ from raftcoord.http_api.routes.base import (
     Namespace,
     Value,
     Wait,
+    WriteCall,
 )
 from raftcoord.objects.limit.operations import Period, Permits, Take
 from raftcoord.objects.lock import operations as lock
@@ -128,7 +129,7 @@ class SemaphoreAcquire(AcquireCall):
         return super().otherwise(code, payload)
 
 
-class RateLimitAcquire(Call):
+class RateLimitAcquire(WriteCall):
     """Take permits from a rate limit.
 
     The limit is a token bucket that holds `limit` permits and refills them evenly over `per_ms`. If the

@@ -18,6 +18,7 @@ from raftcoord.http_api.routes.base import (
     Text,
     Value,
     Wait,
+    WriteCall,
 )
 from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.queue.failure_handle import decode_failure
@@ -26,7 +27,7 @@ from raftcoord.protocol.operation import Duration, Operation
 from raftcoord.protocol.values import pack_value
 
 
-class QueueItem(Call):
+class QueueItem(WriteCall):
     """An item to put into the queue `name`."""
 
     name: Name
@@ -63,8 +64,8 @@ class QueueItem(Call):
 class QueuePut(QueueItem):
     """Put an item into a queue.
 
-    A `deduplication_key` with a `deduplication_window_ms` makes retries safe, and is cheaper than an
-    `Idempotency-Key`. `wait_ms` applies if the queue is full.
+    A `deduplication_key` with a `deduplication_window_ms` makes retries safe without an `Idempotency-Key` or
+    `once`. `wait_ms` applies if the queue is full.
     """
 
     path, returns, not_ready, conflicts = "queue/put", responses.PutResult, "full", ("closed",)

@@ -1,4 +1,4 @@
-"""Routes that manage a caller's leases and waits."""
+"""Routes that manage a caller's sessions, leases and waits."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from msgspec import Meta
 from raftcoord.http_api import responses
 from raftcoord.http_api.routes.base import (
     Call,
+    Holder,
     LeaseCall,
 )
 from raftcoord.http_api.routes.locks import (
@@ -23,6 +24,18 @@ from raftcoord.http_api.routes.queues import (
 from raftcoord.http_api.routes.variables import (
     VariableSetEphemeral,
 )
+
+
+class SessionOpen(Call):
+    """Open a session for numbered writes.
+
+    Writes that carry it in `once` are safe to retry, at any rate. The session holds nothing and needs no
+    renewal or cleanup. Needs cluster version 6.
+    """
+
+    path, returns = "session/open", responses.Session
+    example: ClassVar = {"holder": "shop"}
+    holder: Holder = "http"
 
 
 class LeaseRenew(LeaseCall):

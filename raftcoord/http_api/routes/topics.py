@@ -18,6 +18,7 @@ from raftcoord.http_api.routes.base import (
     PageSize,
     Value,
     Wait,
+    WriteCall,
 )
 from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.topic.operations import RETENTION_BYTES, RETENTION_COUNT
@@ -26,7 +27,7 @@ from raftcoord.protocol.operation import Duration, Operation
 from raftcoord.protocol.values import pack_value
 
 
-class TopicPublish(Call):
+class TopicPublish(WriteCall):
     """Publish a message to a topic.
 
     Without `keep_retention`, each publish sets the topic's retention limits, also if it leaves them at their

@@ -12,11 +12,11 @@ from raftcoord.http_api.leases import Lease, LeaseKind
 from raftcoord.http_api.routes.base import (
     TOO_NEW,
     Body,
-    Call,
     Expected,
     LeaseText,
     Name,
     Namespace,
+    WriteCall,
 )
 from raftcoord.http_api.routes.queues import (
     QueueItem,
@@ -40,12 +40,12 @@ class Condition(Body):
     revision: Expected
 
 
-class Transaction(Call):
+class Transaction(WriteCall):
     """Apply several changes atomically, if all conditions hold.
 
     A transaction has at most 64 conditions and 64 changes, including `lease` and `ack`. It may change each
-    variable only once. A transaction with a `lease` also renews the lease. One lease allows 100,000
-    transactions.
+    variable only once. A transaction with a `lease` also renews the lease. After 100,000
+    transactions under one lease, the next gets `lease_lost`: release the lease, and get a new one.
     """
 
     path, returns = "transaction", responses.TransactionResult
@@ -72,7 +72,10 @@ class Transaction(Call):
             raise ValueError("`ack` needs the `lease` of a claim")
         conditions: list[store.Condition] = [] if lease is None else [store.Holds(lease.fence)]
         conditions += [store.Is(namespace.pack(each.name), each.revision or None) for each in self.conditions]
-        changes = [change.operation(namespace) for group in self._changes().values() for change in group]
+        given = [change for group in self._changes().values() for change in group]
+        if any(change.once is not UNSET for change in given):
+            raise ValueError("`once` belongs to the transaction, not to one of its changes")
+        changes = [change.operation(namespace) for change in given]
         if self.ack and lease is not None:
             changes.append(queue.Ack(lease.name, lease.fence))
         for what, parts in (("conditions", conditions), ("changes", changes)):

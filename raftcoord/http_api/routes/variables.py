@@ -26,6 +26,7 @@ from raftcoord.http_api.routes.base import (
     Ttl,
     Value,
     Wait,
+    WriteCall,
 )
 from raftcoord.objects.client.names_handle import checked_prefix
 from raftcoord.objects.store import operations as store
@@ -73,7 +74,7 @@ class VariableWatch(VariableGet):
         return variable.Watch(namespace.pack(self.name), self.revision, wait=self.wait_ms > 0)
 
 
-class VariableSet(Call):
+class VariableSet(WriteCall):
     """Set a variable."""
 
     path, returns = "variable/set", responses.SetResult
@@ -112,7 +113,7 @@ class VariableCompareAndSet(VariableSet):
         raise _variable_conflict(payload) if code == Code.CONFLICT else from_status(code, payload)
 
 
-class VariableAdd(Call):
+class VariableAdd(WriteCall):
     """Add a number to a variable, and return the sum.
 
     An unset variable counts as 0. `ttl_ms` applies only if the variable was unset.
@@ -131,7 +132,7 @@ class VariableAdd(Call):
         return responses.VariableState(json_value(payload[0]), payload[1])
 
 
-class VariableDelete(Call):
+class VariableDelete(WriteCall):
     """Unset a variable."""
 
     path, returns, conflicts = "variable/delete", responses.DeleteResult, ("conflict",)

@@ -3,7 +3,7 @@
 
 Invariants:
   1. Every client command in the log is an operation that clients may request, under the session of its
-     connection. A client cannot name another session.
+     connection. Only `InSession` names another session (`in_session.py`).
   2. A request that is refused here was not applied and leaves no trace in the log.
   3. Every operation is authorized before it is executed or proposed (`server/auth/authorizer.py`).
 """
@@ -16,16 +16,18 @@ from typing import Any
 from raftcoord.machine import Machine
 from raftcoord.objects.variable.operations import Watch
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.operation import SEQUENCE_MAX, Needs, Operation, name_of
-from raftcoord.protocol.permissions import required_permissions
+from raftcoord.protocol.operation import SEQUENCE_MAX, Operation, name_of
+from raftcoord.protocol.permissions import changes_objects
 from raftcoord.protocol.requests import (
     ReceivedRequest,
     UndecodedRequest,
     request_decoder,
     validate_operation,
 )
+from raftcoord.protocol.sessions import InSession
 from raftcoord.server.api.control import Control
 from raftcoord.server.api.deferred_watches import DeferredWatches
+from raftcoord.server.api.in_session import SessionRelay
 from raftcoord.server.api.read_barrier import ReadBarrier
 from raftcoord.server.api.reads import Reads
 from raftcoord.server.auth.authorizer import Authorizer
@@ -53,17 +55,19 @@ class Requests:
         metrics: Metrics,
         authorizer: Authorizer,
         reads: Reads,
+        relay: SessionRelay,
     ) -> None:
         self._batcher = batcher
         self._barrier = barrier
         self._control = control
-        self._machine = machine
+        self._operations = machine.requests | {InSession}
+        self._relay = relay
         self._metrics = metrics
         self._authorizer = authorizer
         self._reads = reads
         self._read = partial(reads.leader_read, self._propose)
         self.deferred_watches = DeferredWatches(machine, self._read_after_barrier)
-        self.decode = request_decoder(machine.requests)
+        self.decode = request_decoder(self._operations)
 
     def __repr__(self) -> str:
         return f"<Requests {self._batcher!r} {self._barrier!r}>"
@@ -85,8 +89,10 @@ class Requests:
             # The local state may be stale.
             if not self._barrier.add(self._deny, connection, message, is_read=True):
                 connection.respond(sequence, Code.BUSY, TOO_MUCH_WORK)
-        elif not message.operation.is_read:
+        elif message.operation.is_logged:
             self._propose(connection, message)
+        elif type(message.operation) is InSession:
+            self._relay.handle(connection, message)
         elif type(message.operation) is Watch:
             self.deferred_watches.add(connection, message)
         else:
@@ -114,7 +120,7 @@ class Requests:
 
     def _propose(self, connection: Connection, request: ReceivedRequest[Any]) -> None:
         respond: OnResult = connection.respond
-        if self._authorizer.audit.all_writes and _changes_objects(request.operation):
+        if self._authorizer.audit.all_writes and changes_objects(request.operation):
             respond = self._with_audit(connection, request.operation)
         packed = connection.session, request.packed
         if not self._batcher.submit(respond, request, packed, principal=connection.principal):
@@ -141,7 +147,7 @@ class Requests:
             return
         if sequence > SEQUENCE_MAX:
             raise ProtocolViolation("request", "sequence number is out of range")
-        rejection = validate_operation(message[2], self._machine.requests) if len(message) == 3 else None
+        rejection = validate_operation(message[2], self._operations) if len(message) == 3 else None
         connection.respond(
             sequence, *rejection or (Code.MALFORMED, "a request must be [sequence, acked, operation]")
         )
@@ -161,10 +167,6 @@ class Requests:
             connection.respond(sequence, Code.MALFORMED, "this request needs a session")
         else:
             self._control.handle(connection, message)
-
-
-def _changes_objects(operation: Operation[Any]) -> bool:
-    return any(needed.needs is Needs.WRITE for needed in required_permissions(operation))
 
 
 def _sequence_of(message: Any) -> int:

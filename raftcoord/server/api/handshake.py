@@ -51,7 +51,7 @@ from raftcoord.server.api.read_barrier import ReadBarrier
 from raftcoord.server.auth.authenticator import Authenticator
 from raftcoord.server.auth.authorizer import ADMIN_PERMISSION, NO_AUTH_STATE, TOKEN_NEEDED, Authorizer
 from raftcoord.server.config.settings import Limits
-from raftcoord.server.leader.session_expiry import SessionEntry, SessionExpirer, SessionShare
+from raftcoord.server.leader.session_expiry import SessionExpirer, SessionShare
 from raftcoord.server.net.connection import (
     TOO_MUCH_WORK,
     Connection,
@@ -340,7 +340,7 @@ class HelloHandler:
             refuse(connection, Code.LIMIT, str(payload or "the store has too many sessions"))
 
     def _begin_attach(self, connection: Connection, options: SessionOptions) -> bool:
-        entry = self._find_owned_session(connection, options.session, options.nonce)
+        entry = self._session_expirer.find_owned(options.session, options.nonce, connection.principal)
         if entry is not None:
             entry.renewed_at = connection.last_received_at  # the client is alive, and the barrier may be slow
         return self._barrier.add(self._attach, connection, (options.session, options.nonce))
@@ -354,19 +354,13 @@ class HelloHandler:
         ):  # authentication was enforced in the meantime
             refuse(connection, Code.UNAUTHENTICATED, TOKEN_NEEDED)
             return
-        entry = self._find_owned_session(connection, *session_and_nonce)
+        entry = self._session_expirer.find_owned(*session_and_nonce, connection.principal)
         if entry is None:
             refuse(connection, Code.SESSION_LOST, f"session {session_and_nonce[0]} has ended")
             return
         self._session_expirer.attach(entry, connection)
         connection.set_state(ConnectionState.SESSION, self._requests.handle, self._requests.decode)
         self._send_welcome(connection)
-
-    def _find_owned_session(self, connection: Connection, session: int, nonce: bytes) -> SessionEntry | None:
-        """Return the requested session if it is alive and its nonce and token match; otherwise None."""
-        entry = self._session_expirer.find_live(session)
-        is_own = entry is not None and entry.nonce == nonce and entry.token == connection.principal
-        return entry if is_own else None
 
     def _send_welcome(self, connection: Connection) -> None:
         connection.announced_replicas, connection.announced_version = (

@@ -46,7 +46,8 @@ class SessionEntry:
     """The leader's in-memory record of a live session.
 
     Attributes:
-        renewed_at: when the session was opened, attached or detached, or when this replica was promoted.
+        renewed_at: when the session was opened, attached, detached or named by `InSession`, or when this
+            replica was promoted.
         expiring: whether its expiry was proposed. Never reset: the command is applied unless leadership is
             lost.
     """
@@ -133,6 +134,11 @@ class SessionExpirer:
         """Return a session's entry, or None if it has ended or is expiring (invariant 2)."""
         entry = self.entries.get(session_id)
         return None if entry is None or entry.expiring else entry
+
+    def find_owned(self, session_id: int, nonce: bytes, principal: str) -> SessionEntry | None:
+        """Return a live session's entry if its nonce and token match; otherwise None."""
+        entry = self.find_live(session_id)
+        return entry if entry is not None and entry.nonce == nonce and entry.token == principal else None
 
     def has_room_for(self, principal: str, share: SessionShare = SessionShare.ALL) -> bool:
         """Whether `principal` may open another session (invariant 4)."""

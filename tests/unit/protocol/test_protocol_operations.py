@@ -41,6 +41,7 @@ from raftcoord.protocol.requests import (
     validate_operation,
     version_needed,
 )
+from raftcoord.protocol.sessions import InSession
 from raftcoord.protocol.values import NAME_BYTES_MAX, VALUE_BYTES_MAX, VERSION_MARKER
 from raftcoord.simulator.faults.mixed_versions import Mark
 
@@ -71,7 +72,8 @@ def test_every_operation_declares_unique_label() -> None:
 
 
 def test_clients_can_request_all_operations_except_leader_operations() -> None:
-    assert {operation for operation in defined() if not issubclass(operation, LeaderOperation)} == REQUESTS
+    requests = {operation for operation in defined() if not issubclass(operation, LeaderOperation)}
+    assert requests == REQUESTS | {InSession}  # which never reaches the state machine
 
 
 # Valid and invalid values for each field type, in terms of the documented limits.
@@ -316,7 +318,7 @@ def test_operation_traits_are_mutually_consistent(operation: type[Operation[Any]
     waits = "wait" in operation.__struct_fields__
     assert one.waits == waits
     assert not operation.is_logged or not operation.is_read
-    assert operation.is_logged or operation.is_read
+    assert operation.is_logged or operation.is_read or operation is InSession
     assert not (operation.grants and operation.gives_back)
     assert not operation.lends or operation.grants
 

@@ -1,0 +1,130 @@
+"""`InSession` requests: writes that a connection relays into other sessions of its token.
+
+An HTTP gateway serves many callers, each with a session. Attaching to a session for each call would cost a
+read barrier, and would run a session's calls one at a time.
+
+Invariants:
+  1. The inner request is authorized, audited and logged like a request on the session's own connection.
+  2. The sender must know the session's nonce and have its token, as for attaching.
+  3. A request is refused only after a read barrier, because this replica may have been deposed.
+  4. The inner status is part of the payload, so that SESSION_LOST cannot be taken for the end of the sender's
+     own session.
+  5. An accepted request renews the session. Its commit proves that this replica still was the leader.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from raftcoord.machine import Machine
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.frames import FrameError
+from raftcoord.protocol.operation import Operation, name_of
+from raftcoord.protocol.permissions import changes_objects
+from raftcoord.protocol.requests import (
+    ReceivedRequest,
+    Rejection,
+    UndecodedRequest,
+    request_decoder,
+    validate_operation,
+)
+from raftcoord.protocol.sessions import InSession
+from raftcoord.server.api.read_barrier import ReadBarrier
+from raftcoord.server.auth.authorizer import Authorizer
+from raftcoord.server.leader.session_expiry import SessionEntry, SessionExpirer, SessionShare
+from raftcoord.server.metrics import Metrics
+from raftcoord.server.net.connection import TOO_MUCH_WORK, Connection, ConnectionState
+from raftcoord.server.proposals.batcher import Batcher
+
+_NOT_A_WRITE = Rejection(Code.MALFORMED, "the inner request must be a write that does not wait")
+
+
+class SessionRelay:
+    """Handles `InSession` requests on the leader."""
+
+    def __init__(
+        self,
+        *,
+        batcher: Batcher,
+        barrier: ReadBarrier,
+        machine: Machine,
+        metrics: Metrics,
+        authorizer: Authorizer,
+        session_expirer: SessionExpirer,
+    ) -> None:
+        self._batcher = batcher
+        self._barrier = barrier
+        self._machine = machine
+        self._metrics = metrics
+        self._authorizer = authorizer
+        self._sessions = session_expirer
+        self._decode = request_decoder(machine.requests)
+
+    def handle(
+        self, connection: Connection, outer: ReceivedRequest[InSession], *, is_current: bool = False
+    ) -> None:
+        """Propose the inner request, or refuse it.
+
+        Args:
+            is_current: a read barrier has passed since the request arrived.
+        """
+        if connection.state is not ConnectionState.SESSION:
+            return
+        target, principal = outer.operation, connection.principal
+        inner = self._inner_request(target)
+        if isinstance(inner, Rejection):
+            connection.respond(outer.sequence, *inner)
+            return
+        entry = self._sessions.find_owned(target.session, target.nonce, principal)
+        missing = self._authorizer.missing_permission(principal, inner.operation)
+        if entry is not None and missing is None:
+            entry.renewed_at = max(entry.renewed_at, connection.last_received_at)
+            respond = partial(self._respond, connection, outer.sequence, entry, inner.operation)
+            is_accepted = self._batcher.submit(
+                respond, inner, (target.session, inner.packed), principal=principal
+            )
+        elif not is_current:
+            is_accepted = self._barrier.add(partial(self.handle, is_current=True), connection, outer)
+        elif entry is not None and missing is not None:
+            kind: type[Operation[Any]] = type(inner.operation)
+            self._authorizer.audit.record_denial(principal, connection.peer, name_of(kind), missing.option)
+            self._metrics.operations[kind, int(Code.DENIED)] += 1
+            connection.respond(outer.sequence, Code.DENIED, missing.message(principal))
+            return
+        else:
+            connection.respond(outer.sequence, Code.OK, (int(Code.SESSION_LOST), None, 0, False))
+            return
+        if not is_accepted:
+            connection.respond(outer.sequence, Code.BUSY, TOO_MUCH_WORK)
+
+    def _inner_request(self, target: InSession) -> ReceivedRequest[Any] | Rejection:
+        if self._machine.version < InSession.since:
+            text = f"{name_of(InSession)} needs cluster version {InSession.since}: run `raftcoord upgrade`"
+            return Rejection(Code.UPGRADE_NEEDED, text)
+        try:
+            inner = self._decode(target.request)
+        except FrameError:
+            return _NOT_A_WRITE
+        if type(inner) is ReceivedRequest:
+            return inner if inner.operation.is_logged and not inner.operation.waits else _NOT_A_WRITE
+        if type(inner) is UndecodedRequest:
+            return inner.rejection
+        is_request = type(inner) is list and len(inner) == 3
+        return (validate_operation(inner[2], self._machine.requests) if is_request else None) or _NOT_A_WRITE
+
+    def _respond(
+        self,
+        connection: Connection,
+        outer_sequence: int,
+        entry: SessionEntry,
+        operation: Operation[Any],
+        sequence: int,
+        code: int,
+        payload: Any,
+    ) -> None:
+        audit = self._authorizer.audit
+        if audit.all_writes and changes_objects(operation):
+            audit.record_write(entry.token, connection.peer, entry.session_id, operation, code)
+        is_crowded = not self._sessions.has_room_for(entry.token, SessionShare.UNCROWDED)
+        connection.respond(outer_sequence, Code.OK, (code, payload, entry.ttl_ms, is_crowded))

@@ -1,0 +1,119 @@
+"""`InSession`: a connection relays writes into other sessions of its token."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from autojump_loop import let_pass
+from server_harness import NAME, VALUE, RawClient, leader_of, serving, serving_three
+from token_helpers import KEY, SECRET, _trust_claimed_principal, administrator, asked, connected  # noqa: F401
+
+from raftcoord.objects.lock import operations as lock
+from raftcoord.objects.variable import operations as variable
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.permissions import ALL_PERMISSIONS, Permissions
+from raftcoord.protocol.sessions import CloseSession, ExpireSessions, InSession
+from raftcoord.protocol.values import pack_value
+from raftcoord.protocol.versions import THIS_RELEASE, Release
+from raftcoord.server.auth.audit import audit_logger
+from raftcoord.server.replica import ReplicaServer
+
+NONCE = b"1" * 16
+ADD = variable.Add(NAME, pack_value(1))
+LOST = [Code.SESSION_LOST, None, 0, False]
+encode = msgspec.msgpack.encode
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> AbstractAsyncContextManager[ReplicaServer]:
+    return serving(tmp_path, secret=SECRET, audit="writes")
+
+
+async def relay(client: RawClient, session: int, request: Any, nonce: bytes = NONCE) -> list[Any]:
+    """Return the outer code and payload."""
+    packed = request if isinstance(request, bytes) else encode(request)
+    return (await client.ask([1, 0, InSession(session, nonce, packed)]))[1:]
+
+
+async def test_relayed_write_is_deduplicated_with_the_sessions_own_requests(server: ReplicaServer) -> None:
+    owner = await RawClient.with_session(server, nonce=NONCE, ttl_ms=7000)
+    gateway = await RawClient.with_session(server)
+    _, _, result = await owner.ask([1, 0, ADD])
+    assert await relay(gateway, owner.session, [1, 0, ADD]) == [Code.OK, [Code.OK, result, 7000, False]]
+    _, (_, second, _, _) = await relay(gateway, owner.session, [2, 1, ADD])
+    assert second[0] == pack_value(2)
+    assert await owner.ask([2, 0, ADD]) == [2, Code.OK, second]
+    assert (await relay(gateway, owner.session, [1, 0, ADD]))[1][0] == Code.STALE
+
+
+async def test_relayed_write_renews_the_session_and_wrong_nonce_does_not(server: ReplicaServer) -> None:
+    owner = await RawClient.with_session(server, nonce=NONCE, ttl_ms=3000)
+    gateway = await RawClient.with_session(server)
+    for sequence in range(1, 4):
+        await let_pass(2)
+        assert (await relay(gateway, owner.session, [sequence, 0, ADD]))[1][0] == Code.OK
+    for _ in range(2):
+        assert await relay(gateway, owner.session, [9, 0, ADD], b"2" * 16) == [Code.OK, LOST]
+        await let_pass(2)
+    assert await relay(gateway, owner.session, [9, 0, ADD]) == [Code.OK, LOST]
+    assert (await gateway.ask([2, 0, variable.Get(NAME, wait=False)]))[2][0] == pack_value(3)
+
+
+async def test_relayed_close_releases_the_lock_and_keeps_the_senders_session(server: ReplicaServer) -> None:
+    owner, gateway = await RawClient.with_session(server, nonce=NONCE), await RawClient.with_session(server)
+    await owner.ask([1, 0, lock.Acquire([NAME])])
+    assert (await relay(gateway, owner.session, [2, 0, CloseSession()]))[1][0] == Code.OK
+    assert (await gateway.ask([2, 0, lock.Acquire([NAME], wait=False)]))[1] == Code.OK
+
+
+async def test_only_valid_writes_that_do_not_wait_are_relayed(server: ReplicaServer) -> None:
+    owner, gateway = await RawClient.with_session(server, nonce=NONCE), await RawClient.with_session(server)
+    for request, code in [
+        (b"", Code.MALFORMED),
+        (b"\xc1" * 20_000, Code.MALFORMED),
+        ([-1, "keep_alive"], Code.MALFORMED),
+        ([0, 0, ADD], Code.MALFORMED),
+        ([1, 0, variable.Get(NAME, wait=False)], Code.MALFORMED),
+        ([1, 0, lock.Acquire([NAME])], Code.MALFORMED),
+        ([1, 0, variable.Set(NAME, bytes(2**20 + 1))], Code.TOO_LARGE),
+        ([1, 0, ExpireSessions([owner.session])], Code.UNKNOWN_OPERATION),
+        ([1, 0, InSession(owner.session, NONCE, encode([1, 0, ADD]))], Code.UNKNOWN_OPERATION),
+    ]:
+        assert (await relay(gateway, owner.session, request))[0] == code, request
+    assert await relay(gateway, 0, [1, 0, ADD]) == [Code.OK, LOST]
+    observer = await RawClient.observer(server)
+    assert (await relay(observer, owner.session, [1, 0, ADD]))[0] == Code.MALFORMED
+    assert (await owner.ask([1, 0, ADD]))[2][0] == pack_value(1)
+
+
+async def test_relayed_write_needs_the_sessions_token_and_is_authorized_and_audited(
+    server: ReplicaServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    admin = await administrator(server)
+    for name, permissions in (("writer", ALL_PERMISSIONS), ("nobody", Permissions())):
+        await asked(admin, "token_add", name, KEY, permissions)
+    writer, _ = await connected(server, "writer")
+    nobody, _ = await connected(server, "nobody")
+    nonces = {entry.session_id: entry.nonce for entry in server.frontend.session_expirer.entries.values()}
+    caplog.set_level(logging.INFO, audit_logger.name)
+    caplog.clear()
+    write = [5, 0, variable.Set(NAME, VALUE)]
+    assert await relay(writer, nobody.session, write, nonces[nobody.session]) == [Code.OK, LOST]
+    assert await relay(nobody, writer.session, write, nonces[writer.session]) == [Code.OK, LOST]
+    assert (await relay(nobody, nobody.session, write, nonces[nobody.session]))[0] == Code.DENIED
+    assert (await relay(writer, writer.session, write, nonces[writer.session]))[1][0] == Code.OK
+    denial, written = (record.getMessage() for record in caplog.records if record.name == audit_logger.name)
+    assert all(word in denial for word in ("nobody", "variable_set"))
+    assert all(word in written for word in ("writer", "variable_set"))
+
+
+async def test_relaying_requires_cluster_version_6(tmp_path: Path) -> None:
+    older = Release("0.5.0", THIS_RELEASE.first_releases[:5])
+    async with serving_three(tmp_path, (older,) * 3) as servers:
+        client = await RawClient.with_session(leader_of(servers), nonce=NONCE)
+        assert (await relay(client, client.session, [2, 0, ADD]))[0] == Code.UPGRADE_NEEDED
