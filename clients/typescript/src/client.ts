@@ -1,5 +1,7 @@
 import { hostname } from "node:os";
 import { Election } from "./election.js";
+import { Gateways } from "./gateways.js";
+import type { Fetch } from "./http.js";
 import type { LeaseOptions } from "./lease.js";
 import { Lock } from "./lock.js";
 import { Queue } from "./queue.js";
@@ -10,6 +12,8 @@ import { Topic } from "./topic.js";
 import { commit, type Transaction, type TransactionResult } from "./transaction.js";
 import { toFields, Transport } from "./transport.js";
 import { list, Variable, watchPrefix } from "./variable.js";
+
+const NAME_LENGTH_MAX = 32; // gateways before 0.6.0 refuse a longer client name
 
 export interface ClientOptions {
   /** The gateways, tried in turn. Defaults to `RAFTCOORD_HTTP_URLS` (comma-separated), then to this host. */
@@ -22,6 +26,8 @@ export interface ClientOptions {
   name?: string;
   /** Receives the failures that no call can throw, such as a handler's error. Defaults to `console.warn`. */
   onError?: (error: Error) => void;
+  /** Sends all requests, for example with a client certificate. It costs more CPU than the default. */
+  fetch?: Fetch;
 }
 
 /**
@@ -38,16 +44,17 @@ export class Client {
       urls = (process.env.RAFTCOORD_HTTP_URLS || "http://127.0.0.1:7403").split(","),
       token = process.env.RAFTCOORD_TOKEN,
       namespace = process.env.RAFTCOORD_NAMESPACE || undefined,
-      name = `${hostname().slice(0, 40)}:${process.pid}`,
+      name = defaultName(),
       onError = (error: Error) => console.warn(`raftcoord: ${error.message}`),
     } = options;
     if (!urls.length) throw new TypeError("`urls` is empty: give at least one gateway URL");
     const query = namespace === undefined ? "" : `?namespace=${encodeURIComponent(namespace)}`;
-    const headers = new Headers({ "Content-Type": "application/json" });
-    // Checked here, because the error from `Headers` would quote the token.
+    const headers: Record<string, string> = { "Content-Type": "application/json", "User-Agent": "raftcoord" };
+    // Checked here, because the error from `fetch` would quote the token.
     if (token && /[^ -~]/.test(token.trim())) throw new TypeError("the token must be one line of ASCII text");
-    if (token) headers.set("Authorization", `Bearer ${token.trim()}`);
-    this.#transport = new Transport(urls.map(baseUrl), query, headers, name, onError);
+    if (token) headers.Authorization = `Bearer ${token.trim()}`;
+    const gateways = new Gateways(urls.map(baseUrl), query, headers, options.fetch);
+    this.#transport = new Transport(gateways, name, onError);
   }
 
   variable<T = unknown>(name: string): Variable<T> {
@@ -87,7 +94,7 @@ export class Client {
 
   /** Applies several changes atomically, if all conditions hold. */
   async transaction(changes: Transaction, { signal }: Abortable = {}): Promise<TransactionResult> {
-    return commit(this.#transport, changes, {}, signal);
+    return commit(changes, (body) => this.#transport.write("transaction", body, signal));
   }
 
   /** Returns the variables under a prefix that ends with a slash, by full name. */
@@ -99,6 +106,14 @@ export class Client {
   watchPrefix<T = unknown>(prefix: string, { signal }: Abortable = {}): AsyncGenerator<Map<string, T>> {
     return watchPrefix<T>(this.#transport, prefix, signal);
   }
+}
+
+/** Shortens a long hostname in the middle, because the pods of a deployment differ only at the end. */
+function defaultName(): string {
+  const pid = `:${process.pid}`;
+  const length = NAME_LENGTH_MAX - pid.length;
+  const host = hostname().length > length ? hostname().replace(/\..*/, "") : hostname();
+  return (host.length > length ? `${host.slice(0, length - 7)}~${host.slice(-6)}` : host) + pid;
 }
 
 function baseUrl(text: string): URL {

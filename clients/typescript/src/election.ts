@@ -1,4 +1,4 @@
-import { hasCode, isTemporary } from "./errors.js";
+import { hasCode, isTemporary, RaftcoordError } from "./errors.js";
 import { acquire, Lease, type LeaseOptions } from "./lease.js";
 import type { Abortable } from "./signals.js";
 import { toFields, type Transport } from "./transport.js";
@@ -8,7 +8,7 @@ import { Variable } from "./variable.js";
 export class Leadership<T> extends Lease {
   /** Publishes a new value without another election. */
   async announce(value: T, { signal }: Abortable = {}): Promise<void> {
-    await this.transport.write("election/announce", { lease: this.id, value }, signal);
+    await this.write("election/announce", { value }, signal);
   }
 }
 
@@ -44,14 +44,12 @@ export class Election<T> {
         if (!leadership.signal.aborted) return leadership;
       } catch (error) {
         if (!hasCode(error, "lease_lost") && !isTemporary(error)) {
-          await leadership.release();
-          if (hasCode(error, "aborted")) error.applied = "no";
+          const isReleased = await leadership.finish(signal);
+          if (error instanceof RaftcoordError) error.applied = isReleased ? "no" : "unknown";
           throw error;
         }
       }
-      await leadership
-        .release()
-        .catch((error: unknown) => this.transport.report("the lease will expire", error));
+      await leadership.finish(signal);
     }
   }
 

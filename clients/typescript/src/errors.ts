@@ -38,6 +38,10 @@ export class RaftcoordError extends Error {
   }
 }
 
+export function abortedError(route: string, applied: "no" | "unknown", signal?: AbortSignal): RaftcoordError {
+  return new RaftcoordError("aborted", `${route}: the call was aborted`, applied, { cause: signal?.reason });
+}
+
 export function hasCode<C extends ErrorCode>(
   error: unknown,
   ...codes: C[]
@@ -45,7 +49,7 @@ export function hasCode<C extends ErrorCode>(
   return error instanceof RaftcoordError && codes.includes(error.code as C);
 }
 
-/** Whether a retry with the same idempotency key may succeed. */
+/** Whether a retry of the same request may succeed. */
 export function isTemporary(error: unknown): boolean {
   return hasCode(error, "unavailable", "outcome_unknown", "limit_reached", "request_timeout", "internal");
 }

@@ -6,14 +6,17 @@
  *   2. A call that fails holds nothing and waits for nothing, unless its error has `applied: "unknown"`.
  */
 import { randomUUID } from "node:crypto";
-import { hasCode, RaftcoordError } from "./errors.js";
-import { type Abortable, onAbort, sleep } from "./signals.js";
+import { abortedError, hasCode, RaftcoordError } from "./errors.js";
+import { Slots } from "./slots.js";
+import { type Abortable, GRACE_MS, onAbort, sleep, untilAborted } from "./signals.js";
 import { commit, type Transaction, type TransactionResult } from "./transaction.js";
-import { type Body, type Transport, WAIT_MS } from "./transport.js";
+import { type Body, copyOf, type Transport, WAIT_MS } from "./transport.js";
 
 const TTL_MS = 10_000; // like a Python client's session
 const TRUSTED_SHARE = 0.9; // of a lease's remaining time; the rest covers late timers and clock drift
 const USABLE_MS_MIN = 250; // a grant with less time left could not be renewed
+// Concurrent writes under one lease. Before cluster version 6, a renewal queues behind all of them at the gateway.
+const WRITES_MAX = 16;
 
 export interface LeaseOptions {
   /** How long the lease outlives a crashed or unreachable client. Defaults to 10 s. */
@@ -30,9 +33,11 @@ export interface Grant extends Validity {
   fencing_token: number;
 }
 
-interface GrantOptions extends Abortable {
+export interface GrantOptions extends Abortable {
   /** Wait indefinitely: "in order" keeps the place in the wait queue from one request to the next. */
   wait?: "in order" | "unordered";
+  /** How long an aborted call awaits its withdrawal. By default, only a call that waits does so. */
+  graceMs?: number;
 }
 
 /** Requests a lease, and withdraws the request if the call fails (invariant 2). */
@@ -40,7 +45,7 @@ export async function acquire<G extends Grant>(
   transport: Transport,
   route: string,
   fields: Body,
-  { signal, wait }: GrantOptions,
+  { signal, wait, graceMs = wait ? GRACE_MS : 0 }: GrantOptions,
 ): Promise<G> {
   const waiting = wait && { wait_ms: WAIT_MS, keep_position: wait === "in order" };
   const request = { ...fields, ttl_ms: fields.ttl_ms ?? TTL_MS, holder: transport.holder, ...waiting };
@@ -59,7 +64,8 @@ export async function acquire<G extends Grant>(
       else if (isRefused && wait) [key, isPending] = [randomUUID(), false];
       else {
         if (!isRefused && (isPending || error.applied === "unknown")) {
-          error.applied = await withdraw(transport, route, request, key);
+          const withdrawal = withdraw(transport, route, request, key);
+          error.applied = (await untilAborted(withdrawal, signal, graceMs)) ?? "unknown";
         }
         throw error;
       }
@@ -96,6 +102,7 @@ export class Lease {
   protected readonly releaseRoute: string = "lease/release";
   readonly #work = new AbortController();
   readonly #renewal = new AbortController();
+  readonly #writes = new Slots(WRITES_MAX);
   #endsAt = 0;
   #expiry: NodeJS.Timeout | undefined;
   #loss: RaftcoordError | undefined;
@@ -116,7 +123,7 @@ export class Lease {
 
   /** Applies changes atomically, and only while this lease is held. Otherwise it throws `lease_lost`. */
   async transaction(changes: Transaction, { signal }: Abortable = {}): Promise<TransactionResult> {
-    return commit(this.transport, changes, { lease: this.id }, signal);
+    return commit(changes, (body) => this.write("transaction", body, signal));
   }
 
   /** Gives up the lease, unless it has ended. If that fails for 10 s, it throws, and the lease expires. */
@@ -146,7 +153,30 @@ export class Lease {
       // Node's functions wrap the signal's reason in an AbortError.
       throw this.#loss && error instanceof Error && error.cause === this.#loss ? this.#loss : error;
     } finally {
-      await this.release().catch((error: unknown) => this.transport.report("the lease will expire", error));
+      await this.finish(signal);
+    }
+  }
+
+  /** @internal Releases the lease, in the background if that outlasts the signal. Returns whether it is done. */
+  async finish(signal: AbortSignal | undefined): Promise<boolean> {
+    const release = this.release().then(
+      () => true,
+      (error: unknown) => this.transport.report("the lease will expire", error),
+    );
+    return (await untilAborted(release, signal, GRACE_MS)) === true;
+  }
+
+  /** @internal Makes a write under this lease. If the lease can never write again, it is lost. */
+  protected async write<T>(route: string, fields: Body, signal?: AbortSignal): Promise<T> {
+    const body = copyOf({ ...fields, lease: this.id });
+    if (!(await this.#writes.take(signal))) throw abortedError(route, "no", signal);
+    try {
+      return await this.transport.write<T>(route, body, signal);
+    } catch (error) {
+      if (hasCode(error, "lease_lost")) this.#lose("a write under it was refused", error);
+      throw error;
+    } finally {
+      this.#writes.give();
     }
   }
 

@@ -76,7 +76,7 @@ export class Job<T> extends Lease {
     const wasSettled = this.isSettled;
     this.isSettled = true; // now, or the worker's own ack could overtake a transaction that is not awaited
     try {
-      if (changes) await commit(this.transport, changes, { lease: this.id, ack: true }, undefined);
+      if (changes) await commit(changes, (body) => this.write("transaction", { ...body, ack: true }));
       else await this.transport.write("claim/ack", { lease: this.id });
     } catch (error) {
       // After a refused transaction, the job is still claimed.
@@ -93,7 +93,7 @@ export class Job<T> extends Lease {
     const shortened = reason && Buffer.from(reason).toString("utf8", 0, REASON_BYTES_MAX);
     await this.transport.write("claim/nack", {
       lease: this.id,
-      delay_ms: delayMs,
+      ...toFields({ delayMs }),
       reason: shortened || undefined,
     });
   }

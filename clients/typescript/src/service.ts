@@ -1,7 +1,7 @@
 import { randomBytes } from "node:crypto";
 import { once } from "node:events";
-import { acquire, Lease, type LeaseOptions } from "./lease.js";
-import { type Abortable, sleep } from "./signals.js";
+import { acquire, type GrantOptions, Lease, type LeaseOptions } from "./lease.js";
+import { type Abortable, GRACE_MS, sleep } from "./signals.js";
 import { toFields, type Transport } from "./transport.js";
 import { list, watchPrefix } from "./variable.js";
 
@@ -27,10 +27,10 @@ export class Service<T> {
   async register(address: T, { signal }: Abortable = {}): Promise<Registration> {
     const name = `${this.name}/${randomBytes(16).toString("hex")}`;
     const fields = { name, value: address, ...toFields(this.options) };
-    const register = async (signal?: AbortSignal) =>
-      new Lease(this.transport, await acquire(this.transport, "variable/set-ephemeral", fields, { signal }));
+    const register = async (options: GrantOptions) =>
+      new Lease(this.transport, await acquire(this.transport, "variable/set-ephemeral", fields, options));
     const leaving = new AbortController();
-    const left = this.#stayRegistered(await register(signal), register, leaving.signal);
+    const left = this.#stayRegistered(await register({ signal }), register, leaving.signal);
     return {
       async leave() {
         leaving.abort();
@@ -53,7 +53,7 @@ export class Service<T> {
 
   async #stayRegistered(
     lease: Lease,
-    register: (signal: AbortSignal) => Promise<Lease>,
+    register: (options: GrantOptions) => Promise<Lease>,
     leaving: AbortSignal,
   ) {
     for (;;) {
@@ -62,7 +62,7 @@ export class Service<T> {
       }, leaving);
       if (leaving.aborted) return lease.release();
       this.transport.report(`registering with the service ${this.name} again`, lease.signal.reason);
-      lease = await register(leaving).catch(async (error: unknown) => {
+      lease = await register({ signal: leaving, graceMs: GRACE_MS }).catch(async (error: unknown) => {
         if (!leaving.aborted)
           this.transport.report(`could not register with the service ${this.name}`, error);
         await sleep(RETRY_PAUSE_MS, leaving);

@@ -1,5 +1,8 @@
 import { setMaxListeners } from "node:events";
 
+/** How long an aborted call may take to leave its wait queue, or to release its lease. */
+export const GRACE_MS = 900;
+
 export interface Abortable {
   /** Ends the call with the error code `aborted`. Use `AbortSignal.timeout` for a time limit. */
   signal?: AbortSignal | undefined;
@@ -28,4 +31,23 @@ export async function sleep(ms: number, signal?: AbortSignal): Promise<void> {
   });
   clearTimeout(timer);
   unsubscribe?.();
+}
+
+/** Awaits `work`, but returns undefined `graceMs` after the signal aborts. `work` then goes on in the background. */
+export async function untilAborted<T>(
+  work: Promise<T>,
+  signal: AbortSignal | undefined,
+  graceMs: number,
+): Promise<T | undefined> {
+  let timer: NodeJS.Timeout | undefined;
+  let unsubscribe: (() => void) | undefined;
+  try {
+    return await new Promise<T | undefined>((resolve, reject) => {
+      work.then(resolve, reject);
+      unsubscribe = onAbort(signal, () => (timer = setTimeout(resolve, graceMs, undefined)));
+    });
+  } finally {
+    clearTimeout(timer);
+    unsubscribe?.();
+  }
 }

@@ -1,6 +1,6 @@
 import { hasCode } from "./errors.js";
 import type { Abortable } from "./signals.js";
-import { type Body, toFields, type Transport, WAIT_MS } from "./transport.js";
+import { type Body, POLL_MS, toFields, type Transport } from "./transport.js";
 
 /** A topic's retention limits. An omitted limit stays unchanged. */
 export interface Retention {
@@ -42,10 +42,11 @@ export class Topic<T> {
     const [{ name }, options] = [this, { signal, persistent: true }];
     offset ??= (await this.transport.call<{ next_offset: number }>("topic/status", { name }, options))
       .next_offset;
-    for (;;) {
+    // The first read does not wait, so that a short deadline still reveals a hung gateway.
+    for (let waitMs = 0; ; waitMs = POLL_MS) {
       const page: Page = await this.transport.call<Page>(
         "topic/read",
-        { name, offset, wait_ms: WAIT_MS },
+        { name, offset, wait_ms: waitMs },
         options,
       );
       const first = page.next_offset - page.messages.length;

@@ -1,6 +1,6 @@
 import type { PutOptions } from "./queue.js";
 import { keepingOmittedLimits, publishFields, type Retention } from "./topic.js";
-import { type Body, toFields, type Transport } from "./transport.js";
+import { type Body, toFields } from "./transport.js";
 import type { SetOptions } from "./variable.js";
 
 /** Up to 64 changes, which are applied together or not at all. */
@@ -24,20 +24,17 @@ export interface TransactionResult {
 }
 
 export async function commit(
-  transport: Transport,
   changes: Transaction,
-  guard: Body,
-  signal: AbortSignal | undefined,
+  write: (body: Body) => Promise<TransactionResult>,
 ): Promise<TransactionResult> {
   const body = {
     ...changes,
     set: changes.set?.map(toFields),
     add: changes.add?.map(toFields),
     put: changes.put?.map(toFields),
-    ...guard,
   };
   const result = await keepingOmittedLimits(changes.publish?.map(publishFields) ?? [], (publish) =>
-    transport.write<TransactionResult>("transaction", { ...body, publish }, signal),
+    write({ ...body, publish }),
   );
   return {
     set: result.set,

@@ -2,19 +2,26 @@
  * Sends calls to the gateways, and retries them.
  *
  * Invariants:
- *   1. All attempts of a call have the same idempotency key and body, so the call takes effect at most once.
+ *   1. All attempts of a write have the same body, and the same idempotency key or session and sequence number,
+ *      so it takes effect at most once. Only a write that has never reached the cluster may switch to a key.
  *   2. No attempt starts after the cluster may have forgotten the key, unless the call is `persistent`.
  *   3. An error's `applied` covers every attempt, not only the last.
  */
 import { randomUUID } from "node:crypto";
-import { hasCode, isTemporary, messageOf, RaftcoordError } from "./errors.js";
-import { type Abortable, onAbort, sleep } from "./signals.js";
+import { abortedError, hasCode, isTemporary, messageOf, RaftcoordError } from "./errors.js";
+import { type Gateways, isUntrusted, refusesNumbers } from "./gateways.js";
+import { Session } from "./session.js";
+import { type Abortable, GRACE_MS, sleep, untilAborted } from "./signals.js";
+import { Slots } from "./slots.js";
 
 export const WAIT_MS = 15_000; // per request; a longer wait takes several requests
+export const POLL_MS = 5_000; // the same for reads: short, because only a late response reveals a hung gateway
 const CLEANUP_MS = 10_000; // for releases and cancellations, which outlive the caller's signal
 const RETRY_MS = 40_000; // the cluster remembers a key for 60 s, and the last attempt needs time to arrive
 const RESPONSE_MS = 10_000; // a gateway waits up to 8 s for a leader
+const FIRST_READ_MS = 2_000; // instead, for a read's first attempt if there is another gateway
 const REPORT_MS = 5_000; // longer than a failover
+const KEYS_MS = 60_000; // how long writes use keys before the client asks for a session again
 const PAUSE_MS_MAX = 1000;
 // The cluster stores these refusals under the key, so they prove that no earlier attempt took effect.
 const STORED_REFUSALS = ["conflict", "held", "empty", "full", "rate_limited", "wrong_type", "overflow"];
@@ -22,62 +29,137 @@ const STORED_REFUSALS = ["conflict", "held", "empty", "full", "rate_limited", "w
 export type Body = Record<string, unknown>;
 
 interface CallOptions extends Abortable {
-  /** The idempotency key. A call without a key must have no effect. */
+  /** The idempotency key. A call without a key or `once` must be safe to repeat. */
   key?: string;
+  /** When the caller started to wait, if that was before this call. */
+  startedAt?: number;
   /** Retry through an outage of any length. Only for calls that may safely take effect again. */
   persistent?: boolean;
-  /** The time limit of the next attempt. */
-  attemptMs?: () => number;
+  /** The time limit of the next attempt. `mayHurry` is true for the first, if there is another gateway. */
+  attemptMs?: (mayHurry: boolean) => number;
 }
 
 export class Transport {
-  #current = 0; // the index of the gateway that a new call tries first
-  readonly #headers: Headers; // not a property, or `console.log(job)` would print the token
+  #session: Session | undefined;
+  #keysUntil = 0; // the gateways or the cluster are too old for numbered writes
+  readonly #opening = new Slots(1);
 
   constructor(
-    /** The gateways' base URLs, which end with a slash. */
-    private readonly urls: URL[],
-    private readonly query: string,
-    headers: Headers,
+    private readonly gateways: Gateways,
     /** The client name that others see for this client's leases. */
     readonly holder: string,
     private readonly onError: (error: Error) => void,
-  ) {
-    this.#headers = headers;
-  }
+  ) {}
 
   /** Reports a failure that no caller can receive. */
   report(what: string, cause: unknown): void {
     this.onError(new Error(`${what}: ${messageOf(cause)}`, { cause }));
   }
 
+  /** Makes a write that does not wait. */
   async write<T>(route: string, body: Body, signal?: AbortSignal): Promise<T> {
-    return this.call<T>(route, body, { signal, key: randomUUID() });
+    const startedAt = performance.now();
+    if (body.lease === undefined) {
+      if (this.#needsSession) {
+        body = copyOf(body);
+        await this.#openSession(route, { signal, startedAt });
+      }
+      try {
+        if (this.#session) return await this.#numbered<T>(this.#session, route, body, { signal, startedAt });
+      } catch (error) {
+        if (!refusesNumbers(error) || error.applied !== "no") throw error; // invariant 1
+      }
+    }
+    return this.call<T>(route, body, { signal, startedAt, key: randomUUID() });
+  }
+
+  get #needsSession(): boolean {
+    return !this.#session?.isUsable && performance.now() >= this.#keysUntil;
+  }
+
+  #useKeys(): void {
+    this.#session = undefined;
+    this.#keysUntil = performance.now() + KEYS_MS;
+  }
+
+  /** Opens one session for all concurrent writes, or falls back to keys. */
+  async #openSession(route: string, options: Abortable & { startedAt: number }): Promise<void> {
+    type Opened = { session: string; ttl_ms: number };
+    if (!(await this.#opening.take(options.signal))) throw abortedError(route, "no", options.signal);
+    try {
+      if (!this.#needsSession) return;
+      if (performance.now() > options.startedAt + RETRY_MS) {
+        throw new RaftcoordError("unavailable", `${route}: no session was opened in ${RETRY_MS} ms`, "no");
+      }
+      const opened = await this.call<Opened>("session/open", { holder: this.holder }, options);
+      this.#session = new Session(opened.session, opened.ttl_ms, opened.sentAt);
+    } catch (error) {
+      if (hasCode(error, "aborted")) throw abortedError(route, "no", options.signal);
+      if (isTemporary(error) || hasCode(error, "unauthenticated")) throw error;
+      this.#useKeys(); // `not_found`, `upgrade_needed`, or a proxy that does not know the route
+    } finally {
+      this.#opening.give();
+    }
+  }
+
+  async #numbered<T>(session: Session, route: string, body: Body, options: CallOptions): Promise<T> {
+    const { sequence, once } = session.begin();
+    const sentAt = performance.now();
+    try {
+      const result = await this.call<T>(route, { ...body, once }, options);
+      session.extend(result.sentAt);
+      return result;
+    } catch (error) {
+      if (hasCode(error, ...STORED_REFUSALS)) session.extend(sentAt);
+      if (!hasCode(error, "session_lost")) throw error;
+      if (this.#session === session) this.#session = undefined;
+      throw new RaftcoordError("outcome_unknown", error.message, "unknown", { cause: error });
+    } finally {
+      session.finish(sequence);
+    }
   }
 
   /** Returns the response body, and `sentAt`: when the successful attempt was sent. */
   async call<T>(route: string, body: Body, options: CallOptions): Promise<T & { sentAt: number }> {
-    const { signal, key, persistent } = options;
-    const attemptMs = options.attemptMs ?? (() => Number(body.wait_ms ?? 0) + RESPONSE_MS);
+    const { gateways } = this;
+    const { signal, key, persistent, startedAt = performance.now() } = options;
+    const isWrite = (key ?? body.once) !== undefined;
+    const waitMs = Number(body.wait_ms ?? 0);
+    const attemptMs =
+      options.attemptMs ?? ((mayHurry) => waitMs + (mayHurry && !isWrite ? FIRST_READ_MS : RESPONSE_MS));
     const text = JSON.stringify(body, refuseNonFinite);
-    const startedAt = performance.now();
+    // Each call goes through the URLs on its own, so that other calls cannot keep it on a dead gateway.
+    const first = gateways.current;
     let reportAt: number | undefined;
     let applied: RaftcoordError["applied"] = "no";
-    // Each call goes through the URLs on its own, so that other calls cannot keep it on a dead gateway.
-    const first = this.#current;
-    for (let gateway = first, pauseMs = 25; !signal?.aborted;) {
+    let oldGateway: RaftcoordError | undefined; // the refusal of a numbered write
+    let untrusted = 0; // consecutive attempts that met an untrusted certificate
+    for (let attempts = 0, pauseMs = 25; !signal?.aborted;) {
+      const gateway = (first + attempts) % gateways.count;
+      const limitMs = attemptMs(!attempts && gateways.count > 1);
       const sentAt = performance.now();
-      const outcome = await this.#attempt(gateway, route, text, attemptMs(), options);
-      const hasResponded = !(outcome instanceof RaftcoordError && isTemporary(outcome));
-      if (hasResponded && gateway !== first) this.#current = gateway;
-      if (!(outcome instanceof RaftcoordError)) return { ...(outcome as T), sentAt };
-      if (key !== undefined && outcome.applied === "unknown") applied = "unknown";
+      const outcome = await gateways.attempt(gateway, {
+        route,
+        text,
+        key,
+        limitMs,
+        signal,
+        waits: waitMs > 0,
+      });
+      if (gateway !== first && !isTemporary(outcome)) gateways.current = gateway;
+      if (!(outcome instanceof RaftcoordError)) return Object.assign(outcome as T & object, { sentAt });
+      if (isWrite && outcome.applied === "unknown") applied = "unknown";
       outcome.applied = hasCode(outcome, ...STORED_REFUSALS) ? "no" : applied;
       if (!isTemporary(outcome)) throw outcome;
       if (signal?.aborted) break;
-      gateway = (gateway + 1) % this.urls.length;
-      if (gateway === first) {
-        await sleep(Math.min(pauseMs, attemptMs() / 2) * (0.5 + Math.random() / 2), signal);
+      untrusted = isUntrusted(outcome) ? untrusted + 1 : 0;
+      // A certificate that was trusted before may have expired. Watches and renewals outlast its replacement.
+      if (untrusted >= gateways.count && !(persistent && gateways.hasEverResponded)) throw outcome;
+      if (refusesNumbers(outcome)) oldGateway = outcome;
+      if (++attempts % gateways.count === 0) {
+        if (oldGateway) this.#useKeys();
+        if (oldGateway && applied === "no") throw oldGateway;
+        await sleep(Math.min(pauseMs, attemptMs(false) / 2) * (0.5 + Math.random() / 2), signal);
         pauseMs = Math.min(2 * pauseMs, PAUSE_MS_MAX);
       }
       const now = performance.now();
@@ -87,7 +169,7 @@ export class Transport {
         reportAt = now + RETRY_MS;
       }
     }
-    throw new RaftcoordError("aborted", `${route}: the call was aborted`, applied, { cause: signal.reason });
+    throw abortedError(route, applied, signal);
   }
 
   /** Withdraws a call. If the call took effect first, `cancelled` is false, and a grant's `lease` is given. */
@@ -98,81 +180,50 @@ export class Transport {
   /** Makes a call that must not delay a shutdown for long, even if one gateway hangs. */
   async cleanUp<T>(route: string, body: Body, key: string = randomUUID()): Promise<T> {
     const signal = AbortSignal.timeout(CLEANUP_MS);
-    return this.call<T>(route, body, { key, signal, attemptMs: () => CLEANUP_MS / 3 }).catch(
-      (error: unknown) => {
-        if (!hasCode(error, "aborted")) throw error;
-        throw new RaftcoordError("unavailable", `${route}: no response in ${CLEANUP_MS} ms`, error.applied);
-      },
-    );
+    const attemptMs = (mayHurry: boolean) => (mayHurry ? GRACE_MS / 2 : CLEANUP_MS / 3);
+    return this.call<T>(route, body, { key, signal, attemptMs }).catch((error: unknown) => {
+      if (!hasCode(error, "aborted")) throw error;
+      throw new RaftcoordError("unavailable", `${route}: no response in ${CLEANUP_MS} ms`, error.applied);
+    });
   }
 
-  /** Makes a write that waits while the gateway responds with `notReady`, and withdraws it on abort. */
+  /** Makes a write that waits while the gateway responds with `notReady`, and withdraws the wait on abort. */
   async writeWhenReady<T>(route: string, body: Body, notReady: string, signal?: AbortSignal): Promise<T> {
-    // The caller may modify its value meanwhile, and a cancellation with another body would miss the write.
-    body = JSON.parse(JSON.stringify(body, refuseNonFinite)) as Body;
-    for (let waitMs = 0; ; waitMs = WAIT_MS) {
-      const [request, key, startedAt] = [{ ...body, wait_ms: waitMs }, randomUUID(), performance.now()];
+    body = copyOf(body); // a cancellation with another body would miss the write
+    for (let waits = false; ; waits = true) {
       try {
-        return await this.call<T>(route, request, { key, signal });
+        return await (waits ? this.#wait<T>(route, body, signal) : this.write<T>(route, body, signal));
       } catch (error) {
-        if (hasCode(error, "aborted") && error.applied === "unknown") {
-          const outcome = await this.cancel(route, request, key).catch(() => undefined);
-          if (!outcome || performance.now() > startedAt + RETRY_MS) throw error; // invariant 2
-          // The write came first, so fetch its stored response.
-          if (!outcome.cancelled)
-            return this.cleanUp<T>(route, request, key).catch(() => Promise.reject(error));
-          error.applied = "no";
-        }
         if (!hasCode(error, notReady)) throw error;
         await sleep(Math.max((error.retryAfterMs ?? 0) - WAIT_MS / 2, 0), signal);
       }
     }
   }
 
-  /** Sends one request. Returns the response body, or the error. */
-  async #attempt(gateway: number, route: string, body: string, limitMs: number, options: CallOptions) {
-    const url = new URL(`v1/${route}${this.query}`, this.urls[gateway]);
-    const headers = new Headers(this.#headers);
-    if (options.key !== undefined) headers.set("Idempotency-Key", options.key);
-    const attempt = new AbortController();
-    const timer = setTimeout(() => attempt.abort(new Error("the request timed out")), limitMs);
-    const unsubscribe = onAbort(options.signal, () => attempt.abort());
+  async #wait<T>(route: string, body: Body, signal: AbortSignal | undefined): Promise<T> {
+    const [request, key, startedAt] = [{ ...body, wait_ms: WAIT_MS }, randomUUID(), performance.now()];
     try {
-      const response = await fetch(url, {
-        method: "POST",
-        headers,
-        body,
-        redirect: "manual",
-        signal: attempt.signal,
-      });
-      return response.status === 200 ? await response.json() : await errorOf(route, response);
+      return await this.call<T>(route, request, { key, signal });
     } catch (error) {
-      const cause = error instanceof Error ? (error.cause ?? error) : error;
-      const wasNotSent = ["ECONNREFUSED", "ENOTFOUND"].includes((cause as { code?: string }).code ?? "");
-      const message = `${route}: no response from ${url.origin}: ${messageOf(cause)}`;
-      return new RaftcoordError("unavailable", message, wasNotSent ? "no" : "unknown", { cause });
-    } finally {
-      clearTimeout(timer);
-      unsubscribe();
+      if (!hasCode(error, "aborted") || error.applied === "no") throw error;
+      const withdraw = async () => {
+        const { cancelled } = await this.cancel(route, request, key);
+        if (performance.now() > startedAt + RETRY_MS) return undefined; // invariant 2
+        // If the write came first, fetch its stored response.
+        return cancelled ? "cancelled" : { result: await this.cleanUp<T>(route, request, key) };
+      };
+      const withdrawal = withdraw().catch(() => undefined);
+      const outcome = await untilAborted(withdrawal, signal, GRACE_MS);
+      if (typeof outcome === "object") return outcome.result;
+      if (outcome) error.applied = "no";
+      throw error;
     }
   }
 }
 
-async function errorOf(route: string, response: Response): Promise<RaftcoordError> {
-  type ErrorBody = { error?: string; message?: string; applied?: "no" | "unknown"; retry_after_ms?: number };
-  const body = (await response.json().catch(() => null)) as ErrorBody | null;
-  if (body?.error && body.applied) {
-    return new RaftcoordError(
-      body.error,
-      `${route}: ${body.message ?? ""}`,
-      body.applied,
-      {},
-      body.retry_after_ms,
-    );
-  }
-  const { status, url } = response; // a proxy responded, or the body was cut off
-  const code = status >= 500 || [408, 409, 410, 429].includes(status) ? "unavailable" : "bad_response";
-  return new RaftcoordError(code, `${route}: HTTP status ${status} from ${new URL(url).origin}`, "unknown");
+/** Copies a body that is sent later, because the caller may modify its values meanwhile. */
+export function copyOf(body: Body): Body {
+  return JSON.parse(JSON.stringify(body, refuseNonFinite)) as Body;
 }
 
 function refuseNonFinite(_key: string, value: unknown): unknown {
@@ -180,10 +231,13 @@ function refuseNonFinite(_key: string, value: unknown): unknown {
   throw new TypeError(`cannot send ${value}: JSON would turn it into null`);
 }
 
-/** Converts options to request fields, such as `ttlMs` to `ttl_ms`. Values are left alone. */
+/** Converts options to request fields, such as `ttlMs` to `ttl_ms`, and rounds durations up. */
 export function toFields(options: object): Body {
-  const entries = Object.entries(options).filter(([name]) => name !== "signal");
-  return Object.fromEntries(
-    entries.map(([name, value]) => [name.replace(/[A-Z]/g, "_$&").toLowerCase(), value]),
-  );
+  const fields: Body = {};
+  for (const [name, value] of Object.entries(options)) {
+    if (name === "signal") continue;
+    const isDuration = name.endsWith("Ms") && typeof value === "number";
+    fields[name.replace(/[A-Z]/g, "_$&").toLowerCase()] = isDuration ? Math.ceil(value) : value;
+  }
+  return fields;
 }

@@ -1,6 +1,6 @@
 import { hasCode } from "./errors.js";
 import type { Abortable } from "./signals.js";
-import { type Body, toFields, type Transport, WAIT_MS } from "./transport.js";
+import { type Body, POLL_MS, toFields, type Transport } from "./transport.js";
 
 /** A variable's value and revision. An unset variable has the value undefined and revision 0. */
 export interface Versioned<T> {
@@ -69,7 +69,7 @@ export class Variable<T> {
     yield versioned(state);
     for (;;) {
       try {
-        const request = { name, revision: state.revision, wait_ms: WAIT_MS };
+        const request = { name, revision: state.revision, wait_ms: POLL_MS };
         state = await this.transport.call<Versioned<T>>("variable/watch", request, options);
         yield versioned(state);
       } catch (error) {
@@ -127,7 +127,7 @@ export async function* watchPrefix<T>(transport: Transport, prefix: string, sign
       for (let { revision } = listing; ;) {
         const news = await transport.call<Changes>(
           "prefix/watch",
-          { prefix, revision, wait_ms: WAIT_MS },
+          { prefix, revision, wait_ms: POLL_MS },
           options,
         );
         for (const change of news.changes) {

@@ -1,70 +1,25 @@
 /** The client's response to faults, against a scripted server. */
 import assert from "node:assert/strict";
 import { getEventListeners, once } from "node:events";
-import { createServer, type ServerResponse } from "node:http";
-import type { AddressInfo } from "node:net";
-import { json } from "node:stream/consumers";
-import { test, type TestContext } from "node:test";
+import { syncBuiltinESMExports } from "node:module";
+import os from "node:os";
+import { test } from "node:test";
 import { inspect } from "node:util";
 import { Client, type RaftcoordError } from "../src/index.js";
-
-type Step = (response: ServerResponse) => unknown;
-
-const ok =
-  (body: object = {}): Step =>
-  (response) =>
-    response.end(JSON.stringify(body));
-const refuse =
-  (error: string, applied = "no"): Step =>
-  (response) =>
-    response.writeHead(409).end(JSON.stringify({ error, message: error, applied }));
-const html =
-  (status: number): Step =>
-  (response) =>
-    response.writeHead(status).end("<html>");
-const drop: Step = (response) => response.destroy();
-const hang: Step = () => undefined;
-const grant = (fields: object = {}) => ok({ lease: "L", fencing_token: 7, valid_ms: 600_000, ...fields });
-/** Runs `action` when the request has arrived, before the response. */
-const after =
-  (action: () => void, step: Step): Step =>
-  (response) => {
-    action();
-    step(response);
-  };
-
-/** Starts a server that responds to each request with the next step, and to any further request not at all. */
-async function serve(t: TestContext, ...steps: Step[]) {
-  const requests: { route: string; key: unknown; body: Record<string, unknown> }[] = [];
-  const server = createServer((request, response) => {
-    void json(request).then((body) => {
-      const route = (request.url ?? "").replace("/v1/", "");
-      requests.push({
-        route,
-        key: request.headers["idempotency-key"],
-        body: body as Record<string, unknown>,
-      });
-      steps.shift()?.(response);
-    });
-  });
-  await once(server.listen(0, "127.0.0.1"), "listening");
-  t.after(() => server.close().closeAllConnections());
-  const url = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
-  const reported: string[] = [];
-  const client = new Client({ urls: [url], onError: ({ message }) => reported.push(message) });
-  const routes = () => requests.map(({ route }) => route);
-  /** For each request, the index of the first request with the same key. */
-  const keys = () => requests.map(({ key }) => requests.findIndex((first) => first.key === key));
-  return { client, url, requests, reported, routes, keys };
-}
-
-/** Returns a function that moves the monotonic clock forward without firing timers, as a pause does. */
-function pauses(t: TestContext) {
-  const now = performance.now.bind(performance);
-  let offsetMs = 0;
-  t.mock.method(performance, "now", () => now() + offsetMs);
-  return (ms: number) => () => void (offsetMs += ms);
-}
+import {
+  after,
+  drop,
+  grant,
+  hang,
+  held,
+  html,
+  ok,
+  pauses,
+  refuse,
+  serve,
+  serveAll,
+  type Step,
+} from "./scripted-server.js";
 
 test("a write is retried under one key, and the next write gets another", async (t) => {
   const sum = ok({ value: 1 });
@@ -282,10 +237,175 @@ test("a worker's ack does not overtake a transaction that its handler did not aw
 });
 
 test("a claim is renewed while its ack gets no response", async (t) => {
-  let respondToAck = (): unknown => undefined;
-  const held: Step = (response) => (respondToAck = () => ok()(response));
-  const renewal = after(() => respondToAck(), grant());
-  const { client, routes } = await serve(t, grant({ valid_ms: 12_000 }), held, renewal);
+  const ack = held();
+  const renewal = after(() => ack.respond(ok()), grant());
+  const { client, routes } = await serve(t, grant({ valid_ms: 12_000 }), ack.step, renewal);
   await (await client.queue("a").claim()).ack();
   assert.deepEqual(routes(), ["queue/claim", "claim/ack", "lease/renew"]);
 });
+
+for (const [host, start, end] of [
+  ["db1", "db1:", ""],
+  ["checkout-worker-7d9f8b6c5d-x2k4p", "checkout-worker", "~-x2k4p"],
+  ["ip-10-0-1-23.eu-central-1.compute.internal", "ip-10-0-1-23:", ""],
+] as const) {
+  test(`the default name on ${host} fits every gateway`, async (t) => {
+    const hostname = t.mock.method(os, "hostname", () => host);
+    syncBuiltinESMExports();
+    const { client, requests } = await serve(t, refuse("held"));
+    hostname.mock.restore();
+    syncBuiltinESMExports();
+    await client.lock("a").tryAcquire();
+    const holder = String(requests[0]?.body.holder);
+    assert.ok(
+      holder.length <= 32 && holder.startsWith(start) && holder.endsWith(`${end}:${process.pid}`),
+      holder,
+    );
+  });
+}
+
+for (const [name, call] of Object.entries({
+  read: (client: Client, signal: AbortSignal) => client.variable("a").get({ signal }),
+  write: (client: Client, signal: AbortSignal) => client.variable("a").add(1, { signal }),
+  subscription: (client: Client, signal: AbortSignal) =>
+    client.topic("a").subscribe({ offset: 0, signal }).next(),
+})) {
+  test(`a ${name} whose deadline passes at a hung gateway sends the next call elsewhere`, async (t) => {
+    const stop = new AbortController();
+    const [hung, good] = [
+      await serveAll(
+        t,
+        after(() => stop.abort(), hang),
+      ),
+      await serve(t, ok()),
+    ];
+    const client = new Client({ urls: [hung.url, good.url] });
+    await assert.rejects(call(client, stop.signal), { code: "aborted" });
+    await client.variable("a").get();
+    assert.deepEqual([hung.requests.length, good.routes()], [1, ["variable/get"]]);
+  });
+}
+
+test("the client stays at a gateway that responds to other calls, or that was asked to wait", async (t) => {
+  const [slow, watch] = [new AbortController(), new AbortController()];
+  const steps = [hang, ok(), ok({ revision: 1 }), after(() => watch.abort(), hang), ok()];
+  const [first, second] = [await serve(t, ...steps), await serve(t, ok(), ok(), ok())];
+  const variable = new Client({ urls: [first.url, second.url] }).variable("a");
+  const slowRead = variable.get(slow);
+  await first.received(1);
+  await variable.get();
+  slow.abort();
+  await assert.rejects(slowRead, { code: "aborted" });
+  const changes = variable.watch(watch);
+  await changes.next();
+  await assert.rejects(changes.next(), { code: "aborted" });
+  await variable.get();
+  assert.deepEqual(second.routes(), []);
+});
+
+test("a subscription leaves a hung gateway after one short poll", async (t) => {
+  const page = (...messages: string[]) => ok({ messages, next_offset: messages.length, missed: 0 });
+  const [hung, good] = [await serve(t, page(), hang), await serve(t, page("news"))];
+  t.mock.timers.enable({ apis: ["setTimeout"] });
+  const message = new Client({ urls: [hung.url, good.url] }).topic("a").subscribe({ offset: 0 }).next();
+  await hung.received(2);
+  t.mock.timers.tick(7000);
+  assert.deepEqual((await message).value, { value: "news", offset: 0, missed: 0 });
+  t.mock.timers.reset();
+});
+
+for (const [name, call] of Object.entries({
+  put: (client: Client, signal: AbortSignal) => client.queue("a").put(1, { signal }),
+  permit: (client: Client, signal: AbortSignal) =>
+    client.rateLimit("a", { limit: 1, perMs: 1 }).acquire({ signal }),
+})) {
+  test(`an aborted ${name} that never waited is not withdrawn`, async (t) => {
+    const stop = new AbortController();
+    const { client, requests } = await serve(
+      t,
+      after(() => stop.abort(), hang),
+      ok({ cancelled: true }),
+    );
+    await assert.rejects(call(client, stop.signal), { code: "aborted", applied: "unknown" });
+    assert.equal(requests.length, 1);
+  });
+}
+
+for (const method of ["acquire", "tryAcquire"] as const) {
+  test(`an aborted ${method} in an outage is withdrawn in the background`, async (t) => {
+    const [stop, cancel] = [new AbortController(), held()];
+    const { client, routes, received } = await serve(
+      t,
+      after(() => stop.abort(), hang),
+      cancel.step,
+      ok(),
+    );
+    await assert.rejects(client.lock("a")[method](stop), { code: "aborted", applied: "unknown" });
+    await received(2);
+    cancel.respond(ok({ cancelled: false, lease: "L" }));
+    await received(3);
+    assert.deepEqual(routes(), ["lock/acquire", "wait/cancel", "lease/release"]);
+  });
+}
+
+test("an aborted put that waited, run or campaign does not await a cleanup that hangs", async (t) => {
+  const cleanup = held();
+  const check = async (
+    call: (client: Client, stop: AbortController) => Promise<unknown>,
+    first: Step,
+    ...rest: Step[]
+  ) => {
+    const stop = new AbortController();
+    const steps = rest.map((step) => after(() => stop.abort(), step));
+    const { client, reported, received, requests } = await serve(t, first, ...steps, cleanup.step);
+    const outcome = await call(client, stop).catch((error: unknown) => (error as RaftcoordError).applied);
+    await received(steps.length + 2);
+    assert.deepEqual([requests.length, reported], [steps.length + 2, []]); // the cleanup's first attempt is open
+    cleanup.respond(ok({ cancelled: true }));
+    return outcome;
+  };
+  assert.equal(
+    await check((client, { signal }) => client.queue("a").put(1, { signal }), refuse("full"), hang),
+    "unknown",
+  );
+  assert.equal(
+    await check((client, stop) => client.election("a").campaign(1, stop), grant(), hang),
+    "unknown",
+  );
+  assert.equal(
+    await check((client, stop) => client.lock("a").run(() => stop.abort(), stop), grant()),
+    undefined,
+  );
+});
+
+test("a renewal waits behind at most 16 of the lease's transactions", async (t) => {
+  const [first, stop, value] = [held(), new AbortController(), { count: 1 }];
+  const steps = [grant({ valid_ms: 6000 }), ...Array<Step>(16).fill(first.step), grant(), ok(), ok()];
+  const { client, requests, routes, received } = await serve(t, ...steps);
+  const lease = await client.lock("a").acquire();
+  const changes = { set: [{ name: "a", value }] };
+  const transactions = Array.from({ length: 17 }, () => lease.transaction(changes));
+  const queued = lease.transaction(changes, stop);
+  value.count++;
+  stop.abort();
+  await assert.rejects(queued, { code: "aborted", applied: "no" });
+  await received(18);
+  first.respond(ok());
+  await Promise.all(transactions);
+  await lease.release();
+  assert.deepEqual(routes().slice(16), ["transaction", "lease/renew", "transaction", "lease/release"]);
+  assert.deepEqual(requests[18]?.body.set, [{ name: "a", value: { count: 1 } }]);
+});
+
+for (const code of ["lease_lost", "limit_reached"]) {
+  test(`a leader whose full lease is refused with ${code} stops leading, and resigns`, async (t) => {
+    const full = "this lease has had its 100,000 transactions and claim renewals: end it, and get a new one";
+    const { client, routes } = await serve(t, grant(), ok(), refuse(code, "no", full), ok());
+    const leading = client.election("a").run(1, async (leadership) => {
+      await assert.rejects(leadership.transaction({}), { code: "lease_lost" });
+      assert.ok(leadership.signal.aborted);
+    });
+    await assert.rejects(leading, { code: "lease_lost" });
+    assert.deepEqual(routes().slice(2), ["transaction", "lease/release"]);
+  });
+}

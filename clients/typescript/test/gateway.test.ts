@@ -155,3 +155,36 @@ test("a worker retries a failed job, and returns its job on shutdown", async () 
   await job.ack();
   assert.deepEqual([job.value, job.deliveries, await queue.size()], ["interrupted", 1, 0]);
 });
+
+test("durations may have fractions", async () => {
+  const client = newClient();
+  const [ttlMs, delayMs] = [600_000.5, 0.4371];
+  const queue = client.queue("jobs", { ttlMs });
+  await queue.put(1, { delayMs, deduplicationKey: "a", deduplicationWindowMs: 0.5 });
+  await (await queue.claim()).nack({ delayMs });
+  await client.variable("a").set(1, { ttlMs });
+  await client.topic("a").publish(1, { retentionAgeMs: ttlMs });
+  await client.rateLimit("a", { limit: 1, perMs: ttlMs }).acquire();
+  await client.transaction({
+    add: [{ name: "a", delta: 0.5, ttlMs }],
+    put: [{ name: "jobs", value: 1, delayMs }],
+  });
+  assert.equal(await client.variable("a").get(), 1.5);
+});
+
+test("concurrent writes whose first responses are lost take effect once", async () => {
+  const seen = new Set<string>();
+  const counter = new Client({
+    namespace: randomUUID(),
+    async fetch(url, init) {
+      const response = await fetch(url, init);
+      const request = JSON.stringify([init.headers, init.body]);
+      if (seen.has(request)) return response;
+      seen.add(request);
+      await response.text();
+      throw new Error("lost");
+    },
+  }).variable("a");
+  const sums = await Promise.all(Array.from({ length: 50 }, () => counter.add()));
+  assert.deepEqual([new Set(sums).size, await counter.get()], [50, 50]);
+});

@@ -1,0 +1,33 @@
+import { onAbort } from "./signals.js";
+
+/** Limits concurrency within this process. Waiters are served in arrival order. */
+export class Slots {
+  readonly #waiters = new Set<() => void>();
+
+  constructor(private free: number) {}
+
+  /** Waits for a slot. Returns false if the signal aborts first. */
+  async take(signal: AbortSignal | undefined): Promise<boolean> {
+    if (this.free) {
+      this.free--;
+      return true;
+    }
+    let unsubscribe: (() => void) | undefined;
+    const isTaken = await new Promise<boolean>((resolve) => {
+      const waiter = () => resolve(true);
+      this.#waiters.add(waiter);
+      unsubscribe = onAbort(signal, () => {
+        this.#waiters.delete(waiter);
+        resolve(false);
+      });
+    });
+    unsubscribe?.();
+    return isTaken;
+  }
+
+  give(): void {
+    const [waiter] = this.#waiters;
+    if (!waiter) this.free++;
+    else if (this.#waiters.delete(waiter)) waiter();
+  }
+}
