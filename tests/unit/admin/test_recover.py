@@ -254,3 +254,19 @@ def test_recover_rejects_log_without_commands(tmp_path: Path) -> None:
     journal.sync()
     journal.close()
     assert "there is no data in" in refusal(path)
+
+
+def test_recover_joins_logs_even_if_a_majority_looks_intact(tmp_path: Path) -> None:
+    """Only the corrupt r3 has entries 3 and 4, as if the others had taken them for an unfinished write."""
+    paths = make_cluster(tmp_path, {"r1": [1, 1], "r2": [1, 1], "r3": [1, 1]})
+    journal = open_journal(f"{paths['r3']}/journal")
+    for index in (3, 4):
+        journal.add(COMMAND + entry(0), index, 1)
+        journal.sync()
+    journal.close()
+    log = next(Path(paths["r3"], "journal").iterdir())
+    data = bytearray(log.read_bytes())
+    data[4096 + 40] ^= 1  # in the first batch
+    log.write_bytes(data)
+    with compare_data_directories(list(paths.values())) as comparison:
+        assert comparison.most_up_to_date.last == (1, 4)
