@@ -7,6 +7,8 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
+import re
 import traceback
 from collections import deque
 from collections.abc import Sequence
@@ -25,6 +27,11 @@ from raftcoord.objects.queue.operations import (
 from raftcoord.protocol.public import public
 
 _FRAMES: Final = 8
+_RELATED_MAX: Final = 100  # exceptions visited in chains and groups
+_MEMBERS_MAX: Final = 4  # per group
+_NOTES_MAX: Final = 4  # per exception
+_LINE_BYTES_MAX: Final = 160
+_RELATED_BYTES_MAX: Final = REASON_BYTES_MAX * 3 // 4  # leaves space for the exception's own frames
 _ELLIPSIS: Final = "…".encode()
 _TEXT_BY_CAUSE: Final = {
     "nack": "nacked without a reason",
@@ -45,7 +52,8 @@ class DeliveryFailure(NamedTuple):
         session_id: the worker's session.
         error_type: the exception's class, such as "ValueError"; "" without an exception.
         message: the exception's message, or the `reason` passed to `nack`.
-        details: the innermost frames of the traceback, or the end of a command's standard error.
+        details: the innermost frames, notes and causes of the exception, or the end of a command's
+            standard error.
     """
 
     cause: str
@@ -96,20 +104,76 @@ def reason_of(cause: str | BaseException | None) -> Reason:
         return cause.reason
     if not isinstance(cause, BaseException):
         raise TypeError(f"reason must be a str or an exception, not {type(cause).__qualname__}")
-    while isinstance(cause, BaseExceptionGroup):  # its own message only counts the exceptions
-        cause = cause.exceptions[0]
+    main = cause
+    while isinstance(main, BaseExceptionGroup):  # its own message only counts the exceptions
+        main = main.exceptions[0]
+    summary = "\n".join(_fit(_related_lines(cause, main), _RELATED_BYTES_MAX))
+    # The summary comes last, because truncation keeps the end.
+    details = "\n".join(filter(None, (*_frames(main, _FRAMES), summary)))
+    return bounded_reason(_message(main), details, error_type=_type_name(main))
+
+
+def _message(error: BaseException) -> str:
     try:
-        message = str(cause)
+        return str(error)
     except Exception:
-        message = "<exception str() failed>"
-    # No source lines: reading them would block the event loop.
-    frames = (
+        return "<exception str() failed>"
+
+
+def _type_name(error: BaseException) -> str:
+    kind = type(error)
+    return ("" if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}.") + kind.__qualname__
+
+
+def _frames(error: BaseException, count: int) -> list[str]:
+    """Return the innermost frames, without source lines: reading them would block the event loop."""
+    return [
         f'File "{frame.f_code.co_filename}", line {line}, in {frame.f_code.co_name}'
-        for frame, line in deque(traceback.walk_tb(cause.__traceback__), _FRAMES)
-    )
-    kind = type(cause)
-    module = "" if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}."
-    return bounded_reason(message, "\n".join(frames), error_type=module + kind.__qualname__)
+        for frame, line in deque(traceback.walk_tb(error.__traceback__), count)
+    ]
+
+
+def _related_lines(raised: BaseException, main: BaseException) -> list[str]:
+    """Describe the notes, group members and causes of an exception. A chain ends with its root cause."""
+    lines: list[str] = []
+    pending, seen = [("Group", raised)], set()
+    with contextlib.suppress(Exception):  # invariant 1: any attribute may be a property that raises
+        while pending and len(seen) < _RELATED_MAX:
+            label, error = pending.pop()
+            if id(error) in seen:
+                continue
+            seen.add(id(error))
+            if type(error).__name__.endswith("RemoteTraceback"):  # a process pool's traceback, as text
+                lines += _remote_lines(_message(error))
+            elif error is not main:
+                lines += [f"{label}: {_type_name(error)}: {_message(error)}", *_frames(error, 1)]
+            lines += [f"Note: {note}" for note in getattr(error, "__notes__", ())[:_NOTES_MAX]]
+            if error.__cause__ is not None:
+                pending.append(("Caused by", error.__cause__))
+            elif error.__context__ is not None and not error.__suppress_context__:
+                pending.append(("While handling", error.__context__))
+            if isinstance(error, BaseExceptionGroup):
+                pending += [("In the group", each) for each in error.exceptions[:_MEMBERS_MAX]]
+    return lines
+
+
+def _remote_lines(text: str) -> list[str]:
+    """Return the end of the first traceback in a formatted chain, which is the root cause's."""
+    first = re.split(r"\n\n(?:The above exception|During handling)", text.strip('\n"'), maxsplit=1)[0]
+    lines = [line.strip() for line in first.splitlines() if not line.startswith("    ")]
+    return ["In the worker process:", *lines[-_FRAMES:]]
+
+
+def _fit(lines: list[str], bytes_max: int) -> list[str]:
+    """Shorten each line, and keep the last lines that fit."""
+    kept: list[str] = []
+    for line in reversed(lines):
+        short = _truncate(line, _LINE_BYTES_MAX, keep_end=line.startswith('File "'))
+        bytes_max -= len(short) + 1
+        if bytes_max < 0:
+            break
+        kept.append(short.decode())
+    return kept[::-1]
 
 
 def bounded_reason(message: str, details: str = "", *, error_type: str = "") -> Reason:

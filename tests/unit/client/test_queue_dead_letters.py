@@ -7,6 +7,7 @@ import contextlib
 import logging
 import pickle
 from collections.abc import AsyncIterator
+from multiprocessing.pool import RemoteTraceback
 from pathlib import Path
 from typing import Any
 
@@ -250,3 +251,24 @@ async def test_requeue_without_dead_letter_queue_raises_value_error(tmp_path: Pa
     async with jobs_at(tmp_path) as jobs:
         with pytest.raises(ValueError, match="queue 'failed' has no dead-letter queue"):
             await failed_of(jobs).requeue_dead_letters()
+
+
+@pytest.mark.parametrize("link", ["__cause__", "__context__"])
+def test_failure_reason_keeps_root_cause_of_long_cyclic_chain(link: str) -> None:
+    chain = [*(RuntimeError("é" * 2000) for _ in range(30)), KeyError("amount")]
+    for error, cause in zip(chain, chain[1:] + chain[:1], strict=True):
+        setattr(error, link, cause)
+    details = reason_of(chain[0]).details
+    assert details.endswith(b"KeyError: 'amount'")
+    assert len(details) <= REASON_BYTES_MAX
+    chain[0].__cause__ = None  # as in `raise … from None`
+    assert reason_of(chain[0]).details == b""
+
+
+def test_failure_reason_keeps_notes_group_members_and_remote_traceback() -> None:
+    error = OSError("disk")
+    error.add_note("order 7")
+    error.__cause__ = RemoteTraceback('\n"""\n  File "job.py", line 3, in load\nKeyError: 1\n"""')
+    details = reason_of(ExceptionGroup("tasks", [error, ValueError("other")])).details
+    for text in (b"Note: order 7", b"ValueError: other", b"line 3, in load\nKeyError: 1"):
+        assert text in details
