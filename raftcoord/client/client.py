@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import pkgutil
-import uuid
 from collections.abc import Callable, Coroutine, Iterable
 from types import TracebackType
 from typing import Any, Literal, Protocol, Self
 
-from raftcoord.client import fencing, forking, green
+from raftcoord.client import default_name, fencing, forking, green
 from raftcoord.client.addresses import (
     ADDRESSES_MAX,
     NOTHING_LEARNED,
@@ -93,6 +92,7 @@ class AsyncClientBase:
         if address is None:
             address = address_from_environment()
         self._name = check_client_name(name)
+        self._name_generation = forking.current_generation() if name is None else None
         self._namespace = resolve_namespace(namespace)
         self._replicas = None if address is None else KnownReplicas(parse_addresses(address))
         self._ttl_s = parse_duration(session_ttl, what="session_ttl")
@@ -121,6 +121,9 @@ class AsyncClientBase:
 
     @property
     def name(self) -> str:
+        if self._name_generation not in (None, generation := forking.current_generation()):
+            self._name = default_name.generate()
+            self._name_generation = generation
         return self._name
 
     @property
@@ -413,7 +416,7 @@ class AsyncClientBase:
 def check_client_name(name: str | None) -> str:
     """Validate a client name, or generate one for None. Raises TypeError or ValueError."""
     if name is None:
-        return f"client-{uuid.uuid4().hex[:8]}"
+        return default_name.generate()
     if not isinstance(name, str):
         raise TypeError(f"client name must be a str, not {type(name).__qualname__}")
     if (size_bytes := len(name.encode("utf-8", "replace"))) > CLIENT_NAME_BYTES_MAX:

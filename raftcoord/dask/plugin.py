@@ -69,7 +69,7 @@ class RaftcoordPlugin(WorkerPlugin):  # type: ignore[misc]  # Dask has no types
     async def setup(self, worker: Any) -> None:
         """Connect the worker's process to the cluster. Called by Dask."""
         session_ttl = self.session_ttl or configured("session-ttl") or self._creator_ttl
-        client = shared_clients.enter(worker, WorkerSetup(self.addresses, session_ttl))
+        client = shared_clients.enter(worker, WorkerSetup(self.addresses, session_ttl, str(worker.name)))
         try:
             await bridge.call_async(client.aio.connect(CONNECT_TIMEOUT_S))
         except RaftcoordError as error:

@@ -20,7 +20,7 @@ from dask import config as dask_config
 
 import raftcoord
 from raftcoord.client import client as aio_client
-from raftcoord.client import forking, green
+from raftcoord.client import default_name, forking, green
 from raftcoord.client.addresses import (
     NOTHING_LEARNED,
     Addresses,
@@ -56,6 +56,7 @@ class WorkerSetup(NamedTuple):
 
     addresses: Addresses
     session_ttl: Timeout
+    worker_name: str | None = None
 
 
 class _Settings(NamedTuple):
@@ -173,7 +174,7 @@ class SharedClients:
                     return client  # a fenced write must use the session of its lock
             found = sync_client.registry.find(addresses, namespace)
             if found is None:
-                return self._create(addresses, namespace, _wanted_settings(setup))
+                return self._create(addresses, namespace, _wanted_settings(setup), setup)
             actual = _Settings.of(found.aio)
             wanted = _wanted_settings(setup, None if found in self._created.values() else actual)
             if wanted == actual:
@@ -184,14 +185,20 @@ class SharedClients:
             self._replaced[found] = addresses
             earlier = self._created.get((addresses, namespace, wanted))
             if earlier is None or earlier.closed:
-                return self._create(addresses, namespace, wanted)
+                return self._create(addresses, namespace, wanted, setup)
             sync_client.registry.share(addresses, earlier)
             return earlier
 
-    def _create(self, addresses: Addresses, namespace: str | None, settings: _Settings) -> SyncClientBase:
+    def _create(
+        self, addresses: Addresses, namespace: str | None, settings: _Settings, setup: WorkerSetup | None
+    ) -> SyncClientBase:
         seeds = None if addresses == self._discovered else addresses  # None finds a cluster that has moved
         client = raftcoord.Client(
-            seeds, namespace=namespace or False, set_as_default=False, **settings._asdict()
+            seeds,
+            name=_client_name(setup),
+            namespace=namespace or False,
+            set_as_default=False,
+            **settings._asdict(),
         )
         self._created[addresses, namespace, settings] = client
         sync_client.registry.share(addresses, client)
@@ -228,7 +235,7 @@ class SharedClients:
         with self._lock:
             client = aio_client.registry.find(addresses, namespace)
             if client is None or _Settings.of(client) != wanted:
-                client = new_shared_client(addresses, namespace, **wanted._asdict())
+                client = new_shared_client(addresses, namespace, name=_client_name(setup), **wanted._asdict())
                 aio_client.registry.share(addresses, client)
             return client
 
@@ -275,6 +282,12 @@ def configured(key: str) -> Any:
     """Return a `raftcoord.` setting from the Dask configuration, or None if it has its default value."""
     value = dask_config.get(f"raftcoord.{key}", None)
     return None if value == DEFAULTS["raftcoord"][key] else value
+
+
+def _client_name(setup: WorkerSetup | None) -> str | None:
+    """Return `worker@host:pid` in a Dask worker, and None elsewhere."""
+    name = setup.worker_name if setup else getattr(bridge.current_worker(), "name", None)
+    return None if name is None else default_name.generate(str(name))
 
 
 def _wanted_settings(setup: WorkerSetup | None, base: _Settings | None = None) -> _Settings:

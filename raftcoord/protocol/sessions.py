@@ -19,6 +19,7 @@ from raftcoord.protocol.operation import (
 from raftcoord.protocol.versions import RELAY_SINCE
 
 CLIENT_NAME_BYTES_MAX: Final = 128
+SESSIONS_LISTED: Final = 1000
 SESSION_TTL_MS_MIN: Final = 500
 SESSION_TTL_MS_MAX: Final = 3_600_000
 IDEMPOTENCY_TTL_MS: Final = 60_000  # how long an HTTP idempotency key is remembered after its last request

@@ -26,8 +26,7 @@ from unittest import mock
 
 from raftcoord.admin import admin, backup, discovery, observer
 from raftcoord.cli.app import run
-from raftcoord.client import client as aio_client
-from raftcoord.client import handle
+from raftcoord.client import default_name, handle
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT
 from raftcoord.client.current import spawn
 from raftcoord.client.token_source import TokenSource
@@ -281,7 +280,7 @@ def with_os_patches() -> Iterator[None]:
             (backup, "os", system),
             (admin, "secrets", tokens),
             (handle, "uuid", names),
-            (aio_client, "uuid", names),
+            (default_name, "generate", lambda: f"client-{names.uuid4().hex[:8]}"),
             (observer, "client_context", lambda: client_context() if current_program() is None else _Tls()),
             (
                 observer,

@@ -431,3 +431,19 @@ def test_cli_queue_put_sets_priority_and_headers(
     script = ["--", "sh", "-c", 'echo "$RAFTCOORD_QUEUE_ITEM $RAFTCOORD_QUEUE_HEADERS"']
     assert run([*address, "queue", "claim", "labelled by hand", *script]) == 0
     assert capfd.readouterr().out == '"first" {"from": "me=you"}\n'
+
+
+def test_cli_end_session_accepts_only_an_unambiguous_name(
+    cluster: LocalCluster, capfd: pytest.CaptureFixture[str]
+) -> None:
+    command, lost = ["--address", cluster.address, "end-session", "twin"], threading.Event()
+    assert run(command) == 1
+    assert "found no session named 'twin'" in capfd.readouterr().err
+    with Client(cluster.address, name="twin", set_as_default=False) as first:
+        with Client(cluster.address, name="twin", set_as_default=False):
+            assert run(command) == 1
+            assert "2 sessions are named 'twin'" in capfd.readouterr().err
+        lock = Lock("held by a twin", client=first, on_lost=lost.set)
+        lock.acquire()
+        assert run(command) == 0
+        assert lost.wait(60)

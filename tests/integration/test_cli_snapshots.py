@@ -43,6 +43,7 @@ SETTINGS: dict[str, Any] = {"verify_every_s": 0, "limits": {"store_bytes_max": 6
 # Whether `top` finds a client busy enough to list depends on the machine's speed.
 LOAD_TABLES = re.compile(r"^\n(client +)?token +busy +requests/s *\n(.+\n)+", re.MULTILINE)
 MASKS = [
+    (r"(?<= ago on )\S+@\S+:\d+", "client-ID"),
     (r"(?<=\(no prefix\)  )[\d.]+", "NUM"),
     (r"(?<=127\.0\.0\.1:)\d+", "PORT"),
     (r"\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d(\.\d+)?( [A-Z]+| ?[+-][\d:]+)?", "TIME"),

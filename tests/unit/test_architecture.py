@@ -129,7 +129,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "addresses deadline timeouts typed_values token_source call_owner releases logs states limit_errors",
         "user_code event_loop",
         "green",
-        "forking",
+        "default_name forking",
     ),
     "http_api": (
         "__init__ server",

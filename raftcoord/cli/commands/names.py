@@ -27,6 +27,7 @@ from raftcoord.console.rows import clients_text, object_row
 from raftcoord.console.texts import count_text, duration_text, json_text, name_text, size_text
 from raftcoord.console.viewer import Viewer
 from raftcoord.objects.client.names_handle import KINDS, NameListing, NameScope
+from raftcoord.protocol.sessions import SESSIONS_LISTED
 
 _NAMES_SHOWN_MAX: Final = 10
 _CONTENTS: Final = {"queue": "item", "topic": "message"}
@@ -209,25 +210,47 @@ def _confirm(question: str) -> None:
 @click.command(
     "end-session", epilog="\b\nExample:\n  raftcoord lock --status report\n  raftcoord end-session 42"
 )
-@click.argument("session", type=click.IntRange(min=1))
+@click.argument("session")
 @operator_options
-def end_session(session: int) -> None:
+def end_session(session: str) -> None:
     """End a client's session and release everything it holds.
 
     Its locks are released and its claimed items are requeued. The client is notified that it lost its locks,
-    and continues with a new session. Find session ids with `raftcoord lock --status NAME` or `raftcoord ls
-    --json`.
+    and continues with a new session. SESSION is a session id, or a client name that only one session has.
+    Find both with `raftcoord lock --status NAME` or `raftcoord ls --json`.
     """
     with operator_client() as client:
         client.connect(timeout=CONNECT_TIMEOUT_S)
-        name = client.run(_client_name(session, client.aio))
-    make_admin().end_session(session)
+        if session.removeprefix("-").isdecimal():
+            session_id = click.IntRange(min=1).convert(session, None, click.get_current_context())
+        else:
+            session_id = client.run(_session_named(session, Viewer(client.aio, make_admin())))
+        name = client.run(_client_name(session_id, client.aio))
+    make_admin().end_session(session_id)
     if name == "":
         raise CommandError(
             f"session {session} does not exist; `raftcoord lock --status NAME` shows the session "
             "that holds a lock"
         )
     echo(f"ended the session {session if name is None else f'of {name}'}")
+
+
+async def _session_named(name: str, viewer: Viewer) -> int:
+    """Return the only session with this client name. Raises CommandError."""
+    sessions = await viewer.sessions()
+    ids = [each.session_id for each in sessions if each.name == name]
+    if len(sessions) >= SESSIONS_LISTED:
+        raise CommandError(
+            f"cannot look up a name among {SESSIONS_LISTED:,} or more sessions: pass a session id"
+        )
+    if not ids:
+        raise CommandError(
+            f"found no session named {name!r}; `raftcoord lock --status NAME` shows a holder's session id"
+        )
+    if len(ids) > 1:
+        shown = ", ".join(map(str, ids[:_NAMES_SHOWN_MAX]))
+        raise CommandError(f"{len(ids)} sessions are named {name!r}: pass a session id, such as {shown}")
+    return ids[0]
 
 
 async def _client_name(session: int, client: aio.Client) -> str | None:

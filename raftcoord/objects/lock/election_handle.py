@@ -60,7 +60,7 @@ class Election(Lock):
     ) -> None:
         reject_misplaced_client(value=value)
         super().__init__(name, client, on_lost=on_lost, fenced=fenced)
-        self._value, self._blob = value, pack_value(self._client.name if value is None else value)
+        self._value, self._blob = value, None if value is None else pack_value(value)
         self._announcements: dict[int, Announcement] = {}  # by fencing token
 
     def _options(self) -> dict[str, Any]:
@@ -104,7 +104,8 @@ class Election(Lock):
     async def _announce(self, hold: Hold) -> None:
         """Start the announcement and wait for its first attempt, as `Announcement.wait_started` does."""
         background = hold.core.background
-        announcement = Announcement(self, hold, self._blob, has_value=self._value is not None)
+        blob = self._blob or pack_value(self._client.name)  # a default name changes after a fork
+        announcement = Announcement(self, hold, blob, has_value=self._value is not None)
         live = {fence: other for fence, other in self._announcements.items() if not other.is_session_lost}
         self._announcements = {**live, hold.fence: announcement}
         try:

@@ -24,7 +24,7 @@ from raftcoord.protocol.errors import Code, RequestImpossible
 from raftcoord.protocol.operation import SEQUENCE_MAX, Operation, name_of
 from raftcoord.protocol.permissions import MissingPermission, Permissions
 from raftcoord.protocol.requests import Command, Operations, operation_converter, validate_operation
-from raftcoord.protocol.sessions import CloseSession
+from raftcoord.protocol.sessions import SESSIONS_LISTED, CloseSession
 from raftcoord.protocol.usage import UsageReport
 from raftcoord.protocol.versions import DETACH_SINCE, SESSION_LIST_SINCE
 from raftcoord.raft.interface import Engine, NotLeaderError
@@ -50,7 +50,6 @@ from raftcoord.storage.errors import FatalError
 logger = logging.getLogger(__name__)
 
 _LOGGED_ARGUMENTS_LENGTH_MAX: Final = 200
-SESSIONS_LISTED: Final = 1000
 ADMIN_TASKS_MAX: Final = 16  # concurrent admin requests
 
 _ReadHandler: TypeAlias = Callable[[Connection, int, Any], None]

@@ -29,6 +29,7 @@ import uuid
 from collections.abc import Callable
 from typing import Any, Final
 
+from raftcoord.client import default_name
 from raftcoord.testing.world import threads
 from raftcoord.testing.world.loops import ThreadLoop
 from raftcoord.testing.world.process import Process, ProcessLoop
@@ -183,6 +184,8 @@ def _install_entropy() -> None:
         if hasattr(uuid, name):
             setattr(uuid, name, None)
     setattr(uuid, "_node", _NODE)  # noqa: B010
+    # The real host name and pid would differ in a replay.
+    setattr(default_name, "generate", lambda program=None: f"client-{uuid.uuid4().hex[:8]}")  # noqa: B010
 
 
 def _install_threads() -> None:
