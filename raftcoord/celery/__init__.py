@@ -91,14 +91,17 @@ def _sanitize_any_url(url: Any, mask: str = "**") -> Any:
 
 
 def _prepare_worker(sender: Any, **_: Any) -> None:
-    from raftcoord.celery.worker import prepare  # producers need not import Celery's worker
+    from raftcoord.celery.worker import name_clients, prepare  # producers need not import Celery's worker
 
+    name_clients(sender.hostname)
     prepare(sender.app)
 
 
-def _prepare_pool_process(**_: Any) -> None:
-    from raftcoord.celery.worker import offer_cluster_to_tasks
+def _prepare_pool_process(sender: str | None, **_: Any) -> None:
+    from raftcoord.celery.worker import name_clients, offer_cluster_to_tasks
 
+    if sender is not None:  # the node name, since Celery 5.7
+        name_clients(sender)
     offer_cluster_to_tasks(current_app)  # a spawned process inherits nothing from `_prepare_worker`
     adopt_clock()
 

@@ -164,7 +164,7 @@ def _on_hard_timer(on_timer: Callable[..., Any], pool: Any, job_id: int) -> None
 def _gevent_limit(timeout_class: Any) -> Any:
     """Return a `gevent.Timeout` class that gives its greenlet a clock, and respects it."""
 
-    class Limit(timeout_class):  # type: ignore[misc]
+    class Limit(timeout_class):
         def __init__(self, limit_s: float) -> None:
             super().__init__(limit_s)
             clock = [0.0, 0.0]

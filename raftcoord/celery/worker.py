@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import socket
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -22,6 +23,7 @@ from raftcoord.celery.messages import decode_message, is_task
 from raftcoord.celery.routing import Target, queue_handle
 from raftcoord.celery.settings import connection_config
 from raftcoord.celery.transport import Transport
+from raftcoord.client import default_name
 from raftcoord.client.client import registry as aio_registry
 from raftcoord.objects.client.sync_shared_client import new_shared_client
 from raftcoord.sync.client import registry
@@ -52,6 +54,11 @@ def prepare(app: Any) -> None:
     main_loop.install()
     time_limits.install()
     offer_cluster_to_tasks(app)
+
+
+def name_clients(node_name: str) -> None:
+    """Name this process's clients after the worker: `w1@host:pid` for the node `w1@host`."""
+    default_name.set_worker(node_name.removesuffix(f"@{socket.gethostname()}"))
 
 
 def offer_cluster_to_tasks(app: Any) -> None:

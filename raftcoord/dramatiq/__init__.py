@@ -68,6 +68,10 @@ __all__ = ["Broker", "RateLimiterBackend", "ResultBackend"]
 logger = get_logger(__name__)
 
 _QUEUE_PREFIX: Final = "queues/"
+_INTERRUPTERS: Final[tuple[Any, ...]] = (
+    dramatiq.middleware.TimeLimit,
+    dramatiq.middleware.ShutdownNotifications,
+)
 _translate_outages: Final = functools.partial(raise_outages_as, errors.ConnectionClosed)
 _current_delivery: Final[ContextVar[_Delivery | None]] = ContextVar("raftcoord_delivery", default=None)
 
@@ -202,7 +206,7 @@ class Broker(dramatiq.Broker):
         Dramatiq would end them last. An interrupt that escapes from a middleware ends the worker thread.
         """
         for middleware in self.middleware:
-            for kind in (dramatiq.middleware.TimeLimit, dramatiq.middleware.ShutdownNotifications):
+            for kind in _INTERRUPTERS:
                 if isinstance(middleware, kind):
                     kind.after_process_message(middleware, self, delivery)  # a subclass's hook runs once
 

@@ -2,11 +2,13 @@
 
 import asyncio
 import os
+import socket
 
 import celery
 import pytest
 from celery import Celery
 from celery_apps import app_at, worker_of
+from waiting import eventually
 
 from raftcoord import Client, LocalCluster, Lock, Variable, aio
 
@@ -28,6 +30,12 @@ def make_app(url):
                 return await aio.Variable(name).add()
 
         return asyncio.run(count())
+
+    @app.task(name="holder", shared=False)
+    def holder():
+        with Lock("named/lock") as lock:
+            (held,) = lock.client.names("named/")
+        return [held.holders[0].name, os.getpid()]
 
     return app
 
@@ -59,3 +67,20 @@ def test_objects_in_celery_task_use_env_address_or_else_broker_address(
         for address, expected in (cluster.address, not has_address), (other.address, has_address):
             with Client(address):
                 assert Variable(name).get(default=0) == 3 * expected
+
+
+@pytest.mark.parametrize("start_method", ["fork", pytest.param("spawn", marks=can_spawn)])
+def test_celery_worker_and_pool_process_clients_have_the_workers_name(cluster, tmp_path, start_method):
+    options, host = ("-c1", "-nbilling@%h"), socket.gethostname()
+    with (
+        app_at(cluster.address, make_app) as app,
+        worker_of(app, __name__, tmp_path / "log", *options, START_METHOD=start_method) as worker,
+    ):
+        name, pid = app.tasks["holder"].delay().get(timeout=120)
+        assert name == f"billing@{host}:{pid}"
+
+        def consumers():
+            queues = app.backend.client.names("queues/", kind="queue")
+            return {waiter.name for queue in queues for waiter in queue.waiters}
+
+        assert eventually(lambda: consumers() == {f"billing@{host}:{worker.process.pid}"})
