@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 from zlib import crc32
 
 from raftcoord.machine.sharded_dict import BUCKET_MASK, make_shards
@@ -20,6 +20,7 @@ from raftcoord.machine.sorted_list import SortedList
 
 _ObjectKey: TypeAlias = "tuple[str, bytes]"  # kind tag, object name
 _Entry: TypeAlias = "tuple[int, int, _ObjectKey]"  # deadline, number
+_UNCHARGED_TAGS: Final = frozenset({"tokens", "access"})  # their keys are not object names
 
 
 class Expiring(Protocol):
@@ -77,7 +78,8 @@ class Deadlines:
         previous = shard.get(key)
         if previous is None:
             self.count += 1
-            self._charges[name] += DEADLINE_BYTES
+            if kind.tag not in _UNCHARGED_TAGS:
+                self._charges[name] += DEADLINE_BYTES
         elif previous[0] == deadline_ms and previous[1] == number:
             return
         else:
@@ -92,7 +94,8 @@ class Deadlines:
         if entry is not None:
             self._entries.discard(entry)
             self.count -= 1
-            self._charges[name] -= DEADLINE_BYTES
+            if kind.tag not in _UNCHARGED_TAGS:
+                self._charges[name] -= DEADLINE_BYTES
 
     def first(self) -> _Entry | None:
         """Return the earliest deadline with its number and key, or None if there is none."""
@@ -109,5 +112,6 @@ class Deadlines:
         tag, name = key = self._entries.pop_first()[2]
         del self._shard_of(name)[key]
         self.count -= 1
-        self._charges[name] -= DEADLINE_BYTES
+        if tag not in _UNCHARGED_TAGS:
+            self._charges[name] -= DEADLINE_BYTES
         return self._kinds[tag], name

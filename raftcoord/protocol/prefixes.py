@@ -48,8 +48,6 @@ def top_prefix_of(name: bytes) -> bytes:
     Quotas thus cover the same names as permissions. Only the name's first part is read, because every replica
     does this for every changed object. The result for a malformed name is arbitrary, but deterministic.
     """
-    if not name:  # the deadline of permissive mode
-        return b""
     if 0xA0 < name[0] <= 0xBF:
         return name[1 : name.find(_SLASH) + 1]
     if name[0] == 0xD9:

@@ -44,8 +44,9 @@ def recounted_by_prefix(machine: Machine) -> Counter[str]:
 
 def _sizes(machine: Machine) -> Iterator[tuple[bytes, int]]:
     context = machine._context
-    for (_, name), _, _ in (*context.deadlines.all(), *context.delays.all()):
-        yield name, _DEADLINE_BYTES
+    for (tag, name), _, _ in (*context.deadlines.all(), *context.delays.all()):
+        if tag not in ("tokens", "access"):
+            yield name, _DEADLINE_BYTES
     free_waits: Counter[tuple[Any, bytes]] = Counter()
     for session in context.sessions.values():
         for waiter in session.waits.values():

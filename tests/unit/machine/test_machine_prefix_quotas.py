@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import sys
+from collections import defaultdict
 from functools import reduce
 from itertools import combinations
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
@@ -12,7 +14,10 @@ from hypothesis import strategies as st
 from machine_harness import Harness, by_leader, restored, snapshot
 
 from raftcoord.machine import prefix_quotas
+from raftcoord.machine.auth_observe import ObserveMode
+from raftcoord.machine.deadlines import Deadlines
 from raftcoord.machine.sizes import OBJECT_BYTES
+from raftcoord.machine.tokens import Tokens
 from raftcoord.objects.event import operations as event
 from raftcoord.objects.lock.operations import Acquire, Release
 from raftcoord.objects.queue import operations as queue
@@ -166,7 +171,7 @@ def test_permissive_mode_with_a_time_limit_counts_for_no_prefix(store):
     store.apply(by_leader(SetAccess(Access.CLOSED_BEYOND_LOOPBACK)))
     store.apply(by_leader(ObserveAccess(60_000)))  # its deadline has an empty name
     store.restore()
-    assert [row.prefix for row in store.machine.prefixes.usage() if row.used_bytes] == [""]
+    assert [row.prefix for row in store.machine.prefixes.usage() if row.used_bytes] == []
 
 
 def test_number_of_quotas_is_bounded(store, monkeypatch):
@@ -234,3 +239,14 @@ def test_bulk_load_never_merges_different_prefixes():
     shared = [group for group in combinations(names, 3) if share_top_prefix(group)]
     assert {group[0][0] for group in shared} >= {0xA2, 0xD9, 0xC7}
     assert [group for group in shared if len(set(map(top_prefix_of, group))) > 1] == []
+
+
+@pytest.mark.parametrize("tag", [Tokens.tag, ObserveMode.tag])
+def test_deadlines_of_tokens_and_permissive_mode_charge_no_name(tag):
+    kind, charges = SimpleNamespace(tag=tag), defaultdict(int)
+    deadlines = Deadlines(charges)
+    for name in (b"cleared", b"expired"):
+        deadlines.set(kind, name, 1, 0)
+    deadlines.clear(kind, b"cleared")
+    assert deadlines.pop_due(1) == (kind, b"expired")
+    assert not charges
