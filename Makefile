@@ -21,7 +21,7 @@ SWEEP_ARGS ?=
 LIFECYCLE_ARGS ?= --seeds 30
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check unit-tests test test-slow test-all test-previous record-release test-go test-typescript test-kubernetes test-newcomer compatible bytecodes package release pins simulate disk-sweep dask-lifecycle gateway-limits jepsen model-check mutate coverage docs generate screenshot lint lint-workflow format bench bench-dask celery-suites clean
+.PHONY: help demo check unit-tests test test-slow test-all test-previous record-release test-go test-go-latest test-typescript test-kubernetes test-newcomer compatible bytecodes package release pins simulate disk-sweep dask-lifecycle gateway-limits jepsen model-check mutate coverage docs generate screenshot lint lint-workflow format bench bench-dask celery-suites clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -51,6 +51,10 @@ test-go: $(VENV)/.installed ## Check the Go client: gofmt, go vet, and its tests
 	@diff="$$(gofmt -d clients/go examples/http/go)" && [ -z "$$diff" ] || { echo "$$diff"; exit 1; }
 	cd examples/http/go && go vet ./...
 	cd clients/go && go vet ./... && "$(abspath $(BIN))/python" ../../tests/support/with_gateway.py go test -race -count=1 .
+
+test-go-latest: $(VENV)/.installed build/go ## Check the Go client on the newest Go; needs micromamba
+	cd clients/go && export PATH="$(CURDIR)/build/go/bin:$$PATH" CGO_ENABLED=0 && go version && go vet ./... && \
+		"$(abspath $(BIN))/python" ../../tests/support/with_gateway.py go test -count=1 .
 
 test-typescript: $(VENV)/.installed clients/typescript/node_modules ## Check the TypeScript client: Prettier, ESLint, tsc --strict, and its tests
 	cd clients/typescript && npm run lint && "$(abspath $(BIN))/python" ../../tests/support/with_gateway.py npm test
@@ -182,8 +186,9 @@ $(VENV)/.installed-uwsgi: $(VENV)/.created
 	else echo "without a C compiler: uWSGI tests are skipped (Debian: gcc libc6-dev python3-dev)" >&2; fi
 
 build/actionlint: PROGRAMS = actionlint
+build/go: PROGRAMS = go-nocgo
 build/kubernetes: PROGRAMS = etcd kubernetes-client kubernetes-helm kubernetes-server
-build/actionlint build/kubernetes:
+build/actionlint build/go build/kubernetes:
 	micromamba create --quiet --yes --prefix "$(CURDIR)/$@" --channel conda-forge $(PROGRAMS)
 
 clients/typescript/node_modules: clients/typescript/package-lock.json

@@ -30,6 +30,6 @@ jobs:
           fetch-depth: 0 # the upgrade tests run older releases from the history
           persist-credentials: false
       - run: git config --global --add safe.directory '*' # the checkout belongs to the runner's user
-      - uses: mamba-org/setup-micromamba@v2 # for actionlint and the newest Python
-        if: matrix.stage == 'lint' || matrix.stage == 'newcomer'
+      - uses: mamba-org/setup-micromamba@v2 # for actionlint, and the newest Python and Go
+        if: matrix.stage == 'lint' || matrix.stage == 'newcomer' || matrix.stage == 'go'
       - run: .ci/run ${{ matrix.stage }}

@@ -2,7 +2,7 @@
 // shared state. It calls the HTTP gateway (`raftcoord http`), and shares its objects with Python and
 // TypeScript clients.
 //
-// Calls are retried with an idempotency key, so a write takes effect at most once. Calls that block, such
+// Calls are retried, and a retried write takes effect at most once. Calls that block, such
 // as Lock, Work and Watch, retry until their context ends. All other calls give up after 45 seconds.
 //
 // A Client and everything created from it are safe for concurrent use, except a Txn.
@@ -29,23 +29,16 @@ import (
 )
 
 const (
-	keyLifetime    = 60 * time.Second // how long the cluster remembers an idempotency key
-	retryFor       = 45 * time.Second // leaves time to withdraw the call within keyLifetime
-	attemptTimeout = 10 * time.Second // a gateway looks for a leader for 8 s
-	cleanupTimeout = 10 * time.Second // for releases and withdrawals, which outlive the caller's context
-	warnAfter      = 3 * time.Second  // longer than a failover
+	keyLifetime    = 60 * time.Second       // how long the cluster remembers an idempotency key
+	retryFor       = 45 * time.Second       // leaves time to withdraw the call within keyLifetime
+	attemptTimeout = 10 * time.Second       // a gateway looks for a leader for 8 s
+	cleanupTimeout = 10 * time.Second       // for releases and withdrawals, which outlive the caller's context
+	deadlineGrace  = 900 * time.Millisecond // how long past its deadline a call waits for its withdrawal
+	warnAfter      = 3 * time.Second        // longer than a failover
 	pauseMin       = 25 * time.Millisecond
 	pauseMax       = time.Second
 	pollMs         = 20_000 // the wait_ms of one request
 )
-
-var defaultHTTPClient = &http.Client{Transport: &http.Transport{
-	Proxy:               http.ProxyFromEnvironment,
-	MaxIdleConnsPerHost: 64,               // with net/http's 2, concurrent calls keep opening connections
-	IdleConnTimeout:     60 * time.Second, // a gateway closes idle connections after 75 s
-	// No HTTP/2: it would send every retry and renewal on the connection that has just gone silent.
-	TLSNextProto: map[string]func(string, *tls.Conn) http.RoundTripper{},
-}}
 
 // Config configures a Client. The zero value reads the environment.
 type Config struct {
@@ -58,17 +51,21 @@ type Config struct {
 	Namespace string
 	// Name is shown as the holder of this client's locks and claims. It defaults to PROGRAM-PID.
 	Name string
-	// HTTPClient can add a private CA or a proxy. Leave its Timeout at 0: requests may wait for 30 s.
-	// Redirects are never followed.
+	// TLSConfig can add a private CA. The default trusts the system's CAs.
+	TLSConfig *tls.Config
+	// HTTPClient replaces the default client with its connection pool and connect timeouts, and excludes
+	// TLSConfig. Leave its Timeout at 0: requests may wait for 30 s. Redirects are never followed.
 	HTTPClient *http.Client
 	// Logger reports failures that no call returns, such as a failed job. It defaults to log.Default().
 	Logger *log.Logger
 }
 
-// Client sends calls to the gateways. It holds no session and needs no cleanup.
+// Client sends calls to the gateways. Share one within a process. It needs no cleanup.
 type Client struct {
-	config  Config
-	gateway atomic.Uint32 // the index of the URL that a new call tries first
+	config    Config
+	gateway   atomic.Uint32 // the index of the URL that a new call tries first
+	watchdogs []watchdog    // by the index of the URL
+	numbering numbering
 }
 
 // New validates the configuration. It does not connect.
@@ -88,35 +85,54 @@ func New(config Config) (*Client, error) {
 	}
 	config.Token = strings.TrimSpace(or(config.Token, os.Getenv("RAFTCOORD_TOKEN")))
 	config.Namespace = or(config.Namespace, os.Getenv("RAFTCOORD_NAMESPACE"))
-	config.Name = or(config.Name, fmt.Sprintf("%.40s-%d", filepath.Base(os.Args[0]), os.Getpid()))
-	// A redirect would repeat a write as a GET, whose 200 would pass for the write's success.
+	config.Name = or(config.Name, defaultName(os.Args[0], os.Getpid()))
 	httpClient := *or(config.HTTPClient, defaultHTTPClient)
+	if config.TLSConfig != nil {
+		if config.HTTPClient != nil {
+			return nil, errors.New("raftcoord: TLSConfig has no effect on HTTPClient: set only one of them")
+		}
+		tlsConfig := config.TLSConfig.Clone()
+		tlsConfig.NextProtos = nil
+		httpClient = *newHTTPClient(tlsConfig)
+	}
+	// A redirect would repeat a write as a GET, whose 200 would pass for the write's success.
 	httpClient.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 	config.HTTPClient = &httpClient
 	config.Logger = or(config.Logger, log.Default())
-	return &Client{config: config}, nil
+	client := &Client{config: config, watchdogs: make([]watchdog, len(config.URLs))}
+	client.numbering.opening = make(chan struct{}, 1)
+	return client, nil
+}
+
+// defaultName has at most 32 characters, the limit of gateways before 0.6.0.
+func defaultName(program string, pid int) string {
+	suffix := fmt.Sprintf("-%d", pid)
+	return fmt.Sprintf("%.*s%s", 32-len(suffix), filepath.Base(program), suffix)
 }
 
 type object = map[string]any
 
 // request is one call, which may take several attempts.
 type request struct {
-	route    string
-	body     object
-	key      string // the idempotency key of a write
-	isRead   bool
-	isUrgent bool // attempts and pauses take only a third of the time that the context has left
+	route     string
+	body      object
+	key       string // the idempotency key of a write
+	isRead    bool
+	isUrgent  bool      // attempts and pauses take only a third of the time that the context has left
+	startedAt time.Time // when the time for retries began, if that was before the call
 
-	sentAt    time.Time // of the latest attempt
-	isPending bool      // an attempt may have taken effect, and no response has told the outcome
+	encoded   json.RawMessage // the body, which the caller may modify once the call has returned
+	sentAt    time.Time       // of the latest attempt
+	isPending bool            // an attempt may have taken effect, and no response has told the outcome
 }
 
 func (c *Client) read(ctx context.Context, route string, body object, out any) error {
 	return c.call(ctx, &request{route: route, body: body, isRead: true}, out)
 }
 
-func (c *Client) write(ctx context.Context, route string, body object, out any) error {
-	return c.call(ctx, &request{route: route, body: body, key: randomID()}, out)
+func (r *request) wait() time.Duration {
+	waitMs, _ := r.body["wait_ms"].(int)
+	return milliseconds(int64(waitMs))
 }
 
 // poll is a read that retries until ctx ends.
@@ -130,20 +146,23 @@ func (c *Client) poll(ctx context.Context, route string, body object, out any) e
 
 // call sends a request until it gets a final response, which it decodes into out.
 func (c *Client) call(ctx context.Context, r *request, out any) error {
-	body, err := encode(r.body)
-	if err != nil {
+	var err error
+	if r.encoded, err = encode(r.body); err != nil {
 		return &Error{Route: r.route, Code: ErrBadRequest, cause: err}
 	}
-	started, hasWarned := time.Now(), false
-	limited, cancel := context.WithTimeout(ctx, retryFor)
+	started, hasWarned := or(r.startedAt, time.Now()), false
+	limited, cancel := context.WithDeadline(ctx, started.Add(retryFor))
 	defer cancel()
-	failure := &Error{Route: r.route}
+	failure := &Error{Route: r.route, Code: ErrUnavailable, isTemporary: true}
 	// Each call goes through the URLs on its own, so that other calls cannot keep it on a dead gateway.
 	first := c.gateway.Load()
 	gateway := first
 	// The clock is checked too: after a process pause, the context's timer may not have fired yet.
 	for pause := pauseMin; limited.Err() == nil && time.Since(started) < retryFor; {
-		failure = c.attempt(limited, c.config.URLs[gateway], r, body, out)
+		failure = c.attempt(limited, gateway, r, out)
+		if failure != nil && r.isPending && refusesNumbering(failure) {
+			failure.isTemporary = true // only a newer gateway can tell the outcome
+		}
 		if gateway != first && (failure == nil || !failure.isTemporary) {
 			c.gateway.Store(gateway)
 		}
@@ -152,6 +171,11 @@ func (c *Client) call(ctx context.Context, r *request, out any) error {
 			return nil
 		}
 		r.isPending = !r.isRead && (failure.MayHaveApplied || r.isPending && !failure.isOutcome())
+		next := (gateway + 1) % uint32(len(c.config.URLs))
+		if failure.isTemporary && (r.wait() == 0 || ctx.Err() == nil) {
+			// This call may have no time for another attempt, so the next call starts elsewhere.
+			c.gateway.CompareAndSwap(gateway, next)
+		}
 		if !failure.isTemporary || ctx.Err() != nil {
 			break
 		}
@@ -159,13 +183,13 @@ func (c *Client) call(ctx context.Context, r *request, out any) error {
 			hasWarned = true
 			c.config.Logger.Printf("raftcoord: still retrying %s: %s", r.route, failure.Message)
 		}
-		if gateway = (gateway + 1) % uint32(len(c.config.URLs)); gateway == first {
+		if gateway = next; gateway == first {
 			sleep(limited, r.limit(limited, pause/2+time.Duration(time.Now().UnixNano())%(pause/2)))
 			pause = shorter(2*pause, pauseMax)
 		}
 	}
 	failure.MayHaveApplied = r.isPending
-	if ctx.Err() != nil && (failure.Code == "" || failure.isTemporary) {
+	if ctx.Err() != nil && failure.isTemporary {
 		failure.cause = ctx.Err()
 	}
 	return failure
@@ -179,15 +203,17 @@ func (r *request) limit(ctx context.Context, duration time.Duration) time.Durati
 	return duration
 }
 
-func (c *Client) attempt(ctx context.Context, gateway string, r *request, body []byte, out any) *Error {
-	waitMs, _ := r.body["wait_ms"].(int)
-	ctx, cancel := context.WithTimeout(ctx, r.limit(ctx, milliseconds(int64(waitMs))+attemptTimeout))
+func (c *Client) attempt(ctx context.Context, gateway uint32, r *request, out any) *Error {
+	ctx, cancel := context.WithTimeout(ctx, r.limit(ctx, r.wait()+attemptTimeout))
 	defer cancel()
-	target := gateway + "/v1/" + r.route
+	if r.wait() > 0 && len(c.watchdogs) > 1 {
+		defer c.watchdogs[gateway].guard(c.config.HTTPClient, c.config.URLs[gateway], r, cancel)()
+	}
+	target := c.config.URLs[gateway] + "/v1/" + r.route
 	if c.config.Namespace != "" {
 		target += "?namespace=" + url.QueryEscape(c.config.Namespace)
 	}
-	message, err := http.NewRequestWithContext(ctx, http.MethodPost, target, bytes.NewReader(body))
+	message, err := http.NewRequestWithContext(ctx, http.MethodPost, target, bytes.NewReader(r.encoded))
 	if err != nil {
 		return &Error{Route: r.route, Code: ErrBadRequest, Message: err.Error()}
 	}
@@ -228,7 +254,7 @@ func (c *Client) withdraw(r *request) (isApplied bool, lease string, err error) 
 		Cancelled bool
 		Lease     string
 	}
-	err = c.cleanUp("wait/cancel", object{"route": r.route, "request": r.body}, r.key, &outcome)
+	err = c.cleanUp("wait/cancel", object{"route": r.route, "request": r.encoded}, r.key, &outcome)
 	return err == nil && !outcome.Cancelled, outcome.Lease, err
 }
 
@@ -239,13 +265,39 @@ func (c *Client) cleanUp(route string, body object, key string, out any) error {
 	return c.call(ctx, &request{route: route, body: body, key: key, isUrgent: true}, out)
 }
 
-// waitingWrite is a write that may wait in the cluster. If the caller gives up, the write is withdrawn.
+// awaitCleanup runs cleanUp in the background, and reports whether it finished in time. Once the deadline of
+// ctx has passed, it waits only for grace. A cancelled caller waits to the end, because it may be about to
+// exit.
+func awaitCleanup(ctx context.Context, grace time.Duration, cleanUp func()) bool {
+	finished, finish := context.WithCancel(context.Background())
+	go func() {
+		defer finish()
+		cleanUp()
+	}()
+	select {
+	case <-finished.Done():
+	case <-ctx.Done():
+		if ctx.Err() == context.Canceled {
+			<-finished.Done()
+		}
+		sleep(finished, grace)
+	}
+	return finished.Err() != nil
+}
+
+// waitingWrite is a write that may wait in the cluster. If the caller gives up, the wait is withdrawn.
 func (c *Client) waitingWrite(ctx context.Context, route string, body object) error {
-	r, started := &request{route: route, body: body, key: randomID()}, time.Now()
+	r, started := &request{route: route, body: body}, time.Now()
+	if r.wait() == 0 {
+		return c.write(ctx, route, body, nil)
+	}
+	r.key = randomID()
 	err := c.call(ctx, r, nil)
 	var failure *Error
-	if r.isPending && errors.As(err, &failure) {
-		isApplied, _, withdrawErr := c.withdraw(r)
+	var isApplied bool
+	var withdrawErr error
+	withdraw := func() { isApplied, _, withdrawErr = c.withdraw(r) }
+	if r.isPending && errors.As(err, &failure) && awaitCleanup(ctx, deadlineGrace, withdraw) {
 		if isApplied {
 			return nil
 		}

@@ -133,7 +133,10 @@ func TestRateLimit(t *testing.T) {
 func TestARefusalAfterALostResponseLeavesTheOutcomeUnknown(t *testing.T) {
 	ctx, client := setup(t)
 	var attempts atomic.Int32
-	lossy := withFault(client, func(_ string, _ *http.Request, send sender) (*http.Response, error) {
+	lossy := withFault(client, func(route string, _ *http.Request, send sender) (*http.Response, error) {
+		if route == "session/open" {
+			return send()
+		}
 		if attempts.Add(1) == 1 {
 			return lose(send())
 		}
@@ -151,7 +154,7 @@ func TestACancelledWriteSaysWhetherItApplied(t *testing.T) {
 	interrupted := func(isSent bool) (context.Context, *Client) {
 		ctx, cancel := context.WithCancel(background)
 		return ctx, withFault(client, func(route string, r *http.Request, send sender) (*http.Response, error) {
-			if route == "wait/cancel" {
+			if route == "wait/cancel" || route == "session/open" {
 				return send()
 			}
 			if isSent {
@@ -167,10 +170,11 @@ func TestACancelledWriteSaysWhetherItApplied(t *testing.T) {
 	failsWith(t, errorOf(lossy.Set(ctx, "v", 1)), context.Canceled)
 	ctx, lossy = interrupted(true)
 	failsWith(t, errorOf(lossy.Get(ctx, "v")), context.Canceled)
+	waitingPut := object{"name": "q", "value": 1, "wait_ms": pollMs}
 	ctx, lossy = interrupted(true)
-	succeeds(t, NewQueue(lossy, "q").Put(ctx, 1))
+	succeeds(t, lossy.waitingWrite(ctx, "queue/put", waitingPut))
 	ctx, lossy = interrupted(false)
-	failsWith(t, NewQueue(lossy, "q").Put(ctx, 2), context.Canceled)
+	failsWith(t, lossy.waitingWrite(ctx, "queue/put", waitingPut), context.Canceled)
 	equal(t, must(NewQueue(client, "q").Size(background)), 1)
 }
 

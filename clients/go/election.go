@@ -32,11 +32,12 @@ func (e *Election) Campaign(ctx context.Context, value any) (*Leadership, error)
 		if err = leadership.Proclaim(ctx, value); err == nil {
 			return leadership, nil
 		}
-		releaseErr := lease.Release()
+		var releaseErr error
+		isFinished := awaitCleanup(ctx, deadlineGrace, func() { releaseErr = lease.Release() })
 		if !errors.Is(err, ErrLeaseLost) && (!isTemporary(err) || ctx.Err() != nil) {
 			var failure *Error
 			if errors.As(err, &failure) {
-				failure.MayHaveApplied = releaseErr != nil
+				failure.MayHaveApplied = !isFinished || releaseErr != nil
 			}
 			return nil, err
 		}
@@ -67,7 +68,7 @@ func (l *Leadership) Proclaim(ctx context.Context, value any) error {
 	if value == nil {
 		value = l.client.config.Name
 	}
-	return l.client.write(ctx, "election/announce", object{"lease": l.id, "value": value}, nil)
+	return l.write(ctx, "election/announce", object{"lease": l.id, "value": value}, nil)
 }
 
 // Resign deletes the value and lets the next candidate take over. It is the same as Release.

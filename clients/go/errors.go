@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"strings"
 	"time"
 )
 
@@ -35,6 +36,7 @@ const (
 
 	errWaiting        Code = "waiting"
 	errCancelled      Code = "cancelled"
+	errSessionLost    Code = "session_lost"
 	errUnchanged      Code = "unchanged"
 	errRevisionTooOld Code = "revision_too_old"
 )
@@ -81,6 +83,12 @@ func (e *Error) Is(target error) bool {
 func (e *Error) isOutcome() bool {
 	return isAny(e, ErrHeld, ErrEmpty, ErrFull, ErrConflict, ErrClosed, ErrRateLimited, errCancelled,
 		Code("wrong_type"), Code("overflow"))
+}
+
+// refusesNumbering reports whether err comes from a gateway before 0.6.0, which has no numbered writes.
+func refusesNumbering(err error) bool {
+	failure, ok := err.(*Error)
+	return ok && failure.Code == ErrBadRequest && strings.Contains(failure.Message, "unknown field `once`")
 }
 
 func isAny(err error, codes ...Code) bool {

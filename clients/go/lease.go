@@ -82,9 +82,23 @@ func (l *Lease) ending(call func() error) func() error {
 		if err == nil {
 			l.isSettled.Store(true)
 			l.end(context.Canceled)
+		} else if errors.Is(err, ErrLeaseLost) {
+			l.end(fmt.Errorf("%w: %v", ErrLeaseLost, err))
 		}
 		return err
 	}
+}
+
+// write makes a write under the lease. If the cluster refuses the lease, the holder must stop: renewals of
+// a lease that has used up its transactions would still succeed.
+func (l *Lease) write(ctx context.Context, route string, body object, out any) error {
+	err := l.client.call(ctx, &request{route: route, body: body, key: randomID()}, out)
+	// An ending call may be the cause. It needs the context until it has its response, and then ends it.
+	if errors.Is(err, ErrLeaseLost) && l.endingCall.TryLock() {
+		defer l.endingCall.Unlock()
+		l.end(fmt.Errorf("%w: %v", ErrLeaseLost, err))
+	}
+	return err
 }
 
 func (l *Lease) end(reason error) {
@@ -185,20 +199,23 @@ func (c *Client) acquire(ctx context.Context, call grantCall) (*Lease, Item, err
 		case isAny(err, errWaiting) || blocks && isTemporary(err) && ctx.Err() == nil:
 			// The same key keeps the position in the wait queue, and finds a grant whose response was lost.
 		default:
-			return nil, Item{}, c.abandon(call, r, err)
+			return nil, Item{}, c.abandon(ctx, call, r, err)
 		}
 	}
 }
 
 // abandon withdraws a grant call that has failed with err, and gives up a grant that came first.
-func (c *Client) abandon(call grantCall, r *request, err error) error {
+func (c *Client) abandon(ctx context.Context, call grantCall, r *request, err error) error {
 	var failure *Error
 	if r.isPending && errors.As(err, &failure) {
-		_, lease, cleanupErr := c.withdraw(r)
-		if lease != "" {
-			cleanupErr = c.release(call.releaseRoute, lease)
-		}
-		failure.MayHaveApplied = cleanupErr != nil
+		var cleanupErr error
+		isFinished := awaitCleanup(ctx, shorter(r.wait(), deadlineGrace), func() {
+			var lease string
+			if _, lease, cleanupErr = c.withdraw(r); lease != "" {
+				cleanupErr = c.release(call.releaseRoute, lease)
+			}
+		})
+		failure.MayHaveApplied = !isFinished || cleanupErr != nil
 	}
 	return err
 }

@@ -17,10 +17,12 @@ func NewRateLimit(client *Client, name string, limit int, period time.Duration) 
 	return &RateLimit{client, object{"name": name, "limit": limit, "per_ms": toMs(period)}}
 }
 
-// Acquire blocks until it has taken this many permits. If ctx ends first, it takes none.
+// Acquire blocks until it has taken this many permits. If ctx ends first, it takes none, unless the error
+// matches ErrOutcomeUnknown.
 func (l *RateLimit) Acquire(ctx context.Context, permits int) error {
-	for {
-		err := l.take(ctx, permits, pollMs)
+	// A waiting call needs a session of its own, so the first try does not wait.
+	for waitMs := 0; ; waitMs = pollMs {
+		err := l.take(ctx, permits, waitMs)
 		var refusal *Error
 		if !isAny(err, ErrRateLimited) || !errors.As(err, &refusal) {
 			return err

@@ -70,8 +70,12 @@ func (t *Txn) Ack() *Txn {
 // Commit applies the transaction.
 func (t *Txn) Commit(ctx context.Context) (TxnResult, error) {
 	var result TxnResult
-	commit := func() error { return t.client.write(ctx, "transaction", t.body, &result) }
-	if t.lease != nil && t.body["ack"] == true {
+	if t.lease == nil {
+		err := t.client.write(ctx, "transaction", t.body, &result)
+		return result, err
+	}
+	commit := func() error { return t.lease.write(ctx, "transaction", t.body, &result) }
+	if t.body["ack"] == true {
 		commit = t.lease.ending(commit)
 	}
 	err := commit()
