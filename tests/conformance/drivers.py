@@ -14,6 +14,8 @@ from gateway_process import TIMEOUT_S
 
 CLIENTS = Path(__file__).resolve().parents[2] / "clients"
 FINAL = "done", "failed"
+# The default name of a client comes from its program or its host.
+POD_NAME = "checkout-worker-production-eu-west-7d9f8b6c5d-x2k4p"
 _POLL_S = 0.005
 
 
@@ -22,14 +24,15 @@ def _run(directory, *command):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def build_go(directory):
-    _run(CLIENTS / "go", "go", "build", "-buildvcs=false", "-o", directory / "go", "./internal/conformance")
-    return [directory / "go"]
+def build_go(directory, clients=CLIENTS):
+    program = directory / POD_NAME
+    _run(clients / "go", "go", "build", "-buildvcs=false", "-o", program, "./internal/conformance")
+    return [program]
 
 
-def build_typescript(directory):
+def build_typescript(directory, clients=CLIENTS):
     """Install only the compiler, and skip type checking: the client's own make target does the rest."""
-    source = CLIENTS / "typescript"
+    source = clients / "typescript"
     locked = json.loads((source / "package-lock.json").read_text())["packages"]["node_modules/typescript"]
     package = {"type": "module", "dependencies": {"typescript": locked["version"]}}
     (directory / "package.json").write_text(json.dumps(package))
@@ -38,7 +41,8 @@ def build_typescript(directory):
     project = {"extends": str(source / "tsconfig.json"), "compilerOptions": options}
     (directory / "tsconfig.json").write_text(json.dumps(project))
     _run(directory, "node_modules/.bin/tsc")
-    return ["node", directory / "test" / "conformance-driver.js"]
+    (directory / "pod.cjs").write_text(f'require("node:os").hostname = () => "{POD_NAME}";')
+    return ["node", "--require", directory / "pod.cjs", directory / "test" / "conformance-driver.js"]
 
 
 def build_python(directory):

@@ -25,7 +25,7 @@ class FaultProxy(ThreadingHTTPServer):
     """Passes the requests of one client to the `gateways` in turn. The caller may replace a gateway.
 
     Attributes:
-        forwards_keys: False removes the idempotency keys.
+        removes: what to remove from each request: `Idempotency-Key`, `once` or nothing.
         understate_ms: subtracted from each `valid_ms`, so that a lease lasts longer than its holder thinks.
         stall_requests: by route, how many of the next requests are kept from the gateways until `reset`.
         stall_responses: likewise for successful responses.
@@ -50,7 +50,7 @@ class FaultProxy(ThreadingHTTPServer):
     def reset(self):
         """Let stalled requests and responses continue, and start the pattern and the counts again."""
         with self.lock:
-            self.forwards_keys, self.understate_ms = True, 0
+            self.removes, self.understate_ms = (), 0
             self.stall_requests, self.stall_responses, self.seen = Counter(), Counter(), Counter()
             self.fates = defaultdict(lambda: itertools.cycle(PATTERN))
             self.stall_ended.set()
@@ -63,7 +63,9 @@ class FaultProxy(ThreadingHTTPServer):
     def exchange(self, route, body, headers):
         """Return the status and body for the caller, or None to close its connection instead."""
         self._stall(self.stall_requests, route)
-        key = headers["Idempotency-Key"] if self.forwards_keys else None
+        key = None if "Idempotency-Key" in self.removes else headers["Idempotency-Key"]
+        if "once" in self.removes:
+            body = {field: value for field, value in json.loads(body).items() if field != "once"}
         gateway = self.gateways[next(self.turns) % len(self.gateways)]
         try:
             reply = gateway.post(route, body, key=key, headers={"Authorization": headers["Authorization"]})

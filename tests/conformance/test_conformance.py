@@ -81,14 +81,14 @@ def test_go_typescript_and_python_clients_keep_guarantees_under_faults(
         assert all(driver.proxy.seen[route, "drop"] for route in routes.split()), driver.proxy.seen
 
 
-@pytest.mark.parametrize("forwards_keys", [True, False])
-def test_conformance_checker_detects_duplicates_without_idempotency_keys(
-    drivers, http_drivers, client, name, forwards_keys
+@pytest.mark.parametrize("removed", ["Idempotency-Key", "once"])
+def test_conformance_checker_detects_duplicates_without_numbering(
+    drivers, http_drivers, client, name, removed
 ):
     """The proxy drops the first response of each route, so each of the round's three writes is sent twice."""
     writes = Writes(name, drivers[-1:])  # Python consumes: a lost claim without a key would stay held
     for driver in http_drivers:
-        driver.proxy.forwards_keys = forwards_keys
+        driver.proxy.removes = [removed]
         writes.round(driver)
     duplicates = [
         violation
@@ -99,7 +99,7 @@ def test_conformance_checker_detects_duplicates_without_idempotency_keys(
             f"{language}: published {[f'{language}-0']}, but subscribers got {[f'{language}-0'] * 2}",
         )
     ]
-    assert writes.check(client) == ([] if forwards_keys else duplicates)
+    assert writes.check(client) == (duplicates if removed == "once" else [])
 
 
 @pytest.mark.parametrize(

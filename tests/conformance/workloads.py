@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+import threading
+from collections import Counter, defaultdict, deque
+from concurrent.futures import ThreadPoolExecutor
 
+from gateway_process import TIMEOUT_S
 from waiting import eventually
 
 from raftcoord import Queue, Variable
@@ -11,6 +14,8 @@ from raftcoord import Queue, Variable
 TTL_MS = 60_000  # no lease is lost, however busy the machine is
 MAX_LEASES = 2
 FAILING_EVERY = 4
+CALLERS = 100
+SESSIONS_MAX = 20  # for the clients, the gateways, and the retries of `session/open`
 
 
 class Writes:
@@ -69,6 +74,55 @@ class Writes:
         while "end" not in values:
             values.append(subscriber.expect("message", count=len(values) + 1)["value"])
         return values
+
+
+class Stream:
+    """Until the block ends, each driver has `CALLERS` adds in flight, without pauses."""
+
+    def __init__(self, name, drivers, cluster):
+        self.name, self.cluster, self.sums = name, cluster, {driver.language: [] for driver in drivers}
+        self.sessions_before = self._sessions()
+        self._is_stopping, self._pool = threading.Event(), ThreadPoolExecutor(len(drivers))
+        self._loops = [self._pool.submit(self._loop, driver) for driver in drivers]
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *error):
+        self._is_stopping.set()
+        self._pool.shutdown()
+        for loop in self._loops:
+            loop.result()
+
+    def _sessions(self):
+        return self.cluster.status(self.cluster.leader(TIMEOUT_S), TIMEOUT_S)["sessions"]
+
+    def _loop(self, driver):
+        in_flight = deque()
+        while in_flight or not self._is_stopping.is_set():
+            while len(in_flight) < CALLERS and not self._is_stopping.is_set():
+                in_flight.append(driver.start("add", name=f"{self.name}/{driver.language}"))
+            if in_flight:
+                self.sums[driver.language].append(in_flight.popleft().result())
+
+    def await_writes(self, count):
+        """Wait until each driver has finished `count` more adds."""
+        goals = [(sums, len(sums) + count) for sums in self.sums.values()]
+        assert eventually(
+            lambda: any(loop.done() for loop in self._loops) or all(len(s) >= goal for s, goal in goals),
+            TIMEOUT_S,
+        )
+
+    def check(self):
+        """Check that each add got its own sum, and that the load could go on without filling the cluster."""
+        violations = [
+            f"{language}: {len(sums)} adds did not count from 1 to {len(sums)}"
+            for language, sums in self.sums.items()
+            if sorted(sums) != list(range(1, Variable(f"{self.name}/{language}").get() + 1))
+        ]
+        if self._sessions() - self.sessions_before > SESSIONS_MAX:
+            violations.append(f"the writes opened more than {SESSIONS_MAX} sessions")
+        return violations
 
 
 class Holds:
