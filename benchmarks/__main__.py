@@ -23,6 +23,7 @@ from benchmarks.scenarios import (
     big_state,
     bytecodes,
     failover,
+    go_client,
     http_api,
     pauses,
     round_trips,
@@ -46,6 +47,9 @@ SECTIONS: Final = {
     "large": "latency of reading a 1 MB value, with both clients in Python",
     "fanout": "notification latency to 1,000 watchers, with both clients in Python",
     "http": "writes and reads through the HTTP API, beside etcd's JSON gateway",
+    "go": "retry-safe writes from the Go client, beside plain writes and etcd's JSON gateway",
+    "go-cpu": "the leader's CPU per write, lock cycle and claim of the Go client, relative to Python",
+    "go-sustained": "two minutes each of Go writes and Go workers, through a leader restart",
     "http-cpu": "CPU per call through the HTTP API, for idempotency keys, locks and claims",
     "zones": "writes, reads, locks and failover with a round-trip time of 0, 1 and 5 ms between servers",
     "trips": "round trips per call, to the leader and to the followers",
@@ -164,9 +168,10 @@ def _measure(options: argparse.Namespace, systems: Collection[System], folder: P
         figures += stored_keys.measure(
             systems, keys=sizes.stored_keys, restarts=options.rounds, folder=folder, say=say
         )
-    figures += http_api.measure(
-        sections, systems, rounds=options.rounds, seconds=options.seconds, folder=folder, say=say
-    )
+    for scenario in (http_api, go_client):
+        figures += scenario.measure(
+            sections, systems, rounds=options.rounds, seconds=options.seconds, folder=folder, say=say
+        )
     figures += scale.measure(sections, sizes, folder=folder, say=say)
     figures += sizing.measure(sections, count=options.variables, folder=folder, say=say)
     figures += round_trips.measure(sections, folder=folder, say=say)

@@ -24,6 +24,11 @@ VALUE_MAX: Final = {
     ("growth", "first listing"): 50,
     ("installs", "relative"): 1.1,
     ("amplification", "per byte"): 5,
+    ("go-cpu", "write, relative"): 2,
+    ("go-cpu", "lock cycle, relative"): 4,
+    ("go-cpu", "claim and ack, relative"): 4,
+    ("go-sustained", "errors"): 0,
+    ("go-sustained", "slowest call"): 2000,
 }
 # The same, as a multiple of etcd's figure.
 TIMES_ETCD_MAX: Final = {
@@ -31,6 +36,9 @@ TIMES_ETCD_MAX: Final = {
     ("large", "median"): 1.3,
     ("fanout", "median"): 1,
 }
+# (section, part of a figure's name) -> its minimum, in its unit or as a multiple of etcd's figure.
+VALUE_MIN: Final = {("go", "relative"): 0.8}
+TIMES_ETCD_MIN: Final = {("go", "goroutines"): 1}
 
 
 def verdicts(figures: Sequence[Figure]) -> list[str]:
@@ -51,7 +59,18 @@ def verdicts(figures: Sequence[Figure]) -> list[str]:
             lines.append(
                 _line(figure.value <= wanted_ms, f"{figure.name}: {figure.value:.2f} ms; target: {wish}")
             )
-    return lines + [line for figure in figures for line in _upper_bounds(figure)]
+    return lines + [line for figure in figures for line in (*_lower_bounds(figure), *_upper_bounds(figure))]
+
+
+def _lower_bounds(figure: Figure) -> Iterator[str]:
+    for (section, part), limit in VALUE_MIN.items():
+        if section == figure.section and part in figure.name:
+            found, wanted = number(figure.value, figure.unit), number(limit, figure.unit)
+            yield _line(figure.value >= limit, f"{figure.name}: {found}; target: at least {wanted}")
+    for (section, part), limit in TIMES_ETCD_MIN.items():
+        if section == figure.section and part in figure.name and "etcd" in figure.others:
+            ratio = figure.ratio("etcd")
+            yield _line(ratio >= limit, f"{figure.name}: {ratio:.2f} times etcd; target: at least {limit}")
 
 
 def _upper_bounds(figure: Figure) -> Iterator[str]:

@@ -57,7 +57,7 @@ Post: TypeAlias = Callable[..., Awaitable[Any]]  # route, idempotency key, field
 
 
 @contextlib.contextmanager
-def _gateway(address: str, folder: Path) -> Iterator[Servers]:
+def start_gateway(address: str, folder: Path) -> Iterator[Servers]:
     [port] = free_ports(1)
     with Servers("gateway", folder) as gateway:
         flags = "--address", address, "--listen", f"{HOST}:{port}"
@@ -87,7 +87,7 @@ def _round(system: System, seconds: float, folder: Path) -> Iterator[tuple[str, 
         address = stack.enter_context(system.start(folder)).address
         hosts = [address.partition(",")[0]] * 2
         if system.name == OWN:
-            hosts = [stack.enter_context(_gateway(address, folder)).address for _ in hosts]
+            hosts = [stack.enter_context(start_gateway(address, folder)).address for _ in hosts]
         for title, (path, body) in _REQUESTS[system.name].items():
             urls = [f"http://{host}{path}" for host in hosts]
             one, two = (_load(urls[:count], body, CONNECTIONS, seconds) for count in (1, 2))
@@ -154,7 +154,7 @@ async def _cpu_us(address: str, token: str, pids: list[int]) -> dict[str, float]
 def _cpu(rounds: int, folder: Path) -> Iterator[Figure]:
     results = []
     for _ in range(rounds):
-        with raftcoord_cluster(folder) as cluster, _gateway(cluster.address, folder) as gateway:
+        with raftcoord_cluster(folder) as cluster, start_gateway(cluster.address, folder) as gateway:
             admin = Admin(cluster.address, secret=cluster.settings["secret"])
             token = admin.add_token("callers", write=["*"])
             with Client(cluster.address, token=token, set_as_default=False) as client:
