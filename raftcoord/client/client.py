@@ -85,6 +85,7 @@ class AsyncClientBase:
         token: str | None = None,
         read_from_followers: bool = False,
         record_failures: bool = True,
+        slow_call: Timeout = None,
         require_address: bool = False,
         set_as_default: bool = True,
         runtime: Runtime | None = None,
@@ -102,6 +103,7 @@ class AsyncClientBase:
                 f"not {session_ttl!r:.50}"
             )
         self._timeout_s = parse_duration(timeout, what="timeout")
+        self._slow_call_s = None if slow_call is None else parse_duration(slow_call, what="slow_call")
         self._token = TokenSource(token)
         self._reads_from_followers = read_from_followers
         self._records_failures = record_failures and may_record_failures()
@@ -366,6 +368,13 @@ class AsyncClientBase:
                 runtime=self._runtime,
                 on_state=self._notify_listeners,
             )
+            if self._slow_call_s is not None:
+                from raftcoord.client.slow_calls import log_slow_calls
+
+                log_slow_calls(
+                    self._own_core.dispatcher, "request", self._slow_call_s, self._own_core.loop.time
+                )
+                log_slow_calls(self._own_core, "read", self._slow_call_s, self._own_core.loop.time)
         return self.core
 
     def _check_loop(self) -> bool:

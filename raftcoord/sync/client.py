@@ -63,6 +63,7 @@ class SyncClientBase:
         token: str | None = None,
         read_from_followers: bool = False,
         record_failures: bool = True,
+        slow_call: Timeout = None,
         require_address: bool = False,
         set_as_default: bool = True,
     ) -> None:
@@ -75,6 +76,7 @@ class SyncClientBase:
             token=token,
             read_from_followers=read_from_followers,
             record_failures=record_failures,
+            slow_call=slow_call,
             require_address=require_address,
             set_as_default=False,
         )

@@ -125,7 +125,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "client core follower_reads background callbacks fencing leaks",
         "current",
         "session",
-        "net",
+        "net slow_calls",
         "addresses deadline timeouts typed_values token_source call_owner releases logs states limit_errors",
         "user_code event_loop",
         "green",

@@ -49,6 +49,7 @@ class Client(base.AsyncClientBase):
             but take slightly longer. If no follower responds promptly, the leader serves the read.
         record_failures: store the exception or `reason` of a failed claim with its queue item, where every
             reader of the queue can see it. RAFTCOORD_RECORD_FAILURES=0 turns this off for every client.
+        slow_call: log a `slow_call` warning for each request that takes this long, including blocking waits.
         require_address: raise RuntimeError if no address is configured, instead of finding or starting a
             local cluster. RAFTCOORD_REQUIRE_ADDRESS=1 turns this on for every client.
         set_as_default: make this the client for objects created without `client=`. If it is opened in a

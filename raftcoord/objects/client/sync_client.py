@@ -42,6 +42,7 @@ class Client(base.SyncClientBase):
             RAFTCOORD_TOKEN or the file named by RAFTCOORD_TOKEN_FILE; "" uses no token. It is never pickled.
         read_from_followers: send reads to a follower to reduce the leader's load. They remain linearizable,
             but take slightly longer. If no follower responds promptly, the leader serves the read.
+        slow_call: log a `slow_call` warning for each request that takes this long, including blocking waits.
         require_address: raise RuntimeError if no address is configured, instead of finding or starting a
             local cluster. RAFTCOORD_REQUIRE_ADDRESS=1 turns this on for every client.
         set_as_default: make this the client for objects created without `client=`. If it is opened in a

@@ -1,0 +1,40 @@
+"""The optional slow-call log. It wraps a client's request functions, so it costs nothing when it is off."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from raftcoord.client.logs import get_logger
+from raftcoord.protocol.operation import Needs, Operation, name_of
+from raftcoord.protocol.permissions import path_of, required_permissions
+
+logger = get_logger(__name__)
+
+
+def log_slow_calls(owner: object, method: str, threshold_s: float, now: Callable[[], float]) -> None:
+    """Make a method of `owner` log each request that takes at least `threshold_s`, even if it fails."""
+    request: Callable[..., Awaitable[Any]] = getattr(owner, method)
+
+    async def timed(operation: Operation[Any], *arguments: Any, **options: Any) -> Any:
+        started = now()
+        try:
+            return await request(operation, *arguments, **options)
+        finally:
+            if (took_s := now() - started) >= threshold_s:
+                logger.warning(
+                    "slow_call operation=%s name=%r took_s=%.3f waits=%s",
+                    name_of(type(operation)),
+                    _first_name(operation),
+                    took_s,
+                    operation.waits,
+                )
+
+    setattr(owner, method, timed)
+
+
+def _first_name(operation: Operation[Any]) -> str:
+    """Return the path of the operation's first object, or "" if it has only a fencing token or session."""
+    if operation.needs is Needs.OWN_SESSION:
+        return path_of(getattr(operation, "name", b"")) or ""
+    return next((each.pattern for each in required_permissions(operation)), "")
