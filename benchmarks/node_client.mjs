@@ -16,7 +16,9 @@ function bareRead() {
     request({ hostname, port, agent, headers, method: "POST", path: "/v1/variable/get" }, (response) => {
       let text = "";
       response.setEncoding("utf8").on("data", (chunk) => (text += chunk));
-      response.on("end", () => (response.statusCode === 200 ? resolve(JSON.parse(text)) : reject(Error(text))));
+      response.on("end", () =>
+        response.statusCode === 200 ? resolve(JSON.parse(text)) : reject(Error(text)),
+      );
     })
       .on("error", reject)
       .end(JSON.stringify({ name: "key" }));
@@ -53,7 +55,9 @@ for (const callers of [1, 40]) {
     for (const call of Object.values(contenders)) costs.push(await cpuUs(call, callers));
     if (round) rounds.push(costs); // the first round warms up
   }
-  console.log(`Node ${process.version}, concurrency ${callers}: client CPU per call, and its ratio to the first row`);
+  console.log(
+    `Node ${process.version}, concurrency ${callers}: client CPU per call, and its ratio to the first row`,
+  );
   for (const [index, name] of Object.keys(contenders).entries()) {
     const us = median(rounds.map((costs) => costs[index]));
     const ratio = median(rounds.map((costs) => costs[index] / costs[0]));

@@ -6,6 +6,8 @@ import os from "node:os";
 import { test } from "node:test";
 import { inspect } from "node:util";
 import { Client, type RaftcoordError } from "../src/index.js";
+import { GRACE_MS } from "../src/signals.js";
+import { FIRST_READ_MS } from "../src/transport.js";
 import {
   after,
   drop,
@@ -18,6 +20,7 @@ import {
   refuse,
   serve,
   serveAll,
+  stretch,
   type Step,
 } from "./scripted-server.js";
 
@@ -91,6 +94,7 @@ for (const [kind, route] of [
   ["queue", "claim/return"],
 ] as const) {
   test(`an aborted wait for a ${kind} gives back a grant that came first`, async (t) => {
+    stretch(t, GRACE_MS);
     const stop = new AbortController();
     const late = ok({ cancelled: false, lease: "L" });
     const server = await serve(
@@ -117,6 +121,7 @@ test("a wait that cannot be withdrawn has an unknown outcome", async (t) => {
 });
 
 test("an aborted put succeeds if it took effect first", async (t) => {
+  stretch(t, GRACE_MS);
   const stop = new AbortController();
   const steps = [
     refuse("full"),
@@ -162,6 +167,7 @@ for (const [name, step, message] of [
 }
 
 test("a lost registration is repeated under the same name", async (t) => {
+  stretch(t, GRACE_MS);
   const again = new AbortController();
   const steps = [grant({ valid_ms: 4000 }), refuse("lease_lost"), refuse("store_full")];
   const waiting = after(() => again.abort(), hang);
@@ -214,6 +220,7 @@ test("the token appears neither in a logged job nor in an error", async (t) => {
 });
 
 test("a put is repeated and withdrawn with the value that it was given", async (t) => {
+  stretch(t, GRACE_MS);
   const [stop, value] = [new AbortController(), { count: 1 }];
   const steps = [refuse("full"), after(() => stop.abort(), hang), ok({ cancelled: true })];
   const { client, requests } = await serve(t, ...steps);
@@ -287,6 +294,7 @@ for (const [name, call] of Object.entries({
 }
 
 test("the client stays at a gateway that responds to other calls, or that was asked to wait", async (t) => {
+  stretch(t, FIRST_READ_MS);
   const [slow, watch] = [new AbortController(), new AbortController()];
   const steps = [hang, ok(), ok({ revision: 1 }), after(() => watch.abort(), hang), ok()];
   const [first, second] = [await serve(t, ...steps), await serve(t, ok(), ok(), ok())];

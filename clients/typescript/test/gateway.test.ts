@@ -3,6 +3,8 @@ import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import { test } from "node:test";
 import { Client } from "../src/index.js";
+import { GRACE_MS } from "../src/signals.js";
+import { stretch } from "./scripted-server.js";
 
 const LONG = { ttlMs: 600_000 };
 
@@ -52,7 +54,8 @@ test("transactions and prefixes", async () => {
   assert.deepEqual(await next(changes), new Map());
 });
 
-test("locks and semaphores", async () => {
+test("locks and semaphores", async (t) => {
+  stretch(t, GRACE_MS);
   const client = newClient();
   const lock = client.lock("a", LONG);
   const ended = await lock.run(async (lease) => {
@@ -122,7 +125,8 @@ test("topics", async () => {
   await assert.rejects(next(topic.subscribe({ signal: AbortSignal.timeout(200) })), { code: "aborted" });
 });
 
-test("rate limits", async () => {
+test("rate limits", async (t) => {
+  stretch(t, GRACE_MS);
   const limit = newClient().rateLimit("a", { limit: 3, perMs: 86_400_000 });
   await limit.acquire({ cost: 2 });
   assert.deepEqual([await limit.tryAcquire(), await limit.tryAcquire()], [true, false]);

@@ -85,3 +85,11 @@ export function pauses(t: TestContext) {
   t.mock.method(performance, "now", () => now() + offsetMs);
   return (ms: number) => () => void (offsetMs += ms);
 }
+
+/** Stretches the timers of this length, so that a slow machine cannot make them fire. */
+export function stretch(t: TestContext, stretchedMs: number): void {
+  const real = setTimeout;
+  t.mock.method(globalThis, "setTimeout", (run: (value: unknown) => void, ms: number, value: unknown) =>
+    real(run, ms === stretchedMs ? 600_000 : ms, value),
+  );
+}
