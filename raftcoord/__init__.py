@@ -68,7 +68,7 @@ if TYPE_CHECKING:
     from raftcoord.objects.lock.handle import RWLockStatus
     from raftcoord.objects.lock.sync import Election, Lock, MultiLock, RLock, RWLock
     from raftcoord.objects.queue.failure_handle import DeliveryFailure
-    from raftcoord.objects.queue.listed_handle import QueueItem
+    from raftcoord.objects.queue.listed_handle import ClaimedItem, QueueItem, QueueStatus
     from raftcoord.objects.queue.options_handle import InconsistentOptions
     from raftcoord.objects.queue.sync import Claim, Queue, QueueGroup
     from raftcoord.objects.schedule.handle import ScheduleStatus
@@ -93,6 +93,7 @@ __all__ = [
     "CallTimeout",
     "Change",
     "Claim",
+    "ClaimedItem",
     "Client",
     "ClientClosed",
     "ClientInfo",
@@ -129,6 +130,7 @@ __all__ = [
     "QueueClosed",
     "QueueGroup",
     "QueueItem",
+    "QueueStatus",
     "RLock",
     "RWLock",
     "RWLockStatus",
@@ -168,6 +170,7 @@ _HOMES = {
     "BarrierStatus": "raftcoord.objects.barrier.handle",
     "Change": "raftcoord.objects.client.watch_handle",
     "Claim": "raftcoord.objects.queue.sync",
+    "ClaimedItem": "raftcoord.objects.queue.listed_handle",
     "Client": "raftcoord.objects.client.sync_client",
     "ClientInfo": "raftcoord.client.client_info",
     "ClientState": "raftcoord.client.states",
@@ -191,6 +194,7 @@ _HOMES = {
     "Queue": "raftcoord.objects.queue.sync",
     "QueueGroup": "raftcoord.objects.queue.sync",
     "QueueItem": "raftcoord.objects.queue.listed_handle",
+    "QueueStatus": "raftcoord.objects.queue.listed_handle",
     "RLock": "raftcoord.objects.lock.sync",
     "RWLock": "raftcoord.objects.lock.sync",
     "RWLockStatus": "raftcoord.objects.lock.handle",

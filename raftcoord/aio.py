@@ -21,7 +21,7 @@ from raftcoord.objects.queue.claim_handle import Claim
 from raftcoord.objects.queue.failure_handle import DeliveryFailure
 from raftcoord.objects.queue.group_handle import QueueGroup
 from raftcoord.objects.queue.handle import Queue
-from raftcoord.objects.queue.listed_handle import QueueItem
+from raftcoord.objects.queue.listed_handle import ClaimedItem, QueueItem, QueueStatus
 from raftcoord.objects.schedule.handle import Schedule, ScheduleStatus
 from raftcoord.objects.semaphore.handle import Semaphore, SemaphoreStatus
 from raftcoord.objects.topic.handle import Pub, Sub, TopicStatus
@@ -34,6 +34,7 @@ __all__ = [
     "BarrierStatus",
     "Change",
     "Claim",
+    "ClaimedItem",
     "Client",
     "ClientInfo",
     "ClientState",
@@ -49,6 +50,7 @@ __all__ = [
     "Queue",
     "QueueGroup",
     "QueueItem",
+    "QueueStatus",
     "RLock",
     "RWLock",
     "RWLockStatus",

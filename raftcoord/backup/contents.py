@@ -16,7 +16,8 @@ from raftcoord.backup.backup_file import BackupError, open_backup
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.queue.items import Item, Loan, PositionedItem, without_position
-from raftcoord.objects.queue.operations import LastFailure, Options
+from raftcoord.objects.queue.operations import LastFailure
+from raftcoord.objects.queue.options import OptionMap
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX
 from raftcoord.protocol.values import unpack_value
@@ -70,7 +71,7 @@ class SavedItem(NamedTuple):
 class SavedQueue(NamedTuple):
     """A queue. `length` includes the items that were delivered but not acknowledged."""
 
-    options: Options
+    options: OptionMap
     incarnation: int
     length: int
 

@@ -26,7 +26,9 @@ from raftcoord import aio
 from raftcoord.backup.contents import BackupContents, SavedItem, SavedQueue
 from raftcoord.objects.client.names_handle import KINDS
 from raftcoord.objects.queue import operations as queues
-from raftcoord.objects.store.operations import PARTS_MAX, CommitInOrder, Is
+from raftcoord.objects.queue.options import OptionMap, oldest_encoding
+from raftcoord.objects.queue.options_handle import configure_operation, put_operation
+from raftcoord.objects.store.operations import PARTS_MAX, CommitInOrder, Is, commit_type
 from raftcoord.objects.variable import operations as variables
 from raftcoord.protocol.errors import Code, UnsupportedVersion, exception_for
 from raftcoord.protocol.operation import SEQUENCE_MAX, TTL_MS_MAX, Operation
@@ -158,11 +160,7 @@ class Copier:
             self.report.add("queue", key, reason)
             self.report.add(_ITEM, key, reason, saved.length)
             return
-        options = {
-            name: value
-            for name, value in zip(queues.OPTION_NAMES, saved.options.values, strict=True)
-            if value is not None
-        }
+        options = saved.options.given
         # `maxsize` comes last, because the backup's waiting and claimed items together may exceed it.
         maxsize = {"maxsize": options.pop("maxsize")} if "maxsize" in options else {}
         await self._set_missing_options(key, options)
@@ -193,15 +191,19 @@ class Copier:
         for name, value in options.items():
             # No operation reads options, but a put reports a different value. This transaction never
             # commits, because no claim has the fencing token 0.
-            put = queues.PutTimed(key, [pack_value(None)], queues.TimedOptions(**{name: value}), wait=False)
-            probe = CommitInOrder([], [put, queues.Ack(key, 0)])
+            declared = oldest_encoding(OptionMap(**{name: value}))
+            changes: list[Any] = [
+                put_operation(key, [pack_value(None)], declared, wait=False),
+                queues.Ack(key, 0),
+            ]
+            probe = commit_type(changes, CommitInOrder)([], changes)
             code, payload = await self._send(key, probe, Code.CONFLICT, Code.FULL, Code.NOT_HOLDER)
             if code == Code.CONFLICT and payload[1][0] == name:
                 self.report.add("queue option", key, "the cluster has a newer value")
             else:
                 missing[name] = value
         if missing:
-            await self._send(key, queues.ConfigureTimed(key, queues.TimedOptions(**missing)))
+            await self._send(key, configure_operation(key, OptionMap(**missing)))
 
     async def _copy_items(self, key: bytes, saved: SavedQueue, checkpoint: _Checkpoint) -> None:
         items = islice(self._contents.items(key), checkpoint.done, None)

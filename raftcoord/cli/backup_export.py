@@ -12,7 +12,6 @@ from typing import Any, Final, TypeAlias
 
 from raftcoord.backup.contents import BackupContents, SavedItem, split_key
 from raftcoord.console.texts import jsonable
-from raftcoord.objects.queue.operations import OPTION_NAMES
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.protocol.values import pack_value, unpack_value
 
@@ -29,8 +28,7 @@ def _queue(contents: BackupContents, key: bytes) -> Iterator[_Record]:
     name = _name(key)
     options = {
         option: _name(value) if isinstance(value, bytes) else value
-        for option, value in zip(OPTION_NAMES, contents.queue(key).options.values, strict=True)
-        if value is not None
+        for option, value in contents.queue(key).options.given.items()
     }
     yield {"kind": "queue", **name, "options": options}
     for item in contents.items(key):

@@ -165,6 +165,10 @@ class Handle:
         reason = payload[:400] if isinstance(payload, str) else f"the cluster responded with code {code}"
         raise exception_for(code, f"{self._what}: {explain_limit(reason)}")
 
+    def _amend(self, operation: Operation[ResultT], conflict: Any) -> Operation[ResultT] | None:
+        """Return the operation to send in place of one that failed with CONFLICT, or None to raise."""
+        return None
+
     def _timeout_error(self, message: str, timeout: Timeout | Deadline) -> CallTimeout:
         """Return the exception for a call that timed out."""
         timeout_s = timeout.timeout_s if isinstance(timeout, Deadline) else parse_timeout(timeout)
@@ -207,6 +211,8 @@ class Handle:
                 operation, timeout_s = without_waiting(operation), None
         code, payload = await self._client.request(operation, timeout_s)
         if code:
+            if code == Code.CONFLICT and (amended := self._amend(operation, payload)) is not None:
+                return await self._call(amended, timeout)
             if code == Code.CANCELLED and code not in self.ERRORS:
                 payload = self._timeout_error(
                     self.TIMEOUT_MESSAGES.get(type(operation), "was not ready"), timeout

@@ -20,8 +20,8 @@ from raftcoord.dask import bridge, futures
 from raftcoord.dask.handle import DaskHandle
 from raftcoord.dask.names import Record, decode, encode, min_timeout, plain, record_in, seconds
 from raftcoord.objects.queue.handle import item_count, may_have_more
-from raftcoord.objects.queue.operations import ALL, Get
-from raftcoord.objects.queue.options_handle import ItemOptions, check_maxsize, put_operation
+from raftcoord.objects.queue.operations import ALL
+from raftcoord.objects.queue.options_handle import ItemOptions, check_maxsize, get_operation, put_operation
 from raftcoord.protocol.errors import ClientClosed
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
@@ -57,7 +57,7 @@ class StoredQueue(aio.Queue):
     async def take(self, count: int, timeout_s: float | None) -> list[bytes]:
         """Dequeue exactly `count` items. With `ALL`, dequeue the available items, up to a batch limit."""
         with self._declared_options as options:
-            return await self._call(Get(self._key, count, options, wait=count != ALL), timeout_s)
+            return await self._call(get_operation(self._key, count, options, wait=count != ALL), timeout_s)
 
     async def remove(self) -> list[Record]:
         """Delete the queue and return the records of the Futures that it held."""

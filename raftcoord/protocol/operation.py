@@ -178,6 +178,21 @@ class LeaderOperation(Operation[ResultT]):
     is_logged: ClassVar[bool] = True
 
 
+class _SinceWithParts:
+    def __init__(self, version: int, field: str) -> None:
+        self._version, self._field = version, field
+
+    def __get__(self, operation: object, owner: type) -> int:
+        parts = None if operation is None else getattr(operation, self._field)
+        versions = [part.since for part in (parts if type(parts) is list else [parts]) if part is not None]
+        return max([self._version, *versions])
+
+
+def since_with_parts(version: int, field: str) -> Any:
+    """Return a `since` of `version`. On an instance, a newer part in `field` raises it."""
+    return _SinceWithParts(version, field)
+
+
 def without_waiting(operation: Operation[ResultT]) -> Operation[ResultT]:
     """Return the non-blocking variant of `operation`."""
     return msgspec.structs.replace(operation, wait=False) if operation.waits else operation

@@ -79,6 +79,7 @@ EXACT_FIRED_RUNS_SINCE: Final = 5  # a schedule tells the runs that have fired f
 SESSION_LIST_SINCE: Final = 5  # a replica lists its sessions on request
 
 # Version 6 (release 0.6.0).
+REPLACED_OPTIONS_SINCE: Final = 6  # a queue remembers the option values that `Configure` replaced
 RELAY_SINCE: Final = 6  # a connection can relay writes into other sessions of its token (`InSession`)
 
 

@@ -6,7 +6,7 @@ import gc
 import itertools
 import random
 import sys
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Iterator
 
 import pytest
@@ -78,25 +78,33 @@ def test_chunked_deque_matches_deque_model(seed: int, monkeypatch: pytest.Monkey
     use_tiny_parts(monkeypatch, 3)
     rng, numbers = random.Random(seed), itertools.count()
     chunked: ChunkedDeque[int] = ChunkedDeque()
-    model: deque[int] = deque()
-    views = []
+    model: dict[int, int] = {}  # by index
+    end, views = 0, []
     for _ in range(500):
         values, chance = list(itertools.islice(numbers, rng.randrange(5))), rng.random()
-        if chance < 0.3:
+        if chance < 0.35:
             chunked.extend(values)
-            model.extend(values)
+            model.update(enumerate(values, end))
+            end += len(values)
         elif chance < 0.5:
             chunked.prepend(values)
-            model.extendleft(reversed(values))
+            model = dict(enumerate(values, min(model, default=end) - len(values))) | model
+        elif chance < 0.7 and seed % 2:
+            for index in rng.sample(list(model), min(len(values), len(model))):
+                assert chunked.remove(index) == model.pop(index)
         else:
-            for _ in range(min(len(values), len(model))):
-                assert chunked.popleft() == model.popleft()
-        assert (chunked.length, list(chunked)) == (len(model), list(model))
-        start, count = rng.randint(0, len(model)), rng.randrange(9)
-        assert chunked.slice(start, count) == list(model)[start : start + count]
-        views.append((FrozenList(chunked.frozen()), list(model)))
+            for index in list(model)[: len(values)]:
+                assert (chunked.remove(index) if chunked.gaps else chunked.popleft()) == model.pop(index)
+        assert (chunked.length, list(chunked)) == (len(model), list(model.values()))
+        assert (chunked.start, chunked.end) == (min(model, default=end), end)
+        start = rng.randint(chunked.start - 1, end)
+        assert list(chunked.indexed_from(start)) == [pair for pair in model.items() if pair[0] >= start]
+        stored = []
+        for index, following in itertools.pairwise([*model, end]):
+            stored += [model[index], *([f"{following - index - 1} missing"] if following > index + 1 else [])]
+        views.append((FrozenList(chunked.frozen("{} missing".format)), stored))
     for view, expected in views:
-        assert list(view) == expected
+        assert (len(view), list(view)) == (len(expected), expected)
 
 
 def test_large_sharded_dict_keeps_every_shard_small() -> None:

@@ -43,7 +43,8 @@ from random_operations import Template, questions
 
 from raftcoord.machine import Applied, Machine
 from raftcoord.objects.kinds import KINDS
-from raftcoord.objects.queue.operations import ALL, RETRY_DELAY_MS_MAX, Get
+from raftcoord.objects.queue.operations import ALL, Get
+from raftcoord.objects.queue.options import RETRY_DELAY_MS_MAX
 from raftcoord.objects.store.operations import Commit, UseReserve
 from raftcoord.objects.variable.operations import Reserve
 from raftcoord.protocol.cluster import RaiseVersion

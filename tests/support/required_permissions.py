@@ -10,6 +10,7 @@ from raftcoord.objects.latch import operations as latch
 from raftcoord.objects.limit import operations as limit
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.queue import operations as queue
+from raftcoord.objects.queue.options import as_map, as_timed_options
 from raftcoord.objects.schedule import operations as schedule
 from raftcoord.objects.semaphore import operations as semaphore
 from raftcoord.objects.store import operations as store
@@ -43,11 +44,24 @@ NEEDED: list[tuple[Operation[Any], str]] = [
     (queue.Put(A, [b"v"], key=B), "w a/1"),
     (queue.PutLabelled(A, [b"v"], OPTIONS, key=B, once_for_ms=1, headers=B), "w a/1 b/2"),
     (queue.Get(A, 1, OPTIONS), "w a/1 b/2"),
-    (queue.PutTimed(A, [b"v"], queue.as_timed_options(OPTIONS), ttl_ms=1), "w a/1 b/2"),
-    (queue.GetTimed(A, 1, queue.as_timed_options(OPTIONS)), "w a/1 b/2"),
+    (queue.PutTimed(A, [b"v"], as_timed_options(OPTIONS), ttl_ms=1), "w a/1 b/2"),
+    (queue.GetTimed(A, 1, as_timed_options(OPTIONS)), "w a/1 b/2"),
     (queue.ConfigureTimed(A, queue.TimedOptions(dead_letters=B)), "w a/1 b/2"),
     (queue.ClaimMany([A, B], 1, []), "w a/1 b/2"),
-    (queue.ClaimMany([A], 1, [queue.as_timed_options(OPTIONS)]), "w a/1 b/2"),
+    (queue.ClaimMany([A], 1, [as_timed_options(OPTIONS)]), "w a/1 b/2"),
+    (queue.PutMapped(A, [b"v"], as_map(OPTIONS)), "w a/1 b/2"),
+    (queue.GetMapped(A, 1, as_map(OPTIONS)), "w a/1 b/2"),
+    (queue.ClaimManyMapped([A], 1, [as_map(OPTIONS)]), "w a/1 b/2"),
+    (queue.ConfigureMapped(A, as_map(OPTIONS)), "w a/1 b/2"),
+    (queue.Extend(A, 1), "own"),
+    (queue.TakeBack(A, 1), "w a/1"),
+    (queue.Pause(A), "w a/1"),
+    (queue.Resume(A), "w a/1"),
+    (queue.CancelItem(A, B), "w a/1"),
+    (queue.Reschedule(A, queue.Place(1, 0, 0), 1), "w a/1"),
+    (queue.ItemsPlaced(A, 9), "r a/1"),
+    (queue.Claims(A, 9), "r a/1"),
+    (queue.Summarize(A), "r a/1"),
     (queue.Clear(A, 1), "w a/1"),
     (queue.Size(A), "r a/1"),
     (queue.Items(A, 9, queue.Place(1, 0, 0)), "r a/1"),

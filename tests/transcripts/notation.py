@@ -32,6 +32,7 @@ from raftcoord.objects.barrier import operations as barrier
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.queue import operations as queue
+from raftcoord.objects.queue.options import as_timed_options
 from raftcoord.objects.schedule import operations as schedule
 from raftcoord.objects.store import operations as store
 from raftcoord.objects.topic import operations as topic
@@ -126,7 +127,7 @@ def _put(name: str, values: str, *words: str) -> queue.Put:
     fields = pack_name(name), _values(values), options, delay_ms, packed_key
     if ttl_ms or "unused" in given:
         labels = delay_ms, packed_key, priority, once_for_ms, headers, ttl_ms
-        return queue.PutTimed(*fields[:2], queue.as_timed_options(options), *labels, wait=_FLAGS[wait])
+        return queue.PutTimed(*fields[:2], as_timed_options(options), *labels, wait=_FLAGS[wait])
     if priority or once_for_ms or headers:
         return queue.PutLabelled(*fields, priority, once_for_ms, headers, wait=_FLAGS[wait])
     return queue.Put(*fields, wait=_FLAGS[wait])

@@ -54,7 +54,8 @@ from raftcoord.console.commands import CommandFormatter
 from raftcoord.console.rows import failure_origin, item_notes, item_row
 from raftcoord.console.texts import count_text, json_text, name_text
 from raftcoord.objects.queue.failure_handle import Described, bounded_reason
-from raftcoord.objects.queue.operations import DELIVERIES_MAX, PRIORITY_MAX
+from raftcoord.objects.queue.operations import PRIORITY_MAX
+from raftcoord.objects.queue.options import DELIVERIES_MAX
 from raftcoord.objects.queue.options_handle import ItemsOptions
 from raftcoord.protocol.sanitize import escape_controls
 

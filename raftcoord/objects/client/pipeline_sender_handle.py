@@ -28,7 +28,7 @@ from raftcoord.client import fencing, forking
 from raftcoord.client.client import AsyncClientBase
 from raftcoord.client.handle import Handle
 from raftcoord.objects.queue.handle import Queue
-from raftcoord.objects.queue.operations import Put
+from raftcoord.objects.queue.operations import Put, PutMapped
 from raftcoord.objects.store.operations import (
     PARTS_MAX,
     Change,
@@ -48,7 +48,7 @@ BYTES_MAX: Final = 16 * 1024 * 1024  # the same limit in bytes; one write may ov
 REQUEST_WRITES_MAX: Final = 1000
 REQUEST_BYTES_MAX: Final = 1024 * 1024  # a single write may be larger; every replica accepts 2 MiB frames
 
-_CHANGES: Final = frozenset(get_args(Change))
+_CHANGES: Final = frozenset({*get_args(Change), PutMapped})
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
@@ -222,7 +222,9 @@ class Backlog:
             type(operation) is PublishPartial and self._client._is_unsupported(PublishPartial)
         ):
             return False  # connecting has revealed the cluster version
-        if code != Code.FULL:
+        if code == Code.CONFLICT and (amended := first.handle._amend(operation, payload)) is not None:
+            operation = amended
+        elif code != Code.FULL:
             first.handle._raise_for_code(code, payload)
         await first.handle._call(replace(operation, wait=True), self._timeout_s)
         return True

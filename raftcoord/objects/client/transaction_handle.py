@@ -359,6 +359,8 @@ class Transaction:
         index, reason = payload
         part = parts[index]
         if not part.was_read:
+            if isinstance(part.operation, Holds) and isinstance(part.handle, Claim):
+                reason = await part.handle._why_not_held(self._deadline.left_s() or None)
             self._raise_for_code(part, code, reason)
         return False
 

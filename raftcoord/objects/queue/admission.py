@@ -13,7 +13,8 @@ from typing import Final
 
 from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind
 from raftcoord.machine.outcome import OK, Result
-from raftcoord.objects.queue.operations import NO_OPTIONS, Options, Put, PutLabelled
+from raftcoord.objects.queue.operations import Put, PutLabelled
+from raftcoord.objects.queue.options import NO_OPTIONS, Declared, OptionMap, as_map
 from raftcoord.objects.queue.queue import Queue
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.versions import CUMULATIVE_PUT_CHECK_SINCE, DEAD_LETTER_CHECK_SINCE
@@ -26,23 +27,27 @@ _TOO_MANY_KEYS: Final[Result] = (int(Code.LIMIT), "too many keys that this queue
 
 
 def check_request(
-    kind: ObjectKind[Queue], name: bytes, declared: Options | None, count: int
+    kind: ObjectKind[Queue], name: bytes, declared: Declared | None, count: int
 ) -> Result | None:
     """Return the error for an operation on `count` items that declares these options, or None to proceed."""
     queue = kind.table.get(name)
     if queue is None and kind.is_full:
         return TOO_MANY_OBJECTS
-    return _check_options(
-        NO_OPTIONS if queue is None else queue.options, declared, count, kind.context.version
-    )
+    options = NO_OPTIONS if queue is None else queue.options
+    return _check_options(queue, options, declared, count, kind.context.version)
 
 
-def _check_options(options: Options, declared: Options | None, count: int, version: int) -> Result | None:
+def _check_options(
+    queue: Queue | None, options: OptionMap, declared: Declared | None, count: int, version: int
+) -> Result | None:
     """Return the error if `declared` conflicts with `options` or `count` exceeds `maxsize`, else None."""
     if declared is not None:
-        difference = None if declared.yields else options.first_conflict(declared)
-        if difference is not None:
-            return int(Code.CONFLICT), difference
+        declared = as_map(declared)
+        if not declared.yields and (names := options.conflicts(declared)):
+            replaced = () if queue is None else queue.replaced
+            unknown = [name for name in names if (name, getattr(declared, name)) not in replaced]
+            name = (unknown or names)[0]
+            return int(Code.CONFLICT), [name, getattr(options, name), *(() if unknown else (0, True))]
         options = options.with_defaults(declared)
         if version >= DEAD_LETTER_CHECK_SINCE and options.lacks_deliveries_max(declared):
             return _NO_DELIVERIES_MAX
@@ -66,9 +71,11 @@ def check_key(queue: Queue, operation: Put) -> Result | None:
         OK with 0 for a duplicate, LIMIT if the queue cannot reserve another key, or None to proceed.
     """
     key = operation.key
-    if key in queue.keys:
+    if key is None:
+        return None
+    if queue.count_key(key):
         return _DUPLICATE
-    if key is None or not isinstance(operation, PutLabelled) or not operation.once_for_ms:
+    if not isinstance(operation, PutLabelled) or not operation.once_for_ms:
         return None
     if queue.dedup is None:
         return None
@@ -90,10 +97,10 @@ def precheck_puts(kind: ObjectKind[Queue], puts: Sequence[Put]) -> Result | None
     options, keys = queue.options, set[bytes]()
     ready = delayed = dedup_keys = 0
     for put in puts:
-        rejection = _check_options(options, put.options, len(put.values), kind.context.version)
+        rejection = _check_options(queue, options, put.options, len(put.values), kind.context.version)
         if rejection is not None:
             return rejection
-        options = options if put.options is None else options.with_defaults(put.options)
+        options = options if put.options is None else options.with_defaults(as_map(put.options))
         dedup_result = _DUPLICATE if put.key in keys else check_key(queue, put)
         if dedup_result is not None:
             if dedup_result[0] != OK:

@@ -1,10 +1,11 @@
 """The asyncio `Claim`, a queue item reserved for one consumer, and the worker loop that yields claims.
 
-Claims give at-least-once delivery. There is no visibility timeout: a claim lasts as long as its session.
+Claims give at-least-once delivery. A claim lasts as long as its session, unless the queue has a time limit or
+an operator takes it back.
 
 Invariants:
   1. A claim takes at most one item, and ends exactly once: by `ack`, by `nack`, by its batch (see
-     `batch_handle.py`) or with its session.
+     `batch_handle.py`), by revocation or with its session.
 """
 
 from __future__ import annotations
@@ -24,26 +25,29 @@ from raftcoord.client.lease_handle import Guard, LeaseHandle
 from raftcoord.client.logs import get_logger
 from raftcoord.client.releases import releases
 from raftcoord.client.session.pending_grants import undo_unless_accepted
-from raftcoord.client.timeouts import Timeout, parse_delay_ms
+from raftcoord.client.timeouts import Timeout, parse_delay_ms, parse_duration_ms
 from raftcoord.client.typed_values import T
 from raftcoord.objects.queue.batch_handle import BatchItem, ClaimBatch
 from raftcoord.objects.queue.failure_handle import DeliveryFailure, decode_failure, nack_operation, reason_of
 from raftcoord.objects.queue.operations import (
     CLAIMED_MAX,
+    REVOKED,
     Ack,
     Claimed,
     ClaimExplained,
     ClaimLabelled,
     ClaimMany,
     ClaimManyExplained,
-    TimedOptions,
-    as_timed_options,
+    ClaimManyMapped,
+    Extend,
 )
 from raftcoord.objects.queue.operations import Claim as ClaimItem
+from raftcoord.objects.queue.options import OptionMap, TimedOptions, as_map, as_timed_options
 from raftcoord.objects.queue.options_handle import DeclaredOptions
 from raftcoord.protocol.errors import (
     CallTimeout,
     Code,
+    LockLost,
     QueueClosed,
     RaftcoordError,
     SessionLost,
@@ -58,6 +62,12 @@ logger = get_logger(__name__)
 # The variants of each operation, newest first.
 CLAIM_ONE: Final = (ClaimExplained, ClaimLabelled, ClaimItem)
 CLAIM_MANY: Final = (ClaimManyExplained, ClaimMany)
+CLAIM_TIMEOUT_MESSAGES: Final[TimeoutMessages] = dict.fromkeys(
+    (*CLAIM_ONE, *CLAIM_MANY, ClaimManyMapped), "stayed empty"
+)
+
+
+_NEWER_OPTIONS: Final = (TimedOptions, OptionMap)  # which `CLAIM_ONE` cannot carry
 
 
 class Source(NamedTuple):
@@ -87,10 +97,15 @@ async def request_claims(
     handle: Handle, sources: Sequence[Source], count: int, timeout: Timeout
 ) -> list[Claimed]:
     """Send a `ClaimMany`. The caller must hand each result to a `Claim` before it awaits anything else."""
-    options = [as_timed_options(source.options.__enter__()) for source in sources]
-    options = options if any(options) else []
+    declared = [source.options.__enter__() for source in sources]
+    variants: Sequence[type[ClaimMany]] = CLAIM_MANY
+    options: list[Any] = []
+    if OptionMap in map(type, declared):
+        variants, options = (ClaimManyMapped,), [one and as_map(one) for one in declared]
+    elif any(declared):
+        options = list(map(as_timed_options, declared))
     keys = [source.key for source in sources]
-    result = await call_newest(handle, CLAIM_MANY, (keys, count, options), timeout)
+    result = await call_newest(handle, variants, (keys, count, options), timeout)
     for source in sources if options else ():
         source.options.__exit__(None)
     return result
@@ -109,6 +124,14 @@ def check_options_conflict(sources: Sequence[Source], code: int, payload: Any) -
         sources = [sources[payload[2]]]
     for source in sources:
         source.options.check_conflict(describe_queues((source,)), code, payload)
+
+
+def amend_options(
+    sources: Sequence[Source], operation: Operation[ResultT], conflict: Any
+) -> Operation[ResultT] | None:
+    """Implement `Handle._amend` for a handle of these queues."""
+    source = sources[conflict[2] if len(sources) > 1 else 0]
+    return source.options.amend(describe_queues((source,)), operation, conflict)
 
 
 async def claim_many(
@@ -139,7 +162,7 @@ class Claim(LeaseHandle, Generic[T]):
     """
 
     KIND: ClassVar[str] = "queue"
-    TIMEOUT_MESSAGES: ClassVar[TimeoutMessages] = dict.fromkeys((*CLAIM_ONE, *CLAIM_MANY), "stayed empty")
+    TIMEOUT_MESSAGES: ClassVar[TimeoutMessages] = CLAIM_TIMEOUT_MESSAGES
     ERRORS: ClassVar[Errors] = {Code.NOT_HOLDER: (QueueClosed, "was closed, which voided its claims")}
 
     _batch_item: BatchItem | None = None  # only for a claim from `claim_many`
@@ -227,7 +250,7 @@ class Claim(LeaseHandle, Generic[T]):
 
         Raises:
             NotHolder: the claim has already ended.
-            LockLost: the client's session ended, and the item was requeued.
+            LockLost: the claim timed out, was taken back, or ended with the client's session.
             QueueClosed: the queue was closed, which removed its items.
             OutcomeUnknown: the call timed out; the client keeps retrying it in the background.
         """
@@ -250,6 +273,39 @@ class Claim(LeaseHandle, Generic[T]):
         await self._end(
             lambda fence: nack_operation(self._client, self._key, fence, delay_ms, texts), timeout
         )
+
+    async def extend(self, time_limit: Timeout = None, timeout: Timeout = None) -> None:
+        """Postpone the claim's time limit, to show that a long job is making progress.
+
+        This never shortens the time left. On a claim without a time limit, it only checks that it is held.
+
+        Args:
+            time_limit: how long the claim may last from now; None uses the queue's `time_limit`.
+            timeout: time limit for the call; None uses the client's timeout.
+
+        Raises:
+            NotHolder: the claim has already ended.
+            LockLost: the claim timed out, was taken back, or ended with the client's session.
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
+        """
+        for_ms = None if time_limit is None else parse_duration_ms(time_limit, what="time_limit")
+        self._content()
+        hold = self._holdings.current(self._hold)
+        operation, timeout_s = Extend(self._key, hold.fence, for_ms), self._seconds(timeout) or None
+        try:
+            code, payload = await self._client.request(operation, timeout_s, session=hold.session)
+        except SessionLost:
+            raise self._holdings.lost_error(hold) from None
+        if code:
+            self._raise_for_code(code, payload)
+
+    async def _why_not_held(self, timeout_s: float | None) -> Any:
+        """Return the NOT_HOLDER payload that tells a revoked claim from a closed queue, or None."""
+        if self._hold is not None and not self._client._is_unsupported(Extend):
+            with contextlib.suppress(RaftcoordError):
+                probe = Extend(self._key, self._hold.fence, 0)
+                return (await self._client.request(probe, timeout_s, session=self._hold.session))[1]
+        return None
 
     def __await__(self) -> Generator[Any, None, Claim[T]]:
         yield from self._acquire_item().__await__()
@@ -331,7 +387,7 @@ class Claim(LeaseHandle, Generic[T]):
 
     async def _take(self) -> tuple[Any, ...]:
         declared = self._sources[0].options
-        if len(self._sources) > 1 or isinstance(declared.as_defaults, TimedOptions):
+        if len(self._sources) > 1 or isinstance(declared.encoded, _NEWER_OPTIONS):
             (claimed,) = await request_claims(self, self._sources, 1, self._timeout)
             self._bind_sources((self._sources[claimed[0]],))
             return claimed[1:]
@@ -354,7 +410,15 @@ class Claim(LeaseHandle, Generic[T]):
         else:
             await self._loop.start_ack(self)
 
+    def _amend(self, operation: Operation[ResultT], conflict: Any) -> Operation[ResultT] | None:
+        return amend_options(self._sources, operation, conflict)
+
     def _raise_for_code(self, code: int, payload: Any) -> NoReturn:
+        if code == Code.NOT_HOLDER and payload == REVOKED:
+            raise LockLost(
+                f"a claim of {self._what} timed out or was taken back, so its delivery counts as failed; "
+                "a long job can call `claim.extend()`"
+            )
         if code not in (Code.UNKNOWN_OPERATION, Code.UPGRADE_NEEDED):  # `call_newest` tries an older variant
             self.last_error_code = code
         check_options_conflict(self._sources, code, payload)

@@ -37,6 +37,8 @@ _TEXT_BY_CAUSE: Final = {
     "nack": "nacked without a reason",
     "session_expired": "the claim expired: the worker crashed, stalled or lost its connection",
     "session_ended": "the worker's session ended before it acknowledged the item",
+    "timed_out": "timed out",
+    "taken_back": "taken back by an operator",
 }
 
 
@@ -46,7 +48,8 @@ class DeliveryFailure(NamedTuple):
 
     Attributes:
         cause: "nack" if the worker raised an exception or called `nack`, "session_expired" if it stopped
-            renewing its session, or "session_ended" if the session ended otherwise, such as by `close`.
+            renewing its session, "session_ended" if the session ended otherwise, such as by `close`,
+            "timed_out" if the queue's `time_limit` passed, or "taken_back" after `Queue.take_back`.
         ago_s: seconds from the failure until the item was claimed or listed.
         worker: the name of the worker's client; "" if unknown.
         session_id: the worker's session.

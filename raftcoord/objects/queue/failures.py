@@ -34,6 +34,17 @@ def abandoned(context: Context, queue: bytes, claim: Claim, session: Session | N
     )
 
 
+def revoked(context: Context, queue: bytes, claim: Claim, cause: Cause) -> Claim:
+    """Return the claim with its timeout or take-back recorded in the item."""
+    return _with_failure(context, queue, claim, cause, worker_of(context, claim), NO_REASON)
+
+
+def worker_of(context: Context, claim: Claim) -> str:
+    """Return the name of the client that holds a claim; "" if its session has ended."""
+    session = context.sessions.get(claim.session)
+    return "" if session is None else session.client_name
+
+
 def _with_failure(
     context: Context, queue: bytes, claim: Claim, cause: Cause, worker: str, reason: Reason
 ) -> Claim:

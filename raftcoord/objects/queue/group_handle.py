@@ -11,15 +11,17 @@ from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import T
 from raftcoord.objects.queue.batch_handle import ClaimBatch
 from raftcoord.objects.queue.claim_handle import (
-    CLAIM_MANY,
+    CLAIM_TIMEOUT_MESSAGES,
     Claim,
     ClaimLoop,
+    amend_options,
     check_options_conflict,
     claim_many,
     describe_queues,
 )
 from raftcoord.objects.queue.handle import Queue
 from raftcoord.objects.queue.operations import GROUP_QUEUES_MAX
+from raftcoord.protocol.operation import Operation, ResultT
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 
@@ -39,7 +41,7 @@ class QueueGroup(Handle, Generic[T]):
     """
 
     KIND: ClassVar[str] = "queue"
-    TIMEOUT_MESSAGES: ClassVar[TimeoutMessages] = dict.fromkeys(CLAIM_MANY, "stayed empty")
+    TIMEOUT_MESSAGES: ClassVar[TimeoutMessages] = CLAIM_TIMEOUT_MESSAGES
 
     def __init__(self, queues: Iterable[Queue[T] | Name], client: AsyncClientBase | None = None) -> None:
         reject_misplaced_client(queues=queues)
@@ -79,6 +81,9 @@ class QueueGroup(Handle, Generic[T]):
     @property
     def _what(self) -> str:
         return describe_queues(self._sources)
+
+    def _amend(self, operation: Operation[ResultT], conflict: Any) -> Operation[ResultT] | None:
+        return amend_options(self._sources, operation, conflict)
 
     def _raise_for_code(self, code: int, payload: Any) -> NoReturn:
         check_options_conflict(self._sources, code, payload)

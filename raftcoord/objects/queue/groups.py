@@ -1,6 +1,6 @@
 """Multi-queue claims (`ClaimMany`), and the order in which their waiters are served.
 
-The rules for single queues are in `state.py`.
+The rules for single queues are in `serving.py`.
 
 Invariants:
   1. A multi-queue wait is in the wait queue of each of its queues, and leaves all of them at once. It takes
@@ -31,7 +31,8 @@ from raftcoord.machine.wait_queue import Waiter, Waiters
 from raftcoord.objects.queue import failures
 from raftcoord.objects.queue.admission import check_request
 from raftcoord.objects.queue.items import Claim, deliveries_of
-from raftcoord.objects.queue.operations import CLAIMED_MAX, ClaimMany, ClaimManyExplained, Options
+from raftcoord.objects.queue.operations import CLAIMED_MAX, ClaimMany, ClaimManyExplained
+from raftcoord.objects.queue.options import Declared
 from raftcoord.objects.queue.queue import Queue
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import RESULT_BYTES_MAX
@@ -49,9 +50,9 @@ def slot_cost(operation: Any) -> int:
 
 
 class QueueOperations(Protocol):
-    """The single-queue operations that `Groups` needs; implemented by `Queues`."""
+    """The single-queue operations that `Groups` needs; implemented by `QueueServing`."""
 
-    def open_and_mark_used(self, name: bytes, declared: Options | None) -> Queue: ...
+    def open_and_mark_used(self, name: bytes, declared: Declared | None) -> Queue: ...
     def can_claim(self, queue: Queue) -> bool: ...
     def grant_claim(self, queue: Queue, session: Session, sequence: int) -> tuple[int, Claim]: ...
     def can_serve_getter(self, queue: Queue) -> bool: ...
@@ -118,7 +119,7 @@ class Groups:
         for index, (name, declared) in enumerate(zip(operation.names, operation.options, strict=False)):
             rejection = None if declared is None else check_request(self._kind, name, declared, 1)
             if rejection is not None:
-                return rejection[0], [*rejection[1], index]
+                return rejection[0], [*rejection[1][:2], index, *rejection[1][3:]]
         if waits and not all(queue is None or self._context.can_enqueue(queue.getters) for queue in existing):
             return TOO_MANY_WAITERS
         return (

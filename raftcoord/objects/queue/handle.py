@@ -11,36 +11,65 @@ from typing import Any, ClassVar, Final, Literal, NoReturn, overload
 
 from raftcoord.client.batches import pack_items
 from raftcoord.client.client import AsyncClientBase
-from raftcoord.client.handle import TimeoutMessages, reject_misplaced_client
+from raftcoord.client.deadline import Deadline
+from raftcoord.client.handle import TimeoutMessages, checked_count, reject_misplaced_client
 from raftcoord.client.logs import get_logger
-from raftcoord.client.timeouts import Timeout
+from raftcoord.client.timeouts import Timeout, parse_delay_ms
 from raftcoord.client.typed_handle import TypedHandle
 from raftcoord.client.typed_values import T, unpack_all, unpack_item
 from raftcoord.objects.queue.batch_handle import ClaimBatch
-from raftcoord.objects.queue.claim_handle import CLAIM_MANY, Claim, ClaimLoop, Source, call_newest, claim_many
-from raftcoord.objects.queue.listed_handle import LISTING_UNSUPPORTED, ItemPage, QueueItem, decode_page
+from raftcoord.objects.queue.claim_handle import (
+    CLAIM_TIMEOUT_MESSAGES,
+    Claim,
+    ClaimLoop,
+    Source,
+    amend_options,
+    call_newest,
+    claim_many,
+)
+from raftcoord.objects.queue.listed_handle import (
+    LISTING_UNSUPPORTED,
+    ClaimedItem,
+    ItemPage,
+    QueueItem,
+    QueueStatus,
+    decode_claims,
+    decode_page,
+    decode_status,
+    parse_item_id,
+)
 from raftcoord.objects.queue.operations import (
     ALL,
     CLEARED_MAX,
     PAGE_ITEMS_MAX,
+    CancelItem,
+    Claims,
     Clear,
     Close,
-    Configure,
-    ConfigureTimed,
+    ConfigureMapped,
     Get,
+    GetMapped,
     GetTimed,
     Items,
     ItemsExplained,
+    ItemsPlaced,
+    Pause,
     Place,
     Put,
     PutLabelled,
+    PutMapped,
     PutTimed,
+    Reschedule,
+    Resume,
     Size,
-    TimedOptions,
+    Summarize,
+    TakeBack,
     Unfinished,
 )
+from raftcoord.objects.queue.options import OptionMap
 from raftcoord.objects.queue.options_handle import (
     DeclaredOptions,
+    configure_operation,
     get_operation,
     parse_options,
     put_operation,
@@ -54,9 +83,9 @@ from raftcoord.protocol.errors import (
     UnsupportedVersion,
     ValueTooLarge,
 )
-from raftcoord.protocol.operation import BATCH_ITEMS_MAX, RESULT_BYTES_MAX
+from raftcoord.protocol.operation import BATCH_ITEMS_MAX, RESULT_BYTES_MAX, SEQUENCE_MAX, Operation, ResultT
 from raftcoord.protocol.public import public
-from raftcoord.protocol.values import VALUE_BYTES_MAX, Name
+from raftcoord.protocol.values import VALUE_BYTES_MAX, Name, pack_name
 
 logger = get_logger(__name__)
 
@@ -75,7 +104,7 @@ class Queue(TypedHandle[T]):
     Options are stored with the queue in the cluster, and None accepts the queue's current value. The first
     client to pass an option sets it, even if the queue already exists. A client that passes a different value
     gets `InconsistentOptions` from its first `put`, `get` or `claim`. Use `configure` to change an option for
-    all clients.
+    all clients; a client that still passes the replaced value then only logs a warning.
 
     Args:
         name: a str, int, bytes or a tuple of these; None generates a random name.
@@ -94,14 +123,17 @@ class Queue(TypedHandle[T]):
             queue, means never. A queue is idle while no client waits for an item, holds a claim, or calls
             `get`, `claim` or `configure`. `put` does not reset the timer, which starts when the queue is
             created.
+        time_limit: how long a claim may last, unless the worker calls `Claim.extend`; 0, the default for a
+            new queue, is unlimited. When it passes, the delivery fails as "timed out", and the item is
+            retried or dead-lettered. The worker is not interrupted, but its `ack` raises `LockLost`.
         type: the type of the items, such as `str` or a dataclass; see `Variable`.
     """
 
     KIND: ClassVar[str] = "queue"
     TIMEOUT_MESSAGES: ClassVar[TimeoutMessages] = {
-        **dict.fromkeys((Put, PutLabelled, PutTimed), "stayed full"),
-        **dict.fromkeys((Get, GetTimed), "had too few items"),
-        **dict.fromkeys(CLAIM_MANY, "stayed empty"),
+        **dict.fromkeys((Put, PutLabelled, PutTimed, PutMapped), "stayed full"),
+        **dict.fromkeys((Get, GetTimed, GetMapped), "had too few items"),
+        **CLAIM_TIMEOUT_MESSAGES,
     }
 
     def __init__(
@@ -114,10 +146,11 @@ class Queue(TypedHandle[T]):
         deliveries_max: int | None = None,
         dead_letter: Name | None = None,
         unused_ttl: Timeout = None,
+        time_limit: Timeout = None,
         type: type[T] | UnionType | None = None,
     ) -> None:
         reject_misplaced_client(maxsize=maxsize)
-        options = parse_options(maxsize, retry_delay, deliveries_max, dead_letter, unused_ttl)
+        options = parse_options(maxsize, retry_delay, deliveries_max, dead_letter, unused_ttl, time_limit)
         if dead_letter is not None and deliveries_max == 0:
             raise ValueError(
                 "dead_letter would receive nothing with deliveries_max=0 (unlimited); pass a limit "
@@ -129,6 +162,7 @@ class Queue(TypedHandle[T]):
             "deliveries_max": deliveries_max,
             "dead_letter": dead_letter,
             "unused_ttl": unused_ttl,
+            "time_limit": time_limit,
         }
         super().__init__(name, client, type=type)
         options = with_dead_letters(options, dead_letter, self._client, self._key)
@@ -136,13 +170,21 @@ class Queue(TypedHandle[T]):
         self._sources = (Source(self._name, self._key, self._declared_options, self._unpack_now),)
 
     def _options(self) -> dict[str, Any]:
-        return {**super()._options(), **self._arguments}
+        arguments = {
+            name: value
+            for name, value in self._arguments.items()
+            if name != "time_limit" or value is not None
+        }
+        return {**super()._options(), **arguments}  # a subclass may not accept `time_limit`
 
     @property
     def maxsize(self) -> int | None:
         """The `maxsize` passed to this handle; None if it accepts the queue's current value."""
         maxsize: int | None = self._arguments["maxsize"]
         return maxsize
+
+    def _amend(self, operation: Operation[ResultT], conflict: Any) -> Operation[ResultT] | None:
+        return amend_options(self._sources, operation, conflict)
 
     def _raise_for_code(self, code: int, payload: Any) -> NoReturn:
         self._declared_options.check_conflict(self._what, code, payload)
@@ -156,12 +198,14 @@ class Queue(TypedHandle[T]):
         deliveries_max: int | None = None,
         dead_letter: Name | None = None,
         unused_ttl: Timeout = None,
+        time_limit: Timeout = None,
         timeout: Timeout = None,
     ) -> None:
         """Change the queue's options for all clients. None leaves an option unchanged.
 
         Clients that already use the queue keep working, even if they passed the old value. Waiting and
-        claimed items are kept, and delayed items keep their due times.
+        claimed items are kept, and delayed items keep their due times. A new `time_limit` applies to later
+        claims.
 
         Args:
             timeout: time limit for the call; None uses the client's timeout.
@@ -170,17 +214,19 @@ class Queue(TypedHandle[T]):
             CallTimeout: the call timed out and had no effect.
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
         """
-        options = parse_options(maxsize, retry_delay, deliveries_max, dead_letter, unused_ttl)
+        options = parse_options(maxsize, retry_delay, deliveries_max, dead_letter, unused_ttl, time_limit)
         options = with_dead_letters(options, dead_letter, self._client, self._key)
-        if isinstance(options, TimedOptions):
-            await self._call(ConfigureTimed(self._key, options), timeout)
-        else:
-            await self._call(Configure(self._key, options), timeout)
-        given = (maxsize, retry_delay, deliveries_max, dead_letter, unused_ttl)
+        await self._call(configure_operation(self._key, options), timeout)
+        given = (maxsize, retry_delay, deliveries_max, dead_letter, unused_ttl, time_limit)
         for argument, value in zip(self._arguments, given, strict=True):
             if value is not None:
                 self._arguments[argument] = value
         self._declared_options.update(options)
+
+    async def _declare_newer_options(self, deadline: Deadline | None) -> None:
+        """Set the handle's options as defaults, if a schedule's definition cannot carry all of them."""
+        if isinstance(options := self._declared_options.as_defaults, OptionMap):
+            await self._call(ConfigureMapped(self._key, options), deadline)
 
     async def put(
         self,
@@ -320,6 +366,8 @@ class Queue(TypedHandle[T]):
         with self._declared_options as options:
             operation = get_operation(self._key, 1, options, wait=False)
             code, payload = await self._client.request(operation, None)
+            if code == Code.CONFLICT and (amended := self._amend(operation, payload)) is not None:
+                code, payload = await self._client.request(amended, None)
             if code and code != Code.EMPTY:
                 self._raise_for_code(code, payload)
         if code:
@@ -470,9 +518,9 @@ class Queue(TypedHandle[T]):
     async def items(self, timeout: Timeout = None, *, delayed: bool = False) -> AsyncIterator[QueueItem[T]]:
         """Iterate over the waiting items in delivery order, without consuming them.
 
-        Delayed items come last, ordered by due time. As with `qsize`, claimed items are left out. The listing
-        is not a snapshot: an item that stays in place appears exactly once, but an item that is put, taken,
-        requeued or becomes due meanwhile may be missing.
+        Delayed items come last, ordered by due time. As with `qsize`, claimed items are left out; see
+        `claimed`. The listing is not a snapshot: an item that stays in place appears exactly once, but an
+        item that is put, taken, requeued or becomes due meanwhile may be missing.
 
         Args:
             timeout: time limit for each page; None uses the client's timeout.
@@ -496,10 +544,95 @@ class Queue(TypedHandle[T]):
         """Fetch the page after the cursor `place`, or the first page if it is None."""
         arguments = self._key, items_max, place, bool(delayed)
         try:
-            result = await call_newest(self, (ItemsExplained, Items), arguments, timeout)
+            result = await call_newest(self, (ItemsPlaced, ItemsExplained, Items), arguments, timeout)
         except UnsupportedVersion:
             raise UnsupportedVersion(f"{self._what} {LISTING_UNSUPPORTED}") from None
         return decode_page(result, self._unpack_now)
+
+    async def claimed(self, timeout: Timeout = None, *, limit: int | None = None) -> list[ClaimedItem[T]]:
+        """Return the items that workers are processing, each with its worker and age, oldest claim first.
+
+        Args:
+            timeout: time limit for each page of 1,000 claims; None uses the client's timeout.
+            limit: return at most this many.
+
+        Raises:
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
+        """
+        count_max = SEQUENCE_MAX if limit is None else checked_count(limit, SEQUENCE_MAX, "limit")
+        claimed: list[ClaimedItem[T]] = []
+        after: int | None = 0
+        while after is not None and len(claimed) < count_max:
+            operation = Claims(self._key, min(PAGE_ITEMS_MAX, count_max - len(claimed)), after)
+            after, listed = await self._call(operation, timeout)
+            claimed += decode_claims(listed, self._unpack_now)
+        return claimed
+
+    async def status(self, timeout: Timeout = None) -> QueueStatus:
+        """Return the queue's counts, the ages of its oldest item and claim, and whether it is stalled.
+
+        Raises:
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
+        """
+        return decode_status(await self._call(Summarize(self._key), timeout))
+
+    async def take_back(self, fence: int, timeout: Timeout = None, *, delay: Timeout = None) -> bool:
+        """End any worker's claim as a failed delivery. Return False if the claim had already ended.
+
+        The item is retried or dead-lettered as after a `nack`. The worker is not interrupted, but its `ack`
+        raises `LockLost`.
+
+        Args:
+            fence: the claim's fencing token, from `claimed`.
+            delay: the time until the item is delivered again; None uses the queue's `retry_delay`.
+
+        Raises:
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
+        """
+        delay_ms = None if delay is None else parse_delay_ms(delay, what="delay")
+        operation = TakeBack(self._key, checked_count(fence, SEQUENCE_MAX, "fence"), delay_ms)
+        return await self._call(operation, timeout)
+
+    async def cancel(
+        self, *, key: Name | None = None, id: str | None = None, timeout: Timeout = None
+    ) -> bool:
+        """Remove one waiting or delayed item. Return False if it is too late: no such item is waiting.
+
+        This also ends the item's `once_for` reservation. The cost does not depend on the queue's length.
+
+        Args:
+            key: the `key` passed to `put`. If several items have it, the first in delivery order is removed.
+            id: instead of a key, the item's `id` from `items`.
+
+        Raises:
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
+        """
+        return await self._call(CancelItem(self._key, _one_item(key, id)), timeout)
+
+    async def reschedule(
+        self, delay: Timeout, *, key: Name | None = None, id: str | None = None, timeout: Timeout = None
+    ) -> bool:
+        """Make one waiting or delayed item join the tail after `delay`. Otherwise the same as `cancel`.
+
+        The item gets a new `id`. What is left of its `ttl` starts again when the delay ends.
+        """
+        operation = Reschedule(self._key, _one_item(key, id), parse_delay_ms(delay, what="delay"))
+        return await self._call(operation, timeout)
+
+    async def pause(self, timeout: Timeout = None) -> bool:
+        """Stop delivering items until `resume`. Return False if the queue was already paused.
+
+        Consumers wait as if the queue were empty. Puts and running claims continue, and so do delays and item
+        TTLs. `unused_ttl` does not delete a paused queue.
+
+        Raises:
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
+        """
+        return await self._call(Pause(self._key), timeout)
+
+    async def resume(self, timeout: Timeout = None) -> bool:
+        """Deliver items again after `pause`. Return False if the queue was not paused."""
+        return await self._call(Resume(self._key), timeout)
 
     async def dead_letters(self, timeout: Timeout = None) -> Queue[T] | None:
         """Return this queue's dead-letter queue, or None if it has none.
@@ -557,6 +690,14 @@ class Queue(TypedHandle[T]):
         A later operation on the same name creates a new, empty queue.
         """
         await self._call(Close(self._key), timeout)
+
+
+def _one_item(key: Name | None, item_id: str | None) -> bytes | Place:
+    if key is not None and item_id is None:
+        return pack_name(key)
+    if key is None and item_id is not None:
+        return parse_item_id(item_id)
+    raise TypeError("pass either key=, as given to `put`, or id=, as listed by `items`")
 
 
 def may_have_more(blobs: list[bytes]) -> bool:

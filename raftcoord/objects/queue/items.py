@@ -260,6 +260,7 @@ class Claim(Struct, eq=False):
         number: drawn from the queue's counter for loans, claims and delays.
         content: the item. Its delivery count includes this delivery.
         place: the item's position, number and expiry; None before cluster version 3.
+        deadline_ms: the cluster time at which the claim times out; 0 for never.
     """
 
     session: int
@@ -267,6 +268,7 @@ class Claim(Struct, eq=False):
     number: int
     content: ItemRecord
     place: tuple[int, int, int] | None = None
+    deadline_ms: int = 0
 
     @classmethod
     def from_item(cls, session: int, sequence: int, number: int, item: Item, position: int | None) -> Claim:
@@ -306,21 +308,19 @@ class Claim(Struct, eq=False):
     @property
     def stored_bytes(self) -> int:
         """The bytes that the claim and its fencing token count toward the store's quota."""
-        return (5 if self.place is None else 9) * SLOT_BYTES + _parts_bytes(self.content)
+        slots = 5 if self.place is None else 10 if self.deadline_ms else 9
+        return slots * SLOT_BYTES + _parts_bytes(self.content)
 
     def fields(self) -> list[Any]:
         """Return the snapshot encoding."""
-        return [
-            self.session,
-            self.sequence,
-            self.number,
-            *self.content,
-            *([self.place] if self.place else ()),
-        ]
+        fields = [self.session, self.sequence, self.number, *self.content]
+        if self.place:
+            fields.append((*self.place, self.deadline_ms) if self.deadline_ms else self.place)
+        return fields
 
     @classmethod
     def decode(cls, fields: list[Any]) -> Claim:
         """Rebuild a claim from its snapshot encoding."""
         session, sequence, number, *content = fields  # a `FailedItem` ends with a list too, but has a place
-        place = tuple(content.pop()) if isinstance(content[-1], list | tuple) else None
-        return cls(session, sequence, number, _decode_parts(content), place)
+        place: Any = tuple(content.pop()) if isinstance(content[-1], list | tuple) else ()
+        return cls(session, sequence, number, _decode_parts(content), place[:3] or None, *place[3:])

@@ -1,13 +1,15 @@
-"""The results of `Queue.items`, shared by the synchronous and asyncio APIs."""
+"""The results of `Queue.items`, `claimed` and `status`, shared by the synchronous and asyncio APIs."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Generic, NamedTuple
 
+import msgspec
+
 from raftcoord.client.typed_values import T, plain_or_packed
 from raftcoord.objects.queue.failure_handle import decode_failure
-from raftcoord.objects.queue.operations import ListedItem, Place
+from raftcoord.objects.queue.operations import ListedClaim, ListedItem, Place, QueueSummary
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name, unpack_value
 
@@ -19,6 +21,8 @@ class QueueItem(Generic[T]):
     """A waiting item, as listed by `Queue.items`.
 
     Attributes:
+        id: identifies the item for `Queue.cancel` and `Queue.reschedule`. A delayed item gets another id when
+            it becomes available. None if the cluster version is too old, and after pickling.
         priority: 0 to 9.
         headers: the `headers` passed to `put`; an empty dict if there were none.
         key: the deduplication `key` passed to `put`, or None.
@@ -36,15 +40,21 @@ class QueueItem(Generic[T]):
         "due_in_s",
         "expires_in_s",
         "headers",
+        "id",
         "key",
         "last_failure",
         "priority",
     )
 
     def __init__(
-        self, listed: ListedItem, unpack: Callable[[bytes], T], failure: Sequence[Any] | None = None
+        self,
+        listed: ListedItem,
+        unpack: Callable[[bytes], T],
+        failure: Sequence[Any] | None = None,
+        place: Sequence[int] = (),
     ) -> None:
         self._blob, self._unpack = listed.value, unpack
+        self.id = ".".join(map(str, place)) or None
         self.priority = listed.priority
         self.headers: dict[str, str] = {} if listed.headers is None else unpack_value(listed.headers)
         self.key: Name | None = None if listed.key is None else unpack_value(listed.key)
@@ -54,12 +64,17 @@ class QueueItem(Generic[T]):
         self.last_failure = decode_failure(failure)
 
     def __getstate__(self) -> tuple[None, dict[str, Any]]:
-        # Releases before 0.5.0 have no slot for `last_failure`, and their pickles lack it.
-        names = (name for name in QueueItem.__slots__ if name != "last_failure" or self.last_failure)
+        # Releases before 0.5.0 have no slot for `last_failure`, and those before 0.6.0 none for `id`. Their
+        # pickles lack them, and they must be able to load ours.
+        names = (
+            name
+            for name in QueueItem.__slots__
+            if name != "id" and (name != "last_failure" or self.last_failure)
+        )
         return None, {name: getattr(self, name) for name in names}
 
     def __setstate__(self, state: tuple[None, dict[str, Any]]) -> None:
-        for name, value in {"last_failure": None, **state[1]}.items():
+        for name, value in {"last_failure": None, "id": None, **state[1]}.items():
             setattr(self, name, value)
 
     def __repr__(self) -> str:
@@ -87,8 +102,112 @@ class ItemPage(NamedTuple, Generic[T]):
 
 
 def decode_page(result: Any, unpack: Callable[[bytes], T]) -> ItemPage[T]:
-    """Decode a response to `Items` or `ItemsExplained`."""
+    """Decode a response to `Items` or one of its variants."""
     cursor, listed = result
     length = len(ListedItem._fields)
     items = [QueueItem(ListedItem(*fields[:length]), unpack, *fields[length:]) for fields in listed]
     return ItemPage(items, None if cursor is None else Place(*cursor))
+
+
+def parse_item_id(text: str) -> Place:
+    """Convert a `QueueItem.id`. Raises TypeError or ValueError."""
+    if not isinstance(text, str):
+        raise TypeError(f"id must be a str from `Queue.items`, not {type(text).__qualname__}")
+    try:
+        birth, priority, position, number = map(int, text.split("."))
+        return msgspec.convert([birth, priority, position, number], Place)
+    except ValueError:
+        raise ValueError(
+            f"{text!r:.50} is not an item id, such as '1042.0.17.0'; list the items to get one"
+        ) from None
+
+
+def _seconds(time_ms: int | None) -> float | None:
+    return None if time_ms is None else time_ms / 1000
+
+
+@public("raftcoord")
+class ClaimedItem(NamedTuple, Generic[T]):
+    """An item that a worker is processing, as listed by `Queue.claimed`.
+
+    Attributes:
+        fence: the claim's fencing token, which identifies it for `Queue.take_back`.
+        worker: the name of the worker's client, by default "program@host:pid".
+        session_id: the worker's session.
+        age_s: seconds since the item was claimed, accurate to a second or 3 %; None if unknown.
+        time_left_s: seconds until the claim times out; None without a `time_limit`.
+        item: the item. Its `deliveries` includes this delivery.
+    """
+
+    fence: int
+    worker: str
+    session_id: int
+    age_s: float | None
+    time_left_s: float | None
+    item: QueueItem[T]
+
+
+def decode_claims(listed: Sequence[Any], unpack: Callable[[bytes], T]) -> list[ClaimedItem[T]]:
+    """Decode the claims in a response to `Claims`."""
+    return [
+        ClaimedItem(
+            claim.fence,
+            claim.worker,
+            claim.session,
+            _seconds(claim.age_ms),
+            _seconds(claim.left_ms),
+            QueueItem(ListedItem(*claim.item), unpack, claim.failure),
+        )
+        for claim in map(ListedClaim._make, listed)
+    ]
+
+
+@public("raftcoord")
+class QueueStatus(NamedTuple):
+    """A queue's state, as returned by `Queue.status`. An age is None if it does not apply.
+
+    Attributes:
+        exists: False for a queue that has no items, consumers or options.
+        ready: the number of items that can be delivered.
+        delayed: the number of items that are not due yet.
+        claimed: the number of items that workers are processing.
+        idle_consumers: the number of `get` and `claim` calls that are waiting for an item.
+        is_paused: see `Queue.pause`.
+        is_stalled: workers hold claims, but have acknowledged nothing for a minute while items are ready, or
+            for 15 minutes while none is. A longer `time_limit` replaces these times.
+        oldest_ready_s: how long the oldest ready item has been in the queue. This is approximate, and too low
+            if the leader has restarted since.
+        oldest_claim_s: the age of the oldest claim.
+        unfinished_s: how long workers have held claims without acknowledging any.
+        time_limit_s: the queue's `time_limit`; None if it has none.
+    """
+
+    exists: bool
+    ready: int
+    delayed: int
+    claimed: int
+    idle_consumers: int
+    is_paused: bool
+    is_stalled: bool
+    oldest_ready_s: float | None
+    oldest_claim_s: float | None
+    unfinished_s: float | None
+    time_limit_s: float | None
+
+
+def decode_status(fields: Sequence[Any]) -> QueueStatus:
+    """Decode a response to `Summarize`."""
+    summary = QueueSummary._make(fields)
+    return QueueStatus(
+        summary.options is not None,
+        summary.ready,
+        summary.delayed,
+        summary.claimed,
+        summary.getters,
+        summary.is_paused,
+        summary.is_stalled,
+        _seconds(summary.oldest_ready_ms),
+        _seconds(summary.oldest_claim_ms),
+        _seconds(summary.unfinished_ms),
+        _seconds((summary.options or {}).get("time_limit_ms") or None),
+    )

@@ -1,4 +1,4 @@
-"""Paginated listing of a queue's waiting items, in delivery order.
+"""Paginated listing of a queue's waiting items, in delivery order, and of its claims.
 
 Invariants:
   1. A page takes a few milliseconds regardless of the queue's length, because it blocks all other clients.
@@ -9,16 +9,27 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import dropwhile
 from typing import Any, Final, TypeAlias
+
+from msgspec.structs import astuple
 
 from raftcoord.machine.context import Context
 from raftcoord.objects.queue import failures
 from raftcoord.objects.queue.items import Item, PositionedItem, TrackedItem, without_position
-from raftcoord.objects.queue.operations import PRIORITY_MAX, Items, ItemsExplained, ListedItem, Place
-from raftcoord.objects.queue.queue import Queue
+from raftcoord.objects.queue.operations import (
+    PRIORITY_MAX,
+    Claims,
+    Items,
+    ItemsExplained,
+    ItemsPlaced,
+    ListedClaim,
+    ListedItem,
+    Place,
+)
+from raftcoord.objects.queue.queue import DELAYED_PRIORITY, Queue
 
 PAGE_BYTES_MAX: Final = 1024 * 1024  # a page ends with the item that exceeds this
-_DELAYED: Final = -1  # the cursor's priority for delayed items
 
 _PageEntry: TypeAlias = "tuple[Place, Item, int | None]"  # cursor, item, due time
 
@@ -29,38 +40,59 @@ def list_page(queue: Queue, operation: Items, context: Context) -> tuple[Place |
     if after is not None and after.birth != queue.incarnation:
         return None, []  # the queue was deleted and recreated since the previous page
 
-    def in_ms(time_ms: int | None) -> int | None:
-        return None if time_ms is None else max(0, -(context.ago_ms(time_ms) or 0))
-
     items: list[tuple[Any, ...]] = []
     size_bytes, last, is_explained = 0, after, isinstance(operation, ItemsExplained)
     for cursor, item, due_ms in _iter_entries(queue, operation):
         if len(items) >= operation.count_max or size_bytes > PAGE_BYTES_MAX:
             return last, items
         expires_ms = item.expires_ms or None if isinstance(item, PositionedItem) else None
-        due_in_ms = None if due_ms is None else in_ms(due_ms - context.outages_ms)
-        listed = _to_listed_item(item, due_in_ms, in_ms(expires_ms))
+        due_in_ms = None if due_ms is None else _in_ms(context, due_ms - context.outages_ms)
+        listed = _to_listed_item(item, due_in_ms, _in_ms(context, expires_ms))
         failure = failures.reported(item, context, is_read=True) if is_explained else ()
-        items.append((*listed, *failure) if failure else listed)
+        if isinstance(operation, ItemsPlaced):
+            items.append((*listed, failure[0] if failure else None, astuple(cursor)))
+        else:
+            items.append((*listed, *failure) if failure else listed)
         size_bytes += len(listed.value) + len(listed.headers or b"")
         last = cursor
     return None, items
 
 
+def list_claims(queue: Queue, operation: Claims, context: Context) -> tuple[int | None, list[ListedClaim]]:
+    """Return the response to `Claims`: the cursor for the next page, or None, and the claims."""
+    claims: list[ListedClaim] = []
+    size_bytes = 0
+    for fence in dropwhile(operation.after.__ge__, queue.claims):
+        if len(claims) >= operation.count_max or size_bytes > PAGE_BYTES_MAX:
+            return claims[-1].fence, claims
+        claim = queue.claims[fence]
+        item = _to_listed_item(claim.content, None, None)
+        age_ms = context.ago_ms(context.revision_times.time_of_ms(fence))
+        left_ms, worker = _in_ms(context, claim.deadline_ms or None), failures.worker_of(context, claim)
+        (failure,) = failures.reported(claim.content, context, is_read=True) or (None,)
+        claims.append(ListedClaim(fence, claim.session, worker, age_ms, left_ms, item, failure))
+        size_bytes += len(item.value) + len(item.headers or b"")
+    return None, claims
+
+
+def _in_ms(context: Context, time_ms: int | None) -> int | None:
+    return None if time_ms is None else max(0, -(context.ago_ms(time_ms) or 0))
+
+
 def _iter_entries(queue: Queue, operation: Items) -> Iterator[_PageEntry]:
-    """Yield the entries after the cursor, at least one more than a page holds if that many exist."""
+    """Yield the entries after the cursor."""
     after = operation.after
     priority = PRIORITY_MAX if after is None else after.priority
     if not operation.delayed:
         sort_key = None if after is None else (after.position, after.number)
-        for item_priority, (position, number), item in queue.items.items_after(
-            priority, sort_key, operation.count_max + 1
-        ):
+        for item_priority, (position, number), item in queue.items.items_after(priority, sort_key):
             yield Place(queue.incarnation, item_priority, position, number), item, None
     if queue.delayed:
-        start = (after.position, after.number + 1) if after is not None and priority == _DELAYED else ()
+        start = (
+            (after.position, after.number + 1) if after is not None and priority == DELAYED_PRIORITY else ()
+        )
         for due_ms, number, _, item in queue.delayed.values_from(start):
-            yield Place(queue.incarnation, _DELAYED, due_ms, number), item, due_ms
+            yield Place(queue.incarnation, DELAYED_PRIORITY, due_ms, number), item, due_ms
 
 
 def _to_listed_item(item: Item, due_in_ms: int | None, expires_in_ms: int | None) -> ListedItem:

@@ -1,9 +1,13 @@
-"""Queue operations and options.
+"""Queue operations. `options.py` defines the options that they declare.
 
 Options are stored with the queue and apply to all clients. An operation may declare any subset of them. The
 first operation that declares an option sets it; after that, only `Configure` changes it. An operation that
 declares a different value fails with CONFLICT and [option name, current value]. A queue without options is
 deleted when it is empty and unused; a queue with an option stays until `Close`.
+
+Since cluster version 6, a queue remembers the last 16 values that `Configure` replaced. If an operation
+conflicts only by declaring such values, the CONFLICT has [option name, current value, index, true], and the
+client may send it again with its options as defaults.
 
 Items returned by `Get` are on loan (delivered but unconfirmed) until `acked` confirms the response. An item
 returned by `Claim` belongs to the session until `Ack`. If the session ends first, its items are requeued at
@@ -35,7 +39,11 @@ An item with `ttl_ms` is dropped that long after it first became ready, unless i
 that time. An item that would be requeued after its expiry is dropped immediately. Dead letters do not expire.
 
 A queue with `unused_ttl_ms` is closed after being idle that long: no getter waiting, no claim held, and no
-get, claim or `Configure` on it. The idle timer first starts when the option is set.
+get, claim or `Configure` on it. The idle timer first starts when the option is set. A paused queue is not
+idle.
+
+A claim on a queue with `time_limit_ms` is *revoked* that long after it was granted, as it is by `TakeBack`.
+That is a failed delivery, like a nack. Later operations on the claim fail with NOT_HOLDER and "revoked".
 """
 
 from __future__ import annotations
@@ -44,6 +52,7 @@ from typing import Annotated, Any, ClassVar, Final, Literal, NamedTuple, TypeAli
 
 from msgspec import Meta, Struct
 
+from raftcoord.objects.queue.options import OptionMap, Options, TimedOptions
 from raftcoord.protocol.operation import (
     BATCH_ITEMS_MAX,
     SEQUENCE_MAX,
@@ -58,14 +67,11 @@ from raftcoord.protocol.operation import (
     Stores,
     WaitOperation,
     WriteOperation,
+    since_with_parts,
 )
 from raftcoord.protocol.sessions import Return
 
 ALL: Final = -1  # `Get.count` that drains the queue
-MAXSIZE_MAX: Final = 2**31
-DELIVERIES_MAX: Final = 2**31
-RETRY_DELAY_MS: Final = 1000  # default delay before the first redelivery
-RETRY_DELAY_MS_MAX: Final = 300_000  # cap on the exponential backoff
 PRIORITY_MAX: Final = 9
 HEADERS_BYTES_MAX: Final = 16 * 1024
 PAGE_ITEMS_MAX: Final = 1000
@@ -73,110 +79,14 @@ GROUP_QUEUES_MAX: Final = 256
 CLAIMED_MAX: Final = 1000  # items per `ClaimMany` response
 CLEARED_MAX: Final = 5000  # items per `Clear`
 MOVED_MAX: Final = 1000  # items per `Move`
+REVOKED: Final = "revoked"  # the payload of NOT_HOLDER for a claim that timed out or was taken back
 # The texts of a `Reason`. Response limits do not count them, because a frame has room for 1,000 reasons more.
 ERROR_TYPE_BYTES_MAX: Final = 128
 REASON_BYTES_MAX: Final = 1024  # the message, and the details
-_BACKOFF_DOUBLINGS: Final = 40  # enough for any nonzero delay to reach the cap
 
-Maxsize: TypeAlias = Annotated[int, Meta(ge=0, le=MAXSIZE_MAX)]
 Headers: TypeAlias = Annotated[bytes, Meta(min_length=1, max_length=HEADERS_BYTES_MAX)]
-Deliveries: TypeAlias = Annotated[int, Meta(ge=0, le=DELIVERIES_MAX)]
 ReasonText: TypeAlias = Annotated[bytes, Meta(max_length=REASON_BYTES_MAX)]
-Cause: TypeAlias = Literal["nack", "session_expired", "session_ended"]
-
-
-class Options(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
-    """A queue's options, or the options that an operation declares. None means unset or undeclared.
-
-    Attributes:
-        maxsize: capacity in items; 0 for unbounded.
-        retry_delay_ms: delay before the first redelivery; doubles with each further failure.
-        deliveries_max: maximum number of deliveries of an item by claims; 0 for unlimited.
-        dead_letters: the queue that receives items after their last delivery; None drops them.
-        yields: in an operation, treat the values as defaults: a different value in the queue is kept instead
-            of causing a CONFLICT.
-    """
-
-    maxsize: Maxsize | None = None
-    retry_delay_ms: Duration | None = None
-    deliveries_max: Deliveries | None = None
-    dead_letters: Name | None = None
-    yields: bool = False
-
-    def first_conflict(self, declared: Options) -> list[Any] | None:
-        """Return [name, current value] of the first option that `declared` contradicts, or None."""
-        for name, current, value in zip(OPTION_NAMES, self.values, declared.values, strict=True):
-            if value is not None and current is not None and value != current:
-                return [name, current]
-        return None
-
-    def with_defaults(self, declared: Options) -> Options:
-        """Return these options, with unset values filled in from `declared`."""
-        return options_from_values(
-            *(
-                value if current is None else current
-                for current, value in zip(self.values, declared.values, strict=True)
-            )
-        )
-
-    def lacks_deliveries_max(self, declared: Options) -> bool:
-        """Whether `declared` requires a dead-letter queue although these options never end redelivery."""
-        return declared.dead_letters is not None and not declared.yields and not self.deliveries_max
-
-    @property
-    def values(self) -> tuple[Any, ...]:
-        """The option values, in the order of `OPTION_NAMES`."""
-        return self.maxsize, self.retry_delay_ms, self.deliveries_max, self.dead_letters, None
-
-    @property
-    def stored(self) -> list[Any]:
-        """The snapshot encoding; an empty list if no option is set, as in most queues."""
-        return [] if self == NO_OPTIONS else list(self.values[:-1])
-
-    def retry_delay_after(self, deliveries: int) -> int:
-        """Return the backoff in milliseconds after `deliveries` failed deliveries."""
-        first_ms = RETRY_DELAY_MS if self.retry_delay_ms is None else self.retry_delay_ms
-        return min(first_ms << min(deliveries - 1, _BACKOFF_DOUBLINGS), max(first_ms, RETRY_DELAY_MS_MAX))
-
-    def is_last_delivery(self, deliveries: int) -> bool:
-        """Whether an item with this delivery count has exhausted `deliveries_max`."""
-        return 0 < (self.deliveries_max or 0) <= deliveries
-
-
-class TimedOptions(Options, frozen=True):
-    """Options as encoded since cluster version 3.
-
-    Attributes:
-        unused_ttl_ms: idle time after which the queue is closed; 0 for never.
-    """
-
-    unused_ttl_ms: Duration | None = None
-
-    @property
-    def values(self) -> tuple[Any, ...]:
-        return self.maxsize, self.retry_delay_ms, self.deliveries_max, self.dead_letters, self.unused_ttl_ms
-
-    @property
-    def stored(self) -> list[Any]:
-        return list(self.values)
-
-
-OPTION_NAMES: Final = ("maxsize", "retry_delay_ms", "deliveries_max", "dead_letters", "unused_ttl_ms")
-NO_OPTIONS: Final = Options()
-
-
-def options_from_values(*values: Any) -> Options:
-    """Build options from values in `OPTION_NAMES` order, using the oldest encoding that can hold them."""
-    if len(values) < len(OPTION_NAMES) or values[-1] is None:
-        return Options(*values[: len(OPTION_NAMES) - 1])
-    return TimedOptions(**dict(zip(OPTION_NAMES, values, strict=True)))
-
-
-def as_timed_options(options: Options | None) -> TimedOptions | None:
-    """Convert options to the encoding of cluster version 3."""
-    if options is None or isinstance(options, TimedOptions):
-        return options
-    return TimedOptions(**dict(zip(OPTION_NAMES, options.values, strict=True)), yields=options.yields)
+Cause: TypeAlias = Literal["nack", "session_expired", "session_ended", "timed_out", "taken_back"]
 
 
 class Reason(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
@@ -261,6 +171,13 @@ class PutTimed(PutLabelled, tag=44):
     ttl_ms: Duration = 0
 
 
+class PutMapped(PutTimed, tag=52):
+    """Like `queue_put_timed`, with the options as a map."""
+
+    since: ClassVar[int] = since_with_parts(6, "options")
+    options: OptionMap | None = None  # type: ignore[assignment]
+
+
 class Get(WaitOperation[list[bytes]], tag=33):
     """Remove and return `count` items from the head. EMPTY if there are too few.
 
@@ -291,6 +208,13 @@ class GetTimed(Get, tag=45):
     label: ClassVar[str] = "queue_get_timed"
     since: ClassVar[int] = 3
     options: TimedOptions | None = None
+
+
+class GetMapped(GetTimed, tag=53):
+    """Like `queue_get_timed`, with the options as a map."""
+
+    since: ClassVar[int] = since_with_parts(6, "options")
+    options: OptionMap | None = None  # type: ignore[assignment]
 
 
 class Clear(WriteOperation[int], tag=46):
@@ -409,6 +333,13 @@ class ClaimManyExplained(ClaimMany, tag=242):
     since: ClassVar[int] = 5
 
 
+class ClaimManyMapped(ClaimManyExplained, tag=54):
+    """Like `queue_claim_many` with failures, and with the options as maps."""
+
+    since: ClassVar[int] = since_with_parts(6, "options")
+    options: Annotated[list[OptionMap | None], Meta(max_length=GROUP_QUEUES_MAX)]  # type: ignore[assignment]
+
+
 class Ack(WriteOperation[None], tag=37):
     """Acknowledge a claim and delete its item. NOT_HOLDER if the session does not hold the claim."""
 
@@ -448,6 +379,50 @@ class Unclaim(WriteOperation[None], tag=247):
     fence: Counter
 
 
+class Extend(WriteOperation[None], tag=56):
+    """Let a claim last at least `for_ms` from now. NOT_HOLDER as for `queue_ack`.
+
+    This has no effect on a claim without a time limit.
+    """
+
+    label: ClassVar[str] = "queue_extend"
+    needs: ClassVar[Needs] = Needs.OWN_SESSION
+    since: ClassVar[int] = 6
+    name: Name
+    fence: Counter
+    for_ms: Duration | None = None  # None uses the queue's time limit
+
+
+class TakeBack(WriteOperation[bool], tag=57):
+    """Revoke any session's claim, as a failed delivery. Returns whether the claim existed."""
+
+    label: ClassVar[str] = "queue_take_back"
+    needs: ClassVar[Needs] = Needs.WRITE
+    since: ClassVar[int] = 6
+    name: Name
+    fence: Counter
+    delay_ms: Duration | None = None  # None uses the queue's retry delay
+
+
+class Pause(WriteOperation[bool], tag=58):
+    """Stop deliveries, so that gets and claims find no item. Returns whether the queue was running."""
+
+    label: ClassVar[str] = "queue_pause"
+    needs: ClassVar[Needs] = Needs.WRITE
+    stores: ClassVar[Stores] = Stores.LITTLE
+    since: ClassVar[int] = 6
+    name: Name
+
+
+class Resume(WriteOperation[bool], tag=59):
+    """Start deliveries again. Returns whether the queue was paused."""
+
+    label: ClassVar[str] = "queue_resume"
+    needs: ClassVar[Needs] = Needs.WRITE
+    since: ClassVar[int] = 6
+    name: Name
+
+
 class Configure(WriteOperation[None], tag=39):
     """Overwrite the declared options, regardless of their current values.
 
@@ -469,6 +444,13 @@ class ConfigureTimed(Configure, tag=240):
     options: TimedOptions
 
 
+class ConfigureMapped(ConfigureTimed, tag=55):
+    """Like `queue_configure_timed`, with the options as a map. With `yields`, sets only the missing ones."""
+
+    since: ClassVar[int] = since_with_parts(6, "options")
+    options: OptionMap  # type: ignore[assignment]
+
+
 class Unfinished(ReadOperation[int], tag=40):
     """Return the number of ready, delayed and claimed items, plus one for each unconfirmed loan."""
 
@@ -479,7 +461,9 @@ class Unfinished(ReadOperation[int], tag=40):
 
 
 class Place(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
-    """A pagination cursor: the last item of a page of `Items`.
+    """Where a waiting item is. This is its id, and as the last item of a page of `Items`, the cursor.
+
+    No other item ever has the same place. A delayed item gets another place when it becomes ready.
 
     Attributes:
         birth: the queue's incarnation number.
@@ -528,3 +512,93 @@ class ItemsExplained(Items, tag=244):
     """Like `queue_items`, but each item ends with its `LastFailure` if it has one."""
 
     since: ClassVar[int] = 5
+
+
+class ItemsPlaced(ItemsExplained, tag=60):
+    """Like `queue_items`, but each item ends with its `LastFailure` or None, and then its `Place`."""
+
+    since: ClassVar[int] = 6
+
+
+class CancelItem(WriteOperation[bool], tag=61):
+    """Drop one ready or delayed item. Returns false if there is no such item, such as after its delivery.
+
+    The item is given by its place, or by its key. Of several items with the key, this drops the one that
+    `queue_items` lists first.
+    """
+
+    label: ClassVar[str] = "queue_cancel"
+    needs: ClassVar[Needs] = Needs.WRITE
+    since: ClassVar[int] = 6
+    name: Name
+    item: Key | Place
+
+
+class Reschedule(WriteOperation[bool], tag=62):
+    """Make one ready or delayed item join the tail after `delay_ms`. The rest is as for `queue_cancel`.
+
+    An item with a TTL keeps what is left of it, counted from the end of the delay.
+    """
+
+    label: ClassVar[str] = "queue_reschedule"
+    needs: ClassVar[Needs] = Needs.WRITE
+    stores: ClassVar[Stores] = Stores.LITTLE
+    since: ClassVar[int] = 6
+    name: Name
+    item: Key | Place
+    delay_ms: Duration
+
+
+class ListedClaim(NamedTuple):
+    """One claim in a `Claims` response, encoded as an array."""
+
+    fence: int
+    session: int
+    worker: str  # the name of the session's client; empty if the session has ended
+    age_ms: int | None  # accurate to a second or 3 %; None if unknown
+    left_ms: int | None  # until it times out; None without a time limit
+    item: ListedItem
+    failure: LastFailure | None
+
+
+class Claims(ReadOperation["tuple[int | None, list[ListedClaim]]"], tag=63):
+    """List the claims, oldest first. Returns [cursor, claims], with pages as for `queue_items`."""
+
+    label: ClassVar[str] = "queue_claims"
+    needs: ClassVar[Needs] = Needs.READ
+    since: ClassVar[int] = 6
+    name: Name
+    count_max: Annotated[int, Meta(ge=1, le=PAGE_ITEMS_MAX)]
+    after: Counter = 0
+
+
+class QueueSummary(NamedTuple):
+    """The response to `Summarize`, encoded as an array. A time is None if it does not apply.
+
+    Attributes:
+        getters: the number of gets and claims that wait for an item.
+        oldest_ready_ms: how long the oldest ready item has been in the queue. A replica counts from when it
+            loaded its snapshot at the earliest.
+        unfinished_ms: how long consumers have been claiming items without acknowledging any.
+        options: the queue's options, as in `OptionMap`.
+    """
+
+    ready: int = 0
+    delayed: int = 0
+    claimed: int = 0
+    getters: int = 0
+    is_paused: bool = False
+    oldest_ready_ms: int | None = None
+    oldest_claim_ms: int | None = None
+    unfinished_ms: int | None = None
+    is_stalled: bool = False
+    options: dict[str, Any] | None = None  # None if the queue does not exist
+
+
+class Summarize(ReadOperation[QueueSummary], tag=246):
+    """Return the fields of `QueueSummary`."""
+
+    label: ClassVar[str] = "queue_status"
+    needs: ClassVar[Needs] = Needs.READ
+    since: ClassVar[int] = 6
+    name: Name

@@ -5,6 +5,7 @@ Invariants:
      disagrees therefore fails on first use, and `configure` does not break running clients.
   2. Afterwards the options are only defaults for what the queue lacks, so a queue recreated after `close`
      gets them again.
+  3. A value that `configure` has replaced is not enforced, so that a restarted worker runs. It is logged.
 """
 
 from __future__ import annotations
@@ -17,31 +18,42 @@ from weakref import WeakKeyDictionary
 from msgspec.structs import replace
 
 from raftcoord.client.client import AsyncClientBase
+from raftcoord.client.logs import get_logger
 from raftcoord.client.timeouts import Timeout, parse_delay_ms, parse_duration_ms, parse_unused_ttl_ms
 from raftcoord.objects.queue.operations import (
-    DELIVERIES_MAX,
     HEADERS_BYTES_MAX,
-    MAXSIZE_MAX,
-    NO_OPTIONS,
-    OPTION_NAMES,
     PRIORITY_MAX,
+    Configure,
+    ConfigureMapped,
+    ConfigureTimed,
     Get,
+    GetMapped,
     GetTimed,
-    Options,
     Put,
     PutLabelled,
+    PutMapped,
     PutTimed,
+)
+from raftcoord.objects.queue.options import (
+    DELIVERIES_MAX,
+    MAXSIZE_MAX,
+    NO_OPTIONS,
+    Declared,
+    OptionMap,
+    Options,
     TimedOptions,
+    as_defaults,
     as_timed_options,
-    options_from_values,
+    oldest_encoding,
 )
 from raftcoord.protocol.errors import Code, Conflict, ValueTooLarge
+from raftcoord.protocol.operation import Operation, ResultT
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name, pack_name, pack_value, unpack_value
 
-_ARGUMENTS: Final = dict(
-    zip(OPTION_NAMES, ("maxsize", "retry_delay", "deliveries_max", "dead_letter", "unused_ttl"), strict=True)
-)
+logger = get_logger(__name__)
+
+_ARGUMENTS: Final = {"dead_letters": "dead_letter"}  # the others are the option's name without "_ms"
 ACCEPTED_MAX: Final = 1000  # per client; options evicted from this LRU cache are enforced again
 _OPTIONS_ACCEPTED_CODES: Final = frozenset({Code.EMPTY, Code.FULL, Code.CLOSED})
 
@@ -68,45 +80,70 @@ class DeclaredOptions:
 
     Args:
         key: the queue's packed name.
+
+    Attributes:
+        encoded: the options in their oldest encoding; None if there are none.
     """
 
-    def __init__(self, options: Options, client: AsyncClientBase, key: bytes) -> None:
-        self._options = options
-        self._is_empty = options == NO_OPTIONS
+    def __init__(self, options: OptionMap, client: AsyncClientBase, key: bytes) -> None:
         self._namespace = client.namespace  # stripped from names in error messages
         self._key = key
         self._accepted = _accepted_by_client.setdefault(client, OrderedDict())
+        self._set(options)
 
-    def __enter__(self) -> Options | None:
-        if self._is_empty:
+    def _set(self, options: OptionMap) -> None:
+        self._options = options
+        self.encoded = None if options == NO_OPTIONS else oldest_encoding(options)
+
+    def __enter__(self) -> Declared | None:
+        if self.encoded is None:
             return None
         if not self._options.yields and (self._key, self._options.values) in self._accepted:
             self._accept()
-        return self._options
+        return self.encoded
 
     def __exit__(self, kind: type[BaseException] | None, *error: object) -> None:
         if kind is None:
             self._accept()
 
     @property
-    def as_defaults(self) -> Options | None:
+    def as_defaults(self) -> Declared | None:
         """The options as defaults, which never cause a conflict; None if there are none."""
-        return None if self._is_empty else replace(self._options, yields=True)
+        return None if self.encoded is None else as_defaults(self.encoded)
 
     def stop_enforcing(self) -> None:
         """Treat the options as defaults from now on."""
-        if not self._options.yields:
-            self._options = replace(self._options, yields=True)
+        if self.encoded is not None and not self._options.yields:
+            self._set(replace(self._options, yields=True))
 
     def _accept(self) -> None:
         """Record that the queue accepted these options, so that no handle of this client enforces them."""
-        if not self._options.yields and not self._is_empty:
+        if self.encoded is not None and not self._options.yields:
             accepted, options = self._accepted, (self._key, self._options.values)
             accepted[options] = None
             accepted.move_to_end(options)
             if len(accepted) > ACCEPTED_MAX:
                 accepted.popitem(last=False)
-        self.stop_enforcing()
+            self.stop_enforcing()
+
+    def amend(self, what: str, operation: Operation[ResultT], conflict: Any) -> Operation[ResultT] | None:
+        """Return the operation with these options as defaults, if they conflict only by being outdated."""
+        name, value, *others = conflict
+        if len(others) < 2:
+            return None
+        if not self._options.yields:
+            logger.warning(
+                "queue_option_replaced object=%s option=%s declared=%r current=%r",
+                what,
+                _argument_of(name),
+                *self._format_values(name, value),
+            )
+            self._accept()
+        options: Any = self.encoded
+        if isinstance(by_queue := getattr(operation, "options", None), list):
+            options = by_queue.copy()
+            options[others[0]] = as_defaults(options[others[0]])
+        return replace(operation, options=options)
 
     def check_conflict(self, what: str, code: int, payload: Any) -> None:
         """Process an error response. Raises InconsistentOptions on a conflict.
@@ -124,15 +161,15 @@ class DeclaredOptions:
                 f"{what}: dead_letter would receive nothing without deliveries_max; pass both, for "
                 "example deliveries_max=5"
             )
-        argument = _ARGUMENTS.get(name, name)
-        own, other = (
-            self._format_value(name, option_value)
-            for option_value in (getattr(self._options, name, None), value)
-        )
+        argument, (own, other) = _argument_of(name), self._format_values(name, value)
         return InconsistentOptions(
             f"{what}: another client has set {argument} to {other}, not {own}; omit {argument}, pass "
             "the same value, or change it for all clients with `configure`"
         )
+
+    def _format_values(self, name: str, current: Any) -> tuple[str, str]:
+        """Return the declared and the current value of an option, for a message."""
+        return self._format_value(name, getattr(self._options, name, None)), self._format_value(name, current)
 
     def _format_value(self, name: str, value: Any) -> str:
         if name.endswith("_ms") and value is not None:
@@ -143,11 +180,14 @@ class DeclaredOptions:
         is_in_namespace = self._namespace is not None and type(key) is tuple and key[0] == self._namespace
         return repr(key[1] if is_in_namespace else key)
 
-    def update(self, options: Options) -> None:
+    def update(self, options: OptionMap) -> None:
         """Declare the options that `configure` has just set in place of the old values."""
-        self._options = options.with_defaults(self._options)
-        self._is_empty = self._options == NO_OPTIONS
+        self._set(options.with_defaults(self._options))
         self._accept()
+
+
+def _argument_of(option: str) -> str:
+    return _ARGUMENTS.get(option, option.removesuffix("_ms"))
 
 
 def parse_options(
@@ -156,20 +196,22 @@ def parse_options(
     deliveries_max: int | None,
     dead_letter: Name | None,
     unused_ttl: Timeout,
-) -> Options:
-    """Validate the arguments and convert them to `Options`. Raises TypeError or ValueError."""
-    return options_from_values(
+    time_limit: Timeout,
+) -> OptionMap:
+    """Validate the arguments and convert them to options. Raises TypeError or ValueError."""
+    return OptionMap(
         check_maxsize(maxsize),
         None if retry_delay is None else parse_delay_ms(retry_delay, what="retry_delay"),
         check_count(deliveries_max, DELIVERIES_MAX, "deliveries_max"),
         None if dead_letter is None else pack_name(dead_letter),
         parse_unused_ttl_ms(unused_ttl),
+        None if time_limit is None else parse_delay_ms(time_limit, what="time_limit"),
     )
 
 
 def with_dead_letters(
-    options: Options, dead_letter: Name | None, client: AsyncClientBase, own_key: bytes
-) -> Options:
+    options: OptionMap, dead_letter: Name | None, client: AsyncClientBase, own_key: bytes
+) -> OptionMap:
     """Return the options with the dead-letter queue's name resolved in the client's namespace.
 
     Raises:
@@ -215,17 +257,27 @@ class ItemOptions(ItemsOptions, total=False):
     once_for: Timeout
 
 
-def get_operation(queue: bytes, count: int, options: Options | None, *, wait: bool = True) -> Get:
+def configure_operation(queue: bytes, options: OptionMap) -> Configure:
+    """Build a configure, using the oldest operation that can carry the options."""
+    encoded = oldest_encoding(options)
+    if isinstance(encoded, OptionMap):
+        return ConfigureMapped(queue, encoded)
+    return ConfigureTimed(queue, encoded) if isinstance(encoded, TimedOptions) else Configure(queue, encoded)
+
+
+def get_operation(queue: bytes, count: int, options: Declared | None, *, wait: bool = True) -> Get:
     """Build a get, using the oldest operation that can carry the options."""
-    if isinstance(options, TimedOptions):
-        return GetTimed(queue, count, options, wait=wait)
-    return Get(queue, count, options, wait=wait)
+    if options is None or type(options) is Options:
+        return Get(queue, count, options, wait=wait)
+    if isinstance(options, OptionMap):
+        return GetMapped(queue, count, options, wait=wait)
+    return GetTimed(queue, count, as_timed_options(options), wait=wait)
 
 
 def put_operation(
     queue: bytes,
     blobs: list[bytes],
-    options: Options | None,
+    options: Any,
     *,
     delay: Timeout = None,
     key: Name | None = None,
@@ -237,13 +289,16 @@ def put_operation(
 ) -> Put:
     """Build a put, using the oldest operation that can carry the arguments, so that old clusters accept it.
 
+    Args:
+        options: the declared options in any encoding, or None.
+
     Raises:
         TypeError, ValueError: an argument is invalid.
         ValueTooLarge: the headers are too large.
     """
     delay_ms = 0 if delay is None else parse_delay_ms(delay, what="delay")
     item_key = None if key is None else pack_name(key)
-    is_timed = ttl is not None or isinstance(options, TimedOptions)
+    is_timed = ttl is not None or (options is not None and type(options) is not Options)
     if not (priority or headers or is_timed) and once_for is None:
         return Put(queue, blobs, options, delay_ms, item_key, wait=wait)
     check_count(priority, PRIORITY_MAX, "priority")
@@ -255,6 +310,8 @@ def put_operation(
     if not is_timed:
         return PutLabelled(queue, blobs, options, *labels, wait=wait)
     ttl_ms = 0 if ttl is None else parse_duration_ms(ttl, what="ttl")
+    if isinstance(options, OptionMap):
+        return PutMapped(queue, blobs, options, *labels, ttl_ms, wait=wait)
     return PutTimed(queue, blobs, as_timed_options(options), *labels, ttl_ms, wait=wait)
 
 

@@ -1,12 +1,12 @@
 """The replicated state of one queue: items, waiters, claims and deduplication keys.
 
-The rules that change it are in `state.py`.
+`state.py` lists the modules with the rules that change it.
 
 Invariants:
-  1. `keys` counts the ready and delayed items with each key, and `retry_keys` those of them that were claimed
-     before. Every path that adds or removes an item updates both.
+  1. `items.keys` indexes the delayed items too. Every path that adds or removes one updates it.
   2. `DedupKeys` has a key in at most one of its two tables, because a put that would reserve it again is a
      duplicate.
+  3. `time_limits` has exactly the claims with a deadline.
 """
 
 from __future__ import annotations
@@ -33,29 +33,34 @@ from raftcoord.objects.queue.items import (
     size_of,
     without_position,
 )
-from raftcoord.objects.queue.operations import NO_OPTIONS, Get, Options, TimedOptions
-from raftcoord.objects.queue.ready_items import ReadyItems
+from raftcoord.objects.queue.key_index import DELAYED, Slot, slot_of
+from raftcoord.objects.queue.operations import Get, Place
+from raftcoord.objects.queue.options import NO_OPTIONS, TIMED_OPTION_NAMES, OptionMap
+from raftcoord.objects.queue.ready_items import ReadyItems, SortKey
 from raftcoord.protocol.frames import FRAME_BYTES_MAX
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX, RESULT_BYTES_MAX
 
 QUEUE_ITEMS_MAX: Final = 10_000_000  # also applies without a maxsize
 # The margin covers 5 header bytes for BATCH_ITEMS_MAX items.
 GET_BYTES_MAX: Final = FRAME_BYTES_MAX - 64 * 1024
-# Shared by all queues that have never had an item with a key, which saves allocations for most queues.
-_NO_KEYS: Final[ShardedDict[int]] = ShardedDict()
+DELAYED_PRIORITY: Final = -1  # in the `Place` of a delayed item
 
 
 class Queue(Struct, eq=False):
-    """A named queue. A queue that is recreated under the same name gets a new `incarnation` number."""
+    """A named queue. A queue that is recreated under the same name gets a new `incarnation` number.
+
+    Attributes:
+        replaced: the latest (option name, value) pairs that `Configure` has replaced, oldest first.
+        revoked_fence: the highest fencing token of a claim that timed out or was taken back.
+        time_limits: (deadline, fencing token) of the claims that have a time limit.
+    """
 
     name: bytes
     incarnation: int
     mark: int
-    options: Options = NO_OPTIONS
+    options: OptionMap = NO_OPTIONS
     items: ReadyItems = field(default_factory=ReadyItems)
     delayed: SortedList[DelayedItem] | tuple[()] = ()
-    keys: ShardedDict[int] = _NO_KEYS
-    retry_keys: ShardedDict[int] = _NO_KEYS
     dedup: DedupKeys | None = None  # None until the first put with `once_for`
     getters: Waiters = field(default_factory=OrderedDict)
     putters: Waiters = field(default_factory=OrderedDict)
@@ -63,12 +68,21 @@ class Queue(Struct, eq=False):
     loans: int = 0  # neither confirmed nor returned yet
     last_number: int = 0  # counter for loans, claims, delayed items and expiring items
     idle_since_ms: int | None = None  # None while the queue is in use, or if it has no idle TTL
-    take_count: int = 0  # for metrics only; not part of the replicated state
+    is_paused: bool = False
+    replaced: tuple[tuple[str, Any], ...] = ()
+    revoked_fence: int = 0
+    time_limits: SortedList[tuple[int, int]] | tuple[()] = ()
     size_bytes: int = 0
+    # The rest is for monitoring (`summary.py`), and not part of the replicated state.
+    take_count: int = 0
+    arrived_ms: int = 0
+    arrivals: Sequence[tuple[int, dict[int, int], int]] = ()
+    progress_ms: int = 0
+    claim_ended_ms: int = 0
 
     def fields(self) -> list[Any]:
         """Return the snapshot encoding."""
-        heads = self.items.heads
+        heads, controls = self.items.heads, self.stored_controls
         return [
             self.name,
             self.stored_options,
@@ -80,8 +94,11 @@ class Queue(Struct, eq=False):
             self._stored_getters(),
             encode_waiters(self.putters),
             [[fence, *claim.fields()] for fence, claim in self.claims.items()],
-            *(self.dedup.fields() if self.dedup else [[], []] if heads else []),  # absent before version 2
+            *(
+                self.dedup.fields() if self.dedup else [[], []] if heads or controls else []
+            ),  # since version 2
             *heads,
+            *([controls] if controls else ()),
         ]
 
     def _stored_getters(self) -> list[Any]:
@@ -91,14 +108,27 @@ class Queue(Struct, eq=False):
 
     @property
     def stored_options(self) -> list[Any]:
-        """The snapshot encoding of the options, followed by `idle_since_ms` for `TimedOptions`."""
-        stored = self.options.stored
-        return [*stored, self.idle_since_ms] if isinstance(self.options, TimedOptions) else stored
+        """The snapshot encoding of the options up to cluster version 5, and of the idle timer."""
+        values = self.options.values[: len(TIMED_OPTION_NAMES)]
+        if self.options.unused_ttl_ms is not None:
+            return [*values, self.idle_since_ms]
+        return [] if values.count(None) == len(values) else list(values[:-1])
 
     @property
-    def unused_ttl_ms(self) -> int:
-        """The idle time after which the queue is closed; 0 for never."""
-        return self.options.unused_ttl_ms or 0 if isinstance(self.options, TimedOptions) else 0
+    def stored_controls(self) -> list[Any]:
+        """The snapshot encoding of what cluster version 6 added; an empty list for most queues."""
+        given = () if self.options is NO_OPTIONS else self.options.given.items()
+        newer = [pair for pair in given if pair[0] not in TIMED_OPTION_NAMES]
+        controls = [newer, self.replaced, self.is_paused, self.revoked_fence]
+        return controls if any(controls) else []
+
+    def restore_settings(self, options: list[Any], controls: list[Any]) -> None:
+        """Decode `stored_options` and `stored_controls`."""
+        newer, replaced, self.is_paused, self.revoked_fence = controls or ((), (), False, 0)
+        if options or newer:
+            self.options = OptionMap(*options[: len(TIMED_OPTION_NAMES)], **dict(newer))
+        self.idle_since_ms = options[-1] if len(options) > len(TIMED_OPTION_NAMES) else None
+        self.replaced = tuple(map(tuple, replaced))
 
     @property
     def first_getter(self) -> Waiter:
@@ -114,11 +144,13 @@ class Queue(Struct, eq=False):
         """The capacity in items; 0 for unbounded."""
         return self.options.maxsize or 0
 
-    def has_room(self, count: int, options: Options | None = None, ready: int = 0, delayed: int = 0) -> bool:
+    def has_room(
+        self, count: int, options: OptionMap | None = None, ready: int = 0, delayed: int = 0
+    ) -> bool:
         """Whether `count` more items fit. The other arguments are as for `room`."""
         return count <= self.room(options, ready, delayed)
 
-    def room(self, options: Options | None = None, ready: int = 0, delayed: int = 0) -> int:
+    def room(self, options: OptionMap | None = None, ready: int = 0, delayed: int = 0) -> int:
         """Return how many more items fit. Items in the first getter's incomplete batch do not count.
 
         Otherwise, with `maxsize` 5 and 3 items ready, a get of 4 and a put of 3 would deadlock and block
@@ -154,6 +186,8 @@ class Queue(Struct, eq=False):
             or self.delayed
             or self.dedup
             or self.options != NO_OPTIONS
+            or self.is_paused
+            or self.revoked_fence
         )
 
     # Adding and removing items.
@@ -176,7 +210,6 @@ class Queue(Struct, eq=False):
         if len(values) == len(items):
             self.items.extend_plain(values)
         else:
-            self.count_keys(items, 1)
             self.items.extend(items)
 
     def delay(self, item: Item, due_ms: int, *, is_redelivery: bool) -> DelayedItem:
@@ -190,40 +223,62 @@ class Queue(Struct, eq=False):
         if not self.delayed:
             self.delayed = SortedList()
         for entry in delayed:
+            self.items.index_key(entry.item, slot_of(entry))
             self.delayed.add(entry)
-            self.count_keys((entry.item,), 1)
 
     def pop_due(self) -> DelayedItem:
         """Remove and return the delayed item with the earliest due time."""
         assert self.delayed
         delayed = self.delayed.pop_first()
-        self.count_keys((delayed.item,), -1)
+        self.items.forget_key(delayed.item, slot_of(delayed))
         return delayed
 
-    def count_keys(self, items: Iterable[Item], delta: int) -> None:
-        """Update the key counts for items that are added (`delta` 1) or removed (`delta` -1)."""
-        for item in map(without_position, items):
-            if not isinstance(item, bytes) and item.key is not None:
-                if self.keys is _NO_KEYS:
-                    self.keys, self.retry_keys = ShardedDict(), ShardedDict()
-                for counts in (self.keys, self.retry_keys) if item.deliveries else (self.keys,):
-                    count = counts.get(item.key, 0) + delta
-                    if count:
-                        counts.put(item.key, count)
-                    else:
-                        counts.pop(item.key)
+    def remove_delayed(self, sort_key: SortKey) -> DelayedItem | None:
+        """Remove and return the delayed item with this due time and number, or return None."""
+        delayed = next(self.delayed.values_from(sort_key), None) if self.delayed else None
+        if not self.delayed or delayed is None or delayed[:2] != sort_key:
+            return None
+        self.delayed.discard(delayed)
+        self.items.forget_key(delayed.item, slot_of(delayed))
+        return delayed
+
+    # Keys.
+
+    def count_key(self, key: bytes) -> int:
+        """Return the number of ready and delayed items with this key."""
+        return 0 if self.items.keys is None else self.items.keys.count(key)
 
     def has_undelivered(self, key: bytes) -> bool:
         """Whether an item with this key is waiting for its first delivery."""
-        return self.keys.get(key, 0) > self.retry_keys.get(key, 0)
+        return self.items.keys is not None and self.items.keys.has_undelivered(key)
+
+    def place_of(self, key: bytes) -> Place | None:
+        """Return the place of the first item with this key, in the order of a listing."""
+        places = map(self._place_of_slot, () if self.items.keys is None else self.items.keys.first_slots(key))
+        return min(places, key=lambda place: (-place.priority, place.position, place.number), default=None)
+
+    def _place_of_slot(self, slot: Slot) -> Place:
+        if slot[0] == DELAYED:
+            return Place(self.incarnation, DELAYED_PRIORITY, *slot[2][:2])
+        return Place(self.incarnation, -slot[1], *self.items.sort_key_of(slot))
+
+    # Claims.
+
+    def set_claim_deadline(self, fence: int, claim: Claim, deadline_ms: int) -> None:
+        """Set when a claim times out (invariant 3)."""
+        self.time_limits = self.time_limits or SortedList()
+        self.time_limits.discard((claim.deadline_ms, fence))
+        claim.deadline_ms = deadline_ms
+        self.time_limits.add((deadline_ms, fence))
 
     @property
     def expires_ms(self) -> int | None:
-        """The next time at which an item, a key or the queue expires; None for never."""
+        """The next time at which an item, a key, a claim or the queue expires; None for never."""
         times_ms = (
             self.dedup.next_ms if self.dedup else None,
             self.items.expires_ms,
-            None if self.idle_since_ms is None else self.idle_since_ms + self.unused_ttl_ms,
+            self.time_limits.first[0] if self.time_limits else None,
+            None if self.idle_since_ms is None else self.idle_since_ms + (self.options.unused_ttl_ms or 0),
         )
         return min([time_ms for time_ms in times_ms if time_ms is not None], default=None)
 

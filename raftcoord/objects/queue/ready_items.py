@@ -1,31 +1,37 @@
-"""The ready items of a queue, in delivery order. The rules that change them are in `state.py`.
+"""The ready items of a queue, in delivery order. The rules that change them are in `storage.py`.
 
 Each priority has a lane. Most items are in the lane's deque, where their positions follow from the position
 of the head. An item that can expire in the middle of a lane, or was requeued there, carries its own position
-(`PositionedItem`) and is kept in a sorted index.
+(`PositionedItem`) and is kept in a sorted index. Removing an item from the middle of a deque leaves a gap in
+its positions, which a snapshot stores as one number among the items.
 
 Invariants:
   1. A lane is ordered by (position, number). Items in the deque have number 0.
   2. Since cluster version 3, an item keeps its position for life, even while it is claimed or on loan.
   3. The cost of adding or removing an item does not grow with the length of the queue, and a snapshot
      does not copy the items in one step.
+  4. `keys` has every ready item with a key. The queue adds its delayed items.
 """
 
 from __future__ import annotations
 
 import heapq
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain
-from typing import TypeAlias
+from functools import partial
+from itertools import chain, islice
+from typing import Final, TypeAlias
 
 from msgspec import Struct, field
 
 from raftcoord.machine.frozen_list import Part
 from raftcoord.machine.sorted_list import SortedList
 from raftcoord.objects.queue.chunked_deque import ChunkedDeque
-from raftcoord.objects.queue.items import BareItem, Item, PositionedItem, priority_of
+from raftcoord.objects.queue.items import BareItem, Item, PositionedItem, priority_of, without_position
+from raftcoord.objects.queue.key_index import IN_DEQUE, KeyIndex, Slot, slot_of
+from raftcoord.objects.queue.operations import PRIORITY_MAX
 
 SortKey: TypeAlias = tuple[int, int]  # position, number
+_PRIORITIES: Final = PRIORITY_MAX + 1
 
 
 class _Lane(Struct, eq=False):
@@ -36,20 +42,27 @@ class _Lane(Struct, eq=False):
     positioned: SortedList[PositionedItem] | tuple[()] = ()  # an item starts with its unique sort key
 
 
+def _gap_marker(priority: int, count: int) -> int:
+    return count * _PRIORITIES + priority
+
+
 class ReadyItems:
     """A priority queue that is FIFO within each priority.
 
     Attributes:
         length: the number of items.
         heads: the position of the head of each deque, indexed by priority. Empty before cluster version 3.
+        gaps: the number of gaps in all deques.
+        keys: None until an item has a key.
     """
 
-    __slots__ = ("_expiries", "_lanes", "heads", "length")
+    __slots__ = ("_expiries", "_lanes", "gaps", "heads", "keys", "length")
 
     def __init__(self) -> None:
         self._lanes = [_Lane(0)]  # highest priority first; only lane 0 may be empty
         self._expiries: SortedList[tuple[int, int, PositionedItem]] | tuple[()] = ()  # expiry, priority
-        self.length = 0
+        self.length = self.gaps = 0
+        self.keys: KeyIndex | None = None
         self.heads: list[int] = []
 
     def __repr__(self) -> str:
@@ -66,20 +79,28 @@ class ReadyItems:
     def _iter_lane(self, lane: _Lane) -> Iterator[Item]:
         if not lane.positioned:
             return iter(lane.plain)
-        return (item for _, item in self._merge_lane(lane.plain, self.head(lane.priority), lane.positioned))
+        return (item for _, item in self._merge_lane(lane, None))
 
-    @staticmethod
-    def _merge_lane(
-        plain: Iterable[Item], first: int, positioned: Iterable[PositionedItem]
-    ) -> Iterator[tuple[SortKey, Item]]:
-        numbered = (((position, 0), item) for position, item in enumerate(plain, first))
+    def _merge_lane(self, lane: _Lane, after: SortKey | None) -> Iterator[tuple[SortKey, Item]]:
+        """Yield a lane's items with their sort keys, from the start or from just after a sort key."""
+        offset, start = self._offset(lane), lane.plain.start
+        positioned: Iterable[PositionedItem] = lane.positioned
+        if after is not None:
+            start = after[0] + 1 - offset
+            if lane.positioned:
+                positioned = lane.positioned.values_from((after[0], after[1] + 1))
+        numbered = (((index + offset, 0), item) for index, item in lane.plain.indexed_from(start))
         return heapq.merge(numbered, (((item.position, item.number), item) for item in positioned))
+
+    def _offset(self, lane: _Lane) -> int:
+        """Return the difference between a position and the index in the lane's deque."""
+        return self.head(lane.priority) - lane.plain.start
 
     def frozen(self) -> list[Part]:
         """Return the items for a snapshot, in an order from which `extend` rebuilds the same lanes."""
         parts: list[Part] = []
         for lane in self._lanes:
-            parts += lane.plain.frozen()
+            parts += lane.plain.frozen(partial(_gap_marker, lane.priority))
             if lane.positioned:
                 parts += lane.positioned.frozen()
         return parts
@@ -113,6 +134,30 @@ class ReadyItems:
                 break
         return self._lanes[index]
 
+    def _find_lane(self, priority: int) -> _Lane | None:
+        return next((lane for lane in self._lanes if lane.priority == priority), None)
+
+    # Keys.
+
+    def index_key(self, item: Item, slot: Slot) -> None:
+        """Add an item to `keys` if it has a key. Call this before the item is stored."""
+        item = without_position(item)
+        if not isinstance(item, bytes) and item.key is not None:
+            if self.keys is None:
+                self.keys = KeyIndex(partial(_indexed_items, self._lanes))
+            self.keys.add(item.key, item.deliveries, slot)
+
+    def forget_key(self, item: Item, slot: Slot) -> None:
+        """Remove an item from `keys` if it has a key."""
+        item = without_position(item)
+        if self.keys is not None and not isinstance(item, bytes) and item.key is not None:
+            self.keys.remove(item.key, item.deliveries, slot)
+
+    def sort_key_of(self, slot: Slot) -> SortKey:
+        """Return the sort key of the ready item in a slot."""
+        sort, negated_priority, where = slot
+        return (where + self._offset(self._lane(-negated_priority)), 0) if sort == IN_DEQUE else where[:2]
+
     # Adding items.
 
     def extend_plain(self, values: Sequence[bytes]) -> None:
@@ -126,29 +171,46 @@ class ReadyItems:
             lane = self._lane(priority_of(item))
             self.length += 1
             if not isinstance(item, PositionedItem):
+                self.index_key(item, (IN_DEQUE, -lane.priority, lane.plain.end))
                 lane.plain.extend((item,))
                 continue
+            self.index_key(item, slot_of(item))
             lane.positioned = lane.positioned or SortedList()
             lane.positioned.add(item)
             if item.expires_ms:
                 self._expiries = self._expiries or SortedList()
                 self._expiries.add((item.expires_ms, lane.priority, item))
 
+    def restore_gap(self, marker: int) -> None:
+        """Append a gap that `frozen` has stored."""
+        count, priority = divmod(marker, _PRIORITIES)
+        self._lane(priority).plain.skip(count)
+        self.gaps += 1
+
     def last_position(self, priority: int) -> int:
         """Return the position for a positioned item at the tail. Its number must exceed all others."""
-        length = next((lane.plain.length for lane in self._lanes if lane.priority == priority), 0)
-        return self.head(priority) + length - 1
+        lane = self._find_lane(priority)
+        return (self.head(priority) if lane is None else lane.plain.end + self._offset(lane)) - 1
+
+    def last_positions(self) -> dict[int, int]:
+        """Return `last_position` for each priority that has items."""
+        return {lane.priority: self.last_position(lane.priority) for lane in self._lanes}
 
     def push_front(self, items: Sequence[BareItem]) -> None:
         """Prepend items to their lanes, which is how items are requeued before cluster version 3."""
         for item in reversed(items):
-            self._lane(priority_of(item)).plain.prepend((item,))
+            lane = self._lane(priority_of(item))
+            self.index_key(item, (IN_DEQUE, -lane.priority, lane.plain.start - 1))
+            lane.plain.prepend((item,))
         self.length += len(items)
 
     def undo_take(self, items: Sequence[BareItem]) -> None:
         """Put back items of priority 0 whose positions directly precede the head."""
-        self._lanes[-1].plain.prepend(items)
-        self.length += len(items)
+        if all(type(item) is bytes for item in items):
+            self._lanes[-1].plain.prepend(items)
+            self.length += len(items)
+        else:
+            self.push_front(items)
         self._move_head(0, -len(items))
 
     # Removing items.
@@ -162,12 +224,15 @@ class ReadyItems:
             lists are the same object, and the third element is the first item's position.
         """
         lane = self._lanes[0]
-        if lane.priority or lane.positioned:
+        if lane.priority or lane.positioned or self.gaps:
             pairs = [self._take_first(has_positions) for _ in range(count)]
             return [queued for queued, _ in pairs], [taken for _, taken in pairs], None
         take, heads = lane.plain.popleft, self.heads
         items: list[Item] = [take()] if count == 1 else [take() for _ in range(count)]
         self.length -= count
+        if self.keys is not None:
+            for index, item in enumerate(items, lane.plain.start - count):
+                self.forget_key(item, (IN_DEQUE, 0, index))
         if not has_positions:
             return items, items, None
         if not heads:
@@ -181,12 +246,30 @@ class ReadyItems:
         if lane.positioned and (not lane.plain.length or lane.positioned.first.position < head):
             positioned = self._remove(lane, lane.positioned.first)
             return positioned, positioned
-        item = lane.plain.popleft()
+        item = self._remove_plain(lane, lane.plain.start, has_positions=has_positions)
+        return item, PositionedItem(head, 0, item) if has_positions else item
+
+    def remove_at(self, priority: int, sort_key: SortKey) -> Item | None:
+        """Remove and return the item with this priority and sort key, or return None if there is none."""
+        lane = self._find_lane(priority)
+        if lane is None:
+            return None
+        index = sort_key[0] - self._offset(lane)
+        if not sort_key[1] and lane.plain.get(index) is not None:
+            return self._remove_plain(lane, index, has_positions=True)
+        item = next(lane.positioned.values_from(sort_key), None) if lane.positioned else None
+        return self._remove(lane, item) if item is not None and item[:2] == sort_key else None
+
+    def _remove_plain(self, lane: _Lane, index: int, *, has_positions: bool) -> BareItem:
+        plain = lane.plain
+        start, gaps = plain.start, plain.gaps
+        item = plain.remove(index)
+        self.gaps += plain.gaps - gaps
+        if has_positions:
+            self._move_head(lane.priority, plain.start - start)
+        self.forget_key(item, (IN_DEQUE, -lane.priority, index))
         self._on_removed(lane)
-        if not has_positions:
-            return item, item
-        self._move_head(lane.priority, 1)
-        return item, PositionedItem(head, 0, item)
+        return item
 
     @property
     def expires_ms(self) -> int | None:
@@ -202,6 +285,7 @@ class ReadyItems:
     def _remove(self, lane: _Lane, item: PositionedItem) -> PositionedItem:
         assert lane.positioned
         lane.positioned.discard(item)
+        self.forget_key(item, slot_of(item))
         if self._expiries and item.expires_ms:
             self._expiries.discard((item.expires_ms, lane.priority, item))
         self._on_removed(lane)
@@ -214,21 +298,23 @@ class ReadyItems:
 
     # Pagination.
 
-    def items_after(
-        self, priority: int, sort_key: SortKey | None, count: int
-    ) -> Iterator[tuple[int, SortKey, Item]]:
+    def items_after(self, priority: int, sort_key: SortKey | None) -> Iterator[tuple[int, SortKey, Item]]:
         """Yield (priority, sort key, item) for the items after `sort_key` in the lane of `priority`.
 
-        Lower priorities follow. Only the first `count` results are guaranteed to have no gaps.
+        Lower priorities follow.
         """
         for lane in self._lanes:
-            if lane.priority > priority:
-                continue
-            head, start = self.head(lane.priority), 0
-            positioned: Iterable[PositionedItem] = lane.positioned
-            if sort_key is not None and lane.priority == priority:
-                start = min(max(0, sort_key[0] + 1 - head), lane.plain.length)
-                if lane.positioned:
-                    positioned = lane.positioned.values_from((sort_key[0], sort_key[1] + 1))
-            for found_key, item in self._merge_lane(lane.plain.slice(start, count), head + start, positioned):
-                yield lane.priority, found_key, item
+            if lane.priority <= priority:
+                for found, item in self._merge_lane(lane, sort_key if lane.priority == priority else None):
+                    yield lane.priority, found, item
+
+    def first_sort_keys(self) -> Iterator[tuple[int, SortKey]]:
+        """Yield each priority that has items, with the sort key of its first item."""
+        for lane in self._lanes:
+            for sort_key, _ in islice(self._merge_lane(lane, None), 1):
+                yield lane.priority, sort_key
+
+
+def _indexed_items(lanes: list[_Lane], priority: int, start: int) -> Iterator[tuple[int, Item]]:
+    # Not a method: a reference from `keys` to its owner would be a cycle, which a replica never collects.
+    return next(lane for lane in lanes if lane.priority == priority).plain.indexed_from(start)

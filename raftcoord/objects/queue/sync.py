@@ -12,7 +12,7 @@ from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import T
 from raftcoord.objects.queue import claim_handle, group_handle, handle
 from raftcoord.objects.queue.failure_handle import DeliveryFailure
-from raftcoord.objects.queue.listed_handle import QueueItem
+from raftcoord.objects.queue.listed_handle import ClaimedItem, QueueItem, QueueStatus
 from raftcoord.objects.queue.sync_base import SyncClaim, SyncClaimBatch, SyncQueue, SyncQueueGroup
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
@@ -123,7 +123,7 @@ class Claim(SyncClaim, Generic[T]):
 
         Raises:
             NotHolder: the claim has already ended.
-            LockLost: the client's session ended, and the item was requeued.
+            LockLost: the claim timed out, was taken back, or ended with the client's session.
             QueueClosed: the queue was closed, which removed its items.
             OutcomeUnknown: the call timed out; the client keeps retrying it in the background.
         """
@@ -141,6 +141,22 @@ class Claim(SyncClaim, Generic[T]):
             reason: a text or an exception, which becomes the item's `last_failure`. Long texts are truncated.
         """
         return self._nack(delay, timeout, reason=reason)
+
+    def extend(self, time_limit: Timeout = None, timeout: Timeout = None) -> None:
+        """Postpone the claim's time limit, to show that a long job is making progress.
+
+        This never shortens the time left. On a claim without a time limit, it only checks that it is held.
+
+        Args:
+            time_limit: how long the claim may last from now; None uses the queue's `time_limit`.
+            timeout: time limit for the call; None uses the client's timeout.
+
+        Raises:
+            NotHolder: the claim has already ended.
+            LockLost: the claim timed out, was taken back, or ended with the client's session.
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
+        """
+        self._client.run(self._aio.extend(time_limit, timeout))
 
     def __enter__(self) -> Claim[T]:
         self._client.run(self._aio.__aenter__())
@@ -164,7 +180,7 @@ class Queue(SyncQueue, Generic[T]):
     Options are stored with the queue in the cluster, and None accepts the queue's current value. The first
     client to pass an option sets it, even if the queue already exists. A client that passes a different value
     gets `InconsistentOptions` from its first `put`, `get` or `claim`. Use `configure` to change an option for
-    all clients.
+    all clients; a client that still passes the replaced value then only logs a warning.
 
     Args:
         name: a str, int, bytes or a tuple of these; None generates a random name.
@@ -183,6 +199,9 @@ class Queue(SyncQueue, Generic[T]):
             queue, means never. A queue is idle while no client waits for an item, holds a claim, or calls
             `get`, `claim` or `configure`. `put` does not reset the timer, which starts when the queue is
             created.
+        time_limit: how long a claim may last, unless the worker calls `Claim.extend`; 0, the default for a
+            new queue, is unlimited. When it passes, the delivery fails as "timed out", and the item is
+            retried or dead-lettered. The worker is not interrupted, but its `ack` raises `LockLost`.
         type: the type of the items, such as `str` or a dataclass; see `Variable`.
     """
 
@@ -198,6 +217,7 @@ class Queue(SyncQueue, Generic[T]):
         deliveries_max: int | None = None,
         dead_letter: Name | None = None,
         unused_ttl: Timeout = None,
+        time_limit: Timeout = None,
         type: type[T] | UnionType | None = None,
     ) -> None:
         client = given_or_current(client, name=name, maxsize=maxsize)
@@ -209,6 +229,7 @@ class Queue(SyncQueue, Generic[T]):
             deliveries_max=deliveries_max,
             dead_letter=dead_letter,
             unused_ttl=unused_ttl,
+            time_limit=time_limit,
             type=type,
         )
         SyncTypedHandle.__init__(self, client, aio)
@@ -227,12 +248,14 @@ class Queue(SyncQueue, Generic[T]):
         deliveries_max: int | None = None,
         dead_letter: Name | None = None,
         unused_ttl: Timeout = None,
+        time_limit: Timeout = None,
         timeout: Timeout = None,
     ) -> None:
         """Change the queue's options for all clients. None leaves an option unchanged.
 
         Clients that already use the queue keep working, even if they passed the old value. Waiting and
-        claimed items are kept, and delayed items keep their due times.
+        claimed items are kept, and delayed items keep their due times. A new `time_limit` applies to later
+        claims.
 
         Args:
             timeout: time limit for the call; None uses the client's timeout.
@@ -248,6 +271,7 @@ class Queue(SyncQueue, Generic[T]):
                 deliveries_max=deliveries_max,
                 dead_letter=dead_letter,
                 unused_ttl=unused_ttl,
+                time_limit=time_limit,
                 timeout=timeout,
             )
         )
@@ -477,9 +501,9 @@ class Queue(SyncQueue, Generic[T]):
     def items(self, timeout: Timeout = None, *, delayed: bool = False) -> Iterator[QueueItem[T]]:
         """Iterate over the waiting items in delivery order, without consuming them.
 
-        Delayed items come last, ordered by due time. As with `qsize`, claimed items are left out. The listing
-        is not a snapshot: an item that stays in place appears exactly once, but an item that is put, taken,
-        requeued or becomes due meanwhile may be missing.
+        Delayed items come last, ordered by due time. As with `qsize`, claimed items are left out; see
+        `claimed`. The listing is not a snapshot: an item that stays in place appears exactly once, but an
+        item that is put, taken, requeued or becomes due meanwhile may be missing.
 
         Args:
             timeout: time limit for each page; None uses the client's timeout.
@@ -490,6 +514,79 @@ class Queue(SyncQueue, Generic[T]):
             UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
         return self._items(timeout, delayed=delayed)
+
+    def claimed(self, timeout: Timeout = None, *, limit: int | None = None) -> list[ClaimedItem[T]]:
+        """Return the items that workers are processing, each with its worker and age, oldest claim first.
+
+        Args:
+            timeout: time limit for each page of 1,000 claims; None uses the client's timeout.
+            limit: return at most this many.
+
+        Raises:
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
+        """
+        return self._client.run(self._aio.claimed(timeout, limit=limit), self._value)
+
+    def status(self, timeout: Timeout = None) -> QueueStatus:
+        """Return the queue's counts, the ages of its oldest item and claim, and whether it is stalled.
+
+        Raises:
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
+        """
+        return self._client.run(self._aio.status(timeout))
+
+    def take_back(self, fence: int, timeout: Timeout = None, *, delay: Timeout = None) -> bool:
+        """End any worker's claim as a failed delivery. Return False if the claim had already ended.
+
+        The item is retried or dead-lettered as after a `nack`. The worker is not interrupted, but its `ack`
+        raises `LockLost`.
+
+        Args:
+            fence: the claim's fencing token, from `claimed`.
+            delay: the time until the item is delivered again; None uses the queue's `retry_delay`.
+
+        Raises:
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
+        """
+        return self._client.run(self._aio.take_back(fence, timeout, delay=delay))
+
+    def cancel(self, *, key: Name | None = None, id: str | None = None, timeout: Timeout = None) -> bool:
+        """Remove one waiting or delayed item. Return False if it is too late: no such item is waiting.
+
+        This also ends the item's `once_for` reservation. The cost does not depend on the queue's length.
+
+        Args:
+            key: the `key` passed to `put`. If several items have it, the first in delivery order is removed.
+            id: instead of a key, the item's `id` from `items`.
+
+        Raises:
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
+        """
+        return self._client.run(self._aio.cancel(key=key, id=id, timeout=timeout))
+
+    def reschedule(
+        self, delay: Timeout, *, key: Name | None = None, id: str | None = None, timeout: Timeout = None
+    ) -> bool:
+        """Make one waiting or delayed item join the tail after `delay`. Otherwise the same as `cancel`.
+
+        The item gets a new `id`. What is left of its `ttl` starts again when the delay ends.
+        """
+        return self._client.run(self._aio.reschedule(delay, key=key, id=id, timeout=timeout))
+
+    def pause(self, timeout: Timeout = None) -> bool:
+        """Stop delivering items until `resume`. Return False if the queue was already paused.
+
+        Consumers wait as if the queue were empty. Puts and running claims continue, and so do delays and item
+        TTLs. `unused_ttl` does not delete a paused queue.
+
+        Raises:
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
+        """
+        return self._client.run(self._aio.pause(timeout))
+
+    def resume(self, timeout: Timeout = None) -> bool:
+        """Deliver items again after `pause`. Return False if the queue was not paused."""
+        return self._client.run(self._aio.resume(timeout))
 
     def dead_letters(self, timeout: Timeout = None) -> Queue[T] | None:
         """Return this queue's dead-letter queue, or None if it has none.

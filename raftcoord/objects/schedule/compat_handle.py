@@ -18,7 +18,8 @@ from typing import Any, Final
 from raftcoord.client.handle import Handle
 from raftcoord.client.logs import get_logger
 from raftcoord.objects.queue.handle import Queue
-from raftcoord.objects.queue.operations import Put, PutLabelled, TimedOptions
+from raftcoord.objects.queue.operations import Put, PutLabelled
+from raftcoord.objects.queue.options import OptionMap, TimedOptions, as_map
 from raftcoord.objects.schedule.operations import (
     ALL,
     ITEMS_MAX,
@@ -98,9 +99,10 @@ class LegacyRunner:
     def _put_operation(self, times_ms: list[int]) -> Put:
         """Build the put for the runs at `times_ms`. Raises UnsupportedVersion."""
         definition, options = self._definition, self._queue._declared_options.as_defaults
-        if isinstance(options, TimedOptions):
+        if isinstance(options, TimedOptions | OptionMap):
             raise UnsupportedVersion(
-                f"{self._queue._what}: unused_ttl requires cluster version 3; run `raftcoord upgrade`"
+                f"{self._queue._what}: its options require cluster version {as_map(options).since}; "
+                "run `raftcoord upgrade`"
             )
         values = [item_of(definition, due_ms) for due_ms in times_ms]
         headers = headers_of(definition, times_ms[0])

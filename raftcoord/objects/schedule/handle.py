@@ -17,7 +17,8 @@ from raftcoord.client.handle import Handle, reject_misplaced_client
 from raftcoord.client.timeouts import Timeout, parse_duration_ms
 from raftcoord.objects.client.names_handle import strip_namespace
 from raftcoord.objects.queue.handle import Queue
-from raftcoord.objects.queue.operations import PRIORITY_MAX, PutTimed, as_timed_options
+from raftcoord.objects.queue.operations import PRIORITY_MAX, PutTimed
+from raftcoord.objects.queue.options import as_timed_options
 from raftcoord.objects.queue.options_handle import check_count
 from raftcoord.objects.schedule import compat_handle
 from raftcoord.objects.schedule.operations import (
@@ -232,7 +233,9 @@ class Schedule(Handle):
                 f"{self._what} cannot be started with an interval below 1 s; use a longer interval, "
                 "or call `run`"
             )
-        await self._call(Keep(self._key, definition), timeout)
+        deadline = self._deadline(timeout)
+        await self._require_plan("start").queue._declare_newer_options(deadline)
+        await self._call(Keep(self._key, definition), deadline)
 
     async def stop(self, timeout: Timeout = None) -> bool:
         """Undo `start`, and return whether there was a schedule to remove. Active `run` calls continue."""
@@ -257,6 +260,7 @@ class Schedule(Handle):
         while True:
             pause_s, is_legacy = 0.0, self._client._is_unsupported(Run)
             try:
+                await queue._declare_newer_options(None)
                 if is_legacy:
                     pause_s = await runner.put_due()
                     refusals.reset()

@@ -17,7 +17,8 @@ from typing import Annotated, ClassVar, Final, TypeAlias
 
 from msgspec import Meta, Struct, msgpack
 
-from raftcoord.objects.queue.operations import PRIORITY_MAX, TimedOptions
+from raftcoord.objects.queue.operations import PRIORITY_MAX
+from raftcoord.objects.queue.options import TimedOptions
 from raftcoord.protocol.operation import (
     SEQUENCE_MAX,
     Blob,

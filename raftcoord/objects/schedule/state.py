@@ -329,7 +329,7 @@ class Schedules(ObjectKind[Schedule]):
     def _fits(self, schedule: Schedule, queue: Queue, count: int) -> bool:
         """Whether the queue takes `count` more items of this schedule."""
         key, counts_own = schedule.definition.key, self.context.version >= OWN_BACKLOG_SINCE
-        backlog = queue.keys.get(key, 0) if counts_own else queue.size
+        backlog = queue.count_key(key) if counts_own else queue.size
         if schedule.owner is not None and backlog + count > QUEUED_MAX:
             return False
         if not queue.putters:

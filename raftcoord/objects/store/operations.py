@@ -12,7 +12,16 @@ from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.variable import operations as variable
 from raftcoord.objects.variable.operations import Condition as Expected
-from raftcoord.protocol.operation import Counter, Key, Name, Needs, ReadOperation, Stores, WriteOperation
+from raftcoord.protocol.operation import (
+    Counter,
+    Key,
+    Name,
+    Needs,
+    ReadOperation,
+    Stores,
+    WriteOperation,
+    since_with_parts,
+)
 from raftcoord.protocol.permissions import prefix_path
 from raftcoord.protocol.values import NAME_BYTES_MAX
 
@@ -213,12 +222,19 @@ class CommitWithAppend(CommitInOrder, tag=183):
 
 
 class CommitWithPartial(Commit, tag=187):
-    """Like `store_commit_with_append`, but a change may also omit retention limits or set an idle time."""
+    """Like `store_commit_with_append`, but a change may also be one that cluster version 6 added."""
 
-    since: ClassVar[int] = 6
+    since: ClassVar[int] = since_with_parts(6, "changes")
     repeated: ClassVar[tuple[type[Any], ...]] = CommitInOrder.repeated
     changes: Annotated[
-        list[Change | topic.Append | topic.PublishPartial | topic.PublishTimed | event.SetTimed],
+        list[
+            Change
+            | topic.Append
+            | topic.PublishPartial
+            | topic.PublishTimed
+            | event.SetTimed
+            | queue.PutMapped
+        ],
         Meta(max_length=PARTS_MAX),
     ]
 

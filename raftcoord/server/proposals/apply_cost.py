@@ -49,7 +49,7 @@ _WAKES_ALL: Final[Mapping[str, tuple[type[Operation[Any]], ...]]] = {
     "barriers": (barrier.Arrive, barrier.Break, barrier.Leave, barrier.Reset),
     "events": (event.Set,),
     "latches": (latch.CountDown, latch.Delete),
-    "queues": (queue.Close, queue.Configure),
+    "queues": (queue.Close, queue.Configure, queue.Resume),
     "schedules": (schedule.Remove,),
     "semaphores": (semaphore.Close,),
     "topics": (topic.Publish, topic.Delete),

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from raftcoord.objects.queue import operations as ops
+from raftcoord.objects.queue.options import Declared
 from raftcoord.protocol.cluster import SetEpoch, SetEpochRange
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import RESULT_BYTES_MAX, Operation
@@ -212,7 +213,7 @@ class Queues(ObjectKind):
     # Options.
 
     @staticmethod
-    def _explicit_options(options: ops.Options | None) -> dict[str, Any]:
+    def _explicit_options(options: Declared | None) -> dict[str, Any]:
         """Return the options that an operation sets."""
         named = {name: getattr(options, name, None) for name in OPTIONS}
         return {name: value for name, value in named.items() if value is not None}
@@ -230,7 +231,7 @@ class Queues(ObjectKind):
             self._open(operation.name, operation.options, is_use=not isinstance(operation, ops.Put))
         return rejection
 
-    def _rejection(self, queue_name: bytes, given: ops.Options | None, count: int) -> OperationResult | None:
+    def _rejection(self, queue_name: bytes, given: Declared | None, count: int) -> OperationResult | None:
         options, named = (self.table.get(queue_name) or Queue()).options, self._explicit_options(given)
         if given is not None and not given.yields:
             for name, value in named.items():
@@ -241,7 +242,7 @@ class Queues(ObjectKind):
                 return Code.CONFLICT, ["deliveries_max", 0]
         return OVER_MAXSIZE if 0 < (named | options).get("maxsize", 0) < count else None
 
-    def _open(self, name: bytes, given: ops.Options | None, *, is_use: bool) -> None:
+    def _open(self, name: bytes, given: Declared | None, *, is_use: bool) -> None:
         queue = self.table.setdefault(name, Queue())
         if self.store.has_room(name):
             queue.options = self._explicit_options(given) | queue.options

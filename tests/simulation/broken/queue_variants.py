@@ -6,8 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from broken.registry import patched, variant
-from raftcoord.machine.sharded_dict import ShardedDict
-from raftcoord.objects.queue import items, state
+from raftcoord.objects.queue import control, deliveries, items
 from raftcoord.objects.queue.batch_handle import BatchItem
 from raftcoord.objects.queue.groups import Groups
 from raftcoord.objects.queue.items import (
@@ -19,7 +18,9 @@ from raftcoord.objects.queue.items import (
     value_of,
     without_position,
 )
-from raftcoord.objects.queue.operations import Nack, Options
+from raftcoord.objects.queue.key_index import KeyIndex
+from raftcoord.objects.queue.operations import Nack
+from raftcoord.objects.queue.options import OptionMap
 from raftcoord.objects.queue.queue import DedupKeys, Queue
 from raftcoord.objects.queue.ready_items import ReadyItems
 from raftcoord.objects.queue.state import Queues
@@ -87,8 +88,8 @@ def cancelled_claim_counts_as_delivery() -> Iterator[None]:
 @variant
 def dead_letter_one_delivery_early() -> Iterator[None]:
     """An item is dead-lettered one delivery too early."""
-    is_last = Options.is_last_delivery
-    with patched(Options, is_last_delivery=lambda options, deliveries: is_last(options, deliveries + 1)):
+    is_last = OptionMap.is_last_delivery
+    with patched(OptionMap, is_last_delivery=lambda options, deliveries: is_last(options, deliveries + 1)):
         yield
 
 
@@ -114,7 +115,7 @@ def dead_letters_lose_their_failures() -> Iterator[None]:
         moved = for_other_queue(item)
         return item_of(*moved[:-1]) if isinstance(moved, items.FailedItem) else moved
 
-    with patched(state, for_other_queue=broken):
+    with patched(deliveries, for_other_queue=broken), patched(control, for_other_queue=broken):
         yield
 
 
@@ -136,8 +137,8 @@ def retried_items_go_to_tail() -> Iterator[None]:
 @variant
 def retries_come_too_early() -> Iterator[None]:
     """The retry delay does not grow with the delivery count."""
-    retry_delay_after = Options.retry_delay_after
-    with patched(Options, retry_delay_after=lambda options, deliveries: retry_delay_after(options, 1)):
+    retry_delay_after = OptionMap.retry_delay_after
+    with patched(OptionMap, retry_delay_after=lambda options, deliveries: retry_delay_after(options, 1)):
         yield
 
 
@@ -171,7 +172,7 @@ def keys_not_in_snapshots() -> Iterator[None]:
 
     def broken(self: Any, fields: Any) -> Any:
         restored = decode(self, fields)
-        restored.keys = ShardedDict()
+        restored.items.keys = None
         return restored
 
     with patched(Queues, decode=broken):
@@ -181,30 +182,24 @@ def keys_not_in_snapshots() -> Iterator[None]:
 @variant
 def claimed_keys_still_count() -> Iterator[None]:
     """A key stays in use after its item is claimed or removed."""
-    count_keys = Queue.count_keys
-
-    def broken(self: Queue, items: Any, more: int) -> None:
-        if more > 0:
-            count_keys(self, items, more)
-
-    with patched(Queue, count_keys=broken):
+    with patched(KeyIndex, remove=lambda *_: None):
         yield
 
 
 @variant
 def options_not_in_snapshots() -> Iterator[None]:
     """A restored queue has no maxsize, retry delay or delivery limit."""
-    with patched(Options, stored=property(lambda options: [])):
+    with patched(Queue, stored_options=property(lambda queue: [])):
         yield
 
 
 @variant
 def last_option_wins() -> Iterator[None]:
     """An operation with a conflicting option changes it for all clients instead of being rejected."""
-    completed = Options.with_defaults
+    completed = OptionMap.with_defaults
     with patched(
-        Options,
-        first_conflict=lambda options, named: None,
+        OptionMap,
+        conflicts=lambda options, named: (),
         with_defaults=lambda options, named: completed(named, options),
     ):
         yield

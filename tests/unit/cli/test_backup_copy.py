@@ -17,17 +17,8 @@ from raftcoord.backup.contents import BackupContents, Selection
 from raftcoord.cli import backup_copy
 from raftcoord.cli.backup_copy import FULL, Copier, checkpoint_key
 from raftcoord.cli.backup_export import EXPORTERS
-from raftcoord.objects.queue.operations import (
-    ALL,
-    Claim,
-    Close,
-    ConfigureTimed,
-    Get,
-    Items,
-    Put,
-    PutTimed,
-    TimedOptions,
-)
+from raftcoord.objects.queue.operations import ALL, Claim, Close, ConfigureTimed, Get, Items, Put, PutTimed
+from raftcoord.objects.queue.options import TimedOptions, as_map
 from raftcoord.objects.topic.operations import Publish
 from raftcoord.objects.variable.operations import Set, Ttl
 from raftcoord.protocol.values import NAME_BYTES_MAX, pack_name, pack_value, unpack_value
@@ -125,7 +116,7 @@ def test_copy_restores_options_labels_and_unacknowledged_items(tmp_path, version
         PutTimed(JOBS, [b"\x05"], ttl_ms=500),
     )
     assert cluster.copy() == ({"queue": 1, "queue item": 5}, {("queue item", "the TTL has run out"): 1})
-    assert cluster.options == options.values
+    assert cluster.options == as_map(options).values
     assert cluster.harness.ask(Items(JOBS, 9))[1][1] == [
         (b"\x03", 5, b"\x80", b"\xa1k", 0, None, 3000),
         *((value, 0, None, None, 0, None, None) for value in NUMBERS[:3]),

@@ -24,7 +24,7 @@ from fake_replica import (
 from raftcoord import aio
 from raftcoord.objects.queue import operations as queues
 from raftcoord.objects.queue import options_handle
-from raftcoord.objects.queue.operations import Options
+from raftcoord.objects.queue.options import Options
 from raftcoord.objects.queue.options_handle import InconsistentOptions
 from raftcoord.objects.store.operations import Find
 from raftcoord.protocol import sessions

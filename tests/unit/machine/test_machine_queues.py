@@ -11,7 +11,8 @@ from machine_harness import Client, Harness, by_leader
 
 from raftcoord.machine import machine, object_kind
 from raftcoord.objects.queue import queue
-from raftcoord.objects.queue.operations import ALL, Claim, Close, Configure, Get, Nack, Options, Put, Size
+from raftcoord.objects.queue.operations import ALL, Claim, Close, Configure, Get, Nack, Put, Size
+from raftcoord.objects.queue.options import Options
 from raftcoord.objects.queue.queue import GET_BYTES_MAX
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 from machine_harness import Client, Harness, by_leader
 
-from raftcoord.objects.queue.operations import Claim, Close, Configure, Get, Items, Nack, Options, Put, Size
+from raftcoord.objects.queue.operations import Claim, Close, Configure, Get, Items, Nack, Put, Size
+from raftcoord.objects.queue.options import Options
 from raftcoord.objects.schedule import fired, state
 from raftcoord.objects.schedule.operations import (
     ALL,

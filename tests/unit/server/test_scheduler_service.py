@@ -10,7 +10,8 @@ from autojump_loop import LoopClock
 
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
-from raftcoord.objects.queue.operations import Get, Options
+from raftcoord.objects.queue.operations import Get
+from raftcoord.objects.queue.options import Options
 from raftcoord.objects.schedule.operations import (
     ALL,
     ITEMS_MAX,

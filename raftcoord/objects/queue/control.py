@@ -1,0 +1,172 @@
+"""Operations that manage a queue: configure, pause, take back, cancel, reschedule, clear, move and close.
+
+Invariants:
+  1. Finding and removing one item costs the same however long the queue is.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftcoord.machine.object_kind import TOO_MANY_OBJECTS
+from raftcoord.machine.outcome import DONE, OK, Result
+from raftcoord.machine.session import Session
+from raftcoord.machine.wait_queue import list_waiters
+from raftcoord.objects.queue import admission
+from raftcoord.objects.queue.deliveries import QueueDeliveries
+from raftcoord.objects.queue.items import (
+    Item,
+    PositionedItem,
+    for_other_queue,
+    without_position,
+)
+from raftcoord.objects.queue.operations import (
+    CancelItem,
+    ClaimMany,
+    Clear,
+    Close,
+    Configure,
+    ConfigureMapped,
+    Move,
+    Pause,
+    Place,
+    Reschedule,
+    Resume,
+    TakeBack,
+)
+from raftcoord.objects.queue.options import as_map
+from raftcoord.objects.queue.queue import DELAYED_PRIORITY, Queue
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.versions import REPLACED_OPTIONS_SINCE
+
+REPLACED_MAX: Final = 16  # replaced option values that a queue remembers
+_CLOSED: Final[Result] = (int(Code.CLOSED), None)
+
+
+class QueueControl(QueueDeliveries):
+    """Applies the operations of an operator."""
+
+    def _configure(self, session: Session, sequence: int, operation: Configure) -> Result:
+        if operation.name not in self.table and self.is_full:
+            return TOO_MANY_OBJECTS
+        queue = self.open_and_mark_used(operation.name)
+        old, new = queue.options, as_map(operation.options)
+        if isinstance(operation, ConfigureMapped) and new.yields:
+            new = old.with_defaults(new)
+        with self.changing_settings(queue):
+            if self.context.version >= REPLACED_OPTIONS_SINCE:
+                pairs = [(name, getattr(old, name)) for name in old.conflicts(new)]
+                earlier = [pair for pair in queue.replaced if pair not in pairs]
+                queue.replaced = (*earlier, *pairs)[-REPLACED_MAX:]
+            queue.options = new.with_defaults(old)
+        self.serve(operation.name)
+        return DONE
+
+    def _pause(self, session: Session, sequence: int, operation: Pause) -> Result:
+        if operation.name not in self.table and self.is_full:
+            return TOO_MANY_OBJECTS
+        return self._set_paused(self.open_and_mark_used(operation.name), is_paused=True)
+
+    def _resume(self, session: Session, sequence: int, operation: Resume) -> Result:
+        if operation.name not in self.table:
+            return OK, False
+        return self._set_paused(self.open(operation.name), is_paused=False)
+
+    def _set_paused(self, queue: Queue, *, is_paused: bool) -> Result:
+        is_changed = queue.is_paused != is_paused
+        with self.changing_settings(queue):
+            queue.is_paused = is_paused
+        self.serve(queue.name)
+        return OK, is_changed
+
+    def _take_back(self, session: Session, sequence: int, operation: TakeBack) -> Result:
+        queue = self.table.get(operation.name)
+        if queue is None or operation.fence not in queue.claims:
+            return OK, False
+        self.revoke(queue, operation.fence, "taken_back", operation.delay_ms)
+        return OK, True
+
+    def _change_item(self, session: Session, sequence: int, operation: CancelItem | Reschedule) -> Result:
+        queue, wanted = self.table.get(operation.name), operation.item
+        if (
+            queue is None
+            or (place := queue.place_of(wanted) if isinstance(wanted, bytes) else wanted) is None
+        ):
+            return OK, False
+        self.context.touch(queue)
+        item = self.remove_item(queue, place)
+        if item is None:
+            return OK, False
+        if isinstance(operation, Reschedule):
+            self._enqueue_again(queue, item, place, operation.delay_ms)
+        else:
+            self.discard_dedup_keys(queue, (item,))
+        self.serve(queue.name)
+        return OK, True
+
+    def _enqueue_again(self, queue: Queue, item: Item, place: Place, delay_ms: int) -> None:
+        """Enqueue an item that was at `place` as a put with this delay would."""
+        now_ms = self.context.now_ms
+        if isinstance(item, PositionedItem) and item.expires_ms:
+            due_ms = (
+                place.position - self.context.outages_ms if place.priority == DELAYED_PRIORITY else now_ms
+            )
+            left_ms = max(1, item.expires_ms - max(due_ms, now_ms))
+            item = PositionedItem(0, 0, item.item, now_ms + delay_ms + left_ms)
+        else:
+            item = without_position(item)
+        if delay_ms:
+            self.delay(queue, (item,), delay_ms, is_redelivery=False)
+        else:
+            self.append(queue, (item,))
+
+    def _clear(self, session: Session, sequence: int, operation: Clear) -> Result:
+        queue = self.table.get(operation.name)
+        if queue is None:
+            return OK, 0
+        self.context.touch(queue)
+        count = min(queue.size, operation.count_max)
+        items, _ = self.take(queue, min(count, len(queue.items)))
+        while len(items) < count:
+            delayed = queue.pop_due()
+            self.context.grow(queue, -delayed.stored_bytes)
+            items.append(delayed.item)
+        self.discard_dedup_keys(queue, items)
+        self.set_deadline(queue)
+        self.serve(queue.name)
+        return OK, count
+
+    def _move(self, session: Session, sequence: int, operation: Move) -> Result:
+        source = self.table.get(operation.name)
+        if source is None or not source.items:
+            return OK, 0
+        count = admission.count_movable(self, operation.target, min(len(source.items), operation.count_max))
+        if not isinstance(count, int):
+            return count
+        self.context.touch(source)
+        items, _ = self.take(source, count)
+        self.discard_dedup_keys(source, items)
+        self.append(self.open(operation.target), list(map(for_other_queue, items)))
+        self._serve_all(dict.fromkeys((operation.name, operation.target)))
+        return OK, count
+
+    def _close(self, session: Session, sequence: int, operation: Close) -> Result:
+        queue = self.table.get(operation.name)
+        if queue is not None:
+            self._remove(queue)
+        return OK, queue is not None
+
+    def _remove(self, queue: Queue) -> None:
+        self.context.touch(queue)
+        for fence, claim in queue.claims.items():
+            self.context.remove_hold(claim.session, fence)
+        for waiter in list_waiters(queue.getters):
+            wait_queue = (
+                self._groups.dequeue(waiter) if isinstance(waiter.operation, ClaimMany) else queue.getters
+            )
+            self.context.complete_wait(wait_queue, waiter, *_CLOSED)
+        self.end_waits(queue.putters, _CLOSED)
+        self.drop(queue.name)
+        self.context.deadlines.clear(self, queue.name)
+        self.context.delays.clear(self, queue.name)
+        self._groups.serve()

@@ -1,0 +1,249 @@
+"""How loans and claims end: by success, failure, revocation, an undone call or the end of their session.
+
+Invariants:
+  1. A claim is in `Queue.claims` and in its session's holds, and leaves both at once. So after a revocation,
+     an ack and a transaction that requires the claim both fail.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final, TypeAlias
+
+from raftcoord.machine.outcome import DONE, NOT_HOLDER, Result
+from raftcoord.machine.session import Loan as BaseLoan
+from raftcoord.machine.session import Session
+from raftcoord.objects.queue import failures
+from raftcoord.objects.queue.items import (
+    Claim,
+    Item,
+    Loan,
+    for_other_queue,
+)
+from raftcoord.objects.queue.operations import (
+    NO_REASON,
+    REVOKED,
+    Ack,
+    Cause,
+    Extend,
+    Nack,
+    NackExplained,
+    Unclaim,
+)
+from raftcoord.objects.queue.queue import Queue
+from raftcoord.objects.queue.serving import QueueServing
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.versions import STABLE_ITEM_ORDER_SINCE
+
+_REVOKED: Final[Result] = (int(Code.NOT_HOLDER), REVOKED)
+# number, queue, items and position, as for `requeue`
+_Requeued: TypeAlias = "tuple[int, Queue, list[Item], int | None]"
+
+
+class QueueDeliveries(QueueServing):
+    """Deletes, requeues or dead-letters delivered items."""
+
+    # Claims.
+
+    def _ack(self, session: Session, sequence: int, operation: Ack) -> Result:
+        claim = self._end_claim(session, operation.name, operation.fence)
+        if claim is None:
+            return self._not_holder(operation.name, operation.fence)
+        queue = self.table[operation.name]
+        queue.progress_ms, queue.claim_ended_ms = self.context.now_ms, 0
+        if queue.dedup:
+            self.finish_dedup_keys(queue, (claim.content,))
+        self.serve(operation.name)
+        return DONE
+
+    def _nack(self, session: Session, sequence: int, operation: Nack) -> Result:
+        name = operation.name
+        claim = self._end_claim(session, name, operation.fence)
+        if claim is None:
+            return self._not_holder(name, operation.fence)
+        reason = operation.reason if isinstance(operation, NackExplained) else None
+        claim = failures.nacked(self.context, name, claim, session, reason or NO_REASON)
+        self._fail(self.table[name], claim, operation.delay_ms)
+        return DONE
+
+    def _fail(self, queue: Queue, claim: Claim, delay_ms: int | None) -> None:
+        """Retry or dead-letter the item of a claim that has ended without success."""
+        name, dead_letters = queue.name, self._dead_letter(queue, claim)
+        if dead_letters is None:
+            self._retry(queue, claim, delay_ms)
+        self._serve_all([name, dead_letters] if dead_letters and dead_letters != name else [name])
+
+    def _not_holder(self, name: bytes, fence: int) -> Result:
+        """Return the error for a claim that the session does not hold, which says if it may be revoked."""
+        queue = self.table.get(name)
+        is_revoked = queue is not None and queue.incarnation < fence <= queue.revoked_fence
+        return _REVOKED if is_revoked else NOT_HOLDER
+
+    def _extend(self, session: Session, sequence: int, operation: Extend) -> Result:
+        name, fence = operation.name, operation.fence
+        if session.holds.get(fence) != (self, name):
+            return self._not_holder(name, fence)
+        queue = self.table[name]
+        claim = queue.claims[fence]
+        for_ms = queue.options.time_limit_ms if operation.for_ms is None else operation.for_ms
+        if 0 < claim.deadline_ms < (deadline_ms := self.context.now_ms + (for_ms or 0)):
+            self.context.touch(queue)
+            queue.set_claim_deadline(fence, claim, deadline_ms)
+            self.set_deadline(queue)
+        return DONE
+
+    def revoke(self, queue: Queue, fence: int, cause: Cause, delay_ms: int | None = None) -> None:
+        """End a claim against its holder's will, as a failed delivery."""
+        claim = self._remove_claim(queue, fence)
+        self.context.remove_hold(claim.session, fence)
+        with self.changing_settings(queue):
+            queue.revoked_fence = max(queue.revoked_fence, fence)
+        self._fail(queue, failures.revoked(self.context, queue.name, claim, cause), delay_ms)
+
+    def _unclaim(self, session: Session, sequence: int, operation: Unclaim) -> Result:
+        if not self._undo_claim(session, operation.name, operation.fence):
+            return self._not_holder(operation.name, operation.fence)
+        self.serve(operation.name)
+        return DONE
+
+    def _undo_claim(self, session: Session, name: bytes, fence: int) -> bool:
+        """Requeue a claimed item without counting its delivery. Return whether the session held the claim."""
+        claim = self._end_claim(session, name, fence)
+        if claim is not None:
+            self.requeue(self.table[name], [claim.item(claim.deliveries - 1)], claim.number)
+        return claim is not None
+
+    def _retry(self, queue: Queue, claim: Claim, delay_ms: int | None) -> None:
+        """Requeue a nacked item after `delay_ms`, or after the queue's backoff if that is None."""
+        item = claim.item(claim.deliveries)
+        if delay_ms is None:
+            delay_ms = queue.options.retry_delay_after(claim.deliveries)
+        if not delay_ms:
+            self.requeue(queue, (item,), claim.number)
+        elif self.context.version >= STABLE_ITEM_ORDER_SINCE:
+            self.delay(
+                queue,
+                self._drop_expired(queue, (item,), claim.number, None, delay_ms),
+                delay_ms,
+                is_redelivery=True,
+            )
+        else:
+            self.delay(queue, (item,), delay_ms, is_redelivery=True)
+
+    def _end_claim(self, session: Session, name: bytes, fence: int) -> Claim | None:
+        """Remove and return a claim, or return None if the session does not hold it."""
+        if session.holds.get(fence) != (self, name):
+            return None
+        del session.holds[fence]
+        return self._remove_claim(self.table[name], fence)
+
+    def _remove_claim(self, queue: Queue, fence: int) -> Claim:
+        self.context.touch(queue)
+        claim = queue.claims.pop(fence)
+        self.context.grow(queue, -claim.stored_bytes)
+        queue.claim_ended_ms = self.context.now_ms
+        if claim.deadline_ms and queue.time_limits:
+            queue.time_limits.discard((claim.deadline_ms, fence))
+            self.set_deadline(queue)
+        return claim
+
+    def _dead_letter(self, queue: Queue, claim: Claim) -> bytes | None:
+        """Move a claimed item to the dead-letter queue if this was its last delivery.
+
+        Returns:
+            The dead-letter queue's name, b"" if there is none and the item was dropped, or None if the caller
+            must requeue the item. The result is also None if the dead-letter queue cannot be created, since
+            the item would otherwise be lost.
+        """
+        if not queue.options.is_last_delivery(claim.deliveries):
+            return None
+        name = queue.options.dead_letters
+        if name and name not in self.table and self.is_full:
+            return None
+        self.discard_dedup_keys(queue, (claim.content,))
+        if not name:
+            return b""
+        self.append(self.open(name), [for_other_queue(claim.content)])
+        return name
+
+    # Loans, undone calls and ended sessions.
+
+    def _queue_of_loan(self, loan: Loan) -> Queue | None:
+        """Return the queue that made the loan, or None if it has been closed since."""
+        queue = self.table.get(loan.queue)
+        return queue if queue is not None and queue.incarnation == loan.incarnation else None
+
+    def confirm_loan(self, loan: BaseLoan) -> None:
+        assert isinstance(loan, Loan)
+        queue = self._queue_of_loan(loan)
+        if queue is not None:
+            self.context.touch(queue)
+            queue.loans -= 1
+            if queue.dedup:
+                self.finish_dedup_keys(queue, loan.items)
+            self.drop_or_mark_idle(queue)
+
+    def return_items(self, session: Session, sequence: int) -> int:
+        loan = session.loans.get(sequence)
+        if loan is None:
+            return self._undo_claims(session, sequence)
+        if not isinstance(loan, Loan):
+            return 0
+        queue = self._queue_of_loan(loan)
+        if queue is None:
+            return 0
+        self.context.touch(queue)
+        queue.loans -= 1
+        self.requeue(queue, loan.items, loan.number, loan.position)
+        del session.loans[sequence]
+        self.serve(loan.queue)
+        return len(loan.items)
+
+    def _undo_claims(self, session: Session, sequence: int) -> int:
+        """Requeue the items that call `sequence` claimed, without counting a delivery. Return how many."""
+        payload = session.results.get(sequence, DONE)[1]
+        if type(payload) is not list or not payload:
+            return 0
+        batch_fences = [part[1] for part in payload if type(part) is list and len(part) > 1]
+        names = []
+        for fence in batch_fences if type(payload[0]) is list else payload[:1]:
+            kind, name = session.holds.get(fence, (None, b"")) if type(fence) is int else (None, b"")
+            if kind is self and self.table[name].claims[fence].sequence == sequence:
+                self._undo_claim(session, name, fence)
+                names.append(name)
+        self._serve_all(dict.fromkeys(names))
+        return len(names)
+
+    def release(self, sessions: Sequence[Session], holds: Sequence[tuple[int, bytes]]) -> Iterable[bytes]:
+        dead_lettered, requeued = self._end_claims(holds, {session.id: session for session in sessions})
+        loans = (loan for session in sessions for loan in session.loans.values() if isinstance(loan, Loan))
+        for loan in loans:
+            queue = self._queue_of_loan(loan)
+            if queue is not None:
+                self.context.touch(queue)
+                queue.loans -= 1
+                requeued.append((loan.number, queue, loan.items, loan.position))
+        # Requeue the newest first, so that the item that was taken first ends up at the head.
+        requeued.sort(key=lambda taken: taken[0], reverse=True)
+        for number, queue, items, position in requeued:
+            self.requeue(queue, items, number, position)
+        names = [queue.name for _, queue, _, _ in requeued] + dead_lettered
+        self._groups.mark_changed(names)
+        return names
+
+    def _end_claims(
+        self, holds: Sequence[tuple[int, bytes]], sessions: dict[int, Session]
+    ) -> tuple[list[bytes], list[_Requeued]]:
+        """End claims and dead-letter exhausted items. Return the queues this changed and what to requeue."""
+        changed: list[bytes] = []
+        requeued: list[_Requeued] = []
+        for fence, name in holds:
+            queue = self.table[name]
+            claim = self._remove_claim(queue, fence)
+            claim = failures.abandoned(self.context, name, claim, sessions.get(claim.session))
+            dead_letters = self._dead_letter(queue, claim)
+            if dead_letters is None:
+                requeued.append((claim.number, queue, [claim.item(claim.deliveries)], None))
+            else:
+                changed += [name, dead_letters]
+        return changed, requeued

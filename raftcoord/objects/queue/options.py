@@ -1,0 +1,162 @@
+"""Queue options: their one internal form, `OptionMap`, and the arrays in which older operations carry them.
+
+To add an option, add a field to `OptionMap` with the cluster version that introduces it, and write its rule.
+Operations, conflicts, `Configure` and snapshots then handle it.
+
+Invariants:
+  1. The state machine sees only `OptionMap`. `as_map` converts what an operation declares.
+  2. A client sends the oldest encoding that holds its options, so that older clusters accept the operation.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import Annotated, Any, Final, TypeAlias, get_type_hints
+
+from msgspec import Meta, Struct
+from msgspec.structs import astuple, replace
+
+from raftcoord.protocol.operation import Duration, Name
+
+MAXSIZE_MAX: Final = 2**31
+DELIVERIES_MAX: Final = 2**31
+RETRY_DELAY_MS: Final = 1000  # default delay before the first redelivery
+RETRY_DELAY_MS_MAX: Final = 300_000  # cap on the exponential backoff
+_BACKOFF_DOUBLINGS: Final = 40  # enough for any nonzero delay to reach the cap
+
+Maxsize: TypeAlias = Annotated[int, Meta(ge=0, le=MAXSIZE_MAX)]
+Deliveries: TypeAlias = Annotated[int, Meta(ge=0, le=DELIVERIES_MAX)]
+
+
+class Since(int):
+    """The first cluster version in which an option may be logged."""
+
+
+class OptionMap(Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True, gc=False):
+    """A queue's options, or the options that an operation declares. It is encoded as a map of those set.
+
+    Attributes:
+        maxsize: capacity in items; 0 for unbounded.
+        retry_delay_ms: delay before the first redelivery; doubles with each further failure.
+        deliveries_max: maximum number of deliveries of an item by claims; 0 for unlimited.
+        dead_letters: the queue that receives items after their last delivery; None drops them.
+        unused_ttl_ms: idle time after which the queue is closed; 0 for never.
+        time_limit_ms: how long a new claim may last; 0 for as long as its session.
+        yields: in an operation, treat the values as defaults: a different value in the queue is kept instead
+            of causing a CONFLICT.
+    """
+
+    maxsize: Annotated[Maxsize | None, Since(1)] = None
+    retry_delay_ms: Annotated[Duration | None, Since(1)] = None
+    deliveries_max: Annotated[Deliveries | None, Since(1)] = None
+    dead_letters: Annotated[Name | None, Since(1)] = None
+    unused_ttl_ms: Annotated[Duration | None, Since(3)] = None
+    time_limit_ms: Annotated[Duration | None, Since(6)] = None
+    yields: bool = False
+
+    @property
+    def values(self) -> tuple[Any, ...]:
+        """The option values, in the order of `OPTION_NAMES`."""
+        return astuple(self)[:-1]
+
+    @property
+    def given(self) -> dict[str, Any]:
+        """The options that are set, by name."""
+        return {name: value for name in OPTION_NAMES if (value := getattr(self, name)) is not None}
+
+    @property
+    def since(self) -> int:
+        """The first cluster version that has all the options that are set."""
+        return max(map(OPTION_SINCE.__getitem__, self.given), default=1)
+
+    def conflicts(self, declared: OptionMap) -> tuple[str, ...]:
+        """Return the names of the options to which `declared` gives a different value."""
+        return _conflicts(self, declared)
+
+    def with_defaults(self, declared: OptionMap) -> OptionMap:
+        """Return these options, with unset values filled in from `declared`."""
+        return _merged(self, declared)
+
+    def lacks_deliveries_max(self, declared: OptionMap) -> bool:
+        """Whether `declared` requires a dead-letter queue although these options never end redelivery."""
+        return declared.dead_letters is not None and not declared.yields and not self.deliveries_max
+
+    def retry_delay_after(self, deliveries: int) -> int:
+        """Return the backoff in milliseconds after `deliveries` failed deliveries."""
+        first_ms = RETRY_DELAY_MS if self.retry_delay_ms is None else self.retry_delay_ms
+        return min(first_ms << min(deliveries - 1, _BACKOFF_DOUBLINGS), max(first_ms, RETRY_DELAY_MS_MAX))
+
+    def is_last_delivery(self, deliveries: int) -> bool:
+        """Whether an item with this delivery count has exhausted `deliveries_max`."""
+        return 0 < (self.deliveries_max or 0) <= deliveries
+
+
+OPTION_NAMES: Final = OptionMap.__struct_fields__[:-1]
+OPTION_SINCE: Final[dict[str, int]] = {
+    name: int(hint.__metadata__[0])
+    for name, hint in get_type_hints(OptionMap, include_extras=True).items()
+    if name in OPTION_NAMES
+}
+NO_OPTIONS: Final = OptionMap()
+
+
+# Most operations on a queue declare the same options, so the results are cached.
+
+
+@functools.lru_cache(maxsize=1000)
+def _conflicts(options: OptionMap, declared: OptionMap) -> tuple[str, ...]:
+    current = options.given
+    return tuple(name for name, value in declared.given.items() if current.get(name, value) != value)
+
+
+@functools.lru_cache(maxsize=1000)
+def _merged(options: OptionMap, defaults: OptionMap) -> OptionMap:
+    return OptionMap(**defaults.given | options.given)
+
+
+class Options(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
+    """The options of cluster version 1, encoded as an array. `OptionMap` describes them."""
+
+    maxsize: Maxsize | None = None
+    retry_delay_ms: Duration | None = None
+    deliveries_max: Deliveries | None = None
+    dead_letters: Name | None = None
+    yields: bool = False
+
+
+class TimedOptions(Options, frozen=True):
+    """The options of cluster version 3, encoded as an array."""
+
+    unused_ttl_ms: Duration | None = None
+
+
+Declared: TypeAlias = Options | OptionMap
+TIMED_OPTION_NAMES: Final = OPTION_NAMES[:5]  # those that `TimedOptions` can hold
+
+
+@functools.lru_cache(maxsize=1000)
+def as_map(declared: Declared) -> OptionMap:
+    """Convert any encoding of options to the internal form."""
+    return OptionMap(**{name: getattr(declared, name) for name in declared.__struct_fields__})
+
+
+def oldest_encoding(options: OptionMap) -> Declared:
+    """Convert options to the oldest encoding that holds all of them (invariant 2)."""
+    given = options.given
+    for encoding in (Options, TimedOptions):
+        if given.keys() <= set(encoding.__struct_fields__):
+            return encoding(**given, yields=options.yields)
+    return options
+
+
+@functools.lru_cache(maxsize=1000)
+def as_timed_options(declared: Declared | None) -> TimedOptions | None:
+    """Convert options to the encoding of cluster version 3, leaving out those that it cannot hold."""
+    if declared is None:
+        return None
+    return TimedOptions(**{name: getattr(as_map(declared), name) for name in TimedOptions.__struct_fields__})
+
+
+def as_defaults(declared: Declared) -> Declared:
+    """Return the same options as defaults, which never cause a conflict."""
+    return replace(declared, yields=True)

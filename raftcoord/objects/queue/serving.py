@@ -1,0 +1,195 @@
+"""Hands a queue's items to getters, and its free capacity to putters. `groups.py` orders multi-queue waits.
+
+Invariants:
+  1. Getters are served in FIFO order, and so are putters. If the first cannot be served, the others wait.
+  2. The items of one response fit into a frame. Otherwise they would be on loan but undeliverable.
+  3. A getter waiting for items and a putter waiting for capacity never wait for each other, only for delayed
+     items or for the end of a pause (see `Queue.has_room`).
+  4. `drop_or_mark_idle` follows every change that can start or end a queue's use.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any, Final
+
+from raftcoord.machine.context import Context
+from raftcoord.machine.outcome import OK, Result
+from raftcoord.machine.session import Session
+from raftcoord.machine.wait_queue import Waiter, Waiters
+from raftcoord.objects.queue import admission, failures, summary
+from raftcoord.objects.queue.groups import Groups
+from raftcoord.objects.queue.items import (
+    Claim,
+    Loan,
+    value_of,
+)
+from raftcoord.objects.queue.operations import Claim as ClaimItem
+from raftcoord.objects.queue.operations import (
+    ClaimExplained,
+    ClaimLabelled,
+    ClaimMany,
+    Get,
+    Put,
+)
+from raftcoord.objects.queue.queue import Queue
+from raftcoord.objects.queue.storage import QueueStorage
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.operation import HOLDERS_MAX
+
+TOO_LARGE: Final[Result] = (int(Code.TOO_LARGE), "these items do not fit into one answer; ask for fewer")
+
+
+class QueueServing(QueueStorage):
+    """Grants loans and claims, and completes waits."""
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._groups = Groups(self, self)
+
+    # Loans and claims.
+
+    def _lend(self, queue: Queue, session: Session, sequence: int, count: int) -> list[bytes]:
+        """Take `count` items, record them as a loan to the session, and return their values."""
+        items, position = self.take(queue, count)
+        queue.loans += 1
+        queue.last_number += 1
+        self.context.add_loan(
+            session, sequence, Loan(self, queue.name, queue.incarnation, queue.last_number, items, position)
+        )
+        return [value_of(item) for item in items]
+
+    def _claim_result(self, queue: Queue, session: Session, sequence: int, operation: ClaimItem) -> list[Any]:
+        fence, claim = self.grant_claim(queue, session, sequence)
+        result = [fence, claim.content.value, claim.deliveries]
+        if isinstance(operation, ClaimExplained):
+            return [*result, claim.headers, *failures.reported(claim.content, self.context)]
+        return [*result, claim.headers] if isinstance(operation, ClaimLabelled) else result
+
+    @staticmethod
+    def can_claim(queue: Queue) -> bool:
+        """Whether an item is ready, and the queue is running and below its limit on claims."""
+        return queue.items.length > 0 and len(queue.claims) < HOLDERS_MAX and not queue.is_paused
+
+    def grant_claim(self, queue: Queue, session: Session, sequence: int) -> tuple[int, Claim]:
+        """Claim the first item for a session. Return the fencing token and the claim."""
+        queue.last_number += 1
+        (item,), position = self.take(queue, 1)
+        claim = Claim.from_item(session.id, sequence, queue.last_number, item, position)
+        fence = self.context.add_hold(session, self, queue.name)
+        now_ms = self.context.now_ms
+        if not queue.claims and now_ms - queue.claim_ended_ms >= summary.STALLED_MS:
+            queue.progress_ms = now_ms
+        queue.claims[fence] = claim
+        if queue.options.time_limit_ms:
+            queue.set_claim_deadline(fence, claim, now_ms + queue.options.time_limit_ms)
+            self.set_deadline(queue)
+        self.context.grow(queue, claim.stored_bytes)
+        return fence, claim
+
+    # Waiters.
+
+    def _reject_oversized_wait(self, queue: Queue, waiters: Waiters, waiter: Waiter, count: int) -> bool:
+        """Fail a wait whose `count` exceeds a since-reduced `maxsize`. Return whether it was failed."""
+        if not 0 < queue.maxsize < count:
+            return False
+        self.context.complete_wait(waiters, waiter, *admission.EXCEEDS_MAXSIZE)
+        return True
+
+    def can_serve_getter(self, queue: Queue) -> bool:
+        """Whether the first getter's wait can complete now, with items or with an error."""
+        if not queue.getters:
+            return False
+        operation = queue.first_getter.operation
+        if isinstance(operation, Get):
+            is_enough = queue.items.length >= operation.count and not queue.is_paused
+            return is_enough or 0 < queue.maxsize < operation.count
+        return self.can_claim(queue)
+
+    def serve_getter(self, queue: Queue) -> None:
+        """Complete the first getter's wait, which must be for this queue only."""
+        waiter = queue.first_getter
+        operation = waiter.operation
+        session = self.context.sessions[waiter.session]
+        payload: list[Any]
+        if isinstance(operation, ClaimItem):
+            payload = self._claim_result(queue, session, waiter.sequence, operation)
+        elif isinstance(operation, ClaimMany):
+            payload = self._groups.grant_claim([(0, queue)], session, waiter.sequence, operation)
+        else:
+            assert isinstance(operation, Get)
+            if self._reject_oversized_wait(queue, queue.getters, waiter, operation.count):
+                return
+            if not queue.fits_in_result(operation.count):
+                self.context.complete_wait(queue.getters, waiter, *TOO_LARGE)
+                return
+            self.context.touch(session)
+            payload = self._lend(queue, session, waiter.sequence, operation.count)
+        self.context.complete_wait(queue.getters, waiter, OK, payload)
+
+    def serve_putter(self, queue: Queue) -> bool:
+        """Complete the first putter's wait if possible, and return whether it completed."""
+        if not queue.putters:
+            return False
+        waiter = next(iter(queue.putters.values()))
+        operation = waiter.operation
+        assert isinstance(operation, Put)
+        count = len(operation.values)
+        if self._reject_oversized_wait(queue, queue.putters, waiter, count):
+            return True
+        dedup_result = admission.check_key(queue, operation)
+        if dedup_result is not None:
+            self.context.complete_wait(queue.putters, waiter, *dedup_result)
+            return True
+        if not queue.has_room(count):
+            return False
+        self.context.complete_wait(queue.putters, waiter, OK, self._accept(queue, operation))
+        return True
+
+    def _serve_and_drop(self, queue: Queue) -> None:
+        """Serve the waiters, then drop the queue if it is unused. A transaction defers this until its end."""
+        groups = self._groups
+        if groups.slots_used or groups.changed:
+            groups.mark_changed((queue.name,))
+        if self.context.deferred_wakeups is not None:
+            self.context.deferred_wakeups[queue] = self._serve_and_drop
+        elif groups.changed:
+            groups.serve()
+        else:
+            while queue.getters or queue.putters:
+                if self.can_serve_getter(queue):
+                    self.serve_getter(queue)
+                elif not self.serve_putter(queue):
+                    break
+            self.drop_or_mark_idle(queue)
+
+    def drop_or_mark_idle(self, queue: Queue) -> None:
+        """Drop a queue that holds no state, or start its idle timer if it is no longer in use."""
+        if queue.is_unused():
+            if self.table.get(queue.name) is queue:
+                self.drop(queue.name)
+        elif queue.options.unused_ttl_ms and queue.idle_since_ms is None:
+            is_used = queue.getters or queue.claims or queue.is_paused
+            if not is_used and self.table.get(queue.name) is queue:
+                queue.idle_since_ms = self.context.now_ms
+                self.set_deadline(queue)
+
+    def _serve_all(self, names: Collection[bytes]) -> None:
+        self._groups.mark_changed(names)
+        for name in names:
+            self.serve(name)
+
+    def serve(self, name: bytes) -> None:
+        queue = self.table.get(name)
+        if queue is not None:
+            self.context.touch(queue)
+            self._serve_and_drop(queue)
+
+    def remove_waiter(self, waiter: Waiter) -> None:
+        queue = self.table[waiter.name]
+        self.context.touch(queue)
+        waiters = queue.putters if isinstance(waiter.operation, Put) else queue.getters
+        if isinstance(waiter.operation, ClaimMany):
+            self._groups.dequeue(waiter)
+        del waiters[waiter.session, waiter.sequence]
+        self._groups.mark_changed((waiter.name,))

@@ -1,0 +1,204 @@
+"""The table of queues, and the changes to one queue that keep its size and deadlines exact.
+
+Nothing here serves waiters: the caller does that afterwards (`serving.py`).
+
+Invariants:
+  1. A queue has `Queue.expires_ms` in `Context.deadlines`, and its first delayed item in `Context.delays`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Iterator, Sequence
+
+from raftcoord.machine.object_kind import ObjectKind
+from raftcoord.machine.sizes import SLOT_BYTES, size_of
+from raftcoord.objects.queue import summary
+from raftcoord.objects.queue.items import (
+    WITH_LABELS,
+    Item,
+    PositionedItem,
+    item_of,
+    stored_bytes,
+    with_positions,
+    without_position,
+)
+from raftcoord.objects.queue.operations import (
+    Place,
+    Put,
+    PutLabelled,
+    PutTimed,
+)
+from raftcoord.objects.queue.options import Declared, OptionMap, as_map
+from raftcoord.objects.queue.queue import DELAYED_PRIORITY, DedupKeys, Queue
+from raftcoord.protocol.versions import STABLE_ITEM_ORDER_SINCE
+
+
+class QueueStorage(ObjectKind[Queue]):
+    """Creates queues, and adds and removes their options, items and reserved keys."""
+
+    # Creation and options.
+
+    def open(self, name: bytes, declared: Declared | None = None) -> Queue:
+        """Return the queue, ready for modification. Create it if necessary, and set the options it lacks.
+
+        No options are set while the store is over quota: consuming items must not leave new state behind.
+        """
+        queue = self.table.get(name)
+        if queue is None:
+            incarnation = self.context.next_number()
+            queue = self.add(name, Queue(name, incarnation, self.context.cow.generation))
+        else:
+            self.context.touch(queue)
+        if declared is not None and not self.context.is_over_quota(name):
+            self.set_options(queue, queue.options.with_defaults(as_map(declared)))
+        return queue
+
+    def open_and_mark_used(self, name: bytes, declared: Declared | None = None) -> Queue:
+        """Like `open`, and also reset the idle timer."""
+        queue = self.open(name, declared)
+        if queue.idle_since_ms is not None:
+            queue.idle_since_ms = None
+            self.set_deadline(queue)
+        return queue
+
+    def set_options(self, queue: Queue, options: OptionMap) -> None:
+        if options != queue.options:
+            with self.changing_settings(queue):
+                queue.options = options
+
+    @contextlib.contextmanager
+    def changing_settings(self, queue: Queue) -> Iterator[None]:
+        """Account for what the block changes in `Queue.stored_options` and `Queue.stored_controls`."""
+        before_bytes = size_of(queue.stored_options) + size_of(queue.stored_controls)
+        yield
+        self.context.grow(
+            queue, size_of(queue.stored_options) + size_of(queue.stored_controls) - before_bytes
+        )
+
+    # Items.
+
+    def _accept(self, queue: Queue, operation: Put, items: Sequence[Item] = ()) -> int:
+        """Enqueue the items of a put that has passed all checks, and return the new size."""
+        if items:
+            pass
+        elif isinstance(operation, PutLabelled):
+            labels = operation.key, operation.priority, operation.headers, operation.once_for_ms
+            items = [item_of(value, 0, *labels) for value in operation.values]
+            if operation.once_for_ms and operation.key is not None:
+                self.add_dedup_key(queue, operation.key)
+            if isinstance(operation, PutTimed) and operation.ttl_ms:
+                expires_ms = self.context.now_ms + operation.delay_ms + operation.ttl_ms
+                items = [PositionedItem(0, 0, without_position(item), expires_ms) for item in items]
+        else:
+            items = (
+                operation.values
+                if operation.key is None
+                else [item_of(operation.values[0], 0, operation.key)]
+            )
+        if operation.delay_ms:
+            self.delay(queue, items, operation.delay_ms, is_redelivery=False)
+        else:
+            self.append(queue, items)
+        return queue.size
+
+    def append(self, queue: Queue, items: Sequence[Item]) -> None:
+        if self.context.now_ms - queue.arrived_ms >= summary.PERIOD_MS:
+            summary.start_period(queue, self.context.now_ms)
+        queue.append(items)
+        self.context.grow(queue, stored_bytes(items))
+        if isinstance(items[0], PositionedItem):
+            self.set_deadline(queue)
+
+    def requeue(self, queue: Queue, items: Sequence[Item], number: int, position: int | None = None) -> None:
+        """Put items back at the head. `number` and `position` are as for `with_positions`."""
+        is_last_take = position is not None and position + len(items) == queue.items.head(0)
+        if is_last_take or self.context.version < STABLE_ITEM_ORDER_SINCE:
+            (queue.items.undo_take if is_last_take else queue.items.push_front)(
+                list(map(without_position, items))
+            )
+        else:
+            items = self._drop_expired(queue, items, number, position, 0)
+            queue.insert(items)
+            self.set_deadline(queue)
+        self.context.grow(queue, stored_bytes(items))
+
+    def _drop_expired(
+        self, queue: Queue, items: Sequence[Item], number: int, position: int | None, delay_ms: int
+    ) -> list[PositionedItem]:
+        """Drop the items that expire within `delay_ms`, and return the rest with their positions."""
+        positioned, due_ms = with_positions(items, number, position), self.context.now_ms + delay_ms
+        self.discard_dedup_keys(queue, (item for item in positioned if 0 < item.expires_ms <= due_ms))
+        return [item for item in positioned if not 0 < item.expires_ms <= due_ms]
+
+    def take(self, queue: Queue, count: int) -> tuple[list[Item], int | None]:
+        """Remove the first `count` items. Return them and their position, as for `with_positions`."""
+        gaps = queue.items.gaps
+        queued, items, position = queue.items.take(
+            count, has_positions=self.context.version >= STABLE_ITEM_ORDER_SINCE
+        )
+        queue.take_count += 1
+        self.context.grow(queue, -stored_bytes(queued))
+        if queued is not items:  # one of the items may have been the next to expire
+            self.context.grow(queue, SLOT_BYTES * (queue.items.gaps - gaps))
+            self.set_deadline(queue)
+        return items, position
+
+    def remove_item(self, queue: Queue, place: Place) -> Item | None:
+        """Remove and return the ready or delayed item at `place`, or return None if there is none."""
+        sort_key, gaps = (place.position, place.number), queue.items.gaps
+        if place.birth != queue.incarnation:
+            return None
+        if place.priority == DELAYED_PRIORITY:
+            delayed = queue.remove_delayed(sort_key)
+            item, freed_bytes = (None, 0) if delayed is None else (delayed.item, delayed.stored_bytes)
+        else:
+            item = queue.items.remove_at(place.priority, sort_key)
+            freed_bytes = 0 if item is None else stored_bytes((item,))
+        self.context.grow(queue, SLOT_BYTES * (queue.items.gaps - gaps) - freed_bytes)
+        self.set_deadline(queue)
+        return item
+
+    def delay(self, queue: Queue, items: Iterable[Item], delay_ms: int, *, is_redelivery: bool) -> None:
+        due_ms = self.context.now_ms + self.context.outages_ms + delay_ms
+        for item in items:
+            self.context.grow(queue, queue.delay(item, due_ms, is_redelivery=is_redelivery).stored_bytes)
+        self.set_deadline(queue)
+
+    def set_deadline(self, queue: Queue) -> None:
+        delay_ends_ms = queue.delayed.first.due_ms if queue.delayed else None
+        for deadlines, due_ms in (
+            (self.context.deadlines, queue.expires_ms),
+            (self.context.delays, delay_ends_ms),
+        ):
+            if due_ms is not None:
+                # Tie-breaker 0 puts queues before other objects with the same deadline, ordered by name.
+                deadlines.set(self, queue.name, due_ms, 0)
+            else:
+                deadlines.clear(self, queue.name)
+
+    # Deduplication windows (`once_for`).
+
+    def add_dedup_key(self, queue: Queue, key: bytes) -> None:
+        """Reserve the key of a newly enqueued item."""
+        if queue.dedup is None:
+            queue.dedup = DedupKeys([], [])
+        self.context.grow(queue, queue.dedup.add(key))
+
+    def finish_dedup_keys(self, queue: Queue, items: Iterable[Item]) -> None:
+        """Start the deduplication window of items that were acknowledged or confirmed."""
+        for item in map(without_position, items):
+            if isinstance(item, WITH_LABELS) and item.once_for_ms:
+                assert item.key is not None
+                assert queue.dedup is not None
+                until_ms = self.context.now_ms + item.once_for_ms
+                self.context.grow(queue, queue.dedup.finish(item.key, until_ms))
+        self.set_deadline(queue)
+
+    def discard_dedup_keys(self, queue: Queue, items: Iterable[Item]) -> None:
+        """Release the keys of items that were dropped or dead-lettered."""
+        if queue.dedup is not None:
+            for item in map(without_position, items):
+                if isinstance(item, WITH_LABELS) and item.once_for_ms:
+                    assert item.key is not None
+                    self.context.grow(queue, queue.dedup.discard(item.key))
