@@ -153,13 +153,13 @@ def edges(kind: inspect.Type) -> tuple[list[Any], list[Any]]:
             return [[good] * low], [*too_short, [good] * (high + 1), *([one] for one in bad), None, b"n"]
         case inspect.UnionType(types=types):
             # A value is invalid for a union only if every member type rejects it.
-            return [good for one in types for good in edges(one)[0]], [1.5, "n", {"unknown": 1}]
+            return [good for one in types for good in edges(one)[0]], [1.5, "n", {"maxsize": 1.5}]
         case inspect.StructType(cls=nested) if issubclass(nested, Operation):
             plain = with_field(nested, "wait", value=False)  # a nested operation cannot wait
             return [plain], [None, 1, [1.5], [*plain, None]]
         case inspect.StructType(fields=fields, array_like=False):
             smallest, largest = ({one.name: edges(one.type)[0][place] for one in fields} for place in (0, -1))
-            return [smallest, largest], [None, 1, [], {"unknown": 1}, {fields[0].name: 1.5}]
+            return [smallest, largest], [None, 1, [], {fields[0].name: 1.5}]
         case inspect.StructType(fields=fields):
             smallest, largest = ([edges(field.type)[0][place] for field in fields] for place in (0, -1))
             return [smallest, largest], [None, 1, [1.5], [*smallest, None]]
