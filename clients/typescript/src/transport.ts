@@ -21,7 +21,7 @@ const RETRY_MS = 40_000; // the cluster remembers a key for 60 s, and the last a
 const RESPONSE_MS = 10_000; // a gateway waits up to 8 s for a leader
 export const FIRST_READ_MS = 2_000; // instead, for a read's first attempt if there is another gateway
 const REPORT_MS = 5_000; // longer than a failover
-const KEYS_MS = 60_000; // how long writes use keys before the client asks for a session again
+const KEYS_MS = 10_000; // how long writes use keys before the client asks for a session again
 const PAUSE_MS_MAX = 1000;
 // The cluster stores these refusals under the key, so they prove that no earlier attempt took effect.
 const STORED_REFUSALS = ["conflict", "held", "empty", "full", "rate_limited", "wrong_type", "overflow"];

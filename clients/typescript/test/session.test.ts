@@ -62,8 +62,8 @@ test("writes that wait for a session in an outage fail together", async (t) => {
 });
 
 for (const code of ["not_found", "upgrade_needed"]) {
-  test(`after ${code}, writes use keys for a minute`, async (t) => {
-    const server = await serveAll(t, refuse(code), ok(), after(pauses(t)(60_000), ok()), opened("S"), ok());
+  test(`after ${code}, writes use keys for 10 s`, async (t) => {
+    const server = await serveAll(t, refuse(code), ok(), after(pauses(t)(10_000), ok()), opened("S"), ok());
     for (let count = 0; count < 3; count++) await server.client.variable("a").add();
     assert.deepEqual(identities(server), ["open", "key", "key", "open", "S.1.0"]);
   });
