@@ -174,7 +174,11 @@ groups:
             Take a backup. The diverged replica has stopped: save its data directory, check its memory and disk, and
             replace it. The alert clears after a day.
       - alert: RaftcoordQueueIdle
-        expr: min by (job, namespace, app_kubernetes_io_instance, queue) (raftcoord_queue_idle_seconds) > 600
+        # A paused queue has no idle time.
+        expr: >-
+          min by (job, namespace, app_kubernetes_io_instance, queue) (raftcoord_queue_idle_seconds) > 600
+          unless max by (job, namespace, app_kubernetes_io_instance, queue)
+          (raftcoord_queue_stalled == 1 and on (job, namespace, instance) raftcoord_ready_leader > 0)
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -182,6 +186,18 @@ groups:
           description: >-
             Its workers have stopped or are busy with long tasks. `raftcoord top` shows the consumers. Dead letters can
             be requeued in `raftcoord ui`.
+      - alert: RaftcoordQueueStalled
+        # Only the leader counts, because a follower's state may be stale.
+        expr: >-
+          max by (job, namespace, app_kubernetes_io_instance, queue)
+          (raftcoord_queue_stalled == 1 and on (job, namespace, instance) raftcoord_ready_leader > 0)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The queue {{ $labels.queue }} is stalled: its workers hold claims, but finish none."
+          description: >-
+            Jobs hang or keep failing. Open the queue in `raftcoord ui` to see each job and its worker. If jobs normally
+            take this long, set the queue's `time_limit`. See "Stuck jobs" in the troubleshooting guide.
       - alert: RaftcoordSchedulesLate
         expr: max by (job, namespace, app_kubernetes_io_instance) (raftcoord_schedules_late_seconds) > 300
         for: 1m

@@ -200,7 +200,12 @@ def alerts() -> str:
         summary = re.sub(r"(queue|gateway|task) \{\{ \S+ }}", r"\1", rule["annotations"]["summary"])
         summary = re.sub(r"\{\{ \$labels\.\w+ }}", "a replica", summary)
         summary = summary[0].upper() + summary[1:]
-        rows.append(f"| `{rule['alert']}` | {summary} | {rule['annotations']['description']} |")
+        advice = re.sub(
+            r'"([^"]+)" in the troubleshooting guide',
+            lambda see: f"[{see[1]}](../operations/troubleshooting.md#{see[1].lower().replace(' ', '-')})",
+            rule["annotations"]["description"],
+        )
+        rows.append(f"| `{rule['alert']}` | {summary} | {advice} |")
     return "\n".join(rows)
 
 

@@ -243,10 +243,11 @@ class Machine:
         """Return an object kind, for inspection only."""
         return self._context.kinds[tag]
 
-    def queue_stats(self, name: bytes) -> tuple[int, int]:
-        """Return a queue's depth, and the number of takes from it that this process has applied."""
-        queue: Any = self._context.kinds["queues"].table.get(name)
-        return (0, 0) if queue is None else (queue.size, queue.take_count)
+    def queue_stats(self, name: bytes) -> tuple[Any, int]:
+        """Return a queue's `QueueSummary`, and the number of takes from it that this process has applied."""
+        queues: Any = self._context.kinds["queues"]
+        queue = queues.table.get(name)
+        return queues.summarize(name), 0 if queue is None else queue.take_count
 
     def dead_letters(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield each queue's name with the name of its dead-letter queue, or b"" if it has none."""

@@ -118,17 +118,19 @@ def _background_families(observation: Observation) -> Iterator[Metric]:
 
 
 def _queue_families(observation: Observation) -> Iterator[Metric]:
-    items, idle_s = (
-        GaugeMetricFamily(_PREFIX + name, text, labels=["queue"])
-        for name, text in (
-            ("queue_items", "Queue depth, for the queues listed in `metrics_queues`."),
-            ("queue_idle_seconds", "Time since an item was last taken from the queue; 0 if it is empty."),
-        )
-    )
-    for queue in observation.queues():
-        items.add_metric([queue.name], queue.items)
-        idle_s.add_metric([queue.name], queue.idle_s)
-    yield from (items, idle_s)
+    queues = observation.queues()
+    for name, field, text in (
+        ("items", "items", "Queue depth, for the queues listed in `metrics_queues`."),
+        ("idle_seconds", "idle_s", "Time since an item was last taken; 0 if the queue is empty or paused."),
+        ("oldest_ready_seconds", "oldest_ready_s", "Age of the oldest ready item; 0 if there is none."),
+        ("oldest_claim_seconds", "oldest_claim_s", "Age of the oldest claim; 0 if there is none."),
+        ("stalled", "is_stalled", "1 if workers hold claims but finish none; see `QueueStatus.is_stalled`."),
+        ("paused", "is_paused", "1 if the queue is paused."),
+    ):
+        family = GaugeMetricFamily(f"{_PREFIX}queue_{name}", text, labels=["queue"])
+        for queue in queues:
+            family.add_metric([queue.name], float(getattr(queue, field)))
+        yield family
 
 
 def _token_families(observation: Observation) -> Iterator[Metric]:

@@ -1,7 +1,8 @@
-"""Depth and idle time of the queues in `metrics_queues`, which show whether consumers keep up."""
+"""The depth, ages and state of the queues in `metrics_queues`, which show whether consumers keep up."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from raftcoord.machine import Machine
@@ -10,15 +11,19 @@ from raftcoord.runtime.clock import Clock
 
 
 class QueueSample(NamedTuple):
-    """One sample of a queue.
+    """One sample of a queue. An age is 0 if there is no such item or claim.
 
     Attributes:
-        idle_s: how long items have waited without any being taken; 0 if the queue is empty.
+        idle_s: how long items have waited without any being taken; 0 if the queue is empty or paused.
     """
 
     name: str
     items: int
     idle_s: float
+    oldest_ready_s: float
+    oldest_claim_s: float
+    is_stalled: bool
+    is_paused: bool
 
 
 class WatchedQueues:
@@ -31,22 +36,38 @@ class WatchedQueues:
     def __init__(self, names: str, machine: Machine, clock: Clock) -> None:
         self._machine, self._clock = machine, clock
         self._keys = {name: _keys_of(name) for part in names.split(",") if (name := part.strip())}
-        self._last_progress: dict[str, tuple[int, float]] = {}  # items taken, and when that last changed
+        # The number of items taken and whether the queue was paused, and when either last changed.
+        self._last_progress: dict[str, tuple[tuple[int, bool], float]] = {}
 
     def __repr__(self) -> str:
         return f"<WatchedQueues {list(self._keys)}>"
 
     def collect(self) -> list[QueueSample]:
         """Sample all watched queues."""
-        now, samples = self._clock.now(), []
-        for name, keys in self._keys.items():
-            stats = [self._machine.queue_stats(key) for key in keys]
-            items, taken = sum(size for size, _ in stats), sum(count for _, count in stats)
-            previous = self._last_progress.get(name)
-            if previous is None or previous[0] != taken or not items:
-                self._last_progress[name] = taken, now
-            samples.append(QueueSample(name, items, now - self._last_progress[name][1]))
-        return samples
+        return [self._sample(name, keys) for name, keys in self._keys.items()]
+
+    def _sample(self, name: str, keys: list[bytes]) -> QueueSample:
+        now = self._clock.now()
+        summaries, takes = zip(*map(self._machine.queue_stats, keys), strict=True)
+        items = sum(summary.ready + summary.delayed for summary in summaries)
+        is_paused = any(summary.is_paused for summary in summaries)
+        progress = sum(takes), is_paused
+        previous = self._last_progress.get(name)
+        if previous is None or previous[0] != progress or not items or is_paused:
+            self._last_progress[name] = progress, now
+        return QueueSample(
+            name,
+            items,
+            now - self._last_progress[name][1],
+            _longest_s(summary.oldest_ready_ms for summary in summaries),
+            _longest_s(summary.oldest_claim_ms for summary in summaries),
+            any(summary.is_stalled for summary in summaries),
+            is_paused,
+        )
+
+
+def _longest_s(ages_ms: Iterable[int | None]) -> float:
+    return max(age_ms or 0 for age_ms in ages_ms) / 1000
 
 
 def _keys_of(name: str) -> list[bytes]:

@@ -82,6 +82,37 @@ async def test_queue_metrics_report_depth_and_idle_time(tmp_path: Path) -> None:
             assert (seen("items", "jobs"), seen("idle_seconds", "jobs")) == (0, 0)
 
 
+async def test_queue_metrics_report_a_stall_and_no_fault_while_paused(tmp_path: Path) -> None:
+    async with (
+        serving(tmp_path, metrics_queues="shop/jobs") as server,
+        aio.Client(server.config.listen, namespace="shop", set_as_default=False) as client,
+    ):
+        registry = make_registry(server.observe, str(tmp_path))
+
+        def seen(*names: str) -> list[float | None]:
+            labels = {"queue": "shop/jobs"}
+            return [registry.get_sample_value(f"raftcoord_queue_{name}", labels) for name in names]
+
+        ages, states = ("oldest_ready_seconds", "oldest_claim_seconds"), ("stalled", "paused", "idle_seconds")
+        assert seen(*ages, *states) == [0] * 5
+        jobs = aio.Queue("jobs", client=client)
+        await jobs.put_many(["hangs", "waits"])
+        await let_pass(30)
+        claim = await jobs.claim()
+        assert seen(*states) == [0, 0, 0]
+        await let_pass(70)
+        assert seen(*ages) == pytest.approx([100, 70], abs=5)
+        assert seen(*states) == [1, 0, pytest.approx(70, abs=5)]
+        await jobs.pause()
+        assert seen(*states) == [0, 1, 0]
+        await let_pass(30)
+        assert seen(*states) == [0, 1, 0]
+        await claim.ack()
+        await let_pass(30)
+        await jobs.resume()
+        assert seen(*states, "oldest_claim_seconds") == [0] * 4
+
+
 async def test_backup_age_metric_tracks_newest_backup(tmp_path: Path) -> None:
     async with serving(tmp_path) as server:
         registry = make_registry(server.observe, str(tmp_path))

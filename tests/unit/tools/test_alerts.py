@@ -51,6 +51,7 @@ HEALTHY = {
     "raftcoord_refusals_total{@}": "5",
     'raftcoord_comparisons_total{@, outcome="different"}': "0",
     'raftcoord_queue_idle_seconds{@, queue="jobs"}': "30",
+    'raftcoord_queue_stalled{@, queue="jobs"}': "0",
     "raftcoord_schedules_late_seconds{@}": "200",
     "raftcoord_backup_ago_seconds{@}": "86400",
     "raftcoord_backup_failures{@}": "2",
@@ -67,7 +68,11 @@ HEALTHY = {
     'raftcoord_http_requests_total{%, route="queue/put", status="503"}': "0+4",
 }
 # The relevant series of the other replica, a follower with stale data.
-FOLLOWER = {"raftcoord_ready_leader{@}": "0", 'raftcoord_queue_idle_seconds{@, queue="jobs"}': "9000"}
+FOLLOWER = {
+    "raftcoord_ready_leader{@}": "0",
+    'raftcoord_queue_idle_seconds{@, queue="jobs"}': "9000",
+    'raftcoord_queue_stalled{@, queue="jobs"}': "1",
+}
 # The labels that distinguish two clusters with the same replica names. With the chart's annotations, all pods
 # share one job. The Prometheus Operator creates one job per monitor.
 SITES = {
@@ -98,6 +103,7 @@ FAULTS: dict[str, dict[str, str]] = {
     "RaftcoordDiskDamaged": {"raftcoord_disk_damages_total{@}": "1"},
     "RaftcoordStatesDiffer": {'raftcoord_comparisons_total{@, outcome="different"}': "0 1"},
     "RaftcoordQueueIdle": {'raftcoord_queue_idle_seconds{@, queue="jobs"}': "1200"},
+    "RaftcoordQueueStalled": {'raftcoord_queue_stalled{@, queue="jobs"}': "1"},
     "RaftcoordSchedulesLate": {"raftcoord_schedules_late_seconds{@}": "0+60"},
     "RaftcoordClientsRefused": {"raftcoord_refusals_total{@}": "0+1"},
     "RaftcoordBackupFailing": {"raftcoord_backup_failures{@}": "3"},
@@ -118,6 +124,7 @@ MORE_FAULTS: list[tuple[str, dict[str, str]]] = [
         {f'raftcoord_sync_duration_seconds_bucket{{@, le="{le}"}}': "0+90" for le in (0.05, 0.2)},
     ),
     ("RaftcoordNoLeader", {"raftcoord_ready_leader{@}": "0", "raftcoord_has_leader{@}": "0"}),
+    ("RaftcoordQueueStalled", FAULTS["RaftcoordQueueStalled"] | FAULTS["RaftcoordQueueIdle"]),
     ("RaftcoordDiskDamaged", {"raftcoord_disk_set_aside{@}": "1"}),
     ("RaftcoordDiskDamaged", {"raftcoord_log_end_lost{@}": "1"}),
 ]
