@@ -12,6 +12,7 @@ from typing import Annotated, Any, Final, Literal, NamedTuple
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from raftcoord.client.limit_errors import explain_limit
+from raftcoord.objects.queue.operations import REVOKED
 from raftcoord.protocol import errors
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.sanitize import sanitize_error
@@ -124,9 +125,21 @@ def from_status(code: int, payload: Any) -> ApiError:
     """Convert a replica's response whose status is not OK."""
     if code == Code.STORE_FULL and isinstance(payload, str):  # it names the prefix
         return ApiError("store_full", payload)
+    if code == Code.NOT_HOLDER and payload == REVOKED:
+        advice = "a long job can call `claim/extend`"
+        return ApiError(
+            "lease_lost", f"the claim timed out or was taken back, so its delivery failed: {advice}"
+        )
     if code in _CODE_BY_STATUS:
         return ApiError(_CODE_BY_STATUS[code])
     return from_exception(errors.exception_for(code, explain_limit(str(payload))))
+
+
+def claim_ended() -> ApiError:
+    """Return the error for a claim that is no longer held, if the cluster does not say why."""
+    return ApiError(
+        "lease_lost", "the claim timed out or was taken back, was already settled, or its queue was closed"
+    )
 
 
 def upgrade_needed(feature: str, version: int) -> ApiError:

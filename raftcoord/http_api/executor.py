@@ -38,7 +38,7 @@ from msgspec import UNSET, Struct
 from raftcoord.http_api import responses
 from raftcoord.http_api.capacity import LEADER_TIMEOUT_S, WAITING_CALLS_MAX, shutting_down
 from raftcoord.http_api.decoding import decode_cancelled_call
-from raftcoord.http_api.errors import ApiError, from_status, upgrade_needed
+from raftcoord.http_api.errors import ApiError, claim_ended, from_status, upgrade_needed
 from raftcoord.http_api.json_values import json_value
 from raftcoord.http_api.leases import (
     Lease,
@@ -59,6 +59,7 @@ from raftcoord.http_api.routes.base import (
     WriteCall,
 )
 from raftcoord.http_api.routes.locks import ElectionAnnounce, LockAcquire, SemaphoreAcquire
+from raftcoord.http_api.routes.queue_control import ClaimExtend
 from raftcoord.http_api.routes.queues import ClaimAck, ClaimNack, ClaimReturn, QueueClaim
 from raftcoord.http_api.routes.sessions import LeaseRelease, LeaseRenew, SessionOpen, WaitCancel
 from raftcoord.http_api.routes.transactions import Transaction
@@ -167,6 +168,7 @@ class Executor:
             ClaimAck: _settle_claim,
             ClaimNack: _settle_claim,
             ClaimReturn: _settle_claim,
+            ClaimExtend: _extend_claim,
             ElectionAnnounce: _announce,
             VariableSetEphemeral: self._grant,
             WaitCancel: _cancel_by_key,
@@ -518,7 +520,8 @@ async def _lease_session(
 
     Args:
         writes: an earlier copy of the request may have taken effect, and its stored response is gone once
-            the session has ended. Only a claim's renewal goes through the log without writing.
+            the session has ended. A claim's renewal or extension goes through the log, but leaves no
+            effect that outlasts the session.
     """
     if lease.cluster != context.client.replicas.cluster:
         raise ApiError("lease_lost", "the lease is from another cluster")
@@ -542,7 +545,7 @@ async def _renew(call: LeaseRenew, context: Context) -> Struct:
             check = store.Commit([store.Holds(lease.fence)], [])
             code, payload = await _request_under_lease(session, os.urandom(NONCE_BYTES), check)
             if code:
-                raise ApiError("lease_lost") if code == Code.CONFLICT else from_status(code, payload)
+                raise claim_ended() if code == Code.CONFLICT else from_status(code, payload)
         else:
             await session.renew()
     return responses.Renewal(context.valid_ms(session))
@@ -602,6 +605,18 @@ async def _settle_claim(call: LeaseCall, context: Context) -> Struct:
         if not code:
             await _close_if_crowded(session)
     return call.respond(code, payload)
+
+
+async def _extend_claim(call: ClaimExtend, context: Context) -> Struct:
+    lease = parse_lease(call.lease)
+    if lease.kind is not LeaseKind.CLAIM:
+        raise ValueError("this lease does not belong to a claim: renew it with `lease/renew`")
+    for_ms = None if call.time_limit_ms is UNSET else call.time_limit_ms
+    async with _lease_session(lease, context, writes=False) as session:
+        # Always a new sequence number: a stored response would report success after a revocation.
+        operation = queue.Extend(lease.name, lease.fence, for_ms)
+        response = await _request_under_lease(session, os.urandom(NONCE_BYTES), operation)
+    return call.respond(*response)
 
 
 async def _close_if_crowded(session: CallerSession) -> None:

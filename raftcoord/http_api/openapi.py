@@ -124,7 +124,9 @@ def _polished_property(field: dict[str, Any]) -> dict[str, Any]:
     if field.get("anyOf") == [{"type": "integer"}, {"type": "number"}]:
         del field["anyOf"]
         field["type"] = "number"
-    if field.get("type") == "integer":
+    if field.get("type") == "integer" or any(
+        each.get("type") == "integer" for each in field.get("anyOf", ())
+    ):
         field["format"] = "int64"  # Java and Go generators would otherwise choose 32 bits
     if "enum" in field:
         field["type"] = "string"

@@ -87,9 +87,13 @@ class Failure(Struct):
     """Why an item's latest failed delivery failed. A text is empty if it is unknown or does not apply."""
 
     cause: Annotated[
-        str, Meta(description="`nack`, `session_expired` (the claim expired) or `session_ended`.")
+        str,
+        Meta(
+            description="`nack`, `session_expired` (the claim expired), `session_ended`, `timed_out` (the "
+            "queue's time limit passed) or `taken_back`. Later releases may add causes."
+        ),
     ]
-    ago_ms: Annotated[int, Meta(description="The time from the failure until this claim.")]
+    ago_ms: Annotated[int, Meta(description="The time from the failure until this claim or listing.")]
     worker: Annotated[str, Meta(description="The `holder` or client name of the failed claim.")]
     error_type: Annotated[str, Meta(description="The class of a Python worker's exception.")]
     message: Annotated[str, Meta(description="The `reason` of the nack, or the exception's message.")]
@@ -103,6 +107,111 @@ class Claim(Grant):
     deliveries: Annotated[int, Meta(description="How often the item was claimed, including this time.")]
     headers: dict[str, str]
     last_failure: Failure | UnsetType = UNSET
+
+
+class QueueState(Struct):
+    """A queue's state. A time is omitted if it does not apply."""
+
+    exists: Annotated[bool, Meta(description="False for a queue without items, consumers or options.")]
+    ready: int
+    delayed: int
+    claimed: int
+    idle_consumers: Annotated[int, Meta(description="The number of calls that are waiting for an item.")]
+    paused: bool
+    stalled: Annotated[
+        bool,
+        Meta(
+            description="Workers hold claims, but have acknowledged nothing for a minute while items are "
+            "ready, or for 15 minutes while none is. A longer time limit replaces these times."
+        ),
+    ]
+    oldest_ready_ms: (
+        Annotated[int, Meta(description="The oldest ready item's approximate age.")] | UnsetType
+    ) = UNSET
+    oldest_claim_ms: Annotated[int, Meta(description="The oldest claim's age.")] | UnsetType = UNSET
+    unfinished_ms: (
+        Annotated[int, Meta(description="How long workers have held claims without acknowledging any.")]
+        | UnsetType
+    ) = UNSET
+    time_limit_ms: Annotated[int, Meta(description="How long a new claim may last.")] | UnsetType = UNSET
+
+
+class ItemContent(Struct, kw_only=True):
+    """The fields that waiting and claimed items share."""
+
+    value: Value
+    deliveries: Annotated[int, Meta(description="How often the item was claimed, including a current claim.")]
+    priority: int
+    headers: dict[str, str]
+    deduplication_key: Annotated[str, Meta(description="Omitted unless the key is a string.")] | UnsetType = (
+        UNSET
+    )
+    last_failure: Failure | UnsetType = UNSET
+
+
+class WaitingItem(ItemContent):
+    """A ready or delayed item."""
+
+    id: Annotated[
+        str, Meta(description="For `queue/cancel` and `queue/reschedule`. It changes when a delay ends.")
+    ]
+    due_in_ms: Annotated[int, Meta(description="The delay left; omitted for a ready item.")] | UnsetType = (
+        UNSET
+    )
+    expires_in_ms: Annotated[int, Meta(description="The TTL left, if the item has one.")] | UnsetType = UNSET
+
+
+class ItemPage(Struct):
+    """One page of waiting items."""
+
+    items: list[WaitingItem]
+    next_after: Annotated[str | None, Meta(description="`after` for the next page; null on the last page.")]
+
+
+class ClaimedItem(ItemContent):
+    """An item that a worker is processing."""
+
+    fencing_token: Annotated[int, Meta(description="Identifies the claim for `queue/take-back`.")]
+    worker: Annotated[str, Meta(description="The claim's `holder` or client name.")]
+    age_ms: (
+        Annotated[int, Meta(description="The claim's age, accurate to a second or 3 %; omitted if unknown.")]
+        | UnsetType
+    ) = UNSET
+    time_left_ms: (
+        Annotated[int, Meta(description="Until the claim times out; omitted without a time limit.")]
+        | UnsetType
+    ) = UNSET
+
+
+class ClaimPage(Struct):
+    """One page of claimed items."""
+
+    items: list[ClaimedItem]
+    next_after: Annotated[int | None, Meta(description="`after` for the next page; null on the last page.")]
+
+
+class TakeBackResult(Struct):
+    """The claim has ended."""
+
+    taken_back: Annotated[bool, Meta(description="False if the claim had already ended.")]
+
+
+class CancelResult(Struct):
+    """Whether the item was removed."""
+
+    cancelled: Annotated[bool, Meta(description="False if it is too late: no such item is waiting.")]
+
+
+class RescheduleResult(Struct):
+    """Whether the item was rescheduled."""
+
+    rescheduled: Annotated[bool, Meta(description="False if it is too late: no such item is waiting.")]
+
+
+class PauseResult(Struct):
+    """The queue is in the requested state."""
+
+    changed: Annotated[bool, Meta(description="False if it already was.")]
 
 
 class LockState(Struct):

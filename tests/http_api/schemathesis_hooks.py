@@ -29,6 +29,9 @@ REFUSALS = (
     # These rules would need `oneOf` or `if`, which code generators turn into awkward types or ignore.
     r"give exactly one of `expected_revision` and `expected_value`",
     r"`deduplication_window_ms` needs a `deduplication_key`",
+    r"give exactly one of `deduplication_key` and `id`",
+    # Item ids are opaque.
+    r"invalid item id",
     # OpenAPI cannot make a header depend on the body.
     r"`keep_position` needs an Idempotency-Key header",
 )

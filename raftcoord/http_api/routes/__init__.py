@@ -21,6 +21,18 @@ from raftcoord.http_api.routes.locks import (
     RateLimitAcquire,
     SemaphoreAcquire,
 )
+from raftcoord.http_api.routes.queue_control import (
+    ClaimExtend,
+    QueueCancel,
+    QueueClaimed,
+    QueueConfigure,
+    QueueItems,
+    QueuePause,
+    QueueReschedule,
+    QueueResume,
+    QueueStatus,
+    QueueTakeBack,
+)
 from raftcoord.http_api.routes.queues import ClaimAck, ClaimNack, ClaimReturn, QueueClaim, QueuePut, QueueSize
 from raftcoord.http_api.routes.sessions import LeaseRelease, LeaseRenew, SessionOpen, WaitCancel
 from raftcoord.http_api.routes.topics import TopicPublish, TopicRead, TopicStatus
@@ -53,6 +65,16 @@ ROUTES: Final[tuple[type[Call], ...]] = (
     ClaimAck,
     ClaimNack,
     ClaimReturn,
+    ClaimExtend,
+    QueueStatus,
+    QueueItems,
+    QueueClaimed,
+    QueueConfigure,
+    QueueTakeBack,
+    QueueCancel,
+    QueueReschedule,
+    QueuePause,
+    QueueResume,
     LockAcquire,
     LockHolders,
     ElectionAnnounce,

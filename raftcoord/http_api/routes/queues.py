@@ -94,6 +94,7 @@ class QueueClaim(AcquireCall):
     """Claim the next item of a queue.
 
     Delivery is at-least-once: the item is redelivered unless `claim/ack` arrives while the lease is valid.
+    The queue's time limit or `queue/take-back` can end the lease before `valid_ms`.
     """
 
     path, returns, kind, not_ready = "queue/claim", responses.Claim, LeaseKind.CLAIM, "empty"
@@ -106,11 +107,15 @@ class QueueClaim(AcquireCall):
     def grant(self, lease: Lease, valid_ms: int, payload: Any) -> Struct:
         _, blob, deliveries, headers, *failure = payload
         item = json_value(blob), deliveries, json_value(headers) or {}
-        claim = responses.Claim(lease.text, lease.fence, valid_ms, *item)
-        if last := decode_failure(*failure):
-            texts = last.worker, last.error_type, last.message, last.details
-            claim.last_failure = responses.Failure(last.cause, round(last.ago_s * 1000), *texts)
-        return claim
+        return responses.Claim(lease.text, lease.fence, valid_ms, *item, failure_response(*failure))
+
+
+def failure_response(fields: Any = None) -> responses.Failure | UnsetType:
+    """Convert an item's optional `LastFailure`."""
+    if (last := decode_failure(fields)) is None:
+        return UNSET
+    texts = last.worker, last.error_type, last.message, last.details
+    return responses.Failure(last.cause, round(last.ago_s * 1000), *texts)
 
 
 class ClaimAck(LeaseCall):

@@ -7,8 +7,8 @@ from typing import Annotated, Any, ClassVar
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from raftcoord.http_api import responses
-from raftcoord.http_api.errors import ApiError, from_status, upgrade_needed
-from raftcoord.http_api.leases import Lease, LeaseKind
+from raftcoord.http_api.errors import ApiError, claim_ended, from_status, upgrade_needed
+from raftcoord.http_api.leases import Lease, LeaseKind, parse_lease
 from raftcoord.http_api.routes.base import (
     TOO_NEW,
     Body,
@@ -97,7 +97,7 @@ class Transaction(WriteCall):
             raise from_status(code, payload)
         index, detail = payload
         if self.lease is not UNSET and index == 0:
-            raise ApiError("lease_lost")
+            raise claim_ended() if parse_lease(self.lease).kind is LeaseKind.CLAIM else ApiError("lease_lost")
         groups = {"conditions": self.conditions, **self._changes()}
         parts = [f"{name}[{place}]" for name, group in groups.items() for place in range(len(group))]
         error = from_status(code, detail)

@@ -54,7 +54,7 @@ class QueueItem(Generic[T]):
         place: Sequence[int] = (),
     ) -> None:
         self._blob, self._unpack = listed.value, unpack
-        self.id = ".".join(map(str, place)) or None
+        self.id = format_item_id(place) or None
         self.priority = listed.priority
         self.headers: dict[str, str] = {} if listed.headers is None else unpack_value(listed.headers)
         self.key: Name | None = None if listed.key is None else unpack_value(listed.key)
@@ -107,6 +107,11 @@ def decode_page(result: Any, unpack: Callable[[bytes], T]) -> ItemPage[T]:
     length = len(ListedItem._fields)
     items = [QueueItem(ListedItem(*fields[:length]), unpack, *fields[length:]) for fields in listed]
     return ItemPage(items, None if cursor is None else Place(*cursor))
+
+
+def format_item_id(place: Sequence[int]) -> str:
+    """Convert the fields of a `Place` to a `QueueItem.id`."""
+    return ".".join(map(str, place))
 
 
 def parse_item_id(text: str) -> Place:

@@ -1,0 +1,284 @@
+"""Routes that inspect and control a queue and its claims. All need cluster version 6."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, ClassVar, TypeAlias
+
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from raftcoord.http_api import responses
+from raftcoord.http_api.errors import upgrade_needed
+from raftcoord.http_api.json_values import json_value
+from raftcoord.http_api.routes.base import (
+    TOO_NEW,
+    Call,
+    LeaseCall,
+    Name,
+    Namespace,
+    Number,
+    PageSize,
+    Text,
+    WriteCall,
+)
+from raftcoord.http_api.routes.queues import failure_response
+from raftcoord.objects.queue import operations as queue
+from raftcoord.objects.queue.listed_handle import format_item_id, parse_item_id
+from raftcoord.objects.queue.options import OptionMap
+from raftcoord.protocol.operation import Duration, Operation
+from raftcoord.protocol.values import pack_name
+
+ItemId: TypeAlias = Annotated[str, Meta(min_length=1, max_length=128)]
+
+
+class _ControlCall(Call):
+    example: ClassVar[dict[str, Any]] = {"name": "jobs"}
+
+    def otherwise(self, code: int, payload: Any) -> Struct:
+        if code in TOO_NEW:
+            raise upgrade_needed(f"`{self.path}`", queue.Summarize.since)
+        return super().otherwise(code, payload)
+
+
+class _ControlRead(_ControlCall):
+    is_read = True
+    name: Name
+
+
+class _ControlWrite(WriteCall, _ControlCall):
+    name: Name
+
+
+class QueueStatus(_ControlRead):
+    """Return a queue's counts and ages, and whether it is paused or stalled."""
+
+    path, returns = "queue/status", responses.QueueState
+
+    def operation(self, namespace: Namespace) -> Operation[Any]:
+        return queue.Summarize(namespace.pack(self.name))
+
+    def result(self, payload: Any) -> Struct:
+        summary = queue.QueueSummary._make(payload)
+        return responses.QueueState(
+            exists=summary.options is not None,
+            ready=summary.ready,
+            delayed=summary.delayed,
+            claimed=summary.claimed,
+            idle_consumers=summary.getters,
+            paused=summary.is_paused,
+            stalled=summary.is_stalled,
+            oldest_ready_ms=_optional(summary.oldest_ready_ms),
+            oldest_claim_ms=_optional(summary.oldest_claim_ms),
+            unfinished_ms=_optional(summary.unfinished_ms),
+            time_limit_ms=(summary.options or {}).get("time_limit_ms") or UNSET,
+        )
+
+
+class QueueItems(_ControlRead):
+    """List a queue's waiting items, one page at a time.
+
+    Ready items come first, in delivery order, and then delayed items by due time. A page also ends once it
+    exceeds 1 MiB. The pages are not a snapshot: an item that moves meanwhile may be missing.
+    """
+
+    path, returns = "queue/items", responses.ItemPage
+    after: Annotated[ItemId | None, Meta(description="The previous page's `next_after`.")] = None
+    count: PageSize = 100
+    delayed: Annotated[bool, Meta(description="List only the delayed items.")] = False
+
+    def operation(self, namespace: Namespace) -> Operation[Any]:
+        after = None if self.after is None else _place_of(self.after)
+        return queue.ItemsPlaced(namespace.pack(self.name), self.count, after, self.delayed)
+
+    def result(self, payload: Any) -> Struct:
+        cursor, listed = payload
+        items = []
+        for *fields, failure, place in listed:
+            item = queue.ListedItem._make(fields)
+            items.append(
+                responses.WaitingItem(
+                    id=format_item_id(place),
+                    due_in_ms=_optional(item.due_in_ms),
+                    expires_in_ms=_optional(item.expires_in_ms),
+                    **_content(item, failure),
+                )
+            )
+        return responses.ItemPage(items, None if cursor is None else format_item_id(cursor))
+
+
+class QueueClaimed(_ControlRead):
+    """List a queue's claimed items with their workers, one page at a time.
+
+    The oldest claim comes first. A page also ends once it exceeds 1 MiB.
+    """
+
+    path, returns = "queue/claimed", responses.ClaimPage
+    after: Annotated[Number | None, Meta(description="The previous page's `next_after`.")] = None
+    count: PageSize = 100
+
+    def operation(self, namespace: Namespace) -> Operation[Any]:
+        return queue.Claims(namespace.pack(self.name), self.count, self.after or 0)
+
+    def result(self, payload: Any) -> Struct:
+        cursor, listed = payload
+        items = [
+            responses.ClaimedItem(
+                fencing_token=claim.fence,
+                worker=claim.worker,
+                age_ms=_optional(claim.age_ms),
+                time_left_ms=_optional(claim.left_ms),
+                **_content(queue.ListedItem._make(claim.item), claim.failure),
+            )
+            for claim in map(queue.ListedClaim._make, listed)
+        ]
+        return responses.ClaimPage(items, cursor)
+
+
+class QueueConfigure(_ControlWrite):
+    """Set a queue's time limit for claims.
+
+    The limit applies to later claims of all clients. When it passes, the delivery fails with the cause
+    `timed_out`, and the item is retried or dead-lettered. `lease/renew` does not postpone the limit;
+    `claim/extend` does.
+    """
+
+    path = "queue/configure"
+    example: ClassVar = {"name": "jobs", "time_limit_ms": 300_000}
+    time_limit_ms: Annotated[Duration, Meta(description="How long a claim may last; 0 is unlimited.")]
+
+    def operation(self, namespace: Namespace) -> Operation[Any]:
+        return queue.ConfigureMapped(namespace.pack(self.name), OptionMap(time_limit_ms=self.time_limit_ms))
+
+
+class ClaimExtend(LeaseCall, _ControlCall):
+    """Postpone a claim's time limit.
+
+    This never shortens the time left. For a claim without a time limit, it only checks that the claim is
+    held. A retry needs no idempotency key.
+    """
+
+    path = "claim/extend"
+    time_limit_ms: (
+        Annotated[Duration, Meta(description="How long the claim may last from now, not the queue's limit.")]
+        | UnsetType
+    ) = UNSET
+
+
+class QueueTakeBack(_ControlWrite):
+    """End any worker's claim as a failed delivery.
+
+    The delivery fails with the cause `taken_back`, and the item is retried or dead-lettered. The worker's
+    later calls with the lease get `lease_lost`.
+    """
+
+    path, returns = "queue/take-back", responses.TakeBackResult
+    example: ClassVar = {"name": "jobs", "fencing_token": 1042}
+    fencing_token: Annotated[Number, Meta(description="Identifies the claim; from `queue/claimed`.")]
+    delay_ms: (
+        Annotated[Duration, Meta(description="Redeliver after this time, not the queue's backoff.")]
+        | UnsetType
+    ) = UNSET
+
+    def operation(self, namespace: Namespace) -> Operation[Any]:
+        delay_ms = None if self.delay_ms is UNSET else self.delay_ms
+        return queue.TakeBack(namespace.pack(self.name), self.fencing_token, delay_ms)
+
+    def result(self, payload: Any) -> Struct:
+        return responses.TakeBackResult(payload)
+
+
+class _ItemWrite(_ControlWrite, kw_only=True):
+    deduplication_key: (
+        Annotated[Text, Meta(description="Selects the first waiting item that was put with this key.")]
+        | UnsetType
+    ) = UNSET
+    id: (
+        Annotated[ItemId, Meta(description="Selects the item with this `id` in `queue/items`.")] | UnsetType
+    ) = UNSET
+
+    def item(self) -> bytes | queue.Place:
+        if self.deduplication_key is not UNSET and self.id is UNSET:
+            return pack_name(self.deduplication_key)
+        if self.deduplication_key is UNSET and self.id is not UNSET:
+            return _place_of(self.id)
+        raise ValueError("give exactly one of `deduplication_key` and `id`")
+
+
+class QueueCancel(_ItemWrite):
+    """Remove one waiting or delayed item.
+
+    Give either `deduplication_key` or `id`. This also ends the item's deduplication window.
+    """
+
+    path, returns = "queue/cancel", responses.CancelResult
+    example: ClassVar = {"name": "jobs", "deduplication_key": "reminder-7"}
+
+    def operation(self, namespace: Namespace) -> Operation[Any]:
+        return queue.CancelItem(namespace.pack(self.name), self.item())
+
+    def result(self, payload: Any) -> Struct:
+        return responses.CancelResult(payload)
+
+
+class QueueReschedule(_ItemWrite):
+    """Change when one waiting or delayed item is delivered.
+
+    Give either `deduplication_key` or `id`. The item gets a new `id`.
+    """
+
+    path, returns = "queue/reschedule", responses.RescheduleResult
+    example: ClassVar = {"name": "jobs", "deduplication_key": "reminder-7", "delay_ms": 60_000}
+    delay_ms: Annotated[Duration, Meta(description="The item joins the tail of the queue after this time.")]
+
+    def operation(self, namespace: Namespace) -> Operation[Any]:
+        return queue.Reschedule(namespace.pack(self.name), self.item(), self.delay_ms)
+
+    def result(self, payload: Any) -> Struct:
+        return responses.RescheduleResult(payload)
+
+
+class QueuePause(_ControlWrite):
+    """Stop delivering a queue's items.
+
+    Consumers wait as if the queue were empty. Puts, running claims and delays continue.
+    """
+
+    path, returns = "queue/pause", responses.PauseResult
+
+    def operation(self, namespace: Namespace) -> Operation[Any]:
+        return queue.Pause(namespace.pack(self.name))
+
+    def result(self, payload: Any) -> Struct:
+        return responses.PauseResult(payload)
+
+
+class QueueResume(QueuePause):
+    """Deliver a paused queue's items again."""
+
+    path = "queue/resume"
+
+    def operation(self, namespace: Namespace) -> Operation[Any]:
+        return queue.Resume(namespace.pack(self.name))
+
+
+def _optional(time_ms: int | None) -> int | UnsetType:
+    return UNSET if time_ms is None else time_ms
+
+
+def _place_of(item_id: str) -> queue.Place:
+    try:
+        return parse_item_id(item_id)
+    except ValueError:
+        raise ValueError("invalid item id: pass a value from `queue/items` unchanged") from None
+
+
+def _content(item: queue.ListedItem, failure: Any) -> dict[str, Any]:
+    """Return the fields of `responses.ItemContent`."""
+    key = json_value(item.key)
+    return {
+        "value": json_value(item.value),
+        "deliveries": item.deliveries,
+        "priority": item.priority,
+        "headers": json_value(item.headers) or {},
+        "deduplication_key": key if isinstance(key, str) else UNSET,
+        "last_failure": failure_response(failure),
+    }
